@@ -31,7 +31,6 @@ from celeriac.decorating import MakesTasks
 from celeriac.large_bodies import lightener, make_blobs
 from celeriac.loading import Discovery, make_router, read_default_module, zone_of
 from celeriac.model.clock import CallersClock, SystemClock
-from celeriac.model.context import Context
 from celeriac.model.errors import ImproperlyConfigured
 from celeriac.model.large import BLOB
 from celeriac.model.logical_clock import LogicalClock
@@ -45,13 +44,13 @@ from celeriac.result import AsyncResult as Result
 from celeriac.result import ResultBase
 from celeriac.result import ResultSet as Results
 from celeriac.results.groups import GroupsOf
+from celeriac.results.store import DisabledBackend, ResultStore
 from celeriac.security import SignsMessages
 from celeriac.sending import send_by_name
 from celeriac.settings import Settings
 from celeriac.settings_source import read_source, resolve
 from celeriac.starting import Starts
 from celeriac.stores_of import make_backend, make_broker
-from celeriac.storing import write_state
 from celeriac.task import Task as BaseTask
 from celeriac.wire.records import Meta, decode_record
 from celeriac.worker.sender import Sender
@@ -97,7 +96,7 @@ class Celeriac(MakesTasks, SignsByName, SignsMessages, Starts, Connects, LacksSo
         **settings: Any,
     ) -> None:
         for name in _NO_MEANING & settings.keys():
-            if settings.pop(name) is not None:
+            if settings.pop(name):
                 raise ImproperlyConfigured(f"Celeriac({name}=...) has no meaning here; leave it out")
         self.main = main
         self.strict_typing = strict_typing
@@ -119,6 +118,7 @@ class Celeriac(MakesTasks, SignsByName, SignsMessages, Starts, Connects, LacksSo
         """What time it is for its calls."""
         self.sender = Sender(self._make_open_broker)
         self.watcher = Watcher(self.make_backend)
+        self._backend = ResultStore(self)
         if set_as_current:
             self.set_current()
         join(self)
@@ -269,9 +269,12 @@ class Celeriac(MakesTasks, SignsByName, SignsMessages, Starts, Connects, LacksSo
         return GroupsOf(self)
 
     @property
-    def backend(self) -> Backend:
-        """This process's result backend, opened."""
-        return self.watcher.backend()
+    def backend(self) -> ResultStore:
+        """Results by the ids of their tasks: to read, and to write by hand."""
+        kind = ResultStore if self.watcher.keeps_results() else DisabledBackend
+        if type(self._backend) is not kind:
+            self._backend = kind(self)
+        return self._backend
 
     def decode_result(self, record: Record) -> Meta:
         """The meaning of a record, within `result_accept_content`."""
@@ -286,10 +289,6 @@ class Celeriac(MakesTasks, SignsByName, SignsMessages, Starts, Connects, LacksSo
                 accept |= {"json"}  # signed messages with plain results
             self._accepted = (conf.version, accept)
         return decode_record(record, accept)
-
-    def store_state(self, task_id: str, state: str, meta: Any, request: Context | None = None) -> None:
-        """Write a state of the user's. Raises BackendUnavailable, EncodeError."""
-        write_state(self, task_id, state, meta, request)
 
     def revoke(self, task_id: str | Sequence[str], terminate: bool = False, signal: str | None = None) -> None:
         """Tasks must not run: those that wait become REVOKED. With `terminate` running ones are ended."""

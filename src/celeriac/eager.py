@@ -215,7 +215,7 @@ def _run_coroutine(coroutine: Coroutine[Any, Any, Any]) -> Any:
 def _store(task: Task[Any, Any], settled: Settled, fields: RequestFields, outcome: Outcome) -> None:
     """Write the result to the backend, if `store_eager_result` says so."""
     ignored = settled.policy.ignore_result if fields.ignore_result is None else fields.ignore_result
-    if not task.store_eager_result or ignored:
+    if not task.store_eager_result or ignored or not task.app.watcher.keeps_results():
         return
     conf = task.app.conf
     head = RecordHead(
@@ -226,9 +226,9 @@ def _store(task: Task[Any, Any], settled: Settled, fields: RequestFields, outcom
         compression=conf["result_compression"],
     )
     if outcome.state == states.SUCCESS:
-        task.app.backend.write([encode_success(head, outcome.value, time.time())])
+        task.app.watcher.backend().write([encode_success(head, outcome.value, time.time())])
     elif outcome.state == states.FAILURE and outcome.error is not None:
-        task.app.backend.write([encode_failure(head, outcome.error, outcome.traceback, time.time())])
+        task.app.watcher.backend().write([encode_failure(head, outcome.error, outcome.traceback, time.time())])
 
 
 def _meta(task: Task[Any, Any], fields: RequestFields, run: Run, outcome: Outcome) -> Meta:

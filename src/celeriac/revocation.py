@@ -79,10 +79,9 @@ def revoke_requests(app: Celeriac, ids: Sequence[str], terminate: bool, signal: 
 
 
 def _write_revoked(app: Celeriac, broker: BrokerAdmin, ids: Sequence[str]) -> None:
-    try:
-        backend = app.backend
-    except NotImplementedError:  # results are disabled
+    if not app.watcher.keeps_results():
         return
+    backend = app.watcher.backend()
     if backend.facts.addressed:
         return  # who waits is told by the worker that drops the task
     error = TaskRevokedError("revoked")

@@ -10,6 +10,7 @@ from celeriac.model import states
 from celeriac.model.context import Context, get_current_run
 from celeriac.model.message import Record
 from celeriac.model.ports import Backend
+from celeriac.model.shield import shielded
 from celeriac.wire.records import Extended, RecordHead, encode_failure, encode_state
 from celeriac.wire.serializers import serializer_named
 
@@ -21,33 +22,49 @@ _START_WAIT_S = 1.0
 _START_LOOK_S = 0.002
 
 
-def write_state(app: Celeriac, task_id: str, state: str, meta: Any, request: Context | None) -> None:
-    """Write one record; an exception as `meta` is stored as Celery stores it. In a state that only exceptions have, other
-    data is the argument of one: readers find an exception there, or cannot read it."""
-    head = head_of(app, task_id, request)
-    backend = app.backend
+def write_state(
+    app: Celeriac, task_id: str, state: str, meta: Any, request: Context | None, traceback: str | None = None
+) -> None:
+    """Write one record, unless results are disabled; an exception as `meta` is stored as Celery stores it. In a state that only
+    exceptions have, other data is the argument of one: readers find an exception there, or cannot read it."""
+    if not app.watcher.keeps_results():
+        return
     run = get_current_run()
-    if run is not None and run.started is not None and run.context.id == task_id:
-        _let_start_be_written(backend, run.started)
-        run.started = None
-    if state in states.EXCEPTION_STATES and isinstance(meta, Mapping) and "exc_type" not in meta:
+    if run is not None and run.context.id != task_id:
+        run = None
+    head = head_of(app, task_id, request if request is not None or run is None else run.context)
+    if state in states.EXCEPTION_STATES and meta is not None and not _is_exception(meta):
         meta = Exception(meta)
     if isinstance(meta, BaseException):
-        backend.write([encode_failure(head, meta, None, time.time(), state)])
+        record = encode_failure(head, meta, traceback, time.time(), state)
     else:
-        backend.write([encode_state(head, state, meta, time.time())])
+        record = encode_state(head, state, meta, time.time(), traceback)
+    backend = app.watcher.backend()
+    if run is not None and run.started is not None:
+        if run.started.is_followed or not _is_written(backend, run.started.record):
+            # On the way that STARTED went, none overtakes another. A time limit must not cut the word in two.
+            run.started.is_followed = True
+            shielded(run.started.write)(record)
+            return
+        run.started = None
+    backend.write([record])
 
 
-def _let_start_be_written(backend: Backend, started: Record) -> None:
-    """Return when STARTED is there, or is not to be expected: written later, it would replace the state of the user's."""
+def _is_exception(meta: Any) -> bool:
+    return isinstance(meta, BaseException) or (isinstance(meta, Mapping) and "exc_type" in meta)
+
+
+def _is_written(backend: Backend, started: Record) -> bool:
+    """Wait a moment for STARTED to be there: written later, it would replace the state of the user's."""
     if backend.facts.addressed:  # only who waits for the result could look
-        return
+        return False
     end = time.monotonic() + _START_WAIT_S
     while time.monotonic() < end:
         found = backend.read([started.id])[0]
         if found is not None and found.payload == started.payload:
-            return
+            return True
         time.sleep(_START_LOOK_S)
+    return False
 
 
 def head_of(app: Celeriac, task_id: str, request: Context | None) -> RecordHead:

@@ -143,7 +143,7 @@ class BoundTask(TaskOptions):
 
     @property
     def backend(self) -> Any:
-        """The app's result backend, opened."""
+        """The app's `backend`."""
         return self.app.backend
 
     if not TYPE_CHECKING:  # what there is, is declared: to type checkers any other name is a slip

@@ -143,7 +143,7 @@ class RunningTask(BoundTask):
     ) -> None:
         """Store a state of your own (by convention in capitals) with data, for those who watch the result.
 
-        It is overwritten when the task ends. Raises BackendUnavailable, EncodeError.
+        It is overwritten when the task ends; where results are disabled, nothing is stored. Raises BackendUnavailable, EncodeError.
         """
         request = self.request
         target = task_id or request.id
@@ -151,7 +151,9 @@ class RunningTask(BoundTask):
             raise RuntimeError(f"{self.name}: update_state() needs a task_id outside of a run")
         if state is None:
             raise TypeError("update_state() needs a state, such as 'PROGRESS'")
-        self.app.store_state(target, state, meta, request if task_id in {None, request.id} else None)
+        self.app.backend.store_result(
+            target, meta, state, kwargs.get("traceback"), request if target == request.id else None
+        )
 
     def send_event(self, type_: str, retry: bool = True, retry_policy: Any = None, **fields: Any) -> None:
         """Tell those who watch of something in this run: an event of this type, such as ``task-progress``, with these

@@ -147,7 +147,7 @@ def test_a_worker_goes_on_as_celery_does(app, name):
     for write in vector.load(f"{name}.redis.json")["decoded"]["result_writes"]:
         value, known = write["value"], {delivery["id"] for delivery, _ in theirs[:1]}
         if value["task_id"] in known or name == "result-chain":
-            meta = app.decode_result(app.backend.read((value["task_id"],))[0])
+            meta = app.decode_result(app.watcher.backend().read((value["task_id"],))[0])
             assert meta.status == value["status"]
             assert told_children(meta.children) == told_children(value["children"])
 

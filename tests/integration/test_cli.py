@@ -198,7 +198,7 @@ broker = app.sender.broker()
 (delivery,) = broker.take(["celery"], 1, 0)
 broker.settle([Settlement(delivery.receipt, Bury("it died"))])
 for step in (result, result.parent):
-    app.store_state(step.id, "FAILURE", RuntimeError("it died"), None)
+    app.backend.store_result(step.id, RuntimeError("it died"), "FAILURE")
 print(result.parent.id, result.id)
 """
     done = subprocess.run(

@@ -8,7 +8,6 @@ from typing import Any
 from celeriac.model.errors import BackendUnavailable
 from celeriac.model.facts import BackendFacts
 from celeriac.model.ids import random_id
-from celeriac.model.instead import NoBackendOfCelerys
 from celeriac.model.joining import Header, Part, Whole
 from celeriac.model.message import Record
 from celeriac.model.urls import parse_url
@@ -16,7 +15,7 @@ from celeriac.model.watch import Watch
 from celeriac.stores.memory import named
 
 
-class MemoryBackend(NoBackendOfCelerys):
+class MemoryBackend:
     """Backend, Waiter, Joins and KvAtomic on the memory store of the url's name. Option: ``clock``, for tests."""
 
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:

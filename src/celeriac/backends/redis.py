@@ -7,7 +7,6 @@ from typing import Any
 
 from celeriac.model.errors import BackendUnavailable
 from celeriac.model.facts import BackendFacts
-from celeriac.model.instead import NoBackendOfCelerys
 from celeriac.model.joining import Header, Part, Whole
 from celeriac.model.message import Record
 from celeriac.model.watch import Watch
@@ -16,7 +15,7 @@ from celeriac.stores.redis_backend import result_store
 from celeriac.stores.redis_results import RecordLayout
 
 
-class RedisBackend(NoBackendOfCelerys):
+class RedisBackend:
     """Backend, Waiter, KvAtomic and Joins at one Redis server. Options: those of Celery's transport, and
     ``connect_timeout_s``, ``timeout_s``."""
 

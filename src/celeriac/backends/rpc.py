@@ -7,14 +7,13 @@ from typing import Any
 
 from celeriac.model.errors import BackendUnavailable
 from celeriac.model.facts import BackendFacts
-from celeriac.model.instead import NoBackendOfCelerys
 from celeriac.model.message import Record
 from celeriac.model.watch import Watch
 from celeriac.stores.mailbox_watch import MailboxWatch
 from celeriac.stores.rpc_backend import ReplyLayout, reply_store
 
 
-class RpcBackend(NoBackendOfCelerys):
+class RpcBackend:
     """Backend, Waiter and Reachable. A result comes to the process that sent the task, and is nowhere else.
 
     Options: ``broker``, a mapping with ``url`` and ``options`` of the broker, for which ``rpc://`` stands;

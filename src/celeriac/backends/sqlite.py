@@ -7,7 +7,6 @@ from typing import Any
 
 from celeriac.model.errors import BackendMisconfigured, BackendUnavailable
 from celeriac.model.facts import BackendFacts
-from celeriac.model.instead import NoBackendOfCelerys
 from celeriac.model.joining import Header, Part, Whole
 from celeriac.model.message import Record
 from celeriac.model.watch import Watch
@@ -20,7 +19,7 @@ DEFAULT_TIMEOUT_S = 4.0
 _DURABILITIES = ("process", "power")
 
 
-class SqliteBackend(NoBackendOfCelerys):
+class SqliteBackend:
     """Backend, Waiter, Joins and KvAtomic on one SQLite file. Options: ``connect_timeout_s``, ``durability``."""
 
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:

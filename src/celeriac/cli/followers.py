@@ -26,10 +26,9 @@ def forget_failures(app: Celeriac, letters: Sequence[DeadLetter]) -> None:
     behind = [task_id for letter in letters if not letter.parked for task_id in _ids_behind(letter.message, accept)]
     if not behind:
         return
-    try:
-        backend = app.backend
-    except NotImplementedError:  # results are disabled
+    if not app.watcher.keeps_results():
         return
+    backend = app.watcher.backend()
     for ids in portions(behind):
         records = backend.read(ids)
         failed = [record.id for record in records if record is not None and record.state == FAILURE]

@@ -55,7 +55,7 @@ class AbortableAsyncResult(AsyncResult[R_co]):
         app = self.app
         require_kept(app)
         if not self.ready():
-            app.store_state(self.id, ABORTED, None)
+            app.backend.store_result(self.id, None, ABORTED)
 
 
 class AbortableTask(Task[P, R], Generic[P, R]):
@@ -98,7 +98,7 @@ class AbortableTask(Task[P, R], Generic[P, R]):
 
 def require_kept(app: Celeriac) -> None:
     """Raise NotImplementedError if the app's results are not kept where its workers can look."""
-    if app.backend.facts.addressed:
+    if app.watcher.backend().facts.addressed:
         raise NotImplementedError(
             "abortable tasks need a result backend that keeps results: with rpc:// a worker cannot read them; set "
             "result_backend, for instance to redis://"

@@ -254,6 +254,16 @@ _FROM_MESSAGE: Mapping[str, Callable[[_Source], Any]] = {
 """How to make what the fields of a message do not hold under the same name."""
 
 
+class Started(Struct):
+    """STARTED, which another process was asked to write."""
+
+    record: Record
+    write: Callable[[Record], None]
+    """Asks that process to write one more, behind it."""
+    is_followed: bool = False
+    """A state of the task's own went that way, so all later ones must."""
+
+
 class Run(Struct, eq=False):
     """One run of one task."""
 
@@ -279,8 +289,8 @@ class Run(Struct, eq=False):
     waiting: Callable[[], AbstractContextManager[None]] | None = None
     """To be entered around a wait for the result of another task: the slot is free for others meanwhile. It may be
     entered again inside, and in several coroutines or threads of one run at once. None outside of a worker."""
-    started: Record | None = None
-    """STARTED, which another process was asked to write; None once it is known to be there."""
+    started: Started | None = None
+    """None once it is known to be written."""
 
 
 _current: ContextVar[Run | None] = ContextVar("celeriac_run", default=None)

@@ -15,8 +15,10 @@ import enum
 import threading
 import time
 from collections.abc import Callable
-from typing import TypeVar
+from functools import wraps
+from typing import ParamSpec, TypeVar
 
+P = ParamSpec("P")
 T = TypeVar("T")
 
 _AIM_PAUSE_S = 0.0001
@@ -137,3 +139,18 @@ class Shield(threading.local):
 
 shield = Shield()
 """``shield.mine.enter()`` before what must not be left half-way, ``shield.mine.leave()`` after it."""
+
+
+def shielded(function: Callable[P, T]) -> Callable[P, T]:
+    """The same function; what wants to break in waits until it is over."""
+
+    @wraps(function)
+    def inside(*args: P.args, **kwargs: P.kwargs) -> T:
+        guard = shield.mine
+        guard.enter()
+        try:
+            return function(*args, **kwargs)
+        finally:
+            guard.leave()
+
+    return inside

@@ -58,7 +58,7 @@ class GroupResult(ResultSet[R_co]):
         app: Celeriac | None = None,
     ) -> GroupResult[Any] | None:
         """The group that was saved under this id; None if there is none."""
-        app = app if app is not None else get_current_app()
+        app = app or (get_current_app() if backend is None else cast("Celeriac", backend.app))
         (record,) = _storing(app, backend).read([f"{SAVED_GROUP}{id}"])
         if record is None:
             return None
@@ -94,7 +94,7 @@ class GroupResult(ResultSet[R_co]):
 
 def _storing(app: Celeriac, backend: Any) -> Any:
     """The backend, if it keeps what is to be found again."""
-    backend = backend or app.backend
+    backend = (app if backend is None else backend.app).watcher.backend()
     if backend.facts.addressed:
         raise NotImplementedError(
             f"groups cannot be saved with result_backend={backend.facts.name}://: results go to the process that sent the task "

@@ -28,7 +28,7 @@ R_co = TypeVar("R_co", covariant=True)
 class AsyncResult(ResultLooks, Generic[R_co]):
     """The result of a task by its id. Two handles of one id are equal.
 
-    A task nobody knows of is PENDING.
+    A task nobody knows of is PENDING. Asked is the app whose `backend` is given, else `app`, else the current one.
     """
 
     __slots__ = ("__weakref__", "_app", "_final", "_ignored", "_name", "_sent", "id", "parent")
@@ -48,7 +48,7 @@ class AsyncResult(ResultLooks, Generic[R_co]):
         if not id.isascii():
             require_text("id", id)  # a store refuses it, and with it all that it is asked for in the same breath
         self.id = id
-        self._app = app
+        self._app = app if backend is None else backend.app
         self._name = task_name
         self._ignored = ignored
         self._sent = sent
@@ -234,7 +234,7 @@ class AsyncResult(ResultLooks, Generic[R_co]):
         line, before = self._line()
         for result in line:
             result._final = None  # noqa: SLF001 - of this class
-        self.app.backend.forget([result.id for result in line])
+        self.app.watcher.backend().forget([result.id for result in line])
         if before is not None:
             before.forget()
 

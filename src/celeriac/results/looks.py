@@ -41,7 +41,7 @@ class ResultLooks(ResultTree):
 
     @property
     def backend(self) -> Any:
-        """That backend, opened."""
+        """That app's `backend`."""
         return self.app.backend
 
     @property

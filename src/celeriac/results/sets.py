@@ -98,7 +98,7 @@ class ResultSet(ResultBase, Generic[R_co]):
 
     @property
     def backend(self) -> Any:
-        """That backend, opened."""
+        """That app's `backend`."""
         return self.app.backend
 
     supports_native_join = True
@@ -116,7 +116,7 @@ class ResultSet(ResultBase, Generic[R_co]):
         found: list[Meta | Record | None] = [leaf.known() for leaf in leaves]
         missing = [index for index, meta in enumerate(found) if meta is None]
         if missing:
-            records = self.app.backend.read([leaves[index].id for index in missing])
+            records = self.app.watcher.backend().read([leaves[index].id for index in missing])
             for index, record in zip(missing, records, strict=True):
                 found[index] = record
         return leaves, found

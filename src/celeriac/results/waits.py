@@ -87,7 +87,11 @@ def wait_for_ends(
     missing, whole = set(waited.ids), waited.whole
     in_task = get_current_run() is not None
     if in_task:
-        ended = [one for one in app.backend.read(waited.ids) if one is not None and one.state in states.READY_STATES]
+        ended = [
+            one
+            for one in app.watcher.backend().read(waited.ids)
+            if one is not None and one.state in states.READY_STATES
+        ]
         yield from own_ends(app, missing, ended)
     if not missing:
         return

@@ -16,6 +16,7 @@ from typing import Any
 from celeriac.model.entities import Entities
 from celeriac.model.errors import BrokerUnavailable
 from celeriac.model.message import Delivery, Message, Receipt, Settled, Settlement, Waiting
+from celeriac.model.shield import shielded
 from celeriac.stores.amqp_address import AmqpAddress
 from celeriac.stores.amqp_admin import Admin
 from celeriac.stores.amqp_copies import Copies
@@ -30,7 +31,6 @@ from celeriac.stores.amqp_node import NodeSide
 from celeriac.stores.amqp_publisher import AmqpPublisher
 from celeriac.stores.amqp_relay import Relay
 from celeriac.stores.amqp_settle import Settler
-from celeriac.stores.amqp_shielded import shielded
 from celeriac.stores.amqp_sort import Sorter
 from celeriac.stores.amqp_state import AmqpState, StateStore
 from celeriac.stores.amqp_topology import Topology

@@ -19,6 +19,7 @@ from typing import Any
 
 from celeriac.model.ids import random_id
 from celeriac.model.ports import Subscription
+from celeriac.model.shield import shielded
 from celeriac.stores.amqp_channel import AmqpChannel, Awaited, Ended, Heard
 from celeriac.stores.amqp_errors import (
     ACCESS_REFUSED,
@@ -30,7 +31,6 @@ from celeriac.stores.amqp_errors import (
     lost,
 )
 from celeriac.stores.amqp_link import AmqpLink
-from celeriac.stores.amqp_shielded import shielded
 from celeriac.stores.amqp_topics import Exchange, Names, Plan, place_of
 from celeriac.stores.faults import StoreFault, StoreMisconfigured, StoreUnavailable
 from celeriac.wire.amqp import methods, replies

@@ -13,6 +13,7 @@ import weakref
 from collections.abc import Sequence
 from contextlib import suppress
 
+from celeriac.model.shield import shielded
 from celeriac.stores.amqp_address import AmqpAddress
 from celeriac.stores.amqp_beats import beater
 from celeriac.stores.amqp_bell import Bell
@@ -21,7 +22,6 @@ from celeriac.stores.amqp_connection import CLOSE_S, Connection
 from celeriac.stores.amqp_dial import Dialled, dial
 from celeriac.stores.amqp_errors import copy_of, lost
 from celeriac.stores.amqp_handshake import Who
-from celeriac.stores.amqp_shielded import shielded
 from celeriac.stores.faults import StoreFault, StoreUnavailable
 from celeriac.wire.amqp import methods, replies
 from celeriac.wire.amqp.frames import Method

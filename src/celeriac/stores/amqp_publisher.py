@@ -12,10 +12,10 @@ from itertools import takewhile
 
 from msgspec import Struct
 
+from celeriac.model.shield import shielded
 from celeriac.stores.amqp_channel import AmqpChannel, Awaited, Ended, Heard
 from celeriac.stores.amqp_errors import ChannelRefused, Fault, copy_of, lost
 from celeriac.stores.amqp_link import AmqpLink
-from celeriac.stores.amqp_shielded import shielded
 from celeriac.stores.faults import StoreUnavailable
 from celeriac.wire.amqp import methods, replies
 from celeriac.wire.amqp.frames import Confirmed, Returned

@@ -19,12 +19,12 @@ from contextlib import suppress
 
 from celeriac.model.ids import random_id
 from celeriac.model.message import Record
+from celeriac.model.shield import shielded
 from celeriac.model.states import SUCCESS
 from celeriac.stores.amqp_address import AmqpAddress
 from celeriac.stores.amqp_channel import AmqpChannel, Heard
 from celeriac.stores.amqp_errors import lost
 from celeriac.stores.amqp_link import AmqpLink
-from celeriac.stores.amqp_shielded import shielded
 from celeriac.stores.faults import StoreFault, StoreRejected, StoreUnavailable
 from celeriac.stores.rpc_kept import Kept
 from celeriac.stores.rpc_replies import fence, reply_in

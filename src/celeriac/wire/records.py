@@ -91,12 +91,14 @@ def encode_success(head: RecordHead, result: Any, done_at: float) -> Record:
     return _record(head, SUCCESS, result, None, done_at)
 
 
-def encode_state(head: RecordHead, state: str, meta: Any = None, done_at: float | None = None) -> Record:
+def encode_state(
+    head: RecordHead, state: str, meta: Any = None, done_at: float | None = None, traceback: str | None = None
+) -> Record:
     """The record of a state that is not an exception's: STARTED, SUCCESS, or one of the user's.
 
     Raises EncodeError if `meta` cannot be encoded.
     """
-    return _record(head, state, meta, None, done_at)
+    return _record(head, state, meta, traceback, done_at)
 
 
 def encode_failure(

@@ -15,7 +15,7 @@ from msgspec import Struct, field
 from celeriac.core.execute import raised_outcome, release
 from celeriac.model import states
 from celeriac.model.call import RequestFields
-from celeriac.model.context import Run, get_current_run
+from celeriac.model.context import Run, Started, get_current_run
 from celeriac.model.errors import BackendError, BackendUnavailable, EncodeError, ImproperlyConfigured, Reject, Replaced
 from celeriac.model.message import Ack, Bury, Message, Record, Release, Verdict
 from celeriac.model.policy import TaskPolicy
@@ -211,8 +211,8 @@ class Ending(Struct, eq=False):
         on_started = self.env.on_started
         if on_started is not None and not self.ignored:
             meta = {"pid": os.getpid(), "hostname": self.env.place.hostname}
-            self.run.started = encode_state(self._head(), states.STARTED, meta)
-            on_started(self.run.started)
+            self.run.started = Started(encode_state(self._head(), states.STARTED, meta), on_started)
+            on_started(self.run.started.record)
 
     def hook_failed(self, hook: str, error: BaseException) -> None:
         """A hook raised: say so, and go on."""

@@ -390,7 +390,7 @@ class Node:
         self._link.settle(settlements, confirm)
 
     def _write_records(self) -> None:
-        """STARTED records: they tell people, nothing depends on them, so a failed write is only said."""
+        """STARTED, and states behind it: they tell people, nothing depends on them, so a failed write is only said."""
         records, self._records = self._records, []
         if self._backend is None:
             return

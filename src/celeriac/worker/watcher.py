@@ -112,7 +112,8 @@ class Watcher:
             )
         return self._backend
 
-    def _is_made(self) -> bool:
+    def keeps_results(self) -> bool:
+        """False when results are disabled. Opens nothing."""
         if self._backend is None:
             with self._lock:
                 try:
@@ -123,7 +124,7 @@ class Watcher:
 
     def can_join(self) -> bool:
         """True if the backend counts the parts of chords. Opens nothing."""
-        return self._is_made() and self._counts
+        return self.keeps_results() and self._counts
 
     def joins(self) -> Joins:
         """The backend, opened, as one that counts the parts of chords. Raises NotImplementedError, naming the setting, if
@@ -138,7 +139,7 @@ class Watcher:
 
     def keeps_keys(self) -> bool:
         """True if the backend keeps keys and values, too. Opens nothing."""
-        return self._is_made() and self._keeps
+        return self.keeps_results() and self._keeps
 
     def keys(self) -> Kv:
         """The backend, opened, as a store of keys. Raises NotImplementedError, naming the setting, if it is none;

@@ -19,13 +19,16 @@ from celeriac import Celeriac
 from celeriac.backends.rpc import RpcBackend
 from celeriac.brokers.amqp import AmqpBroker
 from celeriac.cli import main
-from celeriac.model.errors import BackendMisconfigured, BackendUnavailable
+from celeriac.model.context import Place
+from celeriac.model.errors import BackendMisconfigured, BackendUnavailable, Ignore
 from celeriac.model.message import Record
 from celeriac.result import GroupResult
 from celeriac.stores import rpc_ear
 from celeriac.testing.clients import Call
 from celeriac.testing.proxy import FaultyProxy
 from celeriac.wire.records import RecordHead, encode_success
+from celeriac.worker.env import Env, Seat
+from celeriac.worker.perform import perform
 from servers.rabbit import PATIENT, Vhost
 from waiting import SCALE
 
@@ -289,6 +292,27 @@ def test_many_threads_wait_at_one_connection_through_its_loss(
         assert [record.id for record in call.result(WAIT_S)] == [name]
 
 
+def test_states_of_a_tasks_own_never_overtake_its_start(rabbit_url: str) -> None:
+    with Celeriac("t", broker=rabbit_url, backend="rpc://", set_as_current=False) as app:
+        app.conf.broker_connection_timeout = WAIT_S
+
+        @app.task(bind=True, track_started=True)
+        def own(self):
+            self.update_state(state="FAILURE", meta=KeyError("by hand"))
+            raise Ignore
+
+        result = own.delay()
+        (delivery,) = app.sender.broker().take(["celery"], 1, WAIT_S)
+        with_the_node: list[Record] = []
+        seat = Seat(Env(Place("celery@test"), app.worker_config().results, on_started=with_the_node.append))
+        perform(app.load_tasks(), delivery.message, seat)
+        seat.close()
+        assert [record.state for record in with_the_node] == ["STARTED", "FAILURE"]
+        app.watcher.backend().write(with_the_node)
+        with pytest.raises(KeyError, match="by hand"):
+            result.get(timeout=WAIT_S)
+
+
 # what it cannot do
 
 
@@ -314,7 +338,7 @@ def test_persistent_results_are_a_matter_of_the_setting(rabbit_vhost: Vhost) -> 
             "t", broker=rabbit_vhost.url(), backend="rpc://", result_persistent=persistent, set_as_current=False
         )
         with app:
-            app.backend.write([success("a", "somebody")])
+            app.watcher.backend().write([success("a", "somebody")])
         (message,) = rabbit_vhost.take("somebody")
         assert message.properties["delivery_mode"] == (2 if persistent else 1)
         assert (message.properties["correlation_id"], message.properties.get("headers")) == ("a", {})

@@ -74,8 +74,8 @@ def test_handles_of_a_long_chain_need_no_deep_stack(tasks, drain):
     told = result_from_tuple(json.loads(json.dumps(result.as_tuple())), tasks.app)
     assert told.as_list() == ids[: len(told.as_list())]
     assert len(told.as_list()) > 100
-    tasks.app.store_state(ids[-1], "SUCCESS", 0)
-    tasks.app.store_state(ids[0], "SUCCESS", 0)
+    tasks.app.backend.store_result(ids[-1], 0, "SUCCESS")
+    tasks.app.backend.store_result(ids[0], 0, "SUCCESS")
     result.forget()
     assert (result.state, tasks.app.AsyncResult(ids[-1]).state) == ("PENDING", "PENDING")
 
@@ -83,7 +83,7 @@ def test_handles_of_a_long_chain_need_no_deep_stack(tasks, drain):
 def test_what_fails_before_a_group_is_raised_for_it(tasks, drain):
     first = tasks.add.delay(1, 1)
     waiting = GroupResult("g", [tasks.app.AsyncResult("never-told")], parent=first, app=tasks.app)
-    tasks.app.store_state(first.id, "FAILURE", ValueError("before"))
+    tasks.app.backend.store_result(first.id, ValueError("before"), "FAILURE")
     with pytest.raises(ValueError, match="before"):
         waiting.get(timeout=5)
     with pytest.raises(ValueError, match="before"):

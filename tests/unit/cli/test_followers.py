@@ -70,8 +70,8 @@ def test_the_tasks_behind_a_revived_one_are_pending_again_and_end_as_they_end(ap
 def test_what_did_not_fail_with_the_letter_is_kept(app, tasks, drain):
     result = (tasks.fragile.s(1) | tasks.add.s(1) | tasks.add.s(1)).delay()
     drain(app)
-    app.store_state(result.parent.id, "REVOKED", None, None)
-    app.store_state(result.id, "SUCCESS", 7, None)
+    app.backend.store_result(result.parent.id, None, "REVOKED")
+    app.backend.store_result(result.id, 7, "SUCCESS")
     assert revive(app) == 1
     assert states(result) == ["PENDING", "REVOKED", "SUCCESS"]
 

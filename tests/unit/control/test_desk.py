@@ -41,7 +41,7 @@ class Office:
         config = self.app.worker_config(hostname="w1@h")
         self.broker: Any = self.app.sender.broker()
         assert isinstance(self.broker, MemoryBroker)
-        self.commands = Commands(config, self.app, self.app.load_tasks(), self.broker, self.app.backend)
+        self.commands = Commands(config, self.app, self.app.load_tasks(), self.broker, self.app.watcher.backend())
         self.posted: list[Any] = []
         self.commands.post = self.posted.append
         self.ended = 0

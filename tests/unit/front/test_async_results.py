@@ -93,7 +93,7 @@ def test_an_awaited_result_times_out_with_the_state_it_is_in(app, div):
             await result.aget(timeout=0.05)
         with pytest.raises(TimeoutError, match="PENDING"):
             await result.aget(timeout=0)
-        await asyncio.to_thread(app.store_state, result.id, "PROGRESS", {})
+        await asyncio.to_thread(app.backend.store_result, result.id, {}, "PROGRESS")
         stays = asyncio.ensure_future(result.aget())
         assert await first_of(result) == ("PROGRESS", {})  # who comes now need not wait to learn of it
         with pytest.raises(TimeoutError, match="PROGRESS"):
@@ -172,14 +172,14 @@ def test_states_are_told_as_they_change(app, drain):
             if state == "PROGRESS" and info["done"] == 3:
                 await drained(app, drain)
             elif state == "PROGRESS":
-                await asyncio.to_thread(app.store_state, result.id, "PROGRESS", {"done": info["done"] + 1})
+                await asyncio.to_thread(app.backend.store_result, result.id, {"done": info["done"] + 1}, "PROGRESS")
         return seen
 
     async def run():
         main_task = asyncio.ensure_future(main())
         await until(lambda: len(app.watcher.lookout) == 1)
         waiting = app.sender.broker().peek("celery", 5)
-        app.store_state(waiting[0].message.id, "PROGRESS", {"done": 1})
+        app.backend.store_result(waiting[0].message.id, {"done": 1}, "PROGRESS")
         return await main_task
 
     seen = asyncio.run(run())
@@ -188,7 +188,7 @@ def test_states_are_told_as_they_change(app, drain):
 
 def test_one_who_comes_later_is_told_the_state_that_is(app, div):
     async def main():
-        app.store_state("some", "PROGRESS", {"done": 1})
+        app.backend.store_result("some", {"done": 1}, "PROGRESS")
         result = app.AsyncResult("some")
         stays = asyncio.ensure_future(result.aget())
         assert await first_of(result) == ("PROGRESS", {"done": 1})
@@ -227,7 +227,7 @@ def test_members_of_a_set_are_given_as_they_end(app, div, drain):
         async for result in members:
             ended.append((result.id, result.state))
             if len(ended) == 2:
-                app.store_state("slow", "SUCCESS", "late")
+                app.backend.store_result("slow", "late", "SUCCESS")
         assert sorted(ended[:2]) == sorted([(fast.id, "SUCCESS"), (failing.id, "FAILURE")])
         assert ended[2:] == [("slow", "SUCCESS")]
         with pytest.raises(ZeroDivisionError):
@@ -364,7 +364,7 @@ def test_an_id_that_no_store_can_hold_is_refused_and_disturbs_nobody(tmp_path):
         await asyncio.sleep(0)
         with pytest.raises(ValueError, match=r"id='a.ud800' cannot be encoded"):
             await app.AsyncResult("a\ud800").aget(timeout=5)
-        await asyncio.to_thread(app.store_state, "ä good one", "SUCCESS", 5)
+        await asyncio.to_thread(app.backend.store_result, "ä good one", 5, "SUCCESS")
         assert await waiting == 5
 
     asyncio.run(main())
@@ -409,7 +409,7 @@ def test_a_failure_before_it_is_raised_for_a_step_that_never_runs(app, div, drai
         third.get(timeout=0.05, follow_parents=False)
     with pytest.raises(TimeoutError):
         asyncio.run(third.aget(timeout=0.05, propagate=False))
-    app.store_state("third", "SUCCESS", 3)
+    app.backend.store_result("third", 3, "SUCCESS")
     assert third.get(timeout=20) == 3
 
 
@@ -453,7 +453,7 @@ def test_the_thread_that_waits_ends_when_nobody_waits_and_comes_back(app, div, d
 
 def test_a_result_that_follows_from_itself_ends_a_walk(app):
     record = {"status": "SUCCESS", "result": 7, "children": [[["round", None], None]], "date_done": "2026-01-02T03:04Z"}
-    app.backend.write([Record("round", "SUCCESS", json.dumps(record).encode())])
+    app.watcher.backend().write([Record("round", "SUCCESS", json.dumps(record).encode())])
     result = app.AsyncResult("round")
     assert list(result.iterdeps()) == [(None, result), (result, result)]
     assert result.get_leaf() == 7

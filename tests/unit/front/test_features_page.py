@@ -60,7 +60,18 @@ def test_each_feature_is_there_or_the_note_says_what_instead():
 def known(app) -> set[str]:
     """Everything that a user can name."""
     task = app.task(lambda: None, name="t")
-    objects = (celeriac, app, task, task.s(), celeriac.group, AsyncResult("id"), GroupResult, exceptions, Settings)
+    objects = (
+        celeriac,
+        app,
+        app.backend,
+        task,
+        task.s(),
+        celeriac.group,
+        AsyncResult("id"),
+        GroupResult,
+        exceptions,
+        Settings,
+    )
     names = {name for each in objects for name in dir(each)}
     for function in (Celeriac, AsyncResult.get, Celeriac.config_from_object):
         names.update(inspect.signature(function).parameters)

@@ -329,7 +329,7 @@ def test_states_on_the_way_do_not_end_a_wait(app, div, drain):
     waiting = threading.Thread(target=lambda: got.append(result.get(timeout=20)))
     waiting.start()
     for done in range(5):
-        app.store_state(result.id, "PROGRESS", {"done": done})
+        app.backend.store_result(result.id, {"done": done}, "PROGRESS")
     assert got == []
     drain(app)
     waiting.join(timeout=20)
@@ -348,7 +348,7 @@ def test_a_state_of_the_tasks_own_is_not_replaced_by_a_start_that_the_node_repor
     reports = []
 
     def report_later(record):
-        reports.append(threading.Timer(0.05, app.backend.write, ([record],)))
+        reports.append(threading.Timer(0.05, app.watcher.backend().write, ([record],)))
         reports[-1].start()
 
     seat = Seat(Env(Place("celery@test"), app.worker_config().results, on_started=report_later))
@@ -357,6 +357,27 @@ def test_a_state_of_the_tasks_own_is_not_replaced_by_a_start_that_the_node_repor
     reports[0].join()
     assert result.state == "HALTED"
     seat.close()
+
+
+def test_states_of_the_tasks_own_queue_up_behind_a_start_that_the_node_is_slow_to_report(app, monkeypatch):
+    monkeypatch.setattr(storing, "_START_WAIT_S", 0.01)
+
+    @app.task(bind=True, track_started=True)
+    def own(self):
+        self.update_state(state="FIRST")
+        app.watcher.backend().write([with_the_node.pop(0)])
+        self.update_state(state="LAST")
+        raise Ignore
+
+    result = own.delay()
+    with_the_node = []
+    seat = Seat(Env(Place("celery@test"), app.worker_config().results, on_started=with_the_node.append))
+    (waiting,) = app.sender.broker().peek("celery", 1)
+    perform(app.load_tasks(), waiting.message, seat)
+    seat.close()
+    assert [record.state for record in with_the_node] == ["FIRST", "LAST"]
+    app.watcher.backend().write(with_the_node)
+    assert result.state == "LAST"
 
 
 def test_a_state_of_the_tasks_own_stays_if_it_ends_with_ignore(app, drain):

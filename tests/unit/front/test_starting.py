@@ -72,8 +72,8 @@ def test_what_an_app_lacks_it_says_with_what_stands_in_its_place(app, name, word
 
 
 def test_a_result_backend_and_a_connection_say_what_to_use_for_methods_of_celerys(app):
-    with pytest.raises(AttributeError, match=r"'get_task_meta': ask app.AsyncResult\(task_id\)"):
-        app.backend.get_task_meta("id")
+    with pytest.raises(AttributeError, match="'client': make a client of your own"):
+        _ = app.backend.client
     with pytest.raises(AttributeError, match="'default_channel': it has no channels; `celeriac queues --json` counts"):
         _ = app.connection().default_channel
 
@@ -82,12 +82,6 @@ def test_results_over_rabbitmq_are_named_rpc():
     app = Celeriac("old", broker="amqp://", backend="amqp://", set_as_current=False)
     with pytest.raises(BackendMisconfigured, match="results go over RabbitMQ with rpc://"):
         app.make_backend()
-
-
-@pytest.mark.parametrize("name", ["sqlite:///a.db", "redis://", "rpc://"])
-def test_every_result_backend_says_so(name):
-    app = Celeriac("elsewhere", broker="amqp://", backend=name, set_as_current=False)
-    assert "update_state" in app.make_backend().instead["store_result"]
 
 
 def test_what_goes_wrong_inside_an_attribute_is_not_taken_for_its_absence():

@@ -323,7 +323,7 @@ class Sandbox:
             revive_known(broker, tasks)
             ground = Ground(
                 broker,
-                app.backend,
+                app.watcher.backend(),
                 self.clock,
                 lambda: tuple(self._store.lines) if queues is None else queues,
             )
