@@ -23,9 +23,8 @@ _INSTEAD = {
     "amqp": "use the settings task_queues and task_routes",
     "loader": "settings are read by config_from_object(), modules of tasks are named by include",
     "log": "use celeriac.utils.log, and the settings worker_log_format and worker_task_log_format",
-    "pool": "threads share a connection; connection_for_write() makes one",
-    "producer_pool": "threads share a connection; producer_or_acquire() is there for code that asks for one",
     "select_queues": "name the queues when a worker is started: -Q, or worker_config(queues=...)",
+    "subclass_with_self": "derive from the class itself, such as celeriac.AsyncResult, and hand it app=",
 }
 
 

@@ -36,7 +36,7 @@ class Connection(SaysInstead):
     """
 
     instead: ClassVar[Mapping[str, str]] = dict.fromkeys(
-        ("default_channel", "channel", "SimpleQueue", "Producer", "Consumer"),
+        ("default_channel", "channel", "SimpleQueue", "Producer", "Consumer", "publish"),
         "it has no channels; `celeriac queues --json` counts what waits, and app.send_task() sends",
     )
 
@@ -102,8 +102,30 @@ class Connection(SaysInstead):
         return f"<Connection: {self._uri}>"
 
 
+class ConnectionPool:
+    """`app.pool`. It has no limit, so nobody waits; a connection that is only handed to a call is never opened."""
+
+    def __init__(self, connect: Callable[[], Connection]) -> None:
+        self._connect = connect
+
+    def acquire(self, block: bool = False, timeout: float | None = None) -> Connection:
+        """A connection, for ``with`` or to be released."""
+        return self._connect()
+
+    def release(self, connection: Connection) -> None:
+        """Give it back, which closes it."""
+        connection.release()
+
+
 class Connects:
     """An app as the owner of connections."""
+
+    @property
+    def pool(self) -> ConnectionPool:
+        """For ``with app.pool.acquire(block=True) as connection:``."""
+        return ConnectionPool(self.connection_for_write)
+
+    producer_pool = pool
 
     def connection_for_read(self, url: str | None = None, heartbeat: float | None = None) -> Connection:
         """A connection to where workers take tasks from, or to another address."""

@@ -6,8 +6,9 @@ that is installed, at each start.
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -137,6 +138,13 @@ def _prepare(app: Celeriac, includes: Sequence[str], class_tasks: Sequence[type]
         app.register_task(task())
 
 
+def _worker(app: Celeriac, pool: str, parameters: Mapping[str, Any]) -> AbstractContextManager[EmbeddedWorker | None]:
+    """None with the variable NO_WORKER, for suites whose workers are started outside."""
+    from celeriac.contrib.testing.worker import start_worker
+
+    return nullcontext() if os.environ.get("NO_WORKER") else start_worker(app, **{"pool": pool, **parameters})
+
+
 @pytest.fixture(scope="session")
 def celery_session_worker(
     celery_session_app: Celeriac,
@@ -144,12 +152,10 @@ def celery_session_worker(
     celery_class_tasks: Sequence[type],
     celery_worker_pool: str,
     celery_worker_parameters: Mapping[str, Any],
-) -> Iterator[EmbeddedWorker]:
+) -> Iterator[EmbeddedWorker | None]:
     """A worker of `celery_session_app` for all tests that ask for it."""
-    from celeriac.contrib.testing.worker import start_worker
-
     _prepare(celery_session_app, celery_includes, celery_class_tasks)
-    with start_worker(celery_session_app, pool=celery_worker_pool, **celery_worker_parameters) as worker:
+    with _worker(celery_session_app, celery_worker_pool, celery_worker_parameters) as worker:
         yield worker
 
 
@@ -159,12 +165,10 @@ def celery_worker(
     celery_includes: Sequence[str],
     celery_worker_pool: str,
     celery_worker_parameters: Mapping[str, Any],
-) -> Iterator[EmbeddedWorker]:
+) -> Iterator[EmbeddedWorker | None]:
     """A worker of `celery_app` for this test, on threads of its process."""
-    from celeriac.contrib.testing.worker import start_worker
-
     _prepare(celery_app, celery_includes, ())
-    with start_worker(celery_app, pool=celery_worker_pool, **celery_worker_parameters) as worker:
+    with _worker(celery_app, celery_worker_pool, celery_worker_parameters) as worker:
         yield worker
 
 

@@ -79,7 +79,7 @@ def test_the_tests_of_a_project_pass(project):
 def test_a_project_for_celery_3_with_upper_case_settings_and_tasks_that_know_no_app(project):
     old = project("old_style")
     printed = old.run_with_worker("app", "python", "client.py", options=("-Q", "celery,mail"))
-    assert printed.splitlines() == ["sent to ann@example.org at try 3", "['mail.count', 2]", "True"]
+    assert printed.splitlines() == ["sent to ann@example.org at try 3", "['mail.count', 2]", "True", "True 2 of 2"]
     assert "mail to ann@example.org" in old.log
 
 

@@ -1,3 +1,20 @@
 """`celeriac.result`, under Celery's name."""
 
+from typing import Any
+
 from celeriac.result import *  # noqa: F403
+from celeriac.result import GroupResult
+
+
+class TaskSetResult(GroupResult[Any]):
+    """A `GroupResult` with the names of Celery 2 and 3."""
+
+    taskset_id = property(lambda self: self.id)
+    subtasks = property(lambda self: self.results)
+    total = property(len)
+
+    @classmethod
+    def restore(cls, *args: Any, **options: Any) -> Any:
+        """The set that was saved under an id; None if there is none."""
+        found = super().restore(*args, **options)
+        return found and cls(found.id, found.results, app=found.app)

@@ -95,6 +95,11 @@ class Context:
     def __init__(self, *mappings: Mapping[str, Any], **values: Any) -> None:
         self.update(*mappings, **values)
 
+    @property
+    def taskset(self) -> str | None:
+        """`group`, by its oldest name."""
+        return self.group
+
     def get(self, key: str, default: Any = None) -> Any:
         """The attribute `key`, or `default`."""
         return getattr(self, key, default)

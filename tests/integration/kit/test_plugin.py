@@ -106,6 +106,16 @@ def test_allowed(celery_app, depends_on_current_app):
     assert "2 passed" in run_pytest(tmp_path)
 
 
+def test_a_suite_whose_workers_run_outside_starts_none(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setenv("NO_WORKER", "1")
+    (tmp_path / "test_it.py").write_text("""
+def test_none(celery_app, celery_worker, celery_session_worker):
+    assert (celery_worker, celery_session_worker) == (None, None)
+    assert not celery_app.control.ping(timeout=0.1)
+""")
+    assert "1 passed" in run_pytest(tmp_path)
+
+
 def test_five_hundred_tests_with_a_sandbox_take_less_than_ten_seconds(tmp_path: Path):
     (tmp_path / "shop.py").write_text("""
 from celeriac import Celeriac, chain

@@ -65,13 +65,13 @@ def test_any_data_under_failure_comes_back_as_the_argument_of_an_exception(app, 
 def test_a_task_that_marks_itself_need_not_hand_over_its_request(app, drain):
     @app.task(bind=True)
     def own(self):
-        self.backend.mark_as_done(self.request.id, "early")
+        self.backend.mark_as_done(self.request.id, self.request.taskset)
         raise Ignore
 
     sent = group([own.s()]).delay()
     drain(app)
     meta = app.backend.get_task_meta(sent[0].id)
-    assert (meta["result"], meta["group_id"]) == ("early", sent.id)
+    assert (meta["result"], meta["group_id"]) == (sent.id, sent.id)
 
 
 def test_who_marks_a_part_of_a_workflow_is_told_that_nothing_follows_from_it(app, invert):

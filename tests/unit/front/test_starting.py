@@ -57,6 +57,18 @@ def test_a_producer_by_hand_is_taken_and_sends_over_the_shared_connection(app, p
     assert [message.properties for message in peek(app)] == [b"", b""]
 
 
+def test_what_is_taken_from_a_pool_serves_calls_and_checks_of_health(app, peek):
+    task = app.task(lambda: None, name="t")
+    with app.producer_pool.acquire(block=True) as producer:
+        task.apply_async(producer=producer)
+        assert not producer.connected
+    connection = app.pool.acquire().ensure_connection(max_retries=1)
+    task.apply_async(connection=connection)
+    app.pool.release(connection)
+    assert not connection.connected
+    assert len(peek(app)) == 2
+
+
 @pytest.mark.parametrize(
     ("name", "words"),
     [

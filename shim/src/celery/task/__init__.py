@@ -8,10 +8,11 @@ from celeriac import Task, chord, current_task, group, subtask
 from celeriac import shared_task as task
 from celery._submodules import submodule
 from celery._waiting import WAITING, missing
+from celery.task.sets import TaskSet
 
 current = current_task
 
-__all__ = ["Task", "chord", "current", "group", "subtask", "task"]
+__all__ = ["Task", "TaskSet", "chord", "current", "group", "subtask", "task"]
 
 
 class _Decorator(ModuleType):

@@ -1,6 +1,38 @@
-"""``from celery.task.sets import subtask``."""
+"""``from celery.task.sets import TaskSet, subtask``: groups, as programs for Celery 2 and 3 have them."""
 
+from collections.abc import Iterable
+from typing import Any
+
+from celeriac import Celeriac, group, subtask
 from celeriac import maybe_signature as maybe_subtask
-from celeriac import subtask
+from celery.result import TaskSetResult
 
-__all__ = ["maybe_subtask", "subtask"]
+__all__ = ["TaskSet", "maybe_subtask", "subtask"]
+
+
+class TaskSet(list[Any]):
+    """A list of signatures that is sent as a group."""
+
+    def __init__(self, tasks: Iterable[Any] | None = None, app: Celeriac | None = None) -> None:
+        super().__init__(tasks or ())
+        self.app = app
+
+    @property
+    def tasks(self) -> list[Any]:
+        """Itself."""
+        return self
+
+    @property
+    def total(self) -> int:
+        """How many there are."""
+        return len(self)
+
+    def apply_async(self, taskset_id: str | None = None, **options: Any) -> TaskSetResult:
+        """Send all of them; as `group.apply_async`."""
+        sent = group(self, app=self.app).apply_async(task_id=taskset_id, **options)
+        return TaskSetResult(sent.id, sent.results, app=self.app)
+
+    def apply(self, taskset_id: str | None = None) -> TaskSetResult:
+        """Run them in this process."""
+        done = group(self, app=self.app).apply(task_id=taskset_id)
+        return TaskSetResult(done.id, done.results, app=self.app)
