@@ -21,7 +21,7 @@ _LATER = {
 
 _INSTEAD = {
     "amqp": "use the settings task_queues and task_routes",
-    "loader": "settings are read by config_from_object(), modules of tasks are named by include",
+    "loader": "settings are read by config_from_object(), modules of tasks are named by include and imported by load_tasks()",
     "log": "use celeriac.utils.log, and the settings worker_log_format and worker_task_log_format",
     "select_queues": "name the queues when a worker is started: -Q, or worker_config(queues=...)",
     "subclass_with_self": "derive from the class itself, such as celeriac.AsyncResult, and hand it app=",

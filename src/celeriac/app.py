@@ -13,6 +13,7 @@ import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import datetime, timezone, tzinfo
 from typing import TYPE_CHECKING, Any
+from uuid import UUID
 
 from celeriac.absent import LacksSome
 from celeriac.canvas.making import SignsByName
@@ -255,9 +256,9 @@ class Celeriac(MakesTasks, SignsByName, SignsMessages, Starts, Connects, LacksSo
 
     # results
 
-    def AsyncResult(self, task_id: str, **kwargs: Any) -> Result[Any]:  # noqa: N802 - Celery's public name
+    def AsyncResult(self, id: str | UUID, **kwargs: Any) -> Result[Any]:  # noqa: A002, N802 - Celery's public names
         """The handle of a result."""
-        return Result(task_id, app=self, **kwargs)
+        return Result(id, app=self, **kwargs)
 
     def ResultSet(self, results: Iterable[ResultBase], **kwargs: Any) -> Results[Any]:  # noqa: N802 - Celery's public name
         """The handle of several results."""

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
+from uuid import UUID
 
 from celeriac.model.entities import Exchange, Queue
 from celeriac.model.message import Priority
@@ -35,7 +36,7 @@ def apply_async_signature(
     self: Calls[Any, R],
     args: Sequence[Any] | None = None,
     kwargs: Mapping[str, Any] | None = None,
-    task_id: str | None = None,
+    task_id: str | UUID | None = None,
     producer: Any = None,
     link: Any = None,
     link_error: Any = None,
@@ -75,7 +76,7 @@ def aapply_async_signature(
     self: Calls[Any, R],
     args: Sequence[Any] | None = None,
     kwargs: Mapping[str, Any] | None = None,
-    task_id: str | None = None,
+    task_id: str | UUID | None = None,
     producer: Any = None,
     link: Any = None,
     link_error: Any = None,

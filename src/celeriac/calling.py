@@ -7,7 +7,9 @@ the run it came from."""
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar, cast
+from uuid import UUID
 
 from celeriac.call_options import aapply_async_signature, apply_async_signature, signed_as
 from celeriac.core.prepare import prepare
@@ -54,7 +56,7 @@ class Calls(BoundTask, Generic[P, R]):
         self,
         args: Sequence[Any] | None = None,
         kwargs: Mapping[str, Any] | None = None,
-        task_id: str | None = None,
+        task_id: str | UUID | None = None,
         producer: Any = None,
         link: Any = None,
         link_error: Any = None,
@@ -63,7 +65,7 @@ class Calls(BoundTask, Generic[P, R]):
     ) -> AsyncResult[R]:
         """Send the task; return the handle of its result once the broker has it.
 
-        Options: countdown (seconds), eta (datetime), expires (seconds or datetime), priority (0 to 9, low, normal,
+        Options: countdown (seconds), eta (datetime), expires (seconds or datetime), priority (a number, low, normal,
         high), queue, exchange, routing_key, headers, ignore_result, time_limit, soft_time_limit, serializer,
         compression, retry, retry_policy, argsrepr, kwargsrepr, reply_to, root_id, parent_id, group_id, add_to_parent; a
         name that is none of ours becomes a property of the message.
@@ -85,6 +87,7 @@ class Calls(BoundTask, Generic[P, R]):
         if settled is None or settled.version != app.conf.version + app.sender.generation:
             settled = self.settled()
         if task_id is not None or link or link_error or shadow:
+            task_id = str(task_id) if isinstance(task_id, UUID) else task_id
             options.update(task_id=task_id, link=link, link_error=link_error, shadow=shadow)
         if settled.names_shadow and not shadow:
             options["shadow"] = self.shadow_name(args, kwargs, options)
@@ -92,6 +95,10 @@ class Calls(BoundTask, Generic[P, R]):
             notice_send()
         if settled.always_eager:
             return self.apply(args, kwargs, **options)
+        if settled.own_send_task:
+            if settled.models is not None:
+                args, kwargs = settled.models.plain(args, kwargs)
+            return app.send_task(self.name, args, kwargs, **options)
         message, retries, result = make_call(app, settled, args, kwargs, options, self)
         app.sender.send(message, retries)
         if get_current_run() is not None:
@@ -219,13 +226,25 @@ def adopt(result: ResultBase, settled: Settled, options: Mapping[str, Any]) -> N
         run.context.children.append(result)
 
 
-def make_follow_up(
+def make_follow_ups(
+    app: Celeriac, name: str, args: Sequence[Any], kwargs: Mapping[str, Any], options: dict[str, Any]
+) -> Sequence[Message]:
+    """The messages of a call that follows from the present run, for the worker to commit with the run's end: one, or what an
+    `apply_async` or `send_task` of the user's own makes of it. Raises as these do."""
+    task, run = app.tasks.get(name), get_current_run()
+    settled = settle_by_name(app, name) if task is None else task.settled()
+    is_own = settled.own_apply_async or settled.own_send_task
+    if not is_own or settled.always_eager or (run is not None and run.context.is_eager):
+        return (make_message(app, name, args, kwargs, options),)
+    send = partial(app.send_task, name) if task is None else task.apply_async
+    options["add_to_parent"] = False
+    return app.sender.withheld(lambda: send(args, dict(kwargs), **options))
+
+
+def make_message(
     app: Celeriac, name: str, args: Sequence[Any], kwargs: Mapping[str, Any], options: dict[str, Any]
 ) -> Message:
-    """The message of a call that follows from the present run, for the worker to commit with the run's end.
-
-    Raises as `Task.apply_async`, and nothing else.
-    """
+    """The message of a call by name; nothing is sent. Raises as `Task.apply_async`, and nothing else."""
     settled, task = settle_by_name(app, name), app.tasks.get(name)
     if task is not None and settled.names_shadow and not options.get("shadow"):
         options["shadow"] = task.shadow_name(args, kwargs, options)

@@ -19,7 +19,7 @@ from celeriac.core.prepare import prepare
 from celeriac.model import states
 from celeriac.model.call import RequestFields
 from celeriac.model.clock import SystemClock
-from celeriac.model.context import Place, Run, context_of, get_worker_run
+from celeriac.model.context import LINKS, Place, Run, amended, context_of, get_worker_run
 from celeriac.model.errors import EncodeError, Replaced
 from celeriac.model.ids import new_id
 from celeriac.model.joining import Header, Part, Whole
@@ -174,13 +174,15 @@ class _Session:
         workflow = read_workflow(self, self.tasks, run, fields) if fields.is_linked else None
 
         def seal(outcome: Outcome) -> Outcome:
+            nonlocal workflow
             sealed = self._sealed(outcome)
-            if workflow is None:
-                return sealed
-            if sealed.state == states.SUCCESS:
-                try:
+            try:
+                if not LINKS.isdisjoint(vars(context)):
+                    workflow = read_workflow(self, self.tasks, run, amended(fields, context))
+                if workflow is not None and sealed.state == states.SUCCESS:
                     workflow.succeed(sealed.value)
-                except Exception as error:  # noqa: BLE001 - what follows cannot be sent: the task has failed
+            except Exception as error:  # noqa: BLE001 - what follows cannot be sent: the task has failed
+                if sealed.state == states.SUCCESS:
                     sealed = raised_outcome(error, outcome.runtime_s)
             return sealed
 

@@ -10,9 +10,10 @@ from collections.abc import Callable, Iterable, Mapping
 from datetime import timezone, tzinfo
 from typing import Any
 
-from celeriac.catalogue import has_exchanges
+from celeriac.catalogue import has_exchanges, is_amqp
 from celeriac.core.route import Router
 from celeriac.model.errors import ImproperlyConfigured
+from celeriac.model.message import PRIORITY_MAX
 from celeriac.queues_of import make_entities
 from celeriac.settings import Settings
 from celeriac.settings_source import read_source, resolve
@@ -99,15 +100,19 @@ def _router(name: str) -> Any:
 
 def make_router(conf: Settings) -> Router:
     """Where calls go by these settings. Raises ImproperlyConfigured."""
-    return Router(
+    url = broker_url(conf, for_writing=True)
+    router = Router(
         resolved_routes(conf["task_routes"]),
         conf["task_queues"],
         conf["task_default_queue"],
         bool(conf["task_create_missing_queues"]),
         conf.derived(make_entities),
-        has_exchanges(broker_url(conf, for_writing=True)),
+        has_exchanges(url),
         conf["task_default_delivery_mode"],
     )
+    if is_amqp(url):
+        router.priority_max = PRIORITY_MAX
+    return router
 
 
 def zone_of(name: Any, utc: bool) -> tzinfo | None:

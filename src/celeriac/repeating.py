@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from celeriac.core.prepare import prepare_again
-from celeriac.model.context import get_current_run
+from celeriac.model.context import amended, get_current_run
 from celeriac.model.errors import EncodeError, Reject, Retry
 from celeriac.wire.saferepr import saferepr
 from celeriac.wire.serializers import by_content_type
@@ -36,6 +36,7 @@ def collect_retry(
         run = run.parent
     if run is None or fields is None:
         raise RuntimeError(f"{task.name}: retry() needs a run that a worker or apply() began")
+    fields = amended(fields, request)
     try:
         call = prepare_again(
             fields,

@@ -9,6 +9,7 @@ from typing import Any
 
 from celeriac.core.options import nearest
 from celeriac.model.errors import ImproperlyConfigured
+from celeriac.model.message import PRIORITY_MAX
 from celeriac.settings_table import OLD_NAMES, SETTINGS
 
 
@@ -21,7 +22,9 @@ def _is_whole(value: Any, least: int) -> bool:
 
 
 def _is_priority(value: Any) -> bool:
-    return value in {"low", "normal", "high"} if isinstance(value, str) else _is_whole(value, 0) and value <= 9
+    return (
+        value in {"low", "normal", "high"} if isinstance(value, str) else _is_whole(value, 0) and value <= PRIORITY_MAX
+    )
 
 
 def _is_seconds(value: Any) -> bool:
@@ -39,7 +42,7 @@ KINDS: dict[str, tuple[Callable[[Any], bool], str]] = {
     "count": (lambda value: _is_whole(value, 0), "a whole number from 0"),
     "positive": (lambda value: _is_whole(value, 1), "a whole number from 1"),
     "secs": (_is_seconds, "a number of seconds from 0, or a timedelta"),
-    "priority": (_is_priority, "a whole number from 0 to 9, or low, normal or high"),
+    "priority": (_is_priority, "a whole number from 0 to 9, or low, normal or high; on RabbitMQ numbers go up to 255"),
     "mode": (lambda value: value in (1, 2, "persistent", "transient"), "2 (persistent) or 1 (transient)"),
     "protocol": (lambda value: value in (1, 2), "2 or 1"),
     "text": (lambda value: isinstance(value, str) or callable(value), "a text"),

@@ -77,6 +77,9 @@ class Settled(Struct, frozen=True):
     always_eager: bool = False
     names_shadow: bool = False
     """True if the task's class has a `shadow_name` of its own."""
+    own_apply_async: bool = False
+    own_send_task: bool = False
+    """The same of the app's class. Both add headers, take locks and the like: no call may go past them."""
     trail: bool = True
     protocol: int = 2
     """Format of the messages."""
@@ -166,10 +169,16 @@ def _settle(app: Celeriac, name: str, task: Task[Any, Any] | None) -> Settled:
         models=models,
         always_eager=task is not None and bool(app.conf["task_always_eager"]),
         names_shadow=task is not None and type(task).shadow_name is not TaskOptions.shadow_name,
+        own_apply_async=_is_overridden(task, "apply_async"),
+        own_send_task=_is_overridden(app, "send_task"),
         trail=task is None or task.trail,
         protocol=protocol,
         from_settings={attribute: app.conf[setting] for attribute, setting in FROM_SETTINGS.items()},
     )
+
+
+def _is_overridden(owner: object, method: str) -> bool:
+    return sum(method in vars(cls) for cls in type(owner).__mro__) > 1
 
 
 def _plain_form(send: SendDefaults) -> PlainForm | None:

@@ -92,12 +92,7 @@ class BoundTask(TaskOptions):
         if given:
             from celeriac.annotating import annotate  # few programs ask for it
 
-            task = cast("Task[Any, Any]", self)
-            run = task.run
-            annotate(task, given)
-            if task.run != run and not self._calls_itself:
-                has_models = self._read_models is not None or self._models is not None
-                self._body = self._first_body(task.run) if has_models else task.run
+            annotate(cast("Task[Any, Any]", self), given)
             self._read_options()
 
     def _first_body(self, body: Callable[..., Any]) -> Callable[..., Any]:
@@ -165,7 +160,19 @@ class BoundTask(TaskOptions):
 
     def __setattr__(self, name: str, value: Any) -> None:
         object.__setattr__(self, name, value)
-        if name in TASK_OPTIONS:
+        self._changed(name)
+
+    def __delattr__(self, name: str) -> None:
+        object.__delattr__(self, name)  # which is how a mock takes its patch back
+        self._changed(name)
+
+    def _changed(self, name: str) -> None:
+        """Forget what was derived from this attribute."""
+        if name == "run" and self.__dict__.get("_calls_itself") is False:
+            run = cast("Task[Any, Any]", self).run
+            has_models = self._read_models is not None or self._models is not None
+            self._body = self._first_body(run) if has_models else run
+        elif name in TASK_OPTIONS:
             object.__setattr__(self, "_settled", None)
             object.__setattr__(self, "_policy", None)
         elif name in HOOKS:

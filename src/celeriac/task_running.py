@@ -141,7 +141,7 @@ class RunningTask(BoundTask):
     def update_state(
         self, task_id: str | None = None, state: str | None = None, meta: Any = None, **kwargs: Any
     ) -> None:
-        """Store a state of your own (by convention in capitals) with data, for those who watch the result.
+        """Store a state of your own (by convention in capitals; PROGRESS if none is named) with data, for those who watch the result.
 
         It is overwritten when the task ends; where results are disabled, nothing is stored. Raises BackendUnavailable, EncodeError.
         """
@@ -149,10 +149,8 @@ class RunningTask(BoundTask):
         target = task_id or request.id
         if target is None:
             raise RuntimeError(f"{self.name}: update_state() needs a task_id outside of a run")
-        if state is None:
-            raise TypeError("update_state() needs a state, such as 'PROGRESS'")
         self.app.backend.store_result(
-            target, meta, state, kwargs.get("traceback"), request if target == request.id else None
+            target, meta, state or "PROGRESS", kwargs.get("traceback"), request if target == request.id else None
         )
 
     def send_event(self, type_: str, retry: bool = True, retry_policy: Any = None, **fields: Any) -> None:

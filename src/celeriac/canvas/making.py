@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from inspect import Parameter
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar, cast, overload
 
-from celeriac.calling import make_follow_up
+from celeriac.calling import make_follow_ups
 from celeriac.canvas.binding import make_binder
 from celeriac.canvas.signature import Signature
 from celeriac.model.canvas import Leaf
@@ -173,11 +173,11 @@ class Signs(Generic[P, R]):
         """What makes plans of what follows; None if all of it travels in messages."""
         return make_binder(self.app, new_id)
 
-    def follow_up(
+    def follow_ups(
         self: Any, name: str, args: Sequence[Any], kwargs: Mapping[str, Any], options: dict[str, Any]
-    ) -> Message:
-        """The message of a call that follows from the present run. Raises as sending it would."""
-        return make_follow_up(self.app, name, args, kwargs, options)
+    ) -> Sequence[Message]:
+        """The messages of a call that follows from the present run. Raises as sending it would."""
+        return make_follow_ups(self.app, name, args, kwargs, options)
 
 
 _SEVERAL_KINDS = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)

@@ -7,7 +7,6 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from celeriac.calling import make_follow_up
 from celeriac.canvas.as_mapping import as_node
 from celeriac.canvas.binding import make_binder
 from celeriac.canvas.sending import sorted_starts
@@ -15,6 +14,7 @@ from celeriac.canvas.signature import Signature
 from celeriac.core.workflow.replacing import Standing, replacement
 from celeriac.core.workflow.start import as_part, freeze, options_of, part_ids
 from celeriac.model.call import RequestFields
+from celeriac.model.context import amended
 from celeriac.model.derived_ids import DerivedIds
 from celeriac.model.errors import ImproperlyConfigured, Replaced
 from celeriac.wire.signatures import node_of
@@ -37,11 +37,13 @@ def replace_task(task: Task[Any, Any], sig: Any) -> Any:
         return Signature.of(node, task.app).apply(throw=True).get()
     ids = DerivedIds(fields.id, f"REPLACED {fields.replaced_task_nesting}")
     binder = make_binder(task.app, DerivedIds(fields.id, f"REPLACED {fields.replaced_task_nesting} PLAN"))
-    sends, headers = sorted_starts(task.app, replacement(node, _standing(fields), ids, binder))
+    sends, headers = sorted_starts(task.app, replacement(node, _standing(amended(fields, request)), ids, binder))
     if headers and not request.is_eager and not task.app.watcher.can_join():
         task.app.watcher.joins()  # says what is missing
     messages = [
-        make_follow_up(task.app, send.leaf.task, send.leaf.args, send.leaf.kwargs, options_of(send)) for send in sends
+        message
+        for send in sends
+        for message in task.follow_ups(send.leaf.task, send.leaf.args, send.leaf.kwargs, options_of(send))
     ]
     if binder is not None and binder.pages:
         patiently(partial(task.plans().write, binder.pages))

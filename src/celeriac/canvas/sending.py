@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 from msgspec import Struct
 from msgspec.structs import replace
 
-from celeriac.calling import make_follow_up
+from celeriac.calling import make_message
 from celeriac.canvas.binding import make_binder, require_store, stores_plans
 from celeriac.canvas.handles import result_of
 from celeriac.core.prepare import check_apart
@@ -172,9 +172,7 @@ def apply_node(
     if handle is None:
         return None
     sends, headers = sorted_starts(app, starts(frozen, tuple(args), kwargs, without(options, *_OF_THE_WHOLE)))
-    messages = [
-        make_follow_up(app, send.leaf.task, send.leaf.args, send.leaf.kwargs, options_of(send)) for send in sends
-    ]
+    messages = [make_message(app, send.leaf.task, send.leaf.args, send.leaf.kwargs, options_of(send)) for send in sends]
     return result_of(handle, app, run_all_eagerly(app, messages, headers, throw))
 
 
@@ -187,7 +185,7 @@ def frozen_for(node: Node, app: Celeriac, options: Mapping[str, Any]) -> tuple[N
     try:
         ids = DerivedIds(new_id(), "SENT")
         whole = with_links(node, options)
-        has_chords = check(whole, is_told=not stores_plans(app))
+        has_chords = check(whole, app.router().priority_max, is_told=not stores_plans(app))
         return freeze(whole, ids, options.get("task_id"), app.watcher.address()), has_chords
     except RecursionError:
         raise EncodeError(E_NESTED) from None
@@ -229,7 +227,7 @@ long_chains = LongChains()
 """Those of this process."""
 
 
-def check(node: Node, *, is_told: bool) -> bool:
+def check(node: Node, priority_max: int, *, is_told: bool) -> bool:
     """Check the options of every part of a workflow: a mistake is the caller's, not of the worker whose turn it is. True if
     there is a chord in it. With `is_told` somebody is told what long chains cost.
 
@@ -237,7 +235,7 @@ def check(node: Node, *, is_told: bool) -> bool:
     """
     options = node.options
     if options:
-        check_apart(options, time.time())
+        check_apart(options, time.time(), priority_max)
         serializer, compression = options.get("serializer"), options.get("compression")
         if serializer is not None:
             serializer_named(serializer)
@@ -247,7 +245,7 @@ def check(node: Node, *, is_told: bool) -> bool:
         long_chains.look(node)
     parts = (*node.links, *node.errlinks) if isinstance(node, Leaf) else parts_of(node)
     is_chord = isinstance(node, Chord) and not is_empty(node.body)
-    return any([is_chord, *[check(part, is_told=is_told) for part in parts]])
+    return any([is_chord, *[check(part, priority_max, is_told=is_told) for part in parts]])
 
 
 def send_leaf(

@@ -44,7 +44,7 @@ _CALL_OPTIONS = ("queue", "exchange", "routing_key", "countdown", "eta", "expire
 @click.option("--countdown", type=float, metavar="SECONDS", help="Not before so many seconds have passed.")
 @click.option("--eta", type=fields.MOMENT, metavar="TIME", help="Not before then: 2030-01-01T08:00:00Z")
 @click.option("--expires", type=fields.SECONDS_OR_MOMENT, metavar="TIME", help="Not after then, or so many seconds.")
-@click.option("--priority", type=fields.IMPORTANCE, metavar="P", help="0 to 9 (larger first), high, normal, low.")
+@click.option("--priority", type=fields.IMPORTANCE, metavar="P", help="high, normal, low, or the broker's number.")
 @click.option("--serializer", metavar="NAME", help="json (default), or another that workers accept.")
 @click.option("--id", "task_id", metavar="ID", help="The task's id, in place of a new one.")
 @click.option("--wait", "wait_s", type=click.FloatRange(min=0), metavar="SECONDS", help="Wait so long for the result.")

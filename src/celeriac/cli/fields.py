@@ -13,6 +13,7 @@ import click
 
 from celeriac.cli.verb import DID_YOU_MEAN_CUTOFF
 from celeriac.model.errors import ImproperlyConfigured
+from celeriac.model.message import PRIORITY_MAX
 from celeriac.pool_options import pools_named
 
 if TYPE_CHECKING:
@@ -149,7 +150,7 @@ class Level(_ParamType):
 
 
 class Importance(_ParamType):
-    """A priority: 0 to 9, or a name."""
+    """A priority: a number, or a name."""
 
     name = "priority"
     _NAMES = ("high", "normal", "low")
@@ -159,11 +160,9 @@ class Importance(_ParamType):
         text = str(value).lower()
         if text in self._NAMES:
             return text
-        if text.isdigit() and int(text) <= 9:
+        if text.isdigit() and int(text) <= PRIORITY_MAX:
             return int(text)
-        raise _bad(
-            f"{value!r} is no priority: 0 to 9 (the larger goes first), or {', '.join(self._NAMES)}.", param, ctx
-        )
+        raise _bad(f"{value!r} is no priority: 0 to 9 (on RabbitMQ to 255), or {', '.join(self._NAMES)}.", param, ctx)
 
 
 class PoolNames(_ParamType):

@@ -11,6 +11,7 @@ from typing import Any
 from celeriac.model.canvas import NODES, listed
 from celeriac.model.errors import UnknownOption
 from celeriac.model.iso import parse_iso
+from celeriac.model.message import PRIORITY_MAX
 
 CALL_OPTIONS: frozenset[str] = frozenset(
     {
@@ -159,9 +160,8 @@ def drop_rivals(chosen: dict[str, Any], later: Mapping[str, Any]) -> None:
         if later.get("routing_key") is not None or later.get("exchange") is not None:
             chosen.pop("queue", None)
     elif later.get("exchange") is None:
-        chosen.pop("exchange", None)
-        chosen.pop("exchange_type", None)
-        chosen.pop("routing_key", None)
+        for name in ("exchange", "exchange_type", "routing_key"):
+            chosen.pop(name, None)
 
 
 def over(routed: Mapping[str, Any], options: Mapping[str, Any]) -> dict[str, Any]:
@@ -297,14 +297,17 @@ def _check_expires(name: str, value: Any) -> None:
         raise TypeError(f"{name}={value!r} is neither a number of seconds nor a datetime")
 
 
-def _check_priority(name: str, value: Any) -> None:
+def check_priority(name: str, value: Any, most: int = PRIORITY_MAX) -> None:
+    """Raise TypeError or ValueError for what is no priority on a broker whose numbers go up to `most`."""
     if isinstance(value, str):
         if value not in {"low", "normal", "high"}:
             raise ValueError(f"{name}={value!r} is none of 'low', 'normal', 'high'")
     elif not isinstance(value, int) or isinstance(value, bool):
         raise TypeError(f"{name}={value!r} is neither a whole number from 0 to 9 nor 'low', 'normal' or 'high'")
-    elif not 0 <= value <= 9:
-        raise ValueError(f"{name}={value} is out of 0 to 9; names mean the same on every broker: low, normal, high")
+    elif not 0 <= value <= most:
+        raise ValueError(
+            f"{name}={value} is out of 0 to {most}; names mean the same on every broker: low, normal, high"
+        )
 
 
 def _check_text(name: str, value: Any) -> None:
@@ -368,7 +371,7 @@ _CHECKS: Mapping[str, Callable[[str, Any], None]] = {
     "countdown": _check_countdown,
     "eta": _check_eta,
     "expires": _check_expires,
-    "priority": _check_priority,
+    "priority": check_priority,
     "exchange": _check_exchange,
     "exchange_type": _check_text,
     "delivery_mode": _check_delivery_mode,

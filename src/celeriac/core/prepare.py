@@ -11,7 +11,15 @@ from typing import Any
 
 from msgspec import Struct, structs
 
-from celeriac.core.options import CALL_OPTIONS, TRANSIENT, merge_options, over, properties_again, properties_of
+from celeriac.core.options import (
+    CALL_OPTIONS,
+    TRANSIENT,
+    check_priority,
+    merge_options,
+    over,
+    properties_again,
+    properties_of,
+)
 from celeriac.core.route import Address, Router, queue_name
 from celeriac.model.call import Call, RequestFields
 from celeriac.model.canvas import listed
@@ -73,17 +81,17 @@ def prepare(
 ) -> Call:
     """The call that these options mean, at POSIX time `now`, sent from within `parent` or from outside any task.
 
-    Raises UnknownOption for a name that must be a typo, TypeError and ValueError naming the option that is wrong,
-    QueueNotFound, NotImplementedError.
+    Raises UnknownOption for a typo, TypeError and ValueError naming a wrong option, QueueNotFound, NotImplementedError.
     """
     chosen = merge_options(defaults.options, options) if options else defaults.options
     get = chosen.get
     priority, root_id, parent_id = get("priority"), get("root_id"), get("parent_id")
     if parent is not None:
-        parent_id = parent_id or parent.id
-        root_id = root_id or parent.root_id or parent.id
+        parent_id, root_id = parent_id or parent.id, root_id or parent.root_id or parent.id
         if priority is None and defaults.inherit_priority:
             priority = (parent.delivery_info or _NONE).get("priority")
+    if priority:
+        check_priority("priority", priority, defaults.router.priority_max)
     address = defaults.router.address_of(chosen) if options else defaults.address
     links = _links(chosen) if options and not _OF_WORKFLOWS.isdisjoint(chosen) else _NO_LINKS
     return Call(
@@ -129,10 +137,11 @@ def _properties(chosen: Mapping[str, Any], is_transient: bool) -> Mapping[str, A
     return {**properties, "delivery_mode": TRANSIENT} if is_transient else properties
 
 
-def check_apart(options: Mapping[str, Any], now: float) -> None:
+def check_apart(options: Mapping[str, Any], now: float, priority_max: int) -> None:
     """Raise what `prepare` will for options of a call that somebody sends later, but for what that one's settings say."""
     merged = merge_options({}, options)
     countdown, expires, queue = merged.get("countdown"), merged.get("expires"), merged.get("queue")
+    check_priority("priority", merged.get("priority", 0), priority_max)
     if countdown:
         _after(now, countdown, "countdown")
     if isinstance(expires, timedelta):

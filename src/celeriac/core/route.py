@@ -49,6 +49,9 @@ class Router:
     :param delivery_mode: `task_default_delivery_mode`
     """
 
+    priority_max = 9
+    """The largest number that the broker takes for a priority."""
+
     def __init__(
         self,
         routes: Any,

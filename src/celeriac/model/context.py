@@ -14,6 +14,7 @@ from datetime import datetime
 from typing import Any
 
 from msgspec import Struct, field
+from msgspec.structs import replace
 
 from celeriac.model.call import Call, RequestFields, Signature
 from celeriac.model.message import Record
@@ -38,7 +39,7 @@ class Context:
     """`task.request`: the call that is being run, with Celery's attribute names.
 
     Headers that the caller gave are attributes too, unless a name of ours hides them. It is the run's own
-    copy: changing it changes nothing that was sent.
+    copy: changing it changes nothing that was sent, but what follows from this run (see `amended`).
     """
 
     id: str | None
@@ -201,6 +202,21 @@ def context_of(fields: RequestFields, policy: TaskPolicy, place: Place, redelive
     return context
 
 
+LINKS = frozenset({"chain", "callbacks", "errbacks"})
+"""What a run may change of what follows it. They are in `vars` of a context once they were read or set."""
+_AMENDED = LINKS | {"args", "kwargs", "headers", "retries"}
+_EMPTY: Mapping[str, Any] = {"args": (), "kwargs": {}, "headers": {}, "retries": 0}
+
+
+def amended(fields: RequestFields, context: Context) -> RequestFields:
+    """The message as its task has left it, with ``self.request.chain = None``, say: what follows goes by that, and so do a
+    repetition and a replacement."""
+    own = vars(context)
+    return replace(
+        fields, **{name: _EMPTY.get(name) if own[name] is None else own[name] for name in _AMENDED & own.keys()}
+    )
+
+
 def _iso(moment: datetime | None) -> str | None:
     return None if moment is None else moment.isoformat()
 
@@ -244,6 +260,10 @@ _FROM_MESSAGE: Mapping[str, Callable[[_Source], Any]] = {
     "called_directly": lambda _: False,
     "utc": lambda _: True,
     "children": lambda _: [],
+    # Copies: where a task spoils its own, those who wait behind it can still be told.
+    "chain": lambda source: source.fields.chain and list(source.fields.chain),
+    "callbacks": lambda source: source.fields.callbacks and list(source.fields.callbacks),
+    "errbacks": lambda source: source.fields.errbacks and list(source.fields.errbacks),
     "correlation_id": lambda source: source.fields.id,
     "eta": lambda source: _iso(source.fields.eta),
     "expires": lambda source: _iso(source.fields.expires),

@@ -16,6 +16,8 @@ from msgspec import Struct
 PriorityName = Literal["high", "normal", "low"]
 """Names mean the same on every broker; bare numbers keep each broker's own sense."""
 
+PRIORITY_MAX = 255
+"""On RabbitMQ; elsewhere numbers end at 9."""
 Priority = Union[int, PriorityName, None]
 """0 to 9, a name, or nothing. On the memory and SQLite brokers the larger number goes first and a
 message without a priority stands at ``normal``. On Redis, as Celery has it there, the smaller number

@@ -130,8 +130,10 @@ class Follows(CountsParts, Protocol):
         """Run the body as a plain function."""
         ...
 
-    def follow_up(self, name: str, args: Sequence[Any], kwargs: Mapping[str, Any], options: dict[str, Any]) -> Message:
-        """The message of a call of `name`, a task of the same app, that follows from the present run. Nothing is sent.
+    def follow_ups(
+        self, name: str, args: Sequence[Any], kwargs: Mapping[str, Any], options: dict[str, Any]
+    ) -> Sequence[Message]:
+        """The messages of a call of `name`, a task of the same app, that follows from the present run. Nothing is sent.
         Raises what sending it would raise."""
         ...
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Generator, Mapping
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from uuid import UUID
 
 from celeriac.core.options import require_text
 from celeriac.model import states
@@ -35,7 +36,7 @@ class AsyncResult(ResultLooks, Generic[R_co]):
 
     def __init__(
         self: AsyncResult[Any],  # so that a handle made of an id needs no annotation
-        id: str,  # noqa: A002 - Celery's public name
+        id: str | UUID,  # noqa: A002 - Celery's public name
         backend: Any = None,
         task_name: str | None = None,
         app: Celeriac | None = None,
@@ -43,8 +44,10 @@ class AsyncResult(ResultLooks, Generic[R_co]):
         ignored: bool = False,
         sent: bool = False,
     ) -> None:
-        if not isinstance(id, str) or not id:  # type: ignore[redundant-expr]
-            raise ValueError(f"AsyncResult needs the id of a task, not {id!r}")
+        if not isinstance(id, str) or not id:
+            if not isinstance(id, UUID):
+                raise ValueError(f"AsyncResult needs the id of a task, not {id!r}")
+            id = str(id)  # noqa: A001 - as above
         if not id.isascii():
             require_text("id", id)  # a store refuses it, and with it all that it is asked for in the same breath
         self.id = id

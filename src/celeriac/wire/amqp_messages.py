@@ -16,7 +16,7 @@ import msgspec
 from msgspec import UNSET, Meta, Struct, UnsetType, structs
 
 from celeriac.model.errors import BrokerRejected, DecodeError, EncodeError
-from celeriac.model.message import Message, Priority
+from celeriac.model.message import PRIORITY_MAX, Message, Priority
 from celeriac.wire.amqp.errors import ProtocolError
 from celeriac.wire.amqp.fields import SHORT_BYTES_MAX, encode_table
 from celeriac.wire.amqp.properties import Properties, decode_properties, encode_properties
@@ -29,7 +29,6 @@ from celeriac.wire.fields import UNREADABLE, decode_mapping
 from celeriac.wire.times import posix_of
 
 PERSISTENT = 2
-PRIORITY_MAX = 255
 _NAMES_MAX = 10
 """What names of priorities are measured by where a queue has no maximum of its own."""
 _DIGEST_CHARS = 24

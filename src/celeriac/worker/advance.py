@@ -235,14 +235,14 @@ class Workflow(Struct, eq=False):
                     raise NotImplementedError(E_CANNOT_JOIN)
                 headers.append(header_of(start, self.env.serializer, self.env.results.expires_s))
             else:
-                messages.append(self._message_of(start))
+                messages += self._encoded(start)
         self.headers += headers
         return messages
 
-    def _message_of(self, send: Send) -> Message:
+    def _encoded(self, send: Send) -> Sequence[Message]:
         leaf = send.leaf
         try:
-            return self.run.task.follow_up(leaf.task, leaf.args, leaf.kwargs, options_of(send))
+            return self.run.task.follow_ups(leaf.task, leaf.args, leaf.kwargs, options_of(send))
         except Exception as exc:
             cls = EncodeError if isinstance(exc, EncodeError) else CeleriacError
             raise cls(f"{leaf.task}, which follows, cannot be sent: {text_of(exc)}") from exc

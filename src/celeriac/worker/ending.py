@@ -15,7 +15,7 @@ from msgspec import Struct, field
 from celeriac.core.execute import raised_outcome, release
 from celeriac.model import states
 from celeriac.model.call import RequestFields
-from celeriac.model.context import Run, Started, get_current_run
+from celeriac.model.context import LINKS, Run, Started, amended, get_current_run
 from celeriac.model.errors import BackendError, BackendUnavailable, EncodeError, ImproperlyConfigured, Reject, Replaced
 from celeriac.model.message import Ack, Bury, Message, Record, Release, Verdict
 from celeriac.model.policy import TaskPolicy
@@ -25,7 +25,7 @@ from celeriac.wire.protocol2 import encode_call
 from celeriac.wire.records import Extended, RecordHead, encode_state, encode_success
 from celeriac.wire.saferepr import saferepr
 from celeriac.worker import task_log
-from celeriac.worker.advance import Workflow
+from celeriac.worker.advance import Workflow, read_workflow
 from celeriac.worker.env import Env
 from celeriac.worker.failures import failure_record, require_fit
 from celeriac.worker.joining import patiently
@@ -69,6 +69,8 @@ class Ending(Struct, eq=False):
             outcome = broken_off(outcome, self.run.ended_by)
         if self.run.retry_calls:
             outcome = self._encode_retries(outcome)
+        if not LINKS.isdisjoint(self.run.context.__dict__):
+            outcome = self._relinked(outcome)
         workflow = self.workflow
         if workflow is not None:  # first of all: what follows is in the record as children, and may fail the run
             outcome = self._followed(workflow, outcome)
@@ -93,6 +95,17 @@ class Ending(Struct, eq=False):
             self.store_error(outcome, states.FAILURE)
         elif state in (states.FAILURE, states.RETRY):
             self.store_error(outcome, state)
+        return outcome
+
+    def _relinked(self, outcome: Outcome) -> Outcome:
+        """Read what follows anew: the task may have changed it. What cannot be understood makes a success a failure."""
+        tasks = self.env.tasks if self.workflow is None else self.workflow.tasks
+        try:
+            fields = amended(self.fields, self.run.context)
+            self.workflow = read_workflow(self.env, tasks, self.run, fields, is_patient=True)
+        except Exception as error:  # noqa: BLE001 - it may have put anything there
+            if outcome.state == states.SUCCESS:
+                return raised_outcome(error, outcome.runtime_s)
         return outcome
 
     def _followed(self, workflow: Workflow, outcome: Outcome) -> Outcome:

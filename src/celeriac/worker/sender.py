@@ -244,6 +244,17 @@ class Sender:
         await self.asend_batch(batch)
         return made
 
+    def withheld(self, call: Callable[[], object]) -> list[Message]:
+        """What `call` sends, of which nothing is published. Raises what it raises."""
+        batch = Batch(self, _batch.get())
+        token = _batch.set(batch)
+        try:
+            call()
+        finally:
+            _batch.reset(token)
+            messages = batch.end()
+        return messages
+
     def _make_door(self) -> Door:
         from celeriac.worker.door import Door  # brings asyncio
 

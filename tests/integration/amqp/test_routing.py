@@ -106,6 +106,15 @@ def test_larger_priorities_are_taken_first_and_names_mean_the_same_everywhere(ap
     assert [each.message.task for each in taken(taker, "ranked", 5)] == ["high", "eight", "three", "low", "none"]
 
 
+def test_numbers_go_as_far_as_the_queue_was_declared_for(app: Celeriac, rabbit_vhost: Vhost):
+    app.conf.task_queues = [Queue("fine", max_priority=20)]
+    for priority in (9, 20, 10):
+        app.send_task("t", queue="fine", priority=priority)
+    with pytest.raises(BrokerRejected, match="from 0 to 20"):
+        app.send_task("t", queue="fine", priority=21)
+    assert [each.properties["priority"] for each in rabbit_vhost.take("fine")] == [20, 10, 9]
+
+
 def test_transient_tasks_are_marked_as_such(app: Celeriac, rabbit_vhost: Vhost):
     app.send_task("kept")
     app.send_task("not-kept", delivery_mode="transient")

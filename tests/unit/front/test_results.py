@@ -301,14 +301,14 @@ def test_without_a_backend_results_say_what_to_do():
     app.close()
 
 
-def test_update_state_needs_a_state_and_an_id(app):
+def test_update_state_needs_an_id_and_without_a_state_tells_progress(app):
     @app.task(bind=True)
     def me(self): ...
 
     with pytest.raises(RuntimeError, match="needs a task_id"):
         me.update_state(state="X")
-    with pytest.raises(TypeError, match="needs a state"):
-        me.update_state("some-id")
+    me.update_state("some-id", meta=1)
+    assert app.AsyncResult("some-id").state == "PROGRESS"
     me.update_state("some-id", "X", {"a": 1})
     assert (app.AsyncResult("some-id").state, app.AsyncResult("some-id").info) == ("X", {"a": 1})
 

@@ -203,7 +203,7 @@ def test_a_far_name_is_the_users_own():
         ("worker_concurrency", -1, "a whole number from 0"),
         ("worker_lease_s", "6", "a number of seconds from 0"),
         ("accept_content", "json", r"a list or tuple of texts; write \['json'\]"),
-        ("task_default_priority", 10, "0 to 9, or low, normal or high"),
+        ("task_default_priority", 256, "0 to 9, or low, normal or high"),
         ("task_unknown", "explode", "none of park, fail"),
         ("broker_transport_options", [1], "a mapping"),
         ("task_crash_limit", 0, "a whole number from 1"),

@@ -4,7 +4,9 @@ import inspect
 import pickle
 import sys
 import types
+from unittest import mock
 from unittest.mock import patch
+from uuid import UUID
 
 import pytest
 
@@ -64,8 +66,8 @@ def test_a_mistyped_task_option_is_refused_and_an_unknown_one_is_an_attribute(ap
 
 
 def test_a_wrong_task_option_is_refused_where_the_task_is_made(app):
-    with pytest.raises(ValueError, match=r"task front\.bad: priority=11"):
-        app.task(name="front.bad", priority=11)(lambda: None)
+    with pytest.raises(ValueError, match=r"task front\.bad: priority=256"):
+        app.task(name="front.bad", priority=256)(lambda: None)
 
 
 def test_an_option_that_comes_later_is_said(app):
@@ -407,3 +409,36 @@ def test_an_attribute_that_a_task_lacks_is_named(app):
     task = app.task(name="plain")(lambda: None)
     with pytest.raises(AttributeError, match="no attribute 'nothing'"):
         _ = task.nothing
+
+
+def test_a_priority_that_only_rabbitmq_has_is_refused_at_the_call_wherever_it_was_said(app, peek):
+    own, plain = app.task(lambda: None, name="own", priority=11), app.task(lambda: None, name="plain")
+    for send in (own.delay, (plain.si() | plain.si().set(priority=11)).delay):
+        with pytest.raises(ValueError, match="priority=11 is out of 0 to 9"):
+            send()
+    app.conf.task_default_priority = 10
+    with pytest.raises(ValueError, match="priority=10 is out of 0 to 9"):
+        plain.delay()
+    assert peek(app) == []
+
+
+def test_a_body_that_a_test_has_patched_is_what_runs_until_the_patch_is_taken_back(app):
+    task = app.task(lambda: "charged", name="charge")
+    with mock.patch.object(task, "run", return_value="pretended"):
+        assert task.apply().get() == "pretended"
+    assert task.apply().get() == "charged"
+
+
+def test_an_option_that_a_test_has_patched_is_as_before_when_the_patch_is_taken_back(app, peek):
+    task = app.task(lambda: None, name="t", queue="usual")
+    with mock.patch.object(task, "queue", "patched"):
+        task.delay()
+    task.delay()
+    assert (len(peek(app, "patched")), len(peek(app, "usual"))) == (1, 1)
+
+
+def test_a_uuid_stands_for_its_text_as_the_id_of_a_task(app, drain):
+    given = UUID(int=7)
+    assert app.task(lambda: 1, name="t").apply_async(task_id=given).id == str(given)
+    drain(app)
+    assert app.AsyncResult(id=given).get(timeout=1) == 1
