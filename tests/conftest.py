@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import signal
 from collections.abc import Callable
 from typing import Any
 
@@ -39,6 +40,9 @@ __all__ = [
     "sentinels",
     "wait_eventually",
 ]
+
+# A shell starts `make test &` deaf to Ctrl-C, and the programs that tests interrupt would inherit that.
+signal.signal(signal.SIGINT, signal.default_int_handler)
 
 # Before the first test helper that imports it: the suites that others may run are in there.
 pytest.register_assert_rewrite("celeriac.testing")
