@@ -17,7 +17,7 @@ from celeriac.model.call import Call
 from celeriac.model.clock import CallersClock
 from celeriac.model.context import get_current_run, get_worker_run
 from celeriac.model.errors import EncodeError
-from celeriac.model.ids import new_id
+from celeriac.model.ids import as_text, new_id
 from celeriac.model.message import Message
 from celeriac.model.shield import shield
 from celeriac.on_loops import notice, notice_send, run_beside
@@ -87,8 +87,7 @@ class Calls(BoundTask, Generic[P, R]):
         if settled is None or settled.version != app.conf.version + app.sender.generation:
             settled = self.settled()
         if task_id is not None or link or link_error or shadow:
-            task_id = str(task_id) if isinstance(task_id, UUID) else task_id
-            options.update(task_id=task_id, link=link, link_error=link_error, shadow=shadow)
+            options.update(task_id=as_text(task_id), link=link, link_error=link_error, shadow=shadow)
         if settled.names_shadow and not shadow:
             options["shadow"] = self.shadow_name(args, kwargs, options)
         if notice.is_on:

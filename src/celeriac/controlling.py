@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from celeriac.control.asking import Answers, Voice, ask, tell
 from celeriac.control.words import Reply, Request
+from celeriac.model.ids import one_or_many
 from celeriac.model.ports import BrokerAdmin, Bus
 from celeriac.revocation import revoke_marked, revoke_requests, voice_of
 
@@ -108,7 +109,7 @@ class Control:
         told at once. Where there is no store for it (RabbitMQ without `state_backend`), those nodes remember it that are
         told, as long as they live.
         """
-        ids = [task_id] if isinstance(task_id, str) else list(task_id)
+        ids = one_or_many(task_id)
         replies: list[dict[str, Any]] = []
 
         def spread() -> None:

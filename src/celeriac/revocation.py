@@ -13,6 +13,7 @@ from celeriac.control.asking import Voice, tell
 from celeriac.control.words import CONTROL_NAME, Request
 from celeriac.model import states
 from celeriac.model.errors import TaskRevokedError
+from celeriac.model.ids import one_or_many
 from celeriac.model.ports import Broker, BrokerAdmin, Bus
 from celeriac.model.process_signals import signal_number
 from celeriac.storing import head_of
@@ -38,7 +39,7 @@ def revoke_tasks(app: Celeriac, task_id: str | Sequence[str], terminate: bool, s
     Raises what `revoke_marked` raises.
     """
     broker: object = app.sender.broker()
-    ids = [task_id] if isinstance(task_id, str) else list(task_id)
+    ids = one_or_many(task_id)
 
     def spread() -> None:
         if isinstance(broker, Bus):

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from celeriac.calling import adopt, make_call
 from celeriac.model.errors import AlwaysEagerIgnored
+from celeriac.model.ids import as_text
 from celeriac.on_loops import notice
 from celeriac.result import AsyncResult
 from celeriac.settled import settle_by_name
@@ -36,6 +37,8 @@ def send_by_name(
         raise TypeError(f"kwargs of {name} must be a mapping, not {kwargs!r}")
     if notice.is_on:
         notice.warn("calls of send_task()", "await asend_task()")
+    if "task_id" in options:
+        options["task_id"] = as_text(options["task_id"])
     settled = settle_by_name(app, name)
     message, retries, result = make_call(app, settled, args or (), kwargs or {}, options, app.tasks.get(name))
     app.sender.send(message, retries)

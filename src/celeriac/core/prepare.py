@@ -102,7 +102,7 @@ def prepare(
         kwargs=kwargs,
         eta=_eta(get("countdown"), get("eta"), now, defaults.zone),
         expires=_expires(get("expires"), now, defaults.zone),
-        priority=priority,
+        priority=int(priority) if isinstance(priority, int) else priority,  # of an IntEnum
         serializer=get("serializer", "json"),
         compression=get("compression"),
         retries=get("retries", 0),

@@ -22,7 +22,7 @@ def queue_name(value: Any, where: str) -> str:
     if not isinstance(name, str) or not name:
         raise TypeError(f"{where}: {value!r} is no queue; give its name")
     require_text(where, name)
-    return name
+    return str.__str__(name)  # a member of an enumeration would go into the names of keys as "Queues.MAIL"
 
 
 class Address(NamedTuple):

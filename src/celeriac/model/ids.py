@@ -7,6 +7,8 @@ import os
 import threading
 import time
 import uuid
+from collections.abc import Iterable
+from typing import Any
 
 _TICKS_PER_MS = 4096
 _RANDOM_DIGITS = 15
@@ -65,3 +67,13 @@ if hasattr(os, "register_at_fork"):
 def random_id() -> str:
     """A random id (UUID version 4), for names that must not tell the time."""
     return str(uuid.uuid4())
+
+
+def as_text(given: Any) -> Any:
+    """An id that somebody gave, with a UUID as its text: web frameworks and databases hand them out so."""
+    return str(given) if isinstance(given, uuid.UUID) else given
+
+
+def one_or_many(given: str | uuid.UUID | Iterable[str | uuid.UUID]) -> list[str]:
+    """One id or several, as texts."""
+    return [as_text(each) for each in ([given] if isinstance(given, (str, uuid.UUID)) else given)]

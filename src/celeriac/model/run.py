@@ -50,6 +50,11 @@ class ExceptionInfo:
         """The live traceback, as long as the hooks run; it is released after them."""
         return self.exception.__traceback__
 
+    @property
+    def exc_info(self) -> tuple[Any, BaseException, TracebackType | None]:
+        """Class, exception and `tb`, as ``logger.error(..., exc_info=...)`` takes them."""
+        return self.type, self.exception, self.tb
+
     def __str__(self) -> str:
         return self.traceback
 

@@ -67,6 +67,7 @@ def test_hooks_of_a_failure_see_the_exception_and_its_traceback():
     assert (name, seen, einfo.exception, einfo.type) == ("on_failure", error, error, ValueError)
     assert "in body" in str(einfo)
     assert einfo.tb is not None
+    assert einfo.exc_info == (ValueError, error, einfo.tb)
     assert task.calls[3] == ("after_return", "FAILURE", None)
 
 

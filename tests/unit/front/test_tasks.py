@@ -4,6 +4,7 @@ import inspect
 import pickle
 import sys
 import types
+from enum import Enum, IntEnum
 from unittest import mock
 from unittest.mock import patch
 from uuid import UUID
@@ -442,3 +443,12 @@ def test_a_uuid_stands_for_its_text_as_the_id_of_a_task(app, drain):
     assert app.task(lambda: 1, name="t").apply_async(task_id=given).id == str(given)
     drain(app)
     assert app.AsyncResult(id=given).get(timeout=1) == 1
+    other = app.send_task("t", task_id=UUID(int=8))
+    app.control.revoke(UUID(int=8))
+    assert other.state == "REVOKED"
+
+
+def test_members_of_enumerations_stand_for_their_values_as_queue_and_priority(app, peek):
+    queue, urgency = Enum("Queues", {"MAIL": "mail"}, type=str), IntEnum("Urgency", {"NOW": 7})
+    app.send_task("t", queue=queue.MAIL, priority=urgency.NOW)
+    assert [(f"{message.queue}", message.priority) for message in peek(app, "mail")] == [("mail", 7)]
