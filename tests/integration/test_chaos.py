@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import shlex
+import shutil
 import signal
 import sqlite3
 import subprocess
@@ -16,6 +17,7 @@ from typing import Any
 
 import pytest
 
+from celeriac.testing.chaos import Plan, Progress, run
 from celeriac.testing.chaos_cast import Cast, Scene
 from integration.worker.conftest import SCALE, eventually
 from servers.redis import RedisServer
@@ -269,3 +271,12 @@ def test_broken_workers_are_found_out_on_redis(tmp_path: Path, make_redis: Calla
     assert found("forgets_results_on_redis", "lost")
     # Some kill must fall into the moment between the two steps.
     assert any(found("stores_before_it_acknowledges_on_redis", "doubled") for _ in range(4))
+
+
+def test_with_a_backlog_no_more_is_sent_than_there_is_room_for() -> None:
+    seen: list[Progress] = []
+    outcome = run(Plan(tasks=200, workers=1, task_s=0.001, kill_each_s=3600, backlog=50), seen.append)
+    shutil.rmtree(outcome.folder)  # kept, since nothing is proven without a kill
+    assert outcome.report.succeeded == 200
+    assert max(each.sent - each.done for each in seen) <= 50
+    assert {each.sent for each in seen} - {0, 200}

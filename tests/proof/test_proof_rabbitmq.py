@@ -125,6 +125,7 @@ def test_a_kill_each_second_loses_nothing(rabbit_vhost: Vhost, kind: str, pool: 
         workers=workers,
         pool=pool,
         kill_each_s=1.0,
+        backlog=1_000,  # what was interrupted waits behind it
         recovery_max_s=10.0 * SCALE,
         seed=229,
         settings={"task_default_queue_type": kind},

@@ -70,6 +70,8 @@ class Plan(Struct, frozen=True):
     kill_each_s: float = 1.0
     task_s: float = 0.01
     """Runs last this long on average, from nothing to twice that."""
+    backlog: int | None = None
+    """At most so many tasks are sent and not done; None: all are sent at once."""
     recovery_max_s: float = 10.0
     patience_s: float = 60.0
     seed: int = 0
@@ -195,6 +197,8 @@ class _Proof:
                     moved_at = now
                 self._watch(Progress(sender.sent, done, plan.tasks, len(cast.kills), now - self._began_at))
                 still_s = now - moved_at
+                # What is lost is never done, and must not keep the others from being sent.
+                sender.done = max(sender.done, sender.sent if still_s > _STILL_S and not self._book.waiting() else done)
                 if sender.finished() and (done >= plan.tasks or still_s > _STILL_S) and self._book.waiting() == 0:
                     return
                 if still_s > plan.patience_s:
@@ -308,21 +312,25 @@ class _Sender(threading.Thread):
         self._chance = random.Random(seed)
         self._stopping = threading.Event()
         self._error: BaseException | None = None
+        self._backlog = plan.backlog or len(ids)
         self.sent = 0
+        self.done = 0
+        """So many take no room in the backlog any more."""
         self.start()
 
     def run(self) -> None:
         """Until all are sent, or told to stop."""
         try:
             tasks = [self._app.tasks[name] for name in self._names]
-            for start in range(0, len(self._ids), _BATCH):
+            while self.sent < len(self._ids) and not self._stopping.is_set():
+                end = min(self.sent + _BATCH, self.done + self._backlog, len(self._ids))
+                if end == self.sent:
+                    self._stopping.wait(_LOOK_S)
                 with self._app.batch():
-                    for number, task_id in enumerate(self._ids[start : start + _BATCH]):
+                    for number, task_id in enumerate(self._ids[self.sent : end], self.sent):
                         seconds = round(self._chance.uniform(0.0, 2 * self._task_s), 6)
                         tasks[number % len(tasks)].apply_async((seconds,), task_id=task_id, reply_to=self._reply_to)
-                self.sent = min(start + _BATCH, len(self._ids))
-                if self._stopping.is_set():
-                    return
+                self.sent = end
         except BaseException as exc:
             self._error = exc
 

@@ -10,7 +10,7 @@ from celeriac.testing.proxy import FaultyProxy
 from integration.worker.conftest import folder, jobs
 from proof import links
 from proof.rabbit import RabbitLedger
-from proof.stage import Stage, empty_stage, ledger, on_rabbitmq_with_redis, on_rabbitmq_with_rpc
+from proof.stage import Stage, empty_stage, ledger, on_rabbitmq, on_rabbitmq_with_redis, on_rabbitmq_with_rpc
 
 __all__ = ["empty_stage", "folder", "jobs", "ledger"]
 
@@ -22,9 +22,9 @@ def proxy(ledger: RabbitLedger) -> Iterator[FaultyProxy]:
         yield made
 
 
-@on_rabbitmq_with_rpc
+@on_rabbitmq
 def test_faults_of_every_kind_of_link_and_server_lose_nothing_and_work_is_taken_up(stage: Stage, proxy: FaultyProxy):
-    links.faults_of_the_link_lose_nothing(stage, proxy, faults=5, longest_s=3.0, seed=21)
+    links.faults_of_the_link_lose_nothing(stage, proxy, faults=20, longest_s=3.0, seed=21)
 
 
 @on_rabbitmq_with_rpc
@@ -42,7 +42,7 @@ def test_a_cut_between_the_end_of_a_task_and_its_acknowledgement_counts_once(sta
     links.a_cut_between_the_end_of_a_task_and_its_acknowledgement_counts_once(stage, proxy, rounds=4)
 
 
-@on_rabbitmq_with_rpc
+@on_rabbitmq
 def test_every_wait_ends_while_connections_are_dropped_at_random(stage: Stage, proxy: FaultyProxy):
     links.every_wait_ends(stage, proxy, waits=200, threads=8, seed=23)
 

@@ -26,7 +26,7 @@ def proxy(ledger: RedisLedger) -> Iterator[FaultyProxy]:
 
 
 def test_faults_of_every_kind_of_link_and_server_lose_nothing_and_work_is_taken_up(stage: Stage, proxy: FaultyProxy):
-    links.faults_of_the_link_lose_nothing(stage, proxy, faults=10, longest_s=3.0, seed=21)
+    links.faults_of_the_link_lose_nothing(stage, proxy, faults=20, longest_s=3.0, seed=21)
 
 
 def test_sending_to_a_dead_server_fails_in_time_every_time(stage: Stage):
