@@ -99,7 +99,7 @@ class Feed:
 class Subscription:
     """One consumer of a feed. Its window counts its own deliveries alone, so a larger one begins anew."""
 
-    __slots__ = ("began_at", "feed", "out", "tag", "window")
+    __slots__ = ("began_at", "feed", "is_confirmed", "out", "tag", "window")
 
     def __init__(self, feed: Feed, tag: str, window: int, began_at: float) -> None:
         self.feed = feed
@@ -107,6 +107,8 @@ class Subscription:
         self.window = window
         self.out = 0
         self.began_at = began_at
+        self.is_confirmed = False
+        """The server has said that it stands. One that is cancelled before makes RabbitMQ end the connection."""
 
 
 class Lane:
@@ -207,6 +209,8 @@ class Held(Struct, gc=False, eq=False):
     """As the marks of the copy that is held now have it."""
     copy: str = ""
     """The name of a copy that is on its way to the hold queue; empty if none is."""
+    copied_at: float = 0.0
+    """Monotonic; when the server confirmed that copy."""
     is_secured: bool = False
     """A suspect, which is marked as running before it runs."""
     awaits_copy: bool = False

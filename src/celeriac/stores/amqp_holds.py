@@ -19,6 +19,7 @@ from celeriac.stores.amqp_held import Feed, Held, Lane, Subscription, Table
 from celeriac.stores.amqp_link import AmqpLink
 from celeriac.stores.amqp_sort import Sorter
 from celeriac.stores.amqp_steps import DeclareQueue
+from celeriac.stores.amqp_window import WINDOW_MAX
 from celeriac.stores.faults import StoreFault, StoreMisconfigured, StoreUnavailable
 from celeriac.wire.amqp import methods, replies
 
@@ -184,8 +185,9 @@ class Holds:
             lane.subs[sub.tag] = sub
             feed.sub = sub
             feed.epoch = lane.channel.epoch
+        # To a quorum queue "no bound" is 2,000, and what it kept back would outlive its time there.
         lane.channel.send(
-            methods.basic_qos(number, 0) + methods.basic_consume(number, feed.source, sub.tag, nowait=True)
+            methods.basic_qos(number, WINDOW_MAX) + methods.basic_consume(number, feed.source, sub.tag, nowait=True)
         )
 
     def resume(self) -> None:

@@ -20,7 +20,7 @@ from celeriac.stores.amqp_held import Feed, Held, Lane, Subscription, Table, ack
 from celeriac.stores.amqp_link import AmqpLink
 from celeriac.stores.amqp_sort import Sorter
 from celeriac.stores.amqp_topology import Topology
-from celeriac.stores.amqp_window import first_window, grown_window
+from celeriac.stores.amqp_window import first_window, grown_window, may_subscribe
 from celeriac.stores.faults import StoreFault, StoreMisconfigured, StoreUnavailable
 from celeriac.wire.amqp import methods, replies
 
@@ -62,6 +62,7 @@ class Intake:
         """What is here, up to `wish`; for what is missing, or for `subscribe_for` if that is more, there are consumers
         and room for it from now on. Raises StoreFault."""
         with self._table.lock:
+            self._sorter.wish = max(wish, 1)
             self.absorb()
             got = self._pop(queues, wish)
             plan = self._plan(queues, max(wish - len(got), subscribe_for))
@@ -129,6 +130,7 @@ class Intake:
                 held = ready.popleft()
                 held.is_given = True
                 got.append(held)
+        sorter.make_room()
         return got
 
     # ---------------------------------------------------------------- subscribing
@@ -147,15 +149,25 @@ class Intake:
             if queue in self.paused or feed.is_changing:
                 continue
             if sub is None:
-                if now >= feed.retry_at:
+                if now >= feed.retry_at and self._has_room(feed, is_quick=False):
                     feed.is_changing = True
                     plan.append((feed, first_window(wish, len(queues))))
             elif sub.out >= sub.window and not feed.ready:
-                window = grown_window(sub.window, sub.out, feed.out, wish, now - sub.began_at < _QUICK_S)
-                if window is not None:
+                is_quick = now - sub.began_at < _QUICK_S
+                window = grown_window(sub.window, sub.out, feed.out, wish, is_quick)
+                if window is not None and self._has_room(feed, is_quick):
                     feed.is_changing = True
                     plan.append((feed, window))
         return plan
+
+    def _has_room(self, feed: Feed, is_quick: bool) -> bool:
+        """Whether more may come, beside what is here and cannot be taken yet."""
+        wall = time.time()
+        untaken = sum(
+            not held.is_given and held.sub.feed.queue == feed.queue and (held.message.eta_at or 0.0) <= wall
+            for held in self._table.held.values()
+        )
+        return may_subscribe(untaken, len(self._sorter.to_do), is_quick)
 
     def _subscribe(self, plan: Sequence[tuple[Feed, int]]) -> None:
         """Raises StoreUnavailable; what the server refuses, if there is no other queue to consume."""
@@ -222,6 +234,7 @@ class Intake:
             if old is None:
                 # The channel answers the one and the queue the other, so no more than these two keep their order.
                 lane.channel.calls([(qos, replies.BASIC_QOS_OK), (consume, replies.BASIC_CONSUME_OK)])
+                sub.is_confirmed = True
             else:
                 # It was answered, since it has brought all that it may. A node does not stand still for the next answer.
                 lane.channel.send(qos + consume, None, (Awaited(replies.BASIC_QOS_OK),))
@@ -247,15 +260,16 @@ class Intake:
                 for queue, feed in self.feeds.items()
                 if (queues is None and _may_bring_more(feed)) or queue in (queues or ())
             ]
-            over = [(feed.lane, feed.sub) for feed in feeds]
-            for feed in feeds:
-                feed.sub = None
+            # One of which the server has said nothing yet ends the next time.
+            over = [(feed.lane, feed.sub) for feed in feeds if feed.sub and (feed.sub.is_confirmed or feed.sub.out)]
+            for _, sub in over:
+                sub.feed.sub = None
         for lane, sub in over:
-            if lane is not None and sub is not None and lane.channel.is_open:
+            if lane is not None and lane.channel.is_open:
                 lane.channel.send(methods.basic_cancel(lane.channel.number, sub.tag, nowait=True))
         with self._table.lock:
             self.absorb()
-            surplus: list[Held] = []
+            surplus = self._sorter.take_suspects({feed.queue for feed in feeds})
             for feed in feeds:
                 surplus += feed.ready
                 feed.ready.clear()

@@ -222,6 +222,7 @@ class NodeSide:
 
     def _ask(self) -> None:
         self._relay.ask_again()
+        self._relay.secure_again()
         self._relay.work()
 
     def _come_back(self) -> None:
@@ -239,6 +240,7 @@ class NodeSide:
         with self._table.lock:
             self._intake.absorb()
             self._relay.holds.absorb()
+            self._sorter.make_room()
         self._intake.finish()
         for lane in (*self._intake.lanes, self._relay.holds.lane):
             if lane is not None:
@@ -272,7 +274,9 @@ class NodeSide:
     def _hand_back(self) -> float:
         """What nobody takes goes back, and no more comes, since others may be free; when to look again."""
         intake = self._intake
-        strays = [queue for queue, feed in list(intake.feeds.items()) if feed.ready and queue not in self.queues]
+        strays = [
+            queue for queue, feed in list(intake.feeds.items()) if (feed.ready or feed.sub) and queue not in self.queues
+        ]
         if strays:
             # It was on its way when its queue was given up.
             self._settler.hand_back(intake.take_surplus(strays))

@@ -34,6 +34,7 @@ log = logging.getLogger("celeriac.amqp")
 _BATCH = 200
 _STUCK = {"action": "amqp_not_copied"}
 _COPY_S = 2.0
+_LATE_S = 10.0
 _DEAD_S = 1.5
 """Who has not come back to its hold queue so long after others got what was in it is dead."""
 _COPY_LOOK_S = 0.05
@@ -63,6 +64,8 @@ class Relay:
         self._working = threading.RLock()
         self._batch = _BATCH
         self._asking: AmqpChannel | None = None
+        self.copy_lost_s = ttl_s + _LATE_S
+        """A copy that is not here so long after it was stored has left the hold queue, and somebody else has it."""
         self.missing: list[Held] = []
         """Whose former holders do not answer for their hold queues now."""
 
@@ -150,6 +153,15 @@ class Relay:
                 self._sorter.to_do.extend((Fate.ALONE, held) for held in missing)
         return bool(missing)
 
+    def secure_again(self) -> None:
+        """Suspects whose copies will not come begin anew: they would wait for ever, and all suspects behind them."""
+        table, before = self._table, time.monotonic() - self.copy_lost_s
+        with table.lock:
+            stored = [table.held[key] for name, key in table.copies.items() if name not in table.unconfirmed]
+            late = [held for held in stored if held.awaits_copy and held.copied_at < before]
+            self._give_up(late, [held.copy for held in late], is_maybe_there=True)
+            self._sorter.to_do.extend((Fate.SECURE, held) for held in late)
+
     # ---------------------------------------------------------------- relays
 
     def move(self, held: Sequence[Held], is_running: bool, are_suspects: bool = False) -> None:
@@ -190,6 +202,10 @@ class Relay:
         with table.lock:
             for at, one in enumerate(held):
                 name = names[at]
+                if name is None and are_suspects:
+                    # Somebody has claimed another copy meanwhile: the account says which one is to run.
+                    one.unsure = True
+                    self._sorter.to_do.append((Fate.SECURE, one))
                 if name is None or table.held.get(one.key) is not one:
                     names[at] = None
                     continue
@@ -213,6 +229,8 @@ class Relay:
         if sent:
             self.holds.note_stored({move.to for move, name in zip(moves, names, strict=True) if name is not None})
         with table.lock:
+            for one in held:
+                one.copied_at = time.monotonic()
             formers = [former for name in sent if (former := table.unconfirmed.pop(name, None)) is not None]
         # First the original is gone, then the copy may run: who has run it and loses the connection leaves nothing behind.
         for lane, tag in formers:

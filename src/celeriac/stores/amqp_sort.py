@@ -9,6 +9,7 @@ from __future__ import annotations
 import secrets
 import time
 from collections import deque
+from collections.abc import Collection
 from contextlib import suppress
 from heapq import heappop, heappush
 
@@ -19,7 +20,7 @@ from celeriac.stores.amqp_errors import Fault
 from celeriac.stores.amqp_held import Held, Lane, Subscription, Table
 from celeriac.wire.amqp.errors import ProtocolError
 from celeriac.wire.amqp.frames import Deliver, Got, Method
-from celeriac.wire.amqp.replies import BASIC_CANCEL, CancelledByServer, read_method
+from celeriac.wire.amqp.replies import BASIC_CANCEL, BASIC_CONSUME_OK, CancelledByServer, ConsumeOk, read_method
 from celeriac.wire.amqp_marks import NO_MARKS
 from celeriac.wire.amqp_messages import AmqpArrival, decode_message
 
@@ -45,6 +46,12 @@ class Sorter:
         """To be acknowledged: lane and tag."""
         self.alone: deque[Held] = deque()
         """Those with which somebody died, waiting for their turn."""
+        self._suspects: deque[Held] = deque()
+        """Not secured yet. They fill the window of their consumer, which one that is secured has left."""
+        self._called: set[int] = set()
+        """Keys of suspects that are secured, or about to be, and were not taken."""
+        self.wish = 1
+        """How many the node has asked for last."""
         self.fault: Fault | None = None
         """Why a channel ended last."""
         self._is_alone: Held | None = None
@@ -167,7 +174,32 @@ class Sorter:
             self.alone.append(held)
             self.next_alone()
         else:
-            self.to_do.append((fate, held))
+            self._called.discard(held.key)
+            self._suspects.append(held)
+            self.next_suspects()
+
+    def next_suspects(self) -> None:
+        """Have as many secured as the node asks for, and no more: each makes room for another delivery, and counts as
+        running if the node dies."""
+        held_now, suspects = self.table.held, self._suspects
+        while suspects and len(self._called) < self.wish:
+            held = suspects.popleft()
+            if held.key in held_now:
+                self._called.add(held.key)
+                self.to_do.append((Fate.SECURE, held))
+
+    def make_room(self) -> None:
+        """Suspects that were taken, or are gone, are followed by the next."""
+        if self._called:
+            held_now = self.table.held
+            self._called = {key for key in self._called if key in held_now and not held_now[key].is_given}
+            self.next_suspects()
+
+    def take_suspects(self, queues: Collection[str]) -> list[Held]:
+        """Those of these queues that wait to be secured; they wait no more."""
+        suspects = self._suspects
+        self._suspects = deque(held for held in suspects if held.sub.feed.queue not in queues)
+        return [held for held in suspects if held.sub.feed.queue in queues]
 
     def is_single(self, fate: Fate, held: Held, yes: bool) -> None:
         """The account says whether this is the copy that counts; another one is dropped."""
@@ -274,15 +306,17 @@ class Sorter:
         if isinstance(event, Ended):
             self.fault = event.fault
             self.table.end(lane)
-        elif isinstance(event, Method) and (event.class_id, event.method_id) == BASIC_CANCEL:
+        elif isinstance(event, Method) and (event.class_id, event.method_id) in (BASIC_CANCEL, BASIC_CONSUME_OK):
             # One that cannot be read names nobody.
             with suppress(ProtocolError):
                 said = read_method(event)
-                sub = lane.subs.get(said.tag) if isinstance(said, CancelledByServer) else None
-                if sub is not None and sub.feed.sub is sub:
+                sub = lane.subs.get(said.tag) if isinstance(said, (CancelledByServer, ConsumeOk)) else None
+                if sub is not None and isinstance(said, ConsumeOk):
+                    sub.is_confirmed = True
+                elif sub is not None and sub.feed.sub is sub:
                     sub.feed.sub = None
                     sub.feed.was_cancelled = True
-        # What answers a wish of ours needs no look.
+        # What else answers a wish of ours needs no look.
 
 
 def _put(held: Held) -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 WINDOW_MAX = 65_535
 """The field has two bytes, and 0 in it means no bound."""
+_UNTAKEN_MAX = 512
 
 
 def first_window(wish: int, consumers: int) -> int:
@@ -27,6 +28,17 @@ def grown_window(window: int, out: int, held: int, wish: int, is_quick: bool) ->
     if wish <= 0 or out < window:
         return None
     return _bounded(max(wish, min(held + wish, 2 * window)) if is_quick else wish)
+
+
+def may_subscribe(untaken: int, to_do: int, is_quick: bool) -> bool:
+    """Whether a node that finds nothing ready may open another window. What fills the last one will be ready in a moment, as a
+    rule: it looks past that slowly, and not far, or it would take in the whole queue meanwhile.
+
+    :param untaken: deliveries of this queue that are due, and wait to be secured or for their turn
+    :param to_do: all that wait for the server, early ones too
+    :param is_quick: the last window was opened a moment ago
+    """
+    return max(untaken, to_do) < _UNTAKEN_MAX and not (untaken and is_quick)
 
 
 def _bounded(window: int) -> int:

@@ -2,7 +2,7 @@
 
 import select
 import time
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from functools import partial
 
 import pytest
@@ -374,14 +374,16 @@ def test_the_end_of_one_channel_leaves_no_acknowledgement_of_another_queue_out(o
     assert not rabbit_vhost.look("b")
 
 
-def test_what_the_end_of_a_channel_gave_back_is_not_held_on(opened):
+def test_what_the_end_of_a_channel_gave_back_is_not_held_on(opened, kind):
     broker = opened(amqp_relay_s=60.0)
     broker.publish([message("a1", "a"), message("b1", "b")])
     heard(broker, 2, queues=("a", "b"))
     queues = broker._queues
     held = sorted(queues._table.held.values(), key=lambda each: each.message.id, reverse=True)
     queues._intake.feeds["a"].lane.channel.close()
-    queues._settler.hand_back(held)
+    # On a quorum queue it is a copy and an acknowledgement, whose loss is told.
+    with pytest.raises(BrokerUnavailable) if kind == "quorum" else nullcontext():
+        queues._settler.hand_back(held)
     assert not queues._table.held
 
 
@@ -439,3 +441,78 @@ def test_what_was_on_its_way_when_its_queue_was_given_up_goes_to_others(opened):
     other.publish([message("a")])
     broker.listen(["p"])
     assert [each.message.id for each in other.take(["q"], 1, BOUND_S * scale())] == ["a"]
+
+
+def left_by_the_dead(opened, count):
+    """So many messages were delivered to somebody who is gone; their names."""
+    names = [f"m{number}" for number in range(count)]
+    gone = opened(amqp_relay_s=600.0)
+    gone.publish([message(name) for name in names])
+    heard(gone, count, limit=count)
+    gone.close()
+    return names
+
+
+def test_of_a_queue_full_of_suspects_a_node_takes_in_little_more_than_it_asks_for(opened):
+    """As after a crash of the server. What it secures counts as running, and has crashed if the node dies."""
+    left_by_the_dead(opened, 1500)
+    broker = opened(amqp_relay_s=600.0, amqp_hold_ttl_s=600.0)
+    held = broker._queues._table.held
+    for _ in range(50):
+        broker.settle([Settlement(each.receipt, Ack()) for each in heard(broker, 1, limit=2)])
+        time.sleep(0.01)  # its tasks take longer than a copy does
+        here = list(held.values())
+        assert sum(each.is_running for each in here) <= 2
+        assert len(here) <= 2 + 512
+
+
+def test_suspects_that_a_node_has_no_use_for_go_to_others_and_each_runs_once(opened):
+    names = left_by_the_dead(opened, 200)
+    busy, other = (opened(amqp_relay_s=600.0, amqp_hold_ttl_s=600.0) for _ in range(2))
+    busy.listen(["q"])
+    got = [*busy.take(["q"], 100, 0.0), *heard(busy, 1, limit=1)]
+    busy.listen([])
+    got += heard(other, len(names) - len(got))
+    assert sorted((each.message.id, each.crashes) for each in got) == sorted((name, 0) for name in names)
+
+
+def test_a_hold_queue_gives_its_node_more_than_the_two_thousand_that_no_limit_means_there(opened):
+    """The others would outlive their time in it, and run elsewhere as well."""
+    broker = opened(amqp_relay_s=600.0, amqp_hold_ttl_s=600.0)
+    broker.publish([message(f"m{number}") for number in range(2100)])
+    heard(broker, 2100, limit=2100)
+    queues = broker._queues
+    queues._relay.move(list(queues._table.held.values()), is_running=True)
+    wait_until(lambda: (broker.heard(), not queues._table.copies)[1], BOUND_S * scale(), "all copies are here")
+
+
+def test_a_suspect_whose_copy_never_comes_is_secured_again(opened, rabbit_vhost):
+    left_by_the_dead(opened, 1)
+    broker = opened(amqp_relay_s=600.0, amqp_hold_ttl_s=600.0)
+    relay, table = broker._queues._relay, broker._queues._table
+    relay.holds._consume = lambda feed, lane: None  # as if the server were long in beginning
+    broker.listen(["q"])
+    wait_until(lambda: (broker.heard(), table.copies and not table.unconfirmed)[1], BOUND_S * scale(), "it is copied")
+    (hold,) = holds(rabbit_vhost)
+    wait_until(lambda: rabbit_vhost.take(hold), BOUND_S * scale(), "somebody else has the copy")
+    del relay.holds._consume
+    relay.copy_lost_s = 1.0 * scale()
+    assert [each.message.id for each in heard(broker, 1)] == ["m0"]
+
+
+def test_a_consumer_is_not_cancelled_before_the_server_has_confirmed_it(rabbit_vhost, rabbit_server, open_broker):
+    """RabbitMQ ends the connection over that, and gives what runs here to others."""
+    with FaultyProxy(("127.0.0.1", rabbit_server.port)) as proxy:
+        broker = open_broker(rabbit_vhost.url(port=proxy.port), amqp_relay_s=600.0)
+        broker.publish([message("a")])
+        (got,) = heard(broker, 1, limit=1)
+        queues = broker._queues
+        proxy.stall("to_server")
+        assert not broker.take(["q"], 5, 0.0)  # subscribes anew
+        queues._intake.take_surplus()
+        proxy.heal()
+        queues.settled()
+        broker.listen([])
+        wait_until(lambda: not queues.admin._places.counts(["q"])["q"].consumers, BOUND_S * scale(), "it is cancelled")
+        assert not broker.settle([Settlement(got.receipt, Ack())]).stale
+        broker.close()

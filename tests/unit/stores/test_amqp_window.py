@@ -1,7 +1,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from celeriac.stores.amqp_window import WINDOW_MAX, first_window, grown_window
+from celeriac.stores.amqp_window import WINDOW_MAX, first_window, grown_window, may_subscribe
 
 counts = st.integers(0, 100_000)
 
@@ -32,6 +32,14 @@ def test_a_window_that_lasted_is_followed_by_one_of_the_wish_alone():
 def test_a_window_stays_while_the_server_has_room_in_it_or_nobody_wishes_for_more():
     assert grown_window(8, 7, 7, 100, is_quick=True) is None
     assert grown_window(8, 8, 8, 0, is_quick=True) is None
+
+
+def test_past_what_cannot_be_taken_yet_a_node_looks_slowly_and_not_far():
+    assert may_subscribe(0, 0, is_quick=True)
+    assert not may_subscribe(1, 0, is_quick=True)
+    assert may_subscribe(511, 511, is_quick=False)
+    assert not may_subscribe(512, 0, is_quick=False)
+    assert not may_subscribe(0, 512, is_quick=False)
 
 
 @given(counts, counts, counts, counts, st.booleans())
