@@ -207,7 +207,7 @@ class RedisLedger:
             look.zcard("unacked_index")
             look.zcard(f"{_OWN}dead:celery")
             answers = look.execute()
-        lent = sum(self._client.llen(key) for key in self._client.scan_iter(f"{_OWN}inbox:*"))
+        lent = sum(self._client.llen(key) for key in self._client.scan_iter(f"{_OWN}inbox:*", count=10_000))
         *ready, due, claimed, dead = answers
         return Counts(sum(ready), due, claimed + lent, dead)
 

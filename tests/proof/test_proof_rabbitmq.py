@@ -54,7 +54,9 @@ def test_ten_thousand_waits_end_while_connections_are_dropped_at_random(stage: S
 
 @on_rabbitmq
 def test_a_hundred_random_kills_during_ten_thousand_tasks(stage: Stage):
-    kills.random_kills_lose_nothing(stage, tasks=sized(10_000, 500), kills=sized(100, 10), run_s=0.03, seed=224)
+    kills.random_kills_lose_nothing(
+        stage, tasks=sized(10_000, 500), kills=sized(100, 10), run_s=0.03, seed=224, goes_last=True
+    )
 
 
 @on_rabbitmq_with_redis

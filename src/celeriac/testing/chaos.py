@@ -29,7 +29,7 @@ from typing import Any
 from msgspec import Struct
 
 from celeriac.app import Celeriac
-from celeriac.catalogue import AMQP_SCHEMES
+from celeriac.catalogue import AMQP_SCHEMES, is_amqp
 from celeriac.model.errors import CeleriacError
 from celeriac.model.message import Record
 from celeriac.model.states import READY_STATES
@@ -53,6 +53,8 @@ _STILL_S = 2.0
 """When nothing was completed for so long it is looked whether anything is left to do."""
 _LAST_WORDS_S = 0.5
 """So long workers go on after all is done: what comes late must be seen."""
+_HELD_S = 8.0
+"""On RabbitMQ for so long after the last kill: what lay in the hold queue of the dead comes back, also if it is done by then."""
 _JITTER = (0.5, 1.5)
 
 
@@ -164,7 +166,8 @@ class _Proof:
             problems: list[str] = []
             if down := cast.await_up():
                 problems.append(f"{down} workers did not come back")
-            _let_pass(_LAST_WORDS_S)
+            held_s = cast.kills[-1].at + _HELD_S - time.monotonic() if cast.kills and is_amqp(scene.url) else 0.0
+            _let_pass(max(_LAST_WORDS_S, held_s))
             if left_behind := cast.stop():
                 problems.append(f"{left_behind} processes of workers were left behind")
             if cast.unasked:
