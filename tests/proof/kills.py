@@ -63,8 +63,14 @@ def random_kills_lose_nothing(
     late_s = _judge(stage, ids)
     print(f"what was interrupted went on {late_s:.1f} s after the last kill, at worst")
     assert goes_last or late_s < (_LEASE_S + _SLACK_S) * SCALE
-    stage.assert_never_two_at_a_time()
+    if not _may_have_twins(stage):
+        stage.assert_never_two_at_a_time()
     stage.assert_sound()
+
+
+def _may_have_twins(stage: Stage) -> bool:
+    """On RabbitMQ without a state store, a death between a copy and its acknowledgement leaves two, and both run, any time."""
+    return not stage.ledger.has_book
 
 
 def _judge(stage: Stage, ids: Sequence[str]) -> float:
@@ -91,6 +97,8 @@ def _judge(stage: Stage, ids: Sequence[str]) -> float:
 def _late_s(stage: Stage, run: Run, again_at: float) -> float:
     """Something was killed after `run` began; how long after the last such kill the next run began."""
     causes = [at for at in stage.kills if run.at - 0.5 <= at <= again_at]
+    if not causes and _may_have_twins(stage) and stage.kills[0] < run.at:
+        return 0.0
     assert causes, f"{run} was repeated at {again_at} though nobody was killed"
     return again_at - max(causes)
 

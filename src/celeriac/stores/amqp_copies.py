@@ -37,8 +37,6 @@ class Move(Struct, frozen=True):
     burial: Burial | None = None
     to: str = ""
     """A queue other than the message's own."""
-    is_certain: bool = True
-    """Account is kept, so that a crash leaves one copy that is known for the second."""
 
 
 class Copies:
@@ -98,7 +96,7 @@ class Copies:
     def names(self, moves: Sequence[Move]) -> list[str | None]:
         """What these copies are to say of themselves; None for one that may not be made. Raises StoreUnavailable."""
         pairs = [(move.held.message, move.held.marks.copy) for move in moves]
-        return self._doubles.copies(pairs, claimed=all(move.is_certain for move in moves))
+        return self._doubles.copies(pairs)
 
     def send(self, moves: Sequence[Move], names: Sequence[str | None]) -> None:
         """Publish copies under these names; those without a name are passed over. Raises as `move`."""

@@ -147,14 +147,14 @@ class Doubles:
         with store.asked() as kv:
             return [self._claimed(kv, _key(store, message, copy), copy) for message, copy in _read(pairs)]
 
-    def copies(self, pairs: Sequence[tuple[Message, str]], *, claimed: bool = True) -> list[str | None]:
+    def copies(self, pairs: Sequence[tuple[Message, str]]) -> list[str | None]:
         """What copies of these messages, which are in our hands, are to say of themselves.
 
         None: another one has it in his hands, or had since; make no copy, and leave it as it is: if it is ours it comes
-        again. Without `claimed` nothing is asked, and two that are left by a crash are both run.
+        again.
         """
         store = self._store
-        if store is None or not claimed:
+        if store is None:
             return [_next(copy, "") for _, copy in _read(pairs)]
         with store.asked() as kv:
             return [self._copied(kv, _key(store, message, copy), copy) for message, copy in _read(pairs)]

@@ -24,9 +24,6 @@ from celeriac.stores.faults import StoreFault, StoreRejected
 
 log = logging.getLogger("celeriac.amqp")
 
-_MASS = 8
-"""So many and more that are handed back at once are copied without keeping account of each."""
-
 
 class Settler:
     """Ends deliveries. Any thread."""
@@ -105,11 +102,11 @@ class Settler:
 
     def hand_back(self, held: Sequence[Held]) -> None:
         """These were held and nobody wants them, which is no fault of theirs. Raises as `settle`."""
-        self._end([(one, Release()) for one in held], is_certain=len(held) < _MASS)
+        self._end([(one, Release()) for one in held])
 
     def delay(self, held: Sequence[Held]) -> None:
         """These are not due: they go where delays are kept. Raises as `settle`."""
-        self._end([(one, _LATER) for one in held], is_certain=True)
+        self._end([(one, _LATER) for one in held])
 
     def do_without(self, fate: Fate, held: Held, why: Exception) -> bool:
         """Have done with what cannot be copied, which was what it waited for: what is not due waits here, and a suspect
@@ -125,7 +122,7 @@ class Settler:
         elif fate in (Fate.SECURE, Fate.ALONE) and not held.holder and _is_refusal(why):
             told = f"is buried, since what would tell of the death of its process cannot be stored: {why}"
             try:
-                self._end([(held, Bury(f"cannot be copied: {why}"))], is_certain=True)
+                self._end([(held, Bury(f"cannot be copied: {why}"))])
             except Exception as exc:  # noqa: BLE001 - it is ready by now
                 told = f"runs unsecured, since no copy of it can be stored: {exc}"
         else:
@@ -135,14 +132,14 @@ class Settler:
         log.warning("message %s of queue %s %s", held.message.id, held.sub.feed.home, told, extra=_TROUBLE)
         return True
 
-    def _end(self, held: Sequence[tuple[Held, Verdict]], is_certain: bool) -> None:
+    def _end(self, held: Sequence[tuple[Held, Verdict]]) -> None:
         table = self._table
         with table.lock:
             mine = [(one, verdict) for one, verdict in held if table.held.get(one.key) is one]
             for one, _ in mine:
                 table.remove(one)
         try:
-            acked = self._conclude(mine, is_certain)
+            acked = self._conclude(mine)
         except BaseException:
             with table.lock:
                 for one, verdict in mine:
@@ -153,7 +150,7 @@ class Settler:
         if acked:
             self._acknowledge(acked)
 
-    def _conclude(self, others: Sequence[tuple[Held, Verdict]], is_certain: bool = True) -> list[Held]:
+    def _conclude(self, others: Sequence[tuple[Held, Verdict]]) -> list[Held]:
         """Publish the copies that verdicts need and give back the rest; what is left to acknowledge."""
         back: list[Held] = []
         moves: list[Move] = []
@@ -162,7 +159,7 @@ class Settler:
             if verdict is not _LATER and _is_plain(verdict) and feed.kind == "classic" and not feed.is_hold:
                 back.append(held)
             else:
-                moves.append(_move(held, verdict, is_certain))
+                moves.append(_move(held, verdict))
         if moves:
             names = self._copies.move(moves)
             # Of which another copy counts, that one is somebody's; if it is not, this one comes again.
@@ -228,11 +225,11 @@ def _by_lane(held: Iterable[Held]) -> Iterable[tuple[Lane, list[int]]]:
     return lanes.values()
 
 
-def _move(held: Held, verdict: Verdict, is_certain: bool) -> Move:
+def _move(held: Held, verdict: Verdict) -> Move:
     crashes = held.crashes
     if isinstance(verdict, Bury):
         burial = Burial(verdict.reason, time.time(), crashes + verdict.crashed, verdict.parked)
-        return Move(held, crashes, burial=burial, is_certain=is_certain)
+        return Move(held, crashes, burial=burial)
     if isinstance(verdict, Release):
-        return Move(held, crashes + verdict.crashed, after_s=verdict.after_s, is_certain=is_certain)
-    return Move(held, crashes, is_certain=is_certain)
+        return Move(held, crashes + verdict.crashed, after_s=verdict.after_s)
+    return Move(held, crashes)

@@ -8,12 +8,12 @@ import pytest
 
 from integration.worker.conftest import folder, jobs
 from proof import clients, kills, leases, letters, promptness, stops
-from proof.stage import Stage, empty_stage, ledger, on_rabbitmq_with_redis, on_rabbitmq_with_rpc
+from proof.stage import Stage, empty_stage, ledger, on_rabbitmq, on_rabbitmq_with_redis, on_rabbitmq_with_rpc
 
 __all__ = ["empty_stage", "folder", "jobs", "ledger"]
 
 
-@on_rabbitmq_with_rpc
+@on_rabbitmq
 def test_random_kills_lose_nothing(stage: Stage):
     kills.random_kills_lose_nothing(stage, tasks=300, kills=6, run_s=0.03, seed=24)
 

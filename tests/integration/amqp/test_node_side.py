@@ -7,6 +7,7 @@ from functools import partial
 
 import pytest
 
+from celeriac.backends.sqlite import SqliteBackend
 from celeriac.brokers.amqp import AmqpBroker
 from celeriac.model.errors import BrokerUnavailable
 from celeriac.model.message import Ack, Bury, Message, Release, Settlement
@@ -516,3 +517,23 @@ def test_a_consumer_is_not_cancelled_before_the_server_has_confirmed_it(rabbit_v
         wait_until(lambda: not queues.admin._places.counts(["q"])["q"].consumers, BOUND_S * scale(), "it is cancelled")
         assert not broker.settle([Settlement(got.receipt, Ack())]).stale
         broker.close()
+
+
+def test_with_a_state_store_a_death_in_the_middle_of_a_large_hand_back_doubles_nothing(opened, tmp_path):
+    def node():
+        state = SqliteBackend(f"sqlite:///{tmp_path}/state.db", {})
+        return opened(queue_type="quorum", amqp_relay_s=600.0, amqp_hold_ttl_s=600.0, state=state)
+
+    dying, names = node(), [f"m{number}" for number in range(20)]
+    dying.publish([message(name) for name in names])
+    heard(dying, 20)
+    queues = dying._queues
+    queues._node.stop()
+    queues._intake.take_surplus(["q"])
+    queues._settler._acknowledge = len  # it does not get so far
+    queues._settler.hand_back(list(queues._table.held.values()))
+    dying.close()
+    other = node()
+    wait_until(lambda: other.depth(["q"])[0].ready == 40, BOUND_S * scale(), "both of each wait")
+    got = [*heard(other, 20), *other.take(["q"], 100, 1.0)]
+    assert sorted(each.message.id for each in got) == sorted(names)
