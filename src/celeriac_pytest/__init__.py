@@ -142,7 +142,7 @@ def _worker(app: Celeriac, pool: str, parameters: Mapping[str, Any]) -> Abstract
     """None with the variable NO_WORKER, for suites whose workers are started outside."""
     from celeriac.contrib.testing.worker import start_worker
 
-    return nullcontext() if os.environ.get("NO_WORKER") else start_worker(app, **{"pool": pool, **parameters})
+    return nullcontext() if os.environ.get("NO_WORKER") else start_worker(app, pool=pool, **parameters)
 
 
 @pytest.fixture(scope="session")
