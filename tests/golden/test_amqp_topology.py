@@ -5,7 +5,15 @@ from __future__ import annotations
 import pytest
 
 from celeriac.model.entities import Entities, Exchange, Queue
-from celeriac.stores.amqp_delays import ENTRY, delay_key, delay_steps, is_delayed, own_steps, shared_steps
+from celeriac.stores.amqp_delays import (
+    DELAY_S_MAX,
+    delay_key,
+    delay_steps,
+    entry_of,
+    is_delayed,
+    own_steps,
+    shared_steps,
+)
 from celeriac.stores.amqp_steps import BindExchange, BindQueue, DeclareExchange, DeclareQueue, queue_steps
 from golden.vector import load
 
@@ -71,10 +79,12 @@ def test_levels_are_declared_in_celerys_order():
 
 
 @pytest.mark.parametrize(("name", "delay_s"), [("amqp-delayed-delivered", 5), ("native-delayed", 100)])
-def test_a_delay_is_said_by_celerys_exchange_and_key(name, delay_s):
+def test_a_delay_is_said_by_celerys_key_at_the_level_where_celerys_message_first_waits(name, delay_s):
     decoded = load(f"{name}.amqp.json")["decoded"]
     (published,) = decoded["published"] if isinstance(decoded, dict) else decoded
-    assert (published["exchange"], published["routing_key"]) == (ENTRY, delay_key("celery", delay_s))
+    assert (published["exchange"], published["routing_key"]) == (entry_of(DELAY_S_MAX), delay_key("celery", delay_s))
+    first_wait = 27 - published["routing_key"].split(".").index("1")
+    assert entry_of(delay_s) == f"celery_delayed_{first_wait}"
 
 
 def test_what_comes_out_of_celerys_delays_is_known_as_delayed():

@@ -17,8 +17,8 @@ from celeriac.stores.amqp_steps import BindExchange, BindQueue, DeclareExchange,
 LEVELS = 28
 DELAY_S_MAX = 2**LEVELS - 1
 """Eight and a half years. What is due later comes to a worker then, which sends it round again."""
-ENTRY = f"celery_delayed_{LEVELS - 1}"
-"""The exchange that delayed messages are published to."""
+PREFIX = "celery_delayed_"
+"""Of the names of all its exchanges and queues."""
 DELIVERY = "celery_delayed_delivery"
 """The exchange that hands them over."""
 
@@ -30,6 +30,12 @@ def delay_key(queue: str, delay_s: float) -> str:
     """The routing key that brings a message to this queue in so many seconds, fractions dropped."""
     seconds = min(max(int(delay_s), 0), DELAY_S_MAX)
     return ".".join(f"{seconds:0{LEVELS}b}") + "." + _tail(queue)
+
+
+def entry_of(delay_s: float) -> str:
+    """The exchange to publish to: that of the first level at which the message waits. Celery's clients begin at the top, and
+    the levels that only pass it on are most of what a delay costs the server."""
+    return _level(min(max(int(delay_s), 1), DELAY_S_MAX).bit_length() - 1)
 
 
 def is_delayed(exchange: str, routing_key: str) -> bool:
@@ -82,7 +88,7 @@ def _arguments(level: int, kind: str) -> Mapping[str, Any]:
 
 
 def _level(level: int) -> str:
-    return f"celery_delayed_{level}"
+    return f"{PREFIX}{level}"
 
 
 def _tail(queue: str) -> str:

@@ -15,7 +15,7 @@ from heapq import heappop, heappush
 
 from celeriac.stores.amqp_arrivals import Fate, crashes_of, fate_of, holder_of
 from celeriac.stores.amqp_channel import Ended
-from celeriac.stores.amqp_delays import ENTRY
+from celeriac.stores.amqp_delays import PREFIX
 from celeriac.stores.amqp_errors import Fault
 from celeriac.stores.amqp_held import Held, Lane, Subscription, Table
 from celeriac.wire.amqp.errors import ProtocolError
@@ -101,7 +101,7 @@ class Sorter:
                 feed.ready.append(held)
             else:
                 wall = wall or time.time()
-                self._sort(held, arrival, exchange.startswith(ENTRY) or bool(arrival.deaths), wall)
+                self._sort(held, arrival, exchange.startswith(PREFIX) or bool(arrival.deaths), wall)
 
     def admit(self, lane: Lane, sub: Subscription, got: Got) -> None:
         """Take in the answer to a look."""
@@ -123,7 +123,7 @@ class Sorter:
             time.monotonic(),
         )
         self.table.held[key] = held
-        self._sort(held, arrival, got.exchange.startswith(ENTRY) or bool(arrival.deaths), time.time())
+        self._sort(held, arrival, got.exchange.startswith(PREFIX) or bool(arrival.deaths), time.time())
 
     def _sort(self, held: Held, arrival: AmqpArrival, was_delayed: bool, wall: float) -> None:
         """What is not plain: a copy, something that was delivered before, or that has a time."""

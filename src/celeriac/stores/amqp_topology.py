@@ -117,7 +117,7 @@ class Topology:
         if time.monotonic() >= self._now().delayed.get(known.name, 0.0):
             with self._lock:
                 self._let_delayed_in(known)
-        return Route(amqp_delays.ENTRY, amqp_delays.delay_key(known.name, delay_s), known)
+        return Route(amqp_delays.entry_of(delay_s), amqp_delays.delay_key(known.name, delay_s), known)
 
     # consuming
 

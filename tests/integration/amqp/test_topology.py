@@ -339,7 +339,10 @@ def test_a_delayed_message_comes_to_its_queue_when_it_is_due_and_to_no_other(
     wait_s = round(2 * SCALE)
     due_at = time.time() + wait_s + 0.8
     (route,) = client.send(message("orders", eta_at=due_at))
-    assert (route.exchange, route.routing_key) == ("celery_delayed_27", delay_key("orders", wait_s))
+    assert (route.exchange, route.routing_key) == (
+        f"celery_delayed_{wait_s.bit_length() - 1}",
+        delay_key("orders", wait_s),
+    )
     assert ids(rabbit_vhost, "orders") == []
     assert soon(rabbit_vhost, "orders", 1) == ["id"]
     # Whole seconds; the rest is the worker's. Clocks of servers and clients differ by little here.
@@ -380,7 +383,7 @@ def test_a_deleted_part_of_the_delays_comes_back_once_it_is_missed(connect: Call
     client = connect()
     client.topology.delay_route("q", 1)
     rabbit_vhost.delete("celery_delayed_0")
-    rabbit_vhost.server.http("DELETE", f"exchanges/{rabbit_vhost.quoted}/celery_delayed_27")
+    rabbit_vhost.server.http("DELETE", f"exchanges/{rabbit_vhost.quoted}/celery_delayed_5")
     with pytest.raises(BrokerRejected):
         client.send(message("q", eta_at=time.time() + 60.0))
     client.topology.forget(["q"])
