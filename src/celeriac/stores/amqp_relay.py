@@ -228,6 +228,11 @@ class Relay:
             raise
         if sent:
             self.holds.note_stored({move.to for move, name in zip(moves, names, strict=True) if name is not None})
+        self._stored(held, sent)
+
+    def _stored(self, held: Sequence[Held], sent: Sequence[str]) -> None:
+        """The server has confirmed the copies of these, by these names."""
+        table = self._table
         with table.lock:
             for one in held:
                 one.copied_at = time.monotonic()
