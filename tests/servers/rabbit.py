@@ -22,6 +22,7 @@ from typing import Any, NamedTuple
 
 from servers.process import SCALE, Process, free_port, needs
 from servers.tls import Authority
+from waiting import eventually
 
 HOST = "127.0.0.1"
 START_S = 60.0 * SCALE
@@ -374,6 +375,7 @@ class RabbitServer(Process, Rabbit):
         """For a while it takes nothing from who publishes."""
         self.evaluate("vm_memory_monitor:set_vm_memory_high_watermark(0.00001).")
         try:
+            eventually(lambda: "memory" in self.alarms(), 20)
             yield
         finally:
             self.evaluate("vm_memory_monitor:set_vm_memory_high_watermark(0.6).")

@@ -200,6 +200,7 @@ class Intake:
     def _know(self, feed: Feed) -> None:
         """Have the queue there on this connection. Raises StoreFault."""
         if feed.was_cancelled:
+            self._leave_lane(feed)
             self._topology.forget((feed.queue,))
             feed.was_cancelled = False
             feed.epoch = -1
@@ -210,6 +211,17 @@ class Intake:
             feed.arguments = known.consumer_arguments
             feed.needs_consumer = known.needs_consumer
             feed.epoch = self.link.epoch
+
+    def _leave_lane(self, feed: Feed) -> None:
+        """A queue that is made anew gets a new channel, unless something is held on the old one: that knows queues by name,
+        and may hear of the end of the old queue when it consumes the new one already."""
+        with self._table.lock:
+            lane = feed.lane
+            if lane is None or feed.out or lane.incoming:
+                return
+            feed.lane = None
+            self._table.end(lane)
+        self.link.drop(lane.channel)
 
     def _begin(self, feed: Feed, window: int) -> None:
         """End the old subscription of a feed, and begin a new one. Raises StoreFault."""
