@@ -19,14 +19,9 @@ _SLACK_S = 5.0
 _CRASHES_MAX = 3
 
 
-def random_kills_lose_nothing(
-    stage: Stage, *, tasks: int, kills: int, run_s: float, seed: int, goes_last: bool = False
-) -> None:
+def random_kills_lose_nothing(stage: Stage, *, tasks: int, kills: int, run_s: float, seed: int) -> None:
     """Children, nodes, main processes and whole workers are killed while they work, and started again: every task
-    is final, an interrupted one goes on within the lease and a slack, no completion is recorded twice.
-
-    :param goes_last: the broker puts what was interrupted behind a queue that takes minutes; how long that was is told
-    """
+    is final, an interrupted one goes on within the lease and a slack, no completion is recorded twice."""
     jobs = stage.jobs
     jobs.noop.delay()
     stage.open_book()
@@ -60,28 +55,18 @@ def random_kills_lose_nothing(
     finally:
         background.stop()
     stage.await_final(ids, work_s * 2 + _LEASE_S + _SLACK_S + 20)
-    late_s = _judge(stage, ids)
-    print(f"what was interrupted went on {late_s:.1f} s after the last kill, at worst")
-    assert goes_last or late_s < (_LEASE_S + _SLACK_S) * SCALE
-    if not _may_have_twins(stage):
-        stage.assert_never_two_at_a_time()
+    _judge(stage, ids)
+    stage.assert_never_two_at_a_time()
     stage.assert_sound()
 
 
-def _may_have_twins(stage: Stage) -> bool:
-    """On RabbitMQ without a state store, a death between a copy and its acknowledgement leaves two, and both run, any time."""
-    return not stage.ledger.has_book
-
-
-def _judge(stage: Stage, ids: Sequence[str]) -> float:
-    """Each task has ended as it should; the longest wait of one that was interrupted."""
+def _judge(stage: Stage, ids: Sequence[str]) -> None:
     finals, runs = stage.finals(), stage.runs()
     assert set(runs) == set(ids)
-    late_s = 0.0
     for task_id in ids:
         of_one = runs[task_id]
         for run, following in pairwise(of_one):
-            late_s = max(late_s, _late_s(stage, run, following.at))
+            _assert_prompt(stage, run, following.at)
         if not stage.ledger.has_book:
             continue
         entries, repeats = finals[task_id], stage.ledger.may_repeat
@@ -91,16 +76,13 @@ def _judge(stage: Stage, ids: Sequence[str]) -> float:
         buried = len(of_one) == _CRASHES_MAX or (repeats and len(of_one) > _CRASHES_MAX)
         assert final.state == "SUCCESS" or buried, (final, of_one)
         assert final.at - of_one[-1].at < (_LEASE_S + _SLACK_S) * SCALE, (final, of_one)
-    return late_s
 
 
-def _late_s(stage: Stage, run: Run, again_at: float) -> float:
-    """Something was killed after `run` began; how long after the last such kill the next run began."""
+def _assert_prompt(stage: Stage, run: Run, again_at: float) -> None:
+    """Something was killed after `run` began, and the next run began soon after the last such kill."""
     causes = [at for at in stage.kills if run.at - 0.5 <= at <= again_at]
-    if not causes and _may_have_twins(stage) and stage.kills[0] < run.at:
-        return 0.0
     assert causes, f"{run} was repeated at {again_at} though nobody was killed"
-    return again_at - max(causes)
+    assert again_at - max(causes) < (_LEASE_S + _SLACK_S) * SCALE, (run, again_at, max(causes))
 
 
 def unstarted_tasks_of_the_dead_start_elsewhere(stage: Stage, *, tasks: int, within_s: float, victim: str) -> None:

@@ -54,9 +54,7 @@ def test_ten_thousand_waits_end_while_connections_are_dropped_at_random(stage: S
 
 @on_rabbitmq
 def test_a_hundred_random_kills_during_ten_thousand_tasks(stage: Stage):
-    kills.random_kills_lose_nothing(
-        stage, tasks=sized(10_000, 500), kills=sized(100, 10), run_s=0.03, seed=224, goes_last=True
-    )
+    kills.random_kills_lose_nothing(stage, tasks=sized(10_000, 500), kills=sized(100, 10), run_s=0.03, seed=224)
 
 
 @on_rabbitmq_with_redis
@@ -127,7 +125,6 @@ def test_a_kill_each_second_loses_nothing(rabbit_vhost: Vhost, kind: str, pool: 
         workers=workers,
         pool=pool,
         kill_each_s=1.0,
-        backlog=1_000,  # what was interrupted waits behind it
         recovery_max_s=10.0 * SCALE,
         seed=229,
         settings={"task_default_queue_type": kind},
