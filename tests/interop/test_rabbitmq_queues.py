@@ -39,7 +39,7 @@ def test_higher_numbers_are_run_first_and_equals_in_the_order_they_were_sent(
     client = stage.client(sender, "ordered")
     for number in (0, 3, 6, 9, 0, 3, 6, 9):
         client.send("noted", str(number), "order", priority=number)
-    assert _vhost(stage).queue("ordered")["arguments"] == {"x-max-priority": 10}
+    assert _vhost(stage).queue("ordered")["arguments"] == _vhost(stage).filled_in({"x-max-priority": 10})
     stage.start(runner, "-c", "1", "--prefetch-multiplier", "1", name="one", queues="ordered").ready()
     eventually(lambda: len(stage.notes("order")) == 8)
     assert stage.notes("order") == sorted("99663300", reverse=True)
@@ -52,7 +52,9 @@ def test_a_queue_that_exists_with_other_arguments_is_used_as_it_is(make_stage: C
     client = stage.client(OURS, "odd")
     assert client.call("add", 1, 2) == 3
     assert client.call("flaky", 2) == 2
-    assert _vhost(stage).queue("odd")["arguments"] == {"x-max-length": 1000, "x-message-ttl": 600000}
+    assert _vhost(stage).queue("odd")["arguments"] == _vhost(stage).filled_in(
+        {"x-max-length": 1000, "x-message-ttl": 600000}
+    )
 
 
 @pytest.mark.parametrize(("before", "after"), [({"task_queue_max_priority": 10}, {}), ({}, QUORUM)], ids=str)

@@ -31,8 +31,9 @@ PATIENT = {"timeout_s": 5.0 * SCALE, "connect_timeout": 4.0 * SCALE}
 """Options of clients whose bounds are not on trial: those that they have anyway, where nothing else takes the time."""
 _HTTP_S = 20.0 * SCALE
 _CTL_S = 60.0 * SCALE
-_LIB = Path("/usr/lib/rabbitmq/bin")
-"""Where Debian and Ubuntu keep the programs themselves; those in the path become another user first."""
+_PROGRAMS = os.environ.get("CELERIAC_TEST_RABBITMQ_PATH") or "/usr/lib/rabbitmq/bin"
+"""Folders in which its programs and Erlang's are looked for first. By default where Debian and Ubuntu keep the programs
+themselves; those in the path become another user first."""
 
 
 class RabbitError(RuntimeError):
@@ -182,6 +183,11 @@ class Vhost:
         """
         found: dict[str, Any] = self.server.http("GET", f"queues/{self.quoted}/{_quoted(name)}")
         return found
+
+    def filled_in(self, arguments: Mapping[str, object]) -> dict[str, object]:
+        """What a queue has that was declared with these: RabbitMQ 4 writes its type down."""
+        is_old = self.server.http("GET", "overview")["rabbitmq_version"].startswith("3.")
+        return dict(arguments) if is_old else {"x-queue-type": "classic", **arguments}
 
     def bindings(self, queue: str) -> list[dict[str, Any]]:
         """All bindings of a queue: ``source``, ``routing_key``, ``arguments``."""
@@ -392,6 +398,7 @@ class RabbitServer(Process, Rabbit):
         ours = {name: value for name, value in os.environ.items() if not name.startswith(("RABBITMQ_", "ERL_"))}
         return {
             **ours,
+            "PATH": os.pathsep.join([_PROGRAMS, *os.get_exec_path()]),
             # The cookie, which nodes and their administrator share, is made there.
             "HOME": str(folder),
             "ERL_EPMD_PORT": str(self._epmd_port),
@@ -454,13 +461,12 @@ def running() -> Rabbit | None:
 
 def is_installed() -> bool:
     """Whether a server can be had at all."""
-    return running() is not None or (_LIB / "rabbitmq-server").exists() or shutil.which("rabbitmq-server") is not None
+    return running() is not None or any(shutil.which("rabbitmq-server", path=path) for path in (_PROGRAMS, None))
 
 
 def program(name: str) -> str:
     """The path of one of its programs; without it, as `needs`."""
-    own = _LIB / name
-    return str(own) if own.exists() else needs(name)
+    return shutil.which(name, path=_PROGRAMS) or needs(name)
 
 
 def _quoted(name: str) -> str:

@@ -70,8 +70,12 @@ def test_the_queues_are_celerys(broker: AmqpBroker, rabbit_vhost: Vhost) -> None
     (control,) = (name for name in names if name.endswith(".celery.pidbox") and ".reply." not in name)
     (events,) = (name for name in names if name.startswith("celeryev."))
     assert names == {control, events, "1a.reply.celery.pidbox"}
-    assert rabbit_vhost.queue(control)["arguments"] == {"x-expires": 10_000, "x-message-ttl": 300_000}
-    assert rabbit_vhost.queue(events)["arguments"] == {"x-expires": 60_000, "x-message-ttl": 5000}
+    assert rabbit_vhost.queue(control)["arguments"] == rabbit_vhost.filled_in(
+        {"x-expires": 10_000, "x-message-ttl": 300_000}
+    )
+    assert rabbit_vhost.queue(events)["arguments"] == rabbit_vhost.filled_in(
+        {"x-expires": 60_000, "x-message-ttl": 5000}
+    )
     bound = {(one["source"], one["routing_key"]) for name in names for one in rabbit_vhost.bindings(name)}
     assert {each for each in bound if each[0]} == {
         ("celery.pidbox", ""),

@@ -97,7 +97,7 @@ def test_the_queue_is_there_before_a_message_names_it_and_nobody_reads_it_before
         assert message.properties["reply_to"] == queue
         known = rabbit_vhost.queue(queue)
         assert (known["durable"], known["exclusive"]) == (True, False)
-        assert known["arguments"] == {"x-expires": 86_400_000, "x-message-ttl": 86_400_000}
+        assert known["arguments"] == rabbit_vhost.filled_in({"x-expires": 86_400_000, "x-message-ttl": 86_400_000})
         assert rabbit_vhost.put(queue, b'{"status": "SUCCESS", "result": 7}', {"correlation_id": "x"})
         assert [one.properties["correlation_id"] for one in rabbit_vhost.look(queue)] == ["x"], "nobody reads it"
         assert app.AsyncResult("x").get(timeout=WAIT_S) == 7

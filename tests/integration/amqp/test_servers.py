@@ -25,7 +25,7 @@ def test_a_virtual_host_begins_empty_and_is_seen_from_outside(rabbit_vhost: Vhos
     ]
     assert rabbit_vhost.take("orders")[0].properties["headers"] == {"a": "b"}
     assert rabbit_vhost.look("orders") == []
-    assert rabbit_vhost.queue("orders")["arguments"] == {"x-max-priority": 5}
+    assert rabbit_vhost.queue("orders")["arguments"] == rabbit_vhost.filled_in({"x-max-priority": 5})
 
 
 @pytest.mark.proof

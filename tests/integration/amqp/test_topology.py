@@ -90,7 +90,8 @@ def soon(vhost: Vhost, queue: str, count: int) -> list[str]:
 def test_a_queue_is_declared_with_its_exchange_and_its_binding(connect: Callable[..., Client], rabbit_vhost: Vhost):
     assert connect().topology.ready_to_consume("celery") == KnownQueue("celery", "classic")
     queue = rabbit_vhost.queue("celery")
-    assert (queue["durable"], queue["auto_delete"], queue["exclusive"], queue["arguments"]) == (True, False, False, {})
+    assert (queue["durable"], queue["auto_delete"], queue["exclusive"]) == (True, False, False)
+    assert queue["arguments"] == rabbit_vhost.filled_in({})
     assert {(each["source"], each["routing_key"]) for each in rabbit_vhost.bindings("celery")} == {
         ("", "celery"),
         ("celery", "celery"),
@@ -152,7 +153,7 @@ def test_a_queue_that_exists_with_other_arguments_is_used_as_it_is(
     client.topology.ready_to_publish(["q", "other"])
     assert rabbit_vhost.names() == {"q", "other"}
     arguments = {name.replace("_", "-"): value for name, value in theirs.items() if name.startswith("x_")}
-    assert rabbit_vhost.queue("q")["arguments"] == arguments
+    assert rabbit_vhost.queue("q")["arguments"] == rabbit_vhost.filled_in(arguments)
 
 
 def test_a_plain_queue_is_used_where_a_special_one_was_wished_for(connect: Callable[..., Client], rabbit_vhost: Vhost):
@@ -177,7 +178,7 @@ def test_servers_that_fill_in_types_are_asked_for_them(connect: Callable[..., Cl
         KnownQueue("quorum", "quorum"),
         KnownQueue("new", "classic"),
     ]
-    assert rabbit_vhost.queue("new")["arguments"] == {}
+    assert rabbit_vhost.queue("new")["arguments"] == rabbit_vhost.filled_in({})
 
 
 def test_an_exchange_of_another_type_leaves_its_queue_reachable(connect: Callable[..., Client], rabbit_vhost: Vhost):
