@@ -86,7 +86,10 @@ def left(place: Place, *queues: str) -> int:
     """How many messages of queues are left: they wait, or a worker has them. On RabbitMQ known after up to 5 s."""
     if place.vhost is not None:
         # What a worker of ours keeps in its own name counts, too.
-        names = {*queues, *(name for name in place.vhost.names() if name.startswith("celeriac.hold."))}
+        names = {
+            *queues,
+            *(name for name in place.vhost.names() if name.startswith(("celeriac.hold.", "celeriac.front."))),
+        }
         return sum(place.vhost.queue(name).get("messages", 1) for name in names)
     with redis.Redis.from_url(place.broker) as server:
         claimed: Any = server.hlen("unacked")

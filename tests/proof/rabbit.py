@@ -17,6 +17,7 @@ from .ledgers import FINAL, Counts, Entry, RedisLedger
 
 _QUEUE = "celery"
 _HOLD = "celeriac.hold."
+_FRONT = f"celeriac.front.{_QUEUE}"
 _DELAYS = "celery_delayed_"
 _SETTLE_S = 0.5
 """What was done so long ago is in the counts of a server of stages."""
@@ -66,7 +67,7 @@ class RabbitLedger:
             lies, held = int(told.get("messages_ready", 0)), int(told.get("messages_unacknowledged", 0))
             if name == _QUEUE:
                 ready, claimed = ready + lies, claimed + held
-            elif name.startswith(_HOLD):
+            elif name.startswith((_HOLD, _FRONT)):
                 claimed += lies + held
             elif name.startswith(_DELAYS):
                 due += lies + held

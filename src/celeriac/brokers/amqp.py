@@ -30,7 +30,7 @@ _NUMBERS_MAX = 9
 
 
 class AmqpBroker:
-    """Broker, BrokerAdmin, Bus, Pollable, Running, Fenced, Swept, Noticed, Naming and Exchanges on one RabbitMQ server or cluster.
+    """Broker, BrokerAdmin, Bus, Pollable, Running, Securing, Fenced, Swept, Noticed, Naming and Exchanges on RabbitMQ.
 
     Options: those of the address (see `AmqpAddress`); ``amqp_relay_s``, ``amqp_relay_running_s``, ``amqp_hold_ttl_s``;
     ``queue_type`` (classic or quorum) and ``queue_max_priority`` of queues that nobody declared; ``entities``, the
@@ -177,7 +177,7 @@ class AmqpBroker:
         """What the exchange gets for this key goes into the queue, too."""
         self._queues.topology.bind(queue, exchange, routing_key)
 
-    # ---------------------------------------------------------------- Running, Fenced, Swept, Noticed
+    # ---------------------------------------------------------------- Running, Securing, Fenced, Swept, Noticed
 
     def sweep(self) -> int:
         """Nothing: the server gives back what the dead had."""
@@ -190,6 +190,10 @@ class AmqpBroker:
     def note_running(self, keys: Sequence[int]) -> None:
         """These messages are being run: if this holder dies, each counts a crash."""
         self._queues.note_running(keys)
+
+    def secure(self, receipts: Sequence[Receipt]) -> Sequence[Receipt]:
+        """These suspects are about to run: if this holder dies, each counts a crash. Those that are no longer held."""
+        return self._queues.secure(receipts)
 
     def stale(self, receipts: Sequence[Receipt]) -> Sequence[Receipt]:
         """Those that are no longer held."""

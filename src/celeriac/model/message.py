@@ -75,6 +75,9 @@ class Delivery(Struct, frozen=True, gc=False):
     """True if it was delivered before."""
     cancelled: bool = False
     """True if somebody cancelled the task: it must not run."""
+    unsecured: bool = False
+    """True if somebody may have died of it and the broker would not see it happen again: it is to be secured
+    (`Securing.secure`) when it has a slot, before its body."""
 
 
 class Ack(Struct, frozen=True, gc=False, tag="ack", array_like=True):

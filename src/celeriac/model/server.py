@@ -54,6 +54,16 @@ class Exchanges(Protocol):
 
 
 @runtime_checkable
+class Securing(Protocol):
+    """A broker that gives deliveries which are `unsecured`. Optional."""
+
+    def secure(self, receipts: Sequence[Receipt]) -> Sequence[Receipt]:
+        """These are about to run: from the return on, the death of this holder counts a crash for each. Returns those that
+        are no longer held, and must not run. Never raises: what the server takes no note of now runs without."""
+        ...
+
+
+@runtime_checkable
 class Fenced(Protocol):
     """A broker without `atomic_commit` that knows, without asking anybody, what it has lost. Optional."""
 

@@ -3,7 +3,7 @@
 Three things can be wrong with one: it may be a message whose acknowledgement was lost with a connection; it may not be due;
 and somebody may have died with it. The last is told in two ways. A message that its node had relayed to a hold queue comes
 back from there, and its marks tell whether it was running: that is a crash. Any other comes back `redelivered`, and
-nothing tells whether it ran: that makes a suspect, whose count is secured before it is given to anybody.
+nothing tells whether it ran: that makes a suspect, whose count is secured before its body begins.
 """
 
 from __future__ import annotations
@@ -14,10 +14,11 @@ from enum import Enum
 from hashlib import sha256
 
 HOLD_PREFIX = "celeriac.hold."
+FRONT_PREFIX = "celeriac.front."
 _NAME_BYTES_MAX = 255
 _HOLDER = re.compile(re.escape(HOLD_PREFIX) + r"([0-9a-f]{12})\.")
 """What others write there is not taken for a holder's name."""
-_EARLY_S = 1.0
+EARLY_S = 1.0
 """Delays are kept in the server by whole seconds; what is left of one waits here."""
 _EARLY_AGAIN_S = 2.0
 """What the server has delayed already may be early by more, if its clock or ours is; not for a second or two."""
@@ -35,17 +36,24 @@ class Fate(Enum):
     DELAY = 4
     """It is not due for long: publish it with its delay, and acknowledge it."""
     SECURE = 5
-    """A suspect: give it when its count is safe."""
+    """A suspect: it is given, and runs when its count is safe."""
     ALONE = 6
     """Somebody has died of it, or beside it: as `SECURE`, and one of these at a time."""
 
 
 def hold_name(instance: str, queue: str) -> str:
     """The hold queue of a node for what it has from `queue`. `instance` has no dot."""
-    name = f"{HOLD_PREFIX}{instance}.{queue}"
-    if len(name.encode()) <= _NAME_BYTES_MAX:
-        return name
-    return f"{HOLD_PREFIX}{instance}.{sha256(queue.encode()).hexdigest()}"
+    return _named(f"{HOLD_PREFIX}{instance}.", queue)
+
+
+def front_name(queue: str) -> str:
+    """Where what was interrupted is offered to all nodes before it goes to the end of `queue`."""
+    return _named(FRONT_PREFIX, queue)
+
+
+def _named(prefix: str, queue: str) -> str:
+    name = prefix + queue
+    return name if len(name.encode()) <= _NAME_BYTES_MAX else prefix + sha256(queue.encode()).hexdigest()
 
 
 def holder_of(deaths: Sequence[tuple[str, str, int]]) -> str | None:
@@ -76,7 +84,7 @@ def fate_of(*, is_done: bool, left_s: float, was_delayed: bool, crashes: int, is
     if is_done:
         return Fate.DROP
     if left_s > 0:
-        return Fate.DELAY if left_s >= (_EARLY_AGAIN_S if was_delayed else _EARLY_S) else Fate.KEEP
+        return Fate.DELAY if left_s >= (_EARLY_AGAIN_S if was_delayed else EARLY_S) else Fate.KEEP
     if crashes:
         return Fate.ALONE
     return Fate.SECURE if is_suspect else Fate.GIVE

@@ -15,6 +15,7 @@ from typing import Any
 from celeriac.model.message import Record
 from celeriac.model.states import READY_STATES
 from celeriac.stores.amqp_address import AmqpAddress
+from celeriac.stores.amqp_arrivals import front_name
 from celeriac.stores.amqp_channel import AmqpChannel, Ended, Heard
 from celeriac.stores.amqp_link import AmqpLink
 from celeriac.stores.book import ClaimEntry, RecordEntry
@@ -85,7 +86,7 @@ class AmqpBook:
     def erase(self, queue: str) -> None:
         """Remove the tasks of this book, whatever has become of them, and their queues. What dead nodes kept for
         themselves goes by itself, half an hour later."""
-        for name in (queue, f"{queue}.dead", self.reply_to):
+        for name in (queue, f"{queue}.dead", front_name(queue), self.reply_to):
             # On a channel each, for what is missing closes it.
             channel = self._link.open_channel(lambda _event: None)
             try:

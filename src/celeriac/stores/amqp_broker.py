@@ -23,7 +23,9 @@ from celeriac.stores.amqp_copies import Copies
 from celeriac.stores.amqp_dead import DeadQueues
 from celeriac.stores.amqp_doubles import Doubles
 from celeriac.stores.amqp_dues import Dues
+from celeriac.stores.amqp_fronts import Fronts
 from celeriac.stores.amqp_held import Held, Table
+from celeriac.stores.amqp_holds import Holds
 from celeriac.stores.amqp_intake import Intake
 from celeriac.stores.amqp_link import AmqpLink
 from celeriac.stores.amqp_look import Looker
@@ -90,8 +92,10 @@ class AmqpQueues:
         self._intake = Intake(self.work, table, sorter, self.topology)
         self._looker = Looker(self.work, table, sorter, self.topology)
         ttl_s = float(self.options.get("amqp_hold_ttl_s") or _HOLD_TTL_S)
-        self._relay = Relay(self.work, table, sorter, copies, self._settler, doubles, ttl_s)
-        self._node = node = NodeSide(self.work, self.send, sorter, self._intake, self._relay, self._settler, self.state)
+        fronts = Fronts(sorter, self._intake)
+        holds = Holds(self.work, sorter, fronts, ttl_s)
+        self._relay = Relay(self.work, table, sorter, copies, self._settler, doubles, holds)
+        self._node = node = NodeSide(self.send, sorter, self._intake, fronts, self._relay, self._settler, self.state)
         node.relay_s = float(self.options.get("amqp_relay_s") or _RELAY_S)
         node.running_s = float(self.options.get("amqp_relay_running_s", _RUNNING_S))
         self._looker.carry_out = self._carry_out
@@ -196,6 +200,7 @@ class AmqpQueues:
                 one.crashes,
                 one.redelivered,
                 bool(cancelled) and one.message.id in cancelled,
+                one.is_suspect,
             )
             for one in held
         ]
@@ -306,6 +311,14 @@ class AmqpQueues:
         """These messages are being run."""
         self._check_open()
         self._node.note_running(keys)
+
+    def secure(self, receipts: Sequence[Receipt]) -> Sequence[Receipt]:
+        """These suspects are about to run; those that are no longer held."""
+        self._absorb_ends()
+        with self._table.lock:
+            suspects = [held for held in map(self._table.find, receipts) if held is not None]
+        self._node.secure(suspects)
+        return self.stale(receipts)
 
     def changed(self) -> bool:
         """Whether it is time to look, though nothing rang."""

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from celeriac.model.errors import BrokerRejected, DecodeError, EncodeError
 from celeriac.model.message import Message
+from celeriac.stores.amqp_arrivals import EARLY_S, front_name
 from celeriac.stores.amqp_dead import Burial, DeadQueues, dead_copy
 from celeriac.stores.amqp_doubles import Doubles
 from celeriac.stores.amqp_held import Held
@@ -37,6 +38,8 @@ class Move(Struct, frozen=True):
     burial: Burial | None = None
     to: str = ""
     """A queue other than the message's own."""
+    by_front: bool = False
+    """It goes to its own by way of the front queue, if it is due within a second."""
 
 
 class Copies:
@@ -124,11 +127,13 @@ class Copies:
         message, home = held.message, held.sub.feed.home
         if move.burial is not None:
             return dead_copy(home, held.header, message.body, move.burial, self._dead_keep_s)
-        marks = Marks(held.attempt, move.crashes, move.running, name, held.marks.follows)
+        marks = Marks(held.attempt, move.crashes, move.running, name, held.marks.follows, held.is_suspect)
         until = now + move.after_s if move.after_s > 0 else None
         eta_at = message.eta_at if until is None else until
         route = Route("", move.to or home)
-        if not move.to and eta_at is not None and eta_at > now:
+        if move.by_front and (eta_at is None or eta_at <= now + EARLY_S):
+            route = Route("", front_name(home))
+        elif not move.to and eta_at is not None and eta_at > now:
             (route,) = self._topology.routes((replace(_homeward(held), eta_at=eta_at),), now)
         try:
             properties = copy_properties(held.header, marks, eta_at=until)

@@ -127,7 +127,7 @@ def moved_copy(letter: Letter, place: str, keep_s: float | None) -> Outgoing:
 def revived(letter: Letter) -> Outgoing:
     """The message as it goes back to its queue, its crashes forgotten. Raises EncodeError, DecodeError."""
     marks = letter.marks
-    fresh = structs.replace(marks, crashes=0, running=False, copy=revived_copy(marks.copy))
+    fresh = structs.replace(marks, crashes=0, running=False, suspect=False, copy=revived_copy(marks.copy))
     return Outgoing("", letter.queue, copy_properties(letter.header, fresh), letter.body)
 
 
@@ -216,7 +216,7 @@ class DeadQueues:
                 place = PARKED if parked else dead_queue(queue)
                 if place in self._ready:
                     continue
-                self._declarer.each([_declared(place, self._kind_of(queue))])
+                self._declare(place, self._kind_of(queue))
                 self._ready.add(place)
                 self._epoch = self._link.epoch
 
@@ -228,7 +228,7 @@ class DeadQueues:
                 kind = (
                     "quorum" if any(entities.queue(name).kind == "quorum" for name in entities.names()) else "classic"
                 )
-                self._declarer.each([_declared(PARKED, kind)])
+                self._declare(PARKED, kind)
                 self._ready = {PARKED} if self._epoch != self._link.epoch else {*self._ready, PARKED}
                 self._epoch = self._link.epoch
 
@@ -244,6 +244,7 @@ class DeadQueues:
             known = self._topology.known(queue)
         return "quorum" if known is not None and known.kind == "quorum" else "classic"
 
-
-def _declared(place: str, kind: str) -> DeclareQueue:
-    return DeclareQueue(place, arguments={"x-queue-type": "quorum"} if kind == "quorum" else {})
+    def _declare(self, place: str, kind: str) -> None:
+        self._declarer.each([DeclareQueue(place, arguments={"x-queue-type": "quorum"} if kind == "quorum" else {})])
+        if kind == "quorum":
+            self._declarer.flush_if_new([place])

@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import logging
 import re
+import secrets
+import time
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 from celeriac.model.entities import Queue
 from celeriac.stores.amqp_channel import AmqpChannel, Heard
-from celeriac.stores.amqp_errors import PRECONDITION_FAILED, ChannelRefused
+from celeriac.stores.amqp_errors import NOT_FOUND, PRECONDITION_FAILED, ChannelRefused
 from celeriac.stores.amqp_link import AmqpLink
 from celeriac.stores.amqp_steps import BindQueue, DeclareExchange, DeclareQueue, Step, declared, queue_steps
-from celeriac.stores.faults import StoreMisconfigured
+from celeriac.stores.faults import StoreMisconfigured, StoreUnavailable
+from celeriac.wire.amqp import methods, replies
 
 log = logging.getLogger("celeriac.amqp")
 
@@ -28,6 +31,9 @@ _BUSY_MS_MAX = 24 * 3600 * 1000
 """For so long all workers of a queue may be in long tasks."""
 _FILLS_IN = (3, 11)
 """From this version on a virtual host can have a default type of queues."""
+_SCRATCH = {_TYPE: "quorum", "x-expires": 60_000}
+_WRITTEN_S = 1.2
+"""A server that is left to itself has written down a new quorum queue by then: 1.0 s was measured on 3.10 and on 4.2."""
 _FLAGS = ("durable", "exclusive", "auto_delete")
 _NUMBERS = frozenset({"signedint", "unsignedint", "long", "short", "byte", "unsignedbyte", "unsignedshort"})
 
@@ -52,14 +58,71 @@ class Declarer:
     def __init__(self, link: AmqpLink) -> None:
         self._link = link
         self._channel: AmqpChannel | None = None
+        self._is_restricted = False
+        """This user may not declare its queues, so it has made none."""
 
     def do(self, steps: Sequence[Step]) -> None:
         """Carry out all of them, in one write. Raises the server's refusal of the first that cannot be; those behind it
         were not carried out then."""
+        channel = self._opened()
+        channel.calls([step.frames(channel.number) for step in steps])
+
+    def _opened(self) -> AmqpChannel:
         channel = self._channel
         if channel is None or not channel.is_open:
             channel = self._channel = self._link.open_channel(_ignore)
-        channel.calls([step.frames(channel.number) for step in steps])
+        return channel
+
+    def flush(self) -> None:
+        """Have the quorum queues that were just made outlive a kill of the server. Raises StoreUnavailable.
+
+        RabbitMQ confirms messages for such a queue a second before it writes down which files are that queue's. Killed in
+        that second, it comes back with a queue that is empty and that nobody leads. It writes at once when it makes the next
+        one, so one is made for that alone.
+        """
+        # Of few names: the server keeps each in its memory until it ends.
+        scratch, channel = f"celeriac.scratch.{secrets.token_hex(2)}", self._opened()
+        made = DeclareQueue(scratch, arguments=_SCRATCH).frames(channel.number)
+        try:
+            channel.calls([made, (methods.queue_delete(channel.number, scratch), replies.QUEUE_DELETE_OK)])
+        except (ChannelRefused, StoreMisconfigured):
+            time.sleep(_WRITTEN_S)
+
+    def flush_if_new(self, quorums: Sequence[str]) -> None:
+        """`flush`, unless all these are in use: a server does not say whether a declaration has made anything."""
+        if not self._is_restricted and any(not (found.messages or found.consumers) for found in self.counts(quorums)):
+            self.flush()
+
+    def lacks(self, name: str) -> bool:
+        """Whether there is no such queue, which the server logs as an error. Raises StoreUnavailable."""
+        try:
+            self.counts([name])
+        except (ChannelRefused, StoreMisconfigured) as refused:
+            return isinstance(refused, ChannelRefused) and refused.code == NOT_FOUND
+        return False
+
+    def counts(self, names: Sequence[str]) -> list[replies.DeclareOk]:
+        """The messages and consumers of each of these queues. Raises StoreFault, also for one that is not there."""
+        if not names:
+            return []
+        channel = self._opened()
+        answers = channel.calls([DeclareQueue(name, passive=True).frames(channel.number) for name in names])
+        found = [replies.read_method(answer) for answer in answers]  # type: ignore[arg-type]  # these are methods
+        return [each for each in found if isinstance(each, replies.DeclareOk)]
+
+    def is_led(self, name: str, within_s: float) -> bool:
+        """Whether a quorum queue takes a consumer in time; tried on a channel of its own, which may have to wait for long.
+        Raises StoreFault."""
+        channel = self._link.open_channel(_ignore)
+        try:
+            channel.call(methods.basic_consume(channel.number, name, "look"), replies.BASIC_CONSUME_OK, within_s)
+        except StoreUnavailable:
+            if not self._link.is_open:
+                raise
+            return False
+        finally:
+            self._link.drop(channel)
+        return True
 
     def queues(self, entities: Sequence[Queue]) -> list[KnownQueue]:
         """Declare these queues with their exchanges and bindings; those that exist are taken as they are.
@@ -70,9 +133,13 @@ class Declarer:
             self.do([step for entity in entities for step in queue_steps(entity)])
         except (ChannelRefused, StoreMisconfigured):
             # One of them is not as we would have it, or not ours to declare: one at a time, to see which.
-            return [self._queue(entity) for entity in entities]
-        found = self._with_types([declared(entity) for entity in entities])
-        return [_as_known(entity, step) for entity, step in zip(entities, found, strict=True)]
+            known = [self._queue(entity) for entity in entities]
+        else:
+            found = self._with_types([declared(entity) for entity in entities])
+            known = [_as_known(entity, step) for entity, step in zip(entities, found, strict=True)]
+        pairs = zip(entities, known, strict=True)
+        self.flush_if_new([each.name for entity, each in pairs if each.kind == "quorum" and not entity.no_declare])
+        return known
 
     def each(self, steps: Sequence[Step]) -> None:
         """Carry out steps one by one: queues that exist are taken as they are, and what else is refused is passed over,
@@ -116,6 +183,7 @@ class Declarer:
                 # Who may not declare may use what is there.
                 if step.passive:
                     raise
+                self._is_restricted = True
                 self.do([step._replace(passive=True)])
                 return step
             except ChannelRefused as refused:

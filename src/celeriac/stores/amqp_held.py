@@ -49,6 +49,7 @@ class Feed:
     __slots__ = (
         "arguments",
         "epoch",
+        "has_priorities",
         "home",
         "is_changing",
         "is_hold",
@@ -80,6 +81,7 @@ class Feed:
         self.epoch = -1
         """Of the connection on which it is known to be there."""
         self.kind = "classic"
+        self.has_priorities = False
         self.ready = ready
         """What came and nobody has taken yet; one for all feeds of a task queue."""
         self.out = 0
@@ -164,9 +166,11 @@ class Lane:
     def give_back(self, tags: Sequence[int]) -> None:
         """To the place they came from. Raises as `acknowledge`."""
         with self.lock:
-            self.tags.returned(tags)
+            top, alone = self.tags.returned(tags)
             number = self.channel.number
-            self._unsent += [methods.basic_nack(number, tag) for tag in tags]
+            if top:
+                self._unsent.append(methods.basic_nack(number, top, multiple=True))
+            self._unsent += [methods.basic_nack(number, tag) for tag in alone]
             self._send()
 
 
@@ -209,23 +213,28 @@ class Held(Struct, gc=False, eq=False):
     """As the marks of the copy that is held now have it."""
     copy: str = ""
     """The name of a copy that is on its way to the hold queue; empty if none is."""
-    copied_at: float = 0.0
-    """Monotonic; when the server confirmed that copy."""
     is_secured: bool = False
-    """A suspect, which is marked as running before it runs."""
-    awaits_copy: bool = False
-    """It is given when its copy is there."""
+    """A suspect that was marked as running before it ran."""
     holder: str = ""
     """Another process that ran it, which is dead or has lost its connection: to be found out."""
     is_stuck: bool = False
     """The server refuses copies of it."""
     unsure: bool = False
     """It may be one of two copies, and nobody has been asked yet."""
+    is_suspect: bool = False
+    """It may have been interrupted: it is secured before it runs, and a copy of it does not wait behind a backlog."""
+    is_fetched: bool = False
+    """It came from a front queue."""
 
     @property
     def receipt(self) -> Receipt:
         """Proof of the claim."""
         return Receipt(self.key, self.attempt)
+
+    @property
+    def turn(self) -> tuple[bool, bool, bool, int]:
+        """Smaller goes first: what has crashed, what was fetched past a backlog, suspects, the rest; each as they came."""
+        return not self.crashes, not self.is_fetched, not self.is_suspect, self.key
 
     @property
     def trace(self) -> Trace:
@@ -248,8 +257,9 @@ class Table:
         self.orphans: set[str] = set()
         """Copies on their way whose original was settled meanwhile: they are acknowledged when they come."""
         self.unconfirmed: dict[str, tuple[Lane, int] | None] = {}
-        """Copies that the server has not confirmed: if one is here already, what is to be acknowledged when it is. A suspect
-        is not given before that."""
+        """Copies that the server has not confirmed: if one is here already, what is to be acknowledged when it is."""
+        self.backlogs: frozenset[str] = frozenset()
+        """Task queues in which many wait, and that have a front queue."""
         self._next_key = secrets.randbits(_KEY_BITS)
         self._done: deque[tuple[float, Sequence[Trace]]] = deque()
         """What was settled lately, and when (monotonic)."""

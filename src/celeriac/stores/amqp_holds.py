@@ -1,7 +1,8 @@
 """The hold queues of one node: one for each task queue of which it has held something for long.
 
 They are durable, so that they outlive the server, and have a short time to live, after which the server hands what is in them
-to the task queue. So when this node dies, its work is back within that time.
+to the task queue. So when this node dies, its work is back within that time. The last two seconds of it are spent in the front
+queue (`amqp_fronts`), where the time is long enough for that.
 """
 
 from __future__ import annotations
@@ -11,21 +12,22 @@ import logging
 import time
 from contextlib import suppress
 
-from celeriac.stores.amqp_arrivals import hold_name
+from celeriac.stores.amqp_arrivals import front_name, hold_name
 from celeriac.stores.amqp_channel import Heard, Reply
 from celeriac.stores.amqp_declare import Declarer
 from celeriac.stores.amqp_errors import ChannelRefused, ServerFault, lost
-from celeriac.stores.amqp_held import Feed, Held, Lane, Subscription, Table
+from celeriac.stores.amqp_fronts import FRONT_S, Fronts
+from celeriac.stores.amqp_held import Feed, Held, Lane, Subscription
 from celeriac.stores.amqp_link import AmqpLink
 from celeriac.stores.amqp_sort import Sorter
-from celeriac.stores.amqp_steps import DeclareQueue
+from celeriac.stores.amqp_steps import passing_queue
 from celeriac.stores.amqp_window import WINDOW_MAX
-from celeriac.stores.faults import StoreFault, StoreMisconfigured, StoreUnavailable
+from celeriac.stores.faults import StoreFault, StoreMisconfigured
 from celeriac.wire.amqp import methods, replies
 
 log = logging.getLogger("celeriac.amqp")
 
-_UNUSED_MS = 30 * 60 * 1000
+_UNUSED_S = 30 * 60
 """A hold queue that nobody consumes for so long is deleted by the server."""
 _FAILURES_MAX = 2
 """So often in a row a hold queue is asked for in vain."""
@@ -39,13 +41,16 @@ _LEAVE_S = 1.5
 class Holds:
     """Makes them, consumes them, and leaves none behind. One thread at a time."""
 
-    def __init__(self, link: AmqpLink, table: Table, sorter: Sorter, ttl_s: float) -> None:
+    def __init__(self, link: AmqpLink, sorter: Sorter, fronts: Fronts, ttl_s: float) -> None:
         self.lane: Lane | None = None
         """On which all of them are consumed."""
         self._link = link
-        self._table = table
+        self._table = sorter.table
         self._sorter = sorter
-        self._ttl_ms = max(1, round(ttl_s * 1000))
+        self._fronts = fronts
+        self.ttl_s = ttl_s
+        self._by_front: dict[str, bool] = {}
+        """By task queue, whether its hold queue hands on to the front queue; a queue's arguments cannot change."""
         self._declarer = Declarer(link)
         self._feeds: dict[str, Feed] = {}
         self._stored: set[str] = set()
@@ -76,6 +81,10 @@ class Holds:
         """Whether there is a hold queue for it; it is made at the first need. Raises StoreUnavailable."""
         task_feed = held.sub.feed
         home = task_feed.home
+        if self._by_front.get(home, self.ttl_s >= 2 * FRONT_S):
+            # Asked each time, which makes it anew if it was deleted.
+            has_front = self._fronts.ready(task_feed)
+            self._by_front.setdefault(home, has_front)
         lane = self._open_lane()
         feed = self._feeds.get(home)
         if feed is not None and feed.source not in self._doubtful and _is_consumed(feed, lane):
@@ -144,34 +153,19 @@ class Holds:
             raise lost(f"{self._link.where} makes no hold queue for {feed.home} in time", maybe_done=True)
 
     def _declare(self, name: str, home: str) -> None:
-        arguments: dict[str, object] = {
-            "x-message-ttl": self._ttl_ms,
-            "x-dead-letter-exchange": "",
-            "x-dead-letter-routing-key": home,
-            "x-expires": _UNUSED_MS,
-            # Other kinds lose what expires while the server starts.
-            "x-queue-type": "quorum",
-            "x-dead-letter-strategy": "at-least-once",
-            "x-overflow": "reject-publish",
-        }
-        self._declarer.do([DeclareQueue(name, arguments=arguments)])
+        ttl_s, onward = (self.ttl_s - FRONT_S, front_name(home)) if self._by_front.get(home) else (self.ttl_s, home)
+        self._declarer.do([passing_queue(name, ttl_s, onward, _UNUSED_S)])
+        if name not in self._stored:
+            self._declarer.flush()
 
     def _is_led(self, name: str) -> bool:
-        """Whether it takes a consumer, which is tried on a channel that may have to wait for long. Raises StoreFault."""
+        """Whether it takes a consumer. Raises StoreFault."""
         if name in self._stored and name not in self._doubtful:
             return True
-        channel = self._link.open_channel(_ignore)
-        consume = methods.basic_consume(channel.number, name, "look")
-        try:
-            channel.call(consume, replies.BASIC_CONSUME_OK, self._leader_s)
-        except StoreUnavailable:
-            if not self._link.is_open:
-                raise
+        if not self._declarer.is_led(name, self._leader_s):
             # One that is only slow has more time the next time.
             self._leader_s = min(2 * self._leader_s, _LEADER_MAX_S)
             return False
-        finally:
-            self._link.drop(channel)
         self._leader_s = _LEADER_S
         self._doubtful.discard(name)
         return True

@@ -3,7 +3,8 @@
 Each queue has a channel of its own with its consumer, so that a server that refuses one of them, and ends its channel,
 takes nothing from the others. What comes stays unacknowledged until it is settled, so the window of a consumer
 is all that this node can have at once. What came and is not wanted for a while goes back: the consumers end first, since
-the server would push the same again.
+the server would push the same again. While many more wait in its queue nobody lacks it, and it stays for some seconds: going
+back costs a copy on a quorum queue, and makes it a suspect on a classic one.
 """
 
 from __future__ import annotations
@@ -28,6 +29,8 @@ log = logging.getLogger("celeriac.amqp")
 
 _QUICK_S = 0.25
 """A window that is used up so soon after it was opened was too small."""
+_KEPT_S = 3.0
+"""So long what is not wanted waits for a place here, while its queue has a backlog."""
 _SUBS_MAX = 200
 _SUB_KEPT_S = 60.0
 """So long after its beginning a subscription that is over is remembered, for what may still be on its way."""
@@ -46,6 +49,8 @@ class Intake:
         self.feeds: dict[str, Feed] = {}
         self.paused: frozenset[str] = frozenset()
         """Queues from which nothing is taken now."""
+        self.front_lane: Lane | None = None
+        """On which front queues are asked."""
         self._table = table
         self._sorter = sorter
         self._topology = topology
@@ -62,7 +67,6 @@ class Intake:
         """What is here, up to `wish`; for what is missing, or for `subscribe_for` if that is more, there are consumers
         and room for it from now on. Raises StoreFault."""
         with self._table.lock:
-            self._sorter.wish = max(wish, 1)
             self.absorb()
             got = self._pop(queues, wish)
             plan = self._plan(queues, max(wish - len(got), subscribe_for))
@@ -92,6 +96,11 @@ class Intake:
                 self._sorter.absorb(lane)
                 if lane.is_over:
                     self._ended(feed)
+        lane = self.front_lane
+        if lane is not None and lane.incoming:
+            self._sorter.absorb(lane)
+            if lane.is_over:
+                self.front_lane = None
 
     def _ended(self, feed: Feed) -> None:
         """Its channel is over. Under the table's lock."""
@@ -104,7 +113,9 @@ class Intake:
     @property
     def lanes(self) -> list[Lane]:
         """The channels of all queues."""
-        return [feed.lane for feed in list(self.feeds.values()) if feed.lane is not None]
+        lanes = [feed.lane for feed in list(self.feeds.values()) if feed.lane is not None]
+        front = self.front_lane
+        return lanes if front is None else [*lanes, front]
 
     def finish(self) -> None:
         """Acknowledge what was found to be done. Raises StoreUnavailable."""
@@ -118,6 +129,8 @@ class Intake:
         sorter = self._sorter
         if sorter.next_due_at is not None:
             sorter.due(time.time())
+        if sorter.alone:
+            sorter.next_alone()
         got: list[Held] = []
         count = len(queues)
         self._turn += 1
@@ -130,7 +143,6 @@ class Intake:
                 held = ready.popleft()
                 held.is_given = True
                 got.append(held)
-        sorter.make_room()
         return got
 
     # ---------------------------------------------------------------- subscribing
@@ -207,7 +219,7 @@ class Intake:
         if feed.epoch != self.link.epoch:
             known = self._topology.ready_to_consume(feed.queue)
             feed.home = feed.source = known.name
-            feed.kind = known.kind
+            feed.kind, feed.has_priorities = known.kind, known.max_priority > 0
             feed.arguments = known.consumer_arguments
             feed.needs_consumer = known.needs_consumer
             feed.epoch = self.link.epoch
@@ -262,9 +274,12 @@ class Intake:
             raise
         feed.retry_at, feed.refusal = 0.0, ""
 
-    def take_surplus(self, queues: Sequence[str] | None = None) -> list[Held]:
+    def take_surplus(self, queues: Sequence[str] | None = None, keeps: bool = False) -> list[Held]:
         """What is ready of these queues (None: of all) and nobody has taken. Their consumers end that could bring more; what
-        the server has sent before comes all the same. Each is the caller's to hand back. Raises StoreFault."""
+        the server has sent before comes all the same. Each is the caller's to hand back. Raises StoreFault.
+
+        :param keeps: leave here what nobody lacks yet
+        """
         with self._table.lock:
             self.absorb()
             feeds = [
@@ -281,11 +296,21 @@ class Intake:
                 lane.channel.send(methods.basic_cancel(lane.channel.number, sub.tag, nowait=True))
         with self._table.lock:
             self.absorb()
-            surplus = self._sorter.take_suspects({feed.queue for feed in feeds})
-            for feed in feeds:
+            going = [feed for feed in feeds if not (keeps and self._is_kept(feed))]
+            surplus = self._sorter.take_alone({feed.queue for feed in going})
+            for feed in going:
                 surplus += feed.ready
                 feed.ready.clear()
-        return surplus
+        return sorted(surplus, key=lambda held: held.turn)
+
+    def _is_kept(self, feed: Feed) -> bool:
+        """Whether what is ready of it stays, though it is not wanted now: all or none, or the younger would overtake the older.
+        Where there are priorities it would keep what is urgent waiting."""
+        oldest_at = time.monotonic() - _KEPT_S
+        return feed.home in self._table.backlogs and all(
+            held.came_at > oldest_at and not held.is_running and (held.is_fetched or not feed.has_priorities)
+            for held in feed.ready
+        )
 
     @property
     def has_surplus(self) -> bool:

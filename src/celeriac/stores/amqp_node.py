@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import logging
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 
-from celeriac.model.errors import BrokerUnavailable
+from celeriac.model.errors import BrokerUnavailable, ImproperlyConfigured, OperationalError
 from celeriac.stores.amqp_errors import copy_of
+from celeriac.stores.amqp_fronts import LOOK_S, Fronts
 from celeriac.stores.amqp_held import Held
 from celeriac.stores.amqp_intake import Intake
 from celeriac.stores.amqp_link import AmqpLink
@@ -18,6 +20,8 @@ from celeriac.stores.amqp_sort import Sorter
 from celeriac.stores.amqp_state import AmqpState
 from celeriac.stores.faults import StoreFault
 
+log = logging.getLogger("celeriac.amqp")
+
 _UNWANTED_S = 0.08
 """So long a delivery that nobody takes is kept: a short task may end meanwhile."""
 _BUSY_S = 0.25
@@ -26,27 +30,30 @@ _EACH_S = 1.0
 _ASK_S = 0.25
 """How often is looked whether a holder that is missing comes back."""
 _PATIENCE_S = 1.0
+_UNSECURED_S = 5.0
+"""After a copy was not taken, suspects run without one for so long: each try may hold up the node for seconds."""
 
 
 class NodeSide:
-    """What a node that listens has beside its broker. `listen`, `heard` and `take` are called on the node's thread, the
-    rest on any."""
+    """What a node that listens has beside its broker. `listen`, `heard`, `take` and `secure` are called on the node's
+    thread, the rest on any."""
 
     def __init__(
         self,
-        work: AmqpLink,
         send: AmqpLink,
         sorter: Sorter,
         intake: Intake,
+        fronts: Fronts,
         relay: Relay,
         settler: Settler,
         state: AmqpState,
     ) -> None:
-        self._work = work
+        self._work = intake.link
         self._send = send
         self._table = sorter.table
         self._sorter = sorter
         self._intake = intake
+        self._fronts = fronts
         self._relay = relay
         self._settler = settler
         self._state = state
@@ -58,7 +65,7 @@ class NodeSide:
         self._idle_at = 0.0
         """Monotonic; since when nobody listens or takes."""
         self._running: frozenset[int] = frozenset()
-        self._pauses_at = 0.0
+        self._pauses_at = self._secures_at = 0.0
         self._minder: Minder | None = None
 
     # ---------------------------------------------------------------- the node's thread
@@ -99,7 +106,7 @@ class NodeSide:
         return self._intake.is_waiting or not self._work.is_open
 
     def _take_in(self) -> None:
-        """What came to the hold queues is looked at, too: it lets suspects go."""
+        """What came to the hold queues is looked at, too: their originals can be acknowledged."""
         holds = self._relay.holds
         if holds.lane is not None and holds.lane.incoming:
             with self._table.lock:
@@ -136,6 +143,25 @@ class NodeSide:
         finally:
             if not self.is_listening:
                 self._idle_at = time.monotonic()
+
+    def secure(self, suspects: Sequence[Held]) -> None:
+        """Have these marked as running. Where the server takes no copy they run without: in an alarm, to work off what it
+        holds is what ends it."""
+        if self._send.is_blocked or time.monotonic() < self._secures_at:
+            return
+        attended, self._work.attended = self._work.attended, False
+        try:
+            self._relay.secure(suspects)
+            self._intake.finish()
+        except (OperationalError, ImproperlyConfigured) as exc:
+            if self._work.is_open:
+                self._secures_at = time.monotonic() + _UNSECURED_S
+                told = "tasks that were delivered before run, but if one ends this node now, that is not counted: %s"
+                log.warning(told, exc, extra={"action": "amqp_not_secured"})
+        finally:
+            self._work.attended = attended
+        if self._intake.is_waiting:
+            self._work.ring()
 
     # ---------------------------------------------------------------- the keeper's thread
 
@@ -203,6 +229,7 @@ class NodeSide:
         steps: tuple[Callable[[], float | None], ...] = (
             self._come_back,
             self._settle_what_came,
+            self._look_ahead,
             self._ask,
             self._relay_old,
             self._look_at_pauses,
@@ -218,11 +245,17 @@ class NodeSide:
                     break
         if fault is not None:
             raise fault
-        return min(pause_s, _ASK_S) if self._relay.missing else pause_s
+        if self._relay.missing:
+            return min(pause_s, _ASK_S)
+        return min(pause_s, LOOK_S) if self._table.held else pause_s
+
+    def _look_ahead(self) -> None:
+        # What nobody wants is kept only as long as others have work.
+        is_keeping = 0 < self._idle_at < time.monotonic() - _UNWANTED_S and any(self._table.ready.values())
+        self._fronts.look(self.queues, _UNWANTED_S if is_keeping else LOOK_S)
 
     def _ask(self) -> None:
         self._relay.ask_again()
-        self._relay.secure_again()
         self._relay.work()
 
     def _come_back(self) -> None:
@@ -240,7 +273,7 @@ class NodeSide:
         with self._table.lock:
             self._intake.absorb()
             self._relay.holds.absorb()
-            self._sorter.make_room()
+            self._sorter.next_alone()
         self._intake.finish()
         for lane in (*self._intake.lanes, self._relay.holds.lane):
             if lane is not None:
@@ -250,7 +283,7 @@ class NodeSide:
         late = self._unmarked()
         if late:
             self._relay.move(late, is_running=True)
-        old = self._relay.old(time.monotonic() - self.relay_s)
+        old = dict.fromkeys([*self._relay.old(time.monotonic() - self.relay_s), *self._fronts.fetched()])
         running = [held for held in old if held.is_running or held.key in self._running]
         waiting = [held for held in old if not (held.is_running or held.key in self._running)]
         if running:
@@ -290,6 +323,6 @@ class NodeSide:
             return left_s
         if not intake.has_surplus:
             return _BUSY_S
-        self._settler.hand_back(intake.take_surplus())
+        self._settler.hand_back(intake.take_surplus(keeps=True))
         # What was on its way comes all the same.
         return _UNWANTED_S

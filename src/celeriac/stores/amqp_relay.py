@@ -34,7 +34,6 @@ log = logging.getLogger("celeriac.amqp")
 _BATCH = 200
 _STUCK = {"action": "amqp_not_copied"}
 _COPY_S = 2.0
-_LATE_S = 10.0
 _DEAD_S = 1.5
 """Who has not come back to its hold queue so long after others got what was in it is dead."""
 _COPY_LOOK_S = 0.05
@@ -52,9 +51,9 @@ class Relay:
         copies: Copies,
         settler: Settler,
         doubles: Doubles,
-        ttl_s: float,
+        holds: Holds,
     ) -> None:
-        self.holds = Holds(link, table, sorter, ttl_s)
+        self.holds = holds
         self._link = link
         self._table = table
         self._sorter = sorter
@@ -64,15 +63,13 @@ class Relay:
         self._working = threading.RLock()
         self._batch = _BATCH
         self._asking: AmqpChannel | None = None
-        self.copy_lost_s = ttl_s + _LATE_S
-        """A copy that is not here so long after it was stored has left the hold queue, and somebody else has it."""
         self.missing: list[Held] = []
         """Whose former holders do not answer for their hold queues now."""
 
     # ---------------------------------------------------------------- what waits for the server
 
     def work(self) -> None:
-        """Carry out what waits: suspects are secured, early messages delayed, doubtful ones asked about. Raises
+        """Carry out what waits: early messages are delayed, doubtful ones asked about. Raises
         StoreFault; what could not be done waits on. One that is at fault for all is found, and does without."""
         to_do = self._sorter.to_do
         while to_do:
@@ -95,11 +92,7 @@ class Relay:
         """To the front; what failed alone comes after the others."""
         to_do = self._sorter.to_do
         with self._table.lock:
-            left = [
-                (fate, held)
-                for fate, held in batch
-                if not held.copy and not held.is_given and held not in held.sub.feed.ready
-            ]
+            left = [(fate, held) for fate, held in batch if not held.is_given and held not in held.sub.feed.ready]
             if len(batch) == 1:
                 to_do.extend(left)
             else:
@@ -121,9 +114,6 @@ class Relay:
         if early:
             self._settler.delay(early)
             batch[:] = [item for item in batch if item[0] is not Fate.DELAY]
-        suspects = [held for fate, held in batch if fate in (Fate.SECURE, Fate.ALONE)]
-        if suspects:
-            self.move(suspects, is_running=True, are_suspects=True)
 
     def _look_after(self, held: Held) -> None:
         """Whether who ran it is dead: one that lives consumes its hold queue again soon after a loss."""
@@ -153,25 +143,36 @@ class Relay:
                 self._sorter.to_do.extend((Fate.ALONE, held) for held in missing)
         return bool(missing)
 
-    def secure_again(self) -> None:
-        """Suspects whose copies will not come begin anew: they would wait for ever, and all suspects behind them."""
-        table, before = self._table, time.monotonic() - self.copy_lost_s
-        with table.lock:
-            stored = [table.held[key] for name, key in table.copies.items() if name not in table.unconfirmed]
-            late = [held for held in stored if held.awaits_copy and held.copied_at < before]
-            self._give_up(late, [held.copy for held in late], is_maybe_there=True)
-            self._sorter.to_do.extend((Fate.SECURE, held) for held in late)
-
     # ---------------------------------------------------------------- relays
 
-    def move(self, held: Sequence[Held], is_running: bool, are_suspects: bool = False) -> None:
-        """Send copies of these to the hold queue; they are held as before until the copy is here, and suspects may be
-        taken then. Raises StoreFault; but what alone is refused stays where it is, unless they are suspects."""
+    def secure(self, suspects: Sequence[Held]) -> None:
+        """Return when these lie in the hold queue, marked as running, as far as they can; one of which somebody has claimed
+        another copy meanwhile is dropped. Raises StoreFault."""
+        for one in suspects:
+            one.is_secured = True
+        with self._working:
+            # A death between copy and acknowledgement leaves two: the latter is not to wait behind others in the server.
+            for lane in {one.lane for one in suspects}:
+                lane.sync()
+            # One may be on its way there as one that waits.
+            self.await_copies(suspects)
+            self.move([one for one in suspects if not one.is_running], is_running=True)
+            self.await_copies(suspects)
+        left = [one for one in suspects if not one.is_running and not one.copy and one.key in self._table.held]
+        answers = self._doubles.claim([(one.message, one.marks.copy) for one in left]) if left else []
+        with self._table.lock:
+            for one, is_ours in zip(left, answers, strict=True):
+                if not is_ours and one.key in self._table.held:
+                    self._sorter.drop(one)
+
+    def move(self, held: Sequence[Held], is_running: bool) -> None:
+        """Send copies of these to the hold queue; they are held as before until the copy is here. Raises StoreFault; but
+        what alone is refused stays where it is."""
         with self._working:
             try:
-                self._move(held, is_running, are_suspects)
+                self._move(held, is_running)
             except (BrokerRejected, EncodeError, DecodeError) as exc:
-                if are_suspects or isinstance(exc, Unroutable):
+                if isinstance(exc, Unroutable):
                     raise
                 if len(held) > 1:
                     for one in held:
@@ -180,38 +181,23 @@ class Relay:
                     held[0].is_stuck = True
                     log.warning("message %s stays on its first delivery: %s", held[0].message.id, exc, extra=_STUCK)
 
-    def _move(self, wanted: Sequence[Held], is_running: bool, are_suspects: bool) -> None:
+    def _move(self, wanted: Sequence[Held], is_running: bool) -> None:
         table = self._table
-        if are_suspects:
-            with table.lock:
-                for one in wanted:
-                    # It is on its way already, as one that waits: when it is here, it goes once more.
-                    one.awaits_copy = bool(one.copy)
         held = [one for one in wanted if not one.copy and not one.is_stuck and self.holds.has(one)]
-        without = [one for one in wanted if not one.copy and one not in held]
-        if without and are_suspects:
-            with table.lock:
-                for one in without:
-                    # Nothing can be secured: it runs all the same.
-                    if not one.is_given and table.held.get(one.key) is one:
-                        one.sub.feed.ready.append(one)
-        moves = [Move(one, one.crashes, is_running, to=self.holds.name(one.sub.feed.home)) for one in held]
+        moves = [
+            Move(one, _proven_crashes(one), is_running or one.is_secured, to=self.holds.name(one.sub.feed.home))
+            for one in held
+        ]
         if not moves:
             return
         names = self._copies.names(moves)
         with table.lock:
             for at, one in enumerate(held):
                 name = names[at]
-                if name is None and are_suspects:
-                    # Somebody has claimed another copy meanwhile: the account says which one is to run.
-                    one.unsure = True
-                    self._sorter.to_do.append((Fate.SECURE, one))
                 if name is None or table.held.get(one.key) is not one:
                     names[at] = None
                     continue
                 one.copy = name
-                one.awaits_copy = one.awaits_copy or are_suspects
-                one.is_secured = one.is_secured or are_suspects
                 table.copies[name] = one.key
                 table.unconfirmed[name] = None
         sent = [name for name in names if name is not None]
@@ -221,31 +207,20 @@ class Relay:
             self.holds.doubt({move.to for move in moves})
             with table.lock:
                 self._give_up(held, sent, isinstance(exc, StoreUnavailable) and exc.maybe_done)
-                if not are_suspects:
-                    self._sorter.to_do.extend((Fate.SECURE, one) for one in held if one.awaits_copy)
-                for one in held:
-                    one.awaits_copy = False
             raise
         if sent:
             self.holds.note_stored({move.to for move, name in zip(moves, names, strict=True) if name is not None})
-        self._stored(held, sent)
+        self._stored(sent)
 
-    def _stored(self, held: Sequence[Held], sent: Sequence[str]) -> None:
-        """The server has confirmed the copies of these, by these names."""
+    def _stored(self, sent: Sequence[str]) -> None:
+        """The server has confirmed the copies of these names."""
         table = self._table
         with table.lock:
-            for one in held:
-                one.copied_at = time.monotonic()
             formers = [former for name in sent if (former := table.unconfirmed.pop(name, None)) is not None]
         # First the original is gone, then the copy may run: who has run it and loses the connection leaves nothing behind.
         for lane, tag in formers:
             with suppress(*StoreFault):
                 lane.acknowledge([tag])
-        with table.lock:
-            for one in held:
-                self._sorter.secured(one)
-        if formers:
-            self._link.ring()
 
     def await_copies(self, held: Sequence[Held], wait_s: float = _COPY_S) -> None:
         """Return when the copies of these are here, or when that takes too long: they count when they come. Raises
@@ -320,6 +295,11 @@ class Relay:
                 if not held.copy and not held.holder and not held.is_stuck:
                     found.append(held)
         return found
+
+
+def _proven_crashes(held: Held) -> int:
+    """Without that of a holder who may be alive."""
+    return held.marks.crashes if held.holder else held.crashes
 
 
 def _ignore(event: Heard) -> None:

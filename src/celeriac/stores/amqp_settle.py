@@ -2,7 +2,7 @@
 
 What is handed back to a classic queue takes its old place by the server's own means. A quorum queue counts such returns,
 and RabbitMQ 4 drops a message after twenty of them, so there a copy goes to the end. A copy it is also wherever something
-must be written down: a crash, a delay, a burial.
+must be written down: a crash, a delay, a burial. The copy of what was interrupted passes a backlog (`amqp_fronts`).
 """
 
 from __future__ import annotations
@@ -12,13 +12,12 @@ import time
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 
-from celeriac.model.errors import BackendUnavailable, BrokerRejected, BrokerUnavailable, DecodeError, EncodeError
+from celeriac.model.errors import BackendUnavailable, BrokerUnavailable
 from celeriac.model.message import Ack, Bury, Receipt, Release, Settled, Settlement, Verdict
 from celeriac.stores.amqp_arrivals import Fate
 from celeriac.stores.amqp_copies import Copies, Move
 from celeriac.stores.amqp_dead import Burial
 from celeriac.stores.amqp_held import Held, Lane, Table, acknowledge
-from celeriac.stores.amqp_publisher import Unroutable
 from celeriac.stores.amqp_sort import Sorter
 from celeriac.stores.faults import StoreFault, StoreRejected
 
@@ -63,7 +62,7 @@ class Settler:
                     continue
                 verdict = settlement.verdict
                 if is_node and _is_plain(verdict):
-                    held.is_given = False
+                    held.is_given = held.is_secured = False
                     back.append(held)
                     continue
                 table.remove(held)
@@ -109,27 +108,14 @@ class Settler:
         self._end([(one, _LATER) for one in held])
 
     def do_without(self, fate: Fate, held: Held, why: Exception) -> bool:
-        """Have done with what cannot be copied, which was what it waited for: what is not due waits here, and a suspect
-        that cannot be secured is buried, or runs if that is refused, too. False if it should rather be tried again."""
-        table = self._table
-        if held.unsure or isinstance(why, (BrokerUnavailable, BackendUnavailable)):
+        """What is not due and cannot be copied waits here. False if it should rather be tried again."""
+        if fate is not Fate.DELAY or held.unsure or isinstance(why, (BrokerUnavailable, BackendUnavailable)):
             return False
-        if fate is Fate.DELAY:
-            told = f"waits in this worker until it is due, since it cannot wait in the server: {why}"
-            with table.lock:
-                if table.held.get(held.key) is held:
-                    self._sorter.keep(held)
-        elif fate in (Fate.SECURE, Fate.ALONE) and not held.holder and _is_refusal(why):
-            told = f"is buried, since what would tell of the death of its process cannot be stored: {why}"
-            try:
-                self._end([(held, Bury(f"cannot be copied: {why}"))])
-            except Exception as exc:  # noqa: BLE001 - it is ready by now
-                told = f"runs unsecured, since no copy of it can be stored: {exc}"
-        else:
-            return False
-        with table.lock:
-            self._sorter.next_alone()
-        log.warning("message %s of queue %s %s", held.message.id, held.sub.feed.home, told, extra=_TROUBLE)
+        with self._table.lock:
+            if self._table.held.get(held.key) is held:
+                self._sorter.keep(held)
+        told = "message %s of queue %s waits in this worker until it is due, since it cannot wait in the server: %s"
+        log.warning(told, held.message.id, held.sub.feed.home, why, extra=_TROUBLE)
         return True
 
     def _end(self, held: Sequence[tuple[Held, Verdict]]) -> None:
@@ -159,7 +145,7 @@ class Settler:
             if verdict is not _LATER and _is_plain(verdict) and feed.kind == "classic" and not feed.is_hold:
                 back.append(held)
             else:
-                moves.append(_move(held, verdict))
+                moves.append(_move(held, verdict, has_backlog=feed.home in self._table.backlogs))
         if moves:
             names = self._copies.move(moves)
             # Of which another copy counts, that one is somebody's; if it is not, this one comes again.
@@ -168,7 +154,8 @@ class Settler:
         if back:
             with self._table.lock:
                 for held in back:
-                    self._table.note_returned(held)
+                    if not held.is_suspect:
+                        self._table.note_returned(held)
             for lane, tags in _by_lane(back):
                 # The end of a channel has given back what came on it.
                 with suppress(*StoreFault):
@@ -187,11 +174,6 @@ _LATER = Release()
 """Known by its identity: not back at once, but when it is due."""
 
 
-def _is_refusal(why: Exception) -> bool:
-    """Whether it is the message's own fault, and will be each time."""
-    return isinstance(why, (BrokerRejected, EncodeError, DecodeError)) and not isinstance(why, Unroutable)
-
-
 def _is_plain(verdict: Verdict) -> bool:
     """Whether nothing is to be noted with it."""
     return isinstance(verdict, Release) and not verdict.crashed and verdict.after_s <= 0
@@ -200,15 +182,14 @@ def _is_plain(verdict: Verdict) -> bool:
 def _keep(back: list[Held]) -> None:
     """What a node hands back is the first that it gets when it wants more; if it does not, the minder gives it back to
     the server, which would only push it here again while the consumers stand."""
-    back.sort(key=_key, reverse=True)
     for held in back:
         held.attempt += 1
         held.redelivered = True
-        held.sub.feed.ready.appendleft(held)
-
-
-def _key(held: Held) -> int:
-    return held.key
+        held.sub.feed.ready.append(held)
+    for ready in {held.sub.feed.queue: held.sub.feed.ready for held in back}.values():
+        in_turn = sorted(ready, key=lambda held: held.turn)
+        ready.clear()
+        ready.extend(in_turn)
 
 
 def _taken(item: tuple[Held, Verdict]) -> int:
@@ -225,11 +206,12 @@ def _by_lane(held: Iterable[Held]) -> Iterable[tuple[Lane, list[int]]]:
     return lanes.values()
 
 
-def _move(held: Held, verdict: Verdict) -> Move:
+def _move(held: Held, verdict: Verdict, has_backlog: bool) -> Move:
     crashes = held.crashes
     if isinstance(verdict, Bury):
         burial = Burial(verdict.reason, time.time(), crashes + verdict.crashed, verdict.parked)
         return Move(held, crashes, burial=burial)
     if isinstance(verdict, Release):
-        return Move(held, crashes + verdict.crashed, after_s=verdict.after_s)
+        is_urgent = has_backlog and (held.is_suspect or verdict.crashed)
+        return Move(held, crashes + verdict.crashed, after_s=verdict.after_s, by_front=is_urgent)
     return Move(held, crashes)

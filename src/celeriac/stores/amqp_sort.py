@@ -1,7 +1,7 @@
 """Deliveries on their way from a channel to whoever takes: what came is looked at, and goes where it belongs.
 
 Everything here happens under the lock of the table and waits for nobody. What needs the server (a copy to be published, a
-count to be secured) is left in `to_do`, for a thread that may wait.
+question to be asked) is left in `to_do`, for a thread that may wait.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from collections import deque
 from collections.abc import Collection
 from contextlib import suppress
 from heapq import heappop, heappush
+from itertools import takewhile
 
 from celeriac.stores.amqp_arrivals import Fate, crashes_of, fate_of, holder_of
 from celeriac.stores.amqp_channel import Ended
@@ -37,7 +38,7 @@ class Sorter:
         self._former: set[str] = set()
         """What this process was called as a holder before."""
         self.is_node = False
-        """Suspects are secured before they are given; where no node is, nothing runs that could die."""
+        """Suspects are secured before they run; where no node is, nothing runs that could die."""
         self.must_claim = False
         """Whether somebody keeps account of copies, who is asked about those that may be one of two."""
         self.to_do: deque[tuple[Fate, Held]] = deque()
@@ -46,12 +47,6 @@ class Sorter:
         """To be acknowledged: lane and tag."""
         self.alone: deque[Held] = deque()
         """Those with which somebody died, waiting for their turn."""
-        self._suspects: deque[Held] = deque()
-        """Not secured yet. They fill the window of their consumer, which one that is secured has left."""
-        self._called: set[int] = set()
-        """Keys of suspects that are secured, or about to be, and were not taken."""
-        self.wish = 1
-        """How many the node has asked for last."""
         self.fault: Fault | None = None
         """Why a channel ended last."""
         self._is_alone: Held | None = None
@@ -103,9 +98,11 @@ class Sorter:
                 wall = wall or time.time()
                 self._sort(held, arrival, exchange.startswith(PREFIX) or bool(arrival.deaths), wall)
 
-    def admit(self, lane: Lane, sub: Subscription, got: Got) -> None:
+    def admit(self, lane: Lane, sub: Subscription, got: Got, is_fetched: bool = False) -> None:
         """Take in the answer to a look."""
         arrival = decode_message(got.header, got.body, sub.feed.queue)
+        if self._has_moved(arrival, lane, got.delivery_tag, sub, got.header, time.monotonic()):
+            return
         sub.out += 1
         sub.feed.out += 1
         key = self.table.new_key()
@@ -121,6 +118,7 @@ class Sorter:
             got.redelivered,
             0,
             time.monotonic(),
+            is_fetched=is_fetched,
         )
         self.table.held[key] = held
         self._sort(held, arrival, got.exchange.startswith(PREFIX) or bool(arrival.deaths), time.time())
@@ -142,7 +140,8 @@ class Sorter:
         held.crashes = crashes_of(marks.crashes, marks.running, holder, self.instance)
         # Only a copy in the hold queue tells who comes after us that it was running.
         held.is_running = marks.running and held.sub.feed.is_hold
-        is_suspect = held.redelivered and not returned and holder is None
+        is_suspect = marks.suspect or marks.running or (held.redelivered and not returned and holder is None)
+        held.is_suspect = self.is_node and (is_suspect or held.crashes > 0)
         held.redelivered = delivered > 0
         fate = fate_of(
             is_done=came_back and self.table.was_done(held.trace),
@@ -168,38 +167,11 @@ class Sorter:
             self.keep(held)
         elif fate is Fate.DELAY or held.unsure or held.holder:
             self.to_do.append((fate, held))
-        elif not self.is_node or fate is Fate.GIVE:
-            _put(held)
-        elif fate is Fate.ALONE:
+        elif fate is Fate.ALONE and self.is_node:
             self.alone.append(held)
             self.next_alone()
         else:
-            self._called.discard(held.key)
-            self._suspects.append(held)
-            self.next_suspects()
-
-    def next_suspects(self) -> None:
-        """Have as many secured as the node asks for, and no more: each makes room for another delivery, and counts as
-        running if the node dies."""
-        held_now, suspects = self.table.held, self._suspects
-        while suspects and len(self._called) < self.wish:
-            held = suspects.popleft()
-            if held.key in held_now:
-                self._called.add(held.key)
-                self.to_do.append((Fate.SECURE, held))
-
-    def make_room(self) -> None:
-        """Suspects that were taken, or are gone, are followed by the next."""
-        if self._called:
-            held_now = self.table.held
-            self._called = {key for key in self._called if key in held_now and not held_now[key].is_given}
-            self.next_suspects()
-
-    def take_suspects(self, queues: Collection[str]) -> list[Held]:
-        """Those of these queues that wait to be secured; they wait no more."""
-        suspects = self._suspects
-        self._suspects = deque(held for held in suspects if held.sub.feed.queue not in queues)
-        return [held for held in suspects if held.sub.feed.queue in queues]
+            _put(held)
 
     def is_single(self, fate: Fate, held: Held, yes: bool) -> None:
         """The account says whether this is the copy that counts; another one is dropped."""
@@ -235,10 +207,13 @@ class Sorter:
             held = self.alone.popleft()
             if held_now.get(held.key) is held:
                 self._is_alone = held
-                if held.is_running:
-                    held.sub.feed.ready.append(held)
-                else:
-                    self.to_do.append((Fate.SECURE, held))
+                held.sub.feed.ready.appendleft(held)
+
+    def take_alone(self, queues: Collection[str]) -> list[Held]:
+        """Those of these queues that wait for their turn; they wait no more."""
+        alone = self.alone
+        self.alone = deque(held for held in alone if held.sub.feed.queue not in queues)
+        return [held for held in alone if held.sub.feed.queue in queues]
 
     def keep(self, held: Held) -> None:
         """It waits here until it is due."""
@@ -276,8 +251,7 @@ class Sorter:
         if key is None:
             return False
         held = table.held.pop(key)
-        is_confirmed = marks.copy not in table.unconfirmed
-        if is_confirmed:
+        if marks.copy not in table.unconfirmed:
             self.done.append((held.lane, held.tag))
         else:
             table.unconfirmed[marks.copy] = (held.lane, held.tag)
@@ -289,18 +263,7 @@ class Sorter:
         held.marks, held.header, held.copy, held.came_at = marks, header, "", now
         held.is_running = marks.running and sub.feed.is_hold
         table.held[key] = held
-        if is_confirmed:
-            self.secured(held)
         return True
-
-    def secured(self, held: Held) -> None:
-        """Its copy is here and counts: if that was what it waited for, it may run."""
-        if held.awaits_copy and not held.copy and self.table.held.get(held.key) is held:
-            held.awaits_copy = False
-            if held.is_running:
-                held.sub.feed.ready.append(held)
-            else:
-                self.to_do.append((Fate.SECURE, held))
 
     def _told(self, lane: Lane, event: object) -> None:
         if isinstance(event, Ended):
@@ -320,8 +283,11 @@ class Sorter:
 
 
 def _put(held: Held) -> None:
-    """Ready, at its place: what was asked about may have been overtaken meanwhile."""
+    """Ready, at its place: what was asked about may have been overtaken meanwhile, and what was fetched goes first."""
     ready = held.sub.feed.ready
+    if held.is_fetched:
+        ready.insert(sum(1 for _ in takewhile(lambda other: other.turn < held.turn, ready)), held)
+        return
     at = len(ready)
     while at and ready[at - 1].lane is held.lane and ready[at - 1].tag > held.tag:
         at -= 1

@@ -113,6 +113,22 @@ def declared(queue: Queue) -> DeclareQueue:
     )
 
 
+def passing_queue(name: str, ttl_s: float, onward: str, unused_s: float | None = None) -> DeclareQueue:
+    """Makes a queue that hands to the queue `onward` what nobody holds when its time is over; it is deleted after `unused_s`."""
+    arguments: dict[str, object] = {
+        "x-message-ttl": max(1, round(ttl_s * 1000)),
+        "x-dead-letter-exchange": "",
+        "x-dead-letter-routing-key": onward,
+        # Other kinds lose what expires while the server starts.
+        "x-queue-type": "quorum",
+        "x-dead-letter-strategy": "at-least-once",
+        "x-overflow": "reject-publish",
+    }
+    if unused_s is not None:
+        arguments["x-expires"] = round(unused_s * 1000)
+    return DeclareQueue(name, arguments=arguments)
+
+
 def names_of(steps: Sequence[Step]) -> list[str]:
     """The queues that these steps declare."""
     return [step.name for step in steps if isinstance(step, DeclareQueue)]

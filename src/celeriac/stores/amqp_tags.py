@@ -38,9 +38,9 @@ class Tags:
         self._low = low
         return top, alone
 
-    def returned(self, tags: Iterable[int]) -> None:
-        """These are gone by another frame, such as one that gives them back."""
-        self.done(list(tags))
+    def returned(self, tags: Iterable[int]) -> tuple[int, list[int]]:
+        """These are given back: as `done`, for the frames that say so."""
+        return self.done(list(tags))
 
     @property
     def low(self) -> int:

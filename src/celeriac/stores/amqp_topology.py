@@ -17,7 +17,7 @@ from celeriac.stores import amqp_delays
 from celeriac.stores.amqp_declare import Declarer, KnownQueue
 from celeriac.stores.amqp_errors import ChannelRefused
 from celeriac.stores.amqp_link import AmqpLink
-from celeriac.stores.amqp_steps import exchange_steps, queue_steps
+from celeriac.stores.amqp_steps import exchange_steps, names_of, queue_steps
 from celeriac.stores.faults import StoreMisconfigured
 
 __all__ = ["KnownQueue", "Route", "Topology"]
@@ -204,10 +204,13 @@ class Topology:
     def _declare_delays(self) -> None:
         """All levels in one write; if some exist with queues of another type, they stay what they are."""
         steps = amqp_delays.delay_steps(self.entities.delay_kind)
+        are_new = self.entities.delay_kind == "quorum" and self._declarer.lacks(names_of(steps)[-1])
         try:
             self._declarer.do(steps)
         except (ChannelRefused, StoreMisconfigured):
             self._declarer.each(steps)
+        if are_new:
+            self._declarer.flush()
 
     def _to_exchange(self, message: Message) -> Route:
         if message.exchange not in self._now().exchanges:

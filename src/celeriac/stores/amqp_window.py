@@ -34,7 +34,7 @@ def may_subscribe(untaken: int, to_do: int, is_quick: bool) -> bool:
     """Whether a node that finds nothing ready may open another window. What fills the last one will be ready in a moment, as a
     rule: it looks past that slowly, and not far, or it would take in the whole queue meanwhile.
 
-    :param untaken: deliveries of this queue that are due, and wait to be secured or for their turn
+    :param untaken: deliveries of this queue that are due, and wait for an answer or for their turn
     :param to_do: all that wait for the server, early ones too
     :param is_quick: the last window was opened a moment ago
     """

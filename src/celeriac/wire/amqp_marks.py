@@ -19,7 +19,7 @@ EXTRA = "x-celeriac"
 """The header for what has no place elsewhere; headers that begin so are no task's."""
 
 _COUNT_MAX = 10**9 - 1
-_read = re.compile(r"celeriac/1 (\d{1,9}) (\d{1,9}) (-|r?f?x?)(?: ([A-Za-z0-9:._-]{1,120}))?").fullmatch
+_read = re.compile(r"celeriac/1 (\d{1,9}) (\d{1,9}) (-|r?f?s?x?)(?: ([A-Za-z0-9:._-]{1,120}))?").fullmatch
 
 
 class Marks(Struct, frozen=True, gc=False):
@@ -34,6 +34,8 @@ class Marks(Struct, frozen=True, gc=False):
     """Which of several copies this is: up to 120 letters, digits and any of ``:._-``."""
     follows: bool = False
     """It was published as a follow-up of another message."""
+    suspect: bool = False
+    """It came back from somebody who may have died of it, and has not run to its end since."""
 
 
 NO_MARKS = Marks()
@@ -41,7 +43,7 @@ NO_MARKS = Marks()
 
 def app_id_of(marks: Marks, extra: bool) -> str:
     """The text that stands in `app_id`; `extra` announces the header `x-celeriac`."""
-    flags = ("r" if marks.running else "") + ("f" if marks.follows else "") + ("x" if extra else "")
+    flags = "r" * marks.running + "f" * marks.follows + "s" * marks.suspect + "x" * extra
     attempts, crashes = min(marks.attempts, _COUNT_MAX), min(marks.crashes, _COUNT_MAX)
     text = f"{BEGIN}{attempts} {crashes} {flags or '-'}"
     return f"{text} {marks.copy}" if marks.copy else text
@@ -53,7 +55,7 @@ def marks_in(app_id: str) -> tuple[Marks, bool] | None:
     if found is None or not found[3]:
         return None
     attempts, crashes, flags, copy = found.groups()
-    return Marks(int(attempts), int(crashes), "r" in flags, copy or "", "f" in flags), "x" in flags
+    return Marks(int(attempts), int(crashes), "r" in flags, copy or "", "f" in flags, "s" in flags), "x" in flags
 
 
 def encoded_app_id(marks: Marks) -> bytes:

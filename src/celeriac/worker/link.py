@@ -6,20 +6,22 @@ What could not be committed stays here and is tried again; what became stale is 
 from __future__ import annotations
 
 import selectors
+import time
 from collections.abc import Sequence
 from contextlib import suppress
 from math import inf
-from typing import Any, NamedTuple, Protocol, Union
-
-from msgspec import Struct
+from typing import Any
 
 from celeriac.model.errors import BackendRejected, BrokerRejected, ImproperlyConfigured, OperationalError
 from celeriac.model.message import Ack, Bury, Claim, Delivery, Receipt, Settled, Settlement
 from celeriac.model.ports import Backend, Broker, Clock, Kv
-from celeriac.model.server import Fenced
+from celeriac.model.server import Fenced, Securing
+from celeriac.worker.link_news import Arrived, Commit, Committed, LinkNews, Trouble
 
 _RETRY_FIRST_S = 0.05
 _RETRY_MAX_S = 1.0
+_LAST_COMMIT_S = 4.0  # less than the main process waits beyond the grace period
+_LAST_COMMIT_PAUSE_S = 0.05
 _ASIDE_S = 1.0
 """How often is tried again what the store refuses while it takes everything else."""
 _LOOK_S = 0.05
@@ -33,42 +35,6 @@ _NO_BELL = (
 AWAY = (OperationalError, ImproperlyConfigured)
 """What a worker that was connected once waits out. Also what only a person can mend (a directory that was moved, a file
 that may not be written): they will, and what is held here would be lost with this process."""
-
-
-class Arrived(Struct, frozen=True, gc=False):
-    """Deliveries for the node; answers its wish."""
-
-    deliveries: tuple[Delivery, ...]
-
-
-class Committed(Struct, frozen=True, gc=False):
-    """What became of the settlements that asked for it."""
-
-    done: tuple[Receipt, ...]
-    stale: tuple[Receipt, ...]
-
-
-LinkNews = Union[Arrived, Committed]
-
-
-class Trouble(Protocol):
-    """Who is told about the broker's troubles."""
-
-    def __call__(self, action: str, text: str, **fields: Any) -> None:
-        """Say it, under a stable name."""
-        ...
-
-
-class Commit(NamedTuple):
-    """What became of settlements."""
-
-    settled: Settled
-    left: tuple[Settlement, ...] = ()
-    """Not committed: to be tried again."""
-    fault: Exception | None = None
-    """Why."""
-    is_away: bool = False
-    """The store did not answer; else it answered, and refused those."""
 
 
 class Committer:
@@ -210,6 +176,8 @@ class Link:
         """What the store refuses; the messages stay held."""
         self._aside_at = inf
         self._confirm: set[Receipt] = set()
+        self.unsecured: list[Receipt] = []
+        """What waits in its slot for `secured`."""
         self._want = 0
         self._looked = False
         """The last look found less than was wished for: only a ring or a change is worth another one."""
@@ -254,6 +222,18 @@ class Link:
         self._confirm.update(confirm)
         self.due_at = self._retry_at
 
+    def secure(self, receipt: Receipt) -> None:
+        """This is to be secured after the next step."""
+        self.unsecured.append(receipt)
+        self.due_at = self._retry_at
+
+    def secured(self) -> Committed:
+        """Secure all that is `unsecured`; which of them may run."""
+        asked, self.unsecured = self.unsecured, []
+        broker: Securing = self._broker
+        stale = tuple(broker.secure(asked))
+        return Committed(tuple(receipt for receipt in asked if receipt not in stale), stale)
+
     def drop_confirmable(self) -> None:
         """Forget the wish, and what is to be confirmed but is not committed: an at-most-once task must not be
         acknowledged when nobody is left to run it."""
@@ -261,6 +241,15 @@ class Link:
         self._pending = [one for one in self._pending if one.receipt not in self._confirm]
         self._aside = [one for one in self._aside if one.receipt not in self._confirm]
         self._confirm.clear()
+
+    def commit_last(self) -> None:
+        """What has ended must be recorded, or it would run again: give a broker that is away some time."""
+        self.drop_confirmable()
+        deadline = self._clock.monotonic() + _LAST_COMMIT_S
+        self.step()
+        while self.pending and self._clock.monotonic() < deadline:
+            time.sleep(_LAST_COMMIT_PAUSE_S)
+            self.step()
 
     def rung(self) -> None:
         """The bell rang."""

@@ -33,7 +33,8 @@ from celeriac.worker.emitter import Emitter
 from celeriac.worker.finals import final_record
 from celeriac.worker.gathering import GATHER_S, is_worth_gathering
 from celeriac.worker.holding import revive_known
-from celeriac.worker.link import AWAY, Arrived, Committer, Link
+from celeriac.worker.link import AWAY, Committer, Link
+from celeriac.worker.link_news import Arrived
 from celeriac.worker.narrator import Narrator
 from celeriac.worker.once import trouble
 from celeriac.worker.pool_notes import write_note
@@ -48,8 +49,6 @@ log = logging.getLogger("celeriac.worker")
 _STEPS_MAX = 64
 """Bound on the steps of one turn; the rest waits for the next turn, so that children are heard."""
 _WAIT_MAX_S = 5.0
-_LAST_COMMIT_S = 4.0  # less than the main process waits beyond the grace period
-_LAST_COMMIT_PAUSE_S = 0.05
 
 
 class Node:
@@ -124,7 +123,7 @@ class Node:
         try:
             self._carry(start(self._state, ev.Now(self._clock.monotonic(), self._clock.wall())))
             self._work()
-            self._commit_last()
+            self._link.commit_last()
         finally:
             self._keeper.stop()
             if self._reception is not None:
@@ -132,15 +131,6 @@ class Node:
             if self._narrator is not None:
                 self._narrator.emitter.stop()
         return self._finish(self._exit or 0)
-
-    def _commit_last(self) -> None:
-        """What has ended must be recorded, or it would run again: give a broker that is away some time."""
-        self._link.drop_confirmable()
-        deadline = self._clock.monotonic() + _LAST_COMMIT_S
-        self._link.step()
-        while self._link.pending and self._clock.monotonic() < deadline:
-            time.sleep(_LAST_COMMIT_PAUSE_S)
-            self._link.step()
 
     def _finish(self, code: int) -> int:
         self._keeper.join(timeout=5.0)
@@ -185,7 +175,11 @@ class Node:
                     return
                 if now < link.due_at:
                     break
-                for news in link.step():
+                told = link.step()
+                if link.unsecured:
+                    # After the commit: what has ended here is not to be counted if one of these ends the node.
+                    told.append(link.secured())
+                for news in told:
                     if isinstance(news, Arrived):
                         events.append(self._arrived(news.deliveries))
                     else:
@@ -358,6 +352,8 @@ class Node:
             if self._watched is not None and effect.how == "terminate":
                 self._watched.told_to_end(effect.child, effect.seq, effect.signal)
             self._pool.interrupt(effect.child, effect.seq, effect.how, effect.signal)
+        elif isinstance(effect, fx.Secure):
+            self._link.secure(effect.receipt)
         elif isinstance(effect, fx.Spawn):
             self._pool.start(effect.child, effect.pool)
         elif isinstance(effect, fx.Kill):

@@ -16,7 +16,8 @@ from collections.abc import Sequence
 
 from celeriac.model.message import Delivery, Release, Settlement
 from celeriac.model.ports import Broker, Clock
-from celeriac.worker.link import AWAY, Committer, Link, LinkNews, Trouble
+from celeriac.worker.link import AWAY, Committer, Link
+from celeriac.worker.link_news import LinkNews, Trouble
 
 _TAKE_S = 1.0
 """How long one wait in the broker is: no broker is asked to end it when the node's hunger is over."""

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from celeriac.brokers.amqp import AmqpBroker
-from celeriac.stores import amqp_holds
+from celeriac.stores import amqp_fronts, amqp_holds
 from celeriac.testing.proxy import FaultyProxy
 from opening import opener
 from servers.fixtures import OF_STAGES
@@ -50,7 +50,8 @@ def open_broker() -> Iterator[Callable[..., AmqpBroker]]:
 @pytest.fixture
 def slow_holds(monkeypatch: pytest.MonkeyPatch) -> None:
     """A hold queue that a busy server is long in making is not taken for one that nobody leads."""
-    monkeypatch.setattr(amqp_holds, "_LEADER_S", 10.0 * SCALE)
+    for module in (amqp_holds, amqp_fronts):
+        monkeypatch.setattr(module, "_LEADER_S", 10.0 * SCALE)
 
 
 @pytest.fixture

@@ -59,6 +59,7 @@ def heard(broker: AmqpBroker, count: int, eventually: Eventually, queues: Sequen
         return len(got) >= count
 
     eventually(enough, 10, f"{count} are heard")
+    assert not broker.secure([each.receipt for each in got if each.unsecured])
     return got
 
 

@@ -45,6 +45,7 @@ def taken(broker, listens, count):
 
     def enough():
         got = broker.take(["q"], 10, 0.0 if listens else 0.1)
+        assert not broker.secure([each.receipt for each in got if each.unsecured])
         came.update({each.message.id: time.time() for each in got})
         broker.settle([Settlement(each.receipt, Ack()) for each in got])
         if listens and len(came) < count:

@@ -133,14 +133,16 @@ def test_what_a_dead_node_was_running_counts_one_crash_and_what_only_waited_none
     assert back == {"ran": 1, "waited": 0}
 
 
-def test_a_suspect_is_safe_in_a_hold_queue_before_a_node_has_it(opened, holder, rabbit_vhost):
+def test_a_suspect_is_safe_in_a_hold_queue_before_it_runs_and_no_sooner(opened, holder, rabbit_vhost):
     broker = opened(amqp_relay_s=60.0)
     broker.publish([message("a")])
     client = holder()
     assert client.call("take", ["q"], 1, 2.0)
     client.kill()
     (got,) = heard(broker, 1)
-    assert (got.crashes, got.redelivered) == (0, True)
+    assert (got.crashes, got.redelivered, got.unsecured) == (0, True, True)
+    assert not holds(rabbit_vhost)
+    assert not broker.secure([got.receipt])
     assert len(holds(rabbit_vhost)) == 1
     assert broker._queues._table.held[got.receipt.key].is_running
     assert not broker.settle([Settlement(got.receipt, Ack())]).stale
@@ -160,7 +162,7 @@ def test_those_that_somebody_died_with_run_one_at_a_time(opened):
     assert second.crashes == 1
 
 
-def test_a_task_whose_process_died_stands_behind_what_waits(opened, rabbit_vhost):
+def test_a_task_whose_process_died_stands_behind_the_few_that_wait(opened, rabbit_vhost):
     broker = opened(amqp_relay_s=60.0)
     broker.publish([message("a")])
     (got,) = heard(broker, 1)
@@ -460,7 +462,9 @@ def test_of_a_queue_full_of_suspects_a_node_takes_in_little_more_than_it_asks_fo
     broker = opened(amqp_relay_s=600.0, amqp_hold_ttl_s=600.0)
     held = broker._queues._table.held
     for _ in range(50):
-        broker.settle([Settlement(each.receipt, Ack()) for each in heard(broker, 1, limit=2)])
+        receipts = [each.receipt for each in heard(broker, 1, limit=2)]
+        assert not broker.secure(receipts)
+        broker.settle([Settlement(receipt, Ack()) for receipt in receipts])
         time.sleep(0.01)  # its tasks take longer than a copy does
         here = list(held.values())
         assert sum(each.is_running for each in here) <= 2
@@ -487,18 +491,15 @@ def test_a_hold_queue_gives_its_node_more_than_the_two_thousand_that_no_limit_me
     wait_until(lambda: (broker.heard(), not queues._table.copies)[1], BOUND_S * scale(), "all copies are here")
 
 
-def test_a_suspect_whose_copy_never_comes_is_secured_again(opened, rabbit_vhost):
+def test_a_suspect_whose_copy_never_comes_runs_all_the_same(opened, rabbit_vhost):
     left_by_the_dead(opened, 1)
     broker = opened(amqp_relay_s=600.0, amqp_hold_ttl_s=600.0)
-    relay, table = broker._queues._relay, broker._queues._table
-    relay.holds._consume = lambda feed, lane: None  # as if the server were long in beginning
-    broker.listen(["q"])
-    wait_until(lambda: (broker.heard(), table.copies and not table.unconfirmed)[1], BOUND_S * scale(), "it is copied")
+    broker._queues._relay.holds._consume = lambda feed, lane: None  # as if the server were long in beginning
+    (got,) = heard(broker, 1)
+    assert not broker.secure([got.receipt])
     (hold,) = holds(rabbit_vhost)
     wait_until(lambda: rabbit_vhost.take(hold), BOUND_S * scale(), "somebody else has the copy")
-    del relay.holds._consume
-    relay.copy_lost_s = 1.0 * scale()
-    assert [each.message.id for each in heard(broker, 1)] == ["m0"]
+    assert not broker.settle([Settlement(got.receipt, Ack())]).stale
 
 
 def test_a_consumer_is_not_cancelled_before_the_server_has_confirmed_it(rabbit_vhost, rabbit_server, open_broker):

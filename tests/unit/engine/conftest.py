@@ -56,11 +56,11 @@ class Desk:
     def up(self, *children, slots=1):
         return self.step(*(ChildUp(child, slots) for child in children or (1,)))
 
-    def arrival(self, task="late", crashes=0, cancelled=False, fault=None, **head):
+    def arrival(self, task="late", crashes=0, cancelled=False, fault=None, unsecured=False, **head):
         self.keys += 1
         name = f"id{self.keys}"
         message = Message(name, task, "q", b"{}", b"", reply_to="me")
-        delivery = Delivery(message, Receipt(self.keys, 1), crashes, cancelled=cancelled)
+        delivery = Delivery(message, Receipt(self.keys, 1), crashes, cancelled=cancelled, unsecured=unsecured)
         return Arrival(delivery, None if fault else Head(name, task, **head), fault)
 
     def deliver(self, *tasks, **options):

@@ -30,7 +30,7 @@ receipts = st.lists(st.builds(Receipt, st.integers(1, 12), st.just(1)), max_size
 names = st.lists(st.integers(1, 12).map("id{}".format), max_size=3).map(tuple)
 tasks = st.lists(st.sampled_from(["late", "once", "final", "back", "limited", "who"]), max_size=6).map(tuple)
 happenings = st.one_of(
-    st.tuples(st.just("deliver"), tasks),
+    st.tuples(st.just("deliver"), tasks, st.booleans()),
     st.tuples(st.just("wait"), st.sampled_from([0.0, 0.001, 0.06, 0.5, 2.0, 6.0])),
     st.builds(ChildUp, children, st.just(2)),
     st.builds(Started, children, seqs, st.just(1000.0)),
@@ -67,7 +67,7 @@ def test_every_claim_is_in_one_place_and_settled_once(desk, history, multiplier)
         if isinstance(happening, tuple) and happening[0] == "wait":
             node.tick(happening[1])
         elif isinstance(happening, tuple):
-            arrivals = tuple(node.arrival(task) for task in happening[1])
+            arrivals = tuple(node.arrival(task, unsecured=happening[2]) for task in happening[1])
             delivered.update(arrival.delivery.receipt for arrival in arrivals)
             node.step(Delivered(arrivals))
         else:

@@ -11,7 +11,8 @@ from msgspec.structs import replace
 from celeriac.brokers.memory import MemoryBroker
 from celeriac.model.errors import BrokerRejected, BrokerUnavailable
 from celeriac.model.message import Ack, Bury, Message, Settlement
-from celeriac.worker.link import Committed, Committer, Link
+from celeriac.worker.link import Committer, Link
+from celeriac.worker.link_news import Committed
 
 
 class Picky:

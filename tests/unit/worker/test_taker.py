@@ -14,7 +14,8 @@ from celeriac.model.clock import SystemClock
 from celeriac.model.errors import BrokerUnavailable
 from celeriac.model.message import Ack, Message, Settlement
 from celeriac.model.ports import Broker, Pollable
-from celeriac.worker.link import Arrived, Committer
+from celeriac.worker.link import Committer
+from celeriac.worker.link_news import Arrived
 from celeriac.worker.taker import Taker, TakingLink
 from celeriac.worker.threads import Mailbox
 

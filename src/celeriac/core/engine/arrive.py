@@ -54,7 +54,9 @@ def on_delivered(state: State, event: Delivered, now: Now, out: Out) -> None:
             continue
         flight = Flight(seq, arrival, head, task, task.acks_late is False, release_at=release_at)
         seq += 1
-        once += flight.once
+        if flight.once or delivery.unsecured:
+            flight.unsecured = not flight.once
+            once += 1
         if mixed:
             backlog = state.pool_of(task).backlog
         backlog.append(flight)
@@ -67,7 +69,7 @@ def on_delivered(state: State, event: Delivered, now: Now, out: Out) -> None:
 
 
 def _learn_once_mixed(state: State, pool: Pool, first: int) -> None:
-    new = [flight.once for flight in pool.backlog if flight.seq >= first]
+    new = [flight.once or flight.unsecured for flight in pool.backlog if flight.seq >= first]
     once = sum(new)
     if once or (new and pool.once_share):
         _learn_once(state, pool, once, len(new), first)
@@ -98,6 +100,7 @@ def _unusual(
         _unknown(state, arrival, head, now, out)
     else:
         flight = Flight(state.take_seq(), arrival, head, task, task.acks_late is False, release_at=release_at)
+        flight.unsecured = arrival.delivery.unsecured and not flight.once
         if arrival.delivery.crashes >= state.policy.crash_limit:
             _poison(state, flight, now, out)
         elif state.is_suspect(flight, state.pool_of(task)):

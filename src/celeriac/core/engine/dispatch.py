@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from itertools import islice
 from math import inf
 
-from celeriac.core.engine.effects import Job, Recall, Run, SettleItem
+from celeriac.core.engine.effects import Job, Recall, Run, Secure, SettleItem
 from celeriac.core.engine.events import Confirmed, Now
 from celeriac.core.engine.settling import ACK, hand_back, revoke
 from celeriac.core.engine.state import Child, Flight, Out, Pool, State
@@ -28,7 +28,7 @@ def fill(state: State, pool: Pool, now: Now, out: Out) -> None:
         while open_ and backlog:
             some_full = False
             for child in open_:
-                if not backlog or (deep and backlog[0].once):
+                if not backlog or (deep and (backlog[0].once or backlog[0].unsecured)):
                     open_ = []
                     break
                 flight = backlog.popleft()
@@ -41,8 +41,8 @@ def fill(state: State, pool: Pool, now: Now, out: Out) -> None:
                 if look_at < child.look_at:  # noqa: PLR1730 - once per job: no call
                     child.look_at = look_at
                 some_full |= len(flights) >= (child.depth if deep else child.slots)
-                if flight.once and not flight.acked:
-                    _acknowledge_first(state, child, flight, out)
+                if flight.unsecured or (flight.once and not flight.acked):
+                    _ask_first(state, child, flight, out)
                     continue
                 job = Job(flight.seq, flight.arrival, flight.final if flight.verdict is not None else None)
                 jobs = runs.get(child.id)
@@ -64,8 +64,8 @@ def give_alone(state: State, child: Child, flight: Flight, now: Now, out: Out) -
     child.blocked = False
     child.look_at = now.monotonic + state.policy.overrun_s
     child.flights[flight.seq] = flight
-    if flight.once and not flight.acked:
-        _acknowledge_first(state, child, flight, out)
+    if flight.unsecured or (flight.once and not flight.acked):
+        _ask_first(state, child, flight, out)
     else:
         out.effects.append(Run(child.id, (Job(flight.seq, flight.arrival),)))
 
@@ -75,18 +75,21 @@ def _load(child: Child) -> float:
     return len(child.flights) / child.slots
 
 
-def _acknowledge_first(state: State, child: Child, flight: Flight, out: Out) -> None:
-    """The slot is kept for it; it runs when the broker has confirmed that nobody else will."""
+def _ask_first(state: State, child: Child, flight: Flight, out: Out) -> None:
+    """The slot is kept for it; it runs when the broker has confirmed that nobody else will, or that a death would count."""
     flight.confirming = True
     child.awaiting += 1
     receipt = flight.arrival.delivery.receipt
     assert receipt not in state.confirming, "a message is acknowledged at its start once"
     state.confirming[receipt] = flight
-    out.items.append(SettleItem(receipt, ACK, confirm=True))
+    if flight.unsecured:
+        out.effects.append(Secure(receipt))
+    else:
+        out.items.append(SettleItem(receipt, ACK, confirm=True))
 
 
 def on_confirmed(state: State, event: Confirmed, now: Now, out: Out) -> None:
-    """The broker has committed acknowledgements at start, or found them stale."""
+    """The broker has committed acknowledgements at start and secured suspects, or found them stale."""
     for receipt in event.stale:
         flight = state.confirming.pop(receipt, None)
         if flight is not None:
@@ -95,12 +98,12 @@ def on_confirmed(state: State, event: Confirmed, now: Now, out: Out) -> None:
         flight = state.confirming.pop(receipt, None)
         if flight is None:
             continue
-        flight.acked = True
-        runs = flight.cancel is None and not state.over
+        flight.acked, flight.unsecured = flight.once, False
+        runs = flight.cancel is None and not (state.over if flight.acked else state.stopping)
         child = _stop_awaiting(state, flight, keep=runs)
         if flight.cancel is not None:
             revoke(state, out, now, flight)
-        elif state.over:
+        elif state.over or (child is None and not flight.acked):
             hand_back(out, flight)
         elif child is None:
             flight.release_at = inf

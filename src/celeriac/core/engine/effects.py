@@ -49,6 +49,12 @@ class SettleItem(Struct, frozen=True, gc=False):
     """As `Settlement.passed`."""
 
 
+class Secure(Struct, frozen=True, gc=False):
+    """Have the broker note that this delivery is about to run; `Confirmed` follows."""
+
+    receipt: Receipt
+
+
 class Take(Struct, frozen=True, gc=False):
     """The node is hungry for so many messages. Replaces the Take before; 0 withdraws it. Deliveries that
     were under way all the same are accepted."""
@@ -120,4 +126,4 @@ class Exit(Struct, frozen=True, gc=False):
     code: int
 
 
-Effect = Union[Take, Spawn, Run, Recall, Interrupt, Kill, Retire, Settle, Note, Exit]
+Effect = Union[Take, Spawn, Run, Recall, Interrupt, Kill, Retire, Settle, Secure, Note, Exit]

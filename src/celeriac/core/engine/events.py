@@ -92,7 +92,7 @@ class Died(Struct, frozen=True, gc=False):
 
 
 class Confirmed(Struct, frozen=True, gc=False):
-    """The fate of settlements that asked for it (`SettleItem.confirm`)."""
+    """The fate of settlements that asked for it (`SettleItem.confirm`), and of what was to be secured (`Secure`)."""
 
     done: tuple[Receipt, ...]
     stale: tuple[Receipt, ...]

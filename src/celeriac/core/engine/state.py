@@ -71,6 +71,8 @@ class Flight(Struct, gc=False):
     """At most once: acknowledged before it begins."""
     acked: bool = False
     """Acknowledged: nothing is left to settle but its result."""
+    unsecured: bool = False
+    """Somebody may have died of it: the broker is told before it begins, which is when it has a slot and no sooner."""
     confirming: bool = False
     sent_at: float = 0.0
     started_at: float | None = None
@@ -233,7 +235,7 @@ class Pool:
         self.suspects: deque[Flight] = deque()
         """Like the backlog, for jobs that must have a process to themselves."""
         self.once_share = 0.0
-        """Which part of the latest arrivals promises at most once, smoothed."""
+        """Which part of the latest arrivals needs an idle slot (at most once, or unsecured), smoothed."""
         self.noted_at = -inf
         """When it was last noted that more jobs wait than others can stand in for."""
 

@@ -1,0 +1,139 @@
+"""What was interrupted does not wait behind a backlog, and what only waited is not counted."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+from functools import partial
+
+import pytest
+
+from celeriac.brokers.amqp import AmqpBroker
+from celeriac.model.message import Ack, Delivery, Message, Release, Settlement
+from servers.rabbit import Vhost
+from waiting import SCALE, eventually
+
+pytestmark = pytest.mark.usefixtures("slow_holds")
+Opened = Callable[..., AmqpBroker]
+FRONT = "celeriac.front.q"
+BACKLOG = [f"m{number}" for number in range(300)]
+TASK_S = 0.05 * SCALE
+
+
+@pytest.fixture(params=["classic", "quorum"])
+def opened(request: pytest.FixtureRequest, rabbit_url: str, open_broker: Opened) -> Opened:
+    return partial(open_broker, rabbit_url, queue_type=request.param)
+
+
+def send(broker: AmqpBroker, names: Sequence[str]) -> None:
+    broker.publish([Message(name, "t", "q", b"{}", b"[]") for name in names])
+
+
+def taken(node: AmqpBroker, count: int = 1) -> list[Delivery]:
+    """As a node takes that wants no more afterwards."""
+    got: list[Delivery] = []
+
+    def are_all() -> bool:
+        got.extend(node.take(["q"], count - len(got), 0.1))
+        return len(got) == count
+
+    node.listen(["q"])
+    eventually(are_all, 15)
+    node.listen([])
+    return got
+
+
+def busy_with_a_backlog(opened: Opened) -> tuple[AmqpBroker, Delivery]:
+    """A node, and what it runs while many wait."""
+    node = opened()
+    send(node, ["first", *BACKLOG])
+    (got,) = taken(node)
+    eventually(lambda: node._queues._table.backlogs, 15)
+    return node, got
+
+
+def found_before_the_end(node: AmqpBroker, name: str) -> Delivery:
+    for _ in BACKLOG[:-50]:
+        (got,) = taken(node)
+        if got.message.id == name:
+            return got
+        time.sleep(TASK_S)
+        node.settle([Settlement(got.receipt, Ack())])
+    raise AssertionError(f"{name} waits behind the backlog")
+
+
+def die(node: AmqpBroker) -> None:
+    """Its connection ends, and it hands nothing back."""
+    node._queues._node.stop()
+    node._queues.settled()
+    node._queues.work.close()
+
+
+@pytest.mark.parametrize("after_s", [0.0, 1.0])
+def test_the_task_of_a_dead_child_passes_the_backlog(opened: Opened, after_s: float) -> None:
+    node, got = busy_with_a_backlog(opened)
+    due_at = time.time() + after_s
+    node.settle([Settlement(got.receipt, Release(after_s, crashed=True))])
+    assert found_before_the_end(node, "first").crashes == 1
+    assert time.time() >= due_at
+
+
+def test_the_task_of_a_dead_node_passes_the_backlog(opened: Opened) -> None:
+    node, got = busy_with_a_backlog(opened)
+    assert not node.secure([got.receipt])
+    die(node)
+    assert found_before_the_end(opened(), "first").crashes == 1
+
+
+@pytest.mark.parametrize("is_deleted", [False, True], ids=["nobody looks", "it was deleted"])
+def test_what_the_front_queue_is_of_no_use_for_goes_to_the_end(
+    opened: Opened, rabbit_vhost: Vhost, is_deleted: bool
+) -> None:
+    node, got = busy_with_a_backlog(opened)
+    node._queues._node.stop()
+    assert FRONT in rabbit_vhost.names()
+    if is_deleted:
+        rabbit_vhost.delete(FRONT)
+    assert not node.settle([Settlement(got.receipt, Release(crashed=True))]).stale
+    node.close()
+    other = opened()
+    eventually(lambda: other.depth(["q"])[0].ready == 1 + len(BACKLOG), 15)
+    assert {each.properties["correlation_id"] for each in rabbit_vhost.take("q")} == {"first", *BACKLOG}
+
+
+def test_of_suspects_that_a_node_dies_with_only_the_one_that_ran_is_counted(opened: Opened) -> None:
+    first, second = opened(), opened()
+    send(first, "abc")
+    taken(first, 3)
+    die(first)
+    ran, *_ = suspects = taken(second, 3)
+    assert all(each.unsecured for each in suspects)
+    assert not second.secure([ran.receipt])
+    die(second)
+    assert {each.message.id: each.crashes for each in taken(opened(), 3) if each.crashes} == {ran.message.id: 1}
+
+
+def test_a_suspect_that_was_handed_back_is_one_still(opened: Opened) -> None:
+    first, second = opened(), opened()
+    send(first, "a")
+    taken(first)
+    die(first)
+    second.settle([Settlement(each.receipt, Release()) for each in taken(second)])
+    eventually(lambda: second.depth(["q"])[0].ready == 1, 15)
+    assert [(each.unsecured, each.crashes) for each in taken(second)] == [(True, 0)]
+
+
+def test_surplus_stays_while_others_have_work_and_no_longer(opened: Opened, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("celeriac.stores.amqp_intake._KEPT_S", 600.0)
+    node, _ = busy_with_a_backlog(opened)
+    surplus = taken(node, 5)
+    node.settle([Settlement(each.receipt, Release()) for each in surplus])
+    time.sleep(0.5)
+    assert all(each.receipt.key in node._queues._table.held for each in surplus)
+    assert {each.message.id for each in taken(opened(), len(BACKLOG))} == set(BACKLOG)
+
+
+def test_surplus_leaves_a_node_that_stays_busy_though_the_backlog_lasts(opened: Opened) -> None:
+    node, got = busy_with_a_backlog(opened)
+    node.settle([Settlement(each.receipt, Release()) for each in taken(node, 5)])
+    eventually(lambda: list(node._queues._table.held) == [got.receipt.key], 15)

@@ -1,0 +1,80 @@
+"""A server that is killed right after it has made a quorum queue has what it confirmed for that queue."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator
+from functools import partial
+
+import pytest
+
+from celeriac.brokers.amqp import AmqpBroker
+from celeriac.model.message import Bury, Delivery, Message, Settlement
+from servers.rabbit import RabbitServer, Vhost
+from waiting import SCALE, eventually
+
+pytestmark = pytest.mark.usefixtures("slow_holds")
+Opened = Callable[..., AmqpBroker]
+MESSAGE = Message("a", "t", "q", b"{}", b"[]")
+
+
+@pytest.fixture
+def vhost(rabbit_of_stages: RabbitServer) -> Iterator[Vhost]:
+    made = rabbit_of_stages.make_vhost()
+    yield made
+    made.drop()
+
+
+@pytest.fixture
+def opened(vhost: Vhost, open_broker: Opened) -> Opened:
+    return partial(open_broker, vhost.url(), queue_type="quorum")
+
+
+def taken(broker: AmqpBroker) -> Delivery:
+    (got,) = broker.take(["q"], 1, 15.0 * SCALE)
+    return got
+
+
+def kill_both(server: RabbitServer, broker: AmqpBroker) -> None:
+    server.kill()
+    broker.close()
+    server.start()
+
+
+def test_the_first_task_of_a_queue_survives(rabbit_of_stages: RabbitServer, opened: Opened) -> None:
+    client = opened()
+    client.publish([MESSAGE])
+    kill_both(rabbit_of_stages, client)
+    assert taken(opened()).message.id == "a"
+
+
+def test_the_first_task_of_a_hold_queue_survives(rabbit_of_stages: RabbitServer, opened: Opened) -> None:
+    node = opened()
+    node.publish([MESSAGE])
+    node.listen(["q"])
+    assert not node.secure([taken(node).receipt])
+    kill_both(rabbit_of_stages, node)
+    other = opened()
+    # The original may be there as well, if the server has not stored its acknowledgement.
+    eventually(lambda: taken(other).crashes == 1, 30)
+
+
+def test_the_first_dead_letter_survives(rabbit_of_stages: RabbitServer, opened: Opened) -> None:
+    node = opened()
+    node.publish([MESSAGE])
+    node.settle([Settlement(taken(node).receipt, Bury("no good"))])
+    kill_both(rabbit_of_stages, node)
+    other = opened()
+    eventually(lambda: [each.message.id for each in other.dead("q", 10)] == ["a"], 15)
+
+
+def test_delays_work_after_a_kill_that_followed_the_first_one(rabbit_of_stages: RabbitServer, opened: Opened) -> None:
+    client = opened()
+    client.publish([Message("a", "t", "q", b"{}", b"[]", eta_at=time.time() + 1.9)])
+    kill_both(rabbit_of_stages, client)
+    assert taken(opened()).message.id == "a"
+
+
+def test_nothing_is_left_of_what_makes_the_server_write(vhost: Vhost, opened: Opened) -> None:
+    opened().publish([MESSAGE])
+    assert vhost.names() == {"q"}
