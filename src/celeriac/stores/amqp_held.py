@@ -101,7 +101,7 @@ class Feed:
 class Subscription:
     """One consumer of a feed. Its window counts its own deliveries alone, so a larger one begins anew."""
 
-    __slots__ = ("began_at", "feed", "is_confirmed", "out", "tag", "window")
+    __slots__ = ("began_at", "feed", "is_confirmed", "out", "settled_before", "tag", "window")
 
     def __init__(self, feed: Feed, tag: str, window: int, began_at: float) -> None:
         self.feed = feed
@@ -109,6 +109,8 @@ class Subscription:
         self.window = window
         self.out = 0
         self.began_at = began_at
+        self.settled_before = 0
+        """`Table.settled` at its beginning."""
         self.is_confirmed = False
         """The server has said that it stands. One that is cancelled before makes RabbitMQ end the connection."""
 
@@ -260,6 +262,8 @@ class Table:
         """Copies that the server has not confirmed: if one is here already, what is to be acknowledged when it is."""
         self.backlogs: frozenset[str] = frozenset()
         """Task queues in which many wait, and that have a front queue."""
+        self.settled = 0
+        """How many deliveries were acknowledged so far."""
         self._next_key = secrets.randbits(_KEY_BITS)
         self._done: deque[tuple[float, Sequence[Trace]]] = deque()
         """What was settled lately, and when (monotonic)."""
@@ -341,6 +345,7 @@ class Table:
         """These are settled here; whether the server knows shows when the connection is lost."""
         self._done.append((time.monotonic(), done))
         self._done_count += len(done)
+        self.settled += len(done)
         while self._done_count > _DONE_MAX and len(self._done) > 1:
             self._done_count -= len(self._done.popleft()[1])
 

@@ -29,6 +29,8 @@ log = logging.getLogger("celeriac.amqp")
 
 _QUICK_S = 0.25
 """A window that is used up so soon after it was opened was too small."""
+_WORKED_OFF = 4
+"""Tasks are short if one in so many of a window was settled in that time."""
 _KEPT_S = 3.0
 """So long what is not wanted waits for a place here, while its queue has a backlog."""
 _SUBS_MAX = 200
@@ -166,7 +168,9 @@ class Intake:
                     plan.append((feed, first_window(wish, len(queues))))
             elif sub.out >= sub.window and not feed.ready:
                 is_quick = now - sub.began_at < _QUICK_S
-                window = grown_window(sub.window, sub.out, feed.out, wish, is_quick)
+                # A node that looks past a full pool uses up windows as quickly, and gets nothing done.
+                is_worked_off = (self._table.settled - sub.settled_before) * _WORKED_OFF >= sub.window
+                window = grown_window(sub.window, sub.out, feed.out, wish, is_quick and is_worked_off)
                 if window is not None and self._has_room(feed, is_quick):
                     feed.is_changing = True
                     plan.append((feed, window))
@@ -244,6 +248,7 @@ class Intake:
         with self._table.lock:
             old = feed.sub
             sub = Subscription(feed, f"c{next(self._numbers)}", window, time.monotonic())
+            sub.settled_before = self._table.settled
             lane.subs[sub.tag] = sub
             feed.sub = sub
             if len(lane.subs) > _SUBS_MAX:
@@ -296,21 +301,19 @@ class Intake:
                 lane.channel.send(methods.basic_cancel(lane.channel.number, sub.tag, nowait=True))
         with self._table.lock:
             self.absorb()
-            going = [feed for feed in feeds if not (keeps and self._is_kept(feed))]
-            surplus = self._sorter.take_alone({feed.queue for feed in going})
-            for feed in going:
-                surplus += feed.ready
-                feed.ready.clear()
+            surplus = [held for feed in feeds for held in self._take_unwanted(feed, keeps)]
         return sorted(surplus, key=lambda held: held.turn)
 
-    def _is_kept(self, feed: Feed) -> bool:
-        """Whether what is ready of it stays, though it is not wanted now: all or none, or the younger would overtake the older.
-        Where there are priorities it would keep what is urgent waiting."""
-        oldest_at = time.monotonic() - _KEPT_S
-        return feed.home in self._table.backlogs and all(
-            held.came_at > oldest_at and not held.is_running and (held.is_fetched or not feed.has_priorities)
-            for held in feed.ready
-        )
+    def _take_unwanted(self, feed: Feed, keeps: bool) -> list[Held]:
+        alone = self._sorter.alone
+        going = {*feed.ready, *(held for held in alone if held.sub.feed.queue == feed.queue)}
+        if keeps and feed.home in self._table.backlogs:
+            going = _overdue(going, feed.has_priorities, time.monotonic())
+        for line in (feed.ready, alone) if going else ():
+            staying = [held for held in line if held not in going]
+            line.clear()
+            line.extend(staying)
+        return list(going)
 
     @property
     def has_surplus(self) -> bool:
@@ -334,6 +337,14 @@ class Intake:
     def is_waiting(self) -> bool:
         """Whether something came and was not taken; a look without the lock."""
         return any(self._table.ready.values()) or any(lane.incoming for lane in self.lanes)
+
+
+def _overdue(unwanted: set[Held], has_priorities: bool, now: float) -> set[Held]:
+    """What leaves though nobody lacks it. Of what the consumer has brought all or none, or the younger would overtake the
+    older; and all where there are priorities, or it would keep what is urgent waiting."""
+    overdue = {held for held in unwanted if held.is_running or now - held.came_at >= _KEPT_S}
+    brought = {held for held in unwanted if not held.is_fetched}
+    return overdue | brought if has_priorities or overdue & brought else overdue
 
 
 def _may_bring_more(feed: Feed) -> bool:

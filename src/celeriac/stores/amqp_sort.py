@@ -9,7 +9,6 @@ from __future__ import annotations
 import secrets
 import time
 from collections import deque
-from collections.abc import Collection
 from contextlib import suppress
 from heapq import heappop, heappush
 from itertools import takewhile
@@ -208,12 +207,6 @@ class Sorter:
             if held_now.get(held.key) is held:
                 self._is_alone = held
                 held.sub.feed.ready.appendleft(held)
-
-    def take_alone(self, queues: Collection[str]) -> list[Held]:
-        """Those of these queues that wait for their turn; they wait no more."""
-        alone = self.alone
-        self.alone = deque(held for held in alone if held.sub.feed.queue not in queues)
-        return [held for held in alone if held.sub.feed.queue in queues]
 
     def keep(self, held: Held) -> None:
         """It waits here until it is due."""

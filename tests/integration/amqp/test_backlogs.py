@@ -137,3 +137,16 @@ def test_surplus_leaves_a_node_that_stays_busy_though_the_backlog_lasts(opened: 
     node, got = busy_with_a_backlog(opened)
     node.settle([Settlement(each.receipt, Release()) for each in taken(node, 5)])
     eventually(lambda: list(node._queues._table.held) == [got.receipt.key], 15)
+
+
+def test_a_node_that_gets_nothing_done_is_sent_no_more_than_it_asks_for(opened: Opened) -> None:
+    """As one that looks past a full pool."""
+    node = opened()
+    send(node, BACKLOG)
+    node.listen(["q"])
+    got: list[Delivery] = []
+    while len(got) < 100:
+        got += node.take(["q"], 10, 0.01)
+    time.sleep(0.3)
+    node.take(["q"], 1, 0.0)
+    assert len(node._queues._table.held) <= len(got) + 2 * 10
