@@ -16,7 +16,6 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from celeriac.catalogue import is_amqp
 from celeriac.cli.failure import EXIT_FAILED, EXIT_USAGE, Failure
 from celeriac.cli.invocation import Invocation, load_app, notice
 from celeriac.cli.verb import Errand, Verb
@@ -48,8 +47,7 @@ lost             accepted, and without a final state at the end
 completed twice  more than one final record was committed for a task; on RabbitMQ, whose results are
                  sent before the message is acknowledged, a kill in between does that
 begun again      runs more than one: what a kill interrupts is run again
-recovery         from a kill until all that the process had is at work again or done; on RabbitMQ that
-                 includes a wait behind all that is queued, see --backlog
+recovery         from a kill until all that the process had is at work again or done
 
 \b
 Exit code: 0 nothing was lost, nothing wrongly completed twice, recovery p99 below --recovery-max; else 1.
@@ -266,11 +264,6 @@ def _show(invocation: Invocation, plan: Plan, outcome: Outcome) -> None:
     console.print(table)
     for problem in report.problems:
         console.print(Text(problem, style="red"))
-    if is_amqp(plan.url) and plan.backlog is None and (report.recovery_p99_s or 0) >= plan.recovery_max_s:
-        notice(
-            invocation,
-            "On RabbitMQ what was interrupted waits behind all that is queued; --backlog 1000 keeps that short.",
-        )
     if outcome.folder:
         notice(invocation, f"Logs, notes and database are kept in {outcome.folder}")
     console.print(Text("PASSED", style="bold green") if report.passed else Text("FAILED", style="bold red"))

@@ -18,6 +18,9 @@ FRONT_PREFIX = "celeriac.front."
 _NAME_BYTES_MAX = 255
 _HOLDER = re.compile(re.escape(HOLD_PREFIX) + r"([0-9a-f]{12})\.")
 """What others write there is not taken for a holder's name."""
+WORN = 8
+"""A quorum queue counts how often a message came back, and newer servers drop it at 20: one that came back so often is
+copied, which begins anew."""
 EARLY_S = 1.0
 """Delays are kept in the server by whole seconds; what is left of one waits here."""
 _EARLY_AGAIN_S = 2.0

@@ -14,8 +14,8 @@ from collections.abc import Sequence
 
 from celeriac.stores.amqp_arrivals import front_name
 from celeriac.stores.amqp_declare import Declarer
-from celeriac.stores.amqp_errors import ChannelRefused
-from celeriac.stores.amqp_held import Feed, Held, Lane, Subscription
+from celeriac.stores.amqp_errors import ChannelRefused, ServerFault
+from celeriac.stores.amqp_held import Feed, Lane, Subscription
 from celeriac.stores.amqp_intake import Intake
 from celeriac.stores.amqp_sort import Sorter
 from celeriac.stores.amqp_steps import passing_queue
@@ -55,7 +55,8 @@ class Fronts:
         self._looked_at = 0.0
 
     def ready(self, feed: Feed) -> bool:
-        """Whether there is a front queue for this feed's task queue; it is made at the first need. Never raises."""
+        """Whether there is a front queue for this feed's task queue; it is made at the first need. Raises
+        StoreUnavailable when the connection is lost."""
         home, name, now = feed.home, front_name(feed.home), time.monotonic()
         with self._declaring:
             until, pause_s = self._shunned.get(home, (0.0, _BELIEVED_S / 2))
@@ -73,12 +74,16 @@ class Fronts:
                     self._believed[home] = now + _BELIEVED_S
                     self._shunned.pop(home, None)
                     return True
+            except ServerFault as exc:
+                # It may show each time, and ends the connection.
+                why, pause_s = str(exc), _SHUNNED_MAX_S
             except StoreFault as exc:
+                if not self._intake.link.is_open:
+                    raise
                 why = str(exc)
             self._shunned[home] = (now + pause_s, min(2 * pause_s, _SHUNNED_MAX_S))
-        if self._intake.link.is_open:
-            told = "interrupted tasks of queue %s go to its end for now, since %s cannot be used: %s"
-            log.warning(told, home, name, why, extra={"action": "amqp_no_front", "queue": home})
+        told = "interrupted tasks of queue %s go to its end for now, since %s cannot be used: %s"
+        log.warning(told, home, name, why, extra={"action": "amqp_no_front", "queue": home})
         return False
 
     def look(self, queues: Sequence[str], each_s: float) -> None:
@@ -139,13 +144,3 @@ class Fronts:
             for answer in answers:
                 if isinstance(answer, Got) and not lane.is_over:
                     self._sorter.admit(lane, sub, answer, is_fetched=True)
-
-    def fetched(self) -> list[Held]:
-        """What is held as it came from a front queue. Its time there runs on: it keeps its precedence beyond the death of
-        this node only if it is relayed."""
-        lane = self._intake.front_lane
-        if lane is None:
-            return []
-        with self._table.lock:
-            here = [held for held in self._table.held.values() if held.lane is lane]
-        return [held for held in here if not (held.copy or held.unsure or held.is_stuck)]

@@ -14,6 +14,7 @@ from hashlib import sha256
 from msgspec import structs
 
 from celeriac.model.errors import DecodeError, EncodeError
+from celeriac.stores.amqp_arrivals import WORN
 from celeriac.stores.amqp_channel import AmqpChannel, Heard
 from celeriac.stores.amqp_dead import Letter, letter_of, moved_copy, revived
 from celeriac.stores.amqp_doubles import unclaimed_copy
@@ -28,9 +29,6 @@ from celeriac.wire.amqp_messages import AmqpArrival, copy_properties, decode_mes
 
 _BATCH = 256
 """So many are asked for at once."""
-WORN = 8
-"""A quorum queue counts how often a message was given back, and newer servers drop it at 20: one that was looked at so
-often is copied instead, which begins anew."""
 _VISIT_S = 60.0
 """A look ends then, wherever it is: a million letters."""
 _LOCK_S = 10.0

@@ -113,7 +113,7 @@ class NodeSide:
                 holds.absorb()
             with suppress(*StoreFault):
                 self._intake.finish()
-        if self._sorter.to_do:
+        if self._sorter.to_do or self._sorter.exposed:
             self.call_minder()
 
     def take(self, queues: Sequence[str], limit: int, deadline: float, is_over: Callable[[], bool]) -> list[Held]:
@@ -257,6 +257,7 @@ class NodeSide:
     def _ask(self) -> None:
         self._relay.ask_again()
         self._relay.work()
+        self._relay.shelter()
 
     def _come_back(self) -> None:
         """Be connected, and consume; also what is in the hold queues."""
@@ -283,7 +284,7 @@ class NodeSide:
         late = self._unmarked()
         if late:
             self._relay.move(late, is_running=True)
-        old = dict.fromkeys([*self._relay.old(time.monotonic() - self.relay_s), *self._fronts.fetched()])
+        old = self._relay.old(time.monotonic() - self.relay_s)
         running = [held for held in old if held.is_running or held.key in self._running]
         waiting = [held for held in old if not (held.is_running or held.key in self._running)]
         if running:

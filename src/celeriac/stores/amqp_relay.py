@@ -19,7 +19,7 @@ from celeriac.stores.amqp_arrivals import Fate, hold_name
 from celeriac.stores.amqp_channel import AmqpChannel, Heard
 from celeriac.stores.amqp_copies import Copies, Move
 from celeriac.stores.amqp_doubles import Doubles
-from celeriac.stores.amqp_errors import ChannelRefused
+from celeriac.stores.amqp_errors import ChannelRefused, lost
 from celeriac.stores.amqp_held import Held, Table
 from celeriac.stores.amqp_holds import Holds
 from celeriac.stores.amqp_link import AmqpLink
@@ -34,6 +34,8 @@ log = logging.getLogger("celeriac.amqp")
 _BATCH = 200
 _STUCK = {"action": "amqp_not_copied"}
 _COPY_S = 2.0
+_TURN_S = 5.0
+"""So long the node waits for another thread that copies."""
 _DEAD_S = 1.5
 """Who has not come back to its hold queue so long after others got what was in it is dead."""
 _COPY_LOOK_S = 0.05
@@ -150,20 +152,37 @@ class Relay:
         another copy meanwhile is dropped. Raises StoreFault."""
         for one in suspects:
             one.is_secured = True
-        with self._working:
+        if not self._working.acquire(timeout=_TURN_S):
+            raise lost(f"{self._link.where} is slow with other copies", maybe_done=False)
+        try:
             # A death between copy and acknowledgement leaves two: the latter is not to wait behind others in the server.
             for lane in {one.lane for one in suspects}:
                 lane.sync()
             # One may be on its way there as one that waits.
             self.await_copies(suspects)
             self.move([one for one in suspects if not one.is_running], is_running=True)
-            self.await_copies(suspects)
+            self.await_copies([*suspects, *self.shelter()])
+        finally:
+            self._working.release()
         left = [one for one in suspects if not one.is_running and not one.copy and one.key in self._table.held]
         answers = self._doubles.claim([(one.message, one.marks.copy) for one in left]) if left else []
         with self._table.lock:
             for one, is_ours in zip(left, answers, strict=True):
                 if not is_ours and one.key in self._table.held:
                     self._sorter.drop(one)
+
+    def shelter(self) -> list[Held]:
+        """Relay what is exposed, and return it. Raises StoreFault: then it is relayed when it is old."""
+        sorter = self._sorter
+        with self._working:
+            with self._table.lock:
+                exposed = [
+                    (held, lane) for held, lane in sorter.exposed if held.lane is lane and held.key in self._table.held
+                ]
+                sorter.exposed = [(held, lane) for held, lane in exposed if held.unsure]
+                sure = [held for held, _ in exposed if not held.unsure]
+            self.move(sure, is_running=False)
+        return sure
 
     def move(self, held: Sequence[Held], is_running: bool) -> None:
         """Send copies of these to the hold queue; they are held as before until the copy is here. Raises StoreFault; but

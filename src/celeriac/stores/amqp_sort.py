@@ -13,7 +13,7 @@ from contextlib import suppress
 from heapq import heappop, heappush
 from itertools import takewhile
 
-from celeriac.stores.amqp_arrivals import Fate, crashes_of, fate_of, holder_of
+from celeriac.stores.amqp_arrivals import WORN, Fate, crashes_of, fate_of, holder_of
 from celeriac.stores.amqp_channel import Ended
 from celeriac.stores.amqp_delays import PREFIX
 from celeriac.stores.amqp_errors import Fault
@@ -44,6 +44,9 @@ class Sorter:
         """What waits for the server before it can be given, or instead."""
         self.done: list[tuple[Lane, int]] = []
         """To be acknowledged: lane and tag."""
+        self.exposed: list[tuple[Held, Lane]] = []
+        """To be relayed at once, from that lane. If this node died with them, what was fetched would lose its precedence, and
+        what is worn might be dropped by the server."""
         self.alone: deque[Held] = deque()
         """Those with which somebody died, waiting for their turn."""
         self.fault: Fault | None = None
@@ -153,6 +156,8 @@ class Sorter:
             held.unsure = True
         if self.is_node and holder is not None and held.crashes > marks.crashes:
             held.holder = holder
+        if self.is_node and (held.is_fetched or arrival.delivery_count >= WORN) and not held.sub.feed.is_hold:
+            self.exposed.append((held, held.lane))
         self._go(fate, held)
 
     def _may_be_double(self, held: Held, holder: str | None) -> bool:

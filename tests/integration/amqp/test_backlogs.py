@@ -150,3 +150,17 @@ def test_a_node_that_gets_nothing_done_is_sent_no_more_than_it_asks_for(opened: 
     time.sleep(0.3)
     node.take(["q"], 1, 0.0)
     assert len(node._queues._table.held) <= len(got) + 2 * 10
+
+
+def test_what_only_waited_in_one_dying_node_after_another_outlasts_the_delivery_limit(
+    rabbit_vhost: Vhost, open_broker: Opened
+) -> None:
+    """RabbitMQ 4 drops what came back twenty times; here it is ten."""
+    rabbit_vhost.declare("q", x_queue_type="quorum", x_delivery_limit=10)
+    opened = partial(open_broker, rabbit_vhost.url(), queue_type="quorum", amqp_hold_ttl_s=1.0 * SCALE)
+    send(opened(), "a")
+    for _ in range(13):
+        node = opened()
+        assert [(each.message.id, each.crashes) for each in taken(node)] == [("a", 0)]
+        node.secure([])  # as before the body of another one
+        die(node)

@@ -169,6 +169,17 @@ def test_an_alarm_that_comes_and_goes_loses_nothing(stage: Stage):
 
 
 @on_rabbitmq_with_redis
+def test_under_an_alarm_suspects_are_worked_off_too(stage: Stage):
+    """No copy of them is taken then; and after a crash of the server they are all that fills it."""
+    ledger = rabbit(stage)
+    waiting = [stage.jobs.trace.delay().id for _ in range(15)]
+    eventually(lambda: len(ledger.vhost.look("celery")) == len(waiting))
+    with ledger.server.short_of_memory():
+        stage.start("-c", "1")
+        eventually(lambda: set(stage.runs()) == set(waiting), 30)
+
+
+@on_rabbitmq_with_redis
 def test_a_worker_that_starts_before_its_server_takes_up_work_when_it_is_there(stage: Stage):
     ledger = rabbit(stage)
     ledger.server.stop()

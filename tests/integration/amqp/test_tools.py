@@ -16,7 +16,7 @@ from celeriac.backends.sqlite import SqliteBackend
 from celeriac.brokers.amqp import AmqpBroker
 from celeriac.exceptions import BrokerMisconfigured, BrokerRejected, BrokerUnavailable
 from celeriac.model.message import Ack, Bury, Delivery, Message, Release, Settlement, Verdict
-from celeriac.stores.amqp_letters import WORN
+from celeriac.stores.amqp_arrivals import WORN
 from celeriac.stores.faults import StoreUnavailable
 from servers.rabbit import Vhost
 
