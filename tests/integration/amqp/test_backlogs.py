@@ -10,6 +10,7 @@ import pytest
 
 from celeriac.brokers.amqp import AmqpBroker
 from celeriac.model.message import Ack, Delivery, Message, Release, Settlement
+from celeriac.stores.amqp_fronts import FRONT_S
 from servers.rabbit import Vhost
 from waiting import SCALE, eventually
 
@@ -21,8 +22,12 @@ TASK_S = 0.05 * SCALE
 
 
 @pytest.fixture(params=["classic", "quorum"])
-def opened(request: pytest.FixtureRequest, rabbit_url: str, open_broker: Opened) -> Opened:
-    return partial(open_broker, rabbit_url, queue_type=request.param)
+def opened(
+    request: pytest.FixtureRequest, rabbit_url: str, open_broker: Opened, monkeypatch: pytest.MonkeyPatch
+) -> Opened:
+    for module in ("amqp_fronts", "amqp_holds"):
+        monkeypatch.setattr(f"celeriac.stores.{module}.FRONT_S", FRONT_S * SCALE)
+    return partial(open_broker, rabbit_url, queue_type=request.param, amqp_hold_ttl_s=2 * FRONT_S * SCALE)
 
 
 def send(broker: AmqpBroker, names: Sequence[str]) -> None:
@@ -139,17 +144,19 @@ def test_surplus_leaves_a_node_that_stays_busy_though_the_backlog_lasts(opened: 
     eventually(lambda: list(node._queues._table.held) == [got.receipt.key], 15)
 
 
-def test_a_node_that_gets_nothing_done_is_sent_no_more_than_it_asks_for(opened: Opened) -> None:
+def test_a_node_that_gets_nothing_done_is_sent_no_more_than_it_asks_for(
+    opened: Opened, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """As one that looks past a full pool."""
-    node = opened()
+    monkeypatch.setattr("celeriac.stores.amqp_intake._QUICK_S", 600.0)
+    node = opened(amqp_relay_s=600.0)
     send(node, BACKLOG)
     node.listen(["q"])
     got: list[Delivery] = []
-    while len(got) < 100:
+    while len(got) < 200:
         got += node.take(["q"], 10, 0.01)
-    time.sleep(0.3)
-    node.take(["q"], 1, 0.0)
-    assert len(node._queues._table.held) <= len(got) + 2 * 10
+        assert len(node._queues._table.held) <= len(got) + 2 * 10
+        time.sleep(0.02)
 
 
 def test_what_only_waited_in_one_dying_node_after_another_outlasts_the_delivery_limit(
