@@ -104,7 +104,11 @@ class RabbitLedger:
 
     def names_left(self) -> set[str]:
         """The queues that are not there for ever: of nodes, of who asked, of who waits."""
-        return {name for name in self.vhost.names() if name != _QUEUE and not name.startswith((_DELAYS, f"{_QUEUE}."))}
+        return {
+            name
+            for name in self.vhost.names()
+            if name not in (_QUEUE, _FRONT) and not name.startswith((_DELAYS, f"{_QUEUE}."))
+        }
 
     def channels(self) -> tuple[int, int]:
         """How many connections and channels clients have."""

@@ -87,7 +87,7 @@ def runs_at_most_once_before_it_is_confirmed(patch):
         original(state, child, flight, out)
         out.effects.append(Run(child.id, (Job(flight.seq, flight.arrival),)))
 
-    wrap(patch, dispatch, "_acknowledge_first", at_once)
+    wrap(patch, dispatch, "_ask_first", at_once)
 
 
 def runs_what_was_confirmed_as_stale(patch):
