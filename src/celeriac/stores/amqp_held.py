@@ -168,7 +168,7 @@ class Lane:
     def give_back(self, tags: Sequence[int]) -> None:
         """To the place they came from. Raises as `acknowledge`."""
         with self.lock:
-            top, alone = self.tags.returned(tags)
+            top, alone = self.tags.done(list(tags))
             number = self.channel.number
             if top:
                 self._unsent.append(methods.basic_nack(number, top, multiple=True))

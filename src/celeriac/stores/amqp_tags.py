@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-
 
 class Tags:
     """What is done of the deliveries of a channel, which the server numbers from 1. Not for several threads."""
@@ -19,7 +17,7 @@ class Tags:
     def done(self, tags: list[int]) -> tuple[int, list[int]]:
         """These are done: the tag up to which all are, to acknowledge at once (0: none), and those to acknowledge alone.
 
-        Sorts `tags`. What another call named is not named again.
+        Sorts `tags`. What another call named is not named again. The same serves for what is given back.
         """
         tags.sort()
         low, done = self._low, self._done
@@ -37,10 +35,6 @@ class Tags:
                 alone.append(tag)
         self._low = low
         return top, alone
-
-    def returned(self, tags: Iterable[int]) -> tuple[int, list[int]]:
-        """These are given back: as `done`, for the frames that say so."""
-        return self.done(list(tags))
 
     @property
     def low(self) -> int:

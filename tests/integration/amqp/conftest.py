@@ -13,7 +13,7 @@ from celeriac.stores import amqp_fronts, amqp_holds
 from celeriac.testing.proxy import FaultyProxy
 from opening import opener
 from servers.fixtures import OF_STAGES
-from servers.rabbit import PATIENT, Rabbit
+from servers.rabbit import PATIENT, Rabbit, RabbitServer, Vhost
 from waiting import SCALE
 
 
@@ -31,6 +31,14 @@ def pytest_runtest_teardown(item: pytest.Item, nextitem: pytest.Item | None) -> 
     server = item.config.stash.get(OF_STAGES, None)
     if server is not None and (nextitem is None or Path(__file__).parent not in nextitem.path.parents):
         server.kill()
+
+
+@pytest.fixture
+def vhost(rabbit_of_stages: RabbitServer) -> Iterator[Vhost]:
+    """On a server that may be stopped or killed, and whose log can be read."""
+    made = rabbit_of_stages.make_vhost()
+    yield made
+    made.drop()
 
 
 @pytest.fixture

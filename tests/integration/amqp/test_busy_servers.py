@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import select
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 
 import pytest
@@ -24,13 +24,6 @@ Eventually = Callable[..., None]
 OPTIONS = {"amqp_relay_running_s": 0.0, "amqp_hold_ttl_s": 1.0}
 SHORT_S = 2.0 * SCALE
 """A server that lives says something within this, and what it never answers is given up after it."""
-
-
-@pytest.fixture
-def vhost(rabbit_of_stages: RabbitServer) -> Iterator[Vhost]:
-    made = rabbit_of_stages.make_vhost()
-    yield made
-    made.drop()
 
 
 @pytest.fixture

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from functools import partial
 from typing import Any
 
@@ -28,14 +28,6 @@ def no_haste(monkeypatch: pytest.MonkeyPatch) -> None:
     """A server that is busy has time to see a node off; else that leaves behind what could not be cleared."""
     for name in ("amqp_broker._SEEN_S", "amqp_holds._LEAVE_S", "amqp_link.CLOSE_S"):
         monkeypatch.setattr(f"celeriac.stores.{name}", BOUND_S * scale())
-
-
-@pytest.fixture
-def vhost(rabbit_of_stages: RabbitServer) -> Iterator[Vhost]:
-    """On a server whose log can be read."""
-    made = rabbit_of_stages.make_vhost()
-    yield made
-    made.drop()
 
 
 @pytest.fixture(params=[pytest.param("classic", marks=pytest.mark.proof), "quorum"])

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from functools import partial
 
 import pytest
@@ -16,13 +16,6 @@ from waiting import SCALE, eventually
 pytestmark = pytest.mark.usefixtures("slow_holds")
 Opened = Callable[..., AmqpBroker]
 MESSAGE = Message("a", "t", "q", b"{}", b"[]")
-
-
-@pytest.fixture
-def vhost(rabbit_of_stages: RabbitServer) -> Iterator[Vhost]:
-    made = rabbit_of_stages.make_vhost()
-    yield made
-    made.drop()
 
 
 @pytest.fixture

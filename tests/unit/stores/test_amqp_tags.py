@@ -35,7 +35,7 @@ def test_what_is_done_beyond_one_that_is_not_is_acknowledged_alone():
 
 def test_what_was_given_back_is_not_acknowledged():
     line = Tags()
-    line.returned([1, 3])
+    assert line.done([1, 3]) == (1, [3])
     assert line.done([2]) == (2, [])
     assert line.low == 4
 
