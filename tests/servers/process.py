@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import atexit
+import itertools
 import os
 import random
 import shutil
@@ -50,12 +51,14 @@ _EACH = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw")) % 5
 _PORTS = range(10_000 + 2_000 * _EACH, 12_000 + 2_000 * _EACH)
 """Below those that the kernel gives to outgoing connections, and others for each process that runs tests beside us: a server
 that is restarted finds its port free."""
+_IN_TURN = itertools.cycle(random.sample(_PORTS, len(_PORTS)))
+"""Servers that get their ports before any of them starts must not draw the same."""
 
 
 def free_port(*, and_above: int = 0) -> int:
     """A port that nobody listens on now, nor on the one that is `and_above` higher."""
     while True:
-        port = random.choice(_PORTS)
+        port = next(_IN_TURN)
         if all(_is_free(each) for each in {port, port + and_above}):
             return port
 
