@@ -93,7 +93,8 @@ def test_what_comes_out_of_celerys_delays_is_known_as_delayed():
 
 
 def test_a_queue_is_bound_to_the_delays_by_any_delay_and_its_own_name():
-    (bound,) = own_steps("eu.orders")
+    bound, spare = own_steps("eu.orders")
+    assert spare == BindQueue("eu.orders", "celery_delayed_delivery", "celeriac-spare")
     assert bound == BindQueue("eu.orders", "celery_delayed_delivery", "*." * 28 + "eu.orders")
 
 

@@ -62,7 +62,9 @@ def delay_steps(kind: str) -> list[Step]:
 
 def own_steps(queue: str) -> list[Step]:
     """Lets delayed messages into this queue and no other, whatever exchange it is bound to."""
-    return [BindQueue(queue, DELIVERY, _ANY_DELAY + _tail(queue))]
+    # A server that is killed may forget the last binding that it confirmed (3.10: one time in seven), so the last is one that
+    # no message matches.
+    return [BindQueue(queue, DELIVERY, _ANY_DELAY + _tail(queue)), BindQueue(queue, DELIVERY, "celeriac-spare")]
 
 
 def shared_steps(queue: Queue) -> list[Step]:

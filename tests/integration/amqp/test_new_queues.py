@@ -19,6 +19,20 @@ MESSAGE = Message("a", "t", "q", b"{}", b"[]")
 
 
 @pytest.fixture
+def server(make_rabbit: Callable[..., RabbitServer]) -> RabbitServer:
+    """One for each test: 3.10 makes no more delay queues once some were deleted while it recovered them.
+
+    What falls due during its start may find no way yet; it tries again after three seconds instead of three minutes.
+    """
+    return make_rabbit(advanced="[{rabbit, [{dead_letter_worker_publisher_confirm_timeout, 3000}]}].")
+
+
+@pytest.fixture
+def vhost(server: RabbitServer) -> Vhost:
+    return server.make_vhost()
+
+
+@pytest.fixture
 def opened(vhost: Vhost, open_broker: Opened) -> Opened:
     return partial(open_broker, vhost.url(), queue_type="quorum")
 
@@ -34,37 +48,37 @@ def kill_both(server: RabbitServer, broker: AmqpBroker) -> None:
     server.start()
 
 
-def test_the_first_task_of_a_queue_survives(rabbit_of_stages: RabbitServer, opened: Opened) -> None:
+def test_the_first_task_of_a_queue_survives(server: RabbitServer, opened: Opened) -> None:
     client = opened()
     client.publish([MESSAGE])
-    kill_both(rabbit_of_stages, client)
+    kill_both(server, client)
     assert taken(opened()).message.id == "a"
 
 
-def test_the_first_task_of_a_hold_queue_survives(rabbit_of_stages: RabbitServer, opened: Opened) -> None:
+def test_the_first_task_of_a_hold_queue_survives(server: RabbitServer, opened: Opened) -> None:
     node = opened()
     node.publish([MESSAGE])
     node.listen(["q"])
     assert not node.secure([taken(node).receipt])
-    kill_both(rabbit_of_stages, node)
+    kill_both(server, node)
     other = opened()
     # The original may be there as well, if the server has not stored its acknowledgement.
     eventually(lambda: taken(other).crashes == 1, 30)
 
 
-def test_the_first_dead_letter_survives(rabbit_of_stages: RabbitServer, opened: Opened) -> None:
+def test_the_first_dead_letter_survives(server: RabbitServer, opened: Opened) -> None:
     node = opened()
     node.publish([MESSAGE])
     node.settle([Settlement(taken(node).receipt, Bury("no good"))])
-    kill_both(rabbit_of_stages, node)
+    kill_both(server, node)
     other = opened()
     eventually(lambda: [each.message.id for each in other.dead("q", 10)] == ["a"], 15)
 
 
-def test_delays_work_after_a_kill_that_followed_the_first_one(rabbit_of_stages: RabbitServer, opened: Opened) -> None:
+def test_delays_work_after_a_kill_that_followed_the_first_one(server: RabbitServer, opened: Opened) -> None:
     client = opened()
     client.publish([Message("a", "t", "q", b"{}", b"[]", eta_at=time.time() + 1.9)])
-    kill_both(rabbit_of_stages, client)
+    kill_both(server, client)
     assert taken(opened()).message.id == "a"
 
 
