@@ -54,6 +54,7 @@ class Carrier(Protocol):
     """The connection, as its channels see it."""
 
     where: str
+    frame_max: int
 
     def exchange(
         self, channel: AmqpChannel, asks: Sequence[Ask], timeout_s: float | None = None, last: bool = False

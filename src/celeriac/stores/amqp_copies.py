@@ -17,6 +17,7 @@ from celeriac.model.message import Message
 from celeriac.stores.amqp_arrivals import EARLY_S, front_name
 from celeriac.stores.amqp_dead import Burial, DeadQueues, dead_copy
 from celeriac.stores.amqp_doubles import Doubles
+from celeriac.stores.amqp_fit import fitted
 from celeriac.stores.amqp_held import Held
 from celeriac.stores.amqp_publisher import AmqpPublisher, Outgoing, Unroutable
 from celeriac.stores.amqp_topology import Route, Topology
@@ -108,7 +109,7 @@ class Copies:
         if burials:
             self._dead.ready(burials)
         now = time.time()
-        items = [self._copy(move, name, now) for move, name in named]
+        items = [fitted(self._copy(move, name, now), move.held.lane.channel.link.frame_max) for move, name in named]
         if any(move.to or move.burial is not None for move, _ in named):
             try:
                 self._publisher.publish(items)

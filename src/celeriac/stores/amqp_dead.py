@@ -20,6 +20,7 @@ from celeriac.model.errors import DecodeError, EncodeError
 from celeriac.model.message import DeadLetter, Message
 from celeriac.stores.amqp_declare import Declarer
 from celeriac.stores.amqp_doubles import revived_copy
+from celeriac.stores.amqp_fit import CONTENT_HEAD
 from celeriac.stores.amqp_link import AmqpLink
 from celeriac.stores.amqp_publisher import Outgoing
 from celeriac.stores.amqp_steps import DeclareQueue
@@ -35,6 +36,7 @@ PARKED = "celeriac.parked"
 _SUFFIX = ".dead"
 _NAME_BYTES_MAX = 255
 _DIGEST_CHARS = 16
+_REASON_BYTES_MIN = 200
 _REASON_BYTES_MAX = 4000
 _HEADER_BYTES_MAX = 126_000
 """A content header is one frame, of 131,072 bytes where nobody has chosen another size."""
@@ -42,8 +44,6 @@ _KEEP_MS_MAX = (1 << 32) - 1
 """The server takes no longer time to live: 49 days. A letter that is to stay longer stays for good."""
 _ON_THE_WAY = ("celery_delayed_", "celeriac.")
 """Queues that a message only passes."""
-_CONTENT_HEADER = b"\x00\x3c\x00\x00"
-"""Class basic, and a weight; the size of the body and the properties follow."""
 
 _REASON = "x-celeriac-reason"
 _BURIED_AT = "x-celeriac-buried-at"
@@ -102,7 +102,7 @@ def dead_copy(queue: str, header: bytes, body: bytes, burial: Burial, keep_s: fl
     arrival = decode_message(header, body, queue)
     marks = structs.replace(arrival.marks, crashes=burial.crashes, running=False)
     reason = burial.reason.encode("utf-8", "replace")
-    room = max(0, min(_REASON_BYTES_MAX, _HEADER_BYTES_MAX - len(header)))
+    room = max(_REASON_BYTES_MIN, min(_REASON_BYTES_MAX, _HEADER_BYTES_MAX - len(header)))
     headers = {
         _REASON: reason[:room].decode(errors="ignore"),
         _BURIED_AT: float(burial.buried_at),
@@ -113,7 +113,7 @@ def dead_copy(queue: str, header: bytes, body: bytes, burial: Burial, keep_s: fl
         properties = copy_properties(header, marks, headers)
     except (EncodeError, DecodeError):
         known, _ = encode_message(arrival.message, marks)
-        properties = copy_properties(_payload(known), marks, headers)
+        properties = copy_properties(CONTENT_HEAD + known, marks, headers)
     to = PARKED if burial.parked else dead_queue(queue)
     return Outgoing("", to, _lasting(properties, burial, keep_s), body)
 
@@ -133,16 +133,12 @@ def revived(letter: Letter) -> Outgoing:
 
 def _lasting(properties: bytes, burial: Burial, keep_s: float | None) -> bytes:
     """The same properties with a time to live and for a queue that survives."""
-    _, sent = decode_properties(_payload(properties))
+    _, sent = decode_properties(CONTENT_HEAD + properties)
     expiration = ""
     if keep_s:
         left_ms = int((burial.buried_at + keep_s - time.time()) * 1000)
         expiration = str(max(1, left_ms)) if left_ms <= _KEEP_MS_MAX else ""
     return encode_properties(structs.replace(sent, expiration=expiration, delivery_mode=2))
-
-
-def _payload(properties: bytes) -> bytes:
-    return _CONTENT_HEADER + bytes(8) + properties
 
 
 # ------------------------------------------------------------------------------------------------------ reading

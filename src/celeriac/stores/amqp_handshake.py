@@ -77,6 +77,9 @@ def greet(
     )
     talk.exchange(opening, replies.CONNECTION_OPEN_OK)
     parser.frame_max = frame_max
+    # RabbitMQ adds headers of its own and sends them whatever was agreed on. To refuse them would end the connection of one
+    # worker after the other, for ever.
+    parser.header_bytes_max = parser.body_bytes_max
     return Greeted(start.properties, frame_max, channels_max, heartbeat_s, talk.rest)
 
 

@@ -19,6 +19,7 @@ from celeriac.stores.amqp_channel import AmqpChannel, Heard
 from celeriac.stores.amqp_dead import Letter, letter_of, moved_copy, revived
 from celeriac.stores.amqp_doubles import unclaimed_copy
 from celeriac.stores.amqp_errors import NOT_FOUND, RESOURCE_LOCKED, ChannelRefused
+from celeriac.stores.amqp_fit import fitted
 from celeriac.stores.amqp_link import AmqpLink
 from celeriac.stores.amqp_publisher import AmqpPublisher, Outgoing, Unroutable
 from celeriac.stores.amqp_topology import Topology
@@ -156,7 +157,7 @@ class Places:
             return 0
         sent = list(copies)
         try:
-            self._publisher.publish([outgoing for _, outgoing in copies])
+            self._publisher.publish([fitted(outgoing, self._link.frame_max) for _, outgoing in copies])
         except Unroutable as exc:
             # Somebody has just deleted that queue.
             sent = [each for at, each in enumerate(copies) if at not in exc.unsent]

@@ -4,13 +4,19 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Sequence
+from contextlib import closing
 from functools import partial
 
 import pytest
 
 from celeriac.brokers.amqp import AmqpBroker
-from celeriac.model.message import Ack, Delivery, Message, Release, Settlement
+from celeriac.model.message import Ack, Bury, Delivery, Message, Release, Settlement
 from celeriac.stores.amqp_fronts import FRONT_S
+from celeriac.stores.amqp_link import AmqpLink
+from celeriac.stores.amqp_publisher import AmqpPublisher, Outgoing
+from celeriac.wire.amqp.fields import encode_table
+from celeriac.wire.amqp.frames import FRAME_MAX_DEFAULT
+from celeriac.wire.amqp.properties import Properties, encode_properties
 from servers.rabbit import Vhost
 from waiting import SCALE, eventually
 
@@ -144,6 +150,28 @@ def test_surplus_leaves_a_node_that_stays_busy_though_the_backlog_lasts(opened: 
     eventually(lambda: list(node._queues._table.held) == [got.receipt.key], 15)
 
 
+def test_surplus_leaves_at_once_where_it_could_keep_an_urgent_task_waiting(
+    rabbit_vhost: Vhost, open_broker: Opened, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("celeriac.stores.amqp_intake._KEPT_S", 600.0)
+    rabbit_vhost.declare("q", x_max_priority=10)
+    node, got = busy_with_a_backlog(partial(open_broker, rabbit_vhost.url()))
+    node.settle([Settlement(each.receipt, Release()) for each in taken(node, 5)])
+    eventually(lambda: list(node._queues._table.held) == [got.receipt.key], 15)
+
+
+def test_a_front_queue_that_is_refused_is_named_and_done_without(
+    opened: Opened, rabbit_vhost: Vhost, caplog: pytest.LogCaptureFixture
+) -> None:
+    rabbit_vhost.declare(FRONT)  # one that hands on nothing
+    node = opened()
+    send(node, ["first", *BACKLOG[:20]])
+    (got,) = taken(node)
+    eventually(lambda: f"{FRONT} cannot be used" in caplog.text, 15)
+    node.settle([Settlement(got.receipt, Release(crashed=True))])
+    assert {each.message.id for each in taken(node, 21) if each.crashes} == {"first"}
+
+
 def test_a_node_that_gets_nothing_done_is_sent_no_more_than_it_asks_for(
     opened: Opened, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -171,3 +199,28 @@ def test_what_only_waited_in_one_dying_node_after_another_outlasts_the_delivery_
         assert [(each.message.id, each.crashes) for each in taken(node)] == [("a", 0)]
         node.secure([])  # as before the body of another one
         die(node)
+
+
+def test_a_task_whose_headers_fill_a_frame_is_counted_and_buried_as_any_other(opened: Opened) -> None:
+    """The server adds headers of its own and sends a frame that is too large; a copy needs room for the count."""
+
+    def properties(fill_bytes: int) -> bytes:
+        table = {"id": "full", "task": "t", "tenant": "kept", "fill": "x" * fill_bytes}
+        return encode_properties(Properties(headers=encode_table(table), delivery_mode=2))
+
+    node = opened(amqp_hold_ttl_s=1.0 * SCALE)
+    send(node, ["before"])
+    full = properties(FRAME_MAX_DEFAULT - 20 - len(properties(0)))
+    with closing(AmqpPublisher(AmqpLink(node._queues.send.address, "stranger"))) as stranger:
+        stranger.publish([Outgoing("", "q", full, b"[[1], {}, {}]")])
+    node.settle([Settlement(taken(node, 2)[0].receipt, Ack())])
+    for crashes in range(2):
+        die(node)
+        node = opened(amqp_hold_ttl_s=1.0 * SCALE)
+        (got,) = taken(node)
+        assert (got.message.id, got.crashes) == ("full", crashes)
+        assert not node.secure([got.receipt])
+    node.settle([Settlement(got.receipt, Bury("it kills", crashed=True))])
+    (letter,) = eventually(lambda: node.dead("q", 10), 15)
+    assert (letter.message.id, letter.message.body, letter.reason) == ("full", got.message.body, "it kills")
+    assert b"kept" in letter.message.headers

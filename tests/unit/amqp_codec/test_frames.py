@@ -240,3 +240,15 @@ def test_what_a_server_says_is_a_value():
 def test_arguments_that_are_cut_short_are_refused(kind, args):
     with pytest.raises(ProtocolError):
         said(*kind, args)
+
+
+def test_only_a_content_header_may_outgrow_a_frame_and_only_so_far():
+    def feed(kind, size):
+        parser = Parser(FRAME_MAX)
+        parser.header_bytes_max = 2 * FRAME_MAX
+        return parser.feed(frame(kind, b"", size=size))
+
+    assert feed(2, 2 * FRAME_MAX) == []
+    for kind, size in ((1, FRAME_MAX), (3, FRAME_MAX), (2, 2 * FRAME_MAX + 1)):
+        with pytest.raises(ProtocolError, match="were agreed on"):
+            feed(kind, size)

@@ -176,12 +176,15 @@ class Parser:
         "_sources",
         "body_bytes_max",
         "frame_max",
+        "header_bytes_max",
         "is_moving",
     )
 
     def __init__(self, frame_max: int = FRAME_MAX_DEFAULT, body_bytes_max: int = BODY_BYTES_MAX) -> None:
         self.frame_max = frame_max
         self.body_bytes_max = body_bytes_max
+        self.header_bytes_max = 0
+        """So large a content header may be, where that is more than a frame holds."""
         self.is_moving = False
         """Whether the last bytes have completed a frame; who sends bytes and no frames says nothing."""
         self._pieces: list[bytes] = []
@@ -228,7 +231,7 @@ class Parser:
             kind, channel, size = _frame_at(data, at)
             start = at + 7
             stop = start + size
-            if size > size_max or kind not in _KINDS:
+            if (size > size_max and (kind != _HEADER or size > self.header_bytes_max)) or kind not in _KINDS:
                 raise _no_frame(data, at, self.frame_max)
             if stop >= end:
                 self._need = size + OVERHEAD

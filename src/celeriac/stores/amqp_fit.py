@@ -1,0 +1,46 @@
+"""Copies whose headers outgrow the one frame that they have.
+
+A copy says more than its original: attempts, crashes, the reason of a burial. One that could not be published would leave a
+task that is never counted and never given up, so the largest headers make room.
+"""
+
+from __future__ import annotations
+
+import logging
+
+from msgspec.structs import replace
+
+from celeriac.stores.amqp_publisher import Outgoing
+from celeriac.wire.amqp.fields import encode_table
+from celeriac.wire.amqp.frames import OVERHEAD
+from celeriac.wire.amqp.properties import decode_properties, encode_properties
+
+log = logging.getLogger("celeriac.amqp")
+
+CONTENT_HEAD = b"\x00\x3c" + bytes(10)
+"""What stands before the properties in a content header: class basic, a weight, the size of the body."""
+
+
+def fitted(copy: Outgoing, frame_max: int) -> Outgoing:
+    """The copy as it is, if a frame of so many bytes holds its properties; else without its largest headers, with a warning."""
+    excess_bytes = OVERHEAD + len(CONTENT_HEAD) + len(copy.properties) - frame_max
+    if excess_bytes <= 0:
+        return copy
+    _, sent = decode_properties(CONTENT_HEAD + copy.properties)
+    table = dict(sent.table())
+    task_id = sent.correlation_id or table.get("id")
+    bare_bytes = len(encode_table({}))
+    sizes = sorted((len(encode_table({name: value})) - bare_bytes, name) for name, value in table.items())
+    # Written anew, a value may take other room than its sender gave it.
+    excess_bytes += len(encode_properties(replace(sent, headers=encode_table(table)))) - len(copy.properties)
+    gone: list[str] = []
+    while excess_bytes > 0 and sizes:
+        size_bytes, name = sizes.pop()
+        excess_bytes -= size_bytes
+        gone.append(name)
+        del table[name]
+    told = (
+        "message %.100s goes on without its headers %.200s: all must fit into %d bytes; send large values as arguments"
+    )
+    log.warning(told, task_id, gone, frame_max, extra={"action": "amqp_headers_dropped"})
+    return replace(copy, properties=encode_properties(replace(sent, headers=encode_table(table))))
