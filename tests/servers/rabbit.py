@@ -186,7 +186,11 @@ class Vhost:
 
     def filled_in(self, arguments: Mapping[str, object]) -> dict[str, object]:
         """What a queue has that was declared with these: RabbitMQ 4 writes its type down."""
-        is_old = self.server.http("GET", "overview")["rabbitmq_version"].startswith("3.")
+        # From its greeting: the overview of a server that has just started may be an error.
+        with socket.create_connection((HOST, self.server.port), timeout=_HTTP_S) as sock, sock.makefile("rb") as said:
+            sock.sendall(b"AMQP\0\0\x09\x01")
+            greeting = said.read(int.from_bytes(said.read(7)[3:], "big"))
+        is_old = greeting.partition(b"\x07versionS")[2][4:].startswith(b"3.")
         return dict(arguments) if is_old else {"x-queue-type": "classic", **arguments}
 
     def bindings(self, queue: str) -> list[dict[str, Any]]:

@@ -55,6 +55,17 @@ def test_the_first_task_of_a_queue_survives(server: RabbitServer, opened: Opened
     assert taken(opened()).message.id == "a"
 
 
+def test_the_first_task_survives_of_a_user_who_may_declare_nothing_but_its_queue(
+    server: RabbitServer, vhost: Vhost, open_broker: Opened, opened: Opened
+) -> None:
+    server.make_user("narrow")
+    server.allow("narrow", vhost.name, configure="^q$")
+    client = open_broker(server.url(vhost.name, "narrow"), queue_type="quorum")
+    client.publish([MESSAGE])
+    kill_both(server, client)
+    assert taken(opened()).message.id == "a"
+
+
 def test_the_first_task_of_a_hold_queue_survives(server: RabbitServer, opened: Opened) -> None:
     node = opened()
     node.publish([MESSAGE])
