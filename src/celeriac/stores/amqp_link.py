@@ -211,7 +211,8 @@ class AmqpLink(Connection):
             is_silent = bool(asked_at) and now - asked_at >= _NEARLY * patience.silence_s
             if is_silent or now >= deadline:
                 text = f"{self.where} did not answer within {min(bound_s, patience.silence_s):.3g} s"
-                made = lost(f"{text}; it has an alarm: {alarm}" if alarm else text, maybe_done=True)
+                hint = f"it has an alarm: {alarm}" if alarm else "if it is only busy, raise broker_connection_timeout"
+                made = lost(f"{text}; {hint}", maybe_done=True)
                 if is_silent and not alarm and sock is not None:
                     patience.was_silent()
                     self._fail(sock, made)
