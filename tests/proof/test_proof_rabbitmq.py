@@ -11,8 +11,9 @@ from celeriac.testing.chaos import Plan, as_json, run
 from celeriac.testing.proxy import FaultyProxy
 from integration.worker.conftest import SCALE
 from servers.rabbit import RabbitServer, Vhost
+from servers.rabbit_cluster import cluster
 
-from . import clients, idlers, kills, leases, letters, links, promptness, stops, traces
+from . import clients, clusters, idlers, kills, leases, letters, links, promptness, stops, traces
 from .rabbit import RabbitLedger
 from .stage import Stage, on_rabbitmq, on_rabbitmq_with_redis
 from .test_proof_workers import sized
@@ -30,6 +31,12 @@ def proxy(ledger: RabbitLedger) -> Iterator[FaultyProxy]:
 @on_rabbitmq
 def test_two_hundred_faults_of_link_and_server_lose_nothing_and_work_is_taken_up(stage: Stage, proxy: FaultyProxy):
     links.faults_of_the_link_lose_nothing(stage, proxy, faults=sized(200, 5), longest_s=30.0, seed=221)
+
+
+@pytest.mark.parametrize("how", ["killed", "stopped"])
+def test_work_goes_on_while_each_server_of_a_cluster_is_away_in_turn(stage: Stage, how: str):
+    with cluster(stage.folder) as members:
+        clusters.work_goes_on_without_each_server(stage, members, losses=sized(6, 3), kills=how == "killed", delay_s=3)
 
 
 @on_rabbitmq

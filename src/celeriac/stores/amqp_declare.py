@@ -31,7 +31,8 @@ _BUSY_MS_MAX = 24 * 3600 * 1000
 """For so long all workers of a queue may be in long tasks."""
 _FILLS_IN = (3, 11)
 """From this version on a virtual host can have a default type of queues."""
-_SCRATCH = {_TYPE: "quorum", "x-expires": 60_000}
+_SCRATCH = {_TYPE: "quorum", "x-expires": 60_000, "x-quorum-initial-group-size": 1}
+"""On one server alone: to delete a queue takes five seconds while one that has a part in it is away."""
 _WRITTEN_S = 1.2
 """A server that is left to itself has written down a new quorum queue by then: 1.0 s was measured on 3.10 and on 4.2."""
 _FLAGS = ("durable", "exclusive", "auto_delete")

@@ -49,6 +49,12 @@ class Unroutable(ChannelRefused):
         self.unsent = self.refused = tuple(unsent)
 
 
+class Nacked(StoreUnavailable):
+    """Their queues have refused the messages at the positions `nacked`."""
+
+    nacked: Sequence[int] = ()
+
+
 class _Batch:
     """What one call publishes."""
 
@@ -99,7 +105,7 @@ class AmqpPublisher:
 
         Raises Unroutable (a StoreRejected) for what no queue took, ChannelRefused for an exchange that is not there,
         StoreUnavailable: with `maybe_done` and `maybe_sent` if some may have been stored. Nothing is sent a second
-        time by itself. `timeout_s` bounds how long the server may take nothing, not how long it takes for many.
+        time by itself. `timeout_s` bounds the wait for each few hundred confirms, not for all of many.
         """
         now = time.monotonic()
         bound_s = timeout_s or self.link.patience.answer_s(now)
@@ -127,6 +133,7 @@ class AmqpPublisher:
                 self._forget(batch)
         self._used_at = time.monotonic()
         if batch.nacked:
+            self._retire()
             # Before what came back: who publishes only that again must not take these for stored.
             raise _nacked(self.link.where, batch)
         if batch.returned:
@@ -191,6 +198,16 @@ class AmqpPublisher:
         finally:
             self._end()
 
+    def _retire(self) -> None:
+        """Have a new channel, if nobody waits on this one: a channel that first met a quorum queue while that chose a leader
+        refuses all that is for it from then on (RabbitMQ 3.10)."""
+        with self._lock:
+            channel = self._channel
+            if channel is None or self._pending:
+                return
+            self._channel = None
+        self.link.drop(channel)
+
     def _begin(self, timeout_s: float) -> None:
         me = threading.get_ident()
         if self._orderer == me or not self._order.acquire(timeout=timeout_s):
@@ -220,6 +237,10 @@ class AmqpPublisher:
         self._begin(left_s)
         try:
             with self._lock:
+                if self._channel is not channel and not batch.missing:
+                    # Nothing of this call is in doubt: it goes on with the next channel.
+                    batch.awaited.resolve(fault=batch.awaited.fault)
+                    return at
                 if self._channel is not channel or not channel.is_open:
                     raise lost(f"the connection to {self.link.where} was lost", maybe_done=at > 0)
                 first = self._next_tag
@@ -332,34 +353,28 @@ def _unheard(event: Heard) -> None:
     """Nothing that comes on a channel for letters matters: its end is seen at the next use."""
 
 
+def _place(one: Outgoing | Returned) -> str:
+    return f"exchange {one.exchange!r} with key {one.routing_key!r}" if one.exchange else f"queue {one.routing_key!r}"
+
+
 def _unroutable(where: str, batch: _Batch) -> Unroutable:
     unsent = sorted(batch.returned)
     first = batch.returned[unsent[0]]
-    place = (
-        f"exchange {first.exchange!r} with key {first.routing_key!r}"
-        if first.exchange
-        else f"queue {first.routing_key!r}"
-    )
     text = (
-        f"{where} has no queue for {len(unsent)} of {len(batch.items)} messages ({place}; it says: {first.code} {first.text}); "
+        f"{where} has no queue for {len(unsent)} of {len(batch.items)} messages ({_place(first)}; it says: {first.code} {first.text}); "
         "declare the queue, or the binding of that key"
     )
     return Unroutable(text, first.code, first.text, unsent)
 
 
 def _nacked(where: str, batch: _Batch) -> StoreUnavailable:
-    first = batch.items[min(batch.nacked)]
-    place = (
-        f"exchange {first.exchange!r} with key {first.routing_key!r}"
-        if first.exchange
-        else f"queue {first.routing_key!r}"
-    )
-    made = lost(
+    place = _place(batch.items[min(batch.nacked)])
+    made = Nacked(
         f"{where} did not take {len(batch.nacked)} of {len(batch.items)} messages ({place}): the queue is full "
-        "(max-length with reject-publish), or the node that has it is away; try again later",
-        maybe_done=len(batch.nacked) + len(batch.returned) < len(batch.items),
+        "(max-length with reject-publish), or the node that has it is away; try again later"
     )
-    made.maybe_sent = made.maybe_done
+    made.nacked = tuple(batch.nacked)
+    made.maybe_sent = made.maybe_done = len(batch.nacked) + len(batch.returned) < len(batch.items)
     return made
 
 

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import logging
 import threading
+import time
 import weakref
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -16,14 +18,21 @@ from celeriac.model.urls import mask_url, parse_url
 from celeriac.stores import amqp_shared
 from celeriac.stores.amqp_address import SCHEMES, AmqpAddress
 from celeriac.stores.amqp_link import AmqpLink
-from celeriac.stores.amqp_publisher import AmqpPublisher, Outgoing
+from celeriac.stores.amqp_publisher import AmqpPublisher, Nacked, Outgoing
 from celeriac.stores.faults import StoreFault, StoreMisconfigured, StoreUnavailable
 from celeriac.stores.mailbox import Mailbox
 from celeriac.stores.rpc_ear import RpcEar
 from celeriac.stores.rpc_replies import reply_of
 
+log = logging.getLogger("celeriac.amqp")
+
 _NAME_BYTES_MAX = 255
 """A longer address is nobody's: no queue can have that name."""
+_CLUSTER_MIN = 3
+"""Of fewer servers, those that are left when one is away are no majority."""
+_REFUSED_S = 3.0
+"""So long a queue may refuse results before they are dropped: the results of all other callers wait behind them."""
+_REFUSERS_MAX = 1000
 
 
 class ReplyLayout(Struct, frozen=True):
@@ -33,12 +42,15 @@ class ReplyLayout(Struct, frozen=True):
     expires_s: float | None
     is_persistent: bool
     """Whether results that nobody has fetched survive a restart of the server."""
+    is_replicated: bool = False
+    """Whether the queue is a quorum queue. A classic one lies on one server of a cluster, and while that is away its name can
+    be neither used nor declared anew."""
 
     @staticmethod
     def of(url: str, options: Mapping[str, Any]) -> ReplyLayout:
         """``rpc://`` stands for the broker, which ``options["broker"]`` describes (``url``, ``options``); with a host it is
         an address itself. Raises StoreMisconfigured."""
-        told = {name: value for name, value in options.items() if name != "broker"}
+        told = {name: value for name, value in options.items() if name not in ("broker", "reply_queue_type")}
         broker = options.get("broker")
         if parse_url(url.partition(";")[0]).host or broker is None:
             address = AmqpAddress.parse(url, told)
@@ -52,7 +64,11 @@ class ReplyLayout(Struct, frozen=True):
                 )
             address = AmqpAddress.parse(where, broker["options"])
         expires_s = options.get("result_expires_s")
-        return ReplyLayout(address, None if not expires_s else float(expires_s), bool(options.get("result_persistent")))
+        kind = options.get("reply_queue_type") or ("quorum" if len(address.endpoints) >= _CLUSTER_MIN else "classic")
+        if kind not in ("classic", "quorum"):
+            raise StoreMisconfigured(f"reply_queue_type is {kind!r}; choose 'classic' or 'quorum'")
+        is_persistent = bool(options.get("result_persistent"))
+        return ReplyLayout(address, float(expires_s) if expires_s else None, is_persistent, kind == "quorum")
 
 
 class ReplyStore:
@@ -63,6 +79,8 @@ class ReplyStore:
         self.mailbox = _mailbox(layout)
         self._own: AmqpPublisher | None = None
         self._users: set[int] = set()
+        self._refusers: dict[str, float] = {}
+        """Queues that take no results, and since when (monotonic)."""
 
     @property
     def address(self) -> str:
@@ -97,8 +115,23 @@ class ReplyStore:
             if place == self.address:
                 self.reach()
             items.append(Outgoing("", place, *reply_of(record, persistent), mandatory=False))
-        if items:
+        if not items:
+            return
+        try:
             amqp_shared.publisher_for(self.layout.address, self._own_publisher).publish(items)
+        except Nacked as exc:
+            if not self._are_hopeless({items[at].routing_key for at in exc.nacked}):
+                raise
+            log.warning("results are dropped: %s", exc, extra={"action": "rpc_results_dropped"})
+        else:
+            for item in items if self._refusers else ():
+                self._refusers.pop(item.routing_key, None)
+
+    def _are_hopeless(self, refusing: set[str]) -> bool:
+        now = time.monotonic()
+        if len(self._refusers) > _REFUSERS_MAX:
+            self._refusers = {name: self._refusers.get(name, now) for name in refusing}
+        return now - max(self._refusers.setdefault(name, now) for name in refusing) >= _REFUSED_S
 
     def _own_publisher(self) -> AmqpPublisher:
         if self._own is None:
@@ -143,7 +176,7 @@ class ReplyStore:
 
 
 def _mailbox(layout: ReplyLayout) -> Mailbox[RpcEar]:
-    return Mailbox(lambda wanted, tell: RpcEar(layout.address, layout.expires_s, wanted, tell))
+    return Mailbox(lambda wanted, tell: RpcEar(layout.address, layout.expires_s, wanted, tell, layout.is_replicated))
 
 
 _stores: weakref.WeakValueDictionary[ReplyLayout, ReplyStore] = weakref.WeakValueDictionary()

@@ -23,6 +23,7 @@ from celeriac.model.shield import shielded
 from celeriac.model.states import SUCCESS
 from celeriac.stores.amqp_address import AmqpAddress
 from celeriac.stores.amqp_channel import AmqpChannel, Heard
+from celeriac.stores.amqp_declare import Declarer
 from celeriac.stores.amqp_errors import lost
 from celeriac.stores.amqp_link import AmqpLink
 from celeriac.stores.faults import StoreFault, StoreRejected, StoreUnavailable
@@ -60,6 +61,7 @@ class RpcEar:
     :param expires_s: how long results matter; None: for ever
     :param wanted: the ids that are wanted, as long as they are
     :param tell: takes each record that is heard of
+    :param is_replicated: whether the queue is a quorum queue
     """
 
     kind = "rpc"
@@ -70,6 +72,7 @@ class RpcEar:
         expires_s: float | None,
         wanted: Mapping[str, object],
         tell: Callable[[Record], None],
+        is_replicated: bool = False,
     ) -> None:
         self.connect_timeout_s = address.connect_timeout_s
         self.queue = random_id()
@@ -78,6 +81,7 @@ class RpcEar:
         # Nobody beats while nobody waits; a fence does more than a beat.
         self.link = AmqpLink(address, "celeriac-results", 0.0)
         self._tell = tell
+        self._is_replicated = is_replicated
         self._expires_s = max(_EXPIRES_S_MIN, expires_s or _EXPIRES_S)
         self._is_expiring = bool(expires_s)
         self._reached_until = 0.0
@@ -143,12 +147,16 @@ class RpcEar:
                 self._channel = channel
             now = time.monotonic()
             if is_new or now >= self._reached_until:
-                arguments = {"x-expires": round(self._expires_s * 1000)}
+                arguments: dict[str, object] = {"x-expires": round(self._expires_s * 1000)}
                 if self._is_expiring:
                     # A process that sends for months, and asks for nothing, must not fill its server.
                     arguments["x-message-ttl"] = arguments["x-expires"]
+                if self._is_replicated:
+                    arguments["x-queue-type"] = "quorum"
                 frames = methods.queue_declare(channel.number, self.queue, arguments=arguments)
                 channel.call(frames, replies.QUEUE_DECLARE_OK, timeout_s)
+                if self._is_replicated and not self.is_reached:
+                    Declarer(self.link).flush()
                 # To declare it counts as a use: it is not forgotten while this process sends.
                 self._reached_until = now + self._expires_s / 2
             return channel

@@ -10,6 +10,7 @@ import socket
 import threading
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -546,3 +547,25 @@ def test_what_was_confirmed_is_there_whatever_happened_to_the_connection(
     assert set(confirmed) <= set(stored)
     assert len(stored) == len(set(stored))
     assert proxied.link.epoch > 20
+
+
+def test_a_refusal_brings_a_new_channel_and_costs_other_threads_nothing(
+    publisher: AmqpPublisher, rabbit_vhost: Vhost, count: Counter
+) -> None:
+    """A channel that met a quorum queue during an election would refuse for ever."""
+    rabbit_vhost.declare("q")
+    rabbit_vhost.declare("full", x_max_length=0, x_overflow="reject-publish")
+
+    def be_refused() -> None:
+        with pytest.raises(StoreUnavailable, match="did not take 1 of 1"):
+            publisher.publish([to("full")])
+
+    publisher.publish([to("q")])
+    first = publisher._channel
+    be_refused()
+    publisher.publish([to("q")])
+    assert publisher._channel is not first
+
+    with ThreadPoolExecutor(3) as threads:
+        list(threads.map(lambda turn: be_refused() if turn % 2 else publisher.publish([to("q")]), range(1000)))
+    assert count("q") == 502

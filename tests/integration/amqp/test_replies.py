@@ -10,7 +10,7 @@ import textwrap
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 from typing import Any
 
 import pytest
@@ -350,3 +350,50 @@ def test_the_command_line_says_that_no_other_program_sees_a_result(
     app = Celeriac("t", broker=rabbit_url, backend="rpc://", set_as_current=False)
     assert main(["result", "x"], app=app) == 78
     assert "result_backend" in capsys.readouterr().err
+
+
+def test_a_queue_that_refuses_results_holds_up_those_of_others_for_moments_only(
+    backend: RpcBackend,
+    writer: RpcBackend,
+    rabbit_vhost: Vhost,
+    eventually: Eventually,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    """A worker acknowledges nothing until its results are written."""
+    rabbit_vhost.declare("full", x_max_length=0, x_overflow="reject-publish")
+    backend.reach()
+    records = [success("refused", "full"), success("a", backend.address)]
+    with pytest.raises(BackendUnavailable, match="queue 'full'"):
+        writer.write(records)
+
+    def is_written() -> bool:
+        with suppress(BackendUnavailable):
+            writer.write(records)
+            return True
+        return False
+
+    eventually(is_written, 10)
+    assert "results are dropped" in caplog.text
+    assert backend.wait(["a"], WAIT_S, True)
+
+
+@pytest.mark.parametrize(
+    ("servers", "chosen", "kind"),
+    [(2, None, "classic"), (3, None, "quorum"), (1, "quorum", "quorum"), (3, "classic", "classic")],
+)
+def test_the_queue_is_replicated_on_a_cluster_unless_told_otherwise(
+    rabbit_vhost: Vhost, writer: RpcBackend, servers: int, chosen: str | None, kind: str
+) -> None:
+    urls = [rabbit_vhost.url(port=port) for port in range(servers)]
+    with closing(made("rpc://", broker={"url": urls, "options": PATIENT}, reply_queue_type=chosen)) as backend:
+        backend.reach()
+        assert rabbit_vhost.queue(backend.address)["type"] == kind
+        # More than a quorum queue sends without an acknowledgement.
+        ids = [str(number) for number in range(2500)]
+        writer.write([success(task_id, backend.address) for task_id in ids])
+        assert None not in backend.read(ids)
+
+
+def test_an_unknown_type_of_queue_is_named(rabbit_url: str) -> None:
+    with pytest.raises(BackendMisconfigured, match="reply_queue_type is 'stream'"):
+        made(rpc(rabbit_url), reply_queue_type="stream")

@@ -1,0 +1,27 @@
+"""A cluster with quorum queues does without any one of its servers."""
+
+from __future__ import annotations
+
+from contextlib import closing
+
+import pytest
+
+from celeriac.brokers.amqp import AmqpBroker
+from celeriac.model.message import Message
+from integration.worker.conftest import folder, jobs
+from proof import clusters
+from proof.stage import Stage, empty_stage, ledger
+from servers.rabbit_cluster import cluster
+
+__all__ = ["empty_stage", "folder", "jobs", "ledger"]
+
+
+@pytest.mark.timeout(600)
+def test_work_goes_on_without_the_server_that_all_were_connected_to(stage: Stage) -> None:
+    with cluster(stage.folder) as members:
+        # Delays are left to the full form: RabbitMQ 3.10 at times holds them back after an election, as the guide says.
+        clusters.work_goes_on_without_each_server(stage, members, losses=1, kills=True, delay_s=None)
+        # Whoever deletes a queue in which the lost server has a part waits for five seconds.
+        with closing(AmqpBroker(members[1].url(), {"queue_type": "quorum", "timeout_s": 4.5})) as newcomer:
+            newcomer.open()
+            newcomer.publish([Message("a", "t", "new", b"{}", b"[]")])
