@@ -11,6 +11,7 @@ import logging
 from msgspec.structs import replace
 
 from celeriac.stores.amqp_publisher import Outgoing
+from celeriac.wire.amqp.errors import ProtocolError
 from celeriac.wire.amqp.fields import encode_table
 from celeriac.wire.amqp.frames import OVERHEAD
 from celeriac.wire.amqp.properties import decode_properties, encode_properties
@@ -19,6 +20,11 @@ log = logging.getLogger("celeriac.amqp")
 
 CONTENT_HEAD = b"\x00\x3c" + bytes(10)
 """What stands before the properties in a content header: class basic, a weight, the size of the body."""
+_NEEDED = frozenset({
+    "lang", "task", "id", "root_id", "parent_id", "group", "group_index", "eta", "expires", "retries", "timelimit",
+    "ignore_result", "compression",
+})  # fmt: skip
+_NEEDED_BYTES_MAX = 1024
 
 
 def fitted(copy: Outgoing, frame_max: int) -> Outgoing:
@@ -27,10 +33,14 @@ def fitted(copy: Outgoing, frame_max: int) -> Outgoing:
     if excess_bytes <= 0:
         return copy
     _, sent = decode_properties(CONTENT_HEAD + copy.properties)
-    table = dict(sent.table())
+    try:
+        table = dict(sent.table())
+    except ProtocolError:
+        table = {}
     task_id = sent.correlation_id or table.get("id")
     bare_bytes = len(encode_table({}))
     sizes = sorted((len(encode_table({name: value})) - bare_bytes, name) for name, value in table.items())
+    sizes.sort(key=lambda each: not _is_needed(*each))
     # Written anew, a value may take other room than its sender gave it.
     excess_bytes += len(encode_properties(replace(sent, headers=encode_table(table)))) - len(copy.properties)
     gone: list[str] = []
@@ -44,3 +54,7 @@ def fitted(copy: Outgoing, frame_max: int) -> Outgoing:
     )
     log.warning(told, task_id, gone, frame_max, extra={"action": "amqp_headers_dropped"})
     return replace(copy, properties=encode_properties(replace(sent, headers=encode_table(table))))
+
+
+def _is_needed(size_bytes: int, name: str) -> bool:
+    return size_bytes <= _NEEDED_BYTES_MAX and (name in _NEEDED or name.startswith("x-celeriac"))

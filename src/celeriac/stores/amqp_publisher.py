@@ -16,7 +16,7 @@ from celeriac.model.shield import shielded
 from celeriac.stores.amqp_channel import AmqpChannel, Awaited, Ended, Heard
 from celeriac.stores.amqp_errors import ChannelRefused, Fault, copy_of, lost
 from celeriac.stores.amqp_link import AmqpLink
-from celeriac.stores.faults import StoreUnavailable
+from celeriac.stores.faults import StoreFault, StoreUnavailable
 from celeriac.wire.amqp import methods, replies
 from celeriac.wire.amqp.frames import Confirmed, Returned
 from celeriac.wire.amqp.publishing import publish_frames
@@ -27,6 +27,7 @@ _WRITE_BYTES = 1 << 17
 # A connection that was used a moment ago is taken for alive: the look would cost a call of the system.
 _TRUST_S = 0.02
 _LETTER_S = 1.0
+_DRAIN_S = 0.25
 
 
 class Outgoing(Struct, frozen=True, gc=False):
@@ -126,14 +127,15 @@ class AmqpPublisher:
                     taken = at - batch.missing
                     deadline = time.monotonic() + bound_s
         except StoreUnavailable as exc:
-            exc.maybe_sent = exc.maybe_done
+            exc.maybe_sent = exc.maybe_done = exc.maybe_done or at > 0
             raise
         finally:
             if batch.missing:
                 self._forget(batch)
         self._used_at = time.monotonic()
         if batch.nacked:
-            self._retire()
+            with suppress(*StoreFault):
+                self._retire()
             # Before what came back: who publishes only that again must not take these for stored.
             raise _nacked(self.link.where, batch)
         if batch.returned:
@@ -199,14 +201,20 @@ class AmqpPublisher:
             self._end()
 
     def _retire(self) -> None:
-        """Have a new channel, if nobody waits on this one: a channel that first met a quorum queue while that chose a leader
-        refuses all that is for it from then on (RabbitMQ 3.10)."""
-        with self._lock:
+        """Have a new channel, as soon as nobody waits on this one: a channel that first met a quorum queue while that chose a
+        leader refuses all that is for it from then on (RabbitMQ 3.10). Raises StoreFault."""
+        until = time.monotonic() + _DRAIN_S
+        self._begin(_DRAIN_S)
+        try:
+            while self._pending and time.monotonic() < until:
+                self.link.pump(0.002)
             channel = self._channel
-            if channel is None or self._pending:
-                return
-            self._channel = None
-        self.link.drop(channel)
+            if channel is not None and not self._pending:
+                # A late confirm for somebody who has given up would be taken for one of the next channel.
+                self._channel, channel.on_event = None, _unheard
+                self.link.drop(channel)
+        finally:
+            self._end()
 
     def _begin(self, timeout_s: float) -> None:
         me = threading.get_ident()
@@ -252,12 +260,10 @@ class AmqpPublisher:
                     self._pending[first + position - at] = (batch, position)
             try:
                 channel.send(pieces[0] if len(pieces) == 1 else b"".join(pieces), left_s)
-            except BaseException as exc:
+            except BaseException:
                 with self._lock:
                     # Either nothing was written, or the connection is at its end.
                     self._next_tag = first
-                if isinstance(exc, StoreUnavailable):
-                    exc.maybe_done = exc.maybe_done or at > 0
                 raise
         finally:
             self._end()

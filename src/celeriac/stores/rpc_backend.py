@@ -32,7 +32,8 @@ _CLUSTER_MIN = 3
 """Of fewer servers, those that are left when one is away are no majority."""
 _REFUSED_S = 3.0
 """So long a queue may refuse results before they are dropped: the results of all other callers wait behind them."""
-_REFUSERS_MAX = 1000
+_FORGIVEN_S = 30.0
+"""A refusal so long after the last one is a first one."""
 
 
 class ReplyLayout(Struct, frozen=True):
@@ -79,8 +80,8 @@ class ReplyStore:
         self.mailbox = _mailbox(layout)
         self._own: AmqpPublisher | None = None
         self._users: set[int] = set()
-        self._refusers: dict[str, float] = {}
-        """Queues that take no results, and since when (monotonic)."""
+        self._refusers: dict[str, tuple[float, float]] = {}
+        """Queues that take no results, with their first and their last refusal (monotonic)."""
 
     @property
     def address(self) -> str:
@@ -120,18 +121,24 @@ class ReplyStore:
         try:
             amqp_shared.publisher_for(self.layout.address, self._own_publisher).publish(items)
         except Nacked as exc:
-            if not self._are_hopeless({items[at].routing_key for at in exc.nacked}):
+            refusing = {items[at].routing_key for at in exc.nacked}
+            if self._note_refusals(items, refusing) < _REFUSED_S:
                 raise
             log.warning("results are dropped: %s", exc, extra={"action": "rpc_results_dropped"})
         else:
-            for item in items if self._refusers else ():
-                self._refusers.pop(item.routing_key, None)
+            if self._refusers:
+                self._note_refusals(items, set())
 
-    def _are_hopeless(self, refusing: set[str]) -> bool:
+    def _note_refusals(self, sent: Sequence[Outgoing], refusing: set[str]) -> float:
+        """For how many seconds all of `refusing` have taken nothing."""
         now = time.monotonic()
-        if len(self._refusers) > _REFUSERS_MAX:
-            self._refusers = {name: self._refusers.get(name, now) for name in refusing}
-        return now - max(self._refusers.setdefault(name, now) for name in refusing) >= _REFUSED_S
+        taking = {item.routing_key for item in sent} - refusing
+        known = {
+            name: span for name, span in self._refusers.items() if name not in taking and now - span[1] < _FORGIVEN_S
+        }
+        spans = {name: (known[name][0] if name in known else now, now) for name in refusing}
+        self._refusers = known | spans
+        return min((last - first for first, last in spans.values()), default=0.0)
 
     def _own_publisher(self) -> AmqpPublisher:
         if self._own is None:

@@ -80,6 +80,7 @@ class RpcEar:
         self.kept = Kept(wanted, expires_s)
         # Nobody beats while nobody waits; a fence does more than a beat.
         self.link = AmqpLink(address, "celeriac-results", 0.0)
+        self._declarer = Declarer(self.link)
         self._tell = tell
         self._is_replicated = is_replicated
         self._expires_s = max(_EXPIRES_S_MIN, expires_s or _EXPIRES_S)
@@ -155,8 +156,8 @@ class RpcEar:
                     arguments["x-queue-type"] = "quorum"
                 frames = methods.queue_declare(channel.number, self.queue, arguments=arguments)
                 channel.call(frames, replies.QUEUE_DECLARE_OK, timeout_s)
-                if self._is_replicated and not self.is_reached:
-                    Declarer(self.link).flush()
+                if self._is_replicated and now >= self._reached_until:
+                    self._declarer.flush()
                 # To declare it counts as a use: it is not forgotten while this process sends.
                 self._reached_until = now + self._expires_s / 2
             return channel

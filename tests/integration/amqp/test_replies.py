@@ -376,6 +376,13 @@ def test_a_queue_that_refuses_results_holds_up_those_of_others_for_moments_only(
     assert "results are dropped" in caplog.text
     assert backend.wait(["a"], WAIT_S, True)
 
+    # Once it has taken one, a refusal is tried again as the first was.
+    rabbit_vhost.delete("full")
+    rabbit_vhost.declare("full", x_max_length=1, x_overflow="reject-publish")
+    writer.write(records)
+    with pytest.raises(BackendUnavailable, match="queue 'full'"):
+        writer.write(records)
+
 
 @pytest.mark.parametrize(
     ("servers", "chosen", "kind"),
