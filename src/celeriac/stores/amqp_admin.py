@@ -89,6 +89,8 @@ class Admin:
         counts = self._places.counts(
             [*map(self._real, names), *(dead_queue(self._real(name)) for name in names), PARKED]
         )
+        # A classic queue tells its count before it takes back what was just returned to it, and does that right afterwards.
+        counts = self._places.counts(counts)
         parked: Counter[str] = Counter()
         if PARKED in counts and counts[PARKED].messages:
             self._places.visit(PARKED, _counting(parked))
