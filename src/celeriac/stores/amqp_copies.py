@@ -109,7 +109,7 @@ class Copies:
         if burials:
             self._dead.ready(burials)
         now = time.time()
-        items = [fitted(self._copy(move, name, now), move.held.lane.channel.link.frame_max) for move, name in named]
+        items = [_fitting(self._copy(move, name, now), move, now) for move, name in named]
         if any(move.to or move.burial is not None for move, _ in named):
             try:
                 self._publisher.publish(items)
@@ -142,6 +142,12 @@ class Copies:
             # What cannot be read is copied as it is understood.
             properties, _ = encode_message(replace(message, eta_at=eta_at), marks)
         return Outgoing(route.exchange, route.routing_key, properties, message.body)
+
+
+def _fitting(copy: Outgoing, move: Move, now: float) -> Outgoing:
+    """One that is only early keeps its headers: if they do not fit it can wait in the worker."""
+    is_early = (move.held.message.eta_at or 0.0) > now and move.burial is None
+    return copy if is_early else fitted(copy, move.held.lane.channel.link.frame_max)
 
 
 def _homeward(held: Held) -> Message:
