@@ -133,6 +133,9 @@ class Guard:
 class Shield(threading.local):
     """The guard of the thread that looks at it."""
 
+    mine = Guard()
+    """This one serves a finalizer that the collector runs while the thread's own is being made; nobody aims at it."""
+
     def __init__(self) -> None:
         self.mine = Guard()
 

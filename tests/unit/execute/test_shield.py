@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 import ctypes
+import sys
 import threading
 import time
 from collections.abc import Iterator
@@ -141,3 +142,20 @@ def test_each_thread_has_a_guard_of_its_own():
     thread.join(10)
     assert seen[0] is not shield.mine
     assert shield.mine is shield.mine
+
+
+def test_a_finalizer_finds_a_guard_while_that_of_its_thread_is_being_made():
+    """The collector may run one at any allocation; a profiler stands in for it."""
+    seen = []
+
+    def first_use():
+        sys.setprofile(lambda frame, event, _: event == "call" and seen.append(hasattr(shield, "mine")))
+        try:
+            return shield.mine
+        finally:
+            sys.setprofile(None)
+
+    thread = threading.Thread(target=first_use)
+    thread.start()
+    thread.join()
+    assert set(seen) == {True}
