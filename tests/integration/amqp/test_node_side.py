@@ -2,7 +2,7 @@
 
 import select
 import time
-from contextlib import closing, nullcontext, suppress
+from contextlib import nullcontext, suppress
 from functools import partial
 
 import pytest
@@ -12,7 +12,6 @@ from celeriac.brokers.amqp import AmqpBroker
 from celeriac.model.errors import BrokerUnavailable
 from celeriac.model.message import Ack, Bury, Message, Release, Settlement
 from celeriac.stores.amqp_address import AmqpAddress
-from celeriac.stores.amqp_declare import Declarer
 from celeriac.stores.amqp_link import AmqpLink
 from celeriac.testing.clients import Client, Site, adapter_path, scale, wait_until
 from celeriac.testing.proxy import FaultyProxy
@@ -169,9 +168,8 @@ def test_a_task_whose_process_died_stands_behind_the_few_that_wait(opened, rabbi
     (got,) = heard(broker, 1)
     broker.listen([])
     # What its consumer still brought would not wait in the queue, and would go back to the end of a quorum queue.
-    with closing(AmqpLink(AmqpAddress.parse(rabbit_vhost.url(), PATIENT), "onlooker")) as link:
-        onlooker = Declarer(link)
-        wait_until(lambda: not onlooker.counts(["q"])[0].consumers, BOUND_S * scale(), "the consumer is gone")
+    wait_until(lambda: not broker._queues._intake.has_surplus, BOUND_S * scale(), "no consumer brings more")
+    broker._queues.settled()
     broker.publish([message("b"), message("c")])
     broker.settle([Settlement(got.receipt, Release(crashed=True))])
     seen = []
