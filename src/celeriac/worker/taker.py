@@ -83,8 +83,8 @@ class Taker:
             return False
 
     def changed(self) -> bool:
-        """Nothing changes unheard: the thread looks."""
-        return False
+        """Whether something waits here. Its ring may be used up: a commit that claims goes to the broker, past this."""
+        return bool(self._here)
 
     def next_due_at(self, queues: Sequence[str]) -> float | None:
         """The broker itself knows."""
