@@ -71,9 +71,6 @@ def an_urgent_task_is_the_next_one(stage: Stage, *, others: int) -> None:
     """Behind very many that are not urgent, which a worker is at: only what it has in hand already comes before it."""
     if isinstance(stage.ledger, RabbitLedger):
         stage.ledger.vhost.declare("celery", x_max_priority=10)
-        if others > 100_000:
-            # As the guide says: RabbitMQ 3.10 has such a queue in one heap, and stands still for up to 4 s to collect it.
-            stage.jobs.app.conf.broker_connection_timeout = 20
     jobs = stage.jobs
     for start in range(0, others, 10_000):
         with jobs.app.batch():
