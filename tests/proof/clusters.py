@@ -59,11 +59,13 @@ def work_goes_on_without_each_server(
             enough = len(confirmed) + 20
             eventually(lambda count=enough: len(confirmed) > count, _RESUME_S)
             member = members[number % len(members)]
+            under_way = trace.delay(0.5)
             (member.kill if kills else member.stop)()
             lost_at = time.monotonic()
             eventually(is_answered, _RESUME_S)
             print(f"work went on after {time.monotonic() - lost_at:.1f} s")
             eventually(lambda: is_answered(delay_s), _RESUME_S)
+            assert under_way.get(timeout=_RESUME_S * SCALE)
             eventually(are_heard, _RESUME_S)
             if number + 1 < losses:
                 member.start()

@@ -167,6 +167,7 @@ class Link:
     ) -> None:
         self._broker = broker
         self._committer = committer
+        self._claims_in_commit = committer.claims
         self._queues = queues
         self._selector = selector
         self._clock = clock
@@ -282,7 +283,7 @@ class Link:
                 self.due_at = min(self._look_at if limit else inf, self._aside_at)
                 return []
             # What is committed must be told, whatever becomes of a take that is a step of its own.
-            claims = limit > 0 and (not pending or self._committer.claims)
+            claims = limit > 0 and (not pending or self._claims_in_commit)
             if pending:
                 commit = self._committer.commit(pending, Claim(self._queues, limit) if claims else None)
                 deliveries, stale = commit.settled.deliveries, commit.settled.stale

@@ -83,7 +83,7 @@ class Taker:
             return False
 
     def changed(self) -> bool:
-        """Whether something waits here. Its ring may be used up: a commit that claims goes to the broker, past this."""
+        """Whether something waits here."""
         return bool(self._here)
 
     def next_due_at(self, queues: Sequence[str]) -> float | None:
@@ -181,6 +181,8 @@ class TakingLink(Link):
 
     def step(self) -> list[LinkNews]:
         """Commit what is pending and take what is wished for; what came of it."""
+        # A commit that claims goes to the broker, past what the thread has claimed already.
+        self._claims_in_commit = self._committer.claims and not self._taker.changed()
         news = super().step()
         self._taker.hunger(self._want)
         return news

@@ -202,3 +202,18 @@ def test_an_event_that_is_left_too_late_is_written_nowhere():
     finally:
         os.close(read)
         os.close(write)
+
+
+def test_what_the_thread_has_claimed_arrives_with_a_commit_that_could_claim_itself(broker, link):
+    assert broker.facts.claims_in_settle
+    broker.publish([Message("ended", "t", "q", b"{}", b"[]")])
+    (ended,) = broker.take(["q"], 1, 0.0)
+    link.want(2)
+    assert link.step() == []
+    assert not link._taker.changed()
+    broker.publish([Message("rung for", "t", "q", b"{}", b"[]")])
+    assert link.selector.select(30)
+    link.rung()
+    assert link._taker.changed()
+    link.settle([Settlement(ended.receipt, Ack())], [])
+    assert [each.message.id for news in link.step() for each in news.deliveries] == ["rung for"]
