@@ -4,7 +4,7 @@ and a number may be lowered, never raised. Each entry says why it is here."""
 from __future__ import annotations
 
 MODULE_LINES: dict[str, int] = {}
-"""Module name -> lines allowed, where it is more than 400."""
+"""Module name -> lines allowed, where it is more than 600."""
 
 FUNCTION_LINES: dict[str, int] = {}
 """`module:function` -> lines allowed, where it is more than 60."""

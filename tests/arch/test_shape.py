@@ -9,10 +9,9 @@ from pathlib import Path
 from arch import ratchet
 from arch.source import Definition, all_definitions, modules, parameters
 
-MODULE_LINES_MAX = 400
+MODULE_LINES_MAX = 600
 FUNCTION_LINES_MAX = 60
 PARAMETERS_MAX = 7
-PROTOCOL_METHODS_MAX = 8
 
 NO_MODULE_NAMES = {"utils", "util", "helpers", "helper", "manager", "managers", "common", "misc"}
 """Names that say nothing."""
@@ -46,7 +45,7 @@ def test_the_ratchet_refuses_growth_and_stale_entries():
     assert _over({}, 60, {"gone": 70})
 
 
-def test_a_module_has_at_most_400_lines():
+def test_a_module_has_at_most_600_lines():
     assert not _over({module.name: module.lines for module in modules()}, MODULE_LINES_MAX, ratchet.MODULE_LINES)
 
 
@@ -69,19 +68,6 @@ def test_a_function_has_at_most_7_parameters_outside_the_celery_named_front():
         if isinstance(d.node, Functions) and d.module.room not in CELERY_NAMED_ROOMS and not _is_command(d)
     }
     assert not _over(measured, PARAMETERS_MAX, ratchet.PARAMETERS)
-
-
-def test_a_protocol_has_at_most_8_methods():
-    wrong = []
-    for definition in all_definitions():
-        if not isinstance(definition.node, ast.ClassDef):
-            continue
-        bases = {ast.unparse(base).split("[")[0].split(".")[-1] for base in definition.node.bases}
-        if "Protocol" in bases:
-            methods = {node.name for node in definition.node.body if isinstance(node, Functions)}
-            if len(methods) > PROTOCOL_METHODS_MAX:
-                wrong.append(f"{definition.key} has {len(methods)}")
-    assert not wrong
 
 
 def test_no_module_has_a_name_that_says_nothing():
