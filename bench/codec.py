@@ -86,13 +86,13 @@ def take_celeriac(url: str, count: int) -> tuple[float, float]:
 
     from celeriac.model.message import Message
     from celeriac.wire.amqp import methods, replies
-    from celeriac.wire.amqp.frames import Deliver, Method, Parser
+    from celeriac.wire.amqp.frames import Deliver, Method, FrameParser
     from celeriac.wire.amqp.publishing import publish_frames
     from celeriac.wire.amqp_messages import decode_message, encode_message
 
     place = urlsplit(url)
     sock = socket.create_connection((place.hostname, place.port or 5672))
-    parser = Parser()
+    parser = FrameParser()
 
     def hear() -> list[Any]:
         return parser.feed(sock.recv(READ_BYTES))

@@ -19,7 +19,7 @@ from urllib.parse import unquote, urlsplit
 
 from celeriac.wire.amqp import methods
 from celeriac.wire.amqp.fields import encode_table
-from celeriac.wire.amqp.frames import Confirmed, Deliver, Method, Parser
+from celeriac.wire.amqp.frames import PublisherConfirm, Deliver, Method, FrameParser
 from celeriac.wire.amqp.properties import Properties, encode_properties
 from celeriac.wire.amqp.publishing import publish_frames
 
@@ -35,7 +35,7 @@ class Bare:
         parts = urlsplit(url)
         self._socket = socket.create_connection((parts.hostname or "127.0.0.1", parts.port or 5672))
         self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        self._parser = Parser(_FRAME_MAX)
+        self._parser = FrameParser(_FRAME_MAX)
         self._events: list[Any] = []
         self.send(methods.PROTOCOL_HEADER)
         self.until(Method)
@@ -100,7 +100,7 @@ def main(url: str, queue_type: str, n: int) -> dict[str, float]:
     for _ in range(n):
         began = time.perf_counter()
         sender.send(message)
-        sender.until(Confirmed)
+        sender.until(PublisherConfirm)
         confirms.append(time.perf_counter() - began)
     sender.call(methods.queue_purge(1, queue))
     ready = multiprocessing.Event()
@@ -111,7 +111,7 @@ def main(url: str, queue_type: str, n: int) -> dict[str, float]:
     for _ in range(n):
         began = time.perf_counter()
         sender.send(message)
-        sender.until(Confirmed)
+        sender.until(PublisherConfirm)
         hearer.until(Deliver)
         trips.append(time.perf_counter() - began)
     echo.kill()

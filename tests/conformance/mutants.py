@@ -96,7 +96,7 @@ class YoungestFirst(Broker):
 class DeliversWhatIsHeld(Broker):
     def take(self, queues, limit, wait_s):
         got = super().take(queues, limit, wait_s)
-        self._store.settle(self.holder, [Settlement(each.receipt, Release()) for each in got], None)
+        self._store.settle(self.owner, [Settlement(each.receipt, Release()) for each in got], None)
         return got
 
 
@@ -159,7 +159,7 @@ class AcceptsAnyPriority(Broker):
 )
 class RaisesForeignErrors(Broker):
     def publish(self, messages):
-        if not self.holder.is_open:
+        if not self.owner.is_open:
             raise RuntimeError("closed")
         super().publish(messages)
 
@@ -347,7 +347,7 @@ class ClaimsInSettleWithoutHolding(Broker):
 class TakesAReceiptTwice(Broker):
     def settle(self, settlements, then_take=None):
         with self._store.lock:
-            held = {s.receipt for s in settlements if s.receipt and self._store.holds(self.holder, s.receipt)}
+            held = {s.receipt for s in settlements if s.receipt and self._store.holds(self.owner, s.receipt)}
             settled = super().settle(settlements, then_take)
         return replace(settled, stale=tuple(receipt for receipt in settled.stale if receipt not in held))
 
@@ -366,14 +366,14 @@ class ExtendTellsNothing(Broker):
 class ExtendDoesNothing(Broker):
     def extend(self, receipts, lease_s):
         with self._store.lock:
-            return [receipt for receipt in receipts if not self._store.holds(self.holder, receipt)]
+            return [receipt for receipt in receipts if not self._store.holds(self.owner, receipt)]
 
 
 @caught_by("test_a_claim_comes_back_uncounted_after_its_lease_or_is_held_for_good")
 class HoldsForGood(Broker):
     def __init__(self, url, options):
         super().__init__(url, options)
-        self.holder.lease_s = 1e6
+        self.owner.lease_s = 1e6
 
 
 @caught_by("test_a_claim_comes_back_uncounted_after_its_lease_or_is_held_for_good")
@@ -387,7 +387,7 @@ class CountsALostLeaseAsACrash(Broker):
 class LeasesTooShort(Broker):
     def __init__(self, url, options):
         super().__init__(url, options)
-        self.holder.lease_s /= 4
+        self.owner.lease_s /= 4
 
 
 # ---------------------------------------------------------------- tools
@@ -403,7 +403,7 @@ class ForgetsPauses(Broker):
 class ClaimsFromPausedQueuesInSettle(Broker):
     def settle(self, settlements, then_take=None):
         with self._store.lock:
-            paused = [line for line in self._store.lines.values() if line.paused]
+            paused = [line for line in self._store.queues_by_name.values() if line.paused]
             for line in paused:
                 line.paused = False
             settled = super().settle(settlements, then_take)
@@ -555,7 +555,7 @@ class MergesTwoLevels(Broker):
             held.level = 3 if held.level == 4 else held.level
 
     def take(self, queues, limit, wait_s):
-        for line in self._store.lines.values():
+        for line in self._store.queues_by_name.values():
             line.ready = sorted((-self._store.waiting[key].level, key) for _, key in line.ready)
         return super().take(queues, limit, wait_s)
 
@@ -717,8 +717,8 @@ class SqliteBus(SqliteBroker):
 @caught_by("test_what_is_published_while_nobody_receives_is_kept_for_the_subscriber")
 class KeepsOnlyTheLatest(Bus):
     def publish_topic(self, topic, data):
-        for ear in self._store.topics._ears:
-            ear.mailbox.clear()
+        for ear in self._store.topics._subscriptions:
+            ear.buffer.clear()
         super().publish_topic(topic, data)
 
 
@@ -733,16 +733,16 @@ class SaysItTwice(Bus):
 class CountsWhoListensToAnything(Bus):
     def publish_topic(self, topic, data):
         super().publish_topic(topic, data)
-        return len(self._store.topics._ears)
+        return len(self._store.topics._subscriptions)
 
 
 @caught_by("test_a_subscriber_hears_only_its_own_topics")
 class MatchesPrefixes(Bus):
     def publish_topic(self, topic, data):
         topics = self._store.topics
-        for ear in topics._ears:
+        for ear in topics._subscriptions:
             if any(topic.startswith(name) and topic != name for name in ear.names):
-                ear.mailbox.append((topic, data))
+                ear.buffer.append((topic, data))
         super().publish_topic(topic, data)
 
 
@@ -756,7 +756,7 @@ class TellsTheLatecomers(Bus):
 
     def subscribe(self, topics):
         ear = super().subscribe(topics)
-        ear.mailbox.extend(pair for pair in self.history if pair[0] in topics)
+        ear.buffer.extend(pair for pair in self.history if pair[0] in topics)
         return ear
 
 
@@ -764,10 +764,10 @@ class TellsTheLatecomers(Bus):
 class TellsOnlyOne(Bus):
     def publish_topic(self, topic, data):
         topics = self._store.topics
-        others = list(topics._ears)[1:]
-        topics._ears -= set(others)
+        others = list(topics._subscriptions)[1:]
+        topics._subscriptions -= set(others)
         super().publish_topic(topic, data)
-        topics._ears |= set(others)
+        topics._subscriptions |= set(others)
 
 
 @caught_by("test_messages_come_in_the_order_of_publishing_over_all_topics")

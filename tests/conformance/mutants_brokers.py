@@ -93,7 +93,7 @@ class CallsEverythingRedelivered(Broker):
 @caught_by("test_a_delayed_message_does_not_hold_up_others")
 class WaitsForTheDelayed(Broker):
     def take(self, queues, limit, wait_s):
-        if any(line.delayed for line in self._store.lines.values()):
+        if any(line.delayed for line in self._store.queues_by_name.values()):
             time.sleep(wait_s)
             return []
         return super().take(queues, limit, wait_s)
@@ -102,7 +102,7 @@ class WaitsForTheDelayed(Broker):
 @caught_by("test_a_taker_gets_nothing_from_queues_it_did_not_name")
 class TakesFromAnywhere(Broker):
     def take(self, queues, limit, wait_s):
-        return super().take(list(self._store.lines) or queues, limit, wait_s)
+        return super().take(list(self._store.queues_by_name) or queues, limit, wait_s)
 
 
 @caught_by("test_a_take_that_looks_once_returns_at_once")
@@ -204,7 +204,7 @@ class SettlesWhatWaits(Broker):
 class PublishesWhatIsReleasedAnew(Broker):
     def settle(self, settlements, then_take=None):
         for each in settlements:
-            if isinstance(each.verdict, Release) and self._store.holds(self.holder, each.receipt):
+            if isinstance(each.verdict, Release) and self._store.holds(self.owner, each.receipt):
                 self.publish([self._store.claimed[each.receipt.key][0].message])
         acks = [replace(s, verdict=Ack()) if isinstance(s.verdict, Release) else s for s in settlements]
         return super().settle(acks, then_take)
@@ -224,7 +224,7 @@ class DoesNotHaveThoseWithoutPriorityLast(Broker):
 class ReleasesAtNormal(Broker):
     def settle(self, settlements, then_take=None):
         for each in settlements:
-            if each.receipt is not None and self._store.holds(self.holder, each.receipt):
+            if each.receipt is not None and self._store.holds(self.owner, each.receipt):
                 self._store.claimed[each.receipt.key][0].level = 5
         return super().settle(settlements, then_take)
 
@@ -232,7 +232,7 @@ class ReleasesAtNormal(Broker):
 @caught_by("test_a_stale_settlement_in_a_batch_leaves_the_others_alone")
 class GivesUpABatchWithAStaleOne(Broker):
     def settle(self, settlements, then_take=None):
-        held = [each for each in settlements if self._store.holds(self.holder, each.receipt)]
+        held = [each for each in settlements if self._store.holds(self.owner, each.receipt)]
         if len(held) < len(settlements):
             return Settled(tuple(each.receipt for each in settlements if each not in held))
         return super().settle(settlements, then_take)
@@ -248,7 +248,7 @@ class OverwritesSuccessInSettle(Broker):
 @caught_by("test_what_is_held_of_a_paused_queue_can_be_settled")
 class SettlesNothingWhilePaused(Broker):
     def settle(self, settlements, then_take=None):
-        if any(line.paused for line in self._store.lines.values()):
+        if any(line.paused for line in self._store.queues_by_name.values()):
             return Settled(tuple(each.receipt for each in settlements))
         return super().settle(settlements, then_take)
 
@@ -275,9 +275,9 @@ class ClaimsBeforeItSettles(Broker):
 @caught_by("test_closing_keeps_what_is_held_until_its_lease_ends")
 class ReleasesWhenItCloses(Broker):
     def close(self):
-        if self.holder.is_open:
+        if self.owner.is_open:
             held = [
-                Receipt(key, held.attempt) for key, (held, who) in self._store.claimed.items() if who == self.holder.id
+                Receipt(key, held.attempt) for key, (held, who) in self._store.claimed.items() if who == self.owner.id
             ]
             self.settle([Settlement(receipt, Release()) for receipt in held])
         super().close()
@@ -308,7 +308,7 @@ class LosesWhatTheDeadHeld(OnFile):
     def sweep(self):
         self.change(
             "delete from claimed where node in (select id from node where id<>0) and "
-            f"node<>{self._holder.node} and (select count(*) from claimed)>0"
+            f"node<>{self._owner.node} and (select count(*) from claimed)>0"
         )
         return super().sweep()
 
@@ -336,7 +336,7 @@ class ForgetsAttemptsWhenOpened(OnFile):
 @caught_by("test_everything_is_there_after_closing_and_opening_if_the_broker_is_durable")
 class ForgetsDeadLettersWhenClosed(OnFile):
     def close(self):
-        if self._holder.is_open:
+        if self._owner.is_open:
             self.change("delete from dead")
         super().close()
 
@@ -418,16 +418,16 @@ class CountsOneOfTheUnknown(Broker):
     def depth(self, queues=()):
         return [
             Depth(name, ready=1)
-            if name not in self._store.lines
+            if name not in self._store.queues_by_name
             else super(CountsOneOfTheUnknown, self).depth([name])[0]
-            for name in queues or self._store.lines
+            for name in queues or self._store.queues_by_name
         ]
 
 
 @caught_by("test_depth_of_all_queues_is_sorted_by_name_and_depth_of_some_names_only_those")
 class ListsQueuesAsTheyCame(Broker):
     def depth(self, queues=()):
-        order = list(self._store.lines)
+        order = list(self._store.queues_by_name)
         return sorted(super().depth(queues), key=lambda each: order.index(each.queue) if each.queue in order else 0)
 
 
@@ -509,11 +509,11 @@ class RingsOn(Broker):
 
 class _RingsNobody(Broker):
     def quietly(self, verb, *arguments):
-        bells, self._store.bells = self._store.bells, set()
+        wakeups, self._store.wakeups = self._store.wakeups, set()
         try:
             return verb(*arguments)
         finally:
-            self._store.bells = bells
+            self._store.wakeups = wakeups
 
 
 @caught_by("test_a_listener_hears_a_release_a_delayed_publish_and_a_resumed_queue")
@@ -545,4 +545,4 @@ class SeesNoChange(OnFile):
 @caught_by("test_next_due_at_is_that_of_the_next_delayed_message")
 class TellsWhatIsDueElsewhere(Broker):
     def next_due_at(self, queues):
-        return super().next_due_at(list(self._store.lines))
+        return super().next_due_at(list(self._store.queues_by_name))

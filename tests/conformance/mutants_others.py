@@ -85,7 +85,7 @@ class HearsOnlyItself(Bus):
 class TakesStarsForStars(Bus):
     def subscribe(self, topics):
         ear = super().subscribe(topics)
-        ear._beginnings = ()
+        ear._prefixes = ()
         return ear
 
 
@@ -107,7 +107,7 @@ class HearsForEachOfItsTopics(Bus):
 class TakesTopicsForGlobs(Bus):
     def subscribe(self, topics):
         ear = super().subscribe(topics)
-        ear.hears = lambda topic: any(fnmatchcase(topic, name) for name in topics)
+        ear.matches = lambda topic: any(fnmatchcase(topic, name) for name in topics)
         return ear
 
 

@@ -8,7 +8,7 @@ class SqliteProbe:
 
     def __init__(self, adapter):
         self._count = 0
-        for link in (adapter._store.main, adapter._store.beat):
+        for link in (adapter._store.main, adapter._store.renewal):
             self._watch(link)
 
     def count(self):
@@ -144,15 +144,15 @@ class AmqpBrokerProbe:
         queues = adapter._queues
         for link in (queues.work, queues.send):
             self._counted(link, "exchange")
-            self._counted(link, "pump")
+            self._counted(link, "poll_events")
         self._counted(queues.publisher, "publish")
 
     def _counted(self, part, name):
         verb = getattr(part, name)
 
         def counted(*args, **kwargs):
-            # A pump that does not wait asks for nothing.
-            self._count += name != "pump" or (bool(args) and args[0] > 0)
+            # A poll that does not wait asks for nothing.
+            self._count += name != "poll_events" or (bool(args) and args[0] > 0)
             return verb(*args, **kwargs)
 
         setattr(part, name, counted)

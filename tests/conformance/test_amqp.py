@@ -7,7 +7,7 @@ from celeriac.testing.broker_suite import BrokerSuite
 from conformance.probes import AmqpBrokerProbe
 from conformance.rabbit import OnRabbit
 
-pytestmark = pytest.mark.filterwarnings("ignore:queue .* keeps no priorities")
+pytestmark = pytest.mark.filterwarnings("ignore:queue .* has no priorities")
 
 
 class TestClassicQueues(OnRabbit, BrokerSuite):

@@ -4,7 +4,7 @@ from pathlib import Path
 import pytest
 
 from celeriac.brokers.amqp import AmqpBroker
-from celeriac.stores.amqp_link import AmqpLink
+from celeriac.stores.amqp_link import SharedAmqpConnection
 from celeriac.testing.bus_suite import BusSuite
 from servers.vhosts import vhosts_of
 
@@ -21,13 +21,13 @@ class LettersProbe:
             self._watch(monkeypatch, name)
 
     def _watch(self, monkeypatch, name):
-        call = getattr(AmqpLink, name)
+        call = getattr(SharedAmqpConnection, name)
 
         def counted(*args, **kwargs):
             self._count += 1
             return call(*args, **kwargs)
 
-        monkeypatch.setattr(AmqpLink, name, counted)
+        monkeypatch.setattr(SharedAmqpConnection, name, counted)
 
     def count(self):
         return self._count

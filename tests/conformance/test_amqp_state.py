@@ -10,7 +10,7 @@ from celeriac.brokers.amqp import AmqpBroker
 from celeriac.testing.broker_tools import Tools
 from conformance.rabbit import OnRabbit
 
-pytestmark = pytest.mark.filterwarnings("ignore:queue .* keeps no priorities")
+pytestmark = pytest.mark.filterwarnings("ignore:queue .* has no priorities")
 
 
 class BrokerWithState(AmqpBroker):

@@ -4,7 +4,7 @@ from pathlib import Path
 import pytest
 
 from celeriac.brokers.redis import RedisBroker
-from celeriac.stores.redis_link import Link
+from celeriac.stores.redis_link import RedisConnection
 from celeriac.testing.bus_suite import BusSuite
 
 
@@ -13,7 +13,7 @@ class LinksProbe:
 
     def __init__(self, monkeypatch):
         self._count = 0
-        exchange, send = Link.exchange, Link.send
+        exchange, send = RedisConnection.exchange, RedisConnection.send
 
         def counted_exchange(link, *args):
             self._count += 1
@@ -23,8 +23,8 @@ class LinksProbe:
             self._count += 1
             return send(link, *args)
 
-        monkeypatch.setattr(Link, "exchange", counted_exchange)
-        monkeypatch.setattr(Link, "send", counted_send)
+        monkeypatch.setattr(RedisConnection, "exchange", counted_exchange)
+        monkeypatch.setattr(RedisConnection, "send", counted_send)
 
     def count(self):
         return self._count

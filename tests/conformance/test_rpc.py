@@ -4,9 +4,9 @@ from pathlib import Path
 import pytest
 
 from celeriac.backends.rpc import RpcBackend
-from celeriac.stores.amqp_link import AmqpLink
+from celeriac.stores.amqp_link import SharedAmqpConnection
 from celeriac.stores.amqp_publisher import AmqpPublisher
-from celeriac.stores.rpc_ear import RpcEar
+from celeriac.stores.rpc_ear import RpcResultListener
 from celeriac.testing.backend_suite import BackendSuite
 from servers.vhosts import vhosts_of
 
@@ -18,7 +18,7 @@ class RepliesProbe:
 
     def __init__(self, monkeypatch):
         self._count = 0
-        for owner, name in ((AmqpLink, "exchange"), (AmqpPublisher, "publish"), (RpcEar, "_ask_server")):
+        for owner, name in ((SharedAmqpConnection, "exchange"), (AmqpPublisher, "publish"), (RpcResultListener, "_send_fence")):
             self._watch(monkeypatch, owner, name)
 
     def _watch(self, monkeypatch, owner, name):

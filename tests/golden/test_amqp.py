@@ -11,15 +11,15 @@ from msgspec.structs import replace
 from celeriac.wire import protocol2
 from celeriac.wire.amqp import methods
 from celeriac.wire.amqp.fields import decode_table, encode_table
-from celeriac.wire.amqp.frames import FRAME_MAX_DEFAULT, Confirmed, Deliver, Got, Method, Parser
+from celeriac.wire.amqp.frames import FRAME_MAX_DEFAULT, PublisherConfirm, Deliver, GetOk, Method, FrameParser
 from celeriac.wire.amqp.properties import decode_properties, encode_properties
 from celeriac.wire.amqp.publishing import publish_frames
 from celeriac.wire.amqp.replies import read_method
-from celeriac.wire.amqp_letters import letter_in, letter_out
-from celeriac.wire.amqp_marks import EXTRA, NO_MARKS, Marks
+from celeriac.wire.amqp_letters import decode_broadcast, encode_broadcast
+from celeriac.wire.amqp_marks import EXTRA_HEADER, NO_HISTORY, DeliveryHistory
 from celeriac.wire.amqp_messages import copy_properties, decode_message, encode_message
-from celeriac.wire.amqp_reading import quick_message
-from celeriac.wire.amqp_writing import quick_properties
+from celeriac.wire.amqp_reading import decode_message_fast
+from celeriac.wire.amqp_writing import encode_properties_fast
 from celeriac.wire.fields import UNREADABLE
 from celeriac.wire.letters import decode_letter
 from golden import vector
@@ -112,14 +112,14 @@ def test_our_frames_of_a_captured_message_are_those_that_celery_sent(name, raw, 
 def test_a_captured_message_is_read_as_it_was_meant(name, raw, told):
     header, body = bytes_of(raw)
     queue, meant = raw["routing_key"], told["properties"]
-    message, marks, deaths, delivery_count = decode_message(header, body, queue)
+    message, history, deaths, delivery_count = decode_message(header, body, queue)
     headers = meant.get("headers") or {}
     assert json.loads(message.headers) == headers
     assert (message.body, message.queue, message.content_type) == (body, queue, meant["content_type"])
     assert message.content_encoding == meant.get("content_encoding", "utf-8")
     assert message.reply_to == meant.get("reply_to", "")
     assert (message.priority or 0) == (meant.get("priority") or 0)
-    assert (marks, deaths, delivery_count) == (NO_MARKS, (), 0)
+    assert (history, deaths, delivery_count) == (NO_HISTORY, (), 0)
     own = {name: meant[name] for name in ("expiration", "message_id", "timestamp", "type", "app_id") if meant.get(name)}
     if meant.get("delivery_mode") == 1:
         own["delivery_mode"] = 1
@@ -136,7 +136,7 @@ def test_what_we_write_for_the_same_call_is_what_celery_wrote_but_for_the_time_t
     message = decode_message(header, body, raw["routing_key"]).message
     properties, ours = encode_message(message)
     (sent, table), (theirs, headers) = content_of(properties), content_of(header[12:])
-    extra = json.loads(table.pop(EXTRA, "{}"))
+    extra = json.loads(table.pop(EXTRA_HEADER, "{}"))
     if "eta" in extra or "task" in extra:
         assert not headers, "headers of protocol 1 say neither"
     assert ours == body
@@ -151,11 +151,11 @@ def test_what_we_write_for_the_same_call_is_what_celery_wrote_but_for_the_time_t
 def test_a_captured_message_that_is_sent_on_is_the_same_one(name, raw, told):
     header, body = bytes_of(raw)
     message = decode_message(header, body, "q").message
-    marks = Marks(2, 1, True, "c:1", True)
-    for ends in (encode_message(message, marks)[0], copy_properties(header, marks)):
+    history = DeliveryHistory(2, 1, True, "c:1", True)
+    for ends in (encode_message(message, history)[0], copy_properties(header, history)):
         again = decode_message(header[:12] + ends, body, "q")
         assert again.message == message
-        assert again.marks == marks
+        assert again.history == history
         assert not content_of(ends)[0].expiration
 
 
@@ -163,9 +163,9 @@ def test_most_captured_messages_are_read_and_written_the_quick_way():
     quick = []
     for case in CELERYS:
         header, body = bytes_of(case.values[1])
-        found = quick_message(header, body, "q")
+        found = decode_message_fast(header, body, "q")
         if found is not None:
-            written = quick_properties(found[0], None, 1 if found[0].properties else 2, "", found[0].priority or 0)
+            written = encode_properties_fast(found[0], None, 1 if found[0].properties else 2, "", found[0].priority or 0)
             quick.append(written is not None and content_of(written) == content_of(header[12:]))
     assert all(quick)
     assert len(quick) > QUICK_SHARE_MIN * len(CELERYS)
@@ -174,12 +174,12 @@ def test_most_captured_messages_are_read_and_written_the_quick_way():
 @pytest.mark.parametrize(("name", "raw", "told"), LETTERS)
 def test_a_captured_letter_is_heard_as_it_was_meant_and_said_again_to_the_byte(name, raw, told):
     header, body = bytes_of(raw)
-    heard = letter_in(Deliver(1, "c", 1, False, raw["exchange"], raw["routing_key"], header, body))
+    heard = decode_broadcast(Deliver(1, "c", 1, False, raw["exchange"], raw["routing_key"], header, body))
     letter = decode_letter(heard)
     assert letter.body == told["body"]
     assert letter.headers == (told["properties"].get("headers") or {})
     assert (letter.exchange, letter.routing_key) == (raw["exchange"], raw["routing_key"])
-    sent, same = letter_out(heard)
+    sent, same = encode_broadcast(heard)
     assert same == body
     assert encode_properties(sent) == header[12:]
 
@@ -277,7 +277,7 @@ def test_what_the_server_says_is_read_as_it_was_meant(name, frames, at_once):
     for connection in {told["conn"] for told in heard}:
         mine = [told for told in heard if told["conn"] == connection]
         data = b"".join(map(frame_of, mine))
-        parser = Parser()
+        parser = FrameParser()
         pieces = [data] if at_once else [data[at : at + 1] for at in range(len(data))]
         events = [event for piece in pieces for event in parser.feed(piece)]
         begun = [told for told in mine if told["frame"] == "method"]
@@ -291,9 +291,9 @@ def test_what_the_server_says_is_read_as_it_was_meant(name, frames, at_once):
                 continue
             if told["name"] in ("basic.ack", "basic.nack"):
                 tag, multiple = told["args"]["delivery_tag"], told["args"]["multiple"]
-                assert event == Confirmed(told["ch"], tag, multiple, told["name"] == "basic.ack")
+                assert event == PublisherConfirm(told["ch"], tag, multiple, told["name"] == "basic.ack")
                 continue
-            assert isinstance(event, (Deliver, Got))
+            assert isinstance(event, (Deliver, GetOk))
             assert (event.delivery_tag, event.exchange) == (told["args"]["delivery_tag"], told["args"]["exchange"])
             assert event.routing_key == told["args"]["routing_key"]
             assert event.header in headers

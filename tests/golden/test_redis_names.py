@@ -6,10 +6,10 @@ import ast
 
 import pytest
 
-from celeriac.stores.redis_address import Address
+from celeriac.stores.redis_address import RedisAddress
 from celeriac.stores.redis_bus import RedisBus
-from celeriac.stores.redis_keys import Keys
-from celeriac.stores.redis_line import Line
+from celeriac.stores.redis_keys import RedisKeys
+from celeriac.stores.redis_line import SharedRedisConnection
 from celeriac.wire.bindings import encode_binding
 from golden import vector
 
@@ -22,22 +22,22 @@ TOPICS = ("celery.pidbox", "celeryev/worker.*", "celeryev/worker.online", "celer
 def test_broadcasts_are_said_and_heard_on_the_channels_of_celery(name):
     captured = vector.load(f"redis-fanout-{name}.redis.json")
     options = ast.literal_eval(captured["how"].removeprefix("channel names with "))
-    address = Address.parse(URL, options)
-    keys = Keys(address.prefix)
-    ours = {RedisBus(address, Line(address), keys, options).channel_of(topic) for topic in TOPICS}
+    address = RedisAddress.parse(URL, options)
+    keys = RedisKeys(address.prefix)
+    ours = {RedisBus(address, SharedRedisConnection(address), keys, options).channel_of(topic) for topic in TOPICS}
     told = captured["decoded"]
     assert ours >= {*told["publish_to"], *(channel for heard in told["psubscribe"] for channel in heard)}
 
 
 def test_a_queue_is_bound_as_by_a_worker_of_celery():
-    keys, captured = Keys(), vector.load("topology-worker.redis.json")["decoded"]["keys"]
+    keys, captured = RedisKeys(), vector.load("topology-worker.redis.json")["decoded"]["keys"]
     for place in (keys.binding("celery"), keys.binding_permanent("celery")):
         assert captured[place]["members"] == [keys.bound("celery")] == [encode_binding("celery", "celery", keys.sep)]
     assert keys.binding_deadlines in captured
 
 
 def test_lists_are_those_from_which_celery_takes_in_its_order():
-    keys = Keys()
+    keys = RedisKeys()
     for _, *lists, _ in vector.load("redis-brpop-order.redis.json")["decoded"]["brpop"]:
         queues = lists[:3]
         assert lists == [keys.list_of(queue, step) for step in keys.steps for queue in queues]

@@ -12,8 +12,8 @@ from msgspec import structs
 from celeriac.model.message import Ack, Claim, Receipt, Record, Settled, Settlement
 from celeriac.stores import sqlite_settle
 from celeriac.stores.sqlite import SqliteStore
-from celeriac.stores.sqlite_nodes import Holder
-from celeriac.stores.sqlite_sweep import Sweeper
+from celeriac.stores.sqlite_nodes import SqliteLeaseOwner
+from celeriac.stores.sqlite_sweep import SqliteSweeper
 
 _EACH = 10
 """So many tasks there are for one that meets the fault. Which ones does not depend on how long a process lives."""
@@ -53,20 +53,20 @@ def stores_before_it_acknowledges() -> None:
     whole = SqliteStore.settle
 
     def settle(
-        self: SqliteStore, holder: Holder, settlements: Sequence[Settlement], then_take: Claim | None
+        self: SqliteStore, owner: SqliteLeaseOwner, settlements: Sequence[Settlement], then_take: Claim | None
     ) -> Settled:
         records = [record for one in settlements for record in one.records]
         if records:
             self.write_records(records)
             time.sleep(_BETWEEN_S)
-        return whole(self, holder, [structs.replace(one, records=()) for one in settlements], then_take)
+        return whole(self, owner, [structs.replace(one, records=()) for one in settlements], then_take)
 
     SqliteStore.settle = settle  # type: ignore[method-assign]
 
 
 def sweeps_nothing() -> None:
     """What dead nodes held never comes back."""
-    Sweeper.sweep = lambda self: 0  # type: ignore[method-assign]
+    SqliteSweeper.sweep = lambda self: 0  # type: ignore[method-assign]
 
 
 def forgets_results_on_redis() -> None:

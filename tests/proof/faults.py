@@ -293,8 +293,8 @@ def a_full_disk_is_waited_out(stage: Stage, *, room_kib: int, tasks: int) -> Non
                 ids.append(jobs.large_trace.delay(0.0, 100_000).id)
             except CeleriacError as exc:
                 refusals.append(str(exc))
-        assert all("no room is left" in refusal for refusal in refusals), refusals
-        eventually(lambda: "room" in worker.output(), 15)
+        assert all("no space is left" in refusal for refusal in refusals), refusals
+        eventually(lambda: "space" in worker.output(), 15)
         threading.Event().wait(1.0)
         ballast.unlink()
         stage.await_final(ids, 15)
@@ -364,9 +364,9 @@ def damage_under_a_running_worker_is_told(stage: Stage) -> None:
     with database.open("r+b") as file:
         file.seek(0)
         file.write(b"\xff" * database.stat().st_size)
-    with pytest.raises(CeleriacError, match=r"damaged|no SQLite database|another program"):
+    with pytest.raises(CeleriacError, match=r"damaged|not a SQLite database|another program"):
         _send_some(stage)
-    eventually(lambda: "damaged" in worker.output() or "no SQLite database" in worker.output(), 15)
+    eventually(lambda: "damaged" in worker.output() or "not a SQLite database" in worker.output(), 15)
     assert worker.process.poll() is None, stage.logs()
     # In one step: a worker that looks in between would else make a new file, which a copy would then write over.
     for suffix in ("-wal", "-shm"):
@@ -394,6 +394,6 @@ def a_damaged_file_at_start_is_told(stage: Stage) -> None:
     stage.database.write_bytes(b"these are no pages" * 4000)
     worker = stage.begin("-c", "1")
     assert worker.process.wait(15 * SCALE) != 0
-    assert "no SQLite database" in worker.output()
+    assert "not a SQLite database" in worker.output()
     assert "Traceback" not in worker.output()
     assert stage.database.read_bytes() == b"these are no pages" * 4000

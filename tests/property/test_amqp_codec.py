@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from celeriac.wire.amqp.errors import ProtocolError
 from celeriac.wire.amqp.fields import decode_table, encode_table
-from celeriac.wire.amqp.frames import Beat, Confirmed, Deliver, Got, Method, Parser, Returned
+from celeriac.wire.amqp.frames import HeartbeatFrame, PublisherConfirm, Deliver, GetOk, Method, FrameParser, BasicReturn
 from celeriac.wire.amqp.properties import Properties, decode_properties, encode_properties
 from celeriac.wire.amqp.publishing import publish_frames
 from celeriac.wire.amqp.replies import read_method
@@ -188,7 +188,7 @@ def delivers(draw):
 
 @st.composite
 def gots(draw):
-    event = Got(
+    event = GetOk(
         draw(channels),
         draw(numbers),
         draw(st.booleans()),
@@ -205,7 +205,7 @@ def gots(draw):
 
 @st.composite
 def returneds(draw):
-    event = Returned(
+    event = BasicReturn(
         draw(channels), draw(st.integers(0, 999)), draw(short), draw(short), draw(short), draw(headers), draw(bodies)
     )
     _, code, why, exchange, key, _, _ = event
@@ -215,7 +215,7 @@ def returneds(draw):
 
 @st.composite
 def confirms(draw):
-    event = Confirmed(draw(channels), draw(numbers), draw(st.booleans()), draw(st.booleans()))
+    event = PublisherConfirm(draw(channels), draw(numbers), draw(st.booleans()), draw(st.booleans()))
     method = bytes.fromhex("003c0050" if event.ok else "003c0078")
     payload = method + event.tag.to_bytes(8, "big") + bytes((event.multiple,))
     return [frame(1, event.channel, payload)], event
@@ -230,7 +230,7 @@ def others(draw):
     return [frame(1, event.channel, class_id.to_bytes(2, "big") + method_id.to_bytes(2, "big") + event.args)], event
 
 
-beats = st.just(([frame(8, 0, b"")], Beat()))
+beats = st.just(([frame(8, 0, b"")], HeartbeatFrame()))
 said = delivers() | delivers() | gots() | returneds() | confirms() | others() | beats
 
 
@@ -260,7 +260,7 @@ def cut(data, places):
 
 def fed(pieces):
     """The events that these bytes make, and whether there was a mistake in them."""
-    parser, events = Parser(FRAME_MAX, BODIES_MAX), []
+    parser, events = FrameParser(FRAME_MAX, BODIES_MAX), []
     for piece in pieces:
         found = outcome_of(parser.feed, piece)
         if found is None:
@@ -269,8 +269,8 @@ def fed(pieces):
             return events, True
         events += found
         assert sum(map(len, parser._pieces)) < FRAME_MAX
-        assert parser._held_bytes <= BODIES_MAX
-        assert parser._held_bytes == sum(len(chunk) for one in parser._opened.values() for chunk in one.chunks)
+        assert parser._buffered_bytes <= BODIES_MAX
+        assert parser._buffered_bytes == sum(len(chunk) for one in parser._partial.values() for chunk in one.chunks)
     return events, False
 
 
@@ -322,6 +322,6 @@ def test_frames_that_are_published_are_read_as_what_was_said(sent, body, channel
     # A server hears basic.publish where a client hears basic.deliver: the same, with a tag in place of a ticket.
     begin = 11 + 2 + len(text(exchange) + text(key)) + 1
     heard = bytes.fromhex("003c003c00") + bytes(9) + text(exchange) + text(key)
-    found = Parser(frame_max).feed(frame(1, channel, heard) + data[begin + 1 :])
+    found = FrameParser(frame_max).feed(frame(1, channel, heard) + data[begin + 1 :])
     header = bytes.fromhex("003c0000") + len(body).to_bytes(8, "big") + ends
     assert found == [Deliver(channel, "", 0, False, exchange, key, header, body)]

@@ -15,11 +15,11 @@ from celeriac.backends.memory import MemoryBackend
 from celeriac.model.errors import BackendUnavailable
 from celeriac.model.message import Message
 from celeriac.stores.amqp_doubles import (
-    Doubles,
+    Deduplicator,
     first_copy,
     follow_copy,
     is_copy,
-    read_copy,
+    parse_copy_id,
     revived_copy,
 )
 from celeriac.stores.amqp_state import StateStore
@@ -72,7 +72,7 @@ class Lying:
 class Holder:
     """A node: what it believes to have, and by which connection."""
 
-    doubles: Doubles
+    doubles: Deduplicator
     connection: int
     believes: list[tuple[Lying, int]] = field(default_factory=list)
 
@@ -95,7 +95,7 @@ class DoublesMachine(RuleBasedStateMachine):
         return first_copy()
 
     def new_holder(self) -> Holder:
-        return Holder(Doubles(self.store), next(self.connections))
+        return Holder(Deduplicator(self.store), next(self.connections))
 
     def _gone(self, connection: int) -> None:
         for each in self.lying:
@@ -199,7 +199,7 @@ class DoublesMachine(RuleBasedStateMachine):
     def forget(self) -> None:
         """The lifetime of what is recorded is over."""
         self.backend.fails = ""
-        with self.store.asked() as kv:
+        with self.store.session() as kv:
             kv.delete_many(list(kv.scan("")))
 
     @precondition(lambda self: self.ends)
@@ -217,7 +217,7 @@ class DoublesMachine(RuleBasedStateMachine):
         """The message is never lost."""
         assert self.lying or self.ends
         if self.lying:
-            self.last = max((each.text for each in self.lying), key=lambda text: read_copy(text).generation)
+            self.last = max((each.text for each in self.lying), key=lambda text: parse_copy_id(text).generation)
 
     @invariant()
     def it_ends_once(self) -> None:
@@ -272,7 +272,7 @@ def test_of_copies_of_a_message_one_is_run_whatever_fails(machine: type[DoublesM
 def test_of_an_original_that_came_back_and_its_copy_the_first_that_is_claimed_is_run() -> None:
     for original_first in (True, False):
         _, store = make_store()
-        first, copier, other = first_copy(), Doubles(store), Doubles(store)
+        first, copier, other = first_copy(), Deduplicator(store), Deduplicator(store)
         (copy,) = copier.copies([(MESSAGE, first)])
         assert copy is not None
         order = [first, copy] if original_first else [copy, first]
@@ -281,7 +281,7 @@ def test_of_an_original_that_came_back_and_its_copy_the_first_that_is_claimed_is
 
 def test_a_node_whose_message_came_back_and_went_on_by_another_makes_no_copy_of_it() -> None:
     _, store = make_store()
-    first, stale, other = first_copy(), Doubles(store), Doubles(store)
+    first, stale, other = first_copy(), Deduplicator(store), Deduplicator(store)
     assert stale.claim([(MESSAGE, first)]) == [True]
     assert other.claim([(MESSAGE, first)]) == [True]
     assert stale.copies([(MESSAGE, first)]) == [None], "it is in the hands of another"
@@ -293,13 +293,13 @@ def test_a_node_whose_message_came_back_and_went_on_by_another_makes_no_copy_of_
 
 def test_two_messages_that_were_sent_with_one_id_are_both_run() -> None:
     _, store = make_store()
-    doubles = Doubles(store)
+    doubles = Deduplicator(store)
     assert doubles.claim([(MESSAGE, first_copy()), (MESSAGE, first_copy())]) == [True, True]
 
 
 def test_a_message_that_follows_is_told_from_those_that_follow_with_it_and_from_the_next_attempt() -> None:
     _, store = make_store()
-    doubles = Doubles(store)
+    doubles = Deduplicator(store)
     again = Message("a", "t", "q", b'{"retries":1}', b"[]")
     replaced = Message("a", "t", "q", b'{"retries":0,"replaced_task_nesting":1}', b"[]")
     pairs = [(MESSAGE, follow_copy(0)), (MESSAGE, follow_copy(1)), (again, follow_copy(0)), (replaced, follow_copy(0))]
@@ -311,18 +311,18 @@ def test_a_copy_whose_headers_a_server_has_sorted_is_known() -> None:
     _, store = make_store()
     sent = Message("a", "t", "q", b'{"task":"t","id":"a","retries":0,"timelimit":[null,null]}', b"[]")
     moved = Message("a", "t", "q", b'{"id":"a","retries":0,"task":"t","timelimit":[null,null]}', b"[]")
-    (copy,) = Doubles(store).copies([(sent, "")])
+    (copy,) = Deduplicator(store).copies([(sent, "")])
     assert copy is not None
-    assert Doubles(store).claim([(sent, "")]) == [True]
-    assert Doubles(store).claim([(moved, copy)]) == [False]
+    assert Deduplicator(store).claim([(sent, "")]) == [True]
+    assert Deduplicator(store).claim([(moved, copy)]) == [False]
 
 
 def read_ordinal(text: str) -> int:
-    return int(read_copy(text).root[1:])
+    return int(parse_copy_id(text).root[1:])
 
 
 def test_without_a_store_every_copy_is_run() -> None:
-    doubles = Doubles(None)
+    doubles = Deduplicator(None)
     (copy,) = doubles.copies([(MESSAGE, "")])
     assert copy is not None
     assert is_copy(copy)
@@ -331,5 +331,5 @@ def test_without_a_store_every_copy_is_run() -> None:
 
 @pytest.mark.parametrize("text", ["", "nonsense", "a:b:c:d", "a:1:c", "a:1:c:d:e", "ä:1:b:c", "x" * 200])
 def test_what_says_nothing_readable_of_itself_is_the_first_of_its_kind(text: str) -> None:
-    assert read_copy(text) == read_copy("")
+    assert parse_copy_id(text) == parse_copy_id("")
     assert not is_copy(text)

@@ -15,25 +15,25 @@ from celeriac.wire.amqp.fields import decode_table, encode_table
 from celeriac.wire.amqp.frames import Deliver
 from celeriac.wire.amqp.properties import Properties, decode_properties, encode_properties
 from celeriac.wire.amqp_headers import DELIVERY_COUNT
-from celeriac.wire.amqp_letters import letter_in, letter_out
-from celeriac.wire.amqp_marks import NO_MARKS, Marks, app_id_of, marks_in
+from celeriac.wire.amqp_letters import decode_broadcast, encode_broadcast
+from celeriac.wire.amqp_marks import NO_HISTORY, DeliveryHistory, format_app_id, parse_app_id
 from celeriac.wire.amqp_messages import (
-    _patient_arrival,
-    _patient_properties,
+    _decode_message_slow,
+    _encode_properties_slow,
     copy_properties,
     decode_message,
     encode_message,
 )
-from celeriac.wire.amqp_reading import quick_message
-from celeriac.wire.amqp_writing import quick_properties
+from celeriac.wire.amqp_reading import decode_message_fast
+from celeriac.wire.amqp_writing import encode_properties_fast
 from celeriac.wire.fields import UNREADABLE
 from celeriac.wire.letters import decode_letter, encode_letter
 from property.test_amqp_codec import outcome_of as read_properties
 from property.test_envelope import messages
 from property.test_wire import SAFE, any_texts, calls, outcome_of, plain, texts
 
-marks = st.builds(
-    Marks,
+history = st.builds(
+    DeliveryHistory,
     st.integers(0, 10**9 - 1),
     st.integers(0, 10**9 - 1),
     st.booleans(),
@@ -67,16 +67,16 @@ def assert_same(found, message):
     assert replace(found, headers=b"") == replace(message, headers=b"")
 
 
-@given(messages, st.none() | marks)
+@given(messages, st.none() | history)
 def test_any_message_that_amqp_can_hold_comes_back(message, mark):
     sent = written(message, mark)
     assume(sent is not None)
     arrival = decode_message(*sent, message.queue)
     assert_same(arrival.message, message)
-    assert arrival[1:] == (mark or NO_MARKS, (), 0)
+    assert arrival[1:] == (mark or NO_HISTORY, (), 0)
 
 
-@given(calls, st.none() | marks)
+@given(calls, st.none() | history)
 def test_any_call_that_amqp_can_hold_says_the_same_there(call, mark):
     for protocol in (protocol1, protocol2):
         message = protocol.encode_call(call)
@@ -96,8 +96,8 @@ def test_any_call_that_amqp_can_hold_says_the_same_there(call, mark):
 
 @given(
     messages,
-    marks,
-    marks,
+    history,
+    history,
     st.dictionaries(st.sampled_from(["x-celeriac-reason", "x-celeriac-at"]), texts | st.floats()),
 )
 def test_a_copy_is_the_same_message_with_other_marks(message, first, second, more):
@@ -108,7 +108,7 @@ def test_a_copy_is_the_same_message_with_other_marks(message, first, second, mor
         copy = header_of(copy_properties(header, second, more), body)
         arrival = decode_message(copy, body, message.queue)
         assert_same(arrival.message, message)
-        assert arrival.marks == second
+        assert arrival.history == second
         table = decode_properties(copy)[1].table()
         assert {name: repr(table[name]) for name in more} == {name: repr(value) for name, value in more.items()}
 
@@ -147,8 +147,8 @@ def test_what_a_broker_adds_is_no_part_of_the_message(message, added):
     count = added.get(DELIVERY_COUNT)
     if isinstance(count, int) and 0 < count < 1 << 31:
         assert arrival.delivery_count == count
-    again = decode_message(header_of(copy_properties(header, NO_MARKS), body), body, message.queue)
-    assert again == (arrival.message, NO_MARKS, (), 0)
+    again = decode_message(header_of(copy_properties(header, NO_HISTORY), body), body, message.queue)
+    assert again == (arrival.message, NO_HISTORY, (), 0)
 
 
 # -------------------------------------------------------------------------------------------- the quick way and the other
@@ -156,29 +156,29 @@ def test_what_a_broker_adds_is_no_part_of_the_message(message, added):
 
 def both_ways(header, body):
     """What is read quickly must be what is read with patience. Returns whether it was read quickly."""
-    quick = quick_message(header, body, "q")
+    quick = decode_message_fast(header, body, "q")
     if quick is None:
         return False
-    patient = _patient_arrival(header, body, "q")
+    patient = _decode_message_slow(header, body, "q")
     assert_same(quick[0], patient.message)
     assert (quick[1], (), quick[2]) == patient[1:]
     return True
 
 
-@given(calls, st.none() | marks, st.integers(1, 2), texts, st.integers(0, 255))
+@given(calls, st.none() | history, st.integers(1, 2), texts, st.integers(0, 255))
 def test_what_is_written_quickly_is_what_is_written_with_patience(call, mark, mode, reply_to, number):
     call = replace(call, priority=None, properties={})
     message = protocol2.encode_call(call)
-    quick = quick_properties(message, mark, mode, reply_to, number)
+    quick = encode_properties_fast(message, mark, mode, reply_to, number)
     if quick is not None:
-        patient = _patient_properties(replace(message, priority=number or None), mark, mode, reply_to, number)
+        patient = _encode_properties_slow(replace(message, priority=number or None), mark, mode, reply_to, number)
         assert quick == patient
 
 
 telling = any_texts | st.sampled_from(['","kwargsrepr":"', '"}', "\\", '","origin":"', '"', "\x00", "é"])
 
 
-@given(st.lists(st.tuples(st.uuids(), telling, telling, st.booleans()), min_size=2, max_size=4), st.none() | marks)
+@given(st.lists(st.tuples(st.uuids(), telling, telling, st.booleans()), min_size=2, max_size=4), st.none() | history)
 def test_calls_of_one_form_are_written_and_read_as_each_alone(told, mark):
     for task_id, args, kwargs, apart in told:
         root = "r" * 36 if apart else None
@@ -186,11 +186,11 @@ def test_calls_of_one_form_are_written_and_read_as_each_alone(told, mark):
             id=str(task_id), task="t", queue="q", args=(), kwargs={}, argsrepr=args, kwargsrepr=kwargs, root_id=root
         )
         message = protocol2.encode_call(call)
-        quick = quick_properties(message, mark, 2, "reply", 0)
+        quick = encode_properties_fast(message, mark, 2, "reply", 0)
         if quick is None:
             assert not (args + kwargs).isprintable()
             continue
-        assert quick == _patient_properties(message, mark, 2, "reply", 0)
+        assert quick == _encode_properties_slow(message, mark, 2, "reply", 0)
         assert both_ways(header_of(quick, message.body), message.body)
 
 
@@ -265,7 +265,7 @@ def tried(build):
         return None
 
 
-@given(usual, st.booleans(), st.binary(max_size=20), st.sampled_from(["", "reply"]), st.none() | marks, st.booleans())
+@given(usual, st.booleans(), st.binary(max_size=20), st.sampled_from(["", "reply"]), st.none() | history, st.booleans())
 def test_what_is_read_quickly_is_what_is_read_with_patience(headers, is_sorted, body, reply_to, mark, other_id):
     table = tried(lambda: tables_of(headers, is_sorted))
     assume(table is not None)
@@ -278,7 +278,7 @@ def test_what_is_read_quickly_is_what_is_read_with_patience(headers, is_sorted, 
         priority=0,
         correlation_id="other" if other_id else known,
         reply_to=reply_to,
-        app_id="" if mark is None else app_id_of(mark, extra=False),
+        app_id="" if mark is None else format_app_id(mark, extra=False),
     )
     ends = tried(lambda: encode_properties(sent))
     assume(ends is not None)
@@ -337,8 +337,8 @@ def check(header, body):
         again = decode_message(*sent, "q").message
         assert_same(again, message)
     if read_properties(decode_properties, header) is not None:
-        copied = decode_message(header_of(copy_properties(header, Marks(1)), body), body, "q")
-        assert copied.marks == Marks(1)
+        copied = decode_message(header_of(copy_properties(header, DeliveryHistory(1)), body), body, "q")
+        assert copied.history == DeliveryHistory(1)
         assert UNREADABLE in (message.content_type, copied.message.content_type) or copied.message.id == message.id
 
 
@@ -372,24 +372,24 @@ def test_arbitrary_bytes_become_a_message_that_says_why_they_are_none(header, bo
     check(bytes.fromhex("003c0000") + len(body).to_bytes(8, "big") + header, body)
 
 
-@given(marks, st.booleans())
+@given(history, st.booleans())
 def test_marks_come_back_from_their_text(mark, extra):
-    assert marks_in(app_id_of(mark, extra)) == (mark, extra)
+    assert parse_app_id(format_app_id(mark, extra)) == (mark, extra)
 
 
 @given(shorts | shorts.map(lambda text: "celeriac/1 " + text))
 def test_what_is_no_text_of_marks_is_somebody_elses(text):
-    found = marks_in(text)
+    found = parse_app_id(text)
     if found is not None:
-        assert app_id_of(*found).split() == text.split() or text[11:12] == "0"
+        assert format_app_id(*found).split() == text.split() or text[11:12] == "0"
 
 
 # -------------------------------------------------------------------------------------------------------------- letters
 
 
 def heard(data):
-    sent, body = letter_out(data)
-    return letter_in(Deliver(1, "c", 1, False, "e", "k", header_of(encode_properties(sent), body), body))
+    sent, body = encode_broadcast(data)
+    return decode_broadcast(Deliver(1, "c", 1, False, "e", "k", header_of(encode_properties(sent), body), body))
 
 
 @given(st.binary(max_size=200))

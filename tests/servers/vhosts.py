@@ -10,7 +10,7 @@ from operator import itemgetter
 
 from celeriac.stores.amqp_address import AmqpAddress
 from celeriac.stores.amqp_delays import LEVELS
-from celeriac.stores.amqp_link import AmqpLink
+from celeriac.stores.amqp_link import SharedAmqpConnection
 from celeriac.stores.faults import StoreMisconfigured, StoreRejected, StoreUnavailable
 from celeriac.wire.amqp import methods, replies
 from servers.rabbit import PATIENT, Rabbit, RabbitError, Vhost
@@ -78,7 +78,7 @@ def _cleared(vhost: Vhost) -> bool | None:
         kinds = {each["arguments"].get("x-queue-type") for each in queues if each["name"] in delays}
         if len(delays) not in (0, LEVELS) or kinds - {"quorum"}:
             return None
-        with closing(AmqpLink(AmqpAddress.parse(vhost.url(), PATIENT), "clears a virtual host")) as link:
+        with closing(SharedAmqpConnection(AmqpAddress.parse(vhost.url(), PATIENT), "clears a virtual host")) as link:
             channel = link.open_channel(lambda _: None)
             # What waits there would come to the queue of the next test that has its name.
             asks = [(methods.queue_purge(channel.number, name), replies.QUEUE_PURGE_OK) for name in delays]

@@ -8,7 +8,7 @@ import itertools
 import pytest
 from msgspec.structs import replace
 
-from celeriac.stores.memory_joins import MemoryJoins
+from celeriac.stores.memory_joins import MemoryChordStore
 from celeriac.worker import advance
 from property.workflow_bench import CRASHES, Case
 from property.workflow_meaning import Chain, Chord, Group, Leaf, leaves, numbered
@@ -56,16 +56,16 @@ def test_wherever_its_worker_is_killed_each_task_is_done_once(point):
 
 
 def counts_runs_not_parts(patch):
-    original, runs = MemoryJoins.join, itertools.count()
+    original, runs = MemoryChordStore.join, itertools.count()
 
     def join(joins, part):
         return original(joins, replace(part, task_id=f"{part.task_id}/{next(runs)}"))
 
-    patch.setattr(MemoryJoins, "join", join)
+    patch.setattr(MemoryChordStore, "join", join)
 
 
 def begins_a_body_for_the_first_who_asks_alone(patch):
-    original, told = MemoryJoins.join, set()
+    original, told = MemoryChordStore.join, set()
 
     def join(joins, part):
         whole = None if part.group_id in told else original(joins, part)
@@ -73,7 +73,7 @@ def begins_a_body_for_the_first_who_asks_alone(patch):
             told.add(part.group_id)
         return whole
 
-    patch.setattr(MemoryJoins, "join", join)
+    patch.setattr(MemoryChordStore, "join", join)
 
 
 def forgets_the_chord_of_a_chain_that_has_failed(patch):

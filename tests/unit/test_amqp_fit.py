@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from celeriac.stores.amqp_fit import CONTENT_HEAD, fitted
+from celeriac.stores.amqp_fit import CONTENT_HEAD, fit_headers
 from celeriac.stores.amqp_publisher import Outgoing
 from celeriac.wire.amqp.fields import encode_table
 from celeriac.wire.amqp.properties import Properties, decode_properties, encode_properties
@@ -16,7 +16,7 @@ def copy_with(**headers: object) -> Outgoing:
 
 
 def headers_within(copy: Outgoing, frame_max: int) -> dict[str, object]:
-    made = fitted(copy, frame_max)
+    made = fit_headers(copy, frame_max)
     assert publish_frames(1, "", "q", made.properties, made.body, frame_max).endswith(b"body\xce")
     return dict(decode_properties(CONTENT_HEAD + made.properties)[1].table())
 

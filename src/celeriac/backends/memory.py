@@ -1,4 +1,4 @@
-"""Results inside one process: ``memory://`` or ``memory://name``, beside the broker of that name."""
+"""The in-process result backend: ``memory://`` or ``memory://name``. It shares a store with the broker of that name."""
 
 from __future__ import annotations
 
@@ -12,15 +12,20 @@ from celeriac.model.joining import Header, Part, Whole
 from celeriac.model.message import Record
 from celeriac.model.urls import parse_url
 from celeriac.model.watch import Watch
-from celeriac.stores.memory import named
+from celeriac.stores.memory import get_memory_store
 
 
 class MemoryBackend:
-    """Backend, Waiter, Joins and KvAtomic on the memory store of the url's name. Option: ``clock``, for tests."""
+    """The in-memory result backend. Implements `Backend`, `Waiter`, `Joins` and `KvAtomic`.
+
+    Args:
+        url: A ``memory://`` URL, whose host names the store.
+        options: ``clock``, for tests that control time.
+    """
 
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
         name = parse_url(url).host or ""
-        self._store = named(name, options.get("clock"))
+        self._store = get_memory_store(name, options.get("clock"))
         self._address = random_id()
         self._is_open = False
         self._facts = BackendFacts(
@@ -34,29 +39,29 @@ class MemoryBackend:
 
     @property
     def facts(self) -> BackendFacts:
-        """What this backend can do."""
+        """The capabilities of this backend."""
         return self._facts
 
     @property
     def address(self) -> str:
-        """Waiters of this process are woken whatever a message says; any name will do."""
+        """An arbitrary `reply_to` value. Waiters are woken regardless of the value in a message."""
         return self._address
 
     def open(self) -> None:
-        """Ready to use. Idempotent."""
+        """Open the backend. Idempotent."""
         self._is_open = True
 
     def close(self) -> None:
-        """Refuse callers; records stay with the process. Idempotent."""
+        """Reject further calls. Records remain in the process. Idempotent."""
         self._is_open = False
 
     def write(self, records: Sequence[Record]) -> None:
-        """Store records; the last of an id wins, but nothing replaces a SUCCESS."""
+        """Store records. The last record of an id wins, but a SUCCESS is never replaced."""
         self._check_open()
         self._store.results.write(records)
 
     def read(self, ids: Sequence[str]) -> Sequence[Record | None]:
-        """The records of `ids` in that order; None for unknown or expired ones."""
+        """Return the records in the order of `ids`, with None for unknown or expired ones."""
         if not self._is_open:
             self._check_open()
         return self._store.results.read(ids)
@@ -67,65 +72,65 @@ class MemoryBackend:
         self._store.results.forget(ids)
 
     def wait(self, ids: Sequence[str], wait_s: float, final: bool = False) -> Sequence[Record]:
-        """Block until one of `ids` has a record (with `final`: its last one); empty after about `wait_s`."""
+        """Block until one of `ids` has a record (with `final`, in a ready state). Return nothing after about `wait_s`."""
         if not self._is_open:
             self._check_open()
         return self._store.results.wait(ids, wait_s, final)
 
     def expect(self, headers: Sequence[Header]) -> None:
-        """Note how many parts each of these chords has."""
+        """Record the sizes of these chords."""
         self._check_open()
         self._store.joins.expect(headers)
 
     def enlarge(self, group_id: str, task_id: str, expires_s: float | None) -> None:
-        """One more part, this task, belongs to the chord."""
+        """Add one task to the header of a chord."""
         self._check_open()
         self._store.joins.enlarge(group_id, task_id, expires_s)
 
     def join(self, part: Part) -> Whole | None:
-        """Count a part of a chord; all of them for who has told the last one."""
+        """Count a header result. Return all header results if this task completed the chord, else None."""
         self._check_open()
         return self._store.joins.join(part)
 
     # ---------------------------------------------------------------- KvAtomic
 
     def get_many(self, keys: Sequence[str]) -> Sequence[bytes | None]:
-        """The values in the order of `keys`; None for absent ones."""
+        """Return the values in the order of `keys`, with None for missing keys."""
         self._check_open()
         return self._store.kv.get_many(keys)
 
     def set(self, key: str, value: bytes, ttl_s: float | None) -> None:
-        """Give `key` this value and this lifetime, whatever it had."""
+        """Set the value and lifetime of `key`, replacing any existing ones."""
         self._check_open()
         self._store.kv.set(key, value, ttl_s)
 
     def delete_many(self, keys: Sequence[str]) -> None:
-        """Make `keys` absent."""
+        """Delete `keys`."""
         self._check_open()
         self._store.kv.delete_many(keys)
 
     def scan(self, prefix: str) -> Iterator[str]:
-        """Each present key that begins with `prefix`."""
+        """Return an iterator over the keys that start with `prefix`."""
         self._check_open()
         return self._store.kv.scan(prefix)
 
     def add_if_absent(self, key: str, value: bytes, ttl_s: float | None) -> bool:
-        """Set `key` if it is absent; whether it was."""
+        """Set `key` unless it exists, and return whether it was set."""
         self._check_open()
         return self._store.kv.add_if_absent(key, value, ttl_s)
 
     def incr(self, key: str, by: int, ttl_s: float | None) -> int:
-        """Add `by` to the number at `key` and return the sum; the lifetime is that of the first addition."""
+        """Add `by` to the counter at `key` and return the new value. Only the first increment sets the lifetime."""
         self._check_open()
         return self._store.kv.incr(key, by, ttl_s)
 
     def compare_and_set(self, key: str, old: bytes | None, new: bytes | None, ttl_s: float | None) -> bool:
-        """Replace exactly `old` (None: absent) by `new` (None: absent); whether that was its value."""
+        """Set `key` to `new` if its value is `old`, and return whether it was. None means a missing key."""
         self._check_open()
         return self._store.kv.compare_and_set(key, old, new, ttl_s)
 
     def watch(self) -> Watch:
-        """A standing wait for many records."""
+        """Return a new watch, a long-lived wait for many results."""
         if not self._is_open:
             self._check_open()
         return self._store.results.watch()

@@ -1,4 +1,7 @@
-"""Results in Redis, in Celery's layout: ``redis://``, ``rediss://``, ``redis+socket://``, ``sentinel://`` and the like."""
+"""The Redis result backend, compatible with Celery's key layout.
+
+It handles ``redis://``, ``rediss://``, ``redis+socket://``, ``sentinel://`` and related URLs.
+"""
 
 from __future__ import annotations
 
@@ -16,8 +19,12 @@ from celeriac.stores.redis_results import RecordLayout
 
 
 class RedisBackend:
-    """Backend, Waiter, KvAtomic and Joins at one Redis server. Options: those of Celery's transport, and
-    ``connect_timeout_s``, ``timeout_s``."""
+    """A result backend on one Redis server. Implements `Backend`, `Waiter`, `KvAtomic` and `Joins`.
+
+    Args:
+        url: The backend URL.
+        options: Celery's transport options, plus ``connect_timeout_s`` and ``timeout_s``.
+    """
 
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
         layout = RecordLayout.of(url, options)
@@ -34,12 +41,12 @@ class RedisBackend:
 
     @property
     def facts(self) -> BackendFacts:
-        """What this backend can do."""
+        """The capabilities of this backend."""
         return self._facts
 
     @property
     def address(self) -> str:
-        """Empty: a record reaches whoever waits for it, and names nobody."""
+        """The reply address. Always empty, because any client can read a record."""
         return ""
 
     def open(self) -> None:
@@ -49,7 +56,7 @@ class RedisBackend:
             self._is_open = True
 
     def close(self) -> None:
-        """Close connections; who waits gets BackendUnavailable. Idempotent."""
+        """Close the connections and make waiters raise `BackendUnavailable`. Idempotent."""
         if self._is_open:
             self._is_open = False
             self._store.close(id(self))
@@ -59,12 +66,12 @@ class RedisBackend:
             raise BackendUnavailable("the Redis backend is closed; call open() first")
 
     def write(self, records: Sequence[Record]) -> None:
-        """Store records; the last of an id wins, but nothing replaces a SUCCESS. Who waits is told."""
+        """Store records and notify waiters. The last record of an id wins, but a SUCCESS is never replaced."""
         self._check_open()
         self._store.results.write(records)
 
     def read(self, ids: Sequence[str]) -> Sequence[Record | None]:
-        """The records of `ids` in that order; None for unknown or expired ones."""
+        """Return the records of `ids` in order, with None for unknown or expired ones."""
         self._check_open()
         return self._store.results.read(ids)
 
@@ -74,63 +81,66 @@ class RedisBackend:
         self._store.results.forget(ids)
 
     def wait(self, ids: Sequence[str], wait_s: float, final: bool = False) -> Sequence[Record]:
-        """Block until one of `ids` has a record (with `final`: its last one); empty after about `wait_s`."""
+        """Return the records of `ids` as soon as there is one, or none after about `wait_s`.
+
+        With `final`, only records in a ready state count.
+        """
         self._check_open()
         return self._store.wait(ids, wait_s, final)
 
     def watch(self) -> Watch:
-        """A standing wait for many records."""
+        """Create a long-lived wait for many records."""
         self._check_open()
         return MailboxWatch(self._store.mailbox)
 
     def expect(self, headers: Sequence[Header]) -> None:
-        """Note how many parts each of these chords has."""
+        """Record the header size of each chord."""
         self._check_open()
         self._store.joins.expect(headers)
 
     def enlarge(self, group_id: str, task_id: str, expires_s: float | None) -> None:
-        """One more part, this task, belongs to the chord."""
+        """Add one task to a chord's header. Idempotent per task."""
         self._check_open()
         self._store.joins.enlarge(group_id, task_id, expires_s)
 
     def join(self, part: Part) -> Whole | None:
-        """Count a part of a chord; all of them for who has told the last one."""
+        """Record one header result. Return all results if it completed the chord, otherwise None."""
         self._check_open()
         return self._store.joins.join(part)
 
     # ---------------------------------------------------------------- KvAtomic
 
     def get_many(self, keys: Sequence[str]) -> Sequence[bytes | None]:
-        """The values in the order of `keys`; None for absent ones."""
+        """Return the values of `keys` in order, with None for missing ones."""
         self._check_open()
         return self._store.kv.get_many(keys)
 
     def set(self, key: str, value: bytes, ttl_s: float | None) -> None:
-        """Give `key` this value and this lifetime, whatever it had."""
+        """Set the value and lifetime of `key`, replacing any previous ones."""
         self._check_open()
         self._store.kv.set(key, value, ttl_s)
 
     def delete_many(self, keys: Sequence[str]) -> None:
-        """Make `keys` absent."""
+        """Delete `keys`."""
         self._check_open()
         self._store.kv.delete_many(keys)
 
     def scan(self, prefix: str) -> Iterator[str]:
-        """Each present key that begins with `prefix`, read in pieces."""
+        """Yield each key that starts with `prefix`, reading in chunks."""
         self._check_open()
         return self._store.kv.scan(prefix)
 
     def add_if_absent(self, key: str, value: bytes, ttl_s: float | None) -> bool:
-        """Set `key` if it is absent; whether it was."""
+        """Set `key` only if it does not exist, and return whether it was set."""
         self._check_open()
         return self._store.kv.add_if_absent(key, value, ttl_s)
 
     def incr(self, key: str, by: int, ttl_s: float | None) -> int:
-        """Add `by` to the number at `key` and return the sum; the lifetime is that of the first addition."""
+        """Add `by` to the integer at `key` and return the sum. `ttl_s` applies only when the key is created."""
         self._check_open()
         return self._store.kv.incr(key, by, ttl_s)
 
     def compare_and_set(self, key: str, old: bytes | None, new: bytes | None, ttl_s: float | None) -> bool:
-        """Replace exactly `old` (None: absent) by `new` (None: absent); whether that was its value."""
+        """Set `key` to `new` if its value is `old`, and return whether it was. None means that the key is absent."""
         self._check_open()
         return self._store.kv.compare_and_set(key, old, new, ttl_s)

@@ -1,4 +1,4 @@
-"""Results as replies over RabbitMQ, to the process that sent the task: ``rpc://``."""
+"""The ``rpc://`` result backend, which sends each result over RabbitMQ to the process that sent the task."""
 
 from __future__ import annotations
 
@@ -14,10 +14,18 @@ from celeriac.stores.rpc_backend import ReplyLayout, reply_store
 
 
 class RpcBackend:
-    """Backend, Waiter and Reachable. A result comes to the process that sent the task, and is nowhere else.
+    """A backend whose results are available only in the process that sent the task.
 
-    Options: ``broker``, a mapping with ``url`` and ``options`` of the broker, for which ``rpc://`` stands;
-    ``result_expires_s``, ``result_persistent``; for an address of its own those of the broker's transport.
+    Implements Backend, Waiter and Reachable.
+
+    Args:
+        url: ``rpc://`` to use the broker's server, or a URL with its own host.
+        options: ``broker`` (a mapping with the broker's ``url`` and ``options``), ``result_expires_s``,
+            ``result_persistent`` and ``reply_queue_type``. A URL with its own host also takes the broker's transport
+            options.
+
+    Raises:
+        StoreMisconfigured: The URL or an option is invalid, or the broker is not RabbitMQ.
     """
 
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
@@ -36,27 +44,29 @@ class RpcBackend:
 
     @property
     def facts(self) -> BackendFacts:
-        """What this backend can do."""
+        """The capabilities and guarantees of this backend."""
         return self._facts
 
     @property
     def address(self) -> str:
-        """The name of this process's queue, whoever asks in it; another one in a forked child."""
+        """The name of the process's result queue, shared by its threads. A forked child gets a new one."""
         return self._store.address
 
     def reach(self) -> None:
-        """Have that queue, before a message names it. Cheap when it is there."""
+        """Make sure that the result queue exists before a message names it. Cheap if it does."""
         self._store.reach()
 
     def open(self) -> None:
-        """Be ready: connections are made when something is sent or waited for. Idempotent."""
+        """Open the backend. Connections are made on the first send or wait. Idempotent."""
         if not self._is_open:
             self._store.open(id(self))
             self._is_open = True
 
     def close(self) -> None:
-        """Close connections and delete the queue, if no other object uses it; who waits gets BackendUnavailable.
-        Idempotent."""
+        """Close the connections and delete the queue, unless another object uses them. Idempotent.
+
+        Waiting callers get BackendUnavailable.
+        """
         if self._is_open:
             self._is_open = False
             self._store.close(id(self))
@@ -66,26 +76,28 @@ class RpcBackend:
             raise BackendUnavailable("the rpc backend is closed; call open() first")
 
     def write(self, records: Sequence[Record]) -> None:
-        """Send each record to the process that its `reply_to` names; without one, or if that is gone, it is nowhere."""
+        """Send each record to its `reply_to` queue. A record without one, or whose queue is gone, is discarded."""
         self._check_open()
         self._store.write(records)
 
     def read(self, ids: Sequence[str]) -> Sequence[Record | None]:
-        """What has come to this process for `ids`, in that order."""
+        """Return the record that this process has received for each of `ids`, or None."""
         self._check_open()
         return self._store.read(ids)
 
     def forget(self, ids: Sequence[str]) -> None:
-        """Forget what has come for `ids`."""
+        """Discard the received records of `ids`."""
         self._check_open()
         self._store.forget(ids)
 
     def wait(self, ids: Sequence[str], wait_s: float, final: bool = False) -> Sequence[Record]:
-        """Block until one of `ids` has a record (with `final`: its last one); empty after about `wait_s`."""
+        """Block until one of `ids` has a record (with `final`, in a ready state). Return none after about `wait_s`
+        seconds.
+        """
         self._check_open()
         return self._store.wait(ids, wait_s, final)
 
     def watch(self) -> Watch:
-        """A standing wait for many records."""
+        """Return a watch, which waits for many records over repeated calls."""
         self._check_open()
         return MailboxWatch(self._store.mailbox)

@@ -1,4 +1,4 @@
-"""Results in a SQLite file, beside the broker of that file: ``sqlite:///results.db``."""
+"""The result backend in a SQLite file, which it can share with the broker: ``sqlite:///results.db``."""
 
 from __future__ import annotations
 
@@ -12,22 +12,27 @@ from celeriac.model.message import Record
 from celeriac.model.watch import Watch
 from celeriac.stores import sqlite_joins, sqlite_kv, sqlite_results
 from celeriac.stores.kv_rules import check_entry, check_key, check_swap, check_ttl
-from celeriac.stores.sqlite_files import path_of
-from celeriac.stores.sqlite_shared import store_at
+from celeriac.stores.sqlite_files import database_path
+from celeriac.stores.sqlite_shared import get_sqlite_store
 
 DEFAULT_TIMEOUT_S = 4.0
 _DURABILITIES = ("process", "power")
 
 
 class SqliteBackend:
-    """Backend, Waiter, Joins and KvAtomic on one SQLite file. Options: ``connect_timeout_s``, ``durability``."""
+    """The SQLite result backend. Implements `Backend`, `Waiter`, `Joins` and `KvAtomic` on one file.
+
+    Args:
+        url: A ``sqlite:///`` URL.
+        options: ``connect_timeout_s`` and ``durability`` (``"process"`` or ``"power"``).
+    """
 
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
-        path = path_of(url)
+        path = database_path(url)
         durability = options.get("durability", "process")
         if durability not in _DURABILITIES:
             raise BackendMisconfigured(f"durability={durability!r} is unknown; use one of {_DURABILITIES}")
-        self._store = store_at(
+        self._store = get_sqlite_store(
             path, float(options.get("connect_timeout_s", DEFAULT_TIMEOUT_S)), durable=durability == "power"
         )
         self._is_open = False
@@ -42,16 +47,16 @@ class SqliteBackend:
 
     @property
     def facts(self) -> BackendFacts:
-        """What this backend can do."""
+        """The capabilities of this backend."""
         return self._facts
 
     @property
     def address(self) -> str:
-        """Where results reach this process at once; another one in a forked child."""
+        """The `reply_to` value with which results are pushed to this process. It differs in a forked child."""
         return self._store.oid
 
     def open(self) -> None:
-        """Check the place, create or migrate the file. Idempotent."""
+        """Check the file's location and create or migrate it. Idempotent."""
         self._store.open(id(self))
         self._is_open = True
 
@@ -66,12 +71,12 @@ class SqliteBackend:
             raise BackendUnavailable("the SQLite backend is closed; call open() first")
 
     def write(self, records: Sequence[Record]) -> None:
-        """Store records in one transaction; the last of an id wins, but nothing replaces a SUCCESS."""
+        """Store records in one transaction. The last record of an id wins, but a SUCCESS is never replaced."""
         self._check_open()
         self._store.write_records(records)
 
     def read(self, ids: Sequence[str]) -> Sequence[Record | None]:
-        """The records of `ids` in that order; None for unknown or expired ones."""
+        """Return the records in the order of `ids`, with None for unknown or expired ones."""
         if not self._is_open:
             self._check_open()
         return self._store.read_records(ids)
@@ -82,51 +87,51 @@ class SqliteBackend:
         self._store.main.write(lambda conn: sqlite_results.forget_records(conn, ids))
 
     def wait(self, ids: Sequence[str], wait_s: float, final: bool = False) -> Sequence[Record]:
-        """Block until one of `ids` has a record (with `final`: its last one); empty after about `wait_s`."""
+        """Block until one of `ids` has a record (with `final`, in a ready state). Return nothing after about `wait_s`."""
         if not self._is_open:
             self._check_open()
-        return self._store.mailbox.wait(self._store.oid, ids, wait_s, final)
+        return self._store.result_listener.wait(self._store.oid, ids, wait_s, final)
 
     # ---------------------------------------------------------------- Joins
 
     def expect(self, headers: Sequence[Header]) -> None:
-        """Note how many parts each of these chords has."""
+        """Record the sizes of these chords."""
         self._check_open()
         self._store.main.write(sqlite_joins.expect, headers)
 
     def enlarge(self, group_id: str, task_id: str, expires_s: float | None) -> None:
-        """One more part, this task, belongs to the chord."""
+        """Add one task to the header of a chord."""
         self._check_open()
         self._store.main.write(sqlite_joins.enlarge, group_id, task_id, expires_s)
 
     def join(self, part: Part) -> Whole | None:
-        """Count a part of a chord; all of them for who has told the last one."""
+        """Count a header result. Return all header results if this task completed the chord, else None."""
         self._check_open()
         key = self._store.main.write(sqlite_joins.join, part)
-        # Read outside the transaction: there may be many, and nobody changes them any more.
-        return None if key is None else self._store.main.read(sqlite_joins.whole, key)
+        # Read outside the write transaction: there may be many results, and they no longer change.
+        return None if key is None else self._store.main.read(sqlite_joins.read_results, key)
 
     # ---------------------------------------------------------------- KvAtomic
 
     def get_many(self, keys: Sequence[str]) -> Sequence[bytes | None]:
-        """The values in the order of `keys`; None for absent ones."""
+        """Return the values in the order of `keys`, with None for missing keys."""
         self._check_open()
         return self._store.main.read(sqlite_kv.get_many, keys) if keys else []
 
     def set(self, key: str, value: bytes, ttl_s: float | None) -> None:
-        """Give `key` this value and this lifetime, whatever it had."""
+        """Set the value and lifetime of `key`, replacing any existing ones."""
         self._check_open()
         check_entry(key, value, ttl_s)
         self._store.main.write(sqlite_kv.put, key, value, ttl_s)
 
     def delete_many(self, keys: Sequence[str]) -> None:
-        """Make `keys` absent."""
+        """Delete `keys`."""
         self._check_open()
         if keys:
             self._store.main.write(sqlite_kv.delete_many, keys)
 
     def scan(self, prefix: str) -> Iterator[str]:
-        """Each present key that begins with `prefix`, in order, read in pieces."""
+        """Yield the keys that start with `prefix`, in order, reading them in batches."""
         last: str | None = None
         while True:
             self._check_open()
@@ -137,26 +142,26 @@ class SqliteBackend:
             last = keys[-1]
 
     def add_if_absent(self, key: str, value: bytes, ttl_s: float | None) -> bool:
-        """Set `key` if it is absent; whether it was."""
+        """Set `key` unless it exists, and return whether it was set."""
         self._check_open()
         check_entry(key, value, ttl_s)
         return self._store.main.write(sqlite_kv.compare_and_set, key, None, value, ttl_s)
 
     def incr(self, key: str, by: int, ttl_s: float | None) -> int:
-        """Add `by` to the number at `key` and return the sum; the lifetime is that of the first addition."""
+        """Add `by` to the counter at `key` and return the new value. Only the first increment sets the lifetime."""
         self._check_open()
         check_key(key)
         check_ttl(key, ttl_s)
         return self._store.main.write(sqlite_kv.incr, key, by, ttl_s)
 
     def compare_and_set(self, key: str, old: bytes | None, new: bytes | None, ttl_s: float | None) -> bool:
-        """Replace exactly `old` (None: absent) by `new` (None: absent); whether that was its value."""
+        """Set `key` to `new` if its value is `old`, and return whether it was. None means a missing key."""
         self._check_open()
         check_swap(key, new, ttl_s)
         return self._store.main.write(sqlite_kv.compare_and_set, key, old, new, ttl_s)
 
     def watch(self) -> Watch:
-        """A standing wait for many records."""
+        """Return a new watch, a long-lived wait for many results."""
         if not self._is_open:
             self._check_open()
-        return self._store.mailbox.watch(self._store.oid)
+        return self._store.result_listener.watch(self._store.oid)

@@ -1,4 +1,7 @@
-"""Redis as a broker, in Celery's layout: ``redis://``, ``rediss://``, ``redis+socket://``, ``sentinel://`` and the like."""
+"""The Redis broker, compatible with Celery's key layout.
+
+It handles ``redis://``, ``rediss://``, ``redis+socket://``, ``sentinel://`` and related URLs.
+"""
 
 from __future__ import annotations
 
@@ -28,11 +31,19 @@ _LEVELS = 4
 
 
 class RedisBroker:
-    """Broker, BrokerAdmin, Bus, Pollable, Swept, Parks, Running, Noticed, Naming and Exchanges on one Redis server.
+    """A broker on one Redis server.
 
-    Options: those of Celery's transport; ``lease_s``, ``connect_timeout_s``, ``timeout_s``, ``publish_replicas``,
-    ``dead_expires_s``; ``result_backend``, a mapping with ``url`` and ``options`` of the backend of results; ``entities``,
-    which gives the queues and exchanges of the app.
+    Implements `Broker`, `BrokerAdmin`, `Bus`, `Pollable`, `Swept`, `Parks`, `Running`, `Noticed`, `Naming` and
+    `Exchanges`.
+
+    Args:
+        url: The broker URL.
+        options: Celery's transport options, plus ``lease_s``, ``connect_timeout_s``, ``timeout_s``,
+            ``publish_replicas``, ``dead_expires_s``, ``result_backend`` (a mapping with the result backend's ``url``
+            and ``options``) and ``entities`` (a function that returns the app's queues and exchanges).
+
+    Raises:
+        BrokerMisconfigured: The URL or an option is invalid.
     """
 
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
@@ -56,7 +67,7 @@ class RedisBroker:
 
     @property
     def facts(self) -> BrokerFacts:
-        """What this broker can do."""
+        """The capabilities of this broker."""
         return self._facts
 
     def open(self) -> None:
@@ -64,7 +75,7 @@ class RedisBroker:
         self._queues.open()
 
     def close(self) -> None:
-        """Close all connections. Claims stay until their lease ends. Idempotent."""
+        """Close all connections. Claims remain until their lease expires. Idempotent."""
         self._queues.close()
 
     def publish(self, messages: Sequence[Message]) -> None:
@@ -72,119 +83,126 @@ class RedisBroker:
         self._queues.publish(messages)
 
     def take(self, queues: Sequence[str], limit: int, wait_s: float) -> Sequence[Delivery]:
-        """Claim up to `limit`; return as soon as there is one, or empty after about `wait_s`."""
+        """Claim up to `limit` messages. Return as soon as there is one, or an empty sequence after about `wait_s`."""
         return self._queues.take(queues, limit, wait_s)
 
     def settle(self, settlements: Sequence[Settlement], then_take: Claim | None = None) -> Settled:
-        """Verdicts, records, follow-ups and the next claim as one step."""
+        """Commit verdicts, result records and follow-ups, and claim the next messages, in one atomic step."""
         return self._queues.settle(settlements, then_take)
 
     def extend(self, receipts: Sequence[Receipt], lease_s: float) -> Sequence[Receipt]:
-        """Renew the lease on everything held here; return what is no longer held."""
+        """Renew the lease on all claims and return the receipts that are no longer held."""
         return self._queues.extend(receipts, lease_s)
 
     # ---------------------------------------------------------------- BrokerAdmin
 
     def depth(self, queues: Sequence[str] = ()) -> Sequence[Depth]:
-        """Counts per queue, sorted by name."""
+        """Return the message counts per queue, sorted by name."""
         return self._queues.admin.depth(queues)
 
     def peek(self, queue: str, limit: int, state: WaitingState | None = None) -> Sequence[Waiting]:
-        """The next messages in the order of delivery; those of one state if `state` names it."""
+        """Return the next messages in delivery order, optionally only those in `state`."""
         return self._queues.admin.peek(queue, limit, state)
 
     def purge(self, queue: str) -> int:
-        """Delete what is ready or delayed; return how many."""
+        """Delete the ready and delayed messages of a queue and return their number."""
         return self._queues.admin.purge(queue)
 
     def dead(self, queue: str | None, limit: int) -> Sequence[DeadLetter]:
-        """Dead and parked letters, newest first."""
+        """Return dead and parked letters, newest first."""
         return self._queues.admin.dead(queue, limit)
 
     def revive(self, ids: Sequence[str] = (), *, parked_tasks: Sequence[str] = ()) -> int:
-        """Put dead letters back with crashes and failure forgotten; return how many."""
+        """Requeue dead letters, clearing their crash counts and failure records. Return their number."""
         return self._queues.admin.revive(ids, parked_tasks=parked_tasks)
 
     def drop(self, ids: Sequence[str]) -> int:
-        """Delete dead letters for good; return how many."""
+        """Delete dead letters permanently and return their number."""
         return self._queues.admin.drop(ids)
 
     def pause(self, queue: str, paused: bool) -> None:
-        """Stop or resume deliveries from a queue."""
+        """Pause or resume deliveries from a queue."""
         self._queues.admin.pause(queue, paused)
-        self._queues.call_waiters()
+        self._queues.wake_waiters()
 
     def cancel(self, ids: Sequence[str], keep_s: float = _DAY_S) -> None:
-        """Mark tasks as cancelled; their parked letters go back on their queues."""
+        """Mark tasks as cancelled and requeue their parked letters."""
         self._queues.admin.cancel(ids, keep_s)
 
     # ---------------------------------------------------------------- Bus
 
     def publish_topic(self, topic: str, data: bytes) -> int | None:
-        """Send to all present subscribers; how many there are, None where nobody knows."""
+        """Publish to the current subscribers. Return their number, or None on a cluster."""
         return self._queues.bus.publish(topic, data)
 
     def subscribe(self, topics: Sequence[str]) -> Subscription:
-        """From now on collect what is published to `topics`."""
+        """Subscribe to the messages published to `topics` from now on."""
         return self._queues.bus.subscribe(topics)
 
     # ---------------------------------------------------------------- Pollable
 
     def listen(self, queues: Sequence[str]) -> int | None:
-        """A descriptor that becomes readable when a message of `queues` has come; no queues: stop listening."""
+        """Return a descriptor that becomes readable when a message arrives in `queues`. With no queues, stop listening."""
         return self._queues.listen(queues)
 
     def heard(self) -> bool:
-        """Fetch what came; `take` gives it. False if that is nothing."""
+        """Buffer the messages that have arrived, and return whether the caller should call `take`."""
         return self._queues.heard()
 
     def changed(self) -> bool:
-        """Whether it is time to look, though nothing rang."""
+        """Return whether it is time to poll even though the descriptor is not readable."""
         return self._queues.changed()
 
     def next_due_at(self, queues: Sequence[str]) -> float | None:
-        """When the next delayed message that is known here becomes due (wall clock), or None."""
+        """Return the earliest known due time of a delayed message (wall clock), or None."""
         return self._queues.next_due_at(queues)
 
     def ring(self, queue: str) -> None:
-        """Give what came of this queue to others, and wake who listens here."""
+        """Return this queue's buffered messages to the server and wake the local waiters."""
         self._queues.ring(queue)
 
     # ---------------------------------------------------------------- Swept, Running, Noticed
 
     def sweep(self) -> int:
-        """Take back what dead holders had, expire what is due, if nobody else does; how many messages came back."""
+        """Requeue the claims of dead workers and remove expired data, unless another process is the janitor.
+
+        Returns:
+            The number of messages requeued.
+        """
         return self._queues.sweep()
 
     def may_have_parked(self) -> bool:
-        """False if nothing was parked at the last sweep, so that nobody need ask."""
+        """Return False if the last sweep saw no parked messages, so that the caller can skip querying them."""
         return self._queues.may_have_parked()
 
     def note_running(self, keys: Sequence[int]) -> None:
-        """These messages are being run: if this holder dies, each counts a crash."""
+        """Record which claims are running. If this process dies, each of them counts one crash."""
         self._queues.note_running(keys)
 
     def notices(self) -> Sequence[str]:
-        """What the server does not keep, and what is different on a server of its kind."""
+        """Return warnings about the server's durability and topology, to be logged at worker startup."""
         return self._queues.notices()
 
     # ---------------------------------------------------------------- Naming, Exchanges
 
     def check_queue(self, queue: str) -> None:
-        """Have what its exchanges get for this queue come into it. Raises BrokerRejected if nothing can be taken from a queue
-        of this name."""
+        """Validate a queue and bind it to its exchanges.
+
+        Raises:
+            BrokerRejected: The queue cannot be consumed from.
+        """
         try:
             self._queues.admin.check_queue(queue)
             self._queues.exchanges.serve(queue)
         except StoreMisconfigured as exc:
-            # This user may not: it is no reason to take nothing from the others.
+            # A permission error on this queue must not stop the worker from consuming the others.
             raise StoreRejected(str(exc)) from exc
 
     def entity(self, queue: str) -> Queue:
-        """What is declared for a queue of this name."""
+        """Return the declaration of a queue."""
         return self._queues.exchanges.entity(queue)
 
     def bind_queue(self, queue: str, exchange: Exchange, routing_key: str) -> None:
-        """What the exchange gets for this key goes into the queue, too."""
+        """Bind a queue to an exchange with a routing key."""
         self._queues.admin.check_queue(queue)
         self._queues.exchanges.bind(queue, exchange, routing_key)

@@ -1,6 +1,6 @@
-"""The embedded broker: a SQLite file, ``sqlite:///relative.db`` or ``sqlite:////absolute.db``.
+"""The embedded broker, stored in a SQLite file: ``sqlite:///relative.db`` or ``sqlite:////absolute.db``.
 
-Survives the death of every process; with ``durability="power"`` the loss of power too.
+Messages survive the death of any process. With ``durability="power"`` they also survive a power loss.
 """
 
 from __future__ import annotations
@@ -25,12 +25,12 @@ from celeriac.model.message import (
 )
 from celeriac.model.ports import Subscription
 from celeriac.stores import sqlite_admin
-from celeriac.stores.faults import StoreFault
-from celeriac.stores.sqlite_bells import Listener, bell_of
-from celeriac.stores.sqlite_files import path_of
-from celeriac.stores.sqlite_nodes import UNIT_BYTES, Holder
-from celeriac.stores.sqlite_shared import store_at
-from celeriac.stores.sqlite_sweep import Sweeper
+from celeriac.stores.faults import STORE_ERRORS
+from celeriac.stores.sqlite_bells import FifoListener, queue_fifo_name
+from celeriac.stores.sqlite_files import database_path
+from celeriac.stores.sqlite_nodes import UNIT_BYTES, SqliteLeaseOwner
+from celeriac.stores.sqlite_shared import get_sqlite_store
+from celeriac.stores.sqlite_sweep import SqliteSweeper
 from celeriac.stores.sqlite_topics import SqliteSubscription, publish_topic
 
 DEFAULT_LEASE_S = 6.0
@@ -40,26 +40,27 @@ _DURABILITIES = ("process", "power")
 
 
 class SqliteBroker:
-    """Broker, BrokerAdmin, Bus, Pollable and Nodes on one SQLite file.
+    """The SQLite broker. Implements `Broker`, `BrokerAdmin`, `Bus`, `Pollable` and `Nodes` on one file.
 
-    Options: ``lease_s``, ``connect_timeout_s``, ``durability`` (``"process"`` or ``"power"``),
-    ``dead_expires_s``.
+    Args:
+        url: A ``sqlite:///`` URL.
+        options: ``lease_s``, ``connect_timeout_s``, ``durability`` (``"process"`` or ``"power"``), ``dead_expires_s``.
     """
 
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
-        path = path_of(url)
+        path = database_path(url)
         durability = options.get("durability", "process")
         if durability not in _DURABILITIES:
             raise BrokerMisconfigured(f"durability={durability!r} is unknown; use one of {_DURABILITIES}")
-        self._store = store_at(
+        self._store = get_sqlite_store(
             path, float(options.get("connect_timeout_s", DEFAULT_TIMEOUT_S)), durable=durability == "power"
         )
-        self._holder = Holder(path, float(options.get("lease_s", DEFAULT_LEASE_S)), self._store.oid)
-        self._store.holders.add(self._holder)
-        self._sweeper = Sweeper(self._store, float(options.get("dead_expires_s", 30 * _DAY_S)))
-        self._listener: Listener | None = None
+        self._owner = SqliteLeaseOwner(path, float(options.get("lease_s", DEFAULT_LEASE_S)), self._store.oid)
+        self._store.owners.add(self._owner)
+        self._sweeper = SqliteSweeper(self._store, float(options.get("dead_expires_s", 30 * _DAY_S)))
+        self._listener: FifoListener | None = None
         self._seen_version = -1
-        self._rung = False
+        self._notified = False
         self._facts = BrokerFacts(
             name="sqlite",
             lease="timed",
@@ -78,79 +79,79 @@ class SqliteBroker:
 
     @property
     def facts(self) -> BrokerFacts:
-        """What this broker can do."""
+        """The capabilities of this broker."""
         return self._facts
 
     def open(self) -> None:
-        """Check the place, create or migrate the file. Idempotent."""
+        """Check the file's location and create or migrate it. Idempotent."""
         self._store.open(id(self))
-        self._holder.is_open = True
+        self._owner.is_open = True
 
     def close(self) -> None:
-        """Close files and bells. Claims stay until their lease ends. Idempotent."""
-        if not self._holder.is_open:
+        """Close files and FIFOs. Claims remain until their lease expires. Idempotent."""
+        if not self._owner.is_open:
             return
-        self._holder.is_open = False
+        self._owner.is_open = False
         if self._listener is not None:
             self._listener.close()
             self._listener = None
         try:
-            if self._holder.node:
-                # A lease that cannot be given back now simply ends.
-                with suppress(*StoreFault):
-                    self._store.main.write(self._holder.leave)
-            self._holder.drop_files()
+            if self._owner.node:
+                # A lease that cannot be released now simply expires.
+                with suppress(*STORE_ERRORS):
+                    self._store.main.write(self._owner.leave)
+            self._owner.close_files()
         finally:
             self._store.close(id(self))
 
     def _check_open(self) -> None:
-        if not self._holder.is_open:
+        if not self._owner.is_open:
             raise BrokerUnavailable("the SQLite broker is closed; call open() first")
 
     def publish(self, messages: Sequence[Message]) -> None:
         """Store all of `messages` in one transaction, or raise and store none."""
-        if not self._holder.is_open:
+        if not self._owner.is_open:
             self._check_open()
         self._store.publish(messages)
 
     def take(self, queues: Sequence[str], limit: int, wait_s: float) -> Sequence[Delivery]:
-        """Claim up to `limit`; return as soon as there is one, or empty after about `wait_s`."""
-        if not self._holder.is_open:
+        """Claim up to `limit` messages. Return as soon as there is one, or nothing after about `wait_s`."""
+        if not self._owner.is_open:
             self._check_open()
-        wish = Claim(tuple(queues), limit)
-        if self._rung:
-            # The bell says that there is something: no use in looking before claiming.
-            self._rung = False
-            got = self._store.take(self._holder, wish, look_first=False)
+        request = Claim(tuple(queues), limit)
+        if self._notified:
+            # A wakeup announced a message, so skip the read-only check before claiming.
+            self._notified = False
+            got = self._store.take(self._owner, request, check_first=False)
             if got or wait_s <= 0:
                 return got
-        return self._store.take_waiting(self._holder, wish, wait_s, self._sweeper.sweep_sometimes)
+        return self._store.take_waiting(self._owner, request, wait_s, self._sweeper.sweep_if_due)
 
     def settle(self, settlements: Sequence[Settlement], then_take: Claim | None = None) -> Settled:
-        """Verdicts, records, follow-ups and the next claim as one transaction."""
-        if not self._holder.is_open:
+        """Apply verdicts, write records, publish follow-ups and make the next claim, in one transaction."""
+        if not self._owner.is_open:
             self._check_open()
-        return self._store.settle(self._holder, settlements, then_take)
+        return self._store.settle(self._owner, settlements, then_take)
 
     def extend(self, receipts: Sequence[Receipt], lease_s: float) -> Sequence[Receipt]:
-        """Renew the lease on everything held here; return what is no longer held."""
+        """Renew the lease on all of this broker's claims and return the receipts that it no longer holds."""
         self._check_open()
-        return self._store.extend(self._holder, receipts, lease_s)
+        return self._store.extend(self._owner, receipts, lease_s)
 
     # ---------------------------------------------------------------- BrokerAdmin
 
     def depth(self, queues: Sequence[str] = ()) -> Sequence[Depth]:
-        """Counts per queue, sorted by name."""
+        """Return the message counts per queue, sorted by name."""
         self._check_open()
         return self._store.main.read(lambda conn: sqlite_admin.depth(conn, queues))
 
     def peek(self, queue: str, limit: int, state: WaitingState | None = None) -> Sequence[Waiting]:
-        """The next messages in the order of delivery; those of one state if `state` names it."""
+        """Return the next messages in delivery order, optionally only those in `state`."""
         self._check_open()
         return self._store.main.read(lambda conn: sqlite_admin.peek(conn, queue, limit, state))
 
     def purge(self, queue: str) -> int:
-        """Delete what is ready or delayed; return how many."""
+        """Delete the ready and delayed messages of a queue and return their number."""
         self._check_open()
         total = 0
         while count := self._store.main.write(lambda conn: sqlite_admin.purge(conn, queue)):
@@ -158,14 +159,14 @@ class SqliteBroker:
         return total
 
     def dead(self, queue: str | None, limit: int) -> Sequence[DeadLetter]:
-        """Dead and parked letters, newest first."""
+        """Return dead letters, including parked ones, newest first."""
         self._check_open()
         return self._store.main.read(lambda conn: sqlite_admin.dead(conn, queue, limit))
 
     def revive(self, ids: Sequence[str] = (), *, parked_tasks: Sequence[str] = ()) -> int:
-        """Put dead letters back with crashes and failure forgotten; return how many."""
+        """Requeue dead letters, clearing their crash counts and failure results. Return their number."""
         self._check_open()
-        if not ids and not self._store.main.read(sqlite_admin.anything_parked):
+        if not ids and not self._store.main.read(sqlite_admin.has_parked):
             return 0
         queues = self._store.main.write(lambda conn: sqlite_admin.revive(conn, ids, parked_tasks))
         for queue in set(queues):
@@ -173,18 +174,18 @@ class SqliteBroker:
         return len(queues)
 
     def drop(self, ids: Sequence[str]) -> int:
-        """Delete dead letters for good; return how many."""
+        """Delete dead letters permanently and return their number."""
         self._check_open()
         return self._store.main.write(lambda conn: sqlite_admin.drop(conn, ids))
 
     def pause(self, queue: str, paused: bool) -> None:
-        """Stop or resume deliveries from a queue."""
+        """Pause or resume deliveries from a queue."""
         self._check_open()
         self._store.main.write(lambda conn: sqlite_admin.pause(conn, queue, paused))
         self.ring(queue)
 
     def cancel(self, ids: Sequence[str], keep_s: float = _DAY_S) -> None:
-        """Mark tasks as cancelled; their parked letters go back on their queues."""
+        """Flag tasks as cancelled and requeue their parked messages."""
         self._check_open()
         queues = self._store.main.write(lambda conn: sqlite_admin.cancel(conn, ids, keep_s))
         for queue in set(queues):
@@ -193,64 +194,68 @@ class SqliteBroker:
     # ---------------------------------------------------------------- Bus
 
     def publish_topic(self, topic: str, data: bytes) -> int:
-        """Send to all present subscribers; how many there are."""
+        """Send `data` to the current subscribers of `topic` and return their number."""
         self._check_open()
         return publish_topic(self._store, topic, data)
 
     def subscribe(self, topics: Sequence[str]) -> Subscription:
-        """From now on collect what is published to `topics`."""
+        """Return a subscription to the messages published to `topics` from now on."""
         self._check_open()
         return SqliteSubscription(self._store, topics)
 
     # ---------------------------------------------------------------- Pollable
 
     def listen(self, queues: Sequence[str]) -> int | None:
-        """A descriptor that becomes readable when one of `queues` was rung for; no queues: stop listening."""
+        """Return a descriptor that becomes readable on a wakeup for one of `queues`. With no queues, stop listening."""
         if self._listener is not None:
             self._listener.close()
             self._listener = None
         if queues:
-            self._listener = self._store.bells.listen([bell_of(name) for name in queues])
+            self._listener = self._store.wakeups.listen([queue_fifo_name(name) for name in queues])
         return None if self._listener is None else self._listener.fileno()
 
     def heard(self) -> bool:
-        """Clear the bells; call it before looking. False if another listener was faster."""
-        self._rung = self._listener is not None and self._listener.heard()
-        return self._rung
+        """Consume pending wakeups; call this before `take`. Return False if another listener consumed them first."""
+        self._notified = self._listener is not None and self._listener.drain()
+        return self._notified
 
     def changed(self) -> bool:
-        """Whether anybody else has committed since the last call."""
+        """Return whether another connection has committed since the last call."""
         version = self._store.data_version()
         changed = version != self._seen_version
         self._seen_version = version
         return changed
 
     def next_due_at(self, queues: Sequence[str]) -> float | None:
-        """When the next delayed message becomes due (wall clock), or None."""
+        """Return the wall-clock time at which the next delayed message is due, or None."""
         return self._store.main.read(lambda conn: sqlite_admin.next_due_at(conn, queues))
 
     def ring(self, queue: str) -> None:
         """Wake another listener of this queue."""
-        self._store.bells.ring(bell_of(queue))
+        self._store.wakeups.notify(queue_fifo_name(queue))
 
     # ---------------------------------------------------------------- Nodes
 
     @property
     def marks_offset(self) -> int:
-        """Where in the file that `join` returned the marks begin; a multiple of the page size."""
-        return max(self._holder.region, 0) * UNIT_BYTES
+        """Offset of the slot table in the file returned by `join`, a multiple of the page size."""
+        return max(self._owner.region, 0) * UNIT_BYTES
 
     def join(self, marks_bytes: int) -> int | None:
-        """Register as a holder whose death is seen at once; return a descriptor of the marks, which begin at
-        `marks_offset`. The descriptor stays this broker's: map it, do not close it."""
+        """Register as a lease owner whose death other processes detect immediately.
+
+        Returns:
+            A descriptor of the file that holds the slot table at `marks_offset`. The broker owns the descriptor: map
+                it, but do not close it.
+        """
         self._check_open()
-        return self._store.main.write(lambda conn: self._holder.join(conn, marks_bytes))
+        return self._store.main.write(lambda conn: self._owner.join(conn, marks_bytes))
 
     def is_joined(self) -> bool:
-        """False once the file that tells others that we live is not the one we hold."""
-        return self._holder.is_joined()
+        """Return False if the nodes file was replaced, so that other processes no longer see this owner as alive."""
+        return self._owner.is_joined()
 
     def sweep(self) -> int:
-        """Take back what dead holders had, expire what is due; return how many messages came back."""
+        """Requeue the claims of dead owners and remove expired rows. Return the number of messages requeued."""
         self._check_open()
         return self._sweeper.sweep()

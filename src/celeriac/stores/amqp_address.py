@@ -1,6 +1,7 @@
-"""Where RabbitMQ servers are and how to get in: addresses and options, taken apart and checked once.
+"""Parsing and validation of RabbitMQ URLs and transport options.
 
-amqp:// amqps:// pyamqp://; several addresses (a list, or ``a;b``) are the nodes of one cluster, of which any will do.
+The schemes are ``amqp://``, ``amqps://`` and ``pyamqp://``. Several URLs (a list, or ``a;b``) name interchangeable
+nodes of one cluster.
 """
 
 from __future__ import annotations
@@ -15,9 +16,9 @@ from msgspec import Struct
 from celeriac.model.errors import ImproperlyConfigured
 from celeriac.model.urls import Url, mask_url, parse_url
 from celeriac.stores.faults import StoreMisconfigured
-from celeriac.stores.option_names import refuse_typos
-from celeriac.stores.seconds import seconds_of
-from celeriac.stores.tls import Tls, tls_of
+from celeriac.stores.option_names import reject_misspelled_options
+from celeriac.stores.seconds import parse_seconds_option
+from celeriac.stores.tls import TlsOptions, parse_tls_options
 
 DEFAULT_PORT = 5672
 DEFAULT_TLS_PORT = 5671
@@ -25,16 +26,16 @@ DEFAULT_VHOST = "/"
 DEFAULT_USER = "guest"
 DEFAULT_HEARTBEAT_S = 10.0
 HEARTBEAT_S_MAX = 65_535
-"""The field has two bytes."""
+"""The largest heartbeat interval that fits the protocol's two-byte field."""
 DEFAULT_CONNECT_TIMEOUT_S = 4.0
 DEFAULT_TIMEOUT_S = 5.0
 
 _TLS_SCHEMES = frozenset({"amqps"})
 SCHEMES = frozenset({"amqp", "pyamqp", "rpc"}) | _TLS_SCHEMES
-"""What an address may begin with."""
+"""The accepted URL schemes."""
 
 MECHANISMS = ("PLAIN", "AMQPLAIN", "EXTERNAL")
-"""Ways to log in that are spoken here."""
+"""The supported SASL mechanisms."""
 
 _OPTION_NAMES = """
     heartbeat login_method confirm_publish client_properties connect_timeout read_timeout write_timeout socket_settings
@@ -48,13 +49,13 @@ _OPTION_NAMES = """
     event_queue_ttl event_queue_expires event_queue_durable event_queue_exclusive event_queue_prefix
 """
 OPTIONS = frozenset(_OPTION_NAMES.split())
-"""Every option of the transport that is known here, Celery's and ours; a typo of one of them is an error."""
+"""All known transport options, Celery's and Celeriac's. A misspelling of one of them is an error."""
 
-Strategy = Callable[[list[Any]], Iterable[Any]]
+FailoverStrategy = Callable[[list[Any]], Iterable[Any]]
 
 
 class Endpoint(Struct, frozen=True):
-    """One server, and who we are there. `repr` shows no secret."""
+    """One server and the credentials for it. `repr` hides the credentials."""
 
     host: str
     port: int
@@ -62,8 +63,8 @@ class Endpoint(Struct, frozen=True):
     password: str
 
     @property
-    def where(self) -> str:
-        """For messages."""
+    def peer(self) -> str:
+        """The server's description for log and error messages."""
         return f"RabbitMQ at {self.host}:{self.port}"
 
     def __repr__(self) -> str:
@@ -71,41 +72,45 @@ class Endpoint(Struct, frozen=True):
 
 
 class AmqpAddress(Struct, frozen=True, kw_only=True):
-    """Servers of one cluster, the virtual host, and the way in. `repr` shows no secret."""
+    """The servers of one cluster, the virtual host and the connection settings. `repr` hides the credentials."""
 
     endpoints: tuple[Endpoint, ...]
     vhost: str = DEFAULT_VHOST
-    tls: Tls | None = None
+    tls: TlsOptions | None = None
     server_hostname: str = ""
-    """What the certificate must name, if that is not the host of the address."""
+    """The name that the server's certificate must have, if it differs from the URL's host."""
     login_method: str = ""
-    """One of MECHANISMS; empty: PLAIN, or AMQPLAIN where the server does not take that."""
-    failover: str | Strategy = "round-robin"
+    """One of `MECHANISMS`. Empty means PLAIN, falling back to AMQPLAIN."""
+    failover: str | FailoverStrategy = "round-robin"
     client_name: str = ""
     heartbeat_s: float = DEFAULT_HEARTBEAT_S
-    """0 for none."""
+    """The requested heartbeat interval; 0 disables heartbeats."""
     connect_timeout_s: float = DEFAULT_CONNECT_TIMEOUT_S
     timeout_s: float = DEFAULT_TIMEOUT_S
-    """Bound on each operation; longer waits say so themselves."""
+    """The default timeout of each operation."""
 
     @staticmethod
     def parse(url: str | Sequence[str], options: Mapping[str, Any]) -> AmqpAddress:
-        """The address and the options of a transport as one. Raises StoreMisconfigured, naming what is wrong."""
+        """Combine one or more URLs and the transport options into an address.
+
+        Raises:
+            StoreMisconfigured: A URL or an option is invalid.
+        """
         return _parse(url, options)
 
     @staticmethod
-    def told(url: str | Sequence[str], options: Mapping[str, Any]) -> dict[str, Any]:
-        """All options as one: what the address itself says counts more than those beside it. Raises as `parse`."""
-        return _told(_parts(url), options)
+    def merged_options(url: str | Sequence[str], options: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the options merged with the URL's query parameters, which take precedence. Raises as `parse`."""
+        return _merge_options(_split_urls(url), options)
 
     @property
     def store_id(self) -> str:
-        """Names the servers and the virtual host, without secrets."""
+        """An identifier of the servers and the virtual host, without credentials."""
         hosts = ",".join(sorted(f"{each.host}:{each.port}" for each in self.endpoints))
         return f"amqp://{hosts}/{self.vhost}"
 
     def order(self, last: Endpoint | None) -> Sequence[Endpoint]:
-        """In which order the servers are tried, after `last` was connected to and is lost (None: at first)."""
+        """Return the servers in the order to try them after losing `last` (None for the first connection)."""
         endpoints = list(self.endpoints)
         if len(endpoints) < 2:
             return endpoints
@@ -113,7 +118,7 @@ class AmqpAddress(Struct, frozen=True, kw_only=True):
             random.shuffle(endpoints)
             return endpoints
         if callable(self.failover):
-            # It may go round for ever; and what it leaves out is not to be used.
+            # The strategy may cycle endlessly, and servers that it omits must not be used.
             return list(islice(self.failover(endpoints), len(endpoints))) or endpoints
         at = endpoints.index(last) + 1 if last in endpoints else 0
         return endpoints[at:] + endpoints[:at]
@@ -123,43 +128,45 @@ class AmqpAddress(Struct, frozen=True, kw_only=True):
 
 
 def _parse(url: str | Sequence[str], options: Mapping[str, Any]) -> AmqpAddress:
-    urls = _parts(url)
-    told = _told(urls, options)
-    refuse_typos(told, OPTIONS, "AMQP")
+    urls = _split_urls(url)
+    merged_options = _merge_options(urls, options)
+    reject_misspelled_options(merged_options, OPTIONS, "AMQP")
     with_tls = any(each.scheme in _TLS_SCHEMES for each in urls)
-    ssl = told.get("ssl")
-    tls = tls_of(told, wanted=with_tls)
+    ssl = merged_options.get("ssl")
+    tls = parse_tls_options(merged_options, wanted=with_tls)
     nested: Mapping[str, Any] = ssl if isinstance(ssl, Mapping) else {}
     return AmqpAddress(
-        endpoints=tuple(_endpoint(each, told, tls is not None) for each in urls),
-        vhost=_vhost(urls, told),
+        endpoints=tuple(_parse_endpoint(each, merged_options, tls is not None) for each in urls),
+        vhost=_parse_vhost(urls, merged_options),
         tls=tls,
-        server_hostname=str(nested.get("server_hostname") or told.get("ssl_server_hostname") or ""),
-        login_method=_login_method(told.get("login_method")),
-        failover=_failover(told.get("failover_strategy")),
-        client_name=str(told.get("client_name") or ""),
-        heartbeat_s=_heartbeat(told),
-        connect_timeout_s=seconds_of(told, ("connect_timeout", "connect_timeout_s"), DEFAULT_CONNECT_TIMEOUT_S),
-        # Who bounds the wait for a server bounds that for its answer, unless that is told apart.
-        timeout_s=seconds_of(told, ("timeout_s", "confirm_timeout", "connect_timeout_s"), DEFAULT_TIMEOUT_S),
+        server_hostname=str(nested.get("server_hostname") or merged_options.get("ssl_server_hostname") or ""),
+        login_method=_parse_login_method(merged_options.get("login_method")),
+        failover=_parse_failover(merged_options.get("failover_strategy")),
+        client_name=str(merged_options.get("client_name") or ""),
+        heartbeat_s=_parse_heartbeat(merged_options),
+        connect_timeout_s=parse_seconds_option(
+            merged_options, ("connect_timeout", "connect_timeout_s"), DEFAULT_CONNECT_TIMEOUT_S
+        ),
+        # Unless set separately, the reply timeout follows connect_timeout_s.
+        timeout_s=parse_seconds_option(
+            merged_options, ("timeout_s", "confirm_timeout", "connect_timeout_s"), DEFAULT_TIMEOUT_S
+        ),
     )
 
 
-def _told(urls: Sequence[Url], options: Mapping[str, Any]) -> dict[str, Any]:
-    told = dict(options)
+def _merge_options(urls: Sequence[Url], options: Mapping[str, Any]) -> dict[str, Any]:
+    merged_options = dict(options)
     for each in urls:
-        told.update(each.query)
-    return told
+        merged_options.update(each.query)
+    return merged_options
 
 
-def _parts(url: str | Sequence[str]) -> list[Url]:
-    """The addresses of a list, or between semicolons. A later one may leave its scheme out, and takes the first one's."""
+def _split_urls(url: str | Sequence[str]) -> list[Url]:
+    """Parse a list of URLs or a semicolon-separated string. A later URL without a scheme inherits the first one's."""
     given = [url] if isinstance(url, str) else list(url)
     texts = [text.strip() for each in given for text in each.split(";") if text.strip()]
     if not texts:
-        raise StoreMisconfigured(
-            "the address of the RabbitMQ server is empty; write amqp://user:password@host:5672/vhost"
-        )
+        raise StoreMisconfigured("the RabbitMQ URL is empty; use amqp://user:password@host:5672/vhost")
     scheme = texts[0].partition("://")[0]
     found: list[Url] = []
     for text in texts:
@@ -170,69 +177,73 @@ def _parts(url: str | Sequence[str]) -> list[Url]:
     for each in found:
         if each.scheme not in SCHEMES:
             raise StoreMisconfigured(
-                f"{mask_url(each.text)!r}: {each.scheme}:// does not fit here; use amqp:// or amqps://"
+                f"{mask_url(each.text)!r}: {each.scheme}:// is not a RabbitMQ scheme; use amqp:// or amqps://"
             )
         if (each.scheme in _TLS_SCHEMES) != (found[0].scheme in _TLS_SCHEMES):
             raise StoreMisconfigured(
-                f"{mask_url(each.text)!r}: of several addresses all are amqps://, or none is; they are nodes of one cluster"
+                f"{mask_url(each.text)!r}: the URLs of one cluster must either all use amqps:// or none of them"
             )
     return found
 
 
-def _endpoint(url: Url, told: Mapping[str, Any], with_tls: bool) -> Endpoint:
+def _parse_endpoint(url: Url, merged_options: Mapping[str, Any], with_tls: bool) -> Endpoint:
     port = (
-        url.port or told.get("port") or (DEFAULT_TLS_PORT if with_tls and url.scheme in _TLS_SCHEMES else DEFAULT_PORT)
+        url.port
+        or merged_options.get("port")
+        or (DEFAULT_TLS_PORT if with_tls and url.scheme in _TLS_SCHEMES else DEFAULT_PORT)
     )
     if not str(port).isdecimal():
-        raise StoreMisconfigured(f"port={port!r} is no number of a port")
-    user = url.user or str(told.get("username") or told.get("userid") or "")
-    password = url.password if url.password is not None else told.get("password")
+        raise StoreMisconfigured(f"port={port!r} is not a port number")
+    user = url.user or str(merged_options.get("username") or merged_options.get("userid") or "")
+    password = url.password if url.password is not None else merged_options.get("password")
     if password is None:
         password = DEFAULT_USER if not user or user == DEFAULT_USER else ""
-    host = url.host or str(told.get("hostname") or told.get("host") or "localhost")
+    host = url.host or str(merged_options.get("hostname") or merged_options.get("host") or "localhost")
     return Endpoint(host, int(port), user or DEFAULT_USER, str(password))
 
 
-def _vhost(urls: Sequence[Url], told: Mapping[str, Any]) -> str:
+def _parse_vhost(urls: Sequence[Url], merged_options: Mapping[str, Any]) -> str:
     named = {each.path for each in urls if each.path}
     if len(named) > 1:
         raise StoreMisconfigured(
-            f"{mask_url(urls[0].text)!r} and the others name several virtual hosts, {', '.join(sorted(named))}: the nodes of "
-            "one cluster have the same"
+            f"{mask_url(urls[0].text)!r} and the other URLs name several virtual hosts, {', '.join(sorted(named))}: the nodes of "
+            "one cluster must use the same one"
         )
-    return next(iter(named), "") or str(told.get("virtual_host") or DEFAULT_VHOST)
+    return next(iter(named), "") or str(merged_options.get("virtual_host") or DEFAULT_VHOST)
 
 
-def _login_method(value: Any) -> str:
+def _parse_login_method(value: Any) -> str:
     name = str(value or "").upper()
     if name and name not in MECHANISMS:
-        raise StoreMisconfigured(
-            f"broker_login_method={value!r} is not spoken here; use one of {', '.join(MECHANISMS)}"
-        )
+        raise StoreMisconfigured(f"broker_login_method={value!r} is not supported; use one of {', '.join(MECHANISMS)}")
     return name
 
 
-def _failover(value: Any) -> str | Strategy:
+def _parse_failover(value: Any) -> str | FailoverStrategy:
     if value is None or value == "":
         return "round-robin"
     if callable(value):
-        return cast("Strategy", value)
+        return cast("FailoverStrategy", value)
     name = str(value).replace("_", "-")
     if name not in {"round-robin", "shuffle"}:
-        raise StoreMisconfigured(f"broker_failover_strategy={value!r}: write round-robin, shuffle, or give a function")
+        raise StoreMisconfigured(
+            f"broker_failover_strategy={value!r} is invalid; use round-robin, shuffle or a function"
+        )
     return name
 
 
-def _heartbeat(told: Mapping[str, Any]) -> float:
-    """None and 0 switch it off, where they stand."""
+def _parse_heartbeat(merged_options: Mapping[str, Any]) -> float:
+    """Return the heartbeat interval in seconds. An explicit None or 0 disables heartbeats."""
     for name in ("heartbeat", "heartbeat_s"):
-        if name in told:
-            value = told[name]
+        if name in merged_options:
+            value = merged_options[name]
             try:
                 seconds = float(value or 0)
             except (TypeError, ValueError) as exc:
-                raise StoreMisconfigured(f"{name}={value!r} is no number of seconds") from exc
+                raise StoreMisconfigured(f"{name}={value!r} is not a number of seconds") from exc
             if not 0 <= seconds <= HEARTBEAT_S_MAX:
-                raise StoreMisconfigured(f"{name}={value!r}: write seconds from 0, for none, to {HEARTBEAT_S_MAX}")
+                raise StoreMisconfigured(
+                    f"{name}={value!r} is out of range; use seconds from 0 (no heartbeats) to {HEARTBEAT_S_MAX}"
+                )
             return seconds
     return DEFAULT_HEARTBEAT_S

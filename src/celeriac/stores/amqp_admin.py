@@ -1,7 +1,7 @@
-"""What tools do to queues on RabbitMQ.
+"""Administrative operations on RabbitMQ queues.
 
-The server tells of a queue how much of it is ready. What others hold, and what waits for its time, it tells nobody: here is
-shown what this object holds.
+RabbitMQ only reports how many messages of a queue are ready. It does not expose delayed messages or those held by other
+consumers, so the claimed counts cover this broker object alone.
 """
 
 from __future__ import annotations
@@ -12,26 +12,26 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NamedTuple, Protocol
 
 from celeriac.model.message import DeadLetter, Depth, Message, Waiting, WaitingState
-from celeriac.stores.amqp_channel import AmqpChannel, Heard
-from celeriac.stores.amqp_dead import PARKED, DeadQueues, Letter, dead_queue
+from celeriac.stores.amqp_channel import AmqpChannel, ChannelEvent
+from celeriac.stores.amqp_dead import PARKED, DeadLetterQueues, StoredDeadLetter, dead_queue
 from celeriac.stores.amqp_errors import NOT_FOUND, ChannelRefused
-from celeriac.stores.amqp_letters import Places
-from celeriac.stores.amqp_link import AmqpLink
+from celeriac.stores.amqp_letters import QueueBrowser
+from celeriac.stores.amqp_link import SharedAmqpConnection
 from celeriac.stores.amqp_publisher import AmqpPublisher
 from celeriac.stores.amqp_state import AmqpState
 from celeriac.stores.amqp_topology import Topology
 from celeriac.wire.amqp import methods, replies
 
-_UNPARK_EACH_S = 60.0
-"""So often is looked at parked letters though their number is the same."""
+_UNPARK_INTERVAL_S = 60.0
+"""How often parked messages are rescanned even though their count has not changed."""
 _UNPARK_REST = 20
-"""A look is followed by a rest of so many times its length: all workers look."""
+"""The pause after a scan, as a multiple of its duration. Every worker scans, so this limits the load."""
 
 
-class Queues(Protocol):
-    """What is needed of the broker."""
+class BrokerComponents(Protocol):
+    """The parts of the broker that `AmqpAdmin` uses."""
 
-    work: AmqpLink
+    work: SharedAmqpConnection
     publisher: AmqpPublisher
     topology: Topology
     sending: Topology
@@ -39,113 +39,115 @@ class Queues(Protocol):
     dead_keep_s: float
 
     def known_queues(self) -> Iterable[str]:
-        """Queues that this object has used."""
+        """Return the queues that this broker object has used."""
         ...
 
     def held(self, queue: str | None = None) -> Sequence[Waiting]:
-        """What this object holds."""
+        """Return the unsettled deliveries of this broker object."""
         ...
 
-    def settled(self) -> object:
-        """Return when the server has seen all that was settled here."""
+    def sync_acks(self) -> object:
+        """Block until the server has processed every acknowledgement sent so far."""
         ...
 
-    def call_waiters(self) -> object:
-        """Have everybody who waits here look."""
+    def wake_waiters(self) -> object:
+        """Wake every thread that waits for messages on this broker object."""
         ...
 
 
-class _Seen(NamedTuple):
-    """What the last look at parked letters saw."""
+class _ParkedScan(NamedTuple):
+    """The outcome of the last scan of the parked queue."""
 
     letters: int
     tasks: frozenset[str]
     until: float
-    """Monotonic: the same is not looked for again before."""
+    """The monotonic time before which an identical scan is skipped."""
     rest_until: float
 
 
-_NEVER_SEEN = _Seen(0, frozenset(), 0.0, 0.0)
+_NEVER_SCANNED = _ParkedScan(0, frozenset(), 0.0, 0.0)
 
 
-class Admin:
-    """The verbs of `BrokerAdmin`. Any thread."""
+class AmqpAdmin:
+    """The implementation of `BrokerAdmin` for RabbitMQ. Thread-safe."""
 
-    def __init__(self, queues: Queues) -> None:
+    def __init__(self, queues: BrokerComponents) -> None:
         self._queues = queues
-        self._places = Places(queues.work, queues.publisher, queues.sending, queues.dead_keep_s)
-        # On the connection for work, so that a worker that looks needs no other.
-        self._parking = DeadQueues(queues.work, queues.topology)
-        self._parked = _NEVER_SEEN
+        self._browser = QueueBrowser(queues.work, queues.publisher, queues.sending, queues.dead_keep_s)
+        # Use the consuming connection, so that a worker needs no second connection to scan.
+        self._parking = DeadLetterQueues(queues.work, queues.topology)
+        self._parked = _NEVER_SCANNED
         self._named: set[str] = set()
-        """Queues with dead letters that a tool has asked for by name."""
+        """Task queues that were requested by name and have a dead-letter queue."""
 
-    # ---------------------------------------------------------------- looking
+    # ---------------------------------------------------------------- inspection
 
     def depth(self, queues: Sequence[str] = ()) -> list[Depth]:
-        """Counts of the named queues, or of all known ones, sorted by name."""
+        """Return the counts of the named queues, or of all known queues, sorted by name."""
         names = sorted(set(queues)) if queues else self._known()
-        self._queues.settled()
-        counts = self._places.counts(
-            [*map(self._real, names), *(dead_queue(self._real(name)) for name in names), PARKED]
+        self._queues.sync_acks()
+        counts = self._browser.counts(
+            [*map(self._server_name, names), *(dead_queue(self._server_name(name)) for name in names), PARKED]
         )
-        # A classic queue tells its count before it takes back what was just returned to it, and does that right afterwards.
-        counts = self._places.counts(counts)
+        # Ask twice: a classic queue reports its count first and only then takes back just-requeued messages.
+        counts = self._browser.counts(counts)
         parked: Counter[str] = Counter()
         if PARKED in counts and counts[PARKED].messages:
-            self._places.visit(PARKED, _counting(parked))
+            self._browser.visit(PARKED, _make_counter(parked))
         held = Counter(each.message.queue for each in self._queues.held())
         paused = self._queues.state.paused(names)
         found: list[Depth] = []
         for name in names:
-            ready, dead = counts.get(self._real(name)), counts.get(dead_queue(self._real(name)))
+            ready, dead = counts.get(self._server_name(name)), counts.get(dead_queue(self._server_name(name)))
             found.append(
                 Depth(
                     name,
                     ready=0 if ready is None else ready.messages,
                     claimed=held[name],
                     dead=0 if dead is None else dead.messages,
-                    parked=parked[self._real(name)],
+                    parked=parked[self._server_name(name)],
                     paused=name in paused,
                 )
             )
         return found
 
     def peek(self, queue: str, limit: int, state: WaitingState | None = None) -> list[Waiting]:
-        """The next messages in the order of delivery, or those of one state. Those that are ready are nobody else's for
-        that moment, and are marked by the server as delivered before."""
+        """Return the next messages in delivery order, optionally only those in `state`.
+
+        Ready messages are unavailable to consumers during the call, and the server marks them as redelivered.
+        """
         views: list[Waiting] = []
         if limit > 0 and state in {None, "ready"}:
-            self._queues.settled()
-            for message, marks, _, _ in self._places.waiting(self._real(queue), limit):
-                views.append(Waiting(message, "ready", None, marks.attempts, marks.crashes))
+            self._queues.sync_acks()
+            for message, history, _, _ in self._browser.waiting(self._server_name(queue), limit):
+                views.append(Waiting(message, "ready", None, history.attempts, history.crashes))
         if limit > len(views) and state in {None, "claimed"}:
             views += self._queues.held(queue)[: limit - len(views)]
         return views
 
     def dead(self, queue: str | None, limit: int) -> list[DeadLetter]:
-        """Dead and parked letters, newest first; of all known queues when `queue` is None."""
+        """Return dead and parked messages, newest first, from all known queues if `queue` is None."""
         if limit <= 0:
             return []
-        listed = _Newest(limit)
-        whose = None if queue is None else self._real(queue)
-        for place in self._dead_places(None if whose is None else [whose]):
-            self._places.visit(place, listed.noting(whose))
+        listed = _NewestDeadLetters(limit)
+        server_name = None if queue is None else self._server_name(queue)
+        for dead_queue_name in self._dead_letter_queues(None if server_name is None else [server_name]):
+            self._browser.visit(dead_queue_name, listed.make_collector(server_name))
         return listed.letters()
 
     def notices(self) -> list[str]:
-        """What who starts a worker should know."""
+        """Return the notices to show when a worker starts."""
         return self._queues.state.notices()
 
-    # ---------------------------------------------------------------- doing
+    # ---------------------------------------------------------------- changes
 
     def purge(self, queue: str) -> int:
-        """Delete what is ready; how many."""
-        self._queues.settled()
-        channel = self._queues.work.open_channel(_unheard)
+        """Delete the ready messages of a queue and return their number."""
+        self._queues.sync_acks()
+        channel = self._queues.work.open_channel(_ignore_event)
         try:
-            ask = methods.queue_purge(channel.number, self._real(queue))
-            purged = replies.read_method(_method(channel, ask))
+            ask = methods.queue_purge(channel.number, self._server_name(queue))
+            purged = replies.read_method(_call_purge(channel, ask))
         except ChannelRefused as refused:
             if refused.code != NOT_FOUND:
                 raise
@@ -156,92 +158,101 @@ class Admin:
         return purged.messages
 
     def revive(self, ids: Sequence[str] = (), *, parked_tasks: Sequence[str] = ()) -> int:
-        """Put dead letters back on their queues with their crashes forgotten; how many."""
+        """Return dead letters to their queues with their crash counts reset, and return their number."""
         if parked_tasks and not ids:
             return self._unpark(frozenset(parked_tasks))
         tasks, wanted = frozenset(parked_tasks), frozenset(ids)
         if not wanted:
             return 0
         return sum(
-            self._places.visit(place, _one_of(wanted, tasks if place == PARKED else frozenset()), revive=True)
-            for place in self._dead_places()
+            self._browser.visit(
+                dead_queue_name, _make_matcher(wanted, tasks if dead_queue_name == PARKED else frozenset()), revive=True
+            )
+            for dead_queue_name in self._dead_letter_queues()
         )
 
     def drop(self, ids: Sequence[str]) -> int:
-        """Delete dead letters for good; how many."""
+        """Delete dead letters permanently and return their number."""
         wanted = frozenset(ids)
         if not wanted:
             return 0
-        return sum(self._places.visit(place, _one_of(wanted)) for place in self._dead_places())
+        return sum(
+            self._browser.visit(dead_queue_name, _make_matcher(wanted))
+            for dead_queue_name in self._dead_letter_queues()
+        )
 
     def pause(self, queue: str, paused: bool) -> None:
-        """Stop or resume deliveries from a queue. Raises StoreRejected without a `state_backend`."""
+        """Pause or resume deliveries from a queue. Raises StoreRejected without a `state_backend`."""
         self._queues.state.pause(queue, paused)
-        self._queues.call_waiters()
+        self._queues.wake_waiters()
 
     def cancel(self, ids: Sequence[str], keep_s: float = 86400.0) -> None:
-        """Mark tasks as cancelled, and put their parked letters back, to be ended. Without a `state_backend` nothing is
-        done: the nodes that are told remember it."""
+        """Mark tasks as cancelled, and requeue their parked messages so that a worker finishes them.
+
+        Does nothing without a `state_backend`; then only the nodes that receive the revoke remember it.
+        """
         state = self._queues.state
-        if not state.keeps or not ids:
+        if not state.has_store or not ids:
             return
         state.cancel(ids, keep_s)
-        for place in self._dead_places([]):
-            self._places.visit(place, _one_of(frozenset(ids)), revive=True)
+        for dead_queue_name in self._dead_letter_queues([]):
+            self._browser.visit(dead_queue_name, _make_matcher(frozenset(ids)), revive=True)
 
-    # ---------------------------------------------------------------- inside
+    # ---------------------------------------------------------------- internals
 
     def _known(self) -> list[str]:
-        """The queues of the app, and what this object has used; hold queues and the like are nobody's."""
+        """Return the app's queues and those used by this object, without internal queues such as hold queues."""
         entities = self._queues.topology.entities
-        names = {self._real(name) for name in self._queues.known_queues() if name}
+        names = {self._server_name(name) for name in self._queues.known_queues() if name}
         return sorted(names.union(entities.names()))
 
-    def _real(self, queue: str) -> str:
-        """What the server calls it."""
+    def _server_name(self, queue: str) -> str:
+        """Resolve a queue alias to the name on the server."""
         entities = self._queues.topology.entities
         return entities.queue(queue).name if entities.knows(queue) else queue
 
-    def _dead_places(self, queues: Sequence[str] | None = None) -> list[str]:
-        """Where letters of these queues, or of all known ones, may lie. One that seems empty may be looked at by
-        somebody else."""
+    def _dead_letter_queues(self, queues: Sequence[str] | None = None) -> list[str]:
+        """Return the existing queues that may contain dead letters of `queues` (None: of all known queues).
+
+        Queues that seem empty are included, because another client may be browsing them.
+        """
         names = {*self._known(), *self._named} if queues is None else set(queues)
-        places = {dead_queue(name): name for name in sorted(names)}
-        found = list(self._places.counts([PARKED, *places]))
-        self._named.update(places[place] for place in found if place in places)
+        dead_queues = {dead_queue(name): name for name in sorted(names)}
+        found = list(self._browser.counts([PARKED, *dead_queues]))
+        self._named.update(dead_queues[dead_queue_name] for dead_queue_name in found if dead_queue_name in dead_queues)
         return found
 
     def _unpark(self, tasks: frozenset[str]) -> int:
-        """Workers ask that all the time, and nearly always nothing is parked: then it costs one question."""
+        """Revive the parked messages of `tasks`. Workers call this often; an empty queue costs one round trip."""
         seen, now = self._parked, time.monotonic()
         if now < seen.rest_until:
             return 0
-        self._parking.ready_for_all()
-        told = self._places.counts([PARKED]).get(PARKED)
-        count = 0 if told is None else told.messages
+        self._parking.ensure_parked_queue()
+        to_dead_letter = self._browser.counts([PARKED]).get(PARKED)
+        count = 0 if to_dead_letter is None else to_dead_letter.messages
         if not count or (count == seen.letters and tasks == seen.tasks and now < seen.until):
             return 0
-        revived = self._places.visit(PARKED, _one_of(frozenset(), tasks), revive=True)
+        revived = self._browser.visit(PARKED, _make_matcher(frozenset(), tasks), revive=True)
         end = time.monotonic()
-        self._parked = _Seen(count - revived, tasks, end + _UNPARK_EACH_S, end + _UNPARK_REST * (end - now))
+        self._parked = _ParkedScan(count - revived, tasks, end + _UNPARK_INTERVAL_S, end + _UNPARK_REST * (end - now))
         return revived
 
 
-class _Newest:
-    """The newest letters of those that are shown."""
+class _NewestDeadLetters:
+    """A collector that keeps the newest `limit` dead letters."""
 
     def __init__(self, limit: int) -> None:
         self._limit = limit
         self._kept: list[tuple[float, int, DeadLetter]] = []
         self._count = 0
 
-    def noting(self, queue: str | None) -> Callable[[Letter], bool]:
-        """Takes note of each letter of this queue (None: of any), and wants none."""
+    def make_collector(self, queue: str | None) -> Callable[[StoredDeadLetter], bool]:
+        """Return a visitor that collects the dead letters of `queue` (None: of any queue) and removes none."""
 
-        def note(letter: Letter) -> bool:
+        def note(letter: StoredDeadLetter) -> bool:
             if queue in (None, letter.queue):
                 self._count += 1
-                self._kept.append((letter.burial.buried_at, self._count, letter.told()))
+                self._kept.append((letter.death_info.buried_at, self._count, letter.to_dead_letter()))
                 if len(self._kept) > 2 * self._limit + 100:
                     self._cut()
             return False
@@ -253,30 +264,30 @@ class _Newest:
         del self._kept[self._limit :]
 
     def letters(self) -> list[DeadLetter]:
-        """The newest first."""
+        """Return the collected dead letters, newest first."""
         self._cut()
         return [letter for _, _, letter in self._kept]
 
 
-def _counting(counts: Counter[str]) -> Callable[[Letter], bool]:
-    def count(letter: Letter) -> bool:
+def _make_counter(counts: Counter[str]) -> Callable[[StoredDeadLetter], bool]:
+    def count(letter: StoredDeadLetter) -> bool:
         counts[letter.queue] += 1
         return False
 
     return count
 
 
-def _one_of(ids: frozenset[str], tasks: frozenset[str] = frozenset()) -> Callable[[Letter], bool]:
-    def is_wanted(letter: Letter) -> bool:
+def _make_matcher(ids: frozenset[str], tasks: frozenset[str] = frozenset()) -> Callable[[StoredDeadLetter], bool]:
+    def is_wanted(letter: StoredDeadLetter) -> bool:
         message: Message = letter.message
         return message.id in ids or message.task in tasks
 
     return is_wanted
 
 
-def _method(channel: AmqpChannel, ask: bytes) -> Any:
+def _call_purge(channel: AmqpChannel, ask: bytes) -> Any:
     return channel.call(ask, replies.QUEUE_PURGE_OK)
 
 
-def _unheard(_: Heard) -> None:
-    """Whoever waits is told by what he called."""
+def _ignore_event(_: ChannelEvent) -> None:
+    """Ignore channel events; errors reach the caller through its own call."""

@@ -1,9 +1,10 @@
-"""What becomes of a delivery that has just come: decided here, in plain values.
+"""Pure functions that decide what to do with a newly received delivery.
 
-Three things can be wrong with one: it may be a message whose acknowledgement was lost with a connection; it may not be due;
-and somebody may have died with it. The last is told in two ways. A message that its node had relayed to a hold queue comes
-back from there, and its marks tell whether it was running: that is a crash. Any other comes back `redelivered`, and
-nothing tells whether it ran: that makes a suspect, whose count is secured before its body begins.
+Three cases need special handling: the message was already settled but the acknowledgement was lost with a connection;
+it is not due yet; or a process may have died while holding it. A death shows in one of two ways. A message that was
+relayed to a hold queue comes back with a history that records whether it was running, which counts as a crash. Any
+other message comes back `redelivered` with no record of whether it ran. Such a message is a *suspect*: it is *secured*
+(copied to the hold queue, marked as running) before its task starts, so that another death is counted.
 """
 
 from __future__ import annotations
@@ -16,78 +17,87 @@ from hashlib import sha256
 HOLD_PREFIX = "celeriac.hold."
 FRONT_PREFIX = "celeriac.front."
 _NAME_BYTES_MAX = 255
-_HOLDER = re.compile(re.escape(HOLD_PREFIX) + r"([0-9a-f]{12})\.")
-"""What others write there is not taken for a holder's name."""
-WORN = 8
-"""A quorum queue counts how often a message came back, and newer servers drop it at 20: one that came back so often is
-copied, which begins anew."""
+_OWNER_PATTERN = re.compile(re.escape(HOLD_PREFIX) + r"([0-9a-f]{12})\.")
+"""Matches only hold queue names that contain a well-formed owner id."""
+DELIVERY_COUNT_LIMIT = 8
+"""The delivery count at which a message is republished, which resets the count. Quorum queues on newer servers drop a
+message after 20 deliveries.
+"""
 EARLY_S = 1.0
-"""Delays are kept in the server by whole seconds; what is left of one waits here."""
+"""The shortest delay that is left to the server, which counts whole seconds. Shorter ones wait in the process."""
 _EARLY_AGAIN_S = 2.0
-"""What the server has delayed already may be early by more, if its clock or ours is; not for a second or two."""
+"""Replaces `EARLY_S` for a message that the server has already delayed, to allow for clock skew."""
 
 
-class Fate(Enum):
-    """What to do with a delivery."""
+class Disposition(Enum):
+    """The action to take for a delivery."""
 
-    GIVE = 1
-    """To whoever takes."""
+    DELIVER = 1
+    """Hand it to the next `take`."""
     DROP = 2
-    """It is done already: acknowledge it."""
+    """Acknowledge it, because it was already settled."""
     KEEP = 3
-    """It is due in a moment: it waits here."""
+    """Keep it in the process, because it is due very soon."""
     DELAY = 4
-    """It is not due for long: publish it with its delay, and acknowledge it."""
+    """Republish it with its remaining delay and acknowledge the original."""
     SECURE = 5
-    """A suspect: it is given, and runs when its count is safe."""
-    ALONE = 6
-    """Somebody has died of it, or beside it: as `SECURE`, and one of these at a time."""
+    """Hand it out as a suspect, which must be secured before it runs."""
+    ISOLATE = 6
+    """Like `SECURE`, but one such delivery at a time, because it was running during a crash."""
 
 
-def hold_name(instance: str, queue: str) -> str:
-    """The hold queue of a node for what it has from `queue`. `instance` has no dot."""
-    return _named(f"{HOLD_PREFIX}{instance}.", queue)
+def hold_queue_name(instance: str, queue: str) -> str:
+    """Return the name of a node's hold queue for `queue`. `instance` must not contain a dot."""
+    return _prefixed_name(f"{HOLD_PREFIX}{instance}.", queue)
 
 
-def front_name(queue: str) -> str:
-    """Where what was interrupted is offered to all nodes before it goes to the end of `queue`."""
-    return _named(FRONT_PREFIX, queue)
+def front_queue_name(queue: str) -> str:
+    """Return the name of the queue that offers interrupted tasks to all nodes before they go to the end of `queue`."""
+    return _prefixed_name(FRONT_PREFIX, queue)
 
 
-def _named(prefix: str, queue: str) -> str:
+def _prefixed_name(prefix: str, queue: str) -> str:
     name = prefix + queue
     return name if len(name.encode()) <= _NAME_BYTES_MAX else prefix + sha256(queue.encode()).hexdigest()
 
 
-def holder_of(deaths: Sequence[tuple[str, str, int]]) -> str | None:
-    """Whose hold queue this came back from, by its deaths (queue, reason, count); None if from none."""
+def hold_queue_owner(deaths: Sequence[tuple[str, str, int]]) -> str | None:
+    """Return the owner of the hold queue that a message expired from, or None.
+
+    Args:
+        deaths: The message's ``x-death`` entries as (queue, reason, count).
+    """
     for queue, _, _ in deaths:
-        found = _HOLDER.match(queue)
+        found = _OWNER_PATTERN.match(queue)
         if found is not None:
             return found[1]
     return None
 
 
-def crashes_of(counted: int, was_running: bool, holder: str | None, instance: str) -> int:
-    """How many runs ended with the death of their process.
+def count_crashes(counted: int, was_running: bool, owner: str | None, instance: str) -> int:
+    """Return how many runs of a message ended with the death of their process.
 
-    Who finds in its queue what it held itself has lost a connection, and not its life.
+    A node that receives a message from its own hold queue only lost its connection, so that does not count.
     """
-    return counted + (was_running and holder is not None and holder != instance)
+    return counted + (was_running and owner is not None and owner != instance)
 
 
-def fate_of(*, is_done: bool, left_s: float, was_delayed: bool, crashes: int, is_suspect: bool) -> Fate:
-    """The first that fits.
+def choose_disposition(
+    *, is_done: bool, left_s: float, was_delayed: bool, crashes: int, is_suspect: bool
+) -> Disposition:
+    """Return the first disposition that applies to a delivery.
 
-    :param is_done: it was settled here, and the connection then was lost
-    :param left_s: until it is due
-    :param was_delayed: it comes from a queue of delays
-    :param is_suspect: it was delivered before, and nothing shows that it only waited
+    Args:
+        is_done: It was settled here before the connection was lost.
+        left_s: Seconds until it is due.
+        was_delayed: It came through a delay queue.
+        crashes: Its crash count.
+        is_suspect: It was delivered before and may have been running.
     """
     if is_done:
-        return Fate.DROP
+        return Disposition.DROP
     if left_s > 0:
-        return Fate.DELAY if left_s >= (_EARLY_AGAIN_S if was_delayed else EARLY_S) else Fate.KEEP
+        return Disposition.DELAY if left_s >= (_EARLY_AGAIN_S if was_delayed else EARLY_S) else Disposition.KEEP
     if crashes:
-        return Fate.ALONE
-    return Fate.SECURE if is_suspect else Fate.GIVE
+        return Disposition.ISOLATE
+    return Disposition.SECURE if is_suspect else Disposition.DELIVER

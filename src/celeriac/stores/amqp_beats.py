@@ -1,7 +1,7 @@
-"""Signs of life on connections that nobody else looks after: those of programs that only send, above all.
+"""A background thread that sends heartbeats on otherwise idle connections, mainly those of producers.
 
-A server ends a connection that says nothing for two intervals. A worker has a thread that beats; a program that sends a
-task now and then has not, and its connection would be lost between any two sends.
+The server closes a connection that is silent for two heartbeat intervals. A worker has its own thread for heartbeats. A
+program that only sends a task now and then does not, and would lose its connection between sends.
 """
 
 from __future__ import annotations
@@ -13,75 +13,77 @@ import weakref
 from contextlib import suppress
 from typing import Protocol
 
-_OTHERS_S = 1.5
-"""Who beats by himself does it each second or so; then nothing is left to do here."""
-_LOOKS_PER_BEAT = 4.0
-_LOOK_MAX_S = 2.5
+_EXTERNAL_BEAT_S = 1.5
+"""A connection whose `beat` was called this recently is skipped: its owner calls it about once a second."""
+_CHECKS_PER_BEAT = 4.0
+_CHECK_INTERVAL_MAX_S = 2.5
 
 
-class Beaten(Protocol):
-    """A connection."""
+class HeartbeatTarget(Protocol):
+    """A connection that needs heartbeats."""
 
-    beat_s: float
-    """The interval that was agreed on; 0 if there is none to look after."""
-    beaten_at: float
-    """When `beat` was called last (monotonic)."""
+    agreed_heartbeat_s: float
+    """The negotiated heartbeat interval; 0 if heartbeats are off or the connection is closed."""
+    last_beat_at: float
+    """The monotonic time of the last call to `beat`."""
 
     def beat(self) -> bool:
-        """As `AmqpLink.beat`."""
+        """See `SharedAmqpConnection.beat`."""
         ...
 
 
-class Beater:
-    """One thread per process, as long as there is a connection to look after."""
+class HeartbeatSender:
+    """The process's heartbeat thread, which runs as long as any connection is registered."""
 
     def __init__(self) -> None:
-        self._fresh()
+        self._reset_state()
 
-    def _fresh(self) -> None:
+    def _reset_state(self) -> None:
         self._lock = threading.Lock()
-        self._links: weakref.WeakSet[Beaten] = weakref.WeakSet()
+        self._connections: weakref.WeakSet[HeartbeatTarget] = weakref.WeakSet()
         self._is_running = False
 
-    def look_after(self, link: Beaten) -> None:
-        """Beat for it from now on, until its connection ends, whenever nobody else does."""
+    def register(self, connection: HeartbeatTarget) -> None:
+        """Send heartbeats for `connection` until it closes, whenever no other thread does."""
         with self._lock:
-            self._links.add(link)
+            self._connections.add(connection)
             if self._is_running:
                 return
-            # While the interpreter ends there are no new threads, and no long silences.
+            # No thread can start during interpreter shutdown, and none is needed then.
             with suppress(RuntimeError):
                 threading.Thread(target=self._run, name="celeriac-beats", daemon=True).start()
                 self._is_running = True
 
     def forget_parent(self) -> None:
-        """In a forked child: no thread, no connections."""
-        self._fresh()
+        """Drop the parent's thread and connections in a forked child."""
+        self._reset_state()
 
     def _run(self) -> None:
-        while wait_s := self._round():
+        while wait_s := self._send_due_beats():
             time.sleep(wait_s)
 
-    def _round(self) -> float:
-        """Beat where it is time to; how long to wait, 0 if there is nothing to look after. Keeps no connection alive that
-        was given up."""
+    def _send_due_beats(self) -> float:
+        """Send due heartbeats and return the seconds until the next round, or 0 if no connection is left.
+
+        Holds no strong reference between rounds, so abandoned connections can be collected.
+        """
         with self._lock:
-            links = [link for link in self._links if link.beat_s]
-            self._links = weakref.WeakSet(links)
-            if not links:
+            connections = [connection for connection in self._connections if connection.agreed_heartbeat_s]
+            self._connections = weakref.WeakSet(connections)
+            if not connections:
                 self._is_running = False
                 return 0.0
         now = time.monotonic()
-        shortest_s = _LOOK_MAX_S * _LOOKS_PER_BEAT
-        for link in links:
-            shortest_s = min(shortest_s, link.beat_s or shortest_s)
-            if now - link.beaten_at > _OTHERS_S or link.beat_s <= _OTHERS_S:
-                link.beat()
-        return shortest_s / _LOOKS_PER_BEAT
+        shortest_s = _CHECK_INTERVAL_MAX_S * _CHECKS_PER_BEAT
+        for connection in connections:
+            shortest_s = min(shortest_s, connection.agreed_heartbeat_s or shortest_s)
+            if now - connection.last_beat_at > _EXTERNAL_BEAT_S or connection.agreed_heartbeat_s <= _EXTERNAL_BEAT_S:
+                connection.beat()
+        return shortest_s / _CHECKS_PER_BEAT
 
 
-beater = Beater()
-"""That of this process."""
+heartbeat_sender = HeartbeatSender()
+"""The process-wide instance."""
 
 if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=beater.forget_parent)
+    os.register_at_fork(after_in_child=heartbeat_sender.forget_parent)

@@ -1,4 +1,4 @@
-"""One descriptor to wait at for a connection whose socket changes, and for what other threads have read from it."""
+"""A stable file descriptor for waiting on a connection whose socket changes or is read by other threads."""
 
 from __future__ import annotations
 
@@ -6,60 +6,62 @@ import os
 import select
 from contextlib import suppress
 
-from celeriac.stores.amqp_errors import lost
+from celeriac.stores.amqp_errors import connection_error
 
 
-class Bell:
-    """Readable while the watched socket is, or after `ring` until `clear`. Any thread."""
+class ConnectionWakeup:
+    """A descriptor that is readable while the watched socket is, or from `notify` until `clear`. Thread-safe."""
 
     def __init__(self) -> None:
-        """Raises StoreUnavailable where the system has no such thing (or something has replaced it)."""
+        """Create the descriptor. Raises StoreUnavailable if epoll is missing or was patched out."""
         if not hasattr(select, "epoll"):
-            raise lost("this system has no descriptor to wait at", maybe_done=False)
-        self._rung, self._rope = os.pipe()
-        os.set_blocking(self._rung, False)
-        os.set_blocking(self._rope, False)
+            raise connection_error(
+                "cannot wait for the RabbitMQ connection: select.epoll is not available", maybe_done=False
+            )
+        self._read_fd, self._write_fd = os.pipe()
+        os.set_blocking(self._read_fd, False)
+        os.set_blocking(self._write_fd, False)
         self._epoll = select.epoll()
-        self._epoll.register(self._rung, select.EPOLLIN)
-        self._is_rung = False
+        self._epoll.register(self._read_fd, select.EPOLLIN)
+        self._is_set = False
 
     def __del__(self) -> None:
         self.close()
 
     def fileno(self) -> int:
-        """The descriptor."""
+        """Return the descriptor to wait on."""
         return self._epoll.fileno()
 
     def watch(self, fd: int) -> None:
-        """This socket, too."""
+        """Start watching a socket."""
         with suppress(OSError, ValueError):
             self._epoll.register(fd, select.EPOLLIN)
 
     def unwatch(self, fd: int) -> None:
-        """This socket no more. Before it is closed, since its number may become another's."""
+        """Stop watching a socket. Call this before closing it, because its number may be reused."""
         with suppress(OSError, ValueError):
             self._epoll.unregister(fd)
 
-    def ring(self) -> None:
+    def notify(self) -> None:
         """Make the descriptor readable."""
-        if not self._is_rung:
-            self._is_rung = True
-            # Full is rung, closed needs none.
+        if not self._is_set:
+            self._is_set = True
+            # A full pipe is already readable, and a closed one has no reader.
             with suppress(OSError):
-                os.write(self._rope, b"!")
+                os.write(self._write_fd, b"!")
 
     def clear(self) -> None:
-        """What rang was heard. Look after it, not before."""
-        if self._is_rung:
+        """Reset the notification. Check for new events after this call, not before."""
+        if self._is_set:
             with suppress(OSError):
-                os.read(self._rung, 64)
-            # In this order: who rings in between finds it rung, and what he has brought is there to be seen.
-            self._is_rung = False
+                os.read(self._read_fd, 64)
+            # Reset the flag last: a concurrent notify is then skipped, but the caller still sees its events.
+            self._is_set = False
 
     def close(self) -> None:
-        """Idempotent. The parent of a fork keeps its own."""
+        """Close the descriptors. Idempotent. In a forked child this leaves the parent's open."""
         epoll = getattr(self, "_epoll", None)
         if epoll is not None and not epoll.closed:
             epoll.close()
-            os.close(self._rung)
-            os.close(self._rope)
+            os.close(self._read_fd)
+            os.close(self._write_fd)

@@ -1,7 +1,8 @@
-"""A book of what became of some tasks on RabbitMQ: a queue of its own to which all their records are sent.
+"""The audit log for chaos tests on RabbitMQ: a dedicated queue that receives the result records of a set of tasks.
 
-The server tells nobody who holds a message, so there are no claims in it. Records do not come in one step with the
-acknowledgement of their task: who dies in between leaves a task that is done and is run again, and the book shows two.
+The server does not report which consumer holds a message, so the log has no claims. A record is not written atomically
+with its task's acknowledgement: after a crash between the two, the finished task runs again and the log shows two
+records.
 """
 
 from __future__ import annotations
@@ -15,28 +16,30 @@ from typing import Any
 from celeriac.model.message import Record
 from celeriac.model.states import READY_STATES
 from celeriac.stores.amqp_address import AmqpAddress
-from celeriac.stores.amqp_arrivals import front_name
-from celeriac.stores.amqp_channel import AmqpChannel, Ended, Heard
-from celeriac.stores.amqp_link import AmqpLink
+from celeriac.stores.amqp_arrivals import front_queue_name
+from celeriac.stores.amqp_channel import AmqpChannel, ChannelEnded, ChannelEvent
+from celeriac.stores.amqp_link import SharedAmqpConnection
 from celeriac.stores.book import ClaimEntry, RecordEntry
-from celeriac.stores.faults import StoreFault, StoreRejected
-from celeriac.stores.rpc_replies import reply_in
+from celeriac.stores.faults import STORE_ERRORS, StoreRejected
+from celeriac.stores.rpc_replies import decode_reply
 from celeriac.wire.amqp import methods, replies
 from celeriac.wire.amqp.frames import Deliver, Method
 
 _MARK = re.compile(r"[a-z0-9-]{4,64}")
-_LOOK_S = 0.2
+_POLL_S = 0.2
 _JOIN_S = 10.0
 _EXPIRES_MS = 3_600_000
-"""Should nobody erase it, the server does."""
+"""The server deletes the log's queue after this long without use, in case `erase` is never called."""
 
 
-class AmqpBook:
-    """The book of some tasks of a virtual host; only those whose messages have its `reply_to` are in it.
+class AmqpAuditLog:
+    """An audit log of the tasks in a virtual host whose messages carry its `reply_to`.
 
-    :param url: the address of the broker
-    :param mark: how the ids of the tasks begin: 4 to 64 of ``a-z 0-9 -``
-    :param tasks: how many there will be
+    Args:
+        url: The broker URL.
+        mark: The prefix of the task ids: 4 to 64 characters of ``a-z 0-9 -``.
+        tasks: The expected number of tasks.
+        options: Transport options.
     """
 
     def __init__(self, url: str, mark: str, tasks: int, options: Mapping[str, Any] | None = None) -> None:
@@ -46,17 +49,17 @@ class AmqpBook:
         self._queue = mark.rstrip("-")
         self._mark = mark
         self._left = tasks
-        self._link = AmqpLink(AmqpAddress.parse(url, dict(options or {})), "celeriac-book", 0.0)
+        self._connection = SharedAmqpConnection(AmqpAddress.parse(url, dict(options or {})), "celeriac-book", 0.0)
         self._channel: AmqpChannel | None = None
         self._thread: threading.Thread | None = None
         self._stopping = threading.Event()
         self._records: list[RecordEntry] = []
         self._done: set[str] = set()
-        self._trouble = ""
+        self._damage = ""
 
     def open(self) -> None:
-        """From now on the book is kept. Raises StoreFault."""
-        self._channel = channel = self._link.open_channel(self._hear)
+        """Start recording. Raises StoreFault."""
+        self._channel = channel = self._connection.open_channel(self._on_event)
         declared = methods.queue_declare(channel.number, self.reply_to, arguments={"x-expires": _EXPIRES_MS})
         consumed = methods.basic_consume(channel.number, self.reply_to, "book", no_ack=True)
         channel.calls([(declared, replies.QUEUE_DECLARE_OK), (consumed, replies.BASIC_CONSUME_OK)])
@@ -65,30 +68,29 @@ class AmqpBook:
 
     def _read(self) -> None:
         while not self._stopping.is_set():
-            self._link.pump(_LOOK_S)
+            self._connection.poll_events(_POLL_S)
 
-    def _hear(self, event: Heard) -> None:
-        if isinstance(event, Ended):
+    def _on_event(self, event: ChannelEvent) -> None:
+        if isinstance(event, ChannelEnded):
             if not self._stopping.is_set():
-                self._trouble = f"what was done cannot be read any more: {event.fault}"
+                self._damage = f"the audit log's queue can no longer be read: {event.error}"
                 self._stopping.set()
         elif isinstance(event, Deliver):
-            record = reply_in(event.header, event.body)
+            record = decode_reply(event.header, event.body)
             if isinstance(record, Record) and record.id.startswith(self._mark):
-                self._note(record)
+                self._add_record(record)
 
-    def _note(self, record: Record) -> None:
+    def _add_record(self, record: Record) -> None:
         self._records.append(RecordEntry(record.id, record.state, record.payload, time.time()))
         if record.state in READY_STATES and record.id not in self._done:
             self._done.add(record.id)
             self._left -= 1
 
     def erase(self, queue: str) -> None:
-        """Remove the tasks of this book, whatever has become of them, and their queues. What dead nodes kept for
-        themselves goes by itself, half an hour later."""
-        for name in (queue, f"{queue}.dead", front_name(queue), self.reply_to):
-            # On a channel each, for what is missing closes it.
-            channel = self._link.open_channel(lambda _event: None)
+        """Delete this log's tasks, in any state, and their queues. Hold queues of dead nodes expire after 30 minutes."""
+        for name in (queue, f"{queue}.dead", front_queue_name(queue), self.reply_to):
+            # Use one channel per queue, because a missing queue closes the channel.
+            channel = self._connection.open_channel(lambda _event: None)
             try:
                 channel.call(methods.queue_delete(channel.number, name), replies.QUEUE_DELETE_OK)
             except StoreRejected:
@@ -96,43 +98,43 @@ class AmqpBook:
             channel.close()
 
     def close(self) -> None:
-        """Keep it no more. Idempotent."""
+        """Stop recording. Idempotent."""
         self._stopping.set()
         if self._thread is not None:
             self._thread.join(_JOIN_S)
             self._thread = None
-        self._link.close()
+        self._connection.close()
 
     def completed(self) -> int:
-        """How many records there are."""
+        """Return the number of records."""
         return len(self._records)
 
     def waiting(self) -> int:
-        """How many of the tasks have no final record, or lie in their queue; the larger number of the two."""
-        return max(self._left, self._ready())
+        """Return the number of tasks without a final record or the queue's length, whichever is larger."""
+        return max(self._left, self._count_ready())
 
-    def _ready(self) -> int:
+    def _count_ready(self) -> int:
         try:
-            channel = self._link.open_channel(lambda _event: None)
+            channel = self._connection.open_channel(lambda _event: None)
             asked = channel.call(methods.queue_inspect(channel.number, self._queue), replies.QUEUE_DECLARE_OK)
         except StoreRejected:
             # There is no queue before the first task.
             return 0
-        except StoreFault as exc:
-            self._trouble = self._trouble or f"the queue cannot be asked about: {exc}"
+        except STORE_ERRORS as exc:
+            self._damage = self._damage or f"the task queue cannot be inspected: {exc}"
             return 0
         channel.close()
-        told = replies.read_method(asked) if isinstance(asked, Method) else None
-        return told.messages if isinstance(told, replies.DeclareOk) else 0
+        parsed = replies.read_method(asked) if isinstance(asked, Method) else None
+        return parsed.messages if isinstance(parsed, replies.DeclareOk) else 0
 
     def claims(self) -> Sequence[ClaimEntry]:
-        """None: the server does not tell."""
+        """Return no claims, because the server does not report them."""
         return ()
 
     def records(self) -> Sequence[RecordEntry]:
-        """All records, in the order of their arrival."""
+        """Return all records in order of arrival."""
         return list(self._records)
 
     def damage(self) -> str:
-        """Why the book is not whole; empty if it is."""
-        return self._trouble
+        """Return the reason why the log is incomplete, or an empty string."""
+        return self._damage

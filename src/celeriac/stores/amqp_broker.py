@@ -1,7 +1,8 @@
-"""Queues on RabbitMQ: what the broker is made of, put together.
+"""The RabbitMQ broker, assembled from its components.
 
-There are two ways to take. Who asks now and then looks into the queues (`amqp_look`). A node says once that it listens, and
-from then on the server pushes to it (`amqp_intake`), and a thread of its own minds what it holds (`amqp_minder`).
+Messages are consumed in one of two ways. Occasional callers poll the queues (`celeriac.stores.amqp_look`). A worker
+node calls `listen` once; from then on the server pushes to it (`celeriac.stores.amqp_intake`) and a background thread
+maintains its unacknowledged deliveries (`celeriac.stores.amqp_minder`).
 """
 
 from __future__ import annotations
@@ -18,95 +19,97 @@ from celeriac.model.errors import BrokerUnavailable
 from celeriac.model.message import Delivery, Message, Receipt, Settled, Settlement, Waiting
 from celeriac.model.shield import shielded
 from celeriac.stores.amqp_address import AmqpAddress
-from celeriac.stores.amqp_admin import Admin
-from celeriac.stores.amqp_copies import Copies
-from celeriac.stores.amqp_dead import DeadQueues
-from celeriac.stores.amqp_doubles import Doubles
-from celeriac.stores.amqp_dues import Dues
-from celeriac.stores.amqp_fronts import Fronts
-from celeriac.stores.amqp_held import Held, Table
-from celeriac.stores.amqp_holds import Holds
-from celeriac.stores.amqp_intake import Intake
-from celeriac.stores.amqp_link import AmqpLink
-from celeriac.stores.amqp_look import Looker
-from celeriac.stores.amqp_node import NodeSide
+from celeriac.stores.amqp_admin import AmqpAdmin
+from celeriac.stores.amqp_copies import Republisher
+from celeriac.stores.amqp_dead import DeadLetterQueues
+from celeriac.stores.amqp_doubles import Deduplicator
+from celeriac.stores.amqp_dues import DueTimes
+from celeriac.stores.amqp_fronts import FrontQueues
+from celeriac.stores.amqp_held import UnackedDelivery, UnackedTable
+from celeriac.stores.amqp_holds import HoldQueues
+from celeriac.stores.amqp_intake import PushConsumer
+from celeriac.stores.amqp_link import SharedAmqpConnection
+from celeriac.stores.amqp_look import PullConsumer
+from celeriac.stores.amqp_node import NodeConsumer
 from celeriac.stores.amqp_publisher import AmqpPublisher
-from celeriac.stores.amqp_relay import Relay
-from celeriac.stores.amqp_settle import Settler
-from celeriac.stores.amqp_sort import Sorter
+from celeriac.stores.amqp_relay import HoldRelay
+from celeriac.stores.amqp_settle import AmqpSettler
+from celeriac.stores.amqp_sort import DeliveryTriage
 from celeriac.stores.amqp_state import AmqpState, StateStore
 from celeriac.stores.amqp_topology import Topology
-from celeriac.stores.faults import StoreFault
+from celeriac.stores.faults import STORE_ERRORS
 
 _RELAY_S = 20.0
-"""Far below every server's consumer_timeout."""
+"""How long a delivery is held before it is relayed. Far below any server's consumer_timeout."""
 _RUNNING_S = 5.0
-"""What runs for so long is told to the server; shorter ones would cost it more than they are worth."""
+"""How long a task runs before it is marked as running on the server. For shorter tasks the copy costs too much."""
 _HOLD_TTL_S = 4.0
 _COPY_S = 0.5
-"""So long a settlement waits for a copy of what it settles, which may come when a publish is held up."""
-_SEEN_S = 2.0
-"""So long a server may take to see the last acknowledgements. A worker that takes much longer to end is killed."""
-_LOOK_S = 1.0
+"""How long a settlement waits for an in-flight copy of its message, which is late if a publish stalls."""
+_ACK_SYNC_S = 2.0
+"""How long `close` waits for the server to process the last acknowledgements. A much slower shutdown gets the worker
+killed.
+"""
+_POLL_S = 1.0
 _DAY_S = 86400.0
 
 
 class AmqpQueues:
-    """One opened broker. Any thread."""
+    """The connections, consumers and unacknowledged deliveries of one broker object. Thread-safe."""
 
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
         self.address = address = AmqpAddress.parse(url, options)
-        self.options = options = AmqpAddress.told(url, options)
+        self.options = options = AmqpAddress.merged_options(url, options)
         self.kind = str(options.get("queue_type") or "classic")
-        """Of queues that nobody declared."""
+        """The queue type for queues that the app does not declare."""
         self.max_priority = int(options.get("queue_max_priority") or 0)
         entities = options.get("entities") or Entities(missing_kind=self.kind, max_priority=self.max_priority or None)
         self.store_id = address.store_id
         self.dead_keep_s = float(options.get("dead_expires_s") or 30 * _DAY_S)
-        self.work = AmqpLink(address, "celeriac")
-        self.send = AmqpLink(address, "celeriac")
-        # A program that only sends has one connection: that by which it was seen that there is a server.
+        self.work = SharedAmqpConnection(address, "celeriac")
+        self.send = SharedAmqpConnection(address, "celeriac")
+        # A producer needs only one connection, so it takes over the one that open() made.
         self.send.spare = self.work
         self.publisher = AmqpPublisher(self.send)
         self.topology = Topology(self.work, entities)
         self.sending = Topology(self.send, entities)
         kv = options.get("state")
-        self._store = None if kv is None else StateStore(kv, self._place)
+        self._store = None if kv is None else StateStore(kv, self._cluster_id)
         self.state = AmqpState(self._store)
-        self._dead = DeadQueues(self.send, self.sending)
-        self._dues = Dues()
-        self.admin = Admin(self)
+        self._dead = DeadLetterQueues(self.send, self.sending)
+        self._due_times = DueTimes()
+        self.admin = AmqpAdmin(self)
         self._known: dict[str, None] = {}
         self._is_open = False
-        self._looked_at = 0.0
-        self._begin()
+        self._polled_at = 0.0
+        self._reset_consumers()
 
-    def _begin(self) -> None:
-        """As if nothing had ever been taken."""
-        self._doubles = doubles = Doubles(self._store)
-        self._table = table = Table()
-        self._sorter = sorter = Sorter(table, secrets.token_hex(6))
-        sorter.must_claim = self._store is not None
-        self._copies = copies = Copies(self.publisher, self.sending, doubles, self._dead, self.dead_keep_s)
-        self._settler = Settler(table, sorter, copies)
-        self._intake = Intake(self.work, table, sorter, self.topology)
-        self._looker = Looker(self.work, table, sorter, self.topology)
+    def _reset_consumers(self) -> None:
+        """Build the consuming components with empty state."""
+        self._deduplicator = deduplicator = Deduplicator(self._store)
+        self._table = table = UnackedTable()
+        self._triage = triage = DeliveryTriage(table, secrets.token_hex(6))
+        triage.must_claim = self._store is not None
+        self._copies = copies = Republisher(self.publisher, self.sending, deduplicator, self._dead, self.dead_keep_s)
+        self._settler = AmqpSettler(table, triage, copies)
+        self._push = PushConsumer(self.work, table, triage, self.topology)
+        self._pull = PullConsumer(self.work, table, triage, self.topology)
         ttl_s = float(self.options.get("amqp_hold_ttl_s") or _HOLD_TTL_S)
-        fronts = Fronts(sorter, self._intake)
-        holds = Holds(self.work, sorter, fronts, ttl_s)
-        self._relay = Relay(self.work, table, sorter, copies, self._settler, doubles, holds)
-        self._node = node = NodeSide(self.send, sorter, self._intake, fronts, self._relay, self._settler, self.state)
+        fronts = FrontQueues(triage, self._push)
+        holds = HoldQueues(self.work, triage, fronts, ttl_s)
+        self._relay = HoldRelay(self.work, table, triage, copies, self._settler, deduplicator, holds)
+        self._node = node = NodeConsumer(self.send, triage, self._push, fronts, self._relay, self._settler, self.state)
         node.relay_s = float(self.options.get("amqp_relay_s") or _RELAY_S)
         node.running_s = float(self.options.get("amqp_relay_running_s", _RUNNING_S))
-        self._looker.carry_out = self._carry_out
-        self._settler.await_copies, self._settler.call_minder = self._await_copies, node.call_minder
+        self._pull.run_pending_work = self._run_pending_work
+        self._settler.await_copies, self._settler.wake_maintenance = self._await_copies, node.wake_maintenance
         self._pid = os.getpid()
 
-    def _place(self) -> str:
+    def _cluster_id(self) -> str:
         self.work.open()
         return f"{self.work.server.get('cluster_name', '')}/{self.address.vhost}"
 
-    # ---------------------------------------------------------------- life
+    # ---------------------------------------------------------------- lifecycle
 
     def open(self) -> None:
         """Connect. Raises StoreUnavailable, StoreMisconfigured. Idempotent."""
@@ -114,39 +117,42 @@ class AmqpQueues:
             return
         self.work.open()
         if self._pid != os.getpid():
-            self._begin()
+            self._reset_consumers()
         self._is_open = True
 
     def close(self) -> None:
-        """Give back what nobody has looked at, and close everything; the server gives the rest to others. What was settled is
-        known to it by then, if it answers in time. Idempotent."""
+        """Requeue undelivered messages and close the connections; the server requeues the rest. Idempotent.
+
+        Waits a bounded time for the server to process outstanding acknowledgements.
+        """
         if not self._is_open:
             return
         self._is_open = False
         self._node.stop()
         if self.work.is_open:
-            # First what must not run again, and then what is better not marked as delivered.
-            with suppress(*StoreFault):
-                self._relay.await_moved(_SEEN_S)
-            with suppress(*StoreFault):
-                self._intake.finish()
-                self.settled(_SEEN_S)
-            with suppress(*StoreFault):
-                self._settler.hand_back(self._intake.take_surplus())
-                self._settler.hand_back(self._relay.unwanted())
-                self._intake.finish()
-                self.settled(_SEEN_S)
-            with suppress(*StoreFault):
+            # First acknowledge messages that must not run again, then release those that should not be marked as
+            # redelivered.
+            with suppress(*STORE_ERRORS):
+                self._relay.await_moved(_ACK_SYNC_S)
+            with suppress(*STORE_ERRORS):
+                self._push.flush_acks()
+                self.sync_acks(_ACK_SYNC_S)
+            with suppress(*STORE_ERRORS):
+                self._settler.release_unwanted(self._push.take_surplus())
+                self._settler.release_unwanted(self._relay.unwanted())
+                self._push.flush_acks()
+                self.sync_acks(_ACK_SYNC_S)
+            with suppress(*STORE_ERRORS):
                 self._relay.leave()
         self.work.close()
         self.send.close()
         self.state.close()
         with self._table.lock:
-            self._intake.absorb()
-            self._relay.holds.absorb()
-            for lane in self._looker.lanes:
-                self._sorter.absorb(lane)
-        self._begin()
+            self._push.process_incoming()
+            self._relay.holds.process_incoming()
+            for inbound in self._pull.inbound_channels:
+                self._triage.process_incoming(inbound)
+        self._reset_consumers()
 
     def _check_open(self) -> None:
         if not self._is_open:
@@ -156,7 +162,7 @@ class AmqpQueues:
 
     @shielded
     def publish(self, messages: Sequence[Message]) -> None:
-        """Return when the server has all of them. Raises StoreUnavailable, BrokerRejected."""
+        """Publish messages and wait for their confirms. Raises StoreUnavailable, BrokerRejected."""
         self._check_open()
         if not messages:
             return
@@ -165,12 +171,12 @@ class AmqpQueues:
             if message.queue not in self._known:
                 self._known[message.queue] = None
             if message.eta_at is not None and not message.exchange:
-                self._dues.add(message.queue, message.eta_at)
+                self._due_times.add(message.queue, message.eta_at)
                 if self._node.is_listening and message.queue in self._node.queues:
-                    self.work.ring()
+                    self.work.notify()
 
     def take(self, queues: Sequence[str], limit: int, wait_s: float) -> Sequence[Delivery]:
-        """Up to `limit` deliveries; as soon as there is one, or empty after about `wait_s`."""
+        """Return up to `limit` deliveries as soon as there is one, or none after about `wait_s` seconds."""
         self._check_open()
         if not queues or limit <= 0:
             return ()
@@ -179,19 +185,19 @@ class AmqpQueues:
         if node.queues and set(queues) <= set(node.queues):
             held = node.take(queues, limit, deadline, lambda: not self._is_open)
         else:
-            held = self._take_looking(queues, limit, deadline)
+            held = self._take_by_polling(queues, limit, deadline)
         return self._deliveries(held) if held else ()
 
-    def _deliveries(self, held: Sequence[Held]) -> list[Delivery]:
+    def _deliveries(self, held: Sequence[UnackedDelivery]) -> list[Delivery]:
         cancelled: frozenset[str] = frozenset()
-        if self.state.keeps:
+        if self.state.has_store:
             try:
                 cancelled = self.state.cancelled([one.message.id for one in held])
             except BaseException:
                 with self._table.lock:
                     for one in reversed(held):
-                        one.is_given = False
-                        one.sub.feed.ready.appendleft(one)
+                        one.is_handed_out = False
+                        one.consumer.feed.ready.appendleft(one)
                 raise
         return [
             Delivery(
@@ -205,144 +211,144 @@ class AmqpQueues:
             for one in held
         ]
 
-    def _take_looking(self, queues: Sequence[str], limit: int, deadline: float) -> list[Held]:
+    def _take_by_polling(self, queues: Sequence[str], limit: int, deadline: float) -> list[UnackedDelivery]:
         for queue in queues:
             self._known.setdefault(queue)
         while True:
             asked = queues
-            if self.state.keeps:
+            if self.state.has_store:
                 paused = self.state.paused(queues)
                 asked = [queue for queue in queues if queue not in paused]
-            held = self._looker.look(asked, limit) if asked else []
-            self._carry_out()
+            held = self._pull.poll(asked, limit) if asked else []
+            self._run_pending_work()
             left_s = deadline - time.monotonic()
             if held or left_s <= 0 or not self._is_open:
                 return held
             if not asked:
                 time.sleep(min(left_s, 0.05))
                 continue
-            until = deadline if not self.state.keeps else min(deadline, time.monotonic() + _LOOK_S)
-            held = self._looker.wait(asked, limit, until, lambda: not self._is_open)
-            self._carry_out()
+            until = deadline if not self.state.has_store else min(deadline, time.monotonic() + _POLL_S)
+            held = self._pull.wait(asked, limit, until, lambda: not self._is_open)
+            self._run_pending_work()
             if held:
                 if not self._node.queues:
-                    self._settler.hand_back(self._looker.surplus(asked))
+                    self._settler.release_unwanted(self._pull.surplus(asked))
                 return held
 
-    def _carry_out(self) -> None:
-        """Where no minder does it: what waits for the server."""
-        if self._sorter.to_do and not self._node.has_minder:
+    def _run_pending_work(self) -> None:
+        """Run the pending server operations on this thread if there is no maintenance thread."""
+        if self._triage.pending_work and not self._node.has_maintenance_thread:
             self._relay.work()
-        self._intake.finish()
+        self._push.flush_acks()
 
-    def _await_copies(self, held: Sequence[Held]) -> None:
-        attended, self.work.attended = self.work.attended, False
+    def _await_copies(self, held: Sequence[UnackedDelivery]) -> None:
+        has_reader, self.work.has_reader = self.work.has_reader, False
         try:
-            with suppress(*StoreFault):
+            with suppress(*STORE_ERRORS):
                 self._relay.await_copies(held, _COPY_S)
-                self._intake.finish()
+                self._push.flush_acks()
         finally:
-            self.work.attended = attended
+            self.work.has_reader = has_reader
 
     def settle(self, settlements: Sequence[Settlement]) -> Settled:
-        """Carry out verdicts."""
+        """Apply the verdicts of `settlements`."""
         self._check_open()
         if not settlements:
             return Settled()
-        self._absorb_ends()
+        self._process_closed_channels()
         return self._settler.settle(settlements)
 
-    def _absorb_ends(self) -> None:
-        """See what has ended with its channel before anybody asks what is held."""
+    def _process_closed_channels(self) -> None:
+        """Drop the deliveries of closed channels, so that their receipts are reported as stale."""
         with self._table.lock:
-            for lane in self._looker.lanes:
-                if lane.incoming and not lane.channel.is_open:
-                    self._sorter.absorb(lane)
-            if not all(lane.channel.is_open for lane in self._intake.lanes):
-                self._intake.absorb()
-            if self._relay.holds.lane is not None and not self._relay.holds.lane.channel.is_open:
-                self._relay.holds.absorb()
+            for inbound in self._pull.inbound_channels:
+                if inbound.incoming and not inbound.channel.is_open:
+                    self._triage.process_incoming(inbound)
+            if not all(inbound.channel.is_open for inbound in self._push.inbound_channels):
+                self._push.process_incoming()
+            if self._relay.holds.inbound is not None and not self._relay.holds.inbound.channel.is_open:
+                self._relay.holds.process_incoming()
 
     def extend(self, receipts: Sequence[Receipt]) -> Sequence[Receipt]:
-        """Those that are no longer held; the connection holds the others."""
+        """Return the receipts that are no longer held. The open connection keeps the others alive."""
         self._check_open()
-        self._absorb_ends()
+        self._process_closed_channels()
         with self._table.lock:
             return [receipt for receipt in receipts if self._table.find(receipt) is None]
 
     stale = extend
 
     def held(self, queue: str | None = None) -> Sequence[Waiting]:
-        """What this object has given out and is not settled, as tools show it."""
+        """Return the unsettled deliveries that this object has handed out, in the form that `peek` reports."""
         with self._table.lock:
             return [
                 Waiting(one.message, "claimed", None, one.attempt, one.crashes)
                 for one in self._table.held.values()
-                if one.is_given and queue in (None, one.message.queue)
+                if one.is_handed_out and queue in (None, one.message.queue)
             ]
 
     def known_queues(self) -> Iterable[str]:
-        """Queues that this object has published to or taken from, and those that are declared."""
+        """Return the queues that this object has published to, taken from or listens to."""
         return [*self._known, *(name for name in self._node.queues if name not in self._known)]
 
-    def settled(self, timeout_s: float | None = None) -> None:
-        """Return when the server has seen every acknowledgement. Raises StoreFault."""
-        lanes = [
-            *self._intake.lanes,
-            *self._looker.lanes,
-            *([self._relay.holds.lane] if self._relay.holds.lane is not None else []),
+    def sync_acks(self, timeout_s: float | None = None) -> None:
+        """Block until the server has processed every acknowledgement. Raises StoreFault."""
+        inbound_channels = [
+            *self._push.inbound_channels,
+            *self._pull.inbound_channels,
+            *([self._relay.holds.inbound] if self._relay.holds.inbound is not None else []),
         ]
-        for lane in lanes:
-            if not lane.is_over and lane.channel.is_open:
-                lane.sync(timeout_s)
+        for inbound in inbound_channels:
+            if not inbound.is_closed and inbound.channel.is_open:
+                inbound.sync(timeout_s)
 
     # ---------------------------------------------------------------- Pollable, Running
 
     def listen(self, queues: Sequence[str]) -> int | None:
-        """From now on the server pushes; the descriptor of the connection. No queues: stop for a moment."""
+        """Start push delivery and return the descriptor to wait on. An empty `queues` suspends listening."""
         self._check_open()
         return self._node.listen(queues)
 
     def heard(self) -> bool:
-        """Read what came; `take` gives it."""
+        """Read pending input and return whether `take` should be called."""
         return self._node.heard()
 
     def note_running(self, keys: Sequence[int]) -> None:
-        """These messages are being run."""
+        """Record the keys of the deliveries that are running now."""
         self._check_open()
         self._node.note_running(keys)
 
     def secure(self, receipts: Sequence[Receipt]) -> Sequence[Receipt]:
-        """These suspects are about to run; those that are no longer held."""
-        self._absorb_ends()
+        """Secure suspects that are about to run, and return the receipts that are no longer held."""
+        self._process_closed_channels()
         with self._table.lock:
             suspects = [held for held in map(self._table.find, receipts) if held is not None]
         self._node.secure(suspects)
         return self.stale(receipts)
 
     def changed(self) -> bool:
-        """Whether it is time to look, though nothing rang."""
+        """Return whether `take` should be called even though the descriptor is not readable."""
         if self._node.is_listening:
-            return self._intake.is_waiting or self._intake.is_short(self._node.queues)
+            return self._push.is_waiting or self._push.needs_demand(self._node.queues)
         now = time.monotonic()
-        if now - self._looked_at < _LOOK_S:
+        if now - self._polled_at < _POLL_S:
             return False
-        self._looked_at = now
+        self._polled_at = now
         return True
 
     def next_due_at(self, queues: Sequence[str]) -> float | None:
-        """When the next delayed message that is known here becomes due."""
-        here, there = self._sorter.next_due_at, self._dues.next_of(queues)
+        """Return the Unix time at which the next delayed message known to this object is due."""
+        here, there = self._triage.next_due_at, self._due_times.earliest(queues)
         if here is None or there is None:
             return there if here is None else here
         return min(here, there)
 
     def ring(self, queue: str) -> None:
-        """Have whoever waits here look."""
+        """Wake the threads that wait on this object. Raises BrokerUnavailable if it is closed."""
         self._check_open()
-        self.call_waiters()
+        self.wake_waiters()
 
-    def call_waiters(self) -> None:
-        """Have everybody who waits here look."""
-        self.work.ring()
-        self._node.call_minder()
+    def wake_waiters(self) -> None:
+        """Wake the waiting threads and the maintenance thread."""
+        self.work.notify()
+        self._node.wake_maintenance()

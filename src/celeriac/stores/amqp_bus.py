@@ -1,8 +1,8 @@
-"""Broadcast on RabbitMQ, where Celery's programs say and hear it: remote control, its replies, and events.
+"""Broadcast on RabbitMQ, compatible with Celery: remote control, its replies, and events.
 
-Letters are written and that is all: nobody waits for a confirm, and while the server has an alarm they are refused at once.
-Each subscription is a queue of its own that the server deletes with it, on the connection on which work comes; so who only
-listens needs no other one.
+Messages are published without confirms, and are refused at once while the server has a resource alarm. Each
+subscription has its own auto-delete queue on the consuming connection, so a program that only listens needs no second
+connection.
 """
 
 from __future__ import annotations
@@ -20,156 +20,165 @@ from typing import Any
 from celeriac.model.ids import random_id
 from celeriac.model.ports import Subscription
 from celeriac.model.shield import shielded
-from celeriac.stores.amqp_channel import AmqpChannel, Awaited, Ended, Heard
+from celeriac.stores.amqp_channel import AmqpChannel, ChannelEnded, ChannelEvent, PendingReply
 from celeriac.stores.amqp_errors import (
     ACCESS_REFUSED,
     PRECONDITION_FAILED,
     RESOURCE_LOCKED,
+    AmqpError,
     ChannelRefused,
-    Fault,
-    copy_of,
-    lost,
+    connection_error,
+    copy_error,
 )
-from celeriac.stores.amqp_link import AmqpLink
-from celeriac.stores.amqp_topics import Exchange, Names, Plan, place_of
-from celeriac.stores.faults import StoreFault, StoreMisconfigured, StoreUnavailable
+from celeriac.stores.amqp_link import SharedAmqpConnection
+from celeriac.stores.amqp_topics import BusExchange, BusOptions, SubscriptionPlan, destination_of
+from celeriac.stores.faults import STORE_ERRORS, StoreMisconfigured, StoreUnavailable
 from celeriac.wire.amqp import methods, replies
 from celeriac.wire.amqp.errors import ProtocolError
 from celeriac.wire.amqp.frames import Deliver
 from celeriac.wire.amqp.properties import encode_properties
 from celeriac.wire.amqp.publishing import publish_frames
-from celeriac.wire.amqp_letters import letter_in, letter_out
+from celeriac.wire.amqp_letters import decode_broadcast, encode_broadcast
 
 log = logging.getLogger("celeriac.bus")
 
-_SAY_S = 1.0
-"""A letter may be lost, and what says it must not be held up."""
+_SEND_TIMEOUT_S = 1.0
+"""A short timeout, because losing a broadcast message is better than stalling its sender."""
 _TRUST_S = 0.02
-"""A connection that was used a moment ago is taken for alive: the look would cost a call of the system."""
-_WORDS_MAX = 1000
-"""Given at once, so that a slow reader has his turn, too."""
+"""A connection used this recently is assumed to be alive, which saves a system call."""
+_RECEIVE_BATCH_MAX = 1000
+"""The most messages that one `receive` returns, so that a slow reader regains control."""
 _WAITING_MAX = 100_000
 _WAITING_BYTES_MAX = 128 * 1024 * 1024
-"""So much waits for a reader who is slow; then the oldest are lost."""
-_LOOK_S = 1.0
-"""Who waits keeps the connection alive, so often."""
+"""The buffer limits for a slow reader. Beyond them the oldest messages are dropped."""
+_POLL_S = 1.0
+"""How often a waiting reader services the connection to keep it alive."""
 _TRIES = 3
 _TAG = "bus"
 
 
 class AmqpBus:
-    """The bus of one broker object.
+    """The broadcast bus of one broker object.
 
-    :param work: the connection on which letters are heard
-    :param send: the one on which they are said
+    Args:
+        work: The connection for receiving.
+        send: The connection for publishing.
+        options: Transport options, read by `BusOptions.of`.
     """
 
-    def __init__(self, work: AmqpLink, send: AmqpLink, options: Mapping[str, Any]) -> None:
+    def __init__(self, work: SharedAmqpConnection, send: SharedAmqpConnection, options: Mapping[str, Any]) -> None:
         self._work = work
         self._send = send
-        self._names = Names.of(options)
-        self._open: weakref.WeakSet[_Ear] = weakref.WeakSet()
+        self._names = BusOptions.of(options)
+        self._open: weakref.WeakSet[_BusSubscription] = weakref.WeakSet()
         self._is_open = False
-        self._given: set[str] = set()
-        """Exchanges that are not ours to declare: they exist with other properties, or this user must not."""
-        self._fresh()
+        self._undeclarable: set[str] = set()
+        """Exchanges that cannot be declared, because they exist with other properties or the user lacks permission."""
+        self._reset_state()
 
-    def _fresh(self) -> None:
+    def _reset_state(self) -> None:
         self._pid = os.getpid()
-        # Guards what is below, and the order of letters.
-        self._saying = threading.Lock()
+        # Guards the attributes below and the order of published messages.
+        self._send_lock = threading.Lock()
         self._channel: AmqpChannel | None = None
         self._declared: set[str] = set()
-        """On this channel's connection."""
-        self._said_at = 0.0
-        self._is_said = True
-        """False if letters are written of which it is not known that the server has seen them."""
+        """Exchanges already declared on this channel's connection."""
+        self._sent_at = 0.0
+        self._is_synced = True
+        """False while the server may not have processed every published message."""
 
-    # ---------------------------------------------------------------- saying
+    # ---------------------------------------------------------------- publishing
 
     @shielded
     def publish(self, topic: str, data: bytes) -> int | None:
-        """Say it to all who listen now; nobody knows how many. Raises StoreFault."""
+        """Publish to all current subscribers. Returns None, as their number is unknown. Raises StoreFault."""
         self._check_open()
-        place = place_of(topic, self._names)
-        properties, body = letter_out(data)
+        destination = destination_of(topic, self._names)
+        properties, body = encode_broadcast(data)
         with self._turn():
-            channel = self._ready(place.exchange)
+            channel = self._channel_for(destination.exchange)
             channel.send(
                 publish_frames(
                     channel.number,
-                    place.exchange.name,
-                    place.routing_key,
+                    destination.exchange.name,
+                    destination.routing_key,
                     encode_properties(properties),
                     body,
                     self._send.frame_max,
                     mandatory=False,
                 ),
-                _SAY_S,
+                _SEND_TIMEOUT_S,
             )
-            self._is_said = False
-            self._said_at = time.monotonic()
+            self._is_synced = False
+            self._sent_at = time.monotonic()
         return None
 
-    def _turn(self) -> _Turn:
+    def _turn(self) -> _TimedLock:
         if self._pid != os.getpid():
-            self._fresh()
-        return _Turn(self._saying, self._send.where)
+            self._reset_state()
+        return _TimedLock(self._send_lock, self._send.peer)
 
-    def _ready(self, exchange: Exchange) -> AmqpChannel:
-        """A channel on which that exchange is there. The caller has the turn."""
-        link = self._send
-        if time.monotonic() - self._said_at > _TRUST_S:
-            # It may have been lost, or stopped by an alarm, long ago. Then nothing was said yet.
+    def _channel_for(self, exchange: BusExchange) -> AmqpChannel:
+        """Return a channel on which `exchange` exists. The caller holds the send lock."""
+        connection = self._send
+        if time.monotonic() - self._sent_at > _TRUST_S:
+            # Detect a lost or blocked connection before writing, while it is certain that nothing was sent.
             with suppress(StoreUnavailable):
-                link.pump()
-        if link.is_blocked:
-            raise lost(f"{link.where} takes no messages, since it has an alarm ({link.blocked_by})", maybe_done=False)
-        while True:  # twice at most: what could not be declared is given then
+                connection.poll_events()
+        if connection.is_blocked:
+            raise connection_error(
+                f"{connection.peer} blocks publishing because of a resource alarm ({connection.blocked_by})",
+                maybe_done=False,
+            )
+        while True:  # at most twice: a refused exchange is then marked undeclarable
             channel = self._channel
             if channel is None or not channel.is_open:
-                channel = self._channel = link.open_channel(_unheard, _SAY_S)
+                channel = self._channel = connection.open_channel(_ignore_event, _SEND_TIMEOUT_S)
                 self._declared = set()
-            if exchange.name in self._declared or exchange.name in self._given or self._declares(channel, exchange):
+            if (
+                exchange.name in self._declared
+                or exchange.name in self._undeclarable
+                or self._try_declare(channel, exchange)
+            ):
                 return channel
 
-    def _declares(self, channel: AmqpChannel, exchange: Exchange) -> bool:
-        """False if it is not ours to declare; the channel is closed then."""
+    def _try_declare(self, channel: AmqpChannel, exchange: BusExchange) -> bool:
+        """Declare an exchange. Return False if it is undeclarable, which also closes the channel."""
         try:
             frames = methods.exchange_declare(channel.number, exchange.name, exchange.kind, durable=exchange.durable)
-            channel.call(frames, replies.EXCHANGE_DECLARE_OK, _SAY_S)
+            channel.call(frames, replies.EXCHANGE_DECLARE_OK, _SEND_TIMEOUT_S)
         except (ChannelRefused, StoreMisconfigured) as exc:
-            if not _is_given(exc):
+            if not _is_undeclarable(exc):
                 raise
-            self._given.add(exchange.name)
+            self._undeclarable.add(exchange.name)
             return False
         self._declared.add(exchange.name)
         return True
 
-    # ---------------------------------------------------------------- hearing
+    # ---------------------------------------------------------------- subscribing
 
     @shielded
     def subscribe(self, topics: Sequence[str]) -> Subscription:
-        """Hear what is said from now on. Raises StoreFault."""
+        """Subscribe to messages published from now on. Raises StoreFault."""
         self._check_open()
-        self._settle()
-        made = _Ear(self._work, Plan(topics, self._names))
-        made.begin(self._given)
+        self._sync()
+        made = _BusSubscription(self._work, SubscriptionPlan(topics, self._names))
+        made.begin(self._undeclarable)
         self._open.add(made)
         return made
 
-    def _settle(self) -> None:
-        """Have the server see what was said here: it is from before the subscription."""
+    def _sync(self) -> None:
+        """Wait until the server has routed earlier messages, so that a new subscription does not receive them."""
         with self._turn():
             channel = self._channel
-            if not self._is_said and channel is not None and channel.is_open and not self._send.is_blocked:
-                # What is lost is heard by nobody, so neither by whoever subscribes now.
+            if not self._is_synced and channel is not None and channel.is_open and not self._send.is_blocked:
+                # Messages lost with the connection cannot reach the new subscription either.
                 with suppress(StoreUnavailable):
-                    channel.call(methods.basic_qos(channel.number, 0), replies.BASIC_QOS_OK, _SAY_S)
-            self._is_said = True
+                    channel.call(methods.basic_qos(channel.number, 0), replies.BASIC_QOS_OK, _SEND_TIMEOUT_S)
+            self._is_synced = True
 
     def open(self) -> None:
-        """Be ready; connections are made when they are needed."""
+        """Mark the bus as open. Connections are made on demand."""
         self._is_open = True
 
     def _check_open(self) -> None:
@@ -177,7 +186,7 @@ class AmqpBus:
             raise StoreUnavailable("the RabbitMQ broker is closed; call open() first")
 
     def close(self) -> None:
-        """End all subscriptions. Idempotent."""
+        """Close all subscriptions. Idempotent."""
         self._is_open = False
         for subscription in list(self._open):
             subscription.close()
@@ -186,57 +195,59 @@ class AmqpBus:
             channel.close()
 
 
-class _Turn:
-    """One at a time, within a bound."""
+class _TimedLock:
+    """A context manager that acquires a lock with a timeout."""
 
-    def __init__(self, lock: threading.Lock, where: str) -> None:
+    def __init__(self, lock: threading.Lock, peer: str) -> None:
         self._lock = lock
-        self._where = where
+        self._where = peer
 
     def __enter__(self) -> None:
-        if not self._lock.acquire(timeout=2 * _SAY_S):
-            raise lost(f"the connection to {self._where} is in use all the time; try again", maybe_done=False)
+        if not self._lock.acquire(timeout=2 * _SEND_TIMEOUT_S):
+            raise connection_error(
+                f"the connection to {self._where} is in use by other threads; try again", maybe_done=False
+            )
 
     def __exit__(self, *_: object) -> None:
-        # After a fork by another thread the lock is a new one, and free.
+        # After a fork by another thread, the lock is a new, unlocked one.
         with suppress(RuntimeError):
             self._lock.release()
 
 
-class _Ear:
-    """A subscription: one thread receives, any other may close it."""
+class _BusSubscription:
+    """A bus subscription. One thread receives; any thread may close it."""
 
-    def __init__(self, link: AmqpLink, plan: Plan) -> None:
-        self._link = link
+    def __init__(self, connection: SharedAmqpConnection, plan: SubscriptionPlan) -> None:
+        self._connection = connection
         self._plan = plan
         self._channel: AmqpChannel | None = None
-        self._words: deque[Deliver] = deque()
+        self._buffer: deque[Deliver] = deque()
         self._bytes = 0
-        self._counting = threading.RLock()
-        """Guards, for moments, the words and their size."""
+        self._buffer_lock = threading.RLock()
+        """Guards the buffer and its byte count. Held only briefly."""
         self._lost = 0
-        """How many letters were dropped since they waited for too long."""
-        self._news: Awaited | None = None
-        """What the one who waits is woken by."""
-        self._fault: Fault | None = None
+        """The number of messages dropped from the full buffer since the last warning."""
+        self._wakeup: PendingReply | None = None
+        """Resolved to wake the waiting receiver."""
+        self._error: AmqpError | None = None
         self._is_closed = False
         self._receiving = threading.Lock()
 
-    def begin(self, given: set[str]) -> None:
-        """Listen from now on. Exchanges that turn out not to be ours to declare are added to `given`. Raises StoreFault."""
+    def begin(self, undeclarable: set[str]) -> None:
+        """Start consuming, and add exchanges that cannot be declared to `undeclarable`. Raises StoreFault."""
         is_taken = False
         for attempt in range(_TRIES):
-            # A channel that was refused something is closed; the next one has the faults of its own.
-            channel = self._link.open_channel(lambda event, turn=attempt: self._hear(event, turn))  # type: ignore[misc]
+            # A refusal closes the channel. The attempt number keeps its late events apart from the next channel's.
+            channel = self._connection.open_channel(lambda event, turn=attempt: self._on_event(event, turn))  # type: ignore[misc]
             self._turn = attempt
-            self._fault = None
+            self._error = None
             try:
-                channel.calls(self._asks(channel.number, given, is_taken))
+                channel.calls(self._setup_requests(channel.number, undeclarable, is_taken))
             except (ChannelRefused, StoreMisconfigured) as exc:
-                if attempt + 1 == _TRIES or not (_is_given(exc) or _is_locked(exc)):
+                if attempt + 1 == _TRIES or not (_is_undeclarable(exc) or _is_locked(exc)):
                     raise
                 is_taken = is_taken or _is_locked(exc)
-                given.update(binding.exchange.name for binding in self._plan.bindings if _is_given(exc))
+                undeclarable.update(binding.exchange.name for binding in self._plan.bindings if _is_undeclarable(exc))
             except BaseException:
                 channel.close()
                 raise
@@ -244,97 +255,101 @@ class _Ear:
                 self._channel = channel
                 return
 
-    def _asks(self, number: int, given: set[str], is_taken: bool) -> list[tuple[bytes, replies.Kind]]:
+    def _setup_requests(self, number: int, undeclarable: set[str], is_taken: bool) -> list[tuple[bytes, replies.Kind]]:
         plan = self._plan
         queue = plan.queue(random_id(), is_taken)
         exchanges = dict.fromkeys(binding.exchange for binding in plan.bindings)
-        asks = [
+        requests = [
             (
                 methods.exchange_declare(number, each.name, each.kind, durable=each.durable),
                 replies.EXCHANGE_DECLARE_OK,
             )
             for each in exchanges
-            if each.name not in given
+            if each.name not in undeclarable
         ]
         declare = methods.queue_declare(
             number, queue, durable=False, exclusive=True, auto_delete=True, arguments=plan.arguments
         )
-        asks.append((declare, replies.QUEUE_DECLARE_OK))
+        requests.append((declare, replies.QUEUE_DECLARE_OK))
         for binding in plan.bindings:
             bind = methods.queue_bind(number, queue, binding.exchange.name, binding.routing_key)
-            asks.append((bind, replies.QUEUE_BIND_OK))
-        asks.append((methods.basic_consume(number, queue, _TAG, no_ack=True), replies.BASIC_CONSUME_OK))
-        return asks
+            requests.append((bind, replies.QUEUE_BIND_OK))
+        requests.append((methods.basic_consume(number, queue, _TAG, no_ack=True), replies.BASIC_CONSUME_OK))
+        return requests
 
     _turn = 0
 
-    def _hear(self, event: Heard, turn: int) -> None:
-        """On the thread that reads, whichever that is: it must not be kept."""
+    def _on_event(self, event: ChannelEvent, turn: int) -> None:
+        """Buffer a channel event. Runs on whichever thread reads the connection, so it must not block."""
         if turn != self._turn:
             return
         if type(event) is Deliver:
-            words = self._words
-            with self._counting:
-                words.append(event)
+            buffer = self._buffer
+            with self._buffer_lock:
+                buffer.append(event)
                 self._bytes += len(event.body)
-                while len(words) > _WAITING_MAX or self._bytes > _WAITING_BYTES_MAX:
-                    self._bytes -= len(words.popleft().body)
+                while len(buffer) > _WAITING_MAX or self._bytes > _WAITING_BYTES_MAX:
+                    self._bytes -= len(buffer.popleft().body)
                     self._lost += 1
-        elif isinstance(event, Ended):
-            self._fault = event.fault
+        elif isinstance(event, ChannelEnded):
+            self._error = event.error
         else:
-            # The server has ended the subscription: the queue was deleted, or its node is down.
-            self._fault = lost(f"{self._link.where} has deleted the queue of a subscription", maybe_done=False)
-        news = self._news
-        if news is not None:
-            news.resolve()
+            # The server cancelled the consumer: the queue was deleted, or its node is down.
+            self._error = connection_error(
+                f"{self._connection.peer} has deleted the queue of a subscription", maybe_done=False
+            )
+        wakeup = self._wakeup
+        if wakeup is not None:
+            wakeup.resolve()
 
     def receive(self, wait_s: float) -> Sequence[tuple[str, bytes]]:
-        """What was said, in order; empty after about `wait_s`, or when closed. Raises StoreFault."""
+        """Return (topic, data) pairs in order, or none after about `wait_s` or once closed. Raises StoreFault."""
         deadline = time.monotonic() + wait_s
-        link = self._link
+        connection = self._connection
         with self._receiving:
             while not self._is_closed:
-                if not self._words and not link.attended:
-                    self._look()
-                if (got := self._told()) or self._is_closed:
+                if not self._buffer and not connection.has_reader:
+                    self._poll()
+                if (got := self._drain()) or self._is_closed:
                     return got
                 left_s = deadline - time.monotonic()
-                if self._fault is not None:
-                    raise copy_of(self._fault)
+                if self._error is not None:
+                    raise copy_error(self._error)
                 if left_s <= 0:
                     return ()
-                self._news = news = Awaited()
-                # What came before that was set has woken nobody.
-                if not self._has_news():
-                    with suppress(StoreUnavailable):  # told to the channel, too
-                        link.wait(news, time.monotonic() + min(left_s, _LOOK_S), leads=not link.attended)
+                self._wakeup = wakeup = PendingReply()
+                # Events that arrived before the wakeup was installed did not trigger it.
+                if not self._should_wake():
+                    with suppress(StoreUnavailable):  # the channel receives the error, too
+                        connection.wait(
+                            wakeup, time.monotonic() + min(left_s, _POLL_S), leads=not connection.has_reader
+                        )
         return ()
 
-    def _has_news(self) -> bool:
-        return bool(self._words) or self._fault is not None or self._is_closed
+    def _should_wake(self) -> bool:
+        return bool(self._buffer) or self._error is not None or self._is_closed
 
-    def _look(self) -> None:
-        """Read what is there, and keep the connection alive: nobody else does."""
+    def _poll(self) -> None:
+        """Read pending input and send heartbeats, because no other thread services the connection."""
         with suppress(StoreUnavailable):
-            self._link.pump()
-        self._link.beat()
+            self._connection.poll_events()
+        self._connection.beat()
 
-    def _told(self) -> list[tuple[str, bytes]]:
-        words = self._words
-        with self._counting:
-            taken = [words.popleft() for _ in range(min(len(words), _WORDS_MAX))]
+    def _drain(self) -> list[tuple[str, bytes]]:
+        buffer = self._buffer
+        with self._buffer_lock:
+            taken = [buffer.popleft() for _ in range(min(len(buffer), _RECEIVE_BATCH_MAX))]
             self._bytes -= sum(len(deliver.body) for deliver in taken)
             dropped, self._lost = self._lost, 0
         got: list[tuple[str, bytes]] = []
         for deliver in taken:
             topic = self._plan.topic_of(deliver.exchange, deliver.routing_key)
             if topic is not None:
-                # What cannot be read says nothing.
+                # Skip messages that cannot be decoded.
                 with suppress(ProtocolError):
-                    got.append((topic, letter_in(deliver)))
+                    got.append((topic, decode_broadcast(deliver)))
         if dropped:
-            text = "%d letters of a broadcast were lost: they come faster than they are received"
+            text = "%d broadcast messages were lost: they arrive faster than the subscriber reads them"
             log.warning(text, dropped, extra={"action": "letters_lost"})
         return got
 
@@ -343,25 +358,25 @@ class _Ear:
         if self._is_closed:
             return
         self._is_closed = True
-        news = self._news
-        if news is not None:
-            # Whoever waits and reads sees it when the answer to what follows has come.
-            news.resolve()
+        wakeup = self._wakeup
+        if wakeup is not None:
+            # A receiver that is blocked on the socket notices this when the reply to the close below arrives.
+            wakeup.resolve()
         channel = self._channel
         if channel is not None:
-            with suppress(*StoreFault):
+            with suppress(*STORE_ERRORS):
                 channel.close()
 
 
-def _unheard(event: Heard) -> None:
-    """Nothing is told on a channel that only says something; its end is seen at the next use."""
+def _ignore_event(event: ChannelEvent) -> None:
+    """Ignore events on the publishing channel; its closure is noticed at the next use."""
 
 
-def _is_given(exc: BaseException) -> bool:
-    """Whether something is there as others have made it, or may not be made."""
+def _is_undeclarable(exc: BaseException) -> bool:
+    """Return whether a declaration failed because of different properties or missing permission."""
     return getattr(exc, "code", 0) == PRECONDITION_FAILED or f"{ACCESS_REFUSED} " in str(exc)
 
 
 def _is_locked(exc: BaseException) -> bool:
-    """Whether another connection has the queue, maybe a dead one that the server has not noticed yet."""
+    """Return whether another connection owns the queue, possibly a dead one that the server has not noticed yet."""
     return getattr(exc, "code", 0) == RESOURCE_LOCKED

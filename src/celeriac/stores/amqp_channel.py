@@ -1,4 +1,4 @@
-"""A channel: one conversation on a connection that has many."""
+"""AMQP channels: independent streams of methods and replies on a shared connection."""
 
 from __future__ import annotations
 
@@ -6,138 +6,146 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import NamedTuple, Protocol
 
-from celeriac.stores.amqp_errors import Fault, copy_of, lost
+from celeriac.stores.amqp_errors import AmqpError, connection_error, copy_error
 from celeriac.wire.amqp import methods
-from celeriac.wire.amqp.frames import Confirmed, Deliver, Event, Got, Method, Returned
+from celeriac.wire.amqp.frames import BasicReturn, Deliver, Event, GetOk, Method, PublisherConfirm
 from celeriac.wire.amqp.replies import BASIC_GET_EMPTY, BASIC_GET_OK, Kind
 
 
-class Ended(NamedTuple):
-    """The last that a channel's owner hears: the server has closed it, or the connection is lost."""
+class ChannelEnded(NamedTuple):
+    """The last event of a channel: the server closed it, or the connection was lost."""
 
     channel: int
-    fault: Fault
+    error: AmqpError
 
 
-Reply = Method | Got
-Heard = Deliver | Returned | Confirmed | Method | Ended
-"""What an owner is told unasked. Methods are those that answer nothing: a consumer that the server has cancelled."""
-OnEvent = Callable[[Heard], None]
-Ask = tuple[bytes, Kind]
-"""Frames, and class and method of the answer to them."""
+MethodReply = Method | GetOk
+ChannelEvent = Deliver | BasicReturn | PublisherConfirm | Method | ChannelEnded
+"""An unsolicited event for a channel's owner. A `Method` here matches no pending reply, e.g. a consumer cancellation.
+"""
+OnEvent = Callable[[ChannelEvent], None]
+MethodCall = tuple[bytes, Kind]
+"""The frames of a request, and the class and method ids of the expected reply."""
 
 
-class Awaited:
-    """An answer that somebody waits for."""
+class PendingReply:
+    """A reply that a thread is waiting for."""
 
-    __slots__ = ("done", "expects", "fault", "reply", "wake")
+    __slots__ = ("done", "error", "expects", "reply", "wake")
 
     def __init__(self, expects: Kind = (0, 0)) -> None:
         self.expects = expects
         self.done = False
-        self.reply: Reply | None = None
-        self.fault: Fault | None = None
+        self.reply: MethodReply | None = None
+        self.error: AmqpError | None = None
         self.wake: Callable[[], None] | None = None
-        """Set while a thread sleeps for it."""
+        """The callback that wakes the thread sleeping on this reply, if any."""
 
-    def resolve(self, reply: Reply | None = None, fault: Fault | None = None) -> None:
-        """The answer is here, or will not come."""
+    def resolve(self, reply: MethodReply | None = None, error: AmqpError | None = None) -> None:
+        """Store the reply, or the error that prevents it, and wake the waiting thread."""
         self.reply = reply
-        self.fault = fault
+        self.error = error
         self.done = True
         wake = self.wake
         if wake is not None:
             wake()
 
 
-class Carrier(Protocol):
-    """The connection, as its channels see it."""
+class ChannelConnection(Protocol):
+    """The part of the connection that its channels use."""
 
-    where: str
+    peer: str
     frame_max: int
 
     def exchange(
-        self, channel: AmqpChannel, asks: Sequence[Ask], timeout_s: float | None = None, last: bool = False
-    ) -> list[Reply]:
-        """As `AmqpChannel.calls`; with `last` nothing can be said on the channel after it."""
+        self, channel: AmqpChannel, requests: Sequence[MethodCall], timeout_s: float | None = None, last: bool = False
+    ) -> list[MethodReply]:
+        """See `AmqpChannel.calls`. With `last`, nothing more can be sent on the channel afterwards."""
         ...
 
     def send(
-        self, channel: AmqpChannel, frames: bytes, timeout_s: float | None = None, answers: Sequence[Awaited] = ()
+        self, channel: AmqpChannel, frames: bytes, timeout_s: float | None = None, answers: Sequence[PendingReply] = ()
     ) -> None:
-        """As `AmqpChannel.send`."""
+        """See `AmqpChannel.send`."""
         ...
 
     def close_channel(self, channel: AmqpChannel) -> None:
-        """As `AmqpChannel.close`."""
+        """See `AmqpChannel.close`."""
         ...
 
 
 class AmqpChannel:
-    """Made by `AmqpLink.open_channel`. Any thread may use it; it is not opened again: its owner asks for a new one."""
+    """A channel created by `SharedAmqpConnection.open_channel`. Thread-safe. A closed channel is never reopened."""
 
-    def __init__(self, link: Carrier, number: int, epoch: int, on_event: OnEvent) -> None:
-        self.link = link
+    def __init__(self, connection: ChannelConnection, number: int, epoch: int, on_event: OnEvent) -> None:
+        self.connection = connection
         self.number = number
         self.epoch = epoch
-        """That of the connection it belongs to."""
+        """The epoch of the connection that the channel was opened on."""
         self.is_open = True
-        self.fault: Fault | None = None
-        """Why it is not open any more, if that was not our wish."""
-        self.awaited: deque[Awaited] = deque()
-        """Answers, in the order in which they come. Touched under the link's turn to write, and by who reads."""
+        self.error: AmqpError | None = None
+        """The error that closed the channel, unless its owner closed it."""
+        self.awaited: deque[PendingReply] = deque()
+        """Pending replies in arrival order. Changed under the connection's write lock, and by the reading thread."""
         self.on_event = on_event
 
-    def call(self, frames: bytes, expects: Kind, timeout_s: float | None = None) -> Reply:
-        """One command and its answer; to ``expects=(60, 71)`` that is a `Got`, or the method 60.72.
+    def call(self, frames: bytes, expects: Kind, timeout_s: float | None = None) -> MethodReply:
+        """Send one method and return its reply. For ``expects=(60, 71)`` that is a `GetOk` or method 60.72 (get-empty).
 
-        Raises StoreUnavailable; StoreRejected or StoreMisconfigured if the server refuses it, and the channel is closed.
+        Raises:
+            StoreUnavailable: The connection failed or the reply timed out.
+            StoreRejected: The server refused the method and closed the channel.
+            StoreMisconfigured: Likewise, because of permissions or settings.
         """
         return self.calls(((frames, expects),), timeout_s)[0]
 
-    def calls(self, asks: Sequence[Ask], timeout_s: float | None = None) -> list[Reply]:
-        """Several commands in one write, and their answers in this order. Raises as `call`, for the first that fails:
-        those before it were carried out, those behind it were not. Each answer has the time of one, unless `timeout_s` is
-        given: that is for all."""
-        return self.link.exchange(self, asks, timeout_s)
+    def calls(self, requests: Sequence[MethodCall], timeout_s: float | None = None) -> list[MethodReply]:
+        """Send several methods in one write and return their replies in order.
 
-    def send(self, frames: bytes, timeout_s: float | None = None, answers: Sequence[Awaited] = ()) -> None:
-        """Write what has no answer, or `answers` that nobody waits for. Also from within `on_event`. Raises StoreUnavailable,
-        or the channel's fault."""
-        self.link.send(self, frames, timeout_s, answers)
+        Raises as `call` for the first method that fails; earlier methods were executed and later ones were not. Each
+        reply gets the default timeout, unless `timeout_s` is given, which then covers all of them.
+        """
+        return self.connection.exchange(self, requests, timeout_s)
+
+    def send(self, frames: bytes, timeout_s: float | None = None, answers: Sequence[PendingReply] = ()) -> None:
+        """Write frames without waiting. `answers` absorbs any replies to them. May be called from `on_event`.
+
+        Raises StoreUnavailable, or the error that closed the channel.
+        """
+        self.connection.send(self, frames, timeout_s, answers)
 
     def close(self) -> None:
-        """Close it, so that what it holds goes back. Idempotent; an error is none: it is closed then, too."""
-        self.link.close_channel(self)
+        """Close the channel, which requeues its unacknowledged deliveries. Idempotent; errors are ignored."""
+        self.connection.close_channel(self)
 
-    def gone(self) -> Fault:
-        """What to raise when it is not open."""
-        if self.fault is not None:
-            return copy_of(self.fault)
-        return lost(f"a channel to {self.link.where} is closed", maybe_done=False)
+    def closed_error(self) -> AmqpError:
+        """Return the exception to raise for using the closed channel."""
+        if self.error is not None:
+            return copy_error(self.error)
+        return connection_error(f"a channel to {self.connection.peer} is closed", maybe_done=False)
 
-    # ---------------------------------------------------------------- for the link, on the thread that reads
+    # ---------------------------------------------------------------- called on the reading thread
 
     def receive(self, event: Event) -> bool:
-        """Take an event to who waits for it, or to the owner; True if it was the owner's."""
-        if isinstance(event, (Method, Got)):
-            wanted = BASIC_GET_OK if isinstance(event, Got) else (event.class_id, event.method_id)
+        """Pass an event to its pending reply or to the owner. Return True if it went to the owner."""
+        if isinstance(event, (Method, GetOk)):
+            wanted = BASIC_GET_OK if isinstance(event, GetOk) else (event.class_id, event.method_id)
             if self.awaited:
                 expects = self.awaited[0].expects
                 if expects == wanted or (expects == BASIC_GET_OK and wanted == BASIC_GET_EMPTY):
                     self.awaited.popleft().resolve(event)
                     return False
-            if isinstance(event, Got):
-                # Whoever asked has gone; nobody else is to have what only this channel holds.
+            if isinstance(event, GetOk):
+                # The caller gave up waiting. Requeue the message, or it would stay unacknowledged on this channel.
                 self.send(methods.basic_nack(self.number, event.delivery_tag, False, True))
                 return False
-        self.on_event(event)  # type: ignore[arg-type]  # beats are on channel 0, which is nobody's
+        self.on_event(event)  # type: ignore[arg-type]  # heartbeats only arrive on channel 0
         return True
 
-    def end(self, fault: Fault) -> None:
-        """It is over: for those who wait, and for the owner."""
+    def end(self, error: AmqpError) -> None:
+        """Mark the channel as closed, fail its pending replies and notify its owner."""
         self.is_open = False
-        self.fault = fault
+        self.error = error
         while self.awaited:
-            self.awaited.popleft().resolve(fault=fault)
-        self.on_event(Ended(self.number, fault))
+            self.awaited.popleft().resolve(error=error)
+        self.on_event(ChannelEnded(self.number, error))

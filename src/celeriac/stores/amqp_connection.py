@@ -1,4 +1,4 @@
-"""A connection as who reads and who writes see it: bytes in, events to their owners, and the end told to everybody."""
+"""The low-level half of an AMQP connection: reading, dispatching events to channels, writing and teardown."""
 
 from __future__ import annotations
 
@@ -10,135 +10,138 @@ from contextlib import suppress
 from typing import Any
 
 from celeriac.stores.amqp_address import AmqpAddress, Endpoint
-from celeriac.stores.amqp_bell import Bell
-from celeriac.stores.amqp_channel import AmqpChannel, Awaited
-from celeriac.stores.amqp_dial import Dialled
-from celeriac.stores.amqp_errors import Fault, copy_of, fault, lost
-from celeriac.stores.amqp_patience import Patience
+from celeriac.stores.amqp_bell import ConnectionWakeup
+from celeriac.stores.amqp_channel import AmqpChannel, PendingReply
+from celeriac.stores.amqp_dial import OpenedConnection
+from celeriac.stores.amqp_errors import AmqpError, connection_error, copy_error, error_from_reply
+from celeriac.stores.amqp_patience import AdaptiveTimeout
 from celeriac.stores.amqp_socket import AmqpSocket
-from celeriac.stores.amqp_turns import ReadTurn, WriteTurn
-from celeriac.stores.faults import StoreFault, StoreUnavailable
+from celeriac.stores.amqp_turns import ReadCoordinator, WriteLock
+from celeriac.stores.faults import STORE_ERRORS, StoreUnavailable
 from celeriac.wire.amqp import methods, replies
 from celeriac.wire.amqp.errors import ProtocolError
-from celeriac.wire.amqp.frames import Beat, Event, Method, Parser
+from celeriac.wire.amqp.frames import Event, FrameParser, HeartbeatFrame, Method
 
 CLOSE_S = 1.0
-"""So long a goodbye may take."""
+"""The timeout for the closing handshake, in seconds."""
 _CLASS_CHANNEL = 20
-# Reads follow one another while there is something, but a flood must not keep a thread for ever.
+# Limits consecutive reads, so that a flood of input cannot occupy a thread forever.
 _READS_MAX = 64
 
 
-class Connection:
-    """What `AmqpLink` opens. Only who reads takes events out, and ends the connection."""
+class AmqpConnection:
+    """The base of `SharedAmqpConnection`. Only the current reading thread dispatches events or tears it down."""
 
     def __init__(self, address: AmqpAddress, name: str) -> None:
         self.address = address
         self.name = address.client_name or name
         self.epoch = 0
-        """Counts connections, so that what was learned on an earlier one can be forgotten."""
+        """Incremented on each connect, so that state cached for an earlier connection can be discarded."""
         self.server: Mapping[str, Any] = {}
-        """What the server says of itself: product, version, cluster_name, capabilities."""
-        self.where = address.endpoints[0].where
-        """The server, for messages; never with a secret."""
+        """The server's properties: product, version, cluster_name, capabilities."""
+        self.peer = address.endpoints[0].peer
+        """The server's description for messages, without credentials."""
         self.frame_max = 131072
         self.blocked_by = ""
-        """The alarm for which the server takes no messages from this connection; empty if there is none."""
-        self.attended = False
-        """True while somebody reads whenever something comes; others that `pump` only wait, then."""
+        """The resource alarm that blocks publishing on this connection, or an empty string."""
+        self.has_reader = False
+        """True while a dedicated thread reads all input. Other callers of `poll_events` then only wait."""
         self.heartbeat_s = address.heartbeat_s
-        self.patience = Patience(address.timeout_s, address.connect_timeout_s)
+        self.timeouts = AdaptiveTimeout(address.timeout_s, address.connect_timeout_s)
         self._endpoint: Endpoint | None = None
-        self._bell: Bell | None = None
-        self._fresh()
+        self._wakeup: ConnectionWakeup | None = None
+        self._reset_state()
 
-    def _fresh(self) -> None:
-        """As if never connected."""
+    def _reset_state(self) -> None:
+        """Reset to the unconnected state."""
         self._sock: AmqpSocket | None = None
-        self._dialled: Dialled | None = None
-        self._parser = Parser()
-        self._doom: Fault | None = None
+        self._established: OpenedConnection | None = None
+        self._parser = FrameParser()
+        self._fatal_error: AmqpError | None = None
         self._channels: dict[int, AmqpChannel] = {}
         self._channels_max = 0
-        self.beat_s = 0.0
-        """The interval of signs of life that was agreed on; 0 if there are none."""
-        self.beaten_at = 0.0
-        self._heard_at = self._said_at = 0.0
+        self.agreed_heartbeat_s = 0.0
+        """The negotiated heartbeat interval; 0 if heartbeats are off."""
+        self.last_beat_at = 0.0
+        self._received_at = self._sent_at = 0.0
         self._asked_at = 0.0
-        """When the first question was asked since the server has said anything; 0 if none was."""
+        """The time of the first request since the server last sent anything; 0 if there was none."""
         self._events: deque[Event] = deque()
-        """Read, and not handed out yet."""
-        self._writing = WriteTurn()
-        self._reading = ReadTurn(self._read, self._writing)
-        """Only who reads takes events out, and ends the connection."""
+        """Events that were parsed but not dispatched yet."""
+        self._writing = WriteLock()
+        self._reading = ReadCoordinator(self._read, self._writing)
+        """Elects the one thread that may dispatch events and tear down the connection."""
         self._mutex = self._reading.mutex
-        self._attendant = 0
-        """The thread that waits at the descriptor, so that the bell need not tell it what it reads itself."""
+        self._reader_thread = 0
+        """The thread that waits on the descriptor. It needs no wakeup for events that it reads itself."""
         self._opening = threading.Lock()
         self._opener = 0
 
     @property
     def is_open(self) -> bool:
-        """Whether there is a connection, as far as is known."""
-        return self._sock is not None and self._doom is None
+        """Whether the connection is established and not known to have failed."""
+        return self._sock is not None and self._fatal_error is None
 
     @property
     def is_blocked(self) -> bool:
-        """Whether the server takes no messages from this connection, because of an alarm."""
+        """Whether a resource alarm blocks publishing on this connection."""
         return bool(self.blocked_by)
 
-    # ---------------------------------------------------------------- inside: reading, by who reads
+    # ---------------------------------------------------------------- reading
 
-    def wait(self, awaited: Awaited, deadline: float, leads: bool = True) -> bool:
-        """Wait until it is done, which who reads will say; False when the time is over. Without `leads` others read.
-        Raises StoreUnavailable."""
-        return self._reading.wait(awaited, deadline, self.where, leads)
+    def wait(self, awaited: PendingReply, deadline: float, leads: bool = True) -> bool:
+        """Wait for `awaited` until the monotonic `deadline` and return whether it is done. Raises StoreUnavailable.
 
-    def _read_here(self) -> bool:
-        """Read what is there, without waiting, unless somebody else reads; True if owners were told something."""
-        if not self._reading.take():
+        With `leads` false, this thread leaves the reading to others.
+        """
+        return self._reading.wait(awaited, deadline, self.peer, leads)
+
+    def _read_available(self) -> bool:
+        """Read without waiting, unless another thread is reading. Return True if a channel owner received an event."""
+        if not self._reading.try_acquire():
             return False
-        told = False
+        dispatched = False
         try:
             for _ in range(_READS_MAX):
                 more = self._read(0.0)
                 if more is None:
                     break
-                told = told or more
+                dispatched = dispatched or more
         finally:
-            self._reading.give()
-        return told
+            self._reading.release()
+        return dispatched
 
     def _read(self, wait_s: float) -> bool | None:
-        """Hand out what is there, or comes in time; True if owners were told something, None if nothing came.
+        """Dispatch input, waiting up to `wait_s`. Return whether a channel owner received an event, or None if nothing
+        came.
 
-        Raises StoreUnavailable when there is no connection, after having told everybody.
+        Raises StoreUnavailable if the connection is lost, after notifying all channels.
         """
         if self._events:
-            return self._hand_out()
+            return self._dispatch()
         sock = self._sock
         if sock is None:
-            raise self._not_open()
+            raise self._not_open_error()
         try:
             data = sock.read(wait_s)
             if data is None:
-                if self._doom is not None and sock is self._sock and wait_s > 0:
+                if self._fatal_error is not None and sock is self._sock and wait_s > 0:
                     raise EOFError
                 return None
             self._events.extend(self._parser.feed(data))
-            if self._parser.is_moving:
-                self._heard_at = time.monotonic()
+            if self._parser.made_progress:
+                self._received_at = time.monotonic()
                 self._asked_at = 0.0
         except ProtocolError as exc:
-            self._lose(lost(f"{self.where} says what is no AMQP: {exc}", maybe_done=True))
-            raise self._not_open() from exc
+            self._tear_down(connection_error(f"{self.peer} sent invalid AMQP data: {exc}", maybe_done=True))
+            raise self._not_open_error() from exc
         except (EOFError, OSError) as exc:
-            self._lose(self._why(exc))
-            raise self._not_open() from exc
-        return self._hand_out()
+            self._tear_down(self._io_error(exc))
+            raise self._not_open_error() from exc
+        return self._dispatch()
 
-    def _hand_out(self) -> bool:
-        told = False
+    def _dispatch(self) -> bool:
+        dispatched = False
         events, channels = self._events, self._channels
         while events:
             event = events.popleft()
@@ -150,89 +153,91 @@ class Connection:
             if channel is None:
                 continue
             if type(event) is Method and event.class_id == _CLASS_CHANNEL and self._channel_event(channel, event):
-                told = told or not channel.is_open
+                dispatched = dispatched or not channel.is_open
             elif channel.receive(event):
-                told = True
-        if told:
-            self._tell_watchers(None)
-        return told
+                dispatched = True
+        if dispatched:
+            self._notify_watchers(None)
+        return dispatched
 
     def _channel_event(self, channel: AmqpChannel, event: Method) -> bool:
-        """Whether that was about the channel itself."""
+        """Handle a channel-class method and return whether it needs no further dispatch."""
         kind = (event.class_id, event.method_id)
         if kind == replies.CHANNEL_CLOSE:
-            close = self._said(event)
+            close = self._parse_method(event)
             if not isinstance(close, replies.Close):
                 return True
             sock = self._sock
-            # From here on nobody may say anything on it: the server would end the connection for that.
+            # Nothing may be sent on the channel from here on, or the server closes the connection.
             with self._mutex:
                 channel.is_open = False
             if sock is not None:
-                with suppress(*StoreFault):
+                with suppress(*STORE_ERRORS):
                     self._write_raw(sock, methods.channel_close_ok(channel.number), self.address.timeout_s)
             with self._mutex:
                 self._channels.pop(channel.number, None)
-            channel.end(fault(close.code, close.text, self.where))
+            channel.end(error_from_reply(close.code, close.text, self.peer))
             return True
         if kind == replies.CHANNEL_CLOSE_OK:
             if not channel.is_open:
                 with self._mutex:
                     self._channels.pop(channel.number, None)
-            # One that comes late finds another channel under its number.
+            # A late close-ok may find a new channel under the same number.
             return channel.is_open or not channel.receive(event)
         if kind == replies.CHANNEL_FLOW:
-            flow = self._said(event)
+            flow = self._parse_method(event)
             if isinstance(flow, replies.Flow):
                 channel.send(methods.channel_flow_ok(channel.number, flow.active))
             return True
         return False
 
     def _connection_event(self, event: Event) -> None:
-        if isinstance(event, Beat) or not isinstance(event, Method):
+        if isinstance(event, HeartbeatFrame) or not isinstance(event, Method):
             return
         if (event.class_id, event.method_id) == replies.CONNECTION_CLOSE_OK:
-            # The last word; the server waits for us to hang up.
-            self._lose(lost(f"the connection to {self.where} was closed here", maybe_done=False))
+            # This is the server's last frame; it now waits for the client to close the socket.
+            self._tear_down(
+                connection_error(f"the connection to {self.peer} was closed by this process", maybe_done=False)
+            )
             return
-        said = self._said(event)
-        if isinstance(said, replies.Close):
+        parsed = self._parse_method(event)
+        if isinstance(parsed, replies.Close):
             sock = self._sock
             if sock is not None:
-                with suppress(*StoreFault):
+                with suppress(*STORE_ERRORS):
                     self._write_raw(sock, methods.connection_close_ok(), CLOSE_S)
-            self._lose(fault(said.code, said.text, self.where))
-        elif isinstance(said, replies.Blocked):
-            self.blocked_by = said.reason or "an alarm"
-            self._tell_watchers(None)
-        elif isinstance(said, replies.Unblocked):
+            self._tear_down(error_from_reply(parsed.code, parsed.text, self.peer))
+        elif isinstance(parsed, replies.Blocked):
+            self.blocked_by = parsed.reason or "an alarm"
+            self._notify_watchers(None)
+        elif isinstance(parsed, replies.Unblocked):
             self.blocked_by = ""
-            self._tell_watchers(None)
+            self._notify_watchers(None)
 
-    def _said(self, event: Method) -> replies.Reply | None:
-        """What a method says; None if that is nothing, and the connection is over."""
+    def _parse_method(self, event: Method) -> replies.Reply | None:
+        """Parse a method. If it is malformed, tear down the connection and return None."""
         try:
             return replies.read_method(event)
         except ProtocolError as exc:
-            self._lose(lost(f"{self.where} says what is no AMQP: {exc}", maybe_done=True))
+            self._tear_down(connection_error(f"{self.peer} sent invalid AMQP data: {exc}", maybe_done=True))
             return None
 
-    def _tell_watchers(self, fault: Fault | None) -> None:
-        self._reading.tell(fault)
-        bell = self._bell
-        if bell is not None and (fault is not None or self._reading.owner != self._attendant):
-            bell.ring()
+    def _notify_watchers(self, error: AmqpError | None) -> None:
+        self._reading.notify_watchers(error)
+        wakeup = self._wakeup
+        if wakeup is not None and (error is not None or self._reading.owner != self._reader_thread):
+            wakeup.notify()
 
-    def _lose(self, reason: Fault) -> None:
-        """End the connection and tell everybody. Only by who reads."""
+    def _tear_down(self, reason: AmqpError) -> None:
+        """Close the socket and notify all channels and watchers. Only the reading thread may call this."""
         sock = self._sock
         if sock is None:
             return
-        if self._doom is None:
-            self._doom = reason
-        reason = self._doom
+        if self._fatal_error is None:
+            self._fatal_error = reason
+        reason = self._fatal_error
         sock.shut()
-        # Who writes sees that it is over and lets go; only then may the descriptor become another's.
+        # The shutdown makes a blocked writer release the lock. Only then may the descriptor be closed and reused.
         with self._writing:
             with self._mutex:
                 channels = list(self._channels.values())
@@ -245,32 +250,32 @@ class Connection:
         self.blocked_by = ""
         for channel in channels:
             channel.end(reason)
-        self._tell_watchers(reason)
+        self._notify_watchers(reason)
 
-    def _why(self, exc: BaseException) -> Fault:
+    def _io_error(self, exc: BaseException) -> AmqpError:
         if isinstance(exc, (EOFError, ConnectionError)):
-            return lost(f"{self.where} closed the connection", maybe_done=True)
-        return lost(f"the connection to {self.where} failed: {exc}", maybe_done=True)
+            return connection_error(f"{self.peer} closed the connection", maybe_done=True)
+        return connection_error(f"the connection to {self.peer} failed: {exc}", maybe_done=True)
 
-    def _not_open(self) -> Fault:
-        if self._doom is not None:
-            return copy_of(self._doom)
-        return lost(f"the connection to {self.where} is closed", maybe_done=False)
+    def _not_open_error(self) -> AmqpError:
+        if self._fatal_error is not None:
+            return copy_error(self._fatal_error)
+        return connection_error(f"the connection to {self.peer} is closed", maybe_done=False)
 
-    # ---------------------------------------------------------------- inside: writing
+    # ---------------------------------------------------------------- writing
 
-    def _say(
-        self, channel: AmqpChannel, frames: bytes, timeout_s: float, awaited: Sequence[Awaited], last: bool
+    def _send_frames(
+        self, channel: AmqpChannel, frames: bytes, timeout_s: float, awaited: Sequence[PendingReply], last: bool
     ) -> None:
-        """Write, and have these answers awaited in the order of the bytes. Raises StoreUnavailable, the channel's fault."""
+        """Write frames and queue `awaited` in the same order. Raises StoreUnavailable or the channel's error."""
         sock = self._sock
         if sock is None:
-            raise channel.gone()
-        self._writing.begin(self.where, timeout_s)
+            raise channel.closed_error()
+        self._writing.begin(self.peer, timeout_s)
         try:
             with self._mutex:
                 if not channel.is_open or self._sock is not sock:
-                    raise channel.gone()
+                    raise channel.closed_error()
                 channel.awaited.extend(awaited)
                 if last:
                     channel.is_open = False
@@ -279,109 +284,117 @@ class Connection:
             self._writing.end()
         if failed is not None:
             self._fail(sock, failed)
-            raise copy_of(failed)
+            raise copy_error(failed)
 
     def _write_raw(self, sock: AmqpSocket, frames: bytes, timeout_s: float) -> None:
-        """Write what belongs to no channel, or is the last word on one. Raises StoreUnavailable."""
-        self._writing.begin(self.where, timeout_s)
+        """Write connection-level frames, or the last frame of a channel. Raises StoreUnavailable."""
+        self._writing.begin(self.peer, timeout_s)
         try:
             if self._sock is not sock:
-                raise self._not_open()
+                raise self._not_open_error()
             failed = self._write(sock, frames, timeout_s)
         finally:
             self._writing.end()
         if failed is not None:
             self._fail(sock, failed)
-            raise copy_of(failed)
+            raise copy_error(failed)
 
-    def _write(self, sock: AmqpSocket, frames: bytes, timeout_s: float) -> Fault | None:
-        """Write, or say why that failed. The caller has the turn, and ends the connection when it has given that back."""
+    def _write(self, sock: AmqpSocket, frames: bytes, timeout_s: float) -> AmqpError | None:
+        """Write frames and return the error, if any. The caller holds the write lock and calls `_fail` after releasing
+        it.
+        """
         try:
             sock.write(frames, timeout_s)
         except (OSError, EOFError) as exc:
-            return self._write_fault(sock, exc, timeout_s)
+            return self._write_error(sock, exc, timeout_s)
         except BaseException:
-            # Half a frame may be out. Who reads, or comes next, sees the end.
-            self._doom = self._doom or lost(f"writing to {self.where} was broken off", maybe_done=True)
+            # A partial frame may have been sent. The reading thread, or the next caller, sees the shutdown.
+            self._fatal_error = self._fatal_error or connection_error(
+                f"writing to {self.peer} was interrupted", maybe_done=True
+            )
             sock.shut()
             raise
-        self._said_at = time.monotonic()
+        self._sent_at = time.monotonic()
         return None
 
-    def _write_fault(self, sock: AmqpSocket, exc: BaseException, timeout_s: float) -> Fault:
-        doom = self._doom
+    def _write_error(self, sock: AmqpSocket, exc: BaseException, timeout_s: float) -> AmqpError:
+        fatal_error = self._fatal_error
         if isinstance(exc, TimeoutError):
             alarm = f"; it has an alarm: {self.blocked_by}" if self.blocked_by else ""
-            made: Fault = lost(f"{self.where} took nothing for {timeout_s:.3g} s{alarm}", maybe_done=True)
+            made: AmqpError = connection_error(
+                f"{self.peer} accepted no data for {timeout_s:.3g} s{alarm}", maybe_done=True
+            )
         else:
-            made = copy_of(doom) if doom is not None else self._why(exc)
+            made = copy_error(fatal_error) if fatal_error is not None else self._io_error(exc)
         if isinstance(made, StoreUnavailable):
             made.maybe_done = sock.wrote_bytes > 0
         return made
 
-    def _fail(self, sock: AmqpSocket, reason: Fault) -> None:
-        """The connection is of no more use: end it here, or let who reads see it."""
+    def _fail(self, sock: AmqpSocket, reason: AmqpError) -> None:
+        """Mark the connection as failed and tear it down, or leave that to the reading thread."""
         with self._mutex:
             if self._sock is not sock:
                 return
-            self._doom = self._doom or reason
+            self._fatal_error = self._fatal_error or reason
         sock.shut()
-        self._settle_doom()
+        self._finish_if_failed()
 
-    def _settle_doom(self) -> None:
-        """Tell everybody that the connection is lost, unless somebody else reads, who does then."""
-        if self._sock is None or self._doom is None or not self._reading.take():
+    def _finish_if_failed(self) -> None:
+        """Tear down a failed connection, unless another thread is reading and will do so."""
+        if self._sock is None or self._fatal_error is None or not self._reading.try_acquire():
             return
         try:
-            # What came before the end counts: it may say why.
+            # Dispatch the remaining input first, because it may contain the reason.
             with suppress(StoreUnavailable):
                 for _ in range(_READS_MAX):
                     if self._read(0.0) is None:
                         break
-            self._lose(self._doom)
+            self._tear_down(self._fatal_error)
         finally:
-            self._reading.give()
+            self._reading.release()
 
-    def _bury(self, deadline: float) -> None:
-        """Have the lost connection told to everybody, by us or by who reads. Raises StoreUnavailable."""
-        self._settle_doom()
+    def _await_teardown(self, deadline: float) -> None:
+        """Tear down the failed connection, or wait briefly for the reading thread to. Raises StoreUnavailable at
+        `deadline`.
+        """
+        self._finish_if_failed()
         if self._sock is not None:
             if time.monotonic() > deadline:
-                raise self._not_open()
+                raise self._not_open_error()
             time.sleep(0.001)
 
     def check_readable(self, answer: Method) -> None:
-        """Whoever asked may read the answer; a server that says it wrongly is left. Raises StoreUnavailable."""
+        """Check that a reply can be parsed. If not, fail the connection and raise StoreUnavailable."""
         try:
             replies.read_method(answer)
         except ProtocolError as exc:
-            sock, made = self._sock, lost(f"{self.where} says what is no AMQP: {exc}", maybe_done=True)
+            sock, made = self._sock, connection_error(f"{self.peer} sent invalid AMQP data: {exc}", maybe_done=True)
             if sock is not None:
                 self._fail(sock, made)
             raise made from exc
 
     def _forget_socket(self) -> None:
-        """Have no connection. The caller has the mutex."""
-        if self._sock is not None and self._bell is not None:
-            self._bell.unwatch(self._sock.fd)
-        self._sock = self._dialled = None
-        self.beat_s = 0.0
+        """Detach the socket without closing it. The caller holds the mutex."""
+        if self._sock is not None and self._wakeup is not None:
+            self._wakeup.unwatch(self._sock.fd)
+        self._sock = self._established = None
+        self.agreed_heartbeat_s = 0.0
 
-    def _install(self, dialled: Dialled) -> None:
-        self._endpoint, sock, self._parser, greeted = dialled
+    def _install(self, opened: OpenedConnection) -> None:
+        self._endpoint, sock, self._parser, handshake = opened
         with self._mutex:
-            self._dialled = dialled._replace(greeted=greeted._replace(events=()))
-            self._channels_max = greeted.channels_max
-            self.frame_max = greeted.frame_max
-            self.server = greeted.server
-            self.where = sock.where
-            self.beat_s = greeted.heartbeat_s
-            self._heard_at = self._said_at = time.monotonic()
+            self._established = opened._replace(handshake=handshake._replace(events=()))
+            self._channels_max = handshake.channels_max
+            self.frame_max = handshake.frame_max
+            self.server = handshake.server
+            self.peer = sock.peer
+            self.agreed_heartbeat_s = handshake.heartbeat_s
+            self._received_at = self._sent_at = time.monotonic()
             self._asked_at = 0.0
             self.blocked_by = ""
-            self._events = deque(greeted.events)
-            self._doom = None
+            self._events = deque(handshake.events)
+            self._fatal_error = None
             self.epoch += 1
-            if self._bell is not None:
-                self._bell.watch(sock.fd)
+            if self._wakeup is not None:
+                self._wakeup.watch(sock.fd)
             self._sock = sock

@@ -1,7 +1,7 @@
-"""Copies of what is held, on their way elsewhere: to its own queue, its delay, the hold queue of this node, the dead.
+"""Publishing of new messages, and of copies of deliveries to their task queue, a delay, hold or dead-letter queue.
 
-A copy is confirmed before the original is acknowledged, so nothing is lost in between; a crash there leaves two. What a
-copy says of itself (`Marks.copy`) lets the second one be recognised where somebody keeps account.
+A copy is confirmed before the original is acknowledged, so nothing is lost, but a crash in between leaves both. The
+copy id (`DeliveryHistory.copy`) lets the duplicate be detected when there is a state store.
 """
 
 from __future__ import annotations
@@ -14,62 +14,67 @@ from msgspec.structs import replace
 
 from celeriac.model.errors import BrokerRejected, DecodeError, EncodeError
 from celeriac.model.message import Message
-from celeriac.stores.amqp_arrivals import EARLY_S, front_name
-from celeriac.stores.amqp_dead import Burial, DeadQueues, dead_copy
-from celeriac.stores.amqp_doubles import Doubles
-from celeriac.stores.amqp_fit import fitted
-from celeriac.stores.amqp_held import Held
+from celeriac.stores.amqp_arrivals import EARLY_S, front_queue_name
+from celeriac.stores.amqp_dead import DeadLetterInfo, DeadLetterQueues, dead_copy
+from celeriac.stores.amqp_doubles import Deduplicator
+from celeriac.stores.amqp_fit import fit_headers
+from celeriac.stores.amqp_held import UnackedDelivery
 from celeriac.stores.amqp_publisher import AmqpPublisher, Outgoing, Unroutable
 from celeriac.stores.amqp_topology import Route, Topology
 from celeriac.stores.faults import StoreUnavailable
-from celeriac.wire.amqp_marks import Marks
+from celeriac.wire.amqp_marks import DeliveryHistory
 from celeriac.wire.amqp_messages import amqp_priority, copy_properties, encode_message
 
 _PRIORITY_MAX = 9
-"""Of numbers, where a queue has no larger maximum of its own."""
+"""The highest numeric priority, unless the queue declares a larger maximum."""
 
 
-class Move(Struct, frozen=True):
-    """A copy to be made."""
+class CopyRequest(Struct, frozen=True):
+    """A description of one copy to publish."""
 
-    held: Held
+    held: UnackedDelivery
     crashes: int
     running: bool = False
     after_s: float = 0.0
-    burial: Burial | None = None
+    death_info: DeadLetterInfo | None = None
     to: str = ""
-    """A queue other than the message's own."""
+    """The destination queue, if it is not the message's task queue."""
     by_front: bool = False
-    """It goes to its own by way of the front queue, if it is due within a second."""
+    """Whether to route the copy through the front queue, provided that it is due within a second."""
 
 
-class Copies:
-    """Publishes messages and copies. Any thread; waits for the server."""
+class Republisher:
+    """A publisher of new messages and copies. Thread-safe; its methods block on the server."""
 
     def __init__(
-        self, publisher: AmqpPublisher, topology: Topology, doubles: Doubles, dead: DeadQueues, dead_keep_s: float
+        self,
+        publisher: AmqpPublisher,
+        topology: Topology,
+        deduplicator: Deduplicator,
+        dead: DeadLetterQueues,
+        dead_keep_s: float,
     ) -> None:
         self._publisher = publisher
         self._topology = topology
-        self._doubles = doubles
+        self._deduplicator = deduplicator
         self._dead = dead
         self._dead_keep_s = dead_keep_s
 
     def publish(self, messages: Sequence[Message]) -> None:
-        """New messages. Raises StoreUnavailable, BrokerRejected: then those before it in the batch may be stored."""
+        """Publish new messages. After StoreUnavailable or BrokerRejected, part of the batch may have been stored."""
         if not messages:
             return
         for message in messages:
             if message.priority is not None:
-                # Before anything is declared for it.
+                # Validate the priority before anything is declared for the message.
                 amqp_priority(message.priority, 0)
         now = time.time()
         routes = self._topology.routes(messages, now)
-        items = [_outgoing(message, route) for message, route in zip(messages, routes, strict=True)]
+        items = [_encode_outgoing(message, route) for message, route in zip(messages, routes, strict=True)]
         self._send(items, messages, now)
 
     def _send(self, items: Sequence[Outgoing], messages: Sequence[Message], now: float) -> None:
-        """Publish; what no queue took is declared anew and published once more."""
+        """Publish `items`. Redeclare the queues of unroutable ones and retry those once."""
         try:
             self._publisher.publish(items)
         except Unroutable as exc:
@@ -83,79 +88,85 @@ class Copies:
             try:
                 self._publisher.publish(again)
             except Unroutable as second:
-                places = [exc.unsent[at] for at in second.unsent]
-                raise Unroutable(str(second), second.code, second.reason, places) from exc
+                positions = [exc.unsent[at] for at in second.unsent]
+                raise Unroutable(str(second), second.code, second.reason, positions) from exc
             except StoreUnavailable as second:
-                # The others of the batch are stored.
+                # The rest of the batch is already stored.
                 second.maybe_sent = second.maybe_sent or len(again) < len(items)
                 raise
 
-    def move(self, moves: Sequence[Move]) -> list[str | None]:
-        """Publish copies, and return what they say of themselves; None for one that may not be made, because another
-        copy of the message counts. Raises StoreUnavailable, BrokerRejected."""
+    def move(self, moves: Sequence[CopyRequest]) -> list[str | None]:
+        """Publish copies and return their copy ids. Raises StoreUnavailable, BrokerRejected.
+
+        None stands for a copy that was not made because another copy of the message takes precedence.
+        """
         names = self.names(moves)
         self.send(moves, names)
         return names
 
-    def names(self, moves: Sequence[Move]) -> list[str | None]:
-        """What these copies are to say of themselves; None for one that may not be made. Raises StoreUnavailable."""
-        pairs = [(move.held.message, move.held.marks.copy) for move in moves]
-        return self._doubles.copies(pairs)
+    def names(self, moves: Sequence[CopyRequest]) -> list[str | None]:
+        """Return the copy id for each request, or None if that copy must not be made. Raises StoreUnavailable."""
+        pairs = [(move.held.message, move.held.history.copy) for move in moves]
+        return self._deduplicator.copies(pairs)
 
-    def send(self, moves: Sequence[Move], names: Sequence[str | None]) -> None:
-        """Publish copies under these names; those without a name are passed over. Raises as `move`."""
+    def send(self, moves: Sequence[CopyRequest], names: Sequence[str | None]) -> None:
+        """Publish copies under the ids in `names`, skipping those whose id is None. Raises as `move`."""
         named = [(move, name) for move, name in zip(moves, names, strict=True) if name is not None]
-        burials = [(move.held.sub.feed.home, move.burial.parked) for move, _ in named if move.burial is not None]
-        if burials:
-            self._dead.ready(burials)
+        dead_letters = [
+            (move.held.consumer.feed.task_queue, move.death_info.parked)
+            for move, _ in named
+            if move.death_info is not None
+        ]
+        if dead_letters:
+            self._dead.ready(dead_letters)
         now = time.time()
-        items = [_fitting(self._copy(move, name, now), move, now) for move, name in named]
-        if any(move.to or move.burial is not None for move, _ in named):
+        items = [_fit_copy(self._copy(move, name, now), move, now) for move, name in named]
+        if any(move.to or move.death_info is not None for move, _ in named):
             try:
                 self._publisher.publish(items)
             except Unroutable as exc:
-                if not burials:
+                if not dead_letters:
                     raise
-                # Somebody has deleted the queue of dead letters.
+                # The dead-letter queue was deleted.
                 self._dead.forget()
-                self._dead.ready(burials)
+                self._dead.ready(dead_letters)
                 self._publisher.publish([items[at] for at in exc.unsent])
         elif items:
-            self._send(items, [_homeward(move.held) for move, _ in named], now)
+            self._send(items, [_addressed_to_task_queue(move.held) for move, _ in named], now)
 
-    def _copy(self, move: Move, name: str, now: float) -> Outgoing:
+    def _copy(self, move: CopyRequest, name: str, now: float) -> Outgoing:
         held = move.held
-        message, home = held.message, held.sub.feed.home
-        if move.burial is not None:
-            return dead_copy(home, held.header, message.body, move.burial, self._dead_keep_s)
-        marks = Marks(held.attempt, move.crashes, move.running, name, held.marks.follows, held.is_suspect)
+        message, task_queue = held.message, held.consumer.feed.task_queue
+        if move.death_info is not None:
+            return dead_copy(task_queue, held.header, message.body, move.death_info, self._dead_keep_s)
+        history = DeliveryHistory(held.attempt, move.crashes, move.running, name, held.history.follows, held.is_suspect)
         until = now + move.after_s if move.after_s > 0 else None
         eta_at = message.eta_at if until is None else until
-        route = Route("", move.to or home)
+        route = Route("", move.to or task_queue)
         if move.by_front and (eta_at is None or eta_at <= now + EARLY_S):
-            route = Route("", front_name(home))
+            route = Route("", front_queue_name(task_queue))
         elif not move.to and eta_at is not None and eta_at > now:
-            (route,) = self._topology.routes((replace(_homeward(held), eta_at=eta_at),), now)
+            (route,) = self._topology.routes((replace(_addressed_to_task_queue(held), eta_at=eta_at),), now)
         try:
-            properties = copy_properties(held.header, marks, eta_at=until)
+            properties = copy_properties(held.header, history, eta_at=until)
         except (EncodeError, DecodeError):
-            # What cannot be read is copied as it is understood.
-            properties, _ = encode_message(replace(message, eta_at=eta_at), marks)
+            # The original properties are unusable, so encode them from the decoded message.
+            properties, _ = encode_message(replace(message, eta_at=eta_at), history)
         return Outgoing(route.exchange, route.routing_key, properties, message.body)
 
 
-def _fitting(copy: Outgoing, move: Move, now: float) -> Outgoing:
-    """One that is only early keeps its headers: if they do not fit it can wait in the worker."""
-    is_early = (move.held.message.eta_at or 0.0) > now and move.burial is None
-    return copy if is_early else fitted(copy, move.held.lane.channel.link.frame_max)
+def _fit_copy(copy: Outgoing, move: CopyRequest, now: float) -> Outgoing:
+    """Trim the copy's headers to one frame. A message that is merely early keeps them, as it can wait in the worker."""
+    is_early = (move.held.message.eta_at or 0.0) > now and move.death_info is None
+    return copy if is_early else fit_headers(copy, move.held.inbound.channel.connection.frame_max)
 
 
-def _homeward(held: Held) -> Message:
-    """The message as it goes back straight to its queue, however it came there. Its priority is its sender's affair."""
-    return replace(held.message, queue=held.sub.feed.home, exchange="", routing_key="", priority=None)
+def _addressed_to_task_queue(held: UnackedDelivery) -> Message:
+    """Address the message directly to its task queue. The priority is cleared, as the copy keeps its sender's."""
+    return replace(held.message, queue=held.consumer.feed.task_queue, exchange="", routing_key="", priority=None)
 
 
-def _outgoing(message: Message, route: Route) -> Outgoing:
+def _encode_outgoing(message: Message, route: Route) -> Outgoing:
     maximum = 0 if route.queue is None else route.queue.max_priority
     priority = message.priority
     if priority is None:
@@ -164,7 +175,7 @@ def _outgoing(message: Message, route: Route) -> Outgoing:
         number = amqp_priority(priority, maximum)
         if isinstance(priority, int) and number > max(_PRIORITY_MAX, maximum):
             raise BrokerRejected(
-                f"priority is {priority}; queue {message.queue!r} knows those from 0 to {max(_PRIORITY_MAX, maximum)}"
+                f"priority is {priority}; queue {message.queue!r} supports priorities from 0 to {max(_PRIORITY_MAX, maximum)}"
             )
     properties, body = encode_message(message, priority=number)
     return Outgoing(route.exchange, route.routing_key, properties, body)

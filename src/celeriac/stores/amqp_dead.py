@@ -1,8 +1,8 @@
-"""Dead letters on RabbitMQ: copies in queues of their own, which everybody can see.
+"""Dead letters on RabbitMQ, stored as copies in ordinary queues that any client can inspect.
 
-Those of a queue lie in ``<queue>.dead``, with what is known of their end in headers; those that wait for code that knows
-their task lie in one queue for all, `PARKED`, so that a worker sees by one number whether there are any. Whatever else was
-dead-lettered into such a queue is shown, and can be revived, too.
+The dead letters of a queue are in ``<queue>.dead``, with the reason and time in headers. Messages for unknown tasks
+share one queue, `PARKED`, so that a worker can check for them with a single count. Messages that the server or another
+program dead-lettered into these queues are listed and can be revived, too.
 """
 
 from __future__ import annotations
@@ -21,29 +21,29 @@ from celeriac.model.message import DeadLetter, Message
 from celeriac.stores.amqp_declare import Declarer
 from celeriac.stores.amqp_doubles import revived_copy
 from celeriac.stores.amqp_fit import CONTENT_HEAD
-from celeriac.stores.amqp_link import AmqpLink
+from celeriac.stores.amqp_link import SharedAmqpConnection
 from celeriac.stores.amqp_publisher import Outgoing
 from celeriac.stores.amqp_steps import DeclareQueue
 from celeriac.stores.amqp_topology import Topology
 from celeriac.wire.amqp.errors import ProtocolError
 from celeriac.wire.amqp.properties import decode_properties, encode_properties
 from celeriac.wire.amqp_headers import DEATHS
-from celeriac.wire.amqp_marks import Marks
+from celeriac.wire.amqp_marks import DeliveryHistory
 from celeriac.wire.amqp_messages import copy_properties, decode_message, encode_message
 
 PARKED = "celeriac.parked"
-"""Where letters of all queues wait for code that knows their task."""
+"""The queue in which messages from all queues wait for a worker that knows their task."""
 _SUFFIX = ".dead"
 _NAME_BYTES_MAX = 255
 _DIGEST_CHARS = 16
 _REASON_BYTES_MIN = 200
 _REASON_BYTES_MAX = 4000
 _HEADER_BYTES_MAX = 126_000
-"""A content header is one frame, of 131,072 bytes where nobody has chosen another size."""
+"""A content header must fit one frame, which is 131,072 bytes by default."""
 _KEEP_MS_MAX = (1 << 32) - 1
-"""The server takes no longer time to live: 49 days. A letter that is to stay longer stays for good."""
-_ON_THE_WAY = ("celery_delayed_", "celeriac.")
-"""Queues that a message only passes."""
+"""The server's maximum time to live, about 49 days. A dead letter with a longer retention never expires."""
+_TRANSIT_PREFIXES = ("celery_delayed_", "celeriac.")
+"""Name prefixes of queues that messages only pass through."""
 
 _REASON = "x-celeriac-reason"
 _BURIED_AT = "x-celeriac-buried-at"
@@ -51,8 +51,8 @@ _CRASHES = "x-celeriac-crashes"
 _QUEUE = "x-celeriac-queue"
 
 
-class Burial(Struct, frozen=True):
-    """What is known of the end of a message."""
+class DeadLetterInfo(Struct, frozen=True):
+    """The reason, time and crash count with which a message was dead-lettered."""
 
     reason: str
     buried_at: float
@@ -60,30 +60,30 @@ class Burial(Struct, frozen=True):
     parked: bool = False
 
 
-class Letter(NamedTuple):
-    """A dead letter as it lies there."""
+class StoredDeadLetter(NamedTuple):
+    """A dead letter as read from its queue."""
 
     header: bytes
     """The payload of its content header."""
     body: bytes
     message: Message
-    burial: Burial
-    marks: Marks
+    death_info: DeadLetterInfo
+    history: DeliveryHistory
     delivery_count: int = 0
 
     @property
     def queue(self) -> str:
-        """Whose it is."""
+        """The task queue that the message came from."""
         return self.message.queue
 
-    def told(self) -> DeadLetter:
-        """For tools."""
-        end = self.burial
+    def to_dead_letter(self) -> DeadLetter:
+        """Convert to the `DeadLetter` that the admin API returns."""
+        end = self.death_info
         return DeadLetter(self.message, end.reason, end.buried_at, end.crashes, end.parked)
 
 
 def dead_queue(queue: str) -> str:
-    """Where the dead letters of a queue lie."""
+    """Return the name of the dead-letter queue for `queue`."""
     if len(queue.encode()) + len(_SUFFIX) <= _NAME_BYTES_MAX:
         return f"{queue}{_SUFFIX}"
     digest = sha256(queue.encode()).hexdigest()[:_DIGEST_CHARS]
@@ -94,49 +94,49 @@ def dead_queue(queue: str) -> str:
 # ------------------------------------------------------------------------------------------------------ making copies
 
 
-def dead_copy(queue: str, header: bytes, body: bytes, burial: Burial, keep_s: float | None) -> Outgoing:
-    """The copy of a message of this queue that lies among the dead for `keep_s`, or for good.
+def dead_copy(queue: str, header: bytes, body: bytes, death_info: DeadLetterInfo, keep_s: float | None) -> Outgoing:
+    """Build the dead-letter copy of a message from `queue`, to be kept for `keep_s` seconds (None: forever).
 
-    Never raises for what is wrong with the message: what cannot be read is kept as it is understood.
+    Never raises for a malformed message: unreadable properties are rebuilt from the parts that could be decoded.
     """
     arrival = decode_message(header, body, queue)
-    marks = structs.replace(arrival.marks, crashes=burial.crashes, running=False)
-    reason = burial.reason.encode("utf-8", "replace")
-    room = max(_REASON_BYTES_MIN, min(_REASON_BYTES_MAX, _HEADER_BYTES_MAX - len(header)))
+    history = structs.replace(arrival.history, crashes=death_info.crashes, running=False)
+    reason = death_info.reason.encode("utf-8", "replace")
+    max_bytes = max(_REASON_BYTES_MIN, min(_REASON_BYTES_MAX, _HEADER_BYTES_MAX - len(header)))
     headers = {
-        _REASON: reason[:room].decode(errors="ignore"),
-        _BURIED_AT: float(burial.buried_at),
-        _CRASHES: burial.crashes,
+        _REASON: reason[:max_bytes].decode(errors="ignore"),
+        _BURIED_AT: float(death_info.buried_at),
+        _CRASHES: death_info.crashes,
         _QUEUE: queue,
     }
     try:
-        properties = copy_properties(header, marks, headers)
+        properties = copy_properties(header, history, headers)
     except (EncodeError, DecodeError):
-        known, _ = encode_message(arrival.message, marks)
-        properties = copy_properties(CONTENT_HEAD + known, marks, headers)
-    to = PARKED if burial.parked else dead_queue(queue)
-    return Outgoing("", to, _lasting(properties, burial, keep_s), body)
+        known, _ = encode_message(arrival.message, history)
+        properties = copy_properties(CONTENT_HEAD + known, history, headers)
+    to = PARKED if death_info.parked else dead_queue(queue)
+    return Outgoing("", to, _with_retention(properties, death_info, keep_s), body)
 
 
-def moved_copy(letter: Letter, place: str, keep_s: float | None) -> Outgoing:
-    """The letter once more, at the end of the queue where it lies."""
+def moved_copy(letter: StoredDeadLetter, queue_name: str, keep_s: float | None) -> Outgoing:
+    """Build a copy of a dead letter for the end of the queue that it is in."""
     _, sent = decode_properties(letter.header)
-    return Outgoing("", place, _lasting(encode_properties(sent), letter.burial, keep_s), letter.body)
+    return Outgoing("", queue_name, _with_retention(encode_properties(sent), letter.death_info, keep_s), letter.body)
 
 
-def revived(letter: Letter) -> Outgoing:
-    """The message as it goes back to its queue, its crashes forgotten. Raises EncodeError, DecodeError."""
-    marks = letter.marks
-    fresh = structs.replace(marks, crashes=0, running=False, suspect=False, copy=revived_copy(marks.copy))
+def revived_message(letter: StoredDeadLetter) -> Outgoing:
+    """Build the copy that returns to the task queue, with its crash count reset. Raises EncodeError, DecodeError."""
+    history = letter.history
+    fresh = structs.replace(history, crashes=0, running=False, suspect=False, copy=revived_copy(history.copy))
     return Outgoing("", letter.queue, copy_properties(letter.header, fresh), letter.body)
 
 
-def _lasting(properties: bytes, burial: Burial, keep_s: float | None) -> bytes:
-    """The same properties with a time to live and for a queue that survives."""
+def _with_retention(properties: bytes, death_info: DeadLetterInfo, keep_s: float | None) -> bytes:
+    """Return the properties with the remaining time to live and persistent delivery mode."""
     _, sent = decode_properties(CONTENT_HEAD + properties)
     expiration = ""
     if keep_s:
-        left_ms = int((burial.buried_at + keep_s - time.time()) * 1000)
+        left_ms = int((death_info.buried_at + keep_s - time.time()) * 1000)
         expiration = str(max(1, left_ms)) if left_ms <= _KEEP_MS_MAX else ""
     return encode_properties(structs.replace(sent, expiration=expiration, delivery_mode=2))
 
@@ -144,22 +144,22 @@ def _lasting(properties: bytes, burial: Burial, keep_s: float | None) -> bytes:
 # ------------------------------------------------------------------------------------------------------ reading
 
 
-def letter_of(header: bytes, body: bytes, place: str) -> Letter:
-    """What lies in a queue of dead letters, whoever put it there. Never raises."""
+def parse_dead_letter(header: bytes, body: bytes, queue_name: str) -> StoredDeadLetter:
+    """Decode a message from a dead-letter queue, regardless of its publisher. Never raises."""
     try:
         table = decode_properties(header)[1].table()
     except ProtocolError:
         table = {}
-    queue = _text(table.get(_QUEUE)) or _whose(table) or place.removesuffix(_SUFFIX)
+    queue = _text(table.get(_QUEUE)) or _death_queue(table) or queue_name.removesuffix(_SUFFIX)
     arrival = decode_message(header, body, queue)
     crashes = table.get(_CRASHES)
-    burial = Burial(
-        _text(table.get(_REASON)) or _why(table),
-        _when(table),
+    death_info = DeadLetterInfo(
+        _text(table.get(_REASON)) or _death_reason(table),
+        _death_time(table),
         crashes if type(crashes) is int and crashes >= 0 else 0,
-        place == PARKED,
+        queue_name == PARKED,
     )
-    return Letter(header, body, arrival.message, burial, arrival.marks, arrival.delivery_count)
+    return StoredDeadLetter(header, body, arrival.message, death_info, arrival.history, arrival.delivery_count)
 
 
 def _text(value: object) -> str:
@@ -171,65 +171,68 @@ def _last_death(table: Mapping[str, Any]) -> Mapping[str, Any]:
     return deaths[0] if isinstance(deaths, list) and deaths and isinstance(deaths[0], dict) else {}
 
 
-def _whose(table: Mapping[str, Any]) -> str:
+def _death_queue(table: Mapping[str, Any]) -> str:
     queue = _text(_last_death(table).get("queue"))
-    return "" if queue.startswith(_ON_THE_WAY) else queue
+    return "" if queue.startswith(_TRANSIT_PREFIXES) else queue
 
 
-def _why(table: Mapping[str, Any]) -> str:
+def _death_reason(table: Mapping[str, Any]) -> str:
     why = _text(_last_death(table).get("reason"))
     return f"dead-lettered by the server ({why})" if why else "not known"
 
 
-def _when(table: Mapping[str, Any]) -> float:
+def _death_time(table: Mapping[str, Any]) -> float:
     ours, theirs = table.get(_BURIED_AT), _last_death(table).get("time")
     if isinstance(ours, float):
         return ours
     return theirs.timestamp() if isinstance(theirs, datetime) else 0.0
 
 
-# ------------------------------------------------------------------------------------------------------ their queues
+# ------------------------------------------------------------------------------------------------------ dead-letter queues
 
 
-class DeadQueues:
-    """Declares the queues of dead letters, each once per connection. Any thread."""
+class DeadLetterQueues:
+    """A cache that declares each dead-letter queue once per connection. Thread-safe."""
 
-    def __init__(self, link: AmqpLink, topology: Topology) -> None:
-        self._link = link
+    def __init__(self, connection: SharedAmqpConnection, topology: Topology) -> None:
+        self._connection = connection
         self._topology = topology
-        self._declarer = Declarer(link)
+        self._declarer = Declarer(connection)
         self._lock = threading.Lock()
         self._ready: set[str] = set()
         self._epoch = -1
 
-    def ready(self, burials: Iterable[tuple[str, bool]]) -> None:
-        """Have a place for letters of these queues; with True for one that is parked. As safe as the queue is: of its
-        type. Raises StoreUnavailable, StoreRejected, StoreMisconfigured."""
-        with self._lock:
-            if self._epoch != self._link.epoch:
-                self._ready.clear()
-            for queue, parked in burials:
-                place = PARKED if parked else dead_queue(queue)
-                if place in self._ready:
-                    continue
-                self._declare(place, self._kind_of(queue))
-                self._ready.add(place)
-                self._epoch = self._link.epoch
+    def ready(self, dead_letters: Iterable[tuple[str, bool]]) -> None:
+        """Declare the dead-letter queues for (task queue, is parked) pairs.
 
-    def ready_for_all(self) -> None:
-        """Have the place for parked letters. Raises as `ready`."""
+        Each gets the type of its task queue, and so the same durability. Raises StoreUnavailable, StoreRejected,
+        StoreMisconfigured.
+        """
         with self._lock:
-            if self._epoch != self._link.epoch or PARKED not in self._ready:
+            if self._epoch != self._connection.epoch:
+                self._ready.clear()
+            for queue, parked in dead_letters:
+                queue_name = PARKED if parked else dead_queue(queue)
+                if queue_name in self._ready:
+                    continue
+                self._declare(queue_name, self._kind_of(queue))
+                self._ready.add(queue_name)
+                self._epoch = self._connection.epoch
+
+    def ensure_parked_queue(self) -> None:
+        """Declare the `PARKED` queue. Raises as `ready`."""
+        with self._lock:
+            if self._epoch != self._connection.epoch or PARKED not in self._ready:
                 entities = self._topology.entities
                 kind = (
                     "quorum" if any(entities.queue(name).kind == "quorum" for name in entities.names()) else "classic"
                 )
                 self._declare(PARKED, kind)
-                self._ready = {PARKED} if self._epoch != self._link.epoch else {*self._ready, PARKED}
-                self._epoch = self._link.epoch
+                self._ready = {PARKED} if self._epoch != self._connection.epoch else {*self._ready, PARKED}
+                self._epoch = self._connection.epoch
 
     def forget(self) -> None:
-        """Declare all of them anew at their next use."""
+        """Clear the cache, so that each queue is declared again at its next use."""
         with self._lock:
             self._ready.clear()
 
@@ -240,7 +243,9 @@ class DeadQueues:
             known = self._topology.known(queue)
         return "quorum" if known is not None and known.kind == "quorum" else "classic"
 
-    def _declare(self, place: str, kind: str) -> None:
-        self._declarer.each([DeclareQueue(place, arguments={"x-queue-type": "quorum"} if kind == "quorum" else {})])
+    def _declare(self, queue_name: str, kind: str) -> None:
+        self._declarer.each(
+            [DeclareQueue(queue_name, arguments={"x-queue-type": "quorum"} if kind == "quorum" else {})]
+        )
         if kind == "quorum":
-            self._declarer.flush_if_new([place])
+            self._declarer.flush_if_new([queue_name])

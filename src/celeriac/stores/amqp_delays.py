@@ -1,8 +1,8 @@
-"""Messages that wait for their time inside the server: Celery's arrangement of queues, which both declare alike.
+"""Server-side delayed delivery, using the same exchanges and queues as Celery.
 
-A delay is a number of seconds of 28 bits. It stands in the routing key, a word per bit, the highest first. Level n is an
-exchange and a queue in which everything waits 2**n seconds: a message whose bit is set goes through the queue, else it
-passes to the next level at once. Behind level 0 stands one exchange that hands it over.
+A delay is a 28-bit number of seconds, encoded in the routing key as one segment per bit, highest first. Level n
+consists of an exchange and a queue with a time to live of 2**n seconds. A message whose bit n is set goes through that
+queue; otherwise it passes straight to the next level. After level 0, a final exchange delivers it to the task queue.
 """
 
 from __future__ import annotations
@@ -12,40 +12,43 @@ from collections.abc import Mapping
 from typing import Any
 
 from celeriac.model.entities import NAME_BYTES_MAX, Queue
-from celeriac.stores.amqp_steps import BindExchange, BindQueue, DeclareExchange, DeclareQueue, Step
+from celeriac.stores.amqp_steps import BindExchange, BindQueue, Declaration, DeclareExchange, DeclareQueue
 
 LEVELS = 28
 DELAY_S_MAX = 2**LEVELS - 1
-"""Eight and a half years. What is due later comes to a worker then, which sends it round again."""
+"""The longest delay, about 8.5 years. A message due later reaches a worker then, which delays it again."""
 PREFIX = "celery_delayed_"
-"""Of the names of all its exchanges and queues."""
+"""The name prefix of all delay exchanges and queues."""
 DELIVERY = "celery_delayed_delivery"
-"""The exchange that hands them over."""
+"""The final exchange, which routes due messages to their task queues."""
 
 _PREFIX_BYTES = 2 * LEVELS
 _ANY_DELAY = "*." * LEVELS
 
 
 def delay_key(queue: str, delay_s: float) -> str:
-    """The routing key that brings a message to this queue in so many seconds, fractions dropped."""
+    """Return the routing key that delivers a message to `queue` after `delay_s`, rounded down to whole seconds."""
     seconds = min(max(int(delay_s), 0), DELAY_S_MAX)
-    return ".".join(f"{seconds:0{LEVELS}b}") + "." + _tail(queue)
+    return ".".join(f"{seconds:0{LEVELS}b}") + "." + _key_suffix(queue)
 
 
-def entry_of(delay_s: float) -> str:
-    """The exchange to publish to: that of the first level at which the message waits. Celery's clients begin at the top, and
-    the levels that only pass it on are most of what a delay costs the server."""
+def entry_exchange(delay_s: float) -> str:
+    """Return the exchange to publish to: that of the first level at which the message waits.
+
+    Celery's clients start at the top level, but the levels that only forward a message cause most of a delay's server
+    load.
+    """
     return _level(min(max(int(delay_s), 1), DELAY_S_MAX).bit_length() - 1)
 
 
 def is_delayed(exchange: str, routing_key: str) -> bool:
-    """True if a delivery came through the delays."""
-    return exchange == DELIVERY or (exchange != "" and routing_key[1:2] == "." and _bits(routing_key))
+    """Return whether a delivery came through the delay queues."""
+    return exchange == DELIVERY or (exchange != "" and routing_key[1:2] == "." and _has_delay_bits(routing_key))
 
 
-def delay_steps(kind: str) -> list[Step]:
-    """Makes all levels; `kind` is the type of their queues."""
-    steps: list[Step] = []
+def delay_steps(kind: str) -> list[Declaration]:
+    """Return the declarations of all levels, with queues of type `kind`."""
+    steps: list[Declaration] = []
     for level in range(LEVELS - 1, -1, -1):
         name, stars = _level(level), "*." * (LEVELS - 1 - level)
         steps += [
@@ -60,16 +63,16 @@ def delay_steps(kind: str) -> list[Step]:
     return steps
 
 
-def own_steps(queue: str) -> list[Step]:
-    """Lets delayed messages into this queue and no other, whatever exchange it is bound to."""
-    # A server that is killed may forget the last binding that it confirmed (3.10: one time in seven), so the last is one that
-    # no message matches.
-    return [BindQueue(queue, DELIVERY, _ANY_DELAY + _tail(queue)), BindQueue(queue, DELIVERY, "celeriac-spare")]
+def own_steps(queue: str) -> list[Declaration]:
+    """Return the bindings that route delayed messages to `queue` alone, independently of its other bindings."""
+    # A killed server may forget the last binding that it confirmed (one time in seven on 3.10), so the last one is a
+    # dummy that matches no message.
+    return [BindQueue(queue, DELIVERY, _ANY_DELAY + _key_suffix(queue)), BindQueue(queue, DELIVERY, "celeriac-spare")]
 
 
-def shared_steps(queue: Queue) -> list[Step]:
-    """What Celery's clients rely on: that what they delay for a queue on a topic exchange finds its way there."""
-    steps: list[Step] = []
+def shared_steps(queue: Queue) -> list[Declaration]:
+    """Return the bindings that Celery's clients need to delay messages for a queue on a topic exchange."""
+    steps: list[Declaration] = []
     for exchange, key, _ in queue.all_bindings:
         if exchange.type == "topic":
             pattern = key if key.startswith("#") else f"#.{key}"
@@ -93,14 +96,13 @@ def _level(level: int) -> str:
     return f"{PREFIX}{level}"
 
 
-def _tail(queue: str) -> str:
-    """The words behind the bits. A name that would not fit into a key, or that a binding would take for a pattern, is
-    said by its digest."""
+def _key_suffix(queue: str) -> str:
+    """Return the part of the routing key after the bits: the queue name, or its digest if too long or wildcard-like."""
     if len(queue.encode()) + _PREFIX_BYTES <= NAME_BYTES_MAX and not {"*", "#"} & set(queue.split(".")):
         return queue
     return "celeriac-" + hashlib.sha256(queue.encode()).hexdigest()[:40]
 
 
-def _bits(routing_key: str) -> bool:
+def _has_delay_bits(routing_key: str) -> bool:
     words = routing_key.split(".", LEVELS)
     return len(words) == LEVELS + 1 and {"0", "1"}.issuperset(words[:LEVELS])

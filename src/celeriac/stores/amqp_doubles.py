@@ -1,19 +1,18 @@
-"""Which of two copies of one message is run, where a store of keys is there to remember it.
+"""Deduplication of message copies through a key-value store.
 
-A message is moved by publishing a copy, and then acknowledging the original. Who dies between the two leaves both: the
-original comes back, and so does the copy. So each copy says of what it is one (`Copy`), and the store has, for a message
-of which copies exist, the one that was in somebody's hands last, and a token of that claim (`Claimed`). Before a copy is
-made, its original is claimed, and the copy names that token as its base. Whoever gets one of them into his hands claims it,
-too:
+A message is moved by publishing a copy and then acknowledging the original. A crash between the two leaves both, and
+both are delivered. Each copy therefore carries its ancestry (`CopyId`), and the store records the most recently claimed
+copy of a message together with a token (`CopyClaim`). The original is claimed before a copy is made, and the copy names
+that token as its base. A consumer that receives either one tries to claim it, and the recorded claim decides:
 
-- nothing is recorded, or this very copy: it is his;
-- what is recorded is of a later generation, or another copy of this one: that one is, or was, in somebody's hands;
-- what is recorded is the original, under the token that the copy names: whoever made the copy has not been followed by
-  another, so the copy is the one to run;
-- what is recorded is the original, under another token: it came back and is in somebody's hands, so the copy is dropped.
+- No claim, or a claim on this same copy: the consumer runs it.
+- A claim on a later generation, or on another copy of this generation: that one was already taken, so this one is
+  dropped.
+- A claim on the original with the token that the copy names: the original was not taken again, so the copy runs.
+- A claim on the original with another token: the original was redelivered and taken, so the copy is dropped.
 
-Of a message whose outcome is not known, there is always one that will not be dropped: the one recorded, or a copy that
-names its token. Where nothing is known of a base, a copy is run: twice rather than never.
+For an unfinished message, one copy always survives: the recorded one, or one that names its token. A copy with an
+unknown base runs, because running twice is better than never.
 """
 
 from __future__ import annotations
@@ -32,193 +31,194 @@ from celeriac.model.message import Message
 from celeriac.model.ports import KvAtomic
 from celeriac.stores.amqp_state import StateStore
 from celeriac.stores.faults import StoreUnavailable
-from celeriac.wire.amqp_headers import in_one_order
+from celeriac.wire.amqp_headers import normalize_header_order
 
 _VALUE = re.compile(rb"([0-9]{1,10}):([A-Za-z0-9._-]*):([A-Za-z0-9._-]*)")
 _KEEP_S = 86400.0
-"""A copy that comes back later than that is run again."""
+"""How long a claim is kept. A duplicate that arrives later runs again."""
 _TRIES_MAX = 8
-"""Each try that fails is another's success."""
+"""The limit on compare-and-set attempts. Each failure means that another process succeeded."""
 _NONCE_CHARS = 12
 _TEXT = re.compile(r"([A-Za-z0-9._-]{0,32}):([0-9]{1,9}):([A-Za-z0-9._-]{0,32}):([A-Za-z0-9._-]{0,40})")
 
 
-class Copy(NamedTuple):
-    """What a message says of itself, in `Marks.copy`. One that says nothing is the first of its kind."""
+class CopyId(NamedTuple):
+    """The identity of one copy of a message, carried in `DeliveryHistory.copy`. A message without one is an original."""
 
     root: str = ""
-    """What all copies of one message have in common, beside the id: two messages may be sent with one id."""
+    """Shared by all copies of one message. Distinguishes two messages that were sent with the same task id."""
     generation: int = 0
     nonce: str = ""
     base: str = ""
-    """The token under which the original was claimed when this was made, if it was."""
+    """The token under which the original was claimed when this copy was made, if any."""
 
     def text(self) -> str:
-        """As it travels."""
+        """Return the wire format."""
         return f"{self.root}:{self.generation}:{self.nonce}:{self.base}"
 
 
-_FIRST = Copy()
+_FIRST = CopyId()
 
 
-class Claimed(NamedTuple):
-    """What the store has of a message."""
+class CopyClaim(NamedTuple):
+    """The stored record of which copy of a message was claimed last."""
 
     generation: int
     nonce: str
     token: str
 
     def value(self) -> bytes:
-        """As it is stored."""
+        """Return the stored format."""
         return f"{self.generation}:{self.nonce}:{self.token}".encode("ascii")
 
 
-def read_copy(text: str) -> Copy:
-    """What a message says of itself; what cannot be read says nothing."""
+def parse_copy_id(text: str) -> CopyId:
+    """Parse a copy id. Malformed text is treated as an original."""
     found = _TEXT.fullmatch(text)
-    return _FIRST if found is None else Copy(found[1], int(found[2]), found[3], found[4])
+    return _FIRST if found is None else CopyId(found[1], int(found[2]), found[3], found[4])
 
 
 def is_copy(text: str) -> bool:
-    """True if the message is a copy of one that was delivered to somebody."""
-    return bool(text) and read_copy(text).generation > 0
+    """Return whether the copy id belongs to a copy of an earlier delivery."""
+    return bool(text) and parse_copy_id(text).generation > 0
 
 
-def is_to_run(recorded: Claimed | None, copy: Copy) -> bool:
-    """True if this copy is the one to run, False if another one is; see the beginning of this file."""
+def should_run(recorded: CopyClaim | None, copy: CopyId) -> bool:
+    """Return whether `copy` should run, given the recorded claim. The module docstring lists the rules."""
     if recorded is None or (recorded.generation, recorded.nonce) == (copy.generation, copy.nonce):
         return True
     if recorded.generation >= copy.generation:
         return False
-    # A base that is not the recorded one says that the original was taken over, if it is the original that is recorded.
+    # If the recorded claim is on the original, a different token means that another consumer took it over.
     return not copy.base or copy.base == recorded.token or recorded.generation < copy.generation - 1
 
 
 def first_copy() -> str:
-    """For a message that is sent now."""
-    return Copy(root=_nonce(), nonce="0").text()
+    """Return the copy id for a newly sent message."""
+    return CopyId(root=_nonce(), nonce="0").text()
 
 
 def follow_copy(ordinal: int) -> str:
-    """For a message that follows from a task, at that place among those that follow: the same if the task is repeated,
-    with another nonce, so that the second one is known for what it is."""
-    return Copy(root=f"f{ordinal}", nonce=_nonce()).text()
+    """Return the copy id for a task's follow-up message at position `ordinal`.
+
+    A repeated run of the task produces the same root with another nonce, so its follow-up is detected as a duplicate.
+    """
+    return CopyId(root=f"f{ordinal}", nonce=_nonce()).text()
 
 
 def unclaimed_copy(text: str) -> str:
-    """For a copy of a message that nobody claims: if a crash leaves both, both are run."""
-    return _next(read_copy(text), "")
+    """Return the id for a copy made without a claim. If a crash leaves both messages, both run."""
+    return _next_copy_id(parse_copy_id(text), "")
 
 
 def revived_copy(text: str) -> str:
-    """For a dead letter that is put back: whatever is recorded, it is to run."""
-    dead = read_copy(text)
+    """Return the copy id for a revived dead letter, which runs regardless of the recorded claim."""
+    dead = parse_copy_id(text)
     return dead._replace(generation=dead.generation + 1, nonce=_nonce(), base="").text()
 
 
-class _Names(Struct):
-    """What tells one run of a task from the next one that has the same id."""
+class _RunHeaders(Struct):
+    """The headers that distinguish successive runs with the same task id."""
 
     retries: int | None = 0
     replaced_task_nesting: int | None = 0
 
 
-_decode_names = msgspec.json.Decoder(_Names).decode
+_decode_run_headers = msgspec.json.Decoder(_RunHeaders).decode
 
 
-class Doubles:
-    """Claims messages of which there may be two. Any thread.
+class Deduplicator:
+    """A registry of claims on messages that may have duplicates. Thread-safe.
 
-    Without a store every message may be run. Raises what the store raises; then a message may neither be run nor copied
-    yet, and stays where it is.
+    Without a store, every message may run. Store errors propagate; the message must then stay where it is, neither run
+    nor copied.
     """
 
     def __init__(self, store: StateStore | None) -> None:
         self._store = store
-        self._holder = _nonce()
+        self._owner_id = _nonce()
         self._numbers = count(1)
 
     def claim(self, pairs: Sequence[tuple[Message, str]]) -> list[bool]:
-        """Of each message that is in our hands, and what it says of itself: whether it is ours to run. If not, another
-        copy is: acknowledge this one."""
+        """Claim (message, copy id) pairs and return whether each one should run. Acknowledge those that should not."""
         store = self._store
         if store is None:
             return [True] * len(pairs)
-        with store.asked() as kv:
-            return [self._claimed(kv, _key(store, message, copy), copy) for message, copy in _read(pairs)]
+        with store.session() as kv:
+            return [self._try_claim(kv, _key(store, message, copy), copy) for message, copy in _parse_pairs(pairs)]
 
     def copies(self, pairs: Sequence[tuple[Message, str]]) -> list[str | None]:
-        """What copies of these messages, which are in our hands, are to say of themselves.
+        """Claim (message, copy id) pairs and return the id for a new copy of each.
 
-        None: another one has it in his hands, or had since; make no copy, and leave it as it is: if it is ours it comes
-        again.
+        None means that another process has claimed the message since. Make no copy and leave the delivery as it is: it
+        is redelivered if it is the one to run.
         """
         store = self._store
         if store is None:
-            return [_next(copy, "") for _, copy in _read(pairs)]
-        with store.asked() as kv:
-            return [self._copied(kv, _key(store, message, copy), copy) for message, copy in _read(pairs)]
+            return [_next_copy_id(copy, "") for _, copy in _parse_pairs(pairs)]
+        with store.session() as kv:
+            return [self._claim_for_copy(kv, _key(store, message, copy), copy) for message, copy in _parse_pairs(pairs)]
 
-    def _claimed(self, kv: KvAtomic, key: str, copy: Copy) -> bool:
+    def _try_claim(self, kv: KvAtomic, key: str, copy: CopyId) -> bool:
         claim = self._claim(copy)
-        # Mostly nothing is recorded.
+        # The common case: no claim is recorded.
         if kv.add_if_absent(key, claim.value(), _KEEP_S):
             return True
         for _ in range(_TRIES_MAX):
-            value, recorded = _recorded(kv, key)
-            if not is_to_run(recorded, copy):
+            value, recorded = _load_claim(kv, key)
+            if not should_run(recorded, copy):
                 return False
             if kv.compare_and_set(key, value, claim.value(), _KEEP_S):
                 return True
-        raise _crowded(key)
+        raise _contention_error(key)
 
-    def _copied(self, kv: KvAtomic, key: str, copy: Copy) -> str | None:
+    def _claim_for_copy(self, kv: KvAtomic, key: str, copy: CopyId) -> str | None:
         claim = self._claim(copy)
         for _ in range(_TRIES_MAX):
-            value, recorded = _recorded(kv, key)
+            value, recorded = _load_claim(kv, key)
             if recorded is not None and not self._is_ours(recorded, copy):
                 return None
             if kv.compare_and_set(key, value, claim.value(), _KEEP_S):
-                return _next(copy, claim.token)
-        raise _crowded(key)
+                return _next_copy_id(copy, claim.token)
+        raise _contention_error(key)
 
-    def _is_ours(self, recorded: Claimed, copy: Copy) -> bool:
-        """True unless others have this message in their hands by now, or another copy of it."""
+    def _is_ours(self, recorded: CopyClaim, copy: CopyId) -> bool:
+        """Return True unless another process has since claimed this message or another copy of it."""
         if (recorded.generation, recorded.nonce) != (copy.generation, copy.nonce):
-            return is_to_run(recorded, copy)
-        return recorded.token.startswith(f"{self._holder}.")
+            return should_run(recorded, copy)
+        return recorded.token.startswith(f"{self._owner_id}.")
 
-    def _claim(self, copy: Copy) -> Claimed:
-        return Claimed(copy.generation, copy.nonce, f"{self._holder}.{next(self._numbers)}")
-
-
-def _read(pairs: Sequence[tuple[Message, str]]) -> list[tuple[Message, Copy]]:
-    return [(message, read_copy(text)) for message, text in pairs]
+    def _claim(self, copy: CopyId) -> CopyClaim:
+        return CopyClaim(copy.generation, copy.nonce, f"{self._owner_id}.{next(self._numbers)}")
 
 
-def _crowded(key: str) -> StoreUnavailable:
-    return StoreUnavailable(f"others claim the same message at the same time ({key[-80:]}); it is tried again")
+def _parse_pairs(pairs: Sequence[tuple[Message, str]]) -> list[tuple[Message, CopyId]]:
+    return [(message, parse_copy_id(text)) for message, text in pairs]
 
 
-def _next(copy: Copy, base: str) -> str:
-    return Copy(copy.root, copy.generation + 1, _nonce(), base).text()
+def _contention_error(key: str) -> StoreUnavailable:
+    return StoreUnavailable(f"other processes keep claiming the same message ({key[-80:]}); the claim will be retried")
 
 
-def _key(store: StateStore, message: Message, copy: Copy) -> str:
+def _next_copy_id(copy: CopyId, base: str) -> str:
+    return CopyId(copy.root, copy.generation + 1, _nonce(), base).text()
+
+
+def _key(store: StateStore, message: Message, copy: CopyId) -> str:
     try:
-        names = _decode_names(message.headers or b"{}")
+        names = _decode_run_headers(message.headers or b"{}")
     except msgspec.MsgspecError:
-        names = _Names()
-    # Another sender's names no root: then its content tells it from another one with the same id.
-    root = copy.root or sha256(in_one_order(message.headers) + message.body).hexdigest()[:_NONCE_CHARS]
+        names = _RunHeaders()
+    # Messages from other producers have no root, so a content hash tells apart two with the same id.
+    root = copy.root or sha256(normalize_header_order(message.headers) + message.body).hexdigest()[:_NONCE_CHARS]
     return store.key("copies", f"{message.id}:{names.retries or 0}:{names.replaced_task_nesting or 0}:{root}")
 
 
-def _recorded(kv: KvAtomic, key: str) -> tuple[bytes | None, Claimed | None]:
-    """What is there, and what it says; what cannot be read is none of ours, and is written over."""
+def _load_claim(kv: KvAtomic, key: str) -> tuple[bytes | None, CopyClaim | None]:
+    """Return the stored value and the claim parsed from it. A malformed value yields no claim and is overwritten."""
     (value,) = kv.get_many([key])
     found = None if value is None else _VALUE.fullmatch(value)
-    return value, None if found is None else Claimed(int(found[1]), found[2].decode(), found[3].decode())
+    return value, None if found is None else CopyClaim(int(found[1]), found[2].decode(), found[3].decode())
 
 
 def _nonce() -> str:

@@ -1,4 +1,4 @@
-"""When delayed messages that this process has published become due: nobody tells what waits in the server."""
+"""Due times of the delayed messages that this process published. The server does not report them."""
 
 from __future__ import annotations
 
@@ -8,34 +8,34 @@ from bisect import insort
 from collections.abc import Sequence
 
 _KEPT_MAX = 100
-"""For each queue the next so many."""
+"""How many of the earliest due times are kept per queue."""
 
 
-class Dues:
-    """The next due times of each queue. Any thread."""
+class DueTimes:
+    """The earliest due times of each queue. Thread-safe."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._of: dict[str, list[float]] = {}
+        self._by_queue: dict[str, list[float]] = {}
 
     def add(self, queue: str, due_at: float) -> None:
-        """A message of this queue becomes due then."""
+        """Record that a message in `queue` is due at the Unix time `due_at`."""
         with self._lock:
-            dues = self._of.setdefault(queue, [])
-            insort(dues, due_at)
-            del dues[_KEPT_MAX:]
+            due_times = self._by_queue.setdefault(queue, [])
+            insort(due_times, due_at)
+            del due_times[_KEPT_MAX:]
 
-    def next_of(self, queues: Sequence[str]) -> float | None:
-        """The next due time of these queues; what is past is forgotten."""
-        if not self._of:
+    def earliest(self, queues: Sequence[str]) -> float | None:
+        """Return the next due time among `queues`, or None. Past times are discarded."""
+        if not self._by_queue:
             return None
         now = time.time()
         found: float | None = None
         with self._lock:
             for queue in queues:
-                dues = self._of.get(queue)
-                while dues and dues[0] < now:
-                    del dues[0]
-                if dues and (found is None or dues[0] < found):
-                    found = dues[0]
+                due_times = self._by_queue.get(queue)
+                while due_times and due_times[0] < now:
+                    del due_times[0]
+                if due_times and (found is None or due_times[0] < found):
+                    found = due_times[0]
         return found

@@ -1,10 +1,10 @@
-"""What the reply codes of an AMQP server mean to us: who must act, and what to do."""
+"""Translation of AMQP reply codes into store exceptions with actionable messages."""
 
 from __future__ import annotations
 
 from celeriac.stores.faults import StoreMisconfigured, StoreRejected, StoreUnavailable
 
-Fault = StoreUnavailable | StoreRejected | StoreMisconfigured
+AmqpError = StoreUnavailable | StoreRejected | StoreMisconfigured
 
 NO_ROUTE = 312
 CONNECTION_FORCED = 320
@@ -17,7 +17,7 @@ INTERNAL_ERROR = 541
 
 
 class ChannelRefused(StoreRejected):
-    """The server refused what a channel asked for, and closed the channel. `code` is the reply code, `text` its reason."""
+    """The server refused a method and closed the channel. `code` is the reply code and `reason` the reply text."""
 
     def __init__(self, text: str, code: int, reason: str) -> None:
         super().__init__(text)
@@ -25,55 +25,69 @@ class ChannelRefused(StoreRejected):
         self.reason = reason
 
 
-class ServerFault(StoreUnavailable):
-    """The server has a fault of its own, which may show each time it is asked for the same."""
+class InternalServerError(StoreUnavailable):
+    """An internal error of the server, which may recur whenever the same request is made."""
 
 
-# Code -> (whose turn it is, what it means as the end of a sentence).
+# Reply code -> (exception class, explanation that ends the message).
 _MEANINGS: dict[int, tuple[type[Exception], str]] = {
-    311: (StoreRejected, "the message is larger than it takes (max_message_size)"),
-    CONNECTION_FORCED: (StoreUnavailable, "it, or somebody who runs it, has closed the connection; try again"),
-    402: (StoreMisconfigured, "it does not know this virtual host; correct the address"),
-    ACCESS_REFUSED: (StoreMisconfigured, "this user may not do that; correct the address, or the user's permissions"),
-    NOT_FOUND: (StoreRejected, "that queue or exchange is not there"),
-    RESOURCE_LOCKED: (StoreRejected, "another connection owns that queue alone"),
-    PRECONDITION_FAILED: (StoreRejected, "that queue or exchange exists with other arguments, or is used otherwise"),
-    501: (StoreUnavailable, "it could not read what we sent"),
-    502: (StoreRejected, "it takes a value for wrong"),
-    503: (StoreRejected, "it does not expect that command"),
-    504: (StoreUnavailable, "it does not know the channel any more; try again"),
-    505: (StoreUnavailable, "it did not expect what we sent; try again"),
-    506: (StoreUnavailable, "it has no room for this; try again when others have closed their connections or channels"),
-    NOT_ALLOWED: (StoreMisconfigured, "the user or the virtual host may not do that; correct the address"),
-    540: (StoreMisconfigured, "it lacks something that celeriac needs: RabbitMQ 3.8 or newer"),
-    INTERNAL_ERROR: (ServerFault, "it has a fault of its own; look at its log and try again"),
+    311: (StoreRejected, "the message is larger than the server's max_message_size"),
+    CONNECTION_FORCED: (StoreUnavailable, "the server or an operator closed the connection; try again"),
+    402: (StoreMisconfigured, "the virtual host does not exist; correct the URL"),
+    ACCESS_REFUSED: (StoreMisconfigured, "access is denied for this user; correct the URL or the user's permissions"),
+    NOT_FOUND: (StoreRejected, "the queue or exchange does not exist"),
+    RESOURCE_LOCKED: (StoreRejected, "the queue is exclusive to another connection"),
+    PRECONDITION_FAILED: (
+        StoreRejected,
+        "the queue or exchange exists with other arguments, or another precondition failed",
+    ),
+    501: (StoreUnavailable, "the server received a malformed frame"),
+    502: (StoreRejected, "the server received an invalid field value"),
+    503: (StoreRejected, "the server did not expect this command"),
+    504: (StoreUnavailable, "the channel is no longer open; try again"),
+    505: (StoreUnavailable, "the server received an unexpected frame; try again"),
+    506: (StoreUnavailable, "the server is out of resources; try again when other connections or channels have closed"),
+    NOT_ALLOWED: (StoreMisconfigured, "this is not allowed for the user or the virtual host; correct the URL"),
+    540: (StoreMisconfigured, "the server lacks a required feature; use RabbitMQ 3.8 or newer"),
+    INTERNAL_ERROR: (InternalServerError, "the server had an internal error; check its log and try again"),
 }
-# Reasons that say more than their code.
+# Reply texts that are more specific than their code: (code, substring, exception class, explanation).
 _BY_REASON: tuple[tuple[int, str, type[Exception], str], ...] = (
     (
         NOT_ALLOWED,
         "limit",
         StoreUnavailable,
-        "it has as many connections as it takes; try again when others have closed",
+        "the connection limit is reached; try again when other connections have closed",
     ),
-    (NOT_ALLOWED, "is down", StoreUnavailable, "the virtual host is down; look at its log and try again"),
-    (PRECONDITION_FAILED, "timed out", StoreUnavailable, "a message was held for longer than its consumer_timeout"),
-    (NOT_FOUND, "is down or inaccessible", StoreUnavailable, "the node that has this queue is away; try again"),
-    (PRECONDITION_FAILED, "larger than", StoreRejected, "the message is larger than it takes (max_message_size)"),
+    (NOT_ALLOWED, "is down", StoreUnavailable, "the virtual host is down; check the server's log and try again"),
+    (
+        PRECONDITION_FAILED,
+        "timed out",
+        StoreUnavailable,
+        "a message was held for longer than the server's consumer_timeout",
+    ),
+    (
+        NOT_FOUND,
+        "is down or inaccessible",
+        StoreUnavailable,
+        "the node that hosts this queue is unavailable; try again",
+    ),
+    (PRECONDITION_FAILED, "larger than", StoreRejected, "the message is larger than the server's max_message_size"),
 )
 
 
-def fault(code: int, reason: str, where: str) -> Fault:
-    """What a reply code with its reason means. What nobody knows will come again, so it is rejected.
+def error_from_reply(code: int, reason: str, peer: str) -> AmqpError:
+    """Return the exception for a reply code and text from the server `peer`.
 
-    Those that a channel was refused by carry `code` and `reason`.
+    An unknown code is assumed to be permanent and becomes a rejection. Rejections are `ChannelRefused`, with `code` and
+    `reason`.
     """
-    kind, meaning = _MEANINGS.get(code, (StoreRejected, "it refuses this"))
+    kind, meaning = _MEANINGS.get(code, (StoreRejected, "the server refused it"))
     for known, sign, its_kind, its_meaning in _BY_REASON:
         if code == known and sign in reason:
             kind, meaning = its_kind, its_meaning
             break
-    text = f"{where} cannot do this: {meaning} (it says: {code} {reason})"
+    text = f"{peer} reported an error: {meaning} (server reply: {code} {reason})"
     if kind is StoreRejected:
         return ChannelRefused(text, code, reason)
     made = kind(text)
@@ -81,8 +95,8 @@ def fault(code: int, reason: str, where: str) -> Fault:
     return made
 
 
-def copy_of(known: Fault) -> Fault:
-    """The same fault once more, for another thread to raise: one object would gather the tracebacks of all."""
+def copy_error(known: AmqpError) -> AmqpError:
+    """Return a copy of an exception for another thread to raise. A shared instance would collect all their tracebacks."""
     if isinstance(known, ChannelRefused):
         return ChannelRefused(str(known), known.code, known.reason)
     made = type(known)(*known.args)
@@ -91,8 +105,8 @@ def copy_of(known: Fault) -> Fault:
     return made
 
 
-def lost(text: str, *, maybe_done: bool) -> StoreUnavailable:
-    """The connection failed; `maybe_done` if the server may have carried out what it was asked."""
+def connection_error(text: str, *, maybe_done: bool) -> StoreUnavailable:
+    """Return a StoreUnavailable for a failed connection. `maybe_done` means that the request may have been executed."""
     made = StoreUnavailable(text)
     made.maybe_done = maybe_done
     return made

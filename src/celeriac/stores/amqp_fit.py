@@ -1,7 +1,7 @@
-"""Copies whose headers outgrow the one frame that they have.
+"""Trimming of headers, so that a copy's content header fits one frame.
 
-A copy says more than its original: attempts, crashes, the reason of a burial. One that could not be published would leave a
-task that is never counted and never given up, so the largest headers make room.
+A copy carries more than its original: attempts, crashes, a dead-letter reason. If it could not be published, its task
+would never be counted or dead-lettered, so the largest headers are dropped instead.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from celeriac.wire.amqp.properties import decode_properties, encode_properties
 log = logging.getLogger("celeriac.amqp")
 
 CONTENT_HEAD = b"\x00\x3c" + bytes(10)
-"""What stands before the properties in a content header: class basic, a weight, the size of the body."""
+"""The bytes before the properties in a content header: class id (basic), weight and body size."""
 _NEEDED = frozenset({
     "lang", "task", "id", "root_id", "parent_id", "group", "group_index", "eta", "expires", "retries", "timelimit",
     "ignore_result", "compression",
@@ -27,8 +27,8 @@ _NEEDED = frozenset({
 _NEEDED_BYTES_MAX = 1024
 
 
-def fitted(copy: Outgoing, frame_max: int) -> Outgoing:
-    """The copy as it is, if a frame of so many bytes holds its properties; else without its largest headers, with a warning."""
+def fit_headers(copy: Outgoing, frame_max: int) -> Outgoing:
+    """Return `copy` if its properties fit a frame of `frame_max` bytes. Otherwise warn and drop its largest headers."""
     excess_bytes = OVERHEAD + len(CONTENT_HEAD) + len(copy.properties) - frame_max
     if excess_bytes <= 0:
         return copy
@@ -41,7 +41,7 @@ def fitted(copy: Outgoing, frame_max: int) -> Outgoing:
     bare_bytes = len(encode_table({}))
     sizes = sorted((len(encode_table({name: value})) - bare_bytes, name) for name, value in table.items())
     sizes.sort(key=lambda each: not _is_needed(*each))
-    # Written anew, a value may take other room than its sender gave it.
+    # Re-encoding may change a value's size from what its sender wrote.
     excess_bytes += len(encode_properties(replace(sent, headers=encode_table(table)))) - len(copy.properties)
     gone: list[str] = []
     while excess_bytes > 0 and sizes:
@@ -49,10 +49,8 @@ def fitted(copy: Outgoing, frame_max: int) -> Outgoing:
         excess_bytes -= size_bytes
         gone.append(name)
         del table[name]
-    told = (
-        "message %.100s goes on without its headers %.200s: all must fit into %d bytes; send large values as arguments"
-    )
-    log.warning(told, task_id, gone, frame_max, extra={"action": "amqp_headers_dropped"})
+    text = "message %.100s is republished without its headers %.200s: headers must fit into %d bytes; send large values as arguments"
+    log.warning(text, task_id, gone, frame_max, extra={"action": "amqp_headers_dropped"})
     return replace(copy, properties=encode_properties(replace(sent, headers=encode_table(table))))
 
 

@@ -1,8 +1,9 @@
-"""The way past a backlog for tasks that were interrupted.
+"""Front queues, which let interrupted tasks bypass a backlog.
 
-A copy can only go to the end of a queue, which may be hours away. So it goes to the front queue of its task queue first, where
-it stays for two seconds before the server hands it on. Nodes that work on a backlog look there meanwhile, and run what they
-find before the rest. Nobody has to: idle nodes do not, nor do Celery's workers, and they get it from the task queue.
+A copy can only be appended to a queue, whose end may be hours away. It therefore goes to the task queue's front queue
+first and stays there for two seconds before the server forwards it. Nodes that are working through a backlog poll the
+front queue and run its messages first. Polling is optional: idle nodes and Celery's workers receive the message from
+the task queue.
 """
 
 from __future__ import annotations
@@ -12,103 +13,112 @@ import threading
 import time
 from collections.abc import Sequence
 
-from celeriac.stores.amqp_arrivals import front_name
+from celeriac.stores.amqp_arrivals import front_queue_name
 from celeriac.stores.amqp_declare import Declarer
-from celeriac.stores.amqp_errors import ChannelRefused, ServerFault
-from celeriac.stores.amqp_held import Feed, Lane, Subscription
-from celeriac.stores.amqp_intake import Intake
-from celeriac.stores.amqp_sort import Sorter
-from celeriac.stores.amqp_steps import passing_queue
-from celeriac.stores.faults import StoreFault
+from celeriac.stores.amqp_errors import ChannelRefused, InternalServerError
+from celeriac.stores.amqp_held import AmqpConsumer, InboundChannel, QueueFeed
+from celeriac.stores.amqp_intake import PushConsumer
+from celeriac.stores.amqp_sort import DeliveryTriage
+from celeriac.stores.amqp_steps import transit_queue
+from celeriac.stores.faults import STORE_ERRORS
 from celeriac.wire.amqp import methods, replies
-from celeriac.wire.amqp.frames import Got
+from celeriac.wire.amqp.frames import GetOk
 
 log = logging.getLogger("celeriac.amqp")
 
 FRONT_S = 2.0
-"""So long a message stays in a front queue. All nodes declare it, so it is no setting."""
-LOOK_S = 0.4
-"""How often a node that has work looks whether more waits, and then into the front queue."""
+"""The time to live in a front queue. Not a setting, because all nodes must declare the same value."""
+FRONT_POLL_S = 0.4
+"""How often a busy node checks for a backlog and then polls the front queue."""
 _BACKLOG_MIN = 10
-"""The end of a shorter queue is near enough."""
+"""The queue length that counts as a backlog. The end of a shorter queue is reached soon enough."""
 _FETCHED_MAX = 256
-"""So many interrupted tasks wait in one node."""
-_BELIEVED_S = 5.0
-"""So long a front queue is taken to be there: it is mostly empty, and somebody may tidy up."""
+"""The most messages from front queues that may wait in one node."""
+_REDECLARE_S = 5.0
+"""How long a front queue is assumed to exist. It is usually empty, so an operator may delete it."""
 _LEADER_S = 2.0
-_SHUNNED_MAX_S = 3600.0
+_BACKOFF_MAX_S = 3600.0
 
 
-class Fronts:
-    """Makes front queues and takes from them. `look` is the minder's, `ready` any thread's."""
+class FrontQueues:
+    """Declaration and polling of front queues. `ready` is thread-safe; `poll_backlogs` is for the maintenance thread."""
 
-    def __init__(self, sorter: Sorter, intake: Intake) -> None:
-        self._sorter = sorter
-        self._table = sorter.table
-        self._intake = intake
-        self._declarer = Declarer(intake.link)
+    def __init__(self, triage: DeliveryTriage, push: PushConsumer) -> None:
+        self._triage = triage
+        self._table = triage.table
+        self._push = push
+        self._declarer = Declarer(push.connection)
         self._declaring = threading.Lock()
-        self._believed: dict[str, float] = {}
-        """By task queue, until when (monotonic) its front queue is taken to be there."""
-        self._shunned: dict[str, tuple[float, float]] = {}
-        """By task queue, until when (monotonic) it goes without one, and for how long."""
-        self._looked_at = 0.0
+        self._declared_until: dict[str, float] = {}
+        """Per task queue, the monotonic time until which its front queue is assumed to exist."""
+        self._backoff: dict[str, tuple[float, float]] = {}
+        """Per task queue, the monotonic time until which it goes without a front queue, and the next backoff."""
+        self._polled_at = 0.0
 
-    def ready(self, feed: Feed) -> bool:
-        """Whether there is a front queue for this feed's task queue; it is made at the first need. Raises
-        StoreUnavailable when the connection is lost."""
-        home, name, now = feed.home, front_name(feed.home), time.monotonic()
+    def ready(self, feed: QueueFeed) -> bool:
+        """Return whether the feed's task queue has a usable front queue, declaring it if necessary.
+
+        Raises StoreUnavailable if the connection is lost.
+        """
+        task_queue, name, now = feed.task_queue, front_queue_name(feed.task_queue), time.monotonic()
         with self._declaring:
-            until, pause_s = self._shunned.get(home, (0.0, _BELIEVED_S / 2))
-            if feed.needs_consumer or not self._sorter.is_node or now < until:
+            until, pause_s = self._backoff.get(task_queue, (0.0, _REDECLARE_S / 2))
+            if feed.needs_consumer or not self._triage.is_node or now < until:
                 return False
-            if now < self._believed.get(home, 0.0):
+            if now < self._declared_until.get(task_queue, 0.0):
                 return True
-            was_led = self._believed.pop(home, None) is not None
-            why = "it does not answer; delete it if that lasts"
+            had_leader = self._declared_until.pop(task_queue, None) is not None
+            why = "it does not answer; delete it if this persists"
             try:
-                self._declarer.do([passing_queue(name, FRONT_S, home)])
-                if not was_led:
+                self._declarer.declare_all([transit_queue(name, FRONT_S, task_queue)])
+                if not had_leader:
                     self._declarer.flush_if_new([name])
-                if was_led or self._declarer.is_led(name, _LEADER_S):
-                    self._believed[home] = now + _BELIEVED_S
-                    self._shunned.pop(home, None)
+                if had_leader or self._declarer.has_leader(name, _LEADER_S):
+                    self._declared_until[task_queue] = now + _REDECLARE_S
+                    self._backoff.pop(task_queue, None)
                     return True
-            except ServerFault as exc:
-                # It may show each time, and ends the connection.
-                why, pause_s = str(exc), _SHUNNED_MAX_S
-            except StoreFault as exc:
-                if not self._intake.link.is_open:
+            except InternalServerError as exc:
+                # The error may recur on every attempt, and it closes the connection.
+                why, pause_s = str(exc), _BACKOFF_MAX_S
+            except STORE_ERRORS as exc:
+                if not self._push.connection.is_open:
                     raise
                 why = str(exc)
-            self._shunned[home] = (now + pause_s, min(2 * pause_s, _SHUNNED_MAX_S))
-        told = "interrupted tasks of queue %s go to its end for now, since %s cannot be used: %s"
-        log.warning(told, home, name, why, extra={"action": "amqp_no_front", "queue": home})
+            self._backoff[task_queue] = (now + pause_s, min(2 * pause_s, _BACKOFF_MAX_S))
+        text = "interrupted tasks of queue %s go to the end of the queue for now, because front queue %s cannot be used: %s"
+        log.warning(text, task_queue, name, why, extra={"action": "amqp_no_front", "queue": task_queue})
         return False
 
-    def look(self, queues: Sequence[str], each_s: float) -> None:
-        """At most so often: see which of these have a backlog, and fetch what may pass it. Raises StoreUnavailable."""
-        table, intake = self._table, self._intake
-        if time.monotonic() < self._looked_at + each_s:
+    def poll_backlogs(self, queues: Sequence[str], interval_s: float) -> None:
+        """Find the queues with a backlog and fetch from their front queues, at most once per `interval_s`.
+
+        Raises StoreUnavailable.
+        """
+        table, push = self._table, self._push
+        if time.monotonic() < self._polled_at + interval_s:
             return
-        feeds = [intake.feeds[queue] for queue in queues if queue in intake.feeds and queue not in intake.paused]
-        # A consumer that brings nothing has an empty queue: an idle node asks no question.
-        feeds = [feed for feed in feeds if (feed.out or feed.sub is None) and feed.lane and not feed.was_cancelled]
-        backlogs: list[Feed] = []
+        feeds = [push.feeds[queue] for queue in queues if queue in push.feeds and queue not in push.paused]
+        # A consumer without deliveries implies an empty queue, so an idle node sends no requests.
+        feeds = [
+            feed for feed in feeds if (feed.out or feed.consumer is None) and feed.inbound and not feed.was_cancelled
+        ]
+        backlogs: list[QueueFeed] = []
         try:
             if feeds:
-                self._looked_at = time.monotonic()
-                backlogs = self._look(feeds)
+                self._polled_at = time.monotonic()
+                backlogs = self._find_backlogs(feeds)
         except ChannelRefused:
-            # One was deleted.
-            self._believed.clear()
+            # One of the queues was deleted.
+            self._declared_until.clear()
         finally:
-            table.backlogs = frozenset(feed.home for feed in backlogs)
+            table.backlogs = frozenset(feed.task_queue for feed in backlogs)
 
-    def _look(self, feeds: Sequence[Feed]) -> list[Feed]:
-        depths = zip(feeds, self._depths([feed.home for feed in feeds]), strict=True)
+    def _find_backlogs(self, feeds: Sequence[QueueFeed]) -> list[QueueFeed]:
+        depths = zip(feeds, self._depths([feed.task_queue for feed in feeds]), strict=True)
         backlogs = [feed for feed, depth in depths if depth >= _BACKLOG_MIN and self.ready(feed)]
-        for feed, depth in zip(backlogs, self._depths([front_name(feed.home) for feed in backlogs]), strict=True):
+        for feed, depth in zip(
+            backlogs, self._depths([front_queue_name(feed.task_queue) for feed in backlogs]), strict=True
+        ):
             if depth:
                 self._fetch(feed, depth)
         return backlogs
@@ -117,30 +127,30 @@ class Fronts:
         with self._declaring:
             return [found.messages for found in self._declarer.counts(names)]
 
-    def _fetch(self, task_feed: Feed, count: int) -> None:
-        table, intake = self._table, self._intake
+    def _fetch(self, task_feed: QueueFeed, count: int) -> None:
+        table, push = self._table, self._push
         with table.lock:
-            intake.absorb()
+            push.process_incoming()
             count = min(
-                count, _FETCHED_MAX - sum(held.is_fetched and not held.is_given for held in table.held.values())
+                count, _FETCHED_MAX - sum(held.is_fetched and not held.is_handed_out for held in table.held.values())
             )
         if count <= 0:
             return
-        lane = intake.front_lane = intake.front_lane or Lane(intake.link)
-        feed = Feed(task_feed.queue, task_feed.ready)
-        feed.home, feed.source, feed.kind = task_feed.home, front_name(task_feed.home), "quorum"
+        inbound = push.front_inbound = push.front_inbound or InboundChannel(push.connection)
+        feed = QueueFeed(task_feed.queue, task_feed.ready)
+        feed.task_queue, feed.source, feed.kind = task_feed.task_queue, front_queue_name(task_feed.task_queue), "quorum"
         try:
-            answers = lane.channel.calls(
-                [(methods.basic_get(lane.channel.number, feed.source), replies.BASIC_GET_OK)] * count
+            answers = inbound.channel.calls(
+                [(methods.basic_get(inbound.channel.number, feed.source), replies.BASIC_GET_OK)] * count
             )
-        except StoreFault:
-            intake.link.drop(lane.channel)
+        except STORE_ERRORS:
+            push.connection.drop(inbound.channel)
             with table.lock:
-                table.end(lane)
-                intake.front_lane = None
+                table.end(inbound)
+                push.front_inbound = None
             raise
-        sub = Subscription(feed, "", 0, time.monotonic())
+        consumer = AmqpConsumer(feed, "", 0, time.monotonic())
         with table.lock:
             for answer in answers:
-                if isinstance(answer, Got) and not lane.is_over:
-                    self._sorter.admit(lane, sub, answer, is_fetched=True)
+                if isinstance(answer, GetOk) and not inbound.is_closed:
+                    self._triage.admit(inbound, consumer, answer, is_fetched=True)

@@ -1,4 +1,4 @@
-"""The first words with an AMQP server: who we are, what both can, and the virtual host."""
+"""The AMQP connection handshake: authentication, tuning and opening the virtual host."""
 
 from __future__ import annotations
 
@@ -8,17 +8,17 @@ from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 from celeriac.stores.amqp_address import AmqpAddress, Endpoint
-from celeriac.stores.amqp_errors import ACCESS_REFUSED, fault, lost
+from celeriac.stores.amqp_errors import ACCESS_REFUSED, connection_error, error_from_reply
 from celeriac.stores.amqp_socket import AmqpSocket
 from celeriac.stores.faults import StoreMisconfigured
 from celeriac.wire.amqp import methods, replies
 from celeriac.wire.amqp.errors import ProtocolError
 from celeriac.wire.amqp.fields import encode_table
-from celeriac.wire.amqp.frames import Event, Method, Parser
+from celeriac.wire.amqp.frames import Event, FrameParser, Method
 
 FRAME_MAX_BYTES = 131072
 FRAME_MIN_BYTES = 4096
-"""So much every peer takes."""
+"""The frame size that every peer must accept."""
 CHANNELS_MAX = 2047
 
 _CAPABILITIES: Mapping[str, bool] = {
@@ -30,63 +30,70 @@ _CAPABILITIES: Mapping[str, bool] = {
     "authentication_failure_close": True,
     "consumer_priorities": True,
 }
-# What is asked for where the address says nothing, in this order.
+# The mechanisms tried, in order, if no login method is configured.
 _PASSWORD_MECHANISMS = ("PLAIN", "AMQPLAIN")
 
 
-class Greeted(NamedTuple):
-    """What both sides have agreed on."""
+class HandshakeResult(NamedTuple):
+    """The parameters negotiated with the server."""
 
     server: Mapping[str, Any]
-    """What the server says of itself: product, version, capabilities and the like."""
+    """The server's properties: product, version, capabilities and so on."""
     frame_max: int
     channels_max: int
     heartbeat_s: float
-    """0: none."""
+    """The heartbeat interval; 0 if heartbeats are off."""
     events: Sequence[Event]
-    """What came behind the last word."""
+    """Events that arrived after the last handshake reply."""
 
 
-class Who(NamedTuple):
-    """How a connection shows itself."""
+class ClientIdentity(NamedTuple):
+    """The connection name and heartbeat interval that the client announces."""
 
     name: str
     heartbeat_s: float
 
 
-def greet(
-    sock: AmqpSocket, parser: Parser, address: AmqpAddress, endpoint: Endpoint, who: Who, deadline: float
-) -> Greeted:
-    """Log in and enter the virtual host. Raises StoreUnavailable, StoreMisconfigured."""
-    talk = _Talk(sock, parser, deadline)
-    start = talk.exchange(methods.PROTOCOL_HEADER, replies.CONNECTION_START)
-    assert isinstance(start, replies.Start)
-    mechanism = _mechanism(address, start.mechanisms, sock.where)
+def perform_handshake(
+    sock: AmqpSocket,
+    parser: FrameParser,
+    address: AmqpAddress,
+    endpoint: Endpoint,
+    identity: ClientIdentity,
+    deadline: float,
+) -> HandshakeResult:
+    """Log in and open the virtual host. Raises StoreUnavailable, StoreMisconfigured."""
+    io = _HandshakeIO(sock, parser, deadline)
+    start = io.exchange(methods.PROTOCOL_HEADER, replies.CONNECTION_START)
+    assert isinstance(start, replies.ConnectionStart)
+    mechanism = _choose_mechanism(address, start.mechanisms, sock.peer)
     answer = _answer(mechanism, endpoint)
-    tune = talk.exchange(methods.connection_start_ok(_about(who.name), mechanism, answer), replies.CONNECTION_TUNE)
-    assert isinstance(tune, replies.Tune)
+    tune = io.exchange(
+        methods.connection_start_ok(_client_properties(identity.name), mechanism, answer), replies.CONNECTION_TUNE
+    )
+    assert isinstance(tune, replies.ConnectionTune)
     if 0 < tune.frame_max < FRAME_MIN_BYTES:
         raise StoreMisconfigured(
-            f"{sock.where} takes frames of {tune.frame_max} bytes at most (frame_max), and AMQP needs {FRAME_MIN_BYTES}"
+            f"{sock.peer} limits frames to {tune.frame_max} bytes (frame_max), but AMQP needs {FRAME_MIN_BYTES}"
         )
     frame_max = min(tune.frame_max or FRAME_MAX_BYTES, FRAME_MAX_BYTES)
     channels_max = min(tune.channel_max or CHANNELS_MAX, CHANNELS_MAX)
-    heartbeat_s = _agreed(tune.heartbeat_s, who.heartbeat_s)
+    heartbeat_s = _negotiate_heartbeat(tune.heartbeat_s, identity.heartbeat_s)
     opening = methods.connection_tune_ok(channels_max, frame_max, int(heartbeat_s)) + methods.connection_open(
         address.vhost
     )
-    talk.exchange(opening, replies.CONNECTION_OPEN_OK)
+    io.exchange(opening, replies.CONNECTION_OPEN_OK)
     parser.frame_max = frame_max
-    # RabbitMQ adds headers of its own and sends them whatever was agreed on. To refuse them would end the connection of one
-    # worker after the other, for ever.
+    # RabbitMQ adds its own headers and sends them even beyond the negotiated frame size. Refusing them would close the
+    # connection of one worker after another, forever.
     parser.header_bytes_max = parser.body_bytes_max
-    return Greeted(start.properties, frame_max, channels_max, heartbeat_s, talk.rest)
+    return HandshakeResult(start.properties, frame_max, channels_max, heartbeat_s, io.rest)
 
 
-class _Talk:
-    """Question and answer, before anything else can come."""
+class _HandshakeIO:
+    """Synchronous request and reply on a socket that has no other traffic yet."""
 
-    def __init__(self, sock: AmqpSocket, parser: Parser, deadline: float) -> None:
+    def __init__(self, sock: AmqpSocket, parser: FrameParser, deadline: float) -> None:
         self._sock = sock
         self._parser = parser
         self._deadline = deadline
@@ -98,17 +105,17 @@ class _Talk:
             self._sock.write(data, self._left())
             return self._answer(expects)
         except ProtocolError as exc:
-            raise StoreMisconfigured(f"{self._sock.where} is no AMQP 0-9-1 server: {exc}") from exc
+            raise StoreMisconfigured(f"{self._sock.peer} is not an AMQP 0-9-1 server: {exc}") from exc
         except TimeoutError as exc:
-            raise lost(f"{self._sock.where} did not answer in time", maybe_done=False) from exc
+            raise connection_error(f"{self._sock.peer} did not answer in time", maybe_done=False) from exc
         except (EOFError, OSError) as exc:
-            # No port of TLS speaks before it was greeted, so this is all it says to the wrong greeting.
+            # A TLS port responds to a plaintext protocol header only by closing the connection.
             hint = (
-                "; is that its TLS port (amqps://), or no AMQP port at all?"
-                if expects == replies.CONNECTION_START
-                else ""
+                "; is that its TLS port (amqps://), or not an AMQP port?" if expects == replies.CONNECTION_START else ""
             )
-            raise lost(f"{self._sock.where} broke off while it was greeted{hint}", maybe_done=False) from exc
+            raise connection_error(
+                f"{self._sock.peer} closed the connection during the handshake{hint}", maybe_done=False
+            ) from exc
 
     def _answer(self, expects: replies.Kind) -> replies.Reply:
         while True:
@@ -117,12 +124,12 @@ class _Talk:
                 if not isinstance(event, Method):
                     continue
                 kind = (event.class_id, event.method_id)
-                said = replies.read_method(event)
+                parsed = replies.read_method(event)
                 if kind == expects:
-                    return said
-                if isinstance(said, replies.Close) and kind == replies.CONNECTION_CLOSE:
-                    raise _refused(said.code, said.text, self._sock.where)
-                raise ProtocolError(f"it says {kind} when {expects} was its turn")
+                    return parsed
+                if isinstance(parsed, replies.Close) and kind == replies.CONNECTION_CLOSE:
+                    raise _refusal_error(parsed.code, parsed.text, self._sock.peer)
+                raise ProtocolError(f"received method {kind} instead of {expects}")
             data = self._sock.read(self._left())
             if data is not None:
                 self.rest.extend(self._parser.feed(data))
@@ -134,27 +141,27 @@ class _Talk:
         return left_s
 
 
-def _refused(code: int, text: str, where: str) -> Exception:
+def _refusal_error(code: int, text: str, peer: str) -> Exception:
     if code == ACCESS_REFUSED and "login" in text.lower():
         return StoreMisconfigured(
-            f"{where} refuses this user or password; correct the address (it says: {code} {text}). The user guest may "
-            "come from the server's own machine only"
+            f"{peer} refuses this user or password; correct the URL (server reply: {code} {text}). The user guest may "
+            "only connect from the server's own machine"
         )
-    return fault(code, text, where)
+    return error_from_reply(code, text, peer)
 
 
-def _mechanism(address: AmqpAddress, offered: Sequence[str], where: str) -> str:
+def _choose_mechanism(address: AmqpAddress, offered: Sequence[str], peer: str) -> str:
     wanted = (address.login_method,) if address.login_method else _PASSWORD_MECHANISMS
     for each in wanted:
         if each in offered:
             return each
     advice = (
-        "; it takes certificates only: set broker_login_method to EXTERNAL, with certfile and keyfile in broker_use_ssl"
+        "; it accepts certificates only: set broker_login_method to EXTERNAL, with certfile and keyfile in broker_use_ssl"
         if tuple(offered) == ("EXTERNAL",)
         else ""
     )
     raise StoreMisconfigured(
-        f"{where} lets nobody in by {' or '.join(wanted)}, but by {', '.join(offered) or 'nothing'}{advice}; "
+        f"{peer} does not accept login by {' or '.join(wanted)}; it offers {', '.join(offered) or 'nothing'}{advice}; "
         "see broker_login_method, and auth_mechanisms of the server"
     )
 
@@ -163,12 +170,12 @@ def _answer(mechanism: str, endpoint: Endpoint) -> bytes:
     if mechanism == "PLAIN":
         return f"\0{endpoint.user}\0{endpoint.password}".encode()
     if mechanism == "AMQPLAIN":
-        # A table without the length in front.
+        # A field table without its length prefix.
         return encode_table({"LOGIN": endpoint.user, "PASSWORD": endpoint.password})[4:]
     return b""
 
 
-def _about(name: str) -> Mapping[str, Any]:
+def _client_properties(name: str) -> Mapping[str, Any]:
     return {
         "product": "Celeriac",
         "platform": f"Python {platform.python_version()}",
@@ -177,8 +184,11 @@ def _about(name: str) -> Mapping[str, Any]:
     }
 
 
-def _agreed(offered_s: int, wanted_s: float) -> float:
-    """The shorter one; whole seconds, at least one; 0 if we want none. A server that wants none gets what we want."""
+def _negotiate_heartbeat(offered_s: int, wanted_s: float) -> float:
+    """Return the shorter interval in whole seconds, at least 1, or 0 if the client wants no heartbeats.
+
+    If the server offers 0, the client's value is used.
+    """
     if wanted_s <= 0:
         return 0.0
     ours = max(1, round(wanted_s))

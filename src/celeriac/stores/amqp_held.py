@@ -1,7 +1,7 @@
-"""What this process holds of an AMQP server: deliveries, the channels they came on, and their receipts.
+"""Bookkeeping of unacknowledged deliveries, the channels they arrived on, and their receipts.
 
-A receipt is good as long as its delivery is in the table here. Everything that ends a delivery takes it out: a verdict, and
-the end of the channel it came on, which gives it back to the server.
+A receipt is valid while its delivery is in the table. A delivery is removed when it is settled, or when its channel
+closes and the server requeues it.
 """
 
 from __future__ import annotations
@@ -17,44 +17,45 @@ from typing import TYPE_CHECKING, Any
 from msgspec import Struct
 
 from celeriac.model.message import Message, Receipt
-from celeriac.stores.amqp_channel import AmqpChannel, Heard
-from celeriac.stores.amqp_tags import Tags
-from celeriac.stores.faults import StoreFault, StoreUnavailable
+from celeriac.stores.amqp_channel import AmqpChannel, ChannelEvent
+from celeriac.stores.amqp_tags import DeliveryTags
+from celeriac.stores.faults import STORE_ERRORS, StoreUnavailable
 from celeriac.wire.amqp import methods
-from celeriac.wire.amqp_headers import in_one_order
-from celeriac.wire.amqp_marks import Marks
+from celeriac.wire.amqp_headers import normalize_header_order
+from celeriac.wire.amqp_marks import DeliveryHistory
 
 if TYPE_CHECKING:
-    from celeriac.stores.amqp_link import AmqpLink
+    from celeriac.stores.amqp_link import SharedAmqpConnection
 
 _DONE_MAX = 10_000
-"""So many settlements are remembered, for the case that the connection was lost with their acknowledgements."""
+"""How many settlements are remembered in case their acknowledgements are lost with the connection."""
 _LATE_S = 60.0
-"""An acknowledgement that left so long before the connection was lost has arrived: a silent one is given up much sooner."""
+"""An acknowledgement sent this long before a connection loss has arrived: a silent connection fails much sooner."""
 _DOUBT_S = 300.0
-"""The server gives back at once what it has not heard of; what comes later is another message that says the same."""
+"""How long a redelivery is expected. The server requeues at once, so a later match is a different, identical message.
+"""
 _RETURNED_MAX = 10_000
 _KEY_BITS = 62
-"""Keys of two processes must differ; they travel as unsigned words."""
+"""Keys start at a random value, so that processes differ, and must fit an unsigned 64-bit integer."""
 
 _QOS_OK = (60, 11)
 
-Trace = tuple[str, str, int, str, int]
-"""Which message, in which of its deliveries: queue, id, a hash of the headers, and what its marks say of copy and attempts."""
+Fingerprint = tuple[str, str, int, str, int]
+"""The identity of a delivery: queue, task id, hash of the headers, copy id and attempt count."""
 
 
-class Feed:
-    """What comes from one queue to this process."""
+class QueueFeed:
+    """The state of this process's consumption from one queue."""
 
     __slots__ = (
         "arguments",
+        "consumer",
         "epoch",
         "has_priorities",
-        "home",
+        "inbound",
         "is_changing",
         "is_hold",
         "kind",
-        "lane",
         "needs_consumer",
         "out",
         "queue",
@@ -62,79 +63,82 @@ class Feed:
         "refusal",
         "retry_at",
         "source",
-        "sub",
+        "task_queue",
         "was_cancelled",
     )
 
-    def __init__(self, queue: str, ready: deque[Held]) -> None:
+    def __init__(self, queue: str, ready: deque[UnackedDelivery]) -> None:
         self.queue = queue
-        """The task queue, as it is called here."""
-        self.home = self.source = queue
-        """The same, as the server calls it, and the queue it is taken from."""
+        """The task queue's name in the app, which may be an alias."""
+        self.task_queue = self.source = queue
+        """The task queue's name on the server, and the queue that is actually consumed."""
         self.is_hold = False
         self.is_changing = False
-        """Some thread is about to subscribe."""
+        """Whether a thread is about to start a consumer."""
         self.needs_consumer = False
-        """It goes, with what is in it, when nobody consumes it."""
+        """Whether the server deletes the queue and its messages when it has no consumer."""
         self.arguments: Mapping[str, Any] = {}
-        """Of its consumers."""
+        """The arguments for basic.consume."""
         self.epoch = -1
-        """Of the connection on which it is known to be there."""
+        """The epoch of the connection on which the queue is known to exist."""
         self.kind = "classic"
         self.has_priorities = False
         self.ready = ready
-        """What came and nobody has taken yet; one for all feeds of a task queue."""
+        """Deliveries that have not been taken yet. Shared by all feeds of a task queue."""
         self.out = 0
-        """Deliveries that are not settled."""
-        self.sub: Subscription | None = None
-        """The one that stands; none if nobody wishes for more."""
-        self.lane: Lane | None = None
-        """The channel of its consumer, where it has one for itself."""
+        """The number of unsettled deliveries."""
+        self.consumer: AmqpConsumer | None = None
+        """The active consumer, or None if there is no demand."""
+        self.inbound: InboundChannel | None = None
+        """The consumer's channel, if the feed has a dedicated one."""
         self.refusal = ""
-        """What the server said last when it could not be consumed."""
+        """The server's last error for consuming this queue."""
         self.retry_at = 0.0
-        """Monotonic; when to try again what was refused."""
+        """The monotonic time at which to retry after a refusal."""
         self.was_cancelled = False
-        """The server has ended the subscription: the queue is gone, or its node is."""
+        """Whether the server cancelled the consumer, because the queue was deleted or its node is down."""
 
 
-class Subscription:
-    """One consumer of a feed. Its window counts its own deliveries alone, so a larger one begins anew."""
+class AmqpConsumer:
+    """One consumer of a feed. Its prefetch window counts only its own deliveries, so a replacement starts at zero."""
 
     __slots__ = ("began_at", "feed", "is_confirmed", "out", "settled_before", "tag", "window")
 
-    def __init__(self, feed: Feed, tag: str, window: int, began_at: float) -> None:
+    def __init__(self, feed: QueueFeed, tag: str, window: int, began_at: float) -> None:
         self.feed = feed
         self.tag = tag
         self.window = window
         self.out = 0
         self.began_at = began_at
         self.settled_before = 0
-        """`Table.settled` at its beginning."""
+        """The value of `UnackedTable.settled` when the consumer started."""
         self.is_confirmed = False
-        """The server has said that it stands. One that is cancelled before makes RabbitMQ end the connection."""
+        """Whether consume-ok has arrived. Cancelling before that makes RabbitMQ close the connection."""
 
 
-class Lane:
-    """A channel that deliveries come on."""
+class InboundChannel:
+    """A channel that receives deliveries."""
 
-    __slots__ = ("_unsent", "channel", "incoming", "is_over", "lock", "subs", "tags")
+    __slots__ = ("_unsent", "channel", "consumers", "incoming", "is_closed", "lock", "tags")
 
-    def __init__(self, link: AmqpLink) -> None:
-        """Raises StoreUnavailable, StoreMisconfigured."""
-        self.incoming: deque[Heard] = deque()
-        """What the channel has told, to be looked at by who has the lock of the table."""
-        self.subs: dict[str, Subscription] = {}
-        """By tag; also of subscriptions that are over, since deliveries of theirs may be on their way."""
-        self.tags = Tags()
+    def __init__(self, connection: SharedAmqpConnection) -> None:
+        """Open the channel. Raises StoreUnavailable, StoreMisconfigured."""
+        self.incoming: deque[ChannelEvent] = deque()
+        """Received events, to be processed under the table's lock."""
+        self.consumers: dict[str, AmqpConsumer] = {}
+        """Consumers by tag, including cancelled ones whose deliveries may still be in flight."""
+        self.tags = DeliveryTags()
         self.lock = threading.Lock()
-        """Acknowledgements leave in the order in which they were counted. Taken for moments, and no other inside it."""
-        self.is_over = False
+        """Keeps acknowledgements in the order they were computed. Held briefly; no other lock is taken inside it."""
+        self.is_closed = False
         self._unsent: list[bytes] = []
-        self.channel: AmqpChannel = link.open_channel(self.incoming.append)
+        self.channel: AmqpChannel = connection.open_channel(self.incoming.append)
 
     def acknowledge(self, tags: list[int]) -> None:
-        """Raises the fault that ended the channel; while it lives, what cannot be sent now is sent with the next."""
+        """Acknowledge delivery tags, or raise the error that closed the channel.
+
+        While the channel is open, frames that cannot be sent now go out with the next ones.
+        """
         with self.lock:
             top, alone = self.tags.done(tags)
             number = self.channel.number
@@ -145,7 +149,7 @@ class Lane:
             self._send()
 
     def flush(self) -> None:
-        """Send what could not be sent before. Raises as `acknowledge`."""
+        """Send the frames left over from a failed write. Raises as `acknowledge`."""
         if self._unsent:
             with self.lock:
                 self._send()
@@ -161,12 +165,12 @@ class Lane:
         self._unsent.clear()
 
     def sync(self, timeout_s: float | None = None) -> None:
-        """Return when the server has seen all that is to be acknowledged here. Raises as `acknowledge`."""
+        """Block until the server has processed this channel's acknowledgements. Raises as `acknowledge`."""
         self.flush()
         self.channel.call(methods.basic_qos(self.channel.number, 0), _QOS_OK, timeout_s)
 
-    def give_back(self, tags: Sequence[int]) -> None:
-        """To the place they came from. Raises as `acknowledge`."""
+    def requeue(self, tags: Sequence[int]) -> None:
+        """Return deliveries to their original position in the queue. Raises as `acknowledge`."""
         with self.lock:
             top, alone = self.tags.done(list(tags))
             number = self.channel.number
@@ -176,157 +180,167 @@ class Lane:
             self._send()
 
 
-def acknowledge(done: Iterable[tuple[Lane, int]]) -> None:
-    """Each tag on its lane. Raises the fault of a channel that has ended, when the others are through: what is left out once
-    is never acknowledged."""
-    lanes: dict[Lane, list[int]] = {}
-    for lane, tag in done:
-        lanes.setdefault(lane, []).append(tag)
-    fault: Exception | None = None
-    for lane, tags in lanes.items():
-        if not lane.is_over:
+def acknowledge(done: Iterable[tuple[InboundChannel, int]]) -> None:
+    """Acknowledge (channel, delivery tag) pairs.
+
+    The error of a closed channel is raised only after the other channels are served, because skipped tags are never
+    retried.
+    """
+    inbound_channels: dict[InboundChannel, list[int]] = {}
+    for inbound, tag in done:
+        inbound_channels.setdefault(inbound, []).append(tag)
+    error: Exception | None = None
+    for inbound, tags in inbound_channels.items():
+        if not inbound.is_closed:
             try:
-                lane.acknowledge(tags)
-            except StoreFault as exc:
-                fault = exc
-    if fault is not None:
-        raise fault
+                inbound.acknowledge(tags)
+            except STORE_ERRORS as exc:
+                error = exc
+    if error is not None:
+        raise error
 
 
-class Held(Struct, gc=False, eq=False):
-    """One delivery that is not settled."""
+class UnackedDelivery(Struct, gc=False, eq=False):
+    """One delivery that has not been settled."""
 
     key: int
     attempt: int
     message: Message
-    marks: Marks
+    history: DeliveryHistory
     header: bytes
-    """The content header as it came."""
-    lane: Lane
+    """The raw content header."""
+    inbound: InboundChannel
     tag: int
-    sub: Subscription
+    consumer: AmqpConsumer
     redelivered: bool
     crashes: int
-    came_at: float
-    """Monotonic; of the copy that is held now."""
-    is_given: bool = False
-    """Somebody has its receipt."""
+    received_at: float
+    """The monotonic arrival time of the copy that is currently held."""
+    is_handed_out: bool = False
+    """Whether `take` has returned it, so that a caller has its receipt."""
     is_running: bool = False
-    """As the marks of the copy that is held now have it."""
+    """Whether the currently held copy is marked as running."""
     copy: str = ""
-    """The name of a copy that is on its way to the hold queue; empty if none is."""
+    """The id of the copy in flight to the hold queue, or an empty string."""
     is_secured: bool = False
-    """A suspect that was marked as running before it ran."""
-    holder: str = ""
-    """Another process that ran it, which is dead or has lost its connection: to be found out."""
+    """Whether it is a suspect that was marked as running before it started."""
+    owner: str = ""
+    """The process that ran it before, until it is known whether that died or only lost its connection."""
     is_stuck: bool = False
-    """The server refuses copies of it."""
-    unsure: bool = False
-    """It may be one of two copies, and nobody has been asked yet."""
+    """Whether the server refuses copies of it."""
+    needs_claim: bool = False
+    """Whether it may be a duplicate and has not been claimed in the state store yet."""
     is_suspect: bool = False
-    """It may have been interrupted: it is secured before it runs, and a copy of it does not wait behind a backlog."""
+    """Whether it may have been interrupted. A suspect is secured before it runs, and its copies bypass a backlog."""
     is_fetched: bool = False
-    """It came from a front queue."""
+    """Whether it came from a front queue."""
 
     @property
     def receipt(self) -> Receipt:
-        """Proof of the claim."""
+        """The receipt that identifies this delivery."""
         return Receipt(self.key, self.attempt)
 
     @property
-    def turn(self) -> tuple[bool, bool, bool, int]:
-        """Smaller goes first: what has crashed, what was fetched past a backlog, suspects, the rest; each as they came."""
+    def sort_key(self) -> tuple[bool, bool, bool, int]:
+        """The order of delivery: crashed, then from a front queue, then suspects, then the rest; each in arrival order."""
         return not self.crashes, not self.is_fetched, not self.is_suspect, self.key
 
     @property
-    def trace(self) -> Trace:
-        """What it would be recognised by."""
-        message, marks = self.message, self.marks
-        return self.sub.feed.home, message.id, hash(in_one_order(message.headers)), marks.copy, marks.attempts
+    def fingerprint(self) -> Fingerprint:
+        """The value by which a redelivery of this message is recognized."""
+        message, history = self.message, self.history
+        return (
+            self.consumer.feed.task_queue,
+            message.id,
+            hash(normalize_header_order(message.headers)),
+            history.copy,
+            history.attempts,
+        )
 
 
-class Table:
-    """All that is held. Whoever reads or changes it has `lock`, for moments, and does not wait for a server meanwhile."""
+class UnackedTable:
+    """All unacknowledged deliveries. Access requires `lock`, which must never be held while waiting for the server."""
 
     def __init__(self) -> None:
         self.lock = threading.Lock()
-        self.held: dict[int, Held] = {}
-        """By key, in the order in which they came or were relayed last."""
-        self.ready: dict[str, deque[Held]] = {}
-        """By task queue, what came and was not taken."""
+        self.held: dict[int, UnackedDelivery] = {}
+        """Deliveries by key, in the order of their arrival or last relay."""
+        self.ready: dict[str, deque[UnackedDelivery]] = {}
+        """Deliveries that have not been taken yet, by task queue."""
         self.copies: dict[str, int] = {}
-        """Copies on their way to a hold queue: by name the key of what they are copies of."""
+        """Copies in flight to a hold queue: copy id to the key of the original."""
         self.orphans: set[str] = set()
-        """Copies on their way whose original was settled meanwhile: they are acknowledged when they come."""
-        self.unconfirmed: dict[str, tuple[Lane, int] | None] = {}
-        """Copies that the server has not confirmed: if one is here already, what is to be acknowledged when it is."""
+        """Ids of in-flight copies whose original was settled meanwhile. They are acknowledged on arrival."""
+        self.unconfirmed: dict[str, tuple[InboundChannel, int] | None] = {}
+        """Ids of unconfirmed copies. If one has already arrived, its value is the original to acknowledge on confirm.
+        """
         self.backlogs: frozenset[str] = frozenset()
-        """Task queues in which many wait, and that have a front queue."""
+        """Task queues that have a backlog and a front queue."""
         self.settled = 0
-        """How many deliveries were acknowledged so far."""
+        """The number of deliveries acknowledged so far."""
         self._next_key = secrets.randbits(_KEY_BITS)
-        self._done: deque[tuple[float, Sequence[Trace]]] = deque()
-        """What was settled lately, and when (monotonic)."""
+        self._done: deque[tuple[float, Sequence[Fingerprint]]] = deque()
+        """Recent settlements with their monotonic times."""
         self._done_count = 0
-        self._doubtful: dict[Trace, float] = {}
-        """What was settled and may come again, and until when (monotonic) that is believed."""
+        self._doubtful: dict[Fingerprint, float] = {}
+        """Settled messages that may be redelivered, with the monotonic time until which that is expected."""
         self._returned: dict[tuple[str, str], int] = {}
 
     def new_key(self) -> int:
-        """Of the next delivery; never one that was used."""
+        """Return an unused delivery key."""
         self._next_key += 1
         return self._next_key
 
-    def find(self, receipt: Receipt) -> Held | None:
-        """What it holds, if anything."""
-        held = self.held.get(receipt.key)  # type: ignore[arg-type]  # a text is none of ours, and is not found
-        return held if held is not None and held.attempt == receipt.attempt and held.is_given else None
+    def find(self, receipt: Receipt) -> UnackedDelivery | None:
+        """Return the delivery for a receipt, or None if the receipt is stale."""
+        held = self.held.get(receipt.key)  # type: ignore[arg-type]  # a string key is simply not found
+        return held if held is not None and held.attempt == receipt.attempt and held.is_handed_out else None
 
-    def remove(self, held: Held) -> None:
-        """It is settled, or goes another way."""
+    def remove(self, held: UnackedDelivery) -> None:
+        """Remove a delivery that is being settled or moved."""
         del self.held[held.key]
-        sub = held.sub
-        sub.out -= 1
-        sub.feed.out -= 1
+        consumer = held.consumer
+        consumer.out -= 1
+        consumer.feed.out -= 1
         if held.copy:
             self.copies.pop(held.copy, None)
             self.orphans.add(held.copy)
 
-    def restore(self, held: Held) -> None:
-        """It could not be settled, and is held as before, unless its channel is over."""
-        if held.lane.is_over:
+    def restore(self, held: UnackedDelivery) -> None:
+        """Put back a delivery that could not be settled, unless its channel has closed."""
+        if held.inbound.is_closed:
             return
         self.held[held.key] = held
-        held.sub.out += 1
-        held.sub.feed.out += 1
+        held.consumer.out += 1
+        held.consumer.feed.out += 1
         if held.copy and held.copy in self.orphans:
             self.orphans.discard(held.copy)
             self.copies[held.copy] = held.key
 
-    def end(self, lane: Lane) -> int:
-        """This lane's channel is over: what came on it is held no more; how many it was."""
-        lane.is_over = True
-        gone = [held for held in self.held.values() if held.lane is lane]
+    def end(self, inbound: InboundChannel) -> int:
+        """Remove all deliveries of a closed channel and return their number."""
+        inbound.is_closed = True
+        gone = [held for held in self.held.values() if held.inbound is inbound]
         for held in gone:
             del self.held[held.key]
             if held.copy:
                 self.copies.pop(held.copy, None)
-            held.sub.feed.out -= 1
+            held.consumer.feed.out -= 1
         for ready in self.ready.values():
             if ready:
-                left = [held for held in ready if held.lane is not lane]
+                left = [held for held in ready if held.inbound is not inbound]
                 ready.clear()
                 ready.extend(left)
-        for sub in lane.subs.values():
-            if sub.feed.sub is sub:
-                sub.feed.sub = None
-        lane.subs.clear()
-        lane.incoming.clear()
+        for consumer in inbound.consumers.values():
+            if consumer.feed.consumer is consumer:
+                consumer.feed.consumer = None
+        inbound.consumers.clear()
+        inbound.incoming.clear()
         self._doubt(gone)
         return len(gone)
 
-    def _doubt(self, gone: Sequence[Held]) -> None:
-        """What was settled lately may come again: its acknowledgement may have been lost on the way."""
+    def _doubt(self, gone: Sequence[UnackedDelivery]) -> None:
+        """Expect redeliveries of recently settled messages, whose acknowledgements may have been lost."""
         now = time.monotonic()
         for at, done in self._done:
             if now - at < _LATE_S:
@@ -334,31 +348,34 @@ class Table:
         self._done.clear()
         self._done_count = 0
         for held in gone:
-            # Two were sent with one id, and this one has not run: rather twice than never.
-            self._doubtful.pop(held.trace, None)
-        for trace in list(islice(self._doubtful, max(0, len(self._doubtful) - 2 * _DONE_MAX))):
-            del self._doubtful[trace]
+            # An identical message has not run yet. Running twice is better than never.
+            self._doubtful.pop(held.fingerprint, None)
+        for fingerprint in list(islice(self._doubtful, max(0, len(self._doubtful) - 2 * _DONE_MAX))):
+            del self._doubtful[fingerprint]
 
-    # ---------------------------------------------------------------- what was settled or handed back here
+    # ---------------------------------------------------------------- recently settled and requeued messages
 
-    def note_done(self, done: Sequence[Trace]) -> None:
-        """These are settled here; whether the server knows shows when the connection is lost."""
+    def note_done(self, done: Sequence[Fingerprint]) -> None:
+        """Remember settled messages, in case the connection is lost before the server processes them."""
         self._done.append((time.monotonic(), done))
         self._done_count += len(done)
         self.settled += len(done)
         while self._done_count > _DONE_MAX and len(self._done) > 1:
             self._done_count -= len(self._done.popleft()[1])
 
-    def was_done(self, trace: Trace) -> bool:
-        """Whether this was settled here and its acknowledgement may have been lost."""
-        return bool(self._doubtful) and time.monotonic() < self._doubtful.get(trace, 0.0)
+    def was_done(self, fingerprint: Fingerprint) -> bool:
+        """Return whether this message was settled here and its acknowledgement may have been lost."""
+        return bool(self._doubtful) and time.monotonic() < self._doubtful.get(fingerprint, 0.0)
 
-    def note_returned(self, held: Held) -> None:
-        """This was handed back by us, and has only waited here."""
-        self._returned[(held.message.id, held.marks.copy)] = held.attempt
+    def note_returned(self, held: UnackedDelivery) -> None:
+        """Remember that this process requeued the delivery without running it."""
+        self._returned[(held.message.id, held.history.copy)] = held.attempt
         if len(self._returned) > _RETURNED_MAX:
             del self._returned[next(iter(self._returned))]
 
-    def returned(self, message: Message, marks: Marks) -> int:
-        """The attempt in which we handed this back, 0 if we did not. Asked once: the next return proves nothing."""
-        return self._returned.pop((message.id, marks.copy), 0)
+    def returned(self, message: Message, history: DeliveryHistory) -> int:
+        """Return the attempt in which this process requeued the message, or 0.
+
+        The entry is consumed, because it says nothing about a later redelivery.
+        """
+        return self._returned.pop((message.id, history.copy), 0)

@@ -1,10 +1,10 @@
-"""Standing consumers: what the server pushes to a node, and how much of it.
+"""Push consumption for worker nodes: long-lived consumers and their prefetch windows.
 
-Each queue has a channel of its own with its consumer, so that a server that refuses one of them, and ends its channel,
-takes nothing from the others. What comes stays unacknowledged until it is settled, so the window of a consumer
-is all that this node can have at once. What came and is not wanted for a while goes back: the consumers end first, since
-the server would push the same again. While many more wait in its queue nobody lacks it, and it stays for some seconds: going
-back costs a copy on a quorum queue, and makes it a suspect on a classic one.
+Each queue has its own channel, so a refused consumer, which closes its channel, does not affect other queues.
+Deliveries stay unacknowledged until they are settled, so the windows limit how much a node holds at once. Deliveries
+that are not taken for a while are requeued, after their consumers are cancelled so that the server does not push them
+again. While the queue has a backlog no other node is idle, and they stay for a few seconds: requeueing costs a copy on
+a quorum queue and creates a suspect on a classic one.
 """
 
 from __future__ import annotations
@@ -15,185 +15,196 @@ import time
 from collections import deque
 from collections.abc import Sequence
 
-from celeriac.stores.amqp_channel import Awaited
+from celeriac.stores.amqp_channel import PendingReply
 from celeriac.stores.amqp_errors import ChannelRefused
-from celeriac.stores.amqp_held import Feed, Held, Lane, Subscription, Table, acknowledge
-from celeriac.stores.amqp_link import AmqpLink
-from celeriac.stores.amqp_sort import Sorter
+from celeriac.stores.amqp_held import (
+    AmqpConsumer,
+    InboundChannel,
+    QueueFeed,
+    UnackedDelivery,
+    UnackedTable,
+    acknowledge,
+)
+from celeriac.stores.amqp_link import SharedAmqpConnection
+from celeriac.stores.amqp_sort import DeliveryTriage
 from celeriac.stores.amqp_topology import Topology
 from celeriac.stores.amqp_window import first_window, grown_window, may_subscribe
-from celeriac.stores.faults import StoreFault, StoreMisconfigured, StoreUnavailable
+from celeriac.stores.faults import STORE_ERRORS, StoreMisconfigured, StoreUnavailable
 from celeriac.wire.amqp import methods, replies
 
 log = logging.getLogger("celeriac.amqp")
 
 _QUICK_S = 0.25
-"""A window that is used up so soon after it was opened was too small."""
+"""A window that fills this soon after it was opened was too small."""
 _WORKED_OFF = 4
-"""Tasks are short if one in so many of a window was settled in that time."""
+"""Tasks count as short if one in this many of a window's deliveries was settled within `_QUICK_S`."""
 _KEPT_S = 3.0
-"""So long what is not wanted waits for a place here, while its queue has a backlog."""
-_SUBS_MAX = 200
-_SUB_KEPT_S = 60.0
-"""So long after its beginning a subscription that is over is remembered, for what may still be on its way."""
+"""How long a surplus delivery may wait for a free slot while its queue has a backlog."""
+_CONSUMERS_MAX = 200
+_CONSUMER_KEPT_S = 60.0
+"""How long after its start a cancelled consumer is remembered, for deliveries still in flight."""
 _RETRY_S = 1.0
-"""How soon is tried again what the server has refused, such as a queue that is another's."""
+"""The delay before retrying a refused consumer, e.g. on another connection's exclusive queue."""
 
 
-class Intake:
-    """What a node's consumers bring. Any thread.
+class PushConsumer:
+    """The consumers of a worker node and the deliveries they receive. Thread-safe.
 
-    :param topology: of the connection that consumes
+    `topology` must belong to `connection`.
     """
 
-    def __init__(self, link: AmqpLink, table: Table, sorter: Sorter, topology: Topology) -> None:
-        self.link = link
-        self.feeds: dict[str, Feed] = {}
+    def __init__(
+        self, connection: SharedAmqpConnection, table: UnackedTable, triage: DeliveryTriage, topology: Topology
+    ) -> None:
+        self.connection = connection
+        self.feeds: dict[str, QueueFeed] = {}
         self.paused: frozenset[str] = frozenset()
-        """Queues from which nothing is taken now."""
-        self.front_lane: Lane | None = None
-        """On which front queues are asked."""
+        """Queues from which nothing is taken at present."""
+        self.front_inbound: InboundChannel | None = None
+        """The channel on which front queues are polled."""
         self._table = table
-        self._sorter = sorter
+        self._triage = triage
         self._topology = topology
         self._numbers = itertools.count(1)
-        self._turn = 0
+        self._rotation = 0
 
-    def ready_of(self, queue: str) -> deque[Held]:
-        """What came of a queue and was not taken. Under the table's lock, or before anybody else knows of it."""
+    def ready_of(self, queue: str) -> deque[UnackedDelivery]:
+        """Return a queue's untaken deliveries. The caller holds the table's lock, unless the table is not shared yet."""
         return self._table.ready.setdefault(queue, deque())
 
     # ---------------------------------------------------------------- taking
 
-    def take(self, queues: Sequence[str], wish: int, subscribe_for: int = 0) -> list[Held]:
-        """What is here, up to `wish`; for what is missing, or for `subscribe_for` if that is more, there are consumers
-        and room for it from now on. Raises StoreFault."""
+    def take(self, queues: Sequence[str], demand: int, subscribe_for: int = 0) -> list[UnackedDelivery]:
+        """Return up to `demand` received deliveries. Raises StoreFault.
+
+        Also starts or widens consumers for the shortfall, or for `subscribe_for` messages if that is more.
+        """
         with self._table.lock:
-            self.absorb()
-            got = self._pop(queues, wish)
-            plan = self._plan(queues, max(wish - len(got), subscribe_for))
+            self.process_incoming()
+            got = self._pop(queues, demand)
+            plan = self._plan(queues, max(demand - len(got), subscribe_for))
         try:
-            self.finish()
+            self.flush_acks()
             if plan:
                 self._subscribe(plan)
-        except StoreFault:
+        except STORE_ERRORS:
             if not got:
                 raise
-            # These are ours; the next call tells what is wrong.
+            # Return the deliveries already taken; the next call raises the error.
         finally:
             for feed, _ in plan:
                 feed.is_changing = False
-        if plan and len(got) < wish:
-            # Nobody rings for what came with the answer.
+        if plan and len(got) < demand:
+            # Deliveries that arrived with the reply trigger no wakeup.
             with self._table.lock:
-                self.absorb()
-                got += self._pop(queues, wish - len(got))
+                self.process_incoming()
+                got += self._pop(queues, demand - len(got))
         return got
 
-    def absorb(self) -> None:
-        """Take in what came. Under the table's lock."""
+    def process_incoming(self) -> None:
+        """Process received events. The caller holds the table's lock."""
         for feed in self.feeds.values():
-            lane = feed.lane
-            if lane is not None and lane.incoming:
-                self._sorter.absorb(lane)
-                if lane.is_over:
+            inbound = feed.inbound
+            if inbound is not None and inbound.incoming:
+                self._triage.process_incoming(inbound)
+                if inbound.is_closed:
                     self._ended(feed)
-        lane = self.front_lane
-        if lane is not None and lane.incoming:
-            self._sorter.absorb(lane)
-            if lane.is_over:
-                self.front_lane = None
+        inbound = self.front_inbound
+        if inbound is not None and inbound.incoming:
+            self._triage.process_incoming(inbound)
+            if inbound.is_closed:
+                self.front_inbound = None
 
-    def _ended(self, feed: Feed) -> None:
-        """Its channel is over. Under the table's lock."""
-        feed.lane = None
-        if not isinstance(self._sorter.fault, StoreUnavailable):
-            # Something is not as we know it, such as a queue that was deleted, or that somebody has for himself.
+    def _ended(self, feed: QueueFeed) -> None:
+        """Handle the closure of a feed's channel. The caller holds the table's lock."""
+        feed.inbound = None
+        if not isinstance(self._triage.error, StoreUnavailable):
+            # The cached state is outdated: the queue may have been deleted, or be exclusive to another connection.
             feed.was_cancelled = True
             feed.retry_at = time.monotonic() + _RETRY_S
 
     @property
-    def lanes(self) -> list[Lane]:
-        """The channels of all queues."""
-        lanes = [feed.lane for feed in list(self.feeds.values()) if feed.lane is not None]
-        front = self.front_lane
-        return lanes if front is None else [*lanes, front]
+    def inbound_channels(self) -> list[InboundChannel]:
+        """All channels of this consumer."""
+        inbound_channels = [feed.inbound for feed in list(self.feeds.values()) if feed.inbound is not None]
+        front = self.front_inbound
+        return inbound_channels if front is None else [*inbound_channels, front]
 
-    def finish(self) -> None:
-        """Acknowledge what was found to be done. Raises StoreUnavailable."""
-        if not self._sorter.done:
+    def flush_acks(self) -> None:
+        """Send the acknowledgements that triage has queued. Raises StoreUnavailable."""
+        if not self._triage.done:
             return
         with self._table.lock:
-            done, self._sorter.done = self._sorter.done, []
+            done, self._triage.done = self._triage.done, []
         acknowledge(done)
 
-    def _pop(self, queues: Sequence[str], limit: int) -> list[Held]:
-        sorter = self._sorter
-        if sorter.next_due_at is not None:
-            sorter.due(time.time())
-        if sorter.alone:
-            sorter.next_alone()
-        got: list[Held] = []
+    def _pop(self, queues: Sequence[str], limit: int) -> list[UnackedDelivery]:
+        triage = self._triage
+        if triage.next_due_at is not None:
+            triage.due(time.time())
+        if triage.isolated:
+            triage.release_next_isolated()
+        got: list[UnackedDelivery] = []
         count = len(queues)
-        self._turn += 1
-        for place in range(count):
-            queue = queues[(self._turn + place) % count]
+        self._rotation += 1
+        for offset in range(count):
+            queue = queues[(self._rotation + offset) % count]
             ready = self._table.ready.get(queue)
             if not ready or queue in self.paused:
                 continue
             for _ in range(min(limit - len(got), len(ready))):
                 held = ready.popleft()
-                held.is_given = True
+                held.is_handed_out = True
                 got.append(held)
         return got
 
     # ---------------------------------------------------------------- subscribing
 
-    def _plan(self, queues: Sequence[str], wish: int) -> list[tuple[Feed, int]]:
-        """Which feeds are to have consumers with which windows, if that is not as it is."""
-        plan: list[tuple[Feed, int]] = []
-        if wish <= 0:
+    def _plan(self, queues: Sequence[str], demand: int) -> list[tuple[QueueFeed, int]]:
+        """Return the feeds that need a new consumer, each with its window."""
+        plan: list[tuple[QueueFeed, int]] = []
+        if demand <= 0:
             return plan
         now = time.monotonic()
         for queue in queues:
             feed = self.feeds.get(queue)
             if feed is None:
-                feed = self.feeds[queue] = Feed(queue, self.ready_of(queue))
-            sub = feed.sub
+                feed = self.feeds[queue] = QueueFeed(queue, self.ready_of(queue))
+            consumer = feed.consumer
             if queue in self.paused or feed.is_changing:
                 continue
-            if sub is None:
-                if now >= feed.retry_at and self._has_room(feed, is_quick=False):
+            if consumer is None:
+                if now >= feed.retry_at and self._has_capacity(feed, is_quick=False):
                     feed.is_changing = True
-                    plan.append((feed, first_window(wish, len(queues))))
-            elif sub.out >= sub.window and not feed.ready:
-                is_quick = now - sub.began_at < _QUICK_S
-                # A node that looks past a full pool uses up windows as quickly, and gets nothing done.
-                is_worked_off = (self._table.settled - sub.settled_before) * _WORKED_OFF >= sub.window
-                window = grown_window(sub.window, sub.out, feed.out, wish, is_quick and is_worked_off)
-                if window is not None and self._has_room(feed, is_quick):
+                    plan.append((feed, first_window(demand, len(queues))))
+            elif consumer.out >= consumer.window and not feed.ready:
+                is_quick = now - consumer.began_at < _QUICK_S
+                # A node that scans past a full pool fills windows just as quickly, but completes nothing.
+                is_worked_off = (self._table.settled - consumer.settled_before) * _WORKED_OFF >= consumer.window
+                window = grown_window(consumer.window, consumer.out, feed.out, demand, is_quick and is_worked_off)
+                if window is not None and self._has_capacity(feed, is_quick):
                     feed.is_changing = True
                     plan.append((feed, window))
         return plan
 
-    def _has_room(self, feed: Feed, is_quick: bool) -> bool:
-        """Whether more may come, beside what is here and cannot be taken yet."""
+    def _has_capacity(self, feed: QueueFeed, is_quick: bool) -> bool:
+        """Return whether more may be prefetched, given the deliveries that cannot be taken yet."""
         wall = time.time()
         untaken = sum(
-            not held.is_given and held.sub.feed.queue == feed.queue and (held.message.eta_at or 0.0) <= wall
+            not held.is_handed_out and held.consumer.feed.queue == feed.queue and (held.message.eta_at or 0.0) <= wall
             for held in self._table.held.values()
         )
-        return may_subscribe(untaken, len(self._sorter.to_do), is_quick)
+        return may_subscribe(untaken, len(self._triage.pending_work), is_quick)
 
-    def _subscribe(self, plan: Sequence[tuple[Feed, int]]) -> None:
-        """Raises StoreUnavailable; what the server refuses, if there is no other queue to consume."""
-        fault: Exception | None = None
+    def _subscribe(self, plan: Sequence[tuple[QueueFeed, int]]) -> None:
+        """Start the planned consumers. Raises StoreUnavailable, or a refusal if no other queue is being consumed."""
+        error: Exception | None = None
         for feed, window in plan:
             try:
-                self._know(feed)
-                self._begin(feed, window)
+                self._ensure_declared(feed)
+                self._start_consumer(feed, window)
             except (ChannelRefused, StoreMisconfigured) as exc:
-                fault = exc
+                error = exc
                 feed.retry_at = time.monotonic() + _RETRY_S
                 feed.was_cancelled = True
                 if str(exc) != feed.refusal:
@@ -205,159 +216,169 @@ class Intake:
                         extra={"action": "amqp_not_consumed", "queue": feed.queue},
                     )
             except StoreUnavailable as exc:
-                if not self.link.is_open:
+                if not self.connection.is_open:
                     raise
-                # It is slow with this one; the others need not wait for it.
-                fault = exc
+                # The server is slow for this queue; do not hold up the others.
+                error = exc
                 feed.retry_at = time.monotonic() + _RETRY_S
-        if fault is not None and not any(feed.sub is not None for feed in list(self.feeds.values())):
-            raise fault
+        if error is not None and not any(feed.consumer is not None for feed in list(self.feeds.values())):
+            raise error
 
-    def _know(self, feed: Feed) -> None:
-        """Have the queue there on this connection. Raises StoreFault."""
+    def _ensure_declared(self, feed: QueueFeed) -> None:
+        """Make sure that the feed's queue was declared on this connection. Raises StoreFault."""
         if feed.was_cancelled:
-            self._leave_lane(feed)
+            self._discard_channel(feed)
             self._topology.forget((feed.queue,))
             feed.was_cancelled = False
             feed.epoch = -1
-        if feed.epoch != self.link.epoch:
+        if feed.epoch != self.connection.epoch:
             known = self._topology.ready_to_consume(feed.queue)
-            feed.home = feed.source = known.name
+            feed.task_queue = feed.source = known.name
             feed.kind, feed.has_priorities = known.kind, known.max_priority > 0
             feed.arguments = known.consumer_arguments
             feed.needs_consumer = known.needs_consumer
-            feed.epoch = self.link.epoch
+            feed.epoch = self.connection.epoch
 
-    def _leave_lane(self, feed: Feed) -> None:
-        """A queue that is made anew gets a new channel, unless something is held on the old one: that knows queues by name,
-        and may hear of the end of the old queue when it consumes the new one already."""
+    def _discard_channel(self, feed: QueueFeed) -> None:
+        """Give a recreated queue a new channel, unless the old one still has deliveries.
+
+        A channel tracks queues by name, and may learn of the old queue's deletion while already consuming the new one.
+        """
         with self._table.lock:
-            lane = feed.lane
-            if lane is None or feed.out or lane.incoming:
+            inbound = feed.inbound
+            if inbound is None or feed.out or inbound.incoming:
                 return
-            feed.lane = None
-            self._table.end(lane)
-        self.link.drop(lane.channel)
+            feed.inbound = None
+            self._table.end(inbound)
+        self.connection.drop(inbound.channel)
 
-    def _begin(self, feed: Feed, window: int) -> None:
-        """End the old subscription of a feed, and begin a new one. Raises StoreFault."""
-        lane = feed.lane
-        if lane is None:
-            lane = feed.lane = Lane(self.link)
-        number = lane.channel.number
+    def _start_consumer(self, feed: QueueFeed, window: int) -> None:
+        """Replace a feed's consumer with one that has the given window. Raises StoreFault."""
+        inbound = feed.inbound
+        if inbound is None:
+            inbound = feed.inbound = InboundChannel(self.connection)
+        number = inbound.channel.number
         with self._table.lock:
-            old = feed.sub
-            sub = Subscription(feed, f"c{next(self._numbers)}", window, time.monotonic())
-            sub.settled_before = self._table.settled
-            lane.subs[sub.tag] = sub
-            feed.sub = sub
-            if len(lane.subs) > _SUBS_MAX:
-                _forget_old(lane, sub.began_at)
-        consume = methods.basic_consume(number, feed.source, sub.tag, arguments=feed.arguments)
+            old = feed.consumer
+            consumer = AmqpConsumer(feed, f"c{next(self._numbers)}", window, time.monotonic())
+            consumer.settled_before = self._table.settled
+            inbound.consumers[consumer.tag] = consumer
+            feed.consumer = consumer
+            if len(inbound.consumers) > _CONSUMERS_MAX:
+                _forget_old(inbound, consumer.began_at)
+        consume = methods.basic_consume(number, feed.source, consumer.tag, arguments=feed.arguments)
         qos = methods.basic_qos(number, window)
         if old is not None:
             end = methods.basic_cancel(number, old.tag, nowait=True)
-            # A private queue goes with its last consumer, so the new one comes first.
+            # An auto-delete queue is deleted with its last consumer, so start the new one first.
             qos, consume = (qos, consume + end) if feed.needs_consumer else (end + qos, consume)
         try:
             if old is None:
-                # The channel answers the one and the queue the other, so no more than these two keep their order.
-                lane.channel.calls([(qos, replies.BASIC_QOS_OK), (consume, replies.BASIC_CONSUME_OK)])
-                sub.is_confirmed = True
+                # The channel answers the qos and the queue the consume; replies stay in order for just these two.
+                inbound.channel.calls([(qos, replies.BASIC_QOS_OK), (consume, replies.BASIC_CONSUME_OK)])
+                consumer.is_confirmed = True
             else:
-                # It was answered, since it has brought all that it may. A node does not stand still for the next answer.
-                lane.channel.send(qos + consume, None, (Awaited(replies.BASIC_QOS_OK),))
+                # The old consumer filled its window, so it was confirmed. Do not stall the node for the next reply.
+                inbound.channel.send(qos + consume, None, (PendingReply(replies.BASIC_QOS_OK),))
         except BaseException as exc:
-            if isinstance(exc, StoreUnavailable) and self.link.is_open and lane.channel.is_open:
-                # A busy server carries it out in its turn, or refuses it, which ends the channel. What could not be sent is
-                # tried again.
-                feed.sub = old or sub
+            if isinstance(exc, StoreUnavailable) and self.connection.is_open and inbound.channel.is_open:
+                # A busy server executes the request later, or refuses it and closes the channel. An unsent request is
+                # retried.
+                feed.consumer = old or consumer
                 return
             with self._table.lock:
-                feed.sub = None
-                self.absorb()
+                feed.consumer = None
+                self.process_incoming()
             raise
         feed.retry_at, feed.refusal = 0.0, ""
 
-    def take_surplus(self, queues: Sequence[str] | None = None, keeps: bool = False) -> list[Held]:
-        """What is ready of these queues (None: of all) and nobody has taken. Their consumers end that could bring more; what
-        the server has sent before comes all the same. Each is the caller's to hand back. Raises StoreFault.
+    def take_surplus(self, queues: Sequence[str] | None = None, keep_recent: bool = False) -> list[UnackedDelivery]:
+        """Cancel consumers and return their untaken deliveries, which the caller must release. Raises StoreFault.
 
-        :param keeps: leave here what nobody lacks yet
+        Deliveries already in flight still arrive afterwards.
+
+        Args:
+            queues: The queues to drain, or None for all that have or may receive surplus.
+            keep_recent: Keep recent deliveries of queues with a backlog.
         """
         with self._table.lock:
-            self.absorb()
+            self.process_incoming()
             feeds = [
                 feed
                 for queue, feed in self.feeds.items()
                 if (queues is None and _may_bring_more(feed)) or queue in (queues or ())
             ]
-            # One of which the server has said nothing yet ends the next time.
-            over = [(feed.lane, feed.sub) for feed in feeds if feed.sub and (feed.sub.is_confirmed or feed.sub.out)]
-            for _, sub in over:
-                sub.feed.sub = None
-        for lane, sub in over:
-            if lane is not None and lane.channel.is_open:
-                lane.channel.send(methods.basic_cancel(lane.channel.number, sub.tag, nowait=True))
+            # A consumer that the server has not confirmed yet is cancelled by the next call.
+            over = [
+                (feed.inbound, feed.consumer)
+                for feed in feeds
+                if feed.consumer and (feed.consumer.is_confirmed or feed.consumer.out)
+            ]
+            for _, consumer in over:
+                consumer.feed.consumer = None
+        for inbound, consumer in over:
+            if inbound is not None and inbound.channel.is_open:
+                inbound.channel.send(methods.basic_cancel(inbound.channel.number, consumer.tag, nowait=True))
         with self._table.lock:
-            self.absorb()
-            surplus = [held for feed in feeds for held in self._take_unwanted(feed, keeps)]
-        return sorted(surplus, key=lambda held: held.turn)
+            self.process_incoming()
+            surplus = [held for feed in feeds for held in self._take_unwanted(feed, keep_recent)]
+        return sorted(surplus, key=lambda held: held.sort_key)
 
-    def _take_unwanted(self, feed: Feed, keeps: bool) -> list[Held]:
-        alone = self._sorter.alone
-        going = {*feed.ready, *(held for held in alone if held.sub.feed.queue == feed.queue)}
-        if keeps and feed.home in self._table.backlogs:
+    def _take_unwanted(self, feed: QueueFeed, keep_recent: bool) -> list[UnackedDelivery]:
+        isolated = self._triage.isolated
+        going = {*feed.ready, *(held for held in isolated if held.consumer.feed.queue == feed.queue)}
+        if keep_recent and feed.task_queue in self._table.backlogs:
             going = _overdue(going, feed.has_priorities, time.monotonic())
-        for line in (feed.ready, alone) if going else ():
-            staying = [held for held in line if held not in going]
-            line.clear()
-            line.extend(staying)
+        for pending in (feed.ready, isolated) if going else ():
+            staying = [held for held in pending if held not in going]
+            pending.clear()
+            pending.extend(staying)
         return list(going)
 
     @property
     def has_surplus(self) -> bool:
-        """Whether there is something, or a consumer that may bring something, of which others are kept if nobody wants it
-        here; a look without the lock."""
+        """Whether any untaken delivery, or a consumer with spare window, may keep work from other nodes. Lock-free."""
         return any(_may_bring_more(feed) for feed in list(self.feeds.values()))
 
-    def is_short(self, queues: Sequence[str]) -> bool:
-        """Whether nothing comes of one of these until somebody takes: it has no consumer, or one that has brought all that it
-        may. A look without the lock."""
+    def needs_demand(self, queues: Sequence[str]) -> bool:
+        """Return whether a queue delivers nothing until the next `take`: no consumer, or a full window. Lock-free."""
         now = time.monotonic()
         for queue in queues:
             feed = self.feeds.get(queue)
             if feed is not None and not feed.is_changing and queue not in self.paused:
-                sub = feed.sub
-                if now >= feed.retry_at if sub is None else sub.out >= sub.window:
+                consumer = feed.consumer
+                if now >= feed.retry_at if consumer is None else consumer.out >= consumer.window:
                     return True
         return False
 
     @property
     def is_waiting(self) -> bool:
-        """Whether something came and was not taken; a look without the lock."""
-        return any(self._table.ready.values()) or any(lane.incoming for lane in self.lanes)
+        """Whether a delivery or event has arrived and was not taken. Lock-free."""
+        return any(self._table.ready.values()) or any(inbound.incoming for inbound in self.inbound_channels)
 
 
-def _overdue(unwanted: set[Held], has_priorities: bool, now: float) -> set[Held]:
-    """What leaves though nobody lacks it. Of what the consumer has brought all or none, or the younger would overtake the
-    older; and all where there are priorities, or it would keep what is urgent waiting."""
-    overdue = {held for held in unwanted if held.is_running or now - held.came_at >= _KEPT_S}
+def _overdue(unwanted: set[UnackedDelivery], has_priorities: bool, now: float) -> set[UnackedDelivery]:
+    """Return the surplus deliveries to release despite a backlog.
+
+    Pushed deliveries go all together or not at all, so that newer ones do not overtake older ones. On a priority queue
+    they always go, because they would delay urgent messages.
+    """
+    overdue = {held for held in unwanted if held.is_running or now - held.received_at >= _KEPT_S}
     brought = {held for held in unwanted if not held.is_fetched}
     return overdue | brought if has_priorities or overdue & brought else overdue
 
 
-def _may_bring_more(feed: Feed) -> bool:
-    """Whether something of it is here, or may come, that others could have."""
-    sub = feed.sub
+def _may_bring_more(feed: QueueFeed) -> bool:
+    """Return whether the feed has, or may receive, deliveries that other nodes could run."""
+    consumer = feed.consumer
     return (
         not feed.needs_consumer
         and not feed.is_changing
-        and (bool(feed.ready) or (sub is not None and sub.out < sub.window))
+        and (bool(feed.ready) or (consumer is not None and consumer.out < consumer.window))
     )
 
 
-def _forget_old(lane: Lane, now: float) -> None:
-    for tag, sub in list(lane.subs.items()):
-        if not sub.out and sub.feed.sub is not sub and now - sub.began_at > _SUB_KEPT_S:
-            del lane.subs[tag]
+def _forget_old(inbound: InboundChannel, now: float) -> None:
+    for tag, consumer in list(inbound.consumers.items()):
+        if not consumer.out and consumer.feed.consumer is not consumer and now - consumer.began_at > _CONSUMER_KEPT_S:
+            del inbound.consumers[tag]

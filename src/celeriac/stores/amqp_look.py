@@ -1,7 +1,7 @@
-"""Taking where no node listens: a look, and a wait that ends with the first message.
+"""Pull consumption for callers that are not worker nodes.
 
-A look asks the queues themselves. A wait has a channel of its own with a consumer for each queue, which end before it does;
-what else they brought is handed back.
+`poll` fetches with basic.get. `wait` starts a temporary consumer for each queue on a separate channel and cancels them
+before it returns with the first message. The caller releases any surplus that they received.
 """
 
 from __future__ import annotations
@@ -12,17 +12,17 @@ import time
 from collections import deque
 from collections.abc import Callable, Sequence
 
-from celeriac.stores.amqp_channel import Ask
+from celeriac.stores.amqp_channel import MethodCall
 from celeriac.stores.amqp_errors import ChannelRefused
-from celeriac.stores.amqp_held import Feed, Held, Lane, Subscription, Table
-from celeriac.stores.amqp_link import AmqpLink
-from celeriac.stores.amqp_sort import Sorter
+from celeriac.stores.amqp_held import AmqpConsumer, InboundChannel, QueueFeed, UnackedDelivery, UnackedTable
+from celeriac.stores.amqp_link import SharedAmqpConnection
+from celeriac.stores.amqp_sort import DeliveryTriage
 from celeriac.stores.amqp_topology import Topology
 from celeriac.wire.amqp import methods, replies
-from celeriac.wire.amqp.frames import Got
+from celeriac.wire.amqp.frames import GetOk
 
 _WAIT_S = 1.0
-"""How long one wait is, between looks at what no consumer tells: whether a queue goes on, and what was deleted."""
+"""The longest single wait before rechecking conditions that trigger no delivery, such as a closed broker."""
 _ROUNDS_MAX = 20
 _CONSUME_OK = (60, 21)
 _CANCEL_OK = (60, 31)
@@ -30,109 +30,111 @@ _QOS_OK = (60, 11)
 _GOT = (60, 71)
 
 
-class Looker:
-    """Takes for programs that ask now and then. Any thread."""
+class PullConsumer:
+    """A consumer for programs that take messages occasionally. Thread-safe."""
 
-    def __init__(self, link: AmqpLink, table: Table, sorter: Sorter, topology: Topology) -> None:
-        self._link = link
+    def __init__(
+        self, connection: SharedAmqpConnection, table: UnackedTable, triage: DeliveryTriage, topology: Topology
+    ) -> None:
+        self._connection = connection
         self._table = table
-        self._sorter = sorter
+        self._triage = triage
         self._topology = topology
         self._lock = threading.Lock()
-        self._lane: Lane | None = None
-        self._spare: list[Lane] = []
-        self._used: list[Lane] = []
-        self._feeds: dict[str, Feed] = {}
+        self._inbound: InboundChannel | None = None
+        self._spare: list[InboundChannel] = []
+        self._used: list[InboundChannel] = []
+        self._feeds: dict[str, QueueFeed] = {}
         self._numbers = itertools.count(1)
-        self._turn = 0
-        self.carry_out: Callable[[], object] = lambda: None
-        """Does what waits for the server before it can be given."""
+        self._rotation = 0
+        self.run_pending_work: Callable[[], object] = lambda: None
+        """The callback that runs the server operations which deliveries need before they are handed out."""
 
     @property
-    def lanes(self) -> list[Lane]:
-        """All channels of this."""
-        return [*self._used, *([self._lane] if self._lane is not None else [])]
+    def inbound_channels(self) -> list[InboundChannel]:
+        """All channels of this consumer."""
+        return [*self._used, *([self._inbound] if self._inbound is not None else [])]
 
-    def look(self, queues: Sequence[str], limit: int) -> list[Held]:
-        """What is there, up to `limit`. Raises StoreFault."""
+    def poll(self, queues: Sequence[str], limit: int) -> list[UnackedDelivery]:
+        """Return up to `limit` available deliveries without waiting. Raises StoreFault."""
         with self._lock:
-            lane = self._lane
-            if lane is None or lane.is_over or not lane.channel.is_open:
-                lane = self._lane = Lane(self._link)
-                self._used = [one for one in self._used if not one.is_over]
+            inbound = self._inbound
+            if inbound is None or inbound.is_closed or not inbound.channel.is_open:
+                inbound = self._inbound = InboundChannel(self._connection)
+                self._used = [one for one in self._used if not one.is_closed]
         feeds = [self._feed(queue) for queue in queues]
         got = self._ready(feeds, limit)
         asked = feeds
         for _ in range(_ROUNDS_MAX):
-            wish = limit - len(got)
-            if wish <= 0 or not asked:
+            demand = limit - len(got)
+            if demand <= 0 or not asked:
                 break
-            asked = self._ask(lane, asked, wish)
-            if self._sorter.to_do:
-                self.carry_out()
-            got += self._ready(feeds, wish)
+            asked = self._get_batch(inbound, asked, demand)
+            if self._triage.pending_work:
+                self.run_pending_work()
+            got += self._ready(feeds, demand)
         return got
 
-    def _feed(self, queue: str) -> Feed:
+    def _feed(self, queue: str) -> QueueFeed:
         feed = self._feeds.get(queue)
         if feed is None:
             with self._table.lock:
-                feed = self._feeds.setdefault(queue, Feed(queue, self._table.ready.setdefault(queue, deque())))
-        if feed.epoch != self._link.epoch or self._link.epoch == 0:
+                feed = self._feeds.setdefault(queue, QueueFeed(queue, self._table.ready.setdefault(queue, deque())))
+        if feed.epoch != self._connection.epoch or self._connection.epoch == 0:
             known = self._topology.ready_to_consume(queue)
-            feed.home = feed.source = known.name
+            feed.task_queue = feed.source = known.name
             feed.kind = known.kind
             feed.arguments = known.consumer_arguments
-            feed.epoch = self._link.epoch
+            feed.epoch = self._connection.epoch
         return feed
 
-    def _ready(self, feeds: Sequence[Feed], limit: int) -> list[Held]:
-        """What is here already, taken in turn."""
-        got: list[Held] = []
+    def _ready(self, feeds: Sequence[QueueFeed], limit: int) -> list[UnackedDelivery]:
+        """Take up to `limit` deliveries that were already received, rotating between the feeds."""
+        got: list[UnackedDelivery] = []
         with self._table.lock:
-            if self._sorter.next_due_at is not None:
-                self._sorter.due(time.time())
-            self._turn += 1
-            for place in range(len(feeds)):
-                ready = feeds[(self._turn + place) % len(feeds)].ready
+            if self._triage.next_due_at is not None:
+                self._triage.due(time.time())
+            self._rotation += 1
+            for offset in range(len(feeds)):
+                ready = feeds[(self._rotation + offset) % len(feeds)].ready
                 while ready and len(got) < limit:
                     held = ready.popleft()
-                    held.is_given = True
+                    held.is_handed_out = True
                     got.append(held)
         return got
 
-    def _ask(self, lane: Lane, feeds: Sequence[Feed], wish: int) -> list[Feed]:
-        """Ask these queues for so many messages in all; those that may have more."""
-        number = lane.channel.number
-        if len(feeds) > wish:
-            looks = [(methods.queue_inspect(number, feed.source), replies.QUEUE_DECLARE_OK) for feed in feeds]
-            counts = [_messages(reply) for reply in lane.channel.calls(looks)]
+    def _get_batch(self, inbound: InboundChannel, feeds: Sequence[QueueFeed], demand: int) -> list[QueueFeed]:
+        """Request `demand` messages in total from the feeds, and return the feeds that may have more."""
+        number = inbound.channel.number
+        if len(feeds) > demand:
+            inspections = [(methods.queue_inspect(number, feed.source), replies.QUEUE_DECLARE_OK) for feed in feeds]
+            counts = [_message_count(reply) for reply in inbound.channel.calls(inspections)]
             feeds = [feed for feed, count in zip(feeds, counts, strict=True) if count]
-            self._turn += 1
-            at = self._turn % len(feeds) if feeds else 0
-            feeds = [*feeds[at:], *feeds[:at]][:wish]
+            self._rotation += 1
+            at = self._rotation % len(feeds) if feeds else 0
+            feeds = [*feeds[at:], *feeds[:at]][:demand]
             if not feeds:
                 return []
-        share = -(-wish // len(feeds))
-        order = [feed for _ in range(share) for feed in feeds][:wish]
-        more: dict[str, Feed] = {}
-        answers = self._get(lane, order)
+        share = -(-demand // len(feeds))
+        order = [feed for _ in range(share) for feed in feeds][:demand]
+        more: dict[str, QueueFeed] = {}
+        answers = self._get(inbound, order)
         with self._table.lock:
             for feed, answer in zip(order, answers, strict=True):
-                if isinstance(answer, Got):
-                    self._sorter.admit(lane, _sub_of(lane, feed), answer)
+                if isinstance(answer, GetOk):
+                    self._triage.admit(inbound, _consumer_for_gets(inbound, feed), answer)
                     more[feed.queue] = feed
                 else:
                     more.pop(feed.queue, None)
         return list(more.values())
 
-    def _get(self, lane: Lane, order: Sequence[Feed]) -> list[object]:
-        number = lane.channel.number
+    def _get(self, inbound: InboundChannel, order: Sequence[QueueFeed]) -> list[object]:
+        number = inbound.channel.number
         try:
-            asks = [(methods.basic_get(number, feed.source), _GOT) for feed in order]
-            return list(lane.channel.calls(asks))
+            requests = [(methods.basic_get(number, feed.source), _GOT) for feed in order]
+            return list(inbound.channel.calls(requests))
         except ChannelRefused:
-            # One was deleted; what came of the others is given back by the server.
+            # A queue was deleted. The server requeues the messages fetched from the others.
             for feed in order:
                 feed.epoch = -1
             self._topology.forget([feed.queue for feed in order])
@@ -140,92 +142,99 @@ class Looker:
 
     # ---------------------------------------------------------------- waiting
 
-    def wait(self, queues: Sequence[str], limit: int, deadline: float, is_over: Callable[[], bool]) -> list[Held]:
-        """As `look`, but wait for the first until `deadline` (monotonic) or `is_over`; surplus is left ready."""
+    def wait(
+        self, queues: Sequence[str], limit: int, deadline: float, is_closed: Callable[[], bool]
+    ) -> list[UnackedDelivery]:
+        """Like `poll`, but wait for a delivery until the monotonic `deadline` or `is_closed()`. Surplus stays ready."""
         feeds = [self._feed(queue) for queue in queues]
-        lane = self._waiting_lane()
-        got: list[Held] = []
+        inbound = self._acquire_channel()
+        got: list[UnackedDelivery] = []
         try:
-            subs = self._subscribe(lane, feeds)
-            while not got and not is_over():
+            consumers = self._subscribe(inbound, feeds)
+            while not got and not is_closed():
                 got = self._ready(feeds, limit)
                 left_s = deadline - time.monotonic()
-                if got or left_s <= 0 or lane.is_over:
+                if got or left_s <= 0 or inbound.is_closed:
                     break
-                if not lane.incoming:
-                    self._link.pump(min(left_s, self._patience_s()))
+                if not inbound.incoming:
+                    self._connection.poll_events(min(left_s, self._wait_step_s()))
                 with self._table.lock:
-                    self._sorter.absorb(lane)
-                if self._sorter.to_do:
-                    self.carry_out()
-                subs = self._widened(lane, subs)
-            self._unsubscribe(lane, subs)
+                    self._triage.process_incoming(inbound)
+                if self._triage.pending_work:
+                    self.run_pending_work()
+                consumers = self._widen_windows(inbound, consumers)
+            self._unsubscribe(inbound, consumers)
         finally:
-            self._put_away(lane)
+            self._release_channel(inbound)
         return got or self._ready(feeds, limit)
 
-    def _patience_s(self) -> float:
-        due_at = self._sorter.next_due_at
+    def _wait_step_s(self) -> float:
+        due_at = self._triage.next_due_at
         return _WAIT_S if due_at is None else max(0.001, min(_WAIT_S, due_at - time.time()))
 
-    def _waiting_lane(self) -> Lane:
+    def _acquire_channel(self) -> InboundChannel:
         with self._lock:
             while self._spare:
-                lane = self._spare.pop()
-                if not lane.is_over and lane.channel.is_open:
-                    return lane
-        lane = Lane(self._link)
+                inbound = self._spare.pop()
+                if not inbound.is_closed and inbound.channel.is_open:
+                    return inbound
+        inbound = InboundChannel(self._connection)
         with self._lock:
-            self._used = [one for one in self._used if not one.is_over]
-            self._used.append(lane)
-        return lane
+            self._used = [one for one in self._used if not one.is_closed]
+            self._used.append(inbound)
+        return inbound
 
-    def _put_away(self, lane: Lane) -> None:
+    def _release_channel(self, inbound: InboundChannel) -> None:
         with self._table.lock:
-            self._sorter.absorb(lane)
-        if lane.is_over:
+            self._triage.process_incoming(inbound)
+        if inbound.is_closed:
             return
         with self._lock:
-            self._spare.append(lane)
+            self._spare.append(inbound)
 
-    def _subscribe(self, lane: Lane, feeds: Sequence[Feed], window: int = 1) -> list[Subscription]:
-        number = lane.channel.number
-        subs: list[Subscription] = []
-        asks: list[Ask] = [(methods.basic_qos(number, window), _QOS_OK)]
+    def _subscribe(self, inbound: InboundChannel, feeds: Sequence[QueueFeed], window: int = 1) -> list[AmqpConsumer]:
+        number = inbound.channel.number
+        consumers: list[AmqpConsumer] = []
+        requests: list[MethodCall] = [(methods.basic_qos(number, window), _QOS_OK)]
         for feed in feeds:
-            sub = Subscription(feed, f"w{next(self._numbers)}", window, time.monotonic())
-            subs.append(sub)
-            lane.subs[sub.tag] = sub
-            asks.append((methods.basic_consume(number, feed.source, sub.tag, arguments=feed.arguments), _CONSUME_OK))
+            consumer = AmqpConsumer(feed, f"w{next(self._numbers)}", window, time.monotonic())
+            consumers.append(consumer)
+            inbound.consumers[consumer.tag] = consumer
+            requests.append(
+                (methods.basic_consume(number, feed.source, consumer.tag, arguments=feed.arguments), _CONSUME_OK)
+            )
         try:
-            lane.channel.calls(asks)
+            inbound.channel.calls(requests)
         except ChannelRefused:
             for feed in feeds:
                 feed.epoch = -1
             self._topology.forget([feed.queue for feed in feeds])
             raise
-        return subs
+        return consumers
 
-    def _widened(self, lane: Lane, subs: list[Subscription]) -> list[Subscription]:
-        """What came and is not due yet must not keep others from coming."""
-        full = [sub for sub in subs if sub.out >= sub.window and not sub.feed.ready]
+    def _widen_windows(self, inbound: InboundChannel, consumers: list[AmqpConsumer]) -> list[AmqpConsumer]:
+        """Double the windows that are filled by deliveries not yet due, so that other messages can arrive."""
+        full = [consumer for consumer in consumers if consumer.out >= consumer.window and not consumer.feed.ready]
         if not full:
-            return subs
-        self._unsubscribe(lane, full)
-        window = 2 * max(sub.window for sub in full)
-        return [*(sub for sub in subs if sub not in full), *self._subscribe(lane, [s.feed for s in full], window)]
+            return consumers
+        self._unsubscribe(inbound, full)
+        window = 2 * max(consumer.window for consumer in full)
+        return [
+            *(consumer for consumer in consumers if consumer not in full),
+            *self._subscribe(inbound, [s.feed for s in full], window),
+        ]
 
-    def _unsubscribe(self, lane: Lane, subs: Sequence[Subscription]) -> None:
-        if lane.is_over or not lane.channel.is_open:
+    def _unsubscribe(self, inbound: InboundChannel, consumers: Sequence[AmqpConsumer]) -> None:
+        if inbound.is_closed or not inbound.channel.is_open:
             return
-        number = lane.channel.number
-        lane.channel.calls([(methods.basic_cancel(number, sub.tag), _CANCEL_OK) for sub in subs])
+        number = inbound.channel.number
+        inbound.channel.calls([(methods.basic_cancel(number, consumer.tag), _CANCEL_OK) for consumer in consumers])
         with self._table.lock:
-            self._sorter.absorb(lane)
+            self._triage.process_incoming(inbound)
 
-    def surplus(self, queues: Sequence[str]) -> list[Held]:
-        """What came to these and nobody has taken; the caller's to hand back."""
-        surplus: list[Held] = []
+    def surplus(self, queues: Sequence[str]) -> list[UnackedDelivery]:
+        """Remove and return the untaken deliveries of `queues`. The caller must release them."""
+        surplus: list[UnackedDelivery] = []
         with self._table.lock:
             for queue in queues:
                 ready = self._table.ready.get(queue)
@@ -235,16 +244,16 @@ class Looker:
         return surplus
 
 
-def _sub_of(lane: Lane, feed: Feed) -> Subscription:
-    """What looks bring counts as one subscription for each channel and queue."""
+def _consumer_for_gets(inbound: InboundChannel, feed: QueueFeed) -> AmqpConsumer:
+    """Return the pseudo-consumer that accounts for basic.get results on one channel and queue."""
     tag = f"look:{feed.queue}"
-    sub = lane.subs.get(tag)
-    if sub is None:
-        sub = lane.subs[tag] = Subscription(feed, tag, 1, 0.0)
-    return sub
+    consumer = inbound.consumers.get(tag)
+    if consumer is None:
+        consumer = inbound.consumers[tag] = AmqpConsumer(feed, tag, 1, 0.0)
+    return consumer
 
 
-def _messages(reply: object) -> int:
+def _message_count(reply: object) -> int:
     declared = replies.read_method(reply)  # type: ignore[arg-type]
     assert isinstance(declared, replies.DeclareOk)
     return declared.messages

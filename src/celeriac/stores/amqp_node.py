@@ -1,4 +1,4 @@
-"""A node's side of its broker: it listens, hears, and says what runs; a thread of its own minds what it holds."""
+"""The worker node's side of the broker: listening, taking, marking running tasks, and periodic maintenance."""
 
 from __future__ import annotations
 
@@ -8,51 +8,53 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 
 from celeriac.model.errors import BrokerUnavailable, ImproperlyConfigured, OperationalError
-from celeriac.stores.amqp_errors import copy_of
-from celeriac.stores.amqp_fronts import LOOK_S, Fronts
-from celeriac.stores.amqp_held import Held
-from celeriac.stores.amqp_intake import Intake
-from celeriac.stores.amqp_link import AmqpLink
-from celeriac.stores.amqp_minder import Minder
-from celeriac.stores.amqp_relay import Relay
-from celeriac.stores.amqp_settle import Settler
-from celeriac.stores.amqp_sort import Sorter
+from celeriac.stores.amqp_errors import copy_error
+from celeriac.stores.amqp_fronts import FRONT_POLL_S, FrontQueues
+from celeriac.stores.amqp_held import UnackedDelivery
+from celeriac.stores.amqp_intake import PushConsumer
+from celeriac.stores.amqp_link import SharedAmqpConnection
+from celeriac.stores.amqp_minder import MaintenanceThread
+from celeriac.stores.amqp_relay import HoldRelay
+from celeriac.stores.amqp_settle import AmqpSettler
+from celeriac.stores.amqp_sort import DeliveryTriage
 from celeriac.stores.amqp_state import AmqpState
-from celeriac.stores.faults import StoreFault
+from celeriac.stores.faults import STORE_ERRORS
 
 log = logging.getLogger("celeriac.amqp")
 
 _UNWANTED_S = 0.08
-"""So long a delivery that nobody takes is kept: a short task may end meanwhile."""
+"""How long an untaken delivery is kept, since a short task may free a slot meanwhile."""
 _BUSY_S = 0.25
-"""How often is looked whether something that was settled has made room for what nobody wants."""
-_EACH_S = 1.0
-_ASK_S = 0.25
-"""How often is looked whether a holder that is missing comes back."""
-_PATIENCE_S = 1.0
+"""How often to check whether settlements have opened a window for unwanted deliveries."""
+_INTERVAL_S = 1.0
+_OWNER_CHECK_S = 0.25
+"""How often to check whether a missing previous owner has reconnected."""
+_WAIT_STEP_S = 1.0
 _UNSECURED_S = 5.0
-"""After a copy was not taken, suspects run without one for so long: each try may hold up the node for seconds."""
+"""How long suspects run unsecured after a copy failed. Each attempt may stall the node for seconds."""
 
 
-class NodeSide:
-    """What a node that listens has beside its broker. `listen`, `heard`, `take` and `secure` are called on the node's
-    thread, the rest on any."""
+class NodeConsumer:
+    """The consuming state of a listening worker node.
+
+    `listen`, `heard`, `take` and `secure` run on the node's thread. The other methods may run on any thread.
+    """
 
     def __init__(
         self,
-        send: AmqpLink,
-        sorter: Sorter,
-        intake: Intake,
-        fronts: Fronts,
-        relay: Relay,
-        settler: Settler,
+        send: SharedAmqpConnection,
+        triage: DeliveryTriage,
+        push: PushConsumer,
+        fronts: FrontQueues,
+        relay: HoldRelay,
+        settler: AmqpSettler,
         state: AmqpState,
     ) -> None:
-        self._work = intake.link
+        self._work = push.connection
         self._send = send
-        self._table = sorter.table
-        self._sorter = sorter
-        self._intake = intake
+        self._table = triage.table
+        self._triage = triage
+        self._push = push
         self._fronts = fronts
         self._relay = relay
         self._settler = settler
@@ -60,120 +62,127 @@ class NodeSide:
         self.relay_s = 20.0
         self.running_s = 5.0
         self.queues: tuple[str, ...] = ()
-        """Which it listens to, or has."""
+        """The queues that the node listens to, or last listened to."""
         self.is_listening = False
         self._idle_at = 0.0
-        """Monotonic; since when nobody listens or takes."""
+        """The monotonic time since which the node has neither listened nor taken."""
         self._running: frozenset[int] = frozenset()
         self._pauses_at = self._secures_at = 0.0
-        self._minder: Minder | None = None
+        self._maintenance: MaintenanceThread | None = None
 
     # ---------------------------------------------------------------- the node's thread
 
     def listen(self, queues: Sequence[str]) -> int | None:
-        """From now on the server pushes; the descriptor of the connection. No queues: stop for a moment."""
+        """Start push delivery and return the descriptor to wait on. An empty `queues` suspends listening."""
         if not queues:
-            self.is_listening = self._work.attended = False
+            self.is_listening = self._work.has_reader = False
             self._idle_at = time.monotonic()
-            self.call_minder()
+            self.wake_maintenance()
             return None
-        self._sorter.is_node = True
-        self._work.patience.grows = self._send.patience.grows = True
+        self._triage.is_node = True
+        self._work.timeouts.grows = self._send.timeouts.grows = True
         if self.queues != tuple(queues):
             gone = [queue for queue in self.queues if queue not in queues]
             self.queues = tuple(queues)
             if gone:
-                self._settler.hand_back(self._intake.take_surplus(gone))
-        if self._minder is None:
-            self._minder = Minder(self._tend)
-            self._minder.start()
-        self.is_listening = self._work.attended = True
-        # Who cannot be heard now is told so when it takes.
-        with suppress(*StoreFault):
-            if self._is_unheard():
-                self._intake.take(self.queues, 0, 1)
+                self._settler.release_unwanted(self._push.take_surplus(gone))
+        if self._maintenance is None:
+            self._maintenance = MaintenanceThread(self._run_round)
+            self._maintenance.start()
+        self.is_listening = self._work.has_reader = True
+        # An error here is raised by the next take().
+        with suppress(*STORE_ERRORS):
+            if self._has_no_consumer():
+                self._push.take(self.queues, 0, 1)
         return self._work.fileno()
 
-    def _is_unheard(self) -> bool:
-        feeds = self._intake.feeds
-        return not any(queue in feeds and feeds[queue].sub is not None for queue in self.queues)
+    def _has_no_consumer(self) -> bool:
+        feeds = self._push.feeds
+        return not any(queue in feeds and feeds[queue].consumer is not None for queue in self.queues)
 
     def heard(self) -> bool:
-        """Read what came; `take` gives it."""
-        with suppress(*StoreFault):
-            self._work.pump(0.0, attending=True)
-        self._take_in()
-        return self._intake.is_waiting or not self._work.is_open
+        """Read pending input and return whether `take` should be called."""
+        with suppress(*STORE_ERRORS):
+            self._work.poll_events(0.0, is_reader=True)
+        self._process_hold_queues()
+        return self._push.is_waiting or not self._work.is_open
 
-    def _take_in(self) -> None:
-        """What came to the hold queues is looked at, too: their originals can be acknowledged."""
+    def _process_hold_queues(self) -> None:
+        """Process copies that arrived on the hold queues, so that their originals can be acknowledged."""
         holds = self._relay.holds
-        if holds.lane is not None and holds.lane.incoming:
+        if holds.inbound is not None and holds.inbound.incoming:
             with self._table.lock:
-                holds.absorb()
-            with suppress(*StoreFault):
-                self._intake.finish()
-        if self._sorter.to_do or self._sorter.exposed:
-            self.call_minder()
+                holds.process_incoming()
+            with suppress(*STORE_ERRORS):
+                self._push.flush_acks()
+        if self._triage.pending_work or self._triage.exposed:
+            self.wake_maintenance()
 
-    def take(self, queues: Sequence[str], limit: int, deadline: float, is_over: Callable[[], bool]) -> list[Held]:
-        """What came, up to `limit`; wait for it until `deadline`. Raises StoreFault."""
+    def take(
+        self, queues: Sequence[str], limit: int, deadline: float, is_closed: Callable[[], bool]
+    ) -> list[UnackedDelivery]:
+        """Return up to `limit` deliveries, waiting until the monotonic `deadline`. Raises StoreFault."""
         if not self._work.is_open:
-            # The minder connects again; the node has better things to do than to wait for that.
-            self.call_minder()
-            fault = self._sorter.fault
-            raise BrokerUnavailable("the connection to RabbitMQ is lost") if fault is None else copy_of(fault)
-        if not self._intake.is_waiting:
-            self._work.pump(0.0)
+            # The maintenance thread reconnects, so that the node does not block on it.
+            self.wake_maintenance()
+            error = self._triage.error
+            raise BrokerUnavailable("the connection to RabbitMQ is lost") if error is None else copy_error(error)
+        if not self._push.is_waiting:
+            self._work.poll_events(0.0)
         self._idle_at = 0.0
         try:
             while True:
-                held = self._intake.take(queues, limit)
-                self._take_in()
+                held = self._push.take(queues, limit)
+                self._process_hold_queues()
                 left_s = deadline - time.monotonic()
-                if held or left_s <= 0 or is_over():
+                if held or left_s <= 0 or is_closed():
                     return held
-                due_at = self._sorter.next_due_at
-                patience_s = _PATIENCE_S if due_at is None else max(0.001, due_at - time.time())
-                attended, self._work.attended = self._work.attended, False
+                due_at = self._triage.next_due_at
+                step_s = _WAIT_STEP_S if due_at is None else max(0.001, due_at - time.time())
+                has_reader, self._work.has_reader = self._work.has_reader, False
                 try:
-                    self._work.pump(min(left_s, patience_s))
+                    self._work.poll_events(min(left_s, step_s))
                 finally:
-                    self._work.attended = attended
+                    self._work.has_reader = has_reader
         finally:
             if not self.is_listening:
                 self._idle_at = time.monotonic()
 
-    def secure(self, suspects: Sequence[Held]) -> None:
-        """Have these marked as running. Where the server takes no copy they run without: in an alarm, to work off what it
-        holds is what ends it."""
+    def secure(self, suspects: Sequence[UnackedDelivery]) -> None:
+        """Mark suspects as running on the server.
+
+        If the server accepts no copies they run unsecured, because draining the queues is what ends a resource alarm.
+        """
         if self._send.is_blocked or time.monotonic() < self._secures_at:
             return
-        attended, self._work.attended = self._work.attended, False
+        has_reader, self._work.has_reader = self._work.has_reader, False
         try:
             self._relay.secure(suspects)
-            self._intake.finish()
+            self._push.flush_acks()
         except (OperationalError, ImproperlyConfigured) as exc:
             if self._work.is_open:
                 self._secures_at = time.monotonic() + _UNSECURED_S
-                told = "tasks that were delivered before run, but if one ends this node now, that is not counted: %s"
-                log.warning(told, exc, extra={"action": "amqp_not_secured"})
+                text = "redelivered tasks cannot be marked as running; they run anyway, but a crash of this node is not counted: %s"
+                log.warning(text, exc, extra={"action": "amqp_not_secured"})
         finally:
-            self._work.attended = attended
-        if self._intake.is_waiting:
-            self._work.ring()
+            self._work.has_reader = has_reader
+        if self._push.is_waiting:
+            self._work.notify()
 
-    # ---------------------------------------------------------------- the keeper's thread
+    # ---------------------------------------------------------------- the lease renewer's thread
 
     def note_running(self, keys: Sequence[int]) -> None:
-        """These messages are in a body, and no others: what is held in a hold queue, or has been here for a while, is
-        marked so. Raises StoreFault."""
+        """Record that exactly these deliveries are running. Raises StoreFault.
+
+        Those in a hold queue or older than `running_s` are marked as running on the server, and stopped ones are
+        unmarked.
+        """
         self._running = running = frozenset(keys)
         with self._table.lock:
             over = [
                 held
                 for held in self._table.held.values()
-                if held.is_running and not held.is_secured and held.is_given and held.key not in running
+                if held.is_running and not held.is_secured and held.is_handed_out and held.key not in running
             ]
         late = self._unmarked()
         for moved, is_running in ((over, False), (late, True)):
@@ -181,10 +190,10 @@ class NodeSide:
                 self._relay.move(moved, is_running=is_running)
         if late or over:
             self._relay.await_copies([*late, *over])
-            self._intake.finish()
+            self._push.flush_acks()
 
-    def _unmarked(self) -> list[Held]:
-        """What is in a body, and has been here for a while, and is not marked so."""
+    def _unmarked(self) -> list[UnackedDelivery]:
+        """Return the running deliveries that should be marked as running but are not yet."""
         before = time.monotonic() - self.running_s
         with self._table.lock:
             found = [self._table.held.get(key) for key in self._running]
@@ -195,90 +204,92 @@ class NodeSide:
             and not held.is_running
             and not held.copy
             and not held.is_stuck
-            and (held.sub.feed.is_hold or held.came_at <= before)
+            and (held.consumer.feed.is_hold or held.received_at <= before)
         ]
 
-    # ---------------------------------------------------------------- the minder's thread
+    # ---------------------------------------------------------------- the maintenance thread
 
-    def call_minder(self) -> None:
-        """Have the minder look now."""
-        if self._minder is not None:
-            self._minder.call()
+    def wake_maintenance(self) -> None:
+        """Request a maintenance round now."""
+        if self._maintenance is not None:
+            self._maintenance.call()
 
     @property
-    def has_minder(self) -> bool:
-        """Whether a thread does what waits for the server."""
-        return self._minder is not None
+    def has_maintenance_thread(self) -> bool:
+        """Whether a maintenance thread runs the pending server operations."""
+        return self._maintenance is not None
 
     def stop(self) -> None:
-        """End the minder. Idempotent."""
-        minder, self._minder = self._minder, None
-        if minder is not None:
-            minder.stop()
-        self._work.attended = False
+        """Stop the maintenance thread and stop listening. Idempotent."""
+        maintenance, self._maintenance = self._maintenance, None
+        if maintenance is not None:
+            maintenance.stop()
+        self._work.has_reader = False
         self.is_listening = False
         self.queues = ()
 
-    def _tend(self) -> float:
-        """One round of the minder; in how many seconds the next one is due. Raises what the first of its steps raised;
-        the others are done all the same."""
+    def _run_round(self) -> float:
+        """Run one maintenance round and return the seconds until the next.
+
+        If steps fail, the rest still run while the connection is open, and the first error is raised.
+        """
         self._send.beat()
         self._work.beat()
-        fault: BaseException | None = None
-        pause_s = _EACH_S
+        error: BaseException | None = None
+        pause_s = _INTERVAL_S
         steps: tuple[Callable[[], float | None], ...] = (
-            self._come_back,
-            self._settle_what_came,
-            self._look_ahead,
-            self._ask,
+            self._reconnect,
+            self._process_received,
+            self._poll_front_queues,
+            self._process_pending,
             self._relay_old,
-            self._look_at_pauses,
-            self._intake.finish,
-            self._hand_back,
+            self._apply_pauses,
+            self._push.flush_acks,
+            self._release_surplus,
         )
         for step in steps:
             try:
                 pause_s = step() or pause_s
-            except Exception as exc:  # noqa: BLE001 - what is wrong with one message or queue must not stop the others
-                fault = fault or exc
+            except Exception as exc:  # noqa: BLE001 - one bad message or queue must not stop the other steps
+                error = error or exc
                 if not self._work.is_open:
                     break
-        if fault is not None:
-            raise fault
+        if error is not None:
+            raise error
         if self._relay.missing:
-            return min(pause_s, _ASK_S)
-        return min(pause_s, LOOK_S) if self._table.held else pause_s
+            return min(pause_s, _OWNER_CHECK_S)
+        return min(pause_s, FRONT_POLL_S) if self._table.held else pause_s
 
-    def _look_ahead(self) -> None:
-        # What nobody wants is kept only as long as others have work.
+    def _poll_front_queues(self) -> None:
+        # Surplus is kept only while the backlog lasts, so check more often then.
         is_keeping = 0 < self._idle_at < time.monotonic() - _UNWANTED_S and any(self._table.ready.values())
-        self._fronts.look(self.queues, _UNWANTED_S if is_keeping else LOOK_S)
+        self._fronts.poll_backlogs(self.queues, _UNWANTED_S if is_keeping else FRONT_POLL_S)
 
-    def _ask(self) -> None:
-        self._relay.ask_again()
+    def _process_pending(self) -> None:
+        self._relay.recheck_owners()
         self._relay.work()
-        self._relay.shelter()
+        self._relay.relay_exposed()
 
-    def _come_back(self) -> None:
-        """Be connected, and consume; also what is in the hold queues."""
+    def _reconnect(self) -> None:
+        """Reconnect if necessary, and restore the consumers of the task queues and hold queues."""
         was_open = self._work.is_open
         if not was_open:
             self._work.open()
         self._relay.resume()
-        if self.is_listening and self._is_unheard():
-            self._intake.take(self.queues, 0, 1)
+        if self.is_listening and self._has_no_consumer():
+            self._push.take(self.queues, 0, 1)
         if not was_open:
-            self._work.ring()
+            self._work.notify()
 
-    def _settle_what_came(self) -> None:
+    def _process_received(self) -> None:
         with self._table.lock:
-            self._intake.absorb()
-            self._relay.holds.absorb()
-            self._sorter.next_alone()
-        self._intake.finish()
-        for lane in (*self._intake.lanes, self._relay.holds.lane):
-            if lane is not None:
-                lane.flush()
+            self._push.process_incoming()
+            self._relay.holds.process_incoming()
+            self._triage.release_next_isolated()
+        self._push.flush_acks()
+        for inbound in (*self._push.inbound_channels, self._relay.holds.inbound):
+            if inbound is not None:
+                inbound.flush()
 
     def _relay_old(self) -> None:
         late = self._unmarked()
@@ -292,38 +303,40 @@ class NodeSide:
         if waiting:
             self._relay.move(waiting, is_running=False)
 
-    def _look_at_pauses(self) -> None:
-        """Queues that are paused have no consumers, and what is here of them goes back."""
-        if not self._state.keeps or time.monotonic() < self._pauses_at:
+    def _apply_pauses(self) -> None:
+        """Cancel the consumers of paused queues and release their deliveries; restart those of resumed queues."""
+        if not self._state.has_store or time.monotonic() < self._pauses_at:
             return
-        self._pauses_at = time.monotonic() + _EACH_S
-        before, self._intake.paused = self._intake.paused, self._state.paused(self.queues)
-        if self._intake.paused:
-            self._settler.hand_back(self._intake.take_surplus(sorted(self._intake.paused)))
-        if before - self._intake.paused:
+        self._pauses_at = time.monotonic() + _INTERVAL_S
+        before, self._push.paused = self._push.paused, self._state.paused(self.queues)
+        if self._push.paused:
+            self._settler.release_unwanted(self._push.take_surplus(sorted(self._push.paused)))
+        if before - self._push.paused:
             if self.is_listening:
-                self._intake.take(self.queues, 0, 1)
-            self._work.ring()
+                self._push.take(self.queues, 0, 1)
+            self._work.notify()
 
-    def _hand_back(self) -> float:
-        """What nobody takes goes back, and no more comes, since others may be free; when to look again."""
-        intake = self._intake
+    def _release_surplus(self) -> float:
+        """Release untaken deliveries for other nodes and stop receiving more. Return the seconds until the next check."""
+        push = self._push
         strays = [
-            queue for queue, feed in list(intake.feeds.items()) if (feed.ready or feed.sub) and queue not in self.queues
+            queue
+            for queue, feed in list(push.feeds.items())
+            if (feed.ready or feed.consumer) and queue not in self.queues
         ]
         if strays:
-            # It was on its way when its queue was given up.
-            self._settler.hand_back(intake.take_surplus(strays))
+            # These were in flight when the node stopped listening to their queue.
+            self._settler.release_unwanted(push.take_surplus(strays))
         idle_at = self._idle_at
         if not idle_at or self.is_listening:
-            if self.is_listening and intake.is_waiting:
-                self._work.ring()
-            return _EACH_S
+            if self.is_listening and push.is_waiting:
+                self._work.notify()
+            return _INTERVAL_S
         left_s = idle_at + _UNWANTED_S - time.monotonic()
         if left_s > 0:
             return left_s
-        if not intake.has_surplus:
+        if not push.has_surplus:
             return _BUSY_S
-        self._settler.hand_back(intake.take_surplus(keeps=True))
-        # What was on its way comes all the same.
+        self._settler.release_unwanted(push.take_surplus(keep_recent=True))
+        # Deliveries in flight still arrive, so check again soon.
         return _UNWANTED_S

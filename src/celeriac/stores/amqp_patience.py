@@ -1,65 +1,71 @@
-"""How long a server is waited for: a bound for each answer, and one for its silence.
+"""Adaptive timeouts for a single reply and for total silence of the server.
 
-They are two things. A server that says nothing at all is dead, or out of reach, and its connection is given up. One that has
-much to do may answer one question late and is alive all the same: to give up its connection would return all that is held to
-it, and make it busier still. So whoever waits has it say something else meanwhile (`AmqpLink.answer`).
+The two are separate. A server that sends nothing at all is dead or unreachable, and its connection is closed. A busy
+server may answer one request late and still be alive; closing that connection would requeue every held delivery and add
+to the load. A waiting thread therefore probes the server with another request (`SharedAmqpConnection.wait_for_reply`).
 """
 
 from __future__ import annotations
 
-_TIMES_MAX = 8
-_ANSWER_MAX_S = 20.0
-"""A node that waits for longer is taken for stuck by its own keeper, in time."""
+_FACTOR_MAX = 8
+_REPLY_MAX_S = 20.0
+"""The cap on a grown reply timeout. A node that waits longer risks being reported as stuck by its lease renewer."""
 _KEPT_S = 60.0
-"""So long after a wait in vain the next ones are longer. A quick answer to something small proves nothing."""
-_GREETING_TIMES_MAX = 4
+"""How long timeouts stay raised after one expired. A quick reply to a small request does not reset them."""
+_CONNECT_FACTOR_MAX = 4
 
 
-class Patience:
-    """Of one connection and those that follow it. Any thread: a count that is lost by a race comes with the next wait."""
+class AdaptiveTimeout:
+    """The timeouts of a connection, kept across reconnects. Thread-safe: an update lost in a race recurs at the next
+    wait.
+    """
 
-    def __init__(self, answer_s: float, greeting_s: float) -> None:
+    def __init__(self, reply_timeout_s: float, handshake_timeout_s: float) -> None:
         self.grows = False
-        """True where nobody was promised a time: after each wait in vain the next one is twice as long."""
-        self._answer_s = answer_s
-        self._greeting_s = greeting_s
-        self._times = self._greeting_times = self._silence_times = 1
+        """Whether timeouts double after each expiry. Set only where no caller relies on a fixed limit."""
+        self._reply_timeout_s = reply_timeout_s
+        self._handshake_timeout_s = handshake_timeout_s
+        self._reply_factor = self._handshake_factor = self._silence_factor = 1
         self._since = 0.0
 
-    def answer_s(self, now: float) -> float:
-        """How long an answer may take, unless who asks says so."""
-        if self._times == 1:
-            return self._answer_s
+    def reply_timeout_s(self, now: float) -> float:
+        """Return the current default timeout for one reply. `now` is the monotonic time."""
+        if self._reply_factor == 1:
+            return self._reply_timeout_s
         if now - self._since > _KEPT_S:
-            self._times = 1
-        return max(self._answer_s, min(_ANSWER_MAX_S, self._answer_s * self._times))
+            self._reply_factor = 1
+        return max(self._reply_timeout_s, min(_REPLY_MAX_S, self._reply_timeout_s * self._reply_factor))
 
-    def was_in_vain(self, now: float) -> None:
-        """An answer did not come in time, from a server that lives."""
+    def record_timeout(self, now: float) -> None:
+        """Double the reply timeout, if `grows`, after a live server missed it."""
         if self.grows:
-            self._times = min(2 * self._times, _TIMES_MAX)
+            self._reply_factor = min(2 * self._reply_factor, _FACTOR_MAX)
             self._since = now
 
     @property
-    def greeting_s(self) -> float:
-        """How long it may take until there is a connection."""
-        return self._greeting_s * self._greeting_times
+    def handshake_timeout_s(self) -> float:
+        """The current timeout for establishing a connection."""
+        return self._handshake_timeout_s * self._handshake_factor
 
-    def was_greeted(self, in_time: bool) -> None:
-        """Whether the server was through with a new connection in time."""
-        self._greeting_times = 1 if in_time or not self.grows else min(2 * self._greeting_times, _GREETING_TIMES_MAX)
+    def record_handshake(self, in_time: bool) -> None:
+        """Reset the handshake timeout if the attempt ended in time; otherwise double it, if `grows`."""
+        self._handshake_factor = (
+            1 if in_time or not self.grows else min(2 * self._handshake_factor, _CONNECT_FACTOR_MAX)
+        )
 
     @property
     def silence_s(self) -> float:
-        """How long a server may say nothing that was asked something."""
-        return self._answer_s * self._silence_times
+        """How long the server may send nothing while a request is outstanding."""
+        return self._reply_timeout_s * self._silence_factor
 
-    def was_silent(self) -> None:
-        """The connection was given up for that. If the next one is given up before it has brought one answer, the machine is
-        busy rather than the server dead."""
+    def record_silence(self) -> None:
+        """Double the silence limit, if `grows`, after a connection was closed for silence.
+
+        If the next connection also fails before its first reply, an overloaded machine is likelier than a dead server.
+        """
         if self.grows:
-            self._silence_times = min(2 * self._silence_times, _TIMES_MAX)
+            self._silence_factor = min(2 * self._silence_factor, _FACTOR_MAX)
 
-    def was_answered(self) -> None:
-        """There was an answer."""
-        self._silence_times = 1
+    def record_reply(self) -> None:
+        """Reset the silence limit after a reply."""
+        self._silence_factor = 1

@@ -1,4 +1,4 @@
-"""Publishing with confirms: who publishes gets to know what became of each message."""
+"""Publishing with publisher confirms, so that the caller learns the outcome of each message."""
 
 from __future__ import annotations
 
@@ -13,37 +13,37 @@ from itertools import takewhile
 from msgspec import Struct
 
 from celeriac.model.shield import shielded
-from celeriac.stores.amqp_channel import AmqpChannel, Awaited, Ended, Heard
-from celeriac.stores.amqp_errors import ChannelRefused, Fault, copy_of, lost
-from celeriac.stores.amqp_link import AmqpLink
-from celeriac.stores.faults import StoreFault, StoreUnavailable
+from celeriac.stores.amqp_channel import AmqpChannel, ChannelEnded, ChannelEvent, PendingReply
+from celeriac.stores.amqp_errors import AmqpError, ChannelRefused, connection_error, copy_error
+from celeriac.stores.amqp_link import SharedAmqpConnection
+from celeriac.stores.faults import STORE_ERRORS, StoreUnavailable
 from celeriac.wire.amqp import methods, replies
-from celeriac.wire.amqp.frames import Confirmed, Returned
+from celeriac.wire.amqp.frames import BasicReturn, PublisherConfirm
 from celeriac.wire.amqp.publishing import publish_frames
 
-# What is on its way at once: enough to keep the broker busy, little enough to bound what a loss leaves in doubt.
+# Unconfirmed messages per call: enough to keep the broker busy, few enough to limit the doubt after a connection loss.
 _WINDOW = 1024
 _WRITE_BYTES = 1 << 17
-# A connection that was used a moment ago is taken for alive: the look would cost a call of the system.
+# A connection used this recently is assumed to be alive, which saves a system call.
 _TRUST_S = 0.02
-_LETTER_S = 1.0
+_UNCONFIRMED_TIMEOUT_S = 1.0
 _DRAIN_S = 0.25
 
 
 class Outgoing(Struct, frozen=True, gc=False):
-    """A message ready to be published."""
+    """An encoded message that is ready to publish."""
 
     exchange: str
     routing_key: str
     properties: bytes
-    """As `encode_message` and `encode_properties` make them."""
+    """The encoded properties, from `encode_message` or `encode_properties`."""
     body: bytes
     mandatory: bool = True
-    """Whether it is an error that no queue takes it."""
+    """Whether it is an error if the message is routed to no queue."""
 
 
 class Unroutable(ChannelRefused):
-    """No queue took these messages; the others of the same call were stored. `unsent` has their positions."""
+    """The messages at the positions `unsent` were routed to no queue. The rest of the call was stored."""
 
     def __init__(self, text: str, code: int, reason: str, unsent: Sequence[int]) -> None:
         super().__init__(text, code, reason)
@@ -51,65 +51,70 @@ class Unroutable(ChannelRefused):
 
 
 class Nacked(StoreUnavailable):
-    """Their queues have refused the messages at the positions `nacked`."""
+    """The messages at the positions `nacked` were refused by their queues."""
 
     nacked: Sequence[int] = ()
 
 
 class _Batch:
-    """What one call publishes."""
+    """The state of one `publish` call."""
 
     __slots__ = ("awaited", "enough", "items", "missing", "nacked", "returned", "was_alone")
 
     def __init__(self, items: Sequence[Outgoing]) -> None:
         self.items = items
         self.missing = 0
-        """How many of those written are not confirmed yet."""
+        """The number of written messages that are not confirmed yet."""
         self.enough = 0
-        """`awaited` is done when no more than so many are missing."""
-        self.awaited = Awaited()
-        self.returned: dict[int, Returned] = {}
+        """`awaited` resolves when `missing` falls to this number."""
+        self.awaited = PendingReply()
+        self.returned: dict[int, BasicReturn] = {}
         self.nacked: list[int] = []
         self.was_alone = True
-        """Nothing of anybody else was unconfirmed when the channel ended."""
+        """Whether no other batch had unconfirmed messages when the channel closed."""
 
 
 class AmqpPublisher:
-    """Any thread; those that publish at the same time share the connection, and each waits for its own.
+    """A thread-safe publisher. Concurrent callers share the connection, and each waits for its own confirms.
 
-    The connection is its own, because an alarm of the server stops connections that publish, and only these.
+    It needs a dedicated connection, because a resource alarm blocks exactly those connections that publish.
     """
 
-    def __init__(self, link: AmqpLink) -> None:
-        self.link = link
-        self._fresh()
+    def __init__(self, connection: SharedAmqpConnection) -> None:
+        self.connection = connection
+        self._reset_state()
         _publishers.add(self)
 
-    def _fresh(self) -> None:
+    def _reset_state(self) -> None:
         self._order = threading.Lock()
-        """Held while messages get their numbers and are written in that order."""
+        """Held while messages are numbered and written, so that both orders match."""
         self._orderer = 0
         self._lock = threading.RLock()
-        """Guards, for moments, what is below and the counts of batches."""
+        """Guards the attributes below and the counters of batches. Held only briefly."""
         self._channel: AmqpChannel | None = None
-        self._letters: AmqpChannel | None = None
+        self._unconfirmed_channel: AmqpChannel | None = None
         self._next_tag = 1
         self._returned_tag = 0
-        """The last number that was returned; they come in order."""
+        """The sequence number of the last returned message. Returns arrive in order."""
         self._pending: dict[int, tuple[_Batch, int]] = {}
-        """Number -> batch, and position in it; in the order of numbers."""
+        """Sequence number to (batch, position in the batch), in ascending order."""
         self._used_at = 0.0
 
     @shielded
     def publish(self, items: Sequence[Outgoing], timeout_s: float | None = None) -> None:
-        """Return when the server has taken all of them.
+        """Publish messages and wait until the server has confirmed all of them. Nothing is resent automatically.
 
-        Raises Unroutable (a StoreRejected) for what no queue took, ChannelRefused for an exchange that is not there,
-        StoreUnavailable: with `maybe_done` and `maybe_sent` if some may have been stored. Nothing is sent a second
-        time by itself. `timeout_s` bounds the wait for each few hundred confirms, not for all of many.
+        Args:
+            items: The messages.
+            timeout_s: Seconds to wait for each window of a few hundred confirms, not for the whole call.
+
+        Raises:
+            Unroutable: Some messages reached no queue.
+            ChannelRefused: An exchange does not exist.
+            StoreUnavailable: The publish failed. `maybe_done` and `maybe_sent` are set if some messages may be stored.
         """
         now = time.monotonic()
-        bound_s = timeout_s or self.link.patience.answer_s(now)
+        bound_s = timeout_s or self.connection.timeouts.reply_timeout_s(now)
         deadline = now + bound_s
         batch = _Batch(items)
         at = taken = 0
@@ -118,11 +123,11 @@ class AmqpPublisher:
                 channel = self._ready(deadline, bound_s, at > 0)
                 began = time.monotonic()
                 at = self._write(channel, batch, at, deadline)
-                # As long as the server takes something it is not waited for.
+                # Time spent writing does not count as waiting, because the server is accepting data.
                 deadline += time.monotonic() - began
-                self.link.answer(batch.awaited, deadline, bound_s)
-                if batch.awaited.fault is not None:
-                    raise self._ended(batch, batch.awaited.fault)
+                self.connection.wait_for_reply(batch.awaited, deadline, bound_s)
+                if batch.awaited.error is not None:
+                    raise self._closed_error(batch, batch.awaited.error)
                 if at - batch.missing > taken:
                     taken = at - batch.missing
                     deadline = time.monotonic() + bound_s
@@ -134,62 +139,62 @@ class AmqpPublisher:
                 self._forget(batch)
         self._used_at = time.monotonic()
         if batch.nacked:
-            with suppress(*StoreFault):
+            with suppress(*STORE_ERRORS):
                 self._retire()
-            # Before what came back: who publishes only that again must not take these for stored.
-            raise _nacked(self.link.where, batch)
+            # Report nacks first: a caller that resends only returned messages would assume that these were stored.
+            raise _nacked_error(self.connection.peer, batch)
         if batch.returned:
-            raise _unroutable(self.link.where, batch)
+            raise _unroutable_error(self.connection.peer, batch)
 
     @shielded
     def publish_unconfirmed(self, items: Sequence[Outgoing], timeout_s: float | None = None) -> None:
-        """Write them, and that is all: for events and answers, which may be lost. Never waits for an alarm to end.
+        """Publish without confirms, for events and replies that may be lost. Never waits for an alarm to end.
 
         Raises StoreUnavailable.
         """
-        link = self.link
-        if link.is_blocked:
-            raise self._blocked(0.0, False)
-        channel = self._letters
+        connection = self.connection
+        if connection.is_blocked:
+            raise self._blocked_error(0.0, False)
+        channel = self._unconfirmed_channel
         if channel is None or not channel.is_open:
-            channel = self._letters = link.open_channel(_unheard)
-        number, frame_max = channel.number, link.frame_max
-        channel.send(b"".join([_frames(number, one, frame_max) for one in items]), timeout_s or _LETTER_S)
+            channel = self._unconfirmed_channel = connection.open_channel(_ignore_event)
+        number, frame_max = channel.number, connection.frame_max
+        channel.send(b"".join([_frames(number, one, frame_max) for one in items]), timeout_s or _UNCONFIRMED_TIMEOUT_S)
 
     def close(self) -> None:
-        """Close the connection; the next use opens it again. Idempotent."""
-        self.link.close()
+        """Close the connection; the next use reopens it. Idempotent."""
+        self.connection.close()
 
-    # ---------------------------------------------------------------- inside: a connection that takes messages
+    # ---------------------------------------------------------------- the confirm channel
 
     def _ready(self, deadline: float, bound_s: float, began: bool) -> AmqpChannel:
-        """A channel on a connection that takes messages. Raises StoreUnavailable, StoreMisconfigured."""
-        link = self.link
+        """Return a confirm channel on an unblocked connection. Raises StoreUnavailable, StoreMisconfigured."""
+        connection = self.connection
         if time.monotonic() - self._used_at > _TRUST_S:
-            # It may have been lost long ago, and then nothing was sent yet.
+            # Detect a lost connection before writing, while it is certain that nothing was sent.
             with suppress(StoreUnavailable):
-                link.pump()
-        while link.is_blocked:
+                connection.poll_events()
+        while connection.is_blocked:
             left_s = deadline - time.monotonic()
             if left_s <= 0:
-                raise self._blocked(bound_s, began)
+                raise self._blocked_error(bound_s, began)
             with suppress(StoreUnavailable):
-                link.pump(left_s)
+                connection.poll_events(left_s)
         channel = self._channel
         if channel is not None and channel.is_open:
             return channel
         left_s = deadline - time.monotonic()
         if left_s <= 0:
-            raise lost(f"{link.where} was not reached in time", maybe_done=began)
+            raise connection_error(f"{connection.peer} was not reached in time", maybe_done=began)
         return self._opened(left_s)
 
     def _opened(self, timeout_s: float) -> AmqpChannel:
-        self._begin(timeout_s)
+        self._acquire_order(timeout_s)
         try:
             channel = self._channel
             if channel is not None and channel.is_open:
                 return channel
-            channel = self.link.open_channel(self._hear, timeout_s)
+            channel = self.connection.open_channel(self._on_event, timeout_s)
             channel.call(methods.confirm_select(channel.number), replies.CONFIRM_SELECT_OK, timeout_s)
             with self._lock:
                 self._next_tag = 1
@@ -198,42 +203,51 @@ class AmqpPublisher:
                 self._channel = channel
             return channel
         finally:
-            self._end()
+            self._release_order()
 
     def _retire(self) -> None:
-        """Have a new channel, as soon as nobody waits on this one: a channel that first met a quorum queue while that chose a
-        leader refuses all that is for it from then on (RabbitMQ 3.10). Raises StoreFault."""
+        """Discard the channel once no confirms are pending on it. Raises StoreFault.
+
+        On RabbitMQ 3.10, a channel that first used a quorum queue during a leader election nacks all later messages for
+        it.
+        """
         until = time.monotonic() + _DRAIN_S
-        self._begin(_DRAIN_S)
+        self._acquire_order(_DRAIN_S)
         try:
             while self._pending and time.monotonic() < until:
-                self.link.pump(0.002)
+                self.connection.poll_events(0.002)
             channel = self._channel
             if channel is not None and not self._pending:
-                # A late confirm for somebody who has given up would be taken for one of the next channel.
-                self._channel, channel.on_event = None, _unheard
-                self.link.drop(channel)
+                # A late confirm for a caller that gave up would be mistaken for one on the next channel.
+                self._channel, channel.on_event = None, _ignore_event
+                self.connection.drop(channel)
         finally:
-            self._end()
+            self._release_order()
 
-    def _begin(self, timeout_s: float) -> None:
+    def _acquire_order(self, timeout_s: float) -> None:
         me = threading.get_ident()
         if self._orderer == me or not self._order.acquire(timeout=timeout_s):
-            why = "this thread is (a signal handler?)" if self._orderer == me else "other threads were, all the time"
-            raise lost(f"the connection to {self.link.where} is in use: {why}; try again", maybe_done=False)
+            why = (
+                "this thread is already writing (in a signal handler?)"
+                if self._orderer == me
+                else "timed out waiting for other threads"
+            )
+            raise connection_error(
+                f"the connection to {self.connection.peer} is in use: {why}; try again", maybe_done=False
+            )
         self._orderer = me
 
-    def _end(self) -> None:
+    def _release_order(self) -> None:
         self._orderer = 0
-        # After a fork by another thread the lock is a new one, and free.
+        # After a fork by another thread, the lock is a new, unlocked one.
         with suppress(RuntimeError):
             self._order.release()
 
-    # ---------------------------------------------------------------- inside: writing
+    # ---------------------------------------------------------------- writing
 
     def _write(self, channel: AmqpChannel, batch: _Batch, at: int, deadline: float) -> int:
-        """Write as many as the window takes, from position `at` on; the position behind them."""
-        number, frame_max, items = channel.number, self.link.frame_max, batch.items
+        """Write as many items as the window allows, starting at position `at`, and return the next position."""
+        number, frame_max, items = channel.number, self.connection.frame_max, batch.items
         pieces: list[bytes] = []
         size, stop = 0, at
         while stop < len(items) and size < _WRITE_BYTES and stop - at < _WINDOW // 2:
@@ -242,63 +256,63 @@ class AmqpPublisher:
             size += len(piece)
             stop += 1
         left_s = max(deadline - time.monotonic(), 0.001)
-        self._begin(left_s)
+        self._acquire_order(left_s)
         try:
             with self._lock:
                 if self._channel is not channel and not batch.missing:
-                    # Nothing of this call is in doubt: it goes on with the next channel.
-                    batch.awaited.resolve(fault=batch.awaited.fault)
+                    # This call has nothing unconfirmed, so it can continue on the next channel.
+                    batch.awaited.resolve(error=batch.awaited.error)
                     return at
                 if self._channel is not channel or not channel.is_open:
-                    raise lost(f"the connection to {self.link.where} was lost", maybe_done=at > 0)
+                    raise connection_error(f"the connection to {self.connection.peer} was lost", maybe_done=at > 0)
                 first = self._next_tag
                 self._next_tag = first + stop - at
                 batch.missing += stop - at
                 batch.enough = 0 if stop == len(items) else _WINDOW // 2
-                batch.awaited = Awaited()
+                batch.awaited = PendingReply()
                 for position in range(at, stop):
                     self._pending[first + position - at] = (batch, position)
             try:
                 channel.send(pieces[0] if len(pieces) == 1 else b"".join(pieces), left_s)
             except BaseException:
                 with self._lock:
-                    # Either nothing was written, or the connection is at its end.
+                    # Either nothing was written, or the connection has failed.
                     self._next_tag = first
                 raise
         finally:
-            self._end()
+            self._release_order()
         with self._lock:
             if batch.missing <= batch.enough:
-                batch.awaited.resolve(fault=batch.awaited.fault)
+                batch.awaited.resolve(error=batch.awaited.error)
         return stop
 
     def _forget(self, batch: _Batch) -> None:
         with self._lock:
-            for tag in [tag for tag, (whose, _) in self._pending.items() if whose is batch]:
+            for tag in [tag for tag, (owner_batch, _) in self._pending.items() if owner_batch is batch]:
                 del self._pending[tag]
 
-    # ---------------------------------------------------------------- inside: what the server says, on who reads
+    # ---------------------------------------------------------------- server events, on the reading thread
 
-    def _hear(self, event: Heard) -> None:
-        if type(event) is Confirmed:
+    def _on_event(self, event: ChannelEvent) -> None:
+        if type(event) is PublisherConfirm:
             with self._lock:
                 self._confirmed(event)
-        elif type(event) is Returned:
+        elif type(event) is BasicReturn:
             with self._lock:
                 self._returned(event)
-        elif type(event) is Ended:
+        elif type(event) is ChannelEnded:
             with self._lock:
                 pending, self._pending = self._pending, {}
             batches = {id(each): each for each, _ in pending.values()}
             for batch in batches.values():
                 batch.was_alone = len(batches) == 1
-                batch.awaited.resolve(fault=event.fault)
+                batch.awaited.resolve(error=event.error)
 
-    def _confirmed(self, event: Confirmed) -> None:
+    def _confirmed(self, event: PublisherConfirm) -> None:
         pending = self._pending
         tags: Sequence[int] = (event.tag,)
         if event.multiple:
-            tags = list(_until(pending, event.tag or self._next_tag))
+            tags = list(_tags_up_to(pending, event.tag or self._next_tag))
         for tag in tags:
             found = pending.pop(tag, None)
             if found is None:
@@ -310,39 +324,41 @@ class AmqpPublisher:
             if batch.missing == batch.enough:
                 batch.awaited.resolve()
 
-    def _returned(self, event: Returned) -> None:
-        """Note whose it was: the first of that place and content behind the last one that came back."""
-        place = (event.exchange, event.routing_key)
+    def _returned(self, event: BasicReturn) -> None:
+        """Attribute a return to the first pending message after the previous return that has its destination and body."""
+        destination = (event.exchange, event.routing_key)
         for tag in range(self._returned_tag + 1, self._next_tag):
             found = self._pending.get(tag)
             if found is None:
                 continue
             batch, position = found
             item = batch.items[position]
-            if (item.exchange, item.routing_key) == place and item.body == event.body:
+            if (item.exchange, item.routing_key) == destination and item.body == event.body:
                 batch.returned[position] = event
                 self._returned_tag = tag
                 return
 
-    def _ended(self, batch: _Batch, fault: Fault) -> Fault:
-        """What the end of the channel is to those who wait: the fault of who has caused it, and a doubt for the others.
+    def _closed_error(self, batch: _Batch, error: AmqpError) -> AmqpError:
+        """Return the exception for a batch whose channel closed: the refusal if it caused that, else StoreUnavailable.
 
-        The server names the exchange that is not there, but no message: of several callers nobody knows whose it was,
-        and who tries again by itself learns it.
+        The server names a missing exchange but never the message. With several callers the cause may be unknown, and a
+        retry reveals it.
         """
-        if isinstance(fault, StoreUnavailable):
-            return copy_of(fault)
-        reason = str(fault)
+        if isinstance(error, StoreUnavailable):
+            return copy_error(error)
+        reason = str(error)
         named = "exchange '" in reason
         if any(f"exchange '{item.exchange}'" in reason for item in batch.items) if named else batch.was_alone:
-            return copy_of(fault)
-        return lost(f"another message ended the channel to {self.link.where}: {fault}", maybe_done=True)
+            return copy_error(error)
+        return connection_error(
+            f"another message closed the channel to {self.connection.peer}: {error}", maybe_done=True
+        )
 
-    def _blocked(self, bound_s: float, began: bool) -> StoreUnavailable:
+    def _blocked_error(self, bound_s: float, began: bool) -> StoreUnavailable:
         waited = f" for {bound_s:.3g} s" if bound_s else ""
-        return lost(
-            f"{self.link.where} takes no messages{waited}, since it has an alarm ({self.link.blocked_by}); look at its memory "
-            "and its disk",
+        return connection_error(
+            f"{self.connection.peer} blocks publishing{waited} because of a resource alarm ({self.connection.blocked_by}); "
+            "check its memory and disk space",
             maybe_done=began,
         )
 
@@ -351,33 +367,33 @@ def _frames(number: int, one: Outgoing, frame_max: int) -> bytes:
     return publish_frames(number, one.exchange, one.routing_key, one.properties, one.body, frame_max, one.mandatory)
 
 
-def _until(pending: Iterable[int], last: int) -> Iterator[int]:
+def _tags_up_to(pending: Iterable[int], last: int) -> Iterator[int]:
     return takewhile(lambda tag: tag <= last, pending)
 
 
-def _unheard(event: Heard) -> None:
-    """Nothing that comes on a channel for letters matters: its end is seen at the next use."""
+def _ignore_event(event: ChannelEvent) -> None:
+    """Ignore events on a channel without pending confirms; its closure is noticed at the next use."""
 
 
-def _place(one: Outgoing | Returned) -> str:
+def _describe_destination(one: Outgoing | BasicReturn) -> str:
     return f"exchange {one.exchange!r} with key {one.routing_key!r}" if one.exchange else f"queue {one.routing_key!r}"
 
 
-def _unroutable(where: str, batch: _Batch) -> Unroutable:
+def _unroutable_error(peer: str, batch: _Batch) -> Unroutable:
     unsent = sorted(batch.returned)
     first = batch.returned[unsent[0]]
     text = (
-        f"{where} has no queue for {len(unsent)} of {len(batch.items)} messages ({_place(first)}; it says: {first.code} {first.text}); "
+        f"{peer} has no queue for {len(unsent)} of {len(batch.items)} messages ({_describe_destination(first)}; server reply: {first.code} {first.text}); "
         "declare the queue, or the binding of that key"
     )
     return Unroutable(text, first.code, first.text, unsent)
 
 
-def _nacked(where: str, batch: _Batch) -> StoreUnavailable:
-    place = _place(batch.items[min(batch.nacked)])
+def _nacked_error(peer: str, batch: _Batch) -> StoreUnavailable:
+    destination = _describe_destination(batch.items[min(batch.nacked)])
     made = Nacked(
-        f"{where} did not take {len(batch.nacked)} of {len(batch.items)} messages ({place}): the queue is full "
-        "(max-length with reject-publish), or the node that has it is away; try again later"
+        f"{peer} did not accept {len(batch.nacked)} of {len(batch.items)} messages ({destination}): the queue is full "
+        "(max-length with reject-publish), or the node that hosts it is unavailable; try again later"
     )
     made.nacked = tuple(batch.nacked)
     made.maybe_sent = made.maybe_done = len(batch.nacked) + len(batch.returned) < len(batch.items)
@@ -389,7 +405,7 @@ _publishers: weakref.WeakSet[AmqpPublisher] = weakref.WeakSet()
 
 def _forget_in_child() -> None:
     for publisher in list(_publishers):
-        publisher._fresh()  # noqa: SLF001
+        publisher._reset_state()  # noqa: SLF001
 
 
 if hasattr(os, "register_at_fork"):

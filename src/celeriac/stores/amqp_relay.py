@@ -1,9 +1,10 @@
-"""Hold queues: what this node has for long, or must not lose the count of, lies in a queue of its own.
+"""Relaying of long-held deliveries, and those whose crashes must be counted, to the node's hold queues.
 
-A server closes the channel of whoever holds a delivery for too long, and it does not count how often a delivery ended with
-the death of its holder. Both end with a relay: a copy goes to a durable queue that only this node consumes, and when the
-copy is here the original is acknowledged. The hold queue has a short time to live and hands what outlives it to the task
-queue: so when this node dies, its work is back within that time, and the marks of each copy tell whether it was running.
+RabbitMQ closes the channel of a consumer that holds a delivery for too long, and it does not count how often a consumer
+died with one. A relay solves both: a copy goes to a durable queue that only this node consumes, and the original is
+acknowledged once the copy arrives. The hold queue has a short time to live and forwards expired messages to the task
+queue. A dead node's work is therefore available again within that time, and each copy's history records whether it was
+running.
 """
 
 from __future__ import annotations
@@ -15,18 +16,18 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 from celeriac.model.errors import BrokerRejected, BrokerUnavailable, DecodeError, EncodeError
-from celeriac.stores.amqp_arrivals import Fate, hold_name
-from celeriac.stores.amqp_channel import AmqpChannel, Heard
-from celeriac.stores.amqp_copies import Copies, Move
-from celeriac.stores.amqp_doubles import Doubles
-from celeriac.stores.amqp_errors import ChannelRefused, lost
-from celeriac.stores.amqp_held import Held, Table
-from celeriac.stores.amqp_holds import Holds
-from celeriac.stores.amqp_link import AmqpLink
+from celeriac.stores.amqp_arrivals import Disposition, hold_queue_name
+from celeriac.stores.amqp_channel import AmqpChannel, ChannelEvent
+from celeriac.stores.amqp_copies import CopyRequest, Republisher
+from celeriac.stores.amqp_doubles import Deduplicator
+from celeriac.stores.amqp_errors import ChannelRefused, connection_error
+from celeriac.stores.amqp_held import UnackedDelivery, UnackedTable
+from celeriac.stores.amqp_holds import HoldQueues
+from celeriac.stores.amqp_link import SharedAmqpConnection
 from celeriac.stores.amqp_publisher import Unroutable
-from celeriac.stores.amqp_settle import Settler
-from celeriac.stores.amqp_sort import Sorter
-from celeriac.stores.faults import StoreFault, StoreUnavailable
+from celeriac.stores.amqp_settle import AmqpSettler
+from celeriac.stores.amqp_sort import DeliveryTriage
+from celeriac.stores.faults import STORE_ERRORS, StoreUnavailable
 from celeriac.wire.amqp import methods, replies
 
 log = logging.getLogger("celeriac.amqp")
@@ -34,55 +35,58 @@ log = logging.getLogger("celeriac.amqp")
 _BATCH = 200
 _STUCK = {"action": "amqp_not_copied"}
 _COPY_S = 2.0
-_TURN_S = 5.0
-"""So long the node waits for another thread that copies."""
+_LOCK_TIMEOUT_S = 5.0
+"""How long the node's thread waits for another thread that is relaying."""
 _DEAD_S = 1.5
-"""Who has not come back to its hold queue so long after others got what was in it is dead."""
-_COPY_LOOK_S = 0.05
-"""Somebody else may take in what is waited for."""
+"""An owner counts as dead if it is not consuming its hold queue this long after its message arrived here."""
+_COPY_POLL_S = 0.05
+"""A short poll interval, because another thread may process the awaited copy."""
 
 
-class Relay:
-    """Moves what is held to hold queues, and carries out what else waits for the server. One thread at a time."""
+class HoldRelay:
+    """The mover of deliveries to hold queues, which also runs triage's pending server operations. One thread at a time."""
 
     def __init__(
         self,
-        link: AmqpLink,
-        table: Table,
-        sorter: Sorter,
-        copies: Copies,
-        settler: Settler,
-        doubles: Doubles,
-        holds: Holds,
+        connection: SharedAmqpConnection,
+        table: UnackedTable,
+        triage: DeliveryTriage,
+        copies: Republisher,
+        settler: AmqpSettler,
+        deduplicator: Deduplicator,
+        holds: HoldQueues,
     ) -> None:
         self.holds = holds
-        self._link = link
+        self._connection = connection
         self._table = table
-        self._sorter = sorter
+        self._triage = triage
         self._copies = copies
         self._settler = settler
-        self._doubles = doubles
+        self._deduplicator = deduplicator
         self._working = threading.RLock()
         self._batch = _BATCH
-        self._asking: AmqpChannel | None = None
-        self.missing: list[Held] = []
-        """Whose former holders do not answer for their hold queues now."""
+        self._inspect_channel: AmqpChannel | None = None
+        self.missing: list[UnackedDelivery] = []
+        """Deliveries whose previous owners are not consuming their hold queues at present."""
 
-    # ---------------------------------------------------------------- what waits for the server
+    # ---------------------------------------------------------------- pending server operations
 
     def work(self) -> None:
-        """Carry out what waits: early messages are delayed, doubtful ones asked about. Raises
-        StoreFault; what could not be done waits on. One that is at fault for all is found, and does without."""
-        to_do = self._sorter.to_do
-        while to_do:
+        """Run the pending operations: delay early messages, claim possible duplicates and check previous owners.
+
+        After a failure, items are retried singly to isolate the one that fails the batch. Raises StoreFault; unfinished
+        items stay pending.
+        """
+        pending_work = self._triage.pending_work
+        while pending_work:
             with self._working, self._table.lock:
-                batch = [to_do.popleft() for _ in range(min(len(to_do), self._batch))]
-                batch = [(fate, held) for fate, held in batch if self._table.held.get(held.key) is held]
+                batch = [pending_work.popleft() for _ in range(min(len(pending_work), self._batch))]
+                batch = [(disposition, held) for disposition, held in batch if self._table.held.get(held.key) is held]
             try:
                 self._work(batch)
             except BaseException as exc:
                 is_refused = isinstance(exc, Exception) and not isinstance(exc, BrokerUnavailable)
-                if len(batch) == 1 and isinstance(exc, Exception) and self._settler.do_without(*batch[0], exc):
+                if len(batch) == 1 and isinstance(exc, Exception) and self._settler.keep_locally(*batch[0], exc):
                     continue
                 self._put_back(batch)
                 self._batch = 1
@@ -90,46 +94,54 @@ class Relay:
                     raise
         self._batch = _BATCH
 
-    def _put_back(self, batch: Sequence[tuple[Fate, Held]]) -> None:
-        """To the front; what failed alone comes after the others."""
-        to_do = self._sorter.to_do
+    def _put_back(self, batch: Sequence[tuple[Disposition, UnackedDelivery]]) -> None:
+        """Return a failed batch to the front of the pending work, or a single failed item to the end."""
+        pending_work = self._triage.pending_work
         with self._table.lock:
-            left = [(fate, held) for fate, held in batch if not held.is_given and held not in held.sub.feed.ready]
+            left = [
+                (disposition, held)
+                for disposition, held in batch
+                if not held.is_handed_out and held not in held.consumer.feed.ready
+            ]
             if len(batch) == 1:
-                to_do.extend(left)
+                pending_work.extend(left)
             else:
-                to_do.extendleft(reversed(left))
+                pending_work.extendleft(reversed(left))
 
-    def _work(self, batch: list[tuple[Fate, Held]]) -> None:
-        """What is done is taken out of the batch."""
-        unsure = [(fate, held) for fate, held in batch if held.unsure]
-        if unsure:
-            answers = self._doubles.claim([(held.message, held.marks.copy) for _, held in unsure])
+    def _work(self, batch: list[tuple[Disposition, UnackedDelivery]]) -> None:
+        """Process a batch, removing each item from it once it is done."""
+        needs_claim = [(disposition, held) for disposition, held in batch if held.needs_claim]
+        if needs_claim:
+            answers = self._deduplicator.claim([(held.message, held.history.copy) for _, held in needs_claim])
             with self._table.lock:
-                for (fate, held), yes in zip(unsure, answers, strict=True):
-                    self._sorter.is_single(fate, held, yes)
-            batch[:] = [item for item in batch if item not in unsure]
-        for item in [(fate, held) for fate, held in batch if held.holder and fate is not Fate.DELAY]:
-            self._look_after(item[1])
+                for (disposition, held), yes in zip(needs_claim, answers, strict=True):
+                    self._triage.resolve_claim(disposition, held, yes)
+            batch[:] = [item for item in batch if item not in needs_claim]
+        for item in [
+            (disposition, held) for disposition, held in batch if held.owner and disposition is not Disposition.DELAY
+        ]:
+            self._check_owner(item[1])
             batch.remove(item)
-        early = [held for fate, held in batch if fate is Fate.DELAY]
+        early = [held for disposition, held in batch if disposition is Disposition.DELAY]
         if early:
             self._settler.delay(early)
-            batch[:] = [item for item in batch if item[0] is not Fate.DELAY]
+            batch[:] = [item for item in batch if item[0] is not Disposition.DELAY]
 
-    def _look_after(self, held: Held) -> None:
-        """Whether who ran it is dead: one that lives consumes its hold queue again soon after a loss."""
-        lives = self._is_consumed(hold_name(held.holder, held.sub.feed.home))
-        if not lives and time.monotonic() - held.came_at < _DEAD_S:
+    def _check_owner(self, held: UnackedDelivery) -> None:
+        """Check whether the previous owner is dead. A live one consumes its hold queue again soon after a connection
+        loss.
+        """
+        lives = self._is_consumed(hold_queue_name(held.owner, held.consumer.feed.task_queue))
+        if not lives and time.monotonic() - held.received_at < _DEAD_S:
             self.missing.append(held)
             return
         with self._table.lock:
-            self._sorter.is_dead(held, not lives)
+            self._triage.resolve_owner(held, not lives)
 
     def _is_consumed(self, queue: str) -> bool:
-        channel = self._asking
+        channel = self._inspect_channel
         if channel is None or not channel.is_open:
-            channel = self._asking = self._link.open_channel(_ignore)
+            channel = self._inspect_channel = self._connection.open_channel(_ignore)
         try:
             reply = channel.call(methods.queue_inspect(channel.number, queue), replies.QUEUE_DECLARE_OK)
         except ChannelRefused:
@@ -137,56 +149,66 @@ class Relay:
         declared = replies.read_method(reply)  # type: ignore[arg-type]
         return isinstance(declared, replies.DeclareOk) and declared.consumers > 0
 
-    def ask_again(self) -> bool:
-        """Whether there are holders of which nobody knows yet whether they are dead; they are asked about anew."""
+    def recheck_owners(self) -> bool:
+        """Queue another check of the owners that are still missing, and return whether there are any."""
         missing, self.missing = self.missing, []
         if missing:
             with self._table.lock:
-                self._sorter.to_do.extend((Fate.ALONE, held) for held in missing)
+                self._triage.pending_work.extend((Disposition.ISOLATE, held) for held in missing)
         return bool(missing)
 
     # ---------------------------------------------------------------- relays
 
-    def secure(self, suspects: Sequence[Held]) -> None:
-        """Return when these lie in the hold queue, marked as running, as far as they can; one of which somebody has claimed
-        another copy meanwhile is dropped. Raises StoreFault."""
+    def secure(self, suspects: Sequence[UnackedDelivery]) -> None:
+        """Copy suspects to the hold queue, marked as running, and wait for the copies where possible. Raises
+        StoreFault.
+
+        A suspect is dropped if another process has claimed a different copy of it meanwhile.
+        """
         for one in suspects:
             one.is_secured = True
-        if not self._working.acquire(timeout=_TURN_S):
-            raise lost(f"{self._link.where} is slow with other copies", maybe_done=False)
+        if not self._working.acquire(timeout=_LOCK_TIMEOUT_S):
+            raise connection_error(
+                f"{self._connection.peer} is still busy with other copies to the hold queues", maybe_done=False
+            )
         try:
-            # A death between copy and acknowledgement leaves two: the latter is not to wait behind others in the server.
-            for lane in {one.lane for one in suspects}:
-                lane.sync()
-            # One may be on its way there as one that waits.
+            # A crash between copy and acknowledgement leaves a duplicate, so clear the server's backlog of
+            # acknowledgements first.
+            for inbound in {one.inbound for one in suspects}:
+                inbound.sync()
+            # A copy that is not marked as running may already be in flight.
             self.await_copies(suspects)
             self.move([one for one in suspects if not one.is_running], is_running=True)
-            self.await_copies([*suspects, *self.shelter()])
+            self.await_copies([*suspects, *self.relay_exposed()])
         finally:
             self._working.release()
         left = [one for one in suspects if not one.is_running and not one.copy and one.key in self._table.held]
-        answers = self._doubles.claim([(one.message, one.marks.copy) for one in left]) if left else []
+        answers = self._deduplicator.claim([(one.message, one.history.copy) for one in left]) if left else []
         with self._table.lock:
             for one, is_ours in zip(left, answers, strict=True):
                 if not is_ours and one.key in self._table.held:
-                    self._sorter.drop(one)
+                    self._triage.drop(one)
 
-    def shelter(self) -> list[Held]:
-        """Relay what is exposed, and return it. Raises StoreFault: then it is relayed when it is old."""
-        sorter = self._sorter
+    def relay_exposed(self) -> list[UnackedDelivery]:
+        """Relay and return the deliveries in `DeliveryTriage.exposed`. After a StoreFault they are relayed when old."""
+        triage = self._triage
         with self._working:
             with self._table.lock:
                 exposed = [
-                    (held, lane) for held, lane in sorter.exposed if held.lane is lane and held.key in self._table.held
+                    (held, inbound)
+                    for held, inbound in triage.exposed
+                    if held.inbound is inbound and held.key in self._table.held
                 ]
-                sorter.exposed = [(held, lane) for held, lane in exposed if held.unsure]
-                sure = [held for held, _ in exposed if not held.unsure]
+                triage.exposed = [(held, inbound) for held, inbound in exposed if held.needs_claim]
+                sure = [held for held, _ in exposed if not held.needs_claim]
             self.move(sure, is_running=False)
         return sure
 
-    def move(self, held: Sequence[Held], is_running: bool) -> None:
-        """Send copies of these to the hold queue; they are held as before until the copy is here. Raises StoreFault; but
-        what alone is refused stays where it is."""
+    def move(self, held: Sequence[UnackedDelivery], is_running: bool) -> None:
+        """Send copies to the hold queue. The originals stay held until their copies arrive.
+
+        Raises StoreFault. A delivery whose copy is refused on its own is marked as stuck and stays in place.
+        """
         with self._working:
             try:
                 self._move(held, is_running)
@@ -198,13 +220,20 @@ class Relay:
                         self.move([one], is_running)
                 elif held:
                     held[0].is_stuck = True
-                    log.warning("message %s stays on its first delivery: %s", held[0].message.id, exc, extra=_STUCK)
+                    log.warning(
+                        "message %s cannot be copied to a hold queue: %s", held[0].message.id, exc, extra=_STUCK
+                    )
 
-    def _move(self, wanted: Sequence[Held], is_running: bool) -> None:
+    def _move(self, wanted: Sequence[UnackedDelivery], is_running: bool) -> None:
         table = self._table
-        held = [one for one in wanted if not one.copy and not one.is_stuck and self.holds.has(one)]
+        held = [one for one in wanted if not one.copy and not one.is_stuck and self.holds.ensure_queue(one)]
         moves = [
-            Move(one, _proven_crashes(one), is_running or one.is_secured, to=self.holds.name(one.sub.feed.home))
+            CopyRequest(
+                one,
+                _proven_crashes(one),
+                is_running or one.is_secured,
+                to=self.holds.name(one.consumer.feed.task_queue),
+            )
             for one in held
         ]
         if not moves:
@@ -223,7 +252,7 @@ class Relay:
         try:
             self._copies.send(moves, names)
         except BaseException as exc:
-            self.holds.doubt({move.to for move in moves})
+            self.holds.mark_unconfirmed({move.to for move in moves})
             with table.lock:
                 self._give_up(held, sent, isinstance(exc, StoreUnavailable) and exc.maybe_done)
             raise
@@ -232,32 +261,33 @@ class Relay:
         self._stored(sent)
 
     def _stored(self, sent: Sequence[str]) -> None:
-        """The server has confirmed the copies of these names."""
+        """Handle the server's confirms for these copy ids."""
         table = self._table
         with table.lock:
             formers = [former for name in sent if (former := table.unconfirmed.pop(name, None)) is not None]
-        # First the original is gone, then the copy may run: who has run it and loses the connection leaves nothing behind.
-        for lane, tag in formers:
-            with suppress(*StoreFault):
-                lane.acknowledge([tag])
+        # Acknowledge the original before the copy may run, so that a later connection loss leaves no duplicate.
+        for inbound, tag in formers:
+            with suppress(*STORE_ERRORS):
+                inbound.acknowledge([tag])
 
-    def await_copies(self, held: Sequence[Held], wait_s: float = _COPY_S) -> None:
-        """Return when the copies of these are here, or when that takes too long: they count when they come. Raises
-        StoreUnavailable."""
+    def await_copies(self, held: Sequence[UnackedDelivery], wait_s: float = _COPY_S) -> None:
+        """Wait up to `wait_s` for the in-flight copies of `held`. Late copies still count. Raises StoreUnavailable."""
         deadline = time.monotonic() + wait_s
         while True:
             with self._table.lock:
-                self.holds.absorb()
+                self.holds.process_incoming()
                 if not any(one.copy in self._table.copies for one in held):
                     return
             left_s = deadline - time.monotonic()
             if left_s <= 0:
                 return
-            self._link.pump(min(left_s, _COPY_LOOK_S))
+            self._connection.poll_events(min(left_s, _COPY_POLL_S))
 
     def await_moved(self, wait_s: float) -> None:
-        """Return when all that is on its way to a hold queue is here: who leaves before leaves both behind, the copy and
-        what it is a copy of. What does not come in time is left to the hold queue alone. Raises StoreUnavailable."""
+        """Wait for all copies in flight to hold queues, because closing earlier would leave both copy and original.
+
+        If a confirmed copy does not arrive in time, its original is acknowledged. Raises StoreUnavailable.
+        """
         table = self._table
         with table.lock:
             moving = [held for held in table.held.values() if held.copy]
@@ -269,21 +299,21 @@ class Relay:
                 if held.copy in table.copies and held.copy not in table.unconfirmed:
                     del table.copies[held.copy]
                     held.copy = ""
-                    self._sorter.drop(held)
+                    self._triage.drop(held)
 
-    def unwanted(self) -> list[Held]:
-        """What is in hold queues and nobody was given: left there, it would come back as if somebody had died with it."""
+    def unwanted(self) -> list[UnackedDelivery]:
+        """Return the untaken deliveries from hold queues. If left there, they would look as if their node had died."""
         with self._table.lock:
-            self.holds.absorb()
-            return [held for held in self._table.held.values() if held.sub.feed.is_hold and not held.is_given]
+            self.holds.process_incoming()
+            return [held for held in self._table.held.values() if held.consumer.feed.is_hold and not held.is_handed_out]
 
-    def _give_up(self, held: Sequence[Held], sent: Sequence[str], is_maybe_there: bool) -> None:
-        """The copies were not confirmed: the originals stay what counts, and a copy that comes is dropped."""
+    def _give_up(self, held: Sequence[UnackedDelivery], sent: Sequence[str], is_maybe_there: bool) -> None:
+        """Undo unconfirmed copies: the originals stay valid, and a copy that arrives later is dropped."""
         table = self._table
         for name in sent:
             former = table.unconfirmed.pop(name, None)
             if former is not None:
-                self._sorter.done.append(former)
+                self._triage.done.append(former)
             elif name in table.copies:
                 del table.copies[name]
                 if is_maybe_there:
@@ -295,31 +325,31 @@ class Relay:
     # ---------------------------------------------------------------- hold queues
 
     def resume(self) -> None:
-        """After the connection was lost: consume the hold queues again, for what is in them is ours. Raises StoreFault."""
+        """Consume the hold queues again after a connection loss, to recover their messages. Raises StoreFault."""
         with self._working:
             self.holds.resume()
 
     def leave(self) -> None:
-        """As `Holds.leave`."""
+        """See `HoldQueues.leave`."""
         with self._working:
             self.holds.leave()
 
-    def old(self, before: float) -> list[Held]:
-        """What came here before then (monotonic) and is not on its way already, the oldest first."""
-        found: list[Held] = []
+    def old(self, before: float) -> list[UnackedDelivery]:
+        """Return the deliveries received before the monotonic time `before` that can be relayed now, oldest first."""
+        found: list[UnackedDelivery] = []
         with self._table.lock:
             for held in self._table.held.values():
-                if held.came_at > before:
+                if held.received_at > before:
                     break
-                if not held.copy and not held.holder and not held.is_stuck:
+                if not held.copy and not held.owner and not held.is_stuck:
                     found.append(held)
         return found
 
 
-def _proven_crashes(held: Held) -> int:
-    """Without that of a holder who may be alive."""
-    return held.marks.crashes if held.holder else held.crashes
+def _proven_crashes(held: UnackedDelivery) -> int:
+    """Return the crash count, excluding the crash of an owner that may still be alive."""
+    return held.history.crashes if held.owner else held.crashes
 
 
-def _ignore(event: Heard) -> None:
-    """Nothing comes unasked on a channel that only asks."""
+def _ignore(event: ChannelEvent) -> None:
+    """Ignore events on a channel that consumes nothing."""

@@ -1,8 +1,9 @@
-"""Verdicts carried out: acknowledged, given back to its place, or copied and acknowledged.
+"""Settlement of deliveries: acknowledge, requeue, or republish and then acknowledge.
 
-What is handed back to a classic queue takes its old place by the server's own means. A quorum queue counts such returns,
-and RabbitMQ 4 drops a message after twenty of them, so there a copy goes to the end. A copy it is also wherever something
-must be written down: a crash, a delay, a burial. The copy of what was interrupted passes a backlog (`amqp_fronts`).
+On a classic queue, basic.nack returns a message to its old position. A quorum queue counts such returns and RabbitMQ 4
+drops a message after twenty, so there a copy is appended instead. A copy is also made whenever something must be
+recorded: a crash, a delay or a dead letter. The copy of an interrupted task bypasses a backlog
+(`celeriac.stores.amqp_fronts`).
 """
 
 from __future__ import annotations
@@ -14,42 +15,44 @@ from contextlib import suppress
 
 from celeriac.model.errors import BackendUnavailable, BrokerUnavailable
 from celeriac.model.message import Ack, Bury, Receipt, Release, Settled, Settlement, Verdict
-from celeriac.stores.amqp_arrivals import Fate
-from celeriac.stores.amqp_copies import Copies, Move
-from celeriac.stores.amqp_dead import Burial
-from celeriac.stores.amqp_held import Held, Lane, Table, acknowledge
-from celeriac.stores.amqp_sort import Sorter
-from celeriac.stores.faults import StoreFault, StoreRejected
+from celeriac.stores.amqp_arrivals import Disposition
+from celeriac.stores.amqp_copies import CopyRequest, Republisher
+from celeriac.stores.amqp_dead import DeadLetterInfo
+from celeriac.stores.amqp_held import InboundChannel, UnackedDelivery, UnackedTable, acknowledge
+from celeriac.stores.amqp_sort import DeliveryTriage
+from celeriac.stores.faults import STORE_ERRORS, StoreRejected
 
 log = logging.getLogger("celeriac.amqp")
 
 
-class Settler:
-    """Ends deliveries. Any thread."""
+class AmqpSettler:
+    """The component that applies verdicts to deliveries. Thread-safe."""
 
-    def __init__(self, table: Table, sorter: Sorter, copies: Copies) -> None:
+    def __init__(self, table: UnackedTable, triage: DeliveryTriage, copies: Republisher) -> None:
         self._table = table
-        self._sorter = sorter
+        self._triage = triage
         self._copies = copies
-        self.await_copies: Callable[[Sequence[Held]], object] = len
-        """Returns when copies of these that are on their way are here, or soon in any case."""
-        self.call_minder: Callable[[], object] = lambda: None
-        """Has done what waits for the server."""
+        self.await_copies: Callable[[Sequence[UnackedDelivery]], object] = len
+        """The callback that waits a short, bounded time for in-flight copies of the given deliveries."""
+        self.wake_maintenance: Callable[[], object] = lambda: None
+        """The callback that requests a maintenance round."""
 
     def settle(self, settlements: Sequence[Settlement]) -> Settled:
-        """Carry out verdicts; those of receipts that are not held are named. Raises StoreUnavailable, StoreRejected:
-        then all are held as before, unless their connection is lost."""
+        """Apply verdicts, and report the receipts that are no longer held as stale.
+
+        After StoreUnavailable or StoreRejected, all deliveries are held as before, unless their connection was lost.
+        """
         table = self._table
         if table.copies:
             self._await_copies(settlements)
         stale: list[Receipt] = []
-        acked: list[Held] = []
-        others: list[tuple[Held, Verdict]] = []
-        back: list[Held] = []
-        is_node = self._sorter.is_node
+        acked: list[UnackedDelivery] = []
+        others: list[tuple[UnackedDelivery, Verdict]] = []
+        back: list[UnackedDelivery] = []
+        is_node = self._triage.is_node
         if any(one.follow_ups or one.records for one in settlements):
             raise StoreRejected(
-                "RabbitMQ commits neither records nor follow-ups: publish, write and settle in that order"
+                "RabbitMQ cannot commit records or follow-ups with a settlement: publish, write and settle in that order"
             )
         with table.lock:
             for settlement in settlements:
@@ -61,8 +64,8 @@ class Settler:
                     stale.append(receipt)
                     continue
                 verdict = settlement.verdict
-                if is_node and _is_plain(verdict):
-                    held.is_given = held.is_secured = False
+                if is_node and _is_plain_release(verdict):
+                    held.is_handed_out = held.is_secured = False
                     back.append(held)
                     continue
                 table.remove(held)
@@ -71,11 +74,11 @@ class Settler:
                 else:
                     others.append((held, verdict))
             if back:
-                _keep(back)
+                _requeue_locally(back)
         if back:
-            self.call_minder()
+            self.wake_maintenance()
         if others:
-            others.sort(key=_taken)
+            others.sort(key=_arrival_order)
             try:
                 acked += self._conclude(others)
             except BaseException:
@@ -85,40 +88,46 @@ class Settler:
                 raise
         if acked:
             self._acknowledge(acked)
-        if self._sorter.alone:
+        if self._triage.isolated:
             with table.lock:
-                self._sorter.next_alone()
-            self.call_minder()
+                self._triage.release_next_isolated()
+            self.wake_maintenance()
         return Settled(tuple(stale)) if stale else _SETTLED
 
     def _await_copies(self, settlements: Sequence[Settlement]) -> None:
-        """A copy on its way must be in our hands, or it would come back to somebody when what it is a copy of is done."""
+        """Wait for in-flight copies, which would otherwise be redelivered after their originals are settled."""
         with self._table.lock:
             found = [self._table.find(one.receipt) for one in settlements if one.receipt is not None]
             moving = [held for held in found if held is not None and held.copy]
         if moving:
             self.await_copies(moving)
 
-    def hand_back(self, held: Sequence[Held]) -> None:
-        """These were held and nobody wants them, which is no fault of theirs. Raises as `settle`."""
+    def release_unwanted(self, held: Sequence[UnackedDelivery]) -> None:
+        """Requeue deliveries that were never taken, without counting a crash. Raises as `settle`."""
         self._end([(one, Release()) for one in held])
 
-    def delay(self, held: Sequence[Held]) -> None:
-        """These are not due: they go where delays are kept. Raises as `settle`."""
+    def delay(self, held: Sequence[UnackedDelivery]) -> None:
+        """Move deliveries that are not due yet to the delay queues. Raises as `settle`."""
         self._end([(one, _LATER) for one in held])
 
-    def do_without(self, fate: Fate, held: Held, why: Exception) -> bool:
-        """What is not due and cannot be copied waits here. False if it should rather be tried again."""
-        if fate is not Fate.DELAY or held.unsure or isinstance(why, (BrokerUnavailable, BackendUnavailable)):
+    def keep_locally(self, disposition: Disposition, held: UnackedDelivery, why: Exception) -> bool:
+        """Keep an early delivery in the process after its copy failed. Return False if the copy should be retried
+        instead.
+        """
+        if (
+            disposition is not Disposition.DELAY
+            or held.needs_claim
+            or isinstance(why, (BrokerUnavailable, BackendUnavailable))
+        ):
             return False
         with self._table.lock:
             if self._table.held.get(held.key) is held:
-                self._sorter.keep(held)
-        told = "message %s of queue %s waits in this worker until it is due, since it cannot wait in the server: %s"
-        log.warning(told, held.message.id, held.sub.feed.home, why, extra=_TROUBLE)
+                self._triage.keep(held)
+        text = "message %s of queue %s waits in this worker until it is due, because the server cannot delay it: %s"
+        log.warning(text, held.message.id, held.consumer.feed.task_queue, why, extra=_NOT_COPIED)
         return True
 
-    def _end(self, held: Sequence[tuple[Held, Verdict]]) -> None:
+    def _end(self, held: Sequence[tuple[UnackedDelivery, Verdict]]) -> None:
         table = self._table
         with table.lock:
             mine = [(one, verdict) for one, verdict in held if table.held.get(one.key) is one]
@@ -130,25 +139,25 @@ class Settler:
             with table.lock:
                 for one, verdict in mine:
                     table.restore(one)
-                    if verdict is not _LATER and not one.is_given and not one.lane.is_over:
-                        one.sub.feed.ready.append(one)
+                    if verdict is not _LATER and not one.is_handed_out and not one.inbound.is_closed:
+                        one.consumer.feed.ready.append(one)
             raise
         if acked:
             self._acknowledge(acked)
 
-    def _conclude(self, others: Sequence[tuple[Held, Verdict]]) -> list[Held]:
-        """Publish the copies that verdicts need and give back the rest; what is left to acknowledge."""
-        back: list[Held] = []
-        moves: list[Move] = []
+    def _conclude(self, others: Sequence[tuple[UnackedDelivery, Verdict]]) -> list[UnackedDelivery]:
+        """Publish the copies that the verdicts need and requeue the rest. Return the deliveries to acknowledge."""
+        back: list[UnackedDelivery] = []
+        moves: list[CopyRequest] = []
         for held, verdict in others:
-            feed = held.sub.feed
-            if verdict is not _LATER and _is_plain(verdict) and feed.kind == "classic" and not feed.is_hold:
+            feed = held.consumer.feed
+            if verdict is not _LATER and _is_plain_release(verdict) and feed.kind == "classic" and not feed.is_hold:
                 back.append(held)
             else:
-                moves.append(_move(held, verdict, has_backlog=feed.home in self._table.backlogs))
+                moves.append(_copy_request(held, verdict, has_backlog=feed.task_queue in self._table.backlogs))
         if moves:
             names = self._copies.move(moves)
-            # Of which another copy counts, that one is somebody's; if it is not, this one comes again.
+            # Where another copy takes precedence, requeue this one: it is redelivered in case the other is not held.
             back += [move.held for move, name in zip(moves, names, strict=True) if name is None]
             moves = [move for move, name in zip(moves, names, strict=True) if name is not None]
         if back:
@@ -156,62 +165,65 @@ class Settler:
                 for held in back:
                     if not held.is_suspect:
                         self._table.note_returned(held)
-            for lane, tags in _by_lane(back):
-                # The end of a channel has given back what came on it.
-                with suppress(*StoreFault):
-                    lane.give_back(tags)
+            for inbound, tags in _tags_by_channel(back):
+                # A closed channel has already requeued its deliveries.
+                with suppress(*STORE_ERRORS):
+                    inbound.requeue(tags)
         return [move.held for move in moves]
 
-    def _acknowledge(self, done: Sequence[Held]) -> None:
+    def _acknowledge(self, done: Sequence[UnackedDelivery]) -> None:
         with self._table.lock:
-            self._table.note_done([held.trace for held in done])
-        acknowledge([(held.lane, held.tag) for held in done])
+            self._table.note_done([held.fingerprint for held in done])
+        acknowledge([(held.inbound, held.tag) for held in done])
 
 
 _SETTLED = Settled()
-_TROUBLE = {"action": "amqp_not_copied"}
+_NOT_COPIED = {"action": "amqp_not_copied"}
 _LATER = Release()
-"""Known by its identity: not back at once, but when it is due."""
+"""A sentinel, compared by identity: release the delivery when it is due instead of at once."""
 
 
-def _is_plain(verdict: Verdict) -> bool:
-    """Whether nothing is to be noted with it."""
+def _is_plain_release(verdict: Verdict) -> bool:
+    """Return whether the verdict is a release without a crash or a delay."""
     return isinstance(verdict, Release) and not verdict.crashed and verdict.after_s <= 0
 
 
-def _keep(back: list[Held]) -> None:
-    """What a node hands back is the first that it gets when it wants more; if it does not, the minder gives it back to
-    the server, which would only push it here again while the consumers stand."""
+def _requeue_locally(back: list[UnackedDelivery]) -> None:
+    """Keep deliveries that the node released, to be the first that it takes next.
+
+    The server would only push them here again while the consumers are active. If they stay untaken, the maintenance
+    thread requeues them.
+    """
     for held in back:
         held.attempt += 1
         held.redelivered = True
-        held.sub.feed.ready.append(held)
-    for ready in {held.sub.feed.queue: held.sub.feed.ready for held in back}.values():
-        in_turn = sorted(ready, key=lambda held: held.turn)
+        held.consumer.feed.ready.append(held)
+    for ready in {held.consumer.feed.queue: held.consumer.feed.ready for held in back}.values():
+        in_turn = sorted(ready, key=lambda held: held.sort_key)
         ready.clear()
         ready.extend(in_turn)
 
 
-def _taken(item: tuple[Held, Verdict]) -> int:
+def _arrival_order(item: tuple[UnackedDelivery, Verdict]) -> int:
     return item[0].key
 
 
-def _by_lane(held: Iterable[Held]) -> Iterable[tuple[Lane, list[int]]]:
-    lanes: dict[int, tuple[Lane, list[int]]] = {}
+def _tags_by_channel(held: Iterable[UnackedDelivery]) -> Iterable[tuple[InboundChannel, list[int]]]:
+    inbound_channels: dict[int, tuple[InboundChannel, list[int]]] = {}
     for one in held:
-        found = lanes.get(id(one.lane))
+        found = inbound_channels.get(id(one.inbound))
         if found is None:
-            found = lanes[id(one.lane)] = (one.lane, [])
+            found = inbound_channels[id(one.inbound)] = (one.inbound, [])
         found[1].append(one.tag)
-    return lanes.values()
+    return inbound_channels.values()
 
 
-def _move(held: Held, verdict: Verdict, has_backlog: bool) -> Move:
+def _copy_request(held: UnackedDelivery, verdict: Verdict, has_backlog: bool) -> CopyRequest:
     crashes = held.crashes
     if isinstance(verdict, Bury):
-        burial = Burial(verdict.reason, time.time(), crashes + verdict.crashed, verdict.parked)
-        return Move(held, crashes, burial=burial)
+        death_info = DeadLetterInfo(verdict.reason, time.time(), crashes + verdict.crashed, verdict.parked)
+        return CopyRequest(held, crashes, death_info=death_info)
     if isinstance(verdict, Release):
         is_urgent = has_backlog and (held.is_suspect or verdict.crashed)
-        return Move(held, crashes + verdict.crashed, after_s=verdict.after_s, by_front=is_urgent)
-    return Move(held, crashes)
+        return CopyRequest(held, crashes + verdict.crashed, after_s=verdict.after_s, by_front=is_urgent)
+    return CopyRequest(held, crashes)

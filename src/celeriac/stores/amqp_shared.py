@@ -1,7 +1,7 @@
-"""The publishing connection of a process, for all its objects that speak to the same server.
+"""A process-wide registry of publishers, shared by all objects that use the same server.
 
-Whoever has one that is looked after offers it; so results leave over the connection of the broker, and not over one of
-their own.
+A broker offers its publisher, whose connection it keeps alive, so that the result backend needs no connection of its
+own for sending.
 """
 
 from __future__ import annotations
@@ -18,26 +18,26 @@ _lock = threading.Lock()
 
 
 def offer(address: AmqpAddress, publisher: AmqpPublisher) -> None:
-    """Let others in this process publish over this one. Idempotent."""
+    """Make a publisher available to other objects in this process. Idempotent."""
     with _lock:
-        there = _offered.setdefault(_way(address), [])
+        there = _offered.setdefault(_registry_key(address), [])
         if publisher not in there:
             there.append(publisher)
 
 
 def withdraw(address: AmqpAddress, publisher: AmqpPublisher) -> None:
-    """No more. Idempotent; call it before the publisher is closed."""
+    """Remove an offered publisher before closing it. Idempotent."""
     with _lock:
-        there = _offered.get(_way(address), [])
+        there = _offered.get(_registry_key(address), [])
         if publisher in there:
             there.remove(publisher)
         if not there:
-            _offered.pop(_way(address), None)
+            _offered.pop(_registry_key(address), None)
 
 
 def publisher_for(address: AmqpAddress, own: Callable[[], AmqpPublisher]) -> AmqpPublisher:
-    """The one that was offered first; without any, `own`."""
-    there = _offered.get(_way(address))
+    """Return the first publisher offered for `address`, or ``own()`` if there is none."""
+    there = _offered.get(_registry_key(address))
     if there:
         with _lock:
             if there:
@@ -45,7 +45,7 @@ def publisher_for(address: AmqpAddress, own: Callable[[], AmqpPublisher]) -> Amq
     return own()
 
 
-def _way(address: AmqpAddress) -> str:
+def _registry_key(address: AmqpAddress) -> str:
     return f"{address.endpoints[0].user}@{address.store_id}"
 
 

@@ -1,6 +1,6 @@
-"""One socket to one AMQP server that never blocks: bytes out, bytes in, errors translated; waiting is a call of its own.
+"""A non-blocking socket to one AMQP server, with explicit timeouts and translated connection errors.
 
-One thread at a time may read, and one at a time write. Over TLS both take turns, since its state is one.
+One thread may read while another writes. Over TLS they take a common lock, because both directions share state.
 """
 
 from __future__ import annotations
@@ -13,13 +13,13 @@ import threading
 import time
 from contextlib import nullcontext, suppress
 
-from celeriac.stores.amqp_errors import lost
+from celeriac.stores.amqp_errors import connection_error
 from celeriac.stores.faults import StoreMisconfigured, StoreUnavailable
 
 CHUNK_BYTES = 1 << 18
-# A peer that vanished without a word is noticed after some 25 seconds of silence, also by who only listens.
+# Detects a vanished peer after about 25 seconds of silence, even on a connection that only receives.
 _KEEPALIVE = (("TCP_KEEPIDLE", 10), ("TCP_KEEPINTVL", 5), ("TCP_KEEPCNT", 3))
-# A server nearby answers sooner than a sleeping core wakes up: for so long is looked before anybody sleeps.
+# A nearby server replies faster than a sleeping core wakes up, so spin this long before sleeping.
 _SPIN_NS = 60_000
 _SPIN_MISSES_MAX = 6
 _CORES = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
@@ -27,20 +27,22 @@ _WANTS = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
 
 
 class AmqpSocket:
-    """Connected from its making until `close`."""
+    """A TCP or TLS socket that is connected from construction until `close`."""
 
     def __init__(
         self, target: tuple[str, int], timeout_s: float, tls: ssl.SSLContext | None, hostname: str = ""
     ) -> None:
-        """Raises StoreUnavailable, StoreMisconfigured."""
-        self.where = f"RabbitMQ at {target[0]}:{target[1]}"
+        """Connect to `target`, a (host, port) pair. Raises StoreUnavailable, StoreMisconfigured."""
+        self.peer = f"RabbitMQ at {target[0]}:{target[1]}"
         self._sock: socket.socket | None = None
         self.wrote_bytes = 0
-        """How much of the last write has gone."""
+        """How many bytes of the last write were sent."""
         try:
             sock = socket.create_connection(target, timeout_s)
         except (OSError, UnicodeError) as exc:
-            raise lost(f"{self.where} cannot be reached: {str(exc) or type(exc).__name__}", maybe_done=False) from exc
+            raise connection_error(
+                f"{self.peer} cannot be reached: {str(exc) or type(exc).__name__}", maybe_done=False
+            ) from exc
         _tune(sock)
         try:
             if tls is not None:
@@ -49,12 +51,12 @@ class AmqpSocket:
         except BaseException as exc:
             sock.close()
             if isinstance(exc, OSError):
-                raise self._tls_fault(exc) from exc
+                raise self._tls_error(exc) from exc
             raise
         self._sock = sock
         self.fd = sock.fileno()
-        self._turn = threading.Lock() if tls is not None else nullcontext()
-        # Who waits in a patched or encrypted socket does so in Python.
+        self._tls_lock = threading.Lock() if tls is not None else nullcontext()
+        # Do not spin on TLS or monkey-patched sockets, which wait in Python code.
         self._spins = tls is None and _CORES > 1 and socket.socket.__module__ == "socket"
         self._spin_pause = self._spin_misses = 0
         self._poll = _Poll(self.fd)
@@ -62,12 +64,13 @@ class AmqpSocket:
         self._view = memoryview(self._chunk)
 
     def __del__(self) -> None:
-        # Who was never closed must not leave a descriptor to the garbage collector.
+        # Close explicitly, so that an unclosed socket is not left to the garbage collector.
         self.close()
 
     def read(self, wait_s: float = 0.0) -> bytes | None:
-        """What has come, waiting for it until `wait_s` is over; None if that is nothing. Raises OSError, EOFError at the
-        end."""
+        """Return the available bytes, or None if none arrive within `wait_s`. Raises OSError, or EOFError at end of
+        stream.
+        """
         if wait_s > 0:
             if self._spins:
                 data = self._spin()
@@ -78,14 +81,16 @@ class AmqpSocket:
         return self._receive()
 
     def write(self, data: bytes, timeout_s: float) -> None:
-        """Write all. Raises OSError; TimeoutError when nothing was taken for so long. Then a part of it may have gone, and the
-        connection is of no more use."""
+        """Write all of `data`. Raises OSError, or TimeoutError after `timeout_s` seconds without progress.
+
+        After an error, part of the data may have been sent and the connection is unusable.
+        """
         self.wrote_bytes = 0
         deadline = 0.0
         view = memoryview(data)
         while self.wrote_bytes < len(data):
             try:
-                with self._turn:
+                with self._tls_lock:
                     self.wrote_bytes += self._alive().send(view[self.wrote_bytes :])
                 deadline = 0.0
                 continue
@@ -98,15 +103,15 @@ class AmqpSocket:
             _Poll(self.fd, for_writing).wait(deadline - now)
 
     def shut(self) -> None:
-        """End the connection, but keep the descriptor: whoever reads or writes sees the end."""
+        """Shut down the connection but keep the descriptor, so that blocked readers and writers wake up."""
         sock = self._sock
         if sock is not None:
             with suppress(OSError):
-                # That of an encrypted socket would speak with the peer.
+                # Bypass the TLS socket's own method, which would talk to the peer.
                 socket.socket.shutdown(sock, socket.SHUT_RDWR)
 
     def close(self) -> None:
-        """Close the descriptor. Idempotent; nothing is said to the server, so a forked child may do it, too."""
+        """Close the descriptor. Idempotent. Sends nothing to the server, so it is safe in a forked child."""
         sock, self._sock = self._sock, None
         if sock is not None:
             with suppress(OSError):
@@ -119,7 +124,7 @@ class AmqpSocket:
 
     def _receive(self) -> bytes | None:
         try:
-            with self._turn:
+            with self._tls_lock:
                 size = self._alive().recv_into(self._chunk)
         except _WANTS:
             return None
@@ -128,7 +133,7 @@ class AmqpSocket:
         return self._view[:size].tobytes()
 
     def _spin(self) -> bytes | None:
-        """What comes within a moment, without going to sleep; who waits in vain tries more rarely."""
+        """Busy-poll briefly for data. After each miss, spinning is skipped for exponentially more reads."""
         if self._spin_pause > 0:
             self._spin_pause -= 1
             return None
@@ -143,19 +148,21 @@ class AmqpSocket:
                 self._spin_pause = 1 << self._spin_misses
                 return None
 
-    def _tls_fault(self, exc: OSError) -> Exception:
+    def _tls_error(self, exc: OSError) -> Exception:
         if isinstance(exc, ssl.SSLCertVerificationError):
             return StoreMisconfigured(
-                f"{self.where} shows a certificate that is not trusted ({exc.verify_message}); name its authority by "
-                "ca_certs in broker_use_ssl, or, on a network of your own, switch the check off by cert_reqs=none"
+                f"{self.peer} has a certificate that is not trusted ({exc.verify_message}); name its authority with "
+                "ca_certs in broker_use_ssl, or, on a private network, disable the check with cert_reqs=none"
             )
         if isinstance(exc, ssl.SSLError):
-            return StoreMisconfigured(f"{self.where} does not speak TLS as we do ({exc.reason}); is that its TLS port?")
-        return StoreUnavailable(f"{self.where} broke off while TLS was being set up: {str(exc) or type(exc).__name__}")
+            return StoreMisconfigured(f"{self.peer} failed the TLS handshake ({exc.reason}); is that its TLS port?")
+        return StoreUnavailable(
+            f"{self.peer} closed the connection during the TLS handshake: {str(exc) or type(exc).__name__}"
+        )
 
 
 class _Poll:
-    """Waits for one descriptor, also where something has taken `poll` away, as eventlet does."""
+    """A waiter for one descriptor that falls back to `select` if `poll` was removed, as eventlet does."""
 
     def __init__(self, fd: int, for_writing: bool = False) -> None:
         self._fd = fd
@@ -166,7 +173,7 @@ class _Poll:
             self._poll.register(fd, select.POLLOUT if for_writing else select.POLLIN)
 
     def wait(self, wait_s: float) -> bool:
-        """Whether it is ready, or has failed, in time."""
+        """Return whether the descriptor became ready or failed within `wait_s` seconds."""
         if self._poll is not None:
             return bool(self._poll.poll(wait_s * 1000.0))
         reading, writing = ([], [self._fd]) if self._for_writing else ([self._fd], [])
@@ -174,7 +181,7 @@ class _Poll:
 
 
 def _tune(sock: socket.socket) -> None:
-    with suppress(OSError, AttributeError):  # an odd network stack: slower, or later to notice a death, but usable
+    with suppress(OSError, AttributeError):  # an unusual network stack is still usable without these options
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         for name, value in _KEEPALIVE:

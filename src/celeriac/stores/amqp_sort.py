@@ -1,7 +1,7 @@
-"""Deliveries on their way from a channel to whoever takes: what came is looked at, and goes where it belongs.
+"""Triage of incoming deliveries: each is recorded, classified and routed to the ready queue or elsewhere.
 
-Everything here happens under the lock of the table and waits for nobody. What needs the server (a copy to be published, a
-question to be asked) is left in `to_do`, for a thread that may wait.
+Everything here runs under the table's lock and never blocks. Work that needs the server, such as publishing a copy or
+checking an owner, is left in `pending_work` for a thread that may block.
 """
 
 from __future__ import annotations
@@ -13,83 +13,96 @@ from contextlib import suppress
 from heapq import heappop, heappush
 from itertools import takewhile
 
-from celeriac.stores.amqp_arrivals import WORN, Fate, crashes_of, fate_of, holder_of
-from celeriac.stores.amqp_channel import Ended
+from celeriac.stores.amqp_arrivals import (
+    DELIVERY_COUNT_LIMIT,
+    Disposition,
+    choose_disposition,
+    count_crashes,
+    hold_queue_owner,
+)
+from celeriac.stores.amqp_channel import ChannelEnded
 from celeriac.stores.amqp_delays import PREFIX
-from celeriac.stores.amqp_errors import Fault
-from celeriac.stores.amqp_held import Held, Lane, Subscription, Table
+from celeriac.stores.amqp_errors import AmqpError
+from celeriac.stores.amqp_held import AmqpConsumer, InboundChannel, UnackedDelivery, UnackedTable
 from celeriac.wire.amqp.errors import ProtocolError
-from celeriac.wire.amqp.frames import Deliver, Got, Method
+from celeriac.wire.amqp.frames import Deliver, GetOk, Method
 from celeriac.wire.amqp.replies import BASIC_CANCEL, BASIC_CONSUME_OK, CancelledByServer, ConsumeOk, read_method
-from celeriac.wire.amqp_marks import NO_MARKS
-from celeriac.wire.amqp_messages import AmqpArrival, decode_message
+from celeriac.wire.amqp_marks import NO_HISTORY
+from celeriac.wire.amqp_messages import DecodedDelivery, decode_message
 
 
-class Sorter:
-    """Takes in what channels have told. Its methods are called under the table's lock.
+class DeliveryTriage:
+    """The processor of channel events. Callers hold the table's lock.
 
-    :param instance: names this process as a holder, without dots
+    Args:
+        table: The unacknowledged deliveries.
+        instance: This process's owner id in hold queue names. Must not contain dots.
     """
 
-    def __init__(self, table: Table, instance: str) -> None:
+    def __init__(self, table: UnackedTable, instance: str) -> None:
         self.table = table
         self.instance = instance
         self._former: set[str] = set()
-        """What this process was called as a holder before."""
+        """This process's earlier owner ids."""
         self.is_node = False
-        """Suspects are secured before they run; where no node is, nothing runs that could die."""
+        """Whether this process is a worker node. Only nodes run tasks, so only they secure suspects."""
         self.must_claim = False
-        """Whether somebody keeps account of copies, who is asked about those that may be one of two."""
-        self.to_do: deque[tuple[Fate, Held]] = deque()
-        """What waits for the server before it can be given, or instead."""
-        self.done: list[tuple[Lane, int]] = []
-        """To be acknowledged: lane and tag."""
-        self.exposed: list[tuple[Held, Lane]] = []
-        """To be relayed at once, from that lane. If this node died with them, what was fetched would lose its precedence, and
-        what is worn might be dropped by the server."""
-        self.alone: deque[Held] = deque()
-        """Those with which somebody died, waiting for their turn."""
-        self.fault: Fault | None = None
-        """Why a channel ended last."""
-        self._is_alone: Held | None = None
+        """Whether a state store exists in which possible duplicates must be claimed."""
+        self.pending_work: deque[tuple[Disposition, UnackedDelivery]] = deque()
+        """Deliveries that need a server operation before, or instead of, being handed out."""
+        self.done: list[tuple[InboundChannel, int]] = []
+        """The (channel, delivery tag) pairs to acknowledge."""
+        self.exposed: list[tuple[UnackedDelivery, InboundChannel]] = []
+        """Deliveries to relay at once, each with its channel. If this node died holding them, those from a front queue
+        would lose their precedence, and those near the delivery limit might be dropped by the server.
+        """
+        self.isolated: deque[UnackedDelivery] = deque()
+        """Deliveries with a crash that wait to run one at a time."""
+        self.error: AmqpError | None = None
+        """The error that last closed a channel."""
+        self._active_isolated: UnackedDelivery | None = None
         self._early: list[tuple[float, int]] = []
-        """Due time and key of what is due in a moment; a heap."""
+        """A heap of (due time, key) for deliveries that wait in the process."""
 
     def rename(self) -> str:
-        """Have another name as a holder from now on, which is returned. What comes back from the former is known as ours."""
+        """Switch to a new owner id and return it. Messages from earlier ids are still recognized as this process's."""
         self._former.add(self.instance)
         self.instance = secrets.token_hex(6)
         return self.instance
 
-    def absorb(self, lane: Lane) -> None:
-        """Take in everything that this lane's channel has told."""
-        incoming, table = lane.incoming, self.table
-        held_now, subs = table.held, lane.subs
+    def process_incoming(self, inbound: InboundChannel) -> None:
+        """Process all events that a channel has received."""
+        incoming, table = inbound.incoming, self.table
+        held_now, consumers = table.held, inbound.consumers
         now, wall = time.monotonic(), 0.0
         pop = incoming.popleft
         while incoming:
             event = pop()
             if type(event) is not Deliver:
-                self._told(lane, event)
+                self._handle_event(inbound, event)
                 continue
             _, tag, delivery_tag, redelivered, exchange, _, header, body = event
-            sub = subs.get(tag)
-            if sub is None:
-                # Nobody has asked for it. It goes back with the channel.
+            consumer = consumers.get(tag)
+            if consumer is None:
+                # The consumer is unknown. The delivery is requeued when the channel closes.
                 continue
-            feed = sub.feed
+            feed = consumer.feed
             arrival = decode_message(header, body, feed.queue)
-            message, marks = arrival.message, arrival.marks
-            # A copy that outlived its time in the hold queue, since we were slow, comes through the queue of tasks.
-            if (feed.is_hold or marks.copy) and self._has_moved(arrival, lane, delivery_tag, sub, header, now):
+            message, history = arrival.message, arrival.history
+            # A copy that expired in the hold queue, because this node was slow, arrives through the task queue.
+            if (feed.is_hold or history.copy) and self._adopt_relayed_copy(
+                arrival, inbound, delivery_tag, consumer, header, now
+            ):
                 continue
-            sub.out += 1
+            consumer.out += 1
             feed.out += 1
             key = table.new_key()
-            held = Held(key, 1, message, marks, header, lane, delivery_tag, sub, redelivered, 0, now)
+            held = UnackedDelivery(
+                key, 1, message, history, header, inbound, delivery_tag, consumer, redelivered, 0, now
+            )
             held_now[key] = held
             if (
-                marks is NO_MARKS
+                history is NO_HISTORY
                 and not redelivered
                 and message.eta_at is None
                 and not arrival.deaths
@@ -98,195 +111,213 @@ class Sorter:
                 feed.ready.append(held)
             else:
                 wall = wall or time.time()
-                self._sort(held, arrival, exchange.startswith(PREFIX) or bool(arrival.deaths), wall)
+                self._classify(held, arrival, exchange.startswith(PREFIX) or bool(arrival.deaths), wall)
 
-    def admit(self, lane: Lane, sub: Subscription, got: Got, is_fetched: bool = False) -> None:
-        """Take in the answer to a look."""
-        arrival = decode_message(got.header, got.body, sub.feed.queue)
-        if self._has_moved(arrival, lane, got.delivery_tag, sub, got.header, time.monotonic()):
+    def admit(self, inbound: InboundChannel, consumer: AmqpConsumer, got: GetOk, is_fetched: bool = False) -> None:
+        """Process a message fetched with basic.get."""
+        arrival = decode_message(got.header, got.body, consumer.feed.queue)
+        if self._adopt_relayed_copy(arrival, inbound, got.delivery_tag, consumer, got.header, time.monotonic()):
             return
-        sub.out += 1
-        sub.feed.out += 1
+        consumer.out += 1
+        consumer.feed.out += 1
         key = self.table.new_key()
-        held = Held(
+        held = UnackedDelivery(
             key,
             1,
             arrival.message,
-            arrival.marks,
+            arrival.history,
             got.header,
-            lane,
+            inbound,
             got.delivery_tag,
-            sub,
+            consumer,
             got.redelivered,
             0,
             time.monotonic(),
             is_fetched=is_fetched,
         )
         self.table.held[key] = held
-        self._sort(held, arrival, got.exchange.startswith(PREFIX) or bool(arrival.deaths), time.time())
+        self._classify(held, arrival, got.exchange.startswith(PREFIX) or bool(arrival.deaths), time.time())
 
-    def _sort(self, held: Held, arrival: AmqpArrival, was_delayed: bool, wall: float) -> None:
-        """What is not plain: a copy, something that was delivered before, or that has a time."""
-        marks, message = held.marks, held.message
-        delivered = marks.attempts
+    def _classify(self, held: UnackedDelivery, arrival: DecodedDelivery, was_delayed: bool, wall: float) -> None:
+        """Classify a delivery that needs more than the fast path: a copy, a redelivery, or one with an ETA."""
+        history, message = held.history, held.message
+        delivered = history.attempts
         came_back = held.redelivered or arrival.delivery_count > 0 or bool(arrival.deaths)
         if held.redelivered or arrival.delivery_count:
-            returned = self.table.returned(message, marks)
+            returned = self.table.returned(message, history)
             delivered = max(delivered + max(1, arrival.delivery_count), returned)
         else:
             returned = 0
-        holder = self.instance if held.sub.feed.is_hold else holder_of(arrival.deaths)
-        if holder in self._former:
-            holder = self.instance
+        owner = self.instance if held.consumer.feed.is_hold else hold_queue_owner(arrival.deaths)
+        if owner in self._former:
+            owner = self.instance
         held.attempt = delivered + 1
-        held.crashes = crashes_of(marks.crashes, marks.running, holder, self.instance)
-        # Only a copy in the hold queue tells who comes after us that it was running.
-        held.is_running = marks.running and held.sub.feed.is_hold
-        is_suspect = marks.suspect or marks.running or (held.redelivered and not returned and holder is None)
+        held.crashes = count_crashes(history.crashes, history.running, owner, self.instance)
+        # Only a copy in the hold queue shows the next owner that the task was running.
+        held.is_running = history.running and held.consumer.feed.is_hold
+        is_suspect = history.suspect or history.running or (held.redelivered and not returned and owner is None)
         held.is_suspect = self.is_node and (is_suspect or held.crashes > 0)
         held.redelivered = delivered > 0
-        fate = fate_of(
-            is_done=came_back and self.table.was_done(held.trace),
+        disposition = choose_disposition(
+            is_done=came_back and self.table.was_done(held.fingerprint),
             left_s=0.0 if message.eta_at is None else message.eta_at - wall,
             was_delayed=was_delayed,
             crashes=held.crashes,
             is_suspect=is_suspect,
         )
-        if self.must_claim and fate in (Fate.GIVE, Fate.SECURE, Fate.ALONE) and self._may_be_double(held, holder):
-            held.unsure = True
-        if self.is_node and holder is not None and held.crashes > marks.crashes:
-            held.holder = holder
-        if self.is_node and (held.is_fetched or arrival.delivery_count >= WORN) and not held.sub.feed.is_hold:
-            self.exposed.append((held, held.lane))
-        self._go(fate, held)
+        if (
+            self.must_claim
+            and disposition in (Disposition.DELIVER, Disposition.SECURE, Disposition.ISOLATE)
+            and self._may_be_duplicate(held, owner)
+        ):
+            held.needs_claim = True
+        if self.is_node and owner is not None and held.crashes > history.crashes:
+            held.owner = owner
+        if (
+            self.is_node
+            and (held.is_fetched or arrival.delivery_count >= DELIVERY_COUNT_LIMIT)
+            and not held.consumer.feed.is_hold
+        ):
+            self.exposed.append((held, held.inbound))
+        self._dispatch(disposition, held)
 
-    def _may_be_double(self, held: Held, holder: str | None) -> bool:
-        marks = held.marks
-        return held.redelivered or holder is not None or bool(marks.copy) or marks.follows
+    def _may_be_duplicate(self, held: UnackedDelivery, owner: str | None) -> bool:
+        history = held.history
+        return held.redelivered or owner is not None or bool(history.copy) or history.follows
 
-    def _go(self, fate: Fate, held: Held) -> None:
-        if fate is Fate.DROP:
+    def _dispatch(self, disposition: Disposition, held: UnackedDelivery) -> None:
+        if disposition is Disposition.DROP:
             self.drop(held)
-        elif fate is Fate.KEEP:
+        elif disposition is Disposition.KEEP:
             self.keep(held)
-        elif fate is Fate.DELAY or held.unsure or held.holder:
-            self.to_do.append((fate, held))
-        elif fate is Fate.ALONE and self.is_node:
-            self.alone.append(held)
-            self.next_alone()
+        elif disposition is Disposition.DELAY or held.needs_claim or held.owner:
+            self.pending_work.append((disposition, held))
+        elif disposition is Disposition.ISOLATE and self.is_node:
+            self.isolated.append(held)
+            self.release_next_isolated()
         else:
-            _put(held)
+            _insert_ready(held)
 
-    def is_single(self, fate: Fate, held: Held, yes: bool) -> None:
-        """The account says whether this is the copy that counts; another one is dropped."""
+    def resolve_claim(self, disposition: Disposition, held: UnackedDelivery, yes: bool) -> None:
+        """Apply the result of a claim: dispatch the delivery if `yes`, otherwise drop it as a duplicate."""
         if self.table.held.get(held.key) is not held:
             return
-        held.unsure = False
+        held.needs_claim = False
         if yes:
-            self._go(fate, held)
+            self._dispatch(disposition, held)
         else:
             self.drop(held)
 
-    def is_dead(self, held: Held, yes: bool) -> None:
-        """Its former holder died, and that counts; or it only lost its connection."""
+    def resolve_owner(self, held: UnackedDelivery, yes: bool) -> None:
+        """Apply the result of an owner check: count the crash if `yes` (the owner died), then dispatch the delivery."""
         if self.table.held.get(held.key) is not held:
             return
-        held.holder = ""
+        held.owner = ""
         if not yes:
-            held.crashes = held.marks.crashes
-        self._go(Fate.ALONE if held.crashes else Fate.GIVE, held)
+            held.crashes = held.history.crashes
+        self._dispatch(Disposition.ISOLATE if held.crashes else Disposition.DELIVER, held)
 
-    def drop(self, held: Held) -> None:
-        """Acknowledge it, and no more."""
+    def drop(self, held: UnackedDelivery) -> None:
+        """Remove a delivery and queue its acknowledgement, without running it."""
         self.table.remove(held)
-        self.done.append((held.lane, held.tag))
+        self.done.append((held.inbound, held.tag))
 
-    def next_alone(self) -> None:
-        """Let the next one run with which somebody died, if no other does."""
+    def release_next_isolated(self) -> None:
+        """Make the next delivery with a crash ready, unless another one is still held."""
         held_now = self.table.held
-        if self._is_alone is not None and held_now.get(self._is_alone.key) is self._is_alone:
+        if self._active_isolated is not None and held_now.get(self._active_isolated.key) is self._active_isolated:
             return
-        self._is_alone = None
-        while self.alone and self._is_alone is None:
-            held = self.alone.popleft()
+        self._active_isolated = None
+        while self.isolated and self._active_isolated is None:
+            held = self.isolated.popleft()
             if held_now.get(held.key) is held:
-                self._is_alone = held
-                held.sub.feed.ready.appendleft(held)
+                self._active_isolated = held
+                held.consumer.feed.ready.appendleft(held)
 
-    def keep(self, held: Held) -> None:
-        """It waits here until it is due."""
+    def keep(self, held: UnackedDelivery) -> None:
+        """Keep a delivery in the process until it is due."""
         assert held.message.eta_at is not None
         heappush(self._early, (held.message.eta_at, held.key))
 
     def due(self, wall: float) -> None:
-        """Whatever has become due goes on."""
+        """Dispatch the kept deliveries that are due at the Unix time `wall`."""
         early, held_now = self._early, self.table.held
         while early and early[0][0] <= wall:
             held = held_now.get(heappop(early)[1])
             if held is not None:
-                self._go(Fate.ALONE if held.crashes else Fate.GIVE, held)
+                self._dispatch(Disposition.ISOLATE if held.crashes else Disposition.DELIVER, held)
 
     @property
     def next_due_at(self) -> float | None:
-        """When something that waits here becomes due; wall clock."""
+        """The Unix time at which the next kept delivery is due, or None."""
         while self._early and self._early[0][1] not in self.table.held:
             heappop(self._early)
         return self._early[0][0] if self._early else None
 
-    # ---------------------------------------------------------------- relays, and ends
+    # ---------------------------------------------------------------- relayed copies and channel events
 
-    def _has_moved(
-        self, arrival: AmqpArrival, lane: Lane, delivery_tag: int, sub: Subscription, header: bytes, now: float
+    def _adopt_relayed_copy(
+        self,
+        arrival: DecodedDelivery,
+        inbound: InboundChannel,
+        delivery_tag: int,
+        consumer: AmqpConsumer,
+        header: bytes,
+        now: float,
     ) -> bool:
-        """Whether this is a copy that we have sent to our hold queue: from now on it is what is held. One of what is settled
-        is dropped."""
-        marks, table = arrival.marks, self.table
-        if marks.copy in table.orphans:
-            table.orphans.discard(marks.copy)
-            self.done.append((lane, delivery_tag))
+        """Return whether the message is a copy that this node relayed, and if so hold it in place of its original.
+
+        The copy is dropped if the original was settled meanwhile.
+        """
+        history, table = arrival.history, self.table
+        if history.copy in table.orphans:
+            table.orphans.discard(history.copy)
+            self.done.append((inbound, delivery_tag))
             return True
-        key = table.copies.pop(marks.copy, None)
+        key = table.copies.pop(history.copy, None)
         if key is None:
             return False
         held = table.held.pop(key)
-        if marks.copy not in table.unconfirmed:
-            self.done.append((held.lane, held.tag))
+        if history.copy not in table.unconfirmed:
+            self.done.append((held.inbound, held.tag))
         else:
-            table.unconfirmed[marks.copy] = (held.lane, held.tag)
-        held.sub.out -= 1
-        held.sub.feed.out -= 1
-        sub.out += 1
-        sub.feed.out += 1
-        held.lane, held.tag, held.sub = lane, delivery_tag, sub
-        held.marks, held.header, held.copy, held.came_at = marks, header, "", now
-        held.is_running = marks.running and sub.feed.is_hold
+            table.unconfirmed[history.copy] = (held.inbound, held.tag)
+        held.consumer.out -= 1
+        held.consumer.feed.out -= 1
+        consumer.out += 1
+        consumer.feed.out += 1
+        held.inbound, held.tag, held.consumer = inbound, delivery_tag, consumer
+        held.history, held.header, held.copy, held.received_at = history, header, "", now
+        held.is_running = history.running and consumer.feed.is_hold
         table.held[key] = held
         return True
 
-    def _told(self, lane: Lane, event: object) -> None:
-        if isinstance(event, Ended):
-            self.fault = event.fault
-            self.table.end(lane)
+    def _handle_event(self, inbound: InboundChannel, event: object) -> None:
+        if isinstance(event, ChannelEnded):
+            self.error = event.error
+            self.table.end(inbound)
         elif isinstance(event, Method) and (event.class_id, event.method_id) in (BASIC_CANCEL, BASIC_CONSUME_OK):
-            # One that cannot be read names nobody.
+            # A malformed method identifies no consumer.
             with suppress(ProtocolError):
-                said = read_method(event)
-                sub = lane.subs.get(said.tag) if isinstance(said, (CancelledByServer, ConsumeOk)) else None
-                if sub is not None and isinstance(said, ConsumeOk):
-                    sub.is_confirmed = True
-                elif sub is not None and sub.feed.sub is sub:
-                    sub.feed.sub = None
-                    sub.feed.was_cancelled = True
-        # What else answers a wish of ours needs no look.
+                parsed = read_method(event)
+                consumer = (
+                    inbound.consumers.get(parsed.tag) if isinstance(parsed, (CancelledByServer, ConsumeOk)) else None
+                )
+                if consumer is not None and isinstance(parsed, ConsumeOk):
+                    consumer.is_confirmed = True
+                elif consumer is not None and consumer.feed.consumer is consumer:
+                    consumer.feed.consumer = None
+                    consumer.feed.was_cancelled = True
+        # Other replies need no handling.
 
 
-def _put(held: Held) -> None:
-    """Ready, at its place: what was asked about may have been overtaken meanwhile, and what was fetched goes first."""
-    ready = held.sub.feed.ready
+def _insert_ready(held: UnackedDelivery) -> None:
+    """Insert a delivery in order into the ready queue. Checks may have delayed it, and front queue messages go first."""
+    ready = held.consumer.feed.ready
     if held.is_fetched:
-        ready.insert(sum(1 for _ in takewhile(lambda other: other.turn < held.turn, ready)), held)
+        ready.insert(sum(1 for _ in takewhile(lambda other: other.sort_key < held.sort_key, ready)), held)
         return
     at = len(ready)
-    while at and ready[at - 1].lane is held.lane and ready[at - 1].tag > held.tag:
+    while at and ready[at - 1].inbound is held.inbound and ready[at - 1].tag > held.tag:
         at -= 1
     ready.insert(at, held)

@@ -1,7 +1,7 @@
-"""What a broker that keeps messages alone knows of them beside that: cancellations and pauses, in a store of keys.
+"""Cancellations and queue pauses for RabbitMQ, kept in a key-value store.
 
-RabbitMQ has no place for either, so they lie where the setting ``state_backend`` says. The keys name the cluster by the
-name it calls itself, since one process may reach it by another address than the next.
+RabbitMQ can store neither, so they are kept in ``state_backend``. The keys contain the cluster's own name instead of a
+URL, because processes may reach the same cluster through different URLs.
 """
 
 from __future__ import annotations
@@ -14,141 +14,148 @@ from typing import Any, NamedTuple
 
 from celeriac.model.errors import BackendMisconfigured, BackendRejected, BackendUnavailable
 from celeriac.model.ports import KvAtomic
-from celeriac.stores.faults import StoreFault, StoreMisconfigured, StoreRejected, StoreUnavailable
+from celeriac.stores.faults import STORE_ERRORS, StoreMisconfigured, StoreRejected, StoreUnavailable
 
 CANCEL_KEEP_S = 366 * 86400.0
-"""A message may wait for its time for as long as that, and nobody can tell whether one is still there."""
+"""How long a cancellation is kept. A message may be delayed that long, and the server cannot be asked about it."""
 _SEEN_KEEP_S = 86400.0
-"""So long at least after a delivery: it may come back, as long as who had it dies of it."""
-_PAUSED_FOR_S = 1.0
-"""For so long an answer about pauses is good."""
-_WITHOUT = (
-    "there is no state_backend: revoked tasks are known to those workers alone that hear of it while they live, as with "
-    "Celery; queues cannot be paused; a task may run twice if its worker dies while its message is being copied. A Redis "
-    "as state_backend, or as result_backend, keeps all of that"
+"""The minimum retention after a cancelled task is delivered, since it is redelivered if its worker dies."""
+_PAUSE_CACHE_S = 1.0
+"""How long a queue's pause state is cached."""
+_NO_STORE_NOTICE = (
+    "there is no state_backend: a revoked task is known only to the workers that are running at the time, as with "
+    "Celery; queues cannot be paused; a task may run twice if its worker dies while its message is being copied. "
+    "Use Redis as state_backend or result_backend to remove these limits"
 )
 
 
-class Seen(NamedTuple):
-    """What is known of a batch."""
+class StateSnapshot(NamedTuple):
+    """The cancelled task ids and paused queues found by one lookup."""
 
     cancelled: frozenset[str]
     paused: frozenset[str]
 
 
-_NOTHING = Seen(frozenset(), frozenset())
+_NOTHING = StateSnapshot(frozenset(), frozenset())
 
 
 class StateStore:
-    """A store of keys, opened at its first use: who only sends tasks need not reach it. Any thread.
+    """A key-value store that opens on first use, so that producers need not reach it. Thread-safe.
 
-    Its faults are raised as those of a broker, and say which store it is.
+    Its errors are re-raised as broker errors that name the store.
 
-    :param place: names what the keys are about; called when something is asked for the first time
+    Args:
+        kv: The adapter, a `KvAtomic`.
+        namespace: Returns the part of each key that identifies the cluster and virtual host. Called on first use.
     """
 
-    def __init__(self, kv: Any, place: Callable[[], str]) -> None:
+    def __init__(self, kv: Any, namespace: Callable[[], str]) -> None:
         self._kv = kv
-        self._find_place = place
-        self._place = ""
+        self._get_namespace = namespace
+        self._namespace = ""
         self._opening = threading.Lock()
         self._is_open = False
 
     def close(self) -> None:
-        """Release the store. Idempotent; it opens again when it is used."""
+        """Close the store; the next use reopens it. Idempotent."""
         with self._opening:
             if self._is_open:
                 self._is_open = False
                 self._kv.close()
-            self._place = ""
+            self._namespace = ""
 
     def key(self, kind: str, name: str) -> str:
-        """The key of one thing. Raises StoreUnavailable if the place cannot be found out now."""
-        if not self._place:
-            self._place = self._find_place()
-        return f"amqp:{self._place}:{kind}:{name}"
+        """Return the key for one item. Raises StoreUnavailable if the namespace cannot be determined now."""
+        if not self._namespace:
+            self._namespace = self._get_namespace()
+        return f"amqp:{self._namespace}:{kind}:{name}"
 
     @contextmanager
-    def asked(self) -> Iterator[KvAtomic]:
-        """The open store, for some calls. Raises StoreUnavailable, StoreRejected or StoreMisconfigured."""
+    def session(self) -> Iterator[KvAtomic]:
+        """Yield the opened store. Raises StoreUnavailable, StoreRejected or StoreMisconfigured."""
         try:
             with self._opening:
                 if not self._is_open:
                     self._kv.open()
                     self._is_open = True
             yield self._kv
-        except StoreFault as exc:
-            raise _as_ours(exc, type(exc)) from exc
+        except STORE_ERRORS as exc:
+            raise _wrap_error(exc, type(exc)) from exc
         except BackendUnavailable as exc:
-            raise _as_ours(exc, StoreUnavailable) from exc
+            raise _wrap_error(exc, StoreUnavailable) from exc
         except BackendRejected as exc:
-            raise _as_ours(exc, StoreRejected) from exc
+            raise _wrap_error(exc, StoreRejected) from exc
         except BackendMisconfigured as exc:
-            raise _as_ours(exc, StoreMisconfigured) from exc
+            raise _wrap_error(exc, StoreMisconfigured) from exc
 
 
-def _as_ours(exc: Exception, kind: type[Exception]) -> Exception:
+def _wrap_error(exc: Exception, kind: type[Exception]) -> Exception:
     return kind(f"the store of cancellations and pauses (state_backend): {exc}")
 
 
 class AmqpState:
-    """Cancellations and pauses, where there is a store for them. Any thread.
+    """Access to cancellations and pauses. Thread-safe.
 
-    :param store: None if there is none
+    Args:
+        store: The state store, or None if none is configured.
     """
 
     def __init__(self, store: StateStore | None) -> None:
         self._store = store
         self._paused: dict[str, tuple[float, bool]] = {}
-        """Until when an answer is good, and what it was."""
+        """Per queue, the monotonic expiry of the cached pause state, and that state."""
 
     @property
-    def keeps(self) -> bool:
-        """True if there is a store for it."""
+    def has_store(self) -> bool:
+        """Whether a state store is configured."""
         return self._store is not None
 
     def close(self) -> None:
-        """Release the store. Idempotent."""
+        """Close the store. Idempotent."""
         self._paused.clear()
         if self._store is not None:
             self._store.close()
 
     def notices(self) -> list[str]:
-        """What who starts a worker should know."""
-        return [] if self.keeps else [_WITHOUT]
+        """Return the notices to show when a worker starts."""
+        return [] if self.has_store else [_NO_STORE_NOTICE]
 
-    # ---------------------------------------------------------------- looking
+    # ---------------------------------------------------------------- lookups
 
-    def seen(self, ids: Sequence[str], queues: Sequence[str] = ()) -> Seen:
-        """Which of these tasks are cancelled, and which of these queues are paused; one round trip, none without a
-        store. Raises StoreUnavailable: then nobody knows, and nothing of that batch may run yet."""
+    def seen(self, ids: Sequence[str], queues: Sequence[str] = ()) -> StateSnapshot:
+        """Look up which tasks are cancelled and which queues are paused, in one round trip (none without a store).
+
+        Raises StoreUnavailable; the state is then unknown, and no task of the batch may run yet.
+        """
         store = self._store
         if store is None or not (ids or queues):
             return _NOTHING
         names = [store.key("cancelled", each) for each in ids]
-        with store.asked() as kv:
+        with store.session() as kv:
             values = kv.get_many([*names, *(store.key("paused", queue) for queue in queues)])
-            found = [place for place, value in enumerate(values[: len(ids)]) if value is not None]
-            for place in found:
-                _shorten(kv, names[place], values[place])
+            found = [index for index, value in enumerate(values[: len(ids)]) if value is not None]
+            for index in found:
+                _shorten_ttl(kv, names[index], values[index])
         flags = values[len(ids) :]
         self._note_paused(queues, flags)
-        return Seen(
-            frozenset(ids[place] for place in found),
+        return StateSnapshot(
+            frozenset(ids[index] for index in found),
             frozenset(queue for queue, flag in zip(queues, flags, strict=True) if flag is not None),
         )
 
     def cancelled(self, ids: Sequence[str]) -> frozenset[str]:
-        """Which of these tasks are cancelled. Raises StoreUnavailable."""
+        """Return the cancelled ids among `ids`. Raises StoreUnavailable."""
         return self.seen(ids).cancelled
 
     def paused(self, queues: Sequence[str]) -> frozenset[str]:
-        """Which of these queues are paused. Raises StoreUnavailable."""
+        """Return the paused queues among `queues`. Raises StoreUnavailable."""
         return self.seen((), queues).paused
 
     def is_paused(self, queue: str) -> bool:
-        """True if the queue was paused at a look that is not older than a second, or older while the store is away.
-        Raises StoreUnavailable if nothing is known of it yet."""
+        """Return whether a queue is paused, from a cache up to a second old, or older while the store is unavailable.
+
+        Raises StoreUnavailable if the store is unavailable and nothing is cached.
+        """
         if self._store is None:
             return False
         until, was = self._paused.get(queue, (0.0, None))
@@ -162,37 +169,39 @@ class AmqpState:
             return was
 
     def _note_paused(self, queues: Sequence[str], flags: Sequence[bytes | None]) -> None:
-        until = time.monotonic() + _PAUSED_FOR_S
+        until = time.monotonic() + _PAUSE_CACHE_S
         self._paused.update(
             {queue: (until, flag is not None) for queue, flag in zip(queues, flags, strict=True)},
         )
 
-    # ---------------------------------------------------------------- doing
+    # ---------------------------------------------------------------- changes
 
     def cancel(self, ids: Sequence[str], keep_s: float) -> None:
-        """Mark tasks as cancelled, for a year or until they are delivered and `keep_s` are over, a day at least.
-        Without a store nothing is done. Raises StoreUnavailable: then some of them may be marked."""
+        """Mark tasks as cancelled for a year, or for `keep_s` seconds (at least a day) after their delivery.
+
+        Does nothing without a store. After StoreUnavailable, some of the tasks may be marked.
+        """
         store = self._store
         if store is None:
             return
         names = [store.key("cancelled", each) for each in ids]
         value = repr(float(keep_s)).encode("ascii")
-        with store.asked() as kv:
+        with store.session() as kv:
             for name in names:
                 kv.set(name, value, max(keep_s, CANCEL_KEEP_S))
 
     def pause(self, queue: str, paused: bool) -> None:
-        """Stop or resume deliveries from a queue. Raises StoreRejected if there is no store for it, StoreUnavailable."""
+        """Pause or resume a queue. Raises StoreUnavailable, or StoreRejected for a pause without a store."""
         store = self._store
         if store is None:
             if paused:
                 raise StoreRejected(
-                    f"queue {queue!r} cannot be paused, since nothing would keep that: RabbitMQ does not; give the address "
-                    "of a Redis as state_backend"
+                    f"queue {queue!r} cannot be paused, because RabbitMQ cannot store pauses; "
+                    "set state_backend to a Redis URL"
                 )
             return
         name = store.key("paused", queue)
-        with store.asked() as kv:
+        with store.session() as kv:
             if paused:
                 kv.set(name, b"1", None)
             else:
@@ -200,10 +209,10 @@ class AmqpState:
         self._note_paused((queue,), (b"1" if paused else None,))
 
 
-def _shorten(kv: KvAtomic, name: str, value: bytes | None) -> None:
-    """Its message has been found, so the mark need not stay much longer."""
+def _shorten_ttl(kv: KvAtomic, name: str, value: bytes | None) -> None:
+    """Shorten the retention of a cancellation once its message has been delivered."""
     try:
         keep_s = float(value or b"")
-    except ValueError:  # not written by us
+    except ValueError:  # written by another program
         return
     kv.compare_and_set(name, value, value, max(keep_s, _SEEN_KEEP_S))

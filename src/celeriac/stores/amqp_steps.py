@@ -1,4 +1,4 @@
-"""What is declared on an AMQP server, as values: tests compare them, and one place makes frames of them."""
+"""AMQP declarations as plain values, which tests can compare and which encode themselves as frames."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ _NOTHING: Mapping[str, Any] = {}
 
 
 class DeclareExchange(NamedTuple):
-    """An exchange is to be there."""
+    """The declaration of an exchange."""
 
     name: str
     kind: str = "direct"
@@ -22,7 +22,7 @@ class DeclareExchange(NamedTuple):
     arguments: Mapping[str, Any] = _NOTHING
 
     def frames(self, channel: int) -> tuple[bytes, Kind]:
-        """The method, and what answers it."""
+        """Return the encoded method and the kind of its reply."""
         made = methods.exchange_declare(
             channel,
             self.name,
@@ -35,7 +35,7 @@ class DeclareExchange(NamedTuple):
 
 
 class DeclareQueue(NamedTuple):
-    """A queue is to be there; with `passive` it must be."""
+    """The declaration of a queue. With `passive`, it only checks that the queue exists."""
 
     name: str
     durable: bool = True
@@ -45,7 +45,7 @@ class DeclareQueue(NamedTuple):
     passive: bool = False
 
     def frames(self, channel: int) -> tuple[bytes, Kind]:
-        """The method, and what answers it."""
+        """Return the encoded method and the kind of its reply."""
         if self.passive:
             return methods.queue_inspect(channel, self.name), QUEUE_DECLARE_OK
         made = methods.queue_declare(
@@ -60,7 +60,7 @@ class DeclareQueue(NamedTuple):
 
 
 class BindQueue(NamedTuple):
-    """What an exchange has for this key goes into the queue, too."""
+    """A binding from an exchange to a queue."""
 
     queue: str
     exchange: str
@@ -68,58 +68,61 @@ class BindQueue(NamedTuple):
     arguments: Mapping[str, Any] = _NOTHING
 
     def frames(self, channel: int) -> tuple[bytes, Kind]:
-        """The method, and what answers it."""
+        """Return the encoded method and the kind of its reply."""
         made = methods.queue_bind(channel, self.queue, self.exchange, self.key, arguments=self.arguments)
         return made, QUEUE_BIND_OK
 
 
 class BindExchange(NamedTuple):
-    """What `source` has for this key goes to `destination`, too."""
+    """A binding from the exchange `source` to the exchange `destination`."""
 
     destination: str
     source: str
     key: str
 
     def frames(self, channel: int) -> tuple[bytes, Kind]:
-        """The method, and what answers it."""
+        """Return the encoded method and the kind of its reply."""
         return methods.exchange_bind(channel, self.destination, self.source, self.key), EXCHANGE_BIND_OK
 
 
-Step = Union[DeclareExchange, DeclareQueue, BindQueue, BindExchange]
+Declaration = Union[DeclareExchange, DeclareQueue, BindQueue, BindExchange]
 
 
-def exchange_steps(exchange: Exchange) -> list[Step]:
-    """Makes the exchange, if it is one to be made."""
+def exchange_steps(exchange: Exchange) -> list[Declaration]:
+    """Return the declaration of an exchange, or none if it is not to be declared."""
     if not exchange.is_declared:
         return []
     return [DeclareExchange(exchange.name, exchange.type, exchange.durable, exchange.auto_delete, exchange.arguments)]
 
 
-def queue_steps(queue: Queue) -> list[Step]:
-    """Makes the queue, the exchanges it is bound to, and the bindings."""
+def queue_steps(queue: Queue) -> list[Declaration]:
+    """Return the declarations of a queue, its exchanges and its bindings."""
     bindings = queue.all_bindings
-    steps: list[Step] = []
+    steps: list[Declaration] = []
     for exchange in {each.name: each for each, _, _ in bindings}.values():
         steps += exchange_steps(exchange)
-    steps.append(declared(queue))
+    steps.append(queue_declaration(queue))
     steps += [BindQueue(queue.name, exchange.name, key, arguments) for exchange, key, arguments in bindings]
     return steps
 
 
-def declared(queue: Queue) -> DeclareQueue:
-    """Makes the queue alone."""
+def queue_declaration(queue: Queue) -> DeclareQueue:
+    """Return the declaration of the queue alone."""
     return DeclareQueue(
         queue.name, queue.durable, queue.exclusive, queue.auto_delete, queue.arguments, queue.no_declare
     )
 
 
-def passing_queue(name: str, ttl_s: float, onward: str, unused_s: float | None = None) -> DeclareQueue:
-    """Makes a queue that hands to the queue `onward` what nobody holds when its time is over; it is deleted after `unused_s`."""
+def transit_queue(name: str, ttl_s: float, onward: str, unused_s: float | None = None) -> DeclareQueue:
+    """Return the declaration of a queue that forwards unheld messages to the queue `onward` after `ttl_s` seconds.
+
+    With `unused_s`, the server deletes the queue after that many seconds without use.
+    """
     arguments: dict[str, object] = {
         "x-message-ttl": max(1, round(ttl_s * 1000)),
         "x-dead-letter-exchange": "",
         "x-dead-letter-routing-key": onward,
-        # Other kinds lose what expires while the server starts.
+        # Other queue types lose messages that expire while the server starts.
         "x-queue-type": "quorum",
         "x-dead-letter-strategy": "at-least-once",
         "x-overflow": "reject-publish",
@@ -129,6 +132,6 @@ def passing_queue(name: str, ttl_s: float, onward: str, unused_s: float | None =
     return DeclareQueue(name, arguments=arguments)
 
 
-def names_of(steps: Sequence[Step]) -> list[str]:
-    """The queues that these steps declare."""
+def queue_names(steps: Sequence[Declaration]) -> list[str]:
+    """Return the names of the queues that `steps` declare."""
     return [step.name for step in steps if isinstance(step, DeclareQueue)]

@@ -1,23 +1,25 @@
-"""Delivery tags of one channel: which acknowledgements say that these deliveries are done, in the fewest frames."""
+"""Tracking of a channel's delivery tags, to acknowledge deliveries in as few frames as possible."""
 
 from __future__ import annotations
 
 
-class Tags:
-    """What is done of the deliveries of a channel, which the server numbers from 1. Not for several threads."""
+class DeliveryTags:
+    """The settled delivery tags of one channel, which the server numbers from 1. Not thread-safe."""
 
     __slots__ = ("_done", "_low")
 
     def __init__(self) -> None:
         self._low = 1
-        """The first tag that is not done."""
+        """The lowest unsettled tag."""
         self._done: set[int] = set()
-        """Those above it that are."""
+        """The settled tags above `_low`."""
 
     def done(self, tags: list[int]) -> tuple[int, list[int]]:
-        """These are done: the tag up to which all are, to acknowledge at once (0: none), and those to acknowledge alone.
+        """Mark tags as settled, for acknowledging or requeueing. Sorts `tags` in place.
 
-        Sorts `tags`. What another call named is not named again. The same serves for what is given back.
+        Returns:
+            The tag to send with ``multiple`` set (0 for none), and the tags to send individually. Tags returned by an
+                earlier call are not repeated.
         """
         tags.sort()
         low, done = self._low, self._done
@@ -38,5 +40,5 @@ class Tags:
 
     @property
     def low(self) -> int:
-        """All tags below it are done."""
+        """The lowest unsettled tag."""
         return self._low

@@ -1,8 +1,8 @@
-"""Which exchange and key a topic of the bus has on RabbitMQ, where Celery's programs say and hear it. Pure.
+"""Pure mapping from bus topics to the RabbitMQ exchanges and routing keys that Celery uses.
 
-Requests go to ``<name>.pidbox`` (fanout), replies to ``reply.<name>.pidbox`` (direct, by the asker's key), events to
-``celeryev`` (topic, by their type). Any other topic is a key of one exchange of ours; a topic that is only a star stands for
-all of those, and for none of Celery's.
+Control requests go to ``<name>.pidbox`` (fanout), replies to ``reply.<name>.pidbox`` (direct, keyed by the requester),
+and events to ``celeryev`` (topic, keyed by event type). Any other topic is a routing key on Celeriac's own exchange.
+The topic ``*`` matches all of those other topics and none of Celery's.
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ from msgspec import Struct
 
 from celeriac.stores.faults import StoreRejected
 
-OTHERS = "celeriac.topics"
-"""The exchange of topics that Celery does not know."""
+TOPICS_EXCHANGE = "celeriac.topics"
+"""The exchange for topics that Celery does not have."""
 _PIDBOX = re.compile(r"(?!reply\.)[^/*]+\.pidbox")
 _REPLIES = re.compile(r"(reply\.[^/*]+\.pidbox)/(.+)", re.DOTALL)
 _KEY_BYTES_MAX = 255
@@ -24,59 +24,59 @@ _WILD = frozenset({"*", "#"})
 _EVERYTHING = "#"
 
 
-class Exchange(Struct, frozen=True):
-    """As Celery declares it."""
+class BusExchange(Struct, frozen=True):
+    """An exchange, with the properties that Celery declares for it."""
 
     name: str
     kind: str
     durable: bool
 
 
-class Place(Struct, frozen=True):
-    """Where something is said."""
+class BusDestination(Struct, frozen=True):
+    """The exchange and routing key to which a topic is published."""
 
-    exchange: Exchange
+    exchange: BusExchange
     routing_key: str
 
 
-class Binding(Struct, frozen=True):
-    """What a listener's queue is bound by, which may bring more than the topic; `Plan.topic_of` sorts that out."""
+class BusBinding(Struct, frozen=True):
+    """A binding of a subscriber's queue. It may match more than the topic; `SubscriptionPlan.topic_of` filters."""
 
-    exchange: Exchange
+    exchange: BusExchange
     routing_key: str
 
 
 class QueueArguments(Struct, frozen=True):
-    """How long a listener's queue lives without a reader, and a message in it; None: for ever."""
+    """The idle expiry of a subscriber's queue and the time to live of its messages. None means no limit."""
 
     expires_s: float | None
     ttl_s: float | None
 
     def table(self) -> dict[str, int]:
-        """As arguments of a declaration."""
-        told = {"x-expires": self.expires_s, "x-message-ttl": self.ttl_s}
-        return {name: round(seconds * 1000) for name, seconds in told.items() if seconds}
+        """Return the arguments for queue.declare."""
+        values = {"x-expires": self.expires_s, "x-message-ttl": self.ttl_s}
+        return {name: round(seconds * 1000) for name, seconds in values.items() if seconds}
 
 
-class Names(Struct, frozen=True):
-    """What options say of the bus."""
+class BusOptions(Struct, frozen=True):
+    """The bus settings from the transport options."""
 
     event_exchanges: tuple[str, ...]
     event_prefix: str
     events: QueueArguments
     control: QueueArguments
     node: str = ""
-    """The name of the node that listens here, if it is known: its queue has it, too."""
+    """The name of the listening node, if known. It becomes part of the control queue's name."""
 
     @staticmethod
-    def of(options: Mapping[str, Any]) -> Names:
-        """Options have the names of the settings."""
+    def of(options: Mapping[str, Any]) -> BusOptions:
+        """Read the options, which have the same names as the settings."""
 
         def seconds(name: str, default: float) -> float | None:
             value = options.get(name, default)
             return None if value is None else float(value)
 
-        return Names(
+        return BusOptions(
             tuple(dict.fromkeys((str(options.get("event_exchange") or "celeryev"), "celeryev"))),
             str(options.get("event_queue_prefix") or "celeryev"),
             QueueArguments(seconds("event_queue_expires", 60.0), seconds("event_queue_ttl", 5.0)),
@@ -85,44 +85,44 @@ class Names(Struct, frozen=True):
         )
 
 
-def place_of(topic: str, names: Names) -> Place:
-    """Where a message to this topic goes. Raises StoreRejected for one that is too long."""
+def destination_of(topic: str, names: BusOptions) -> BusDestination:
+    """Return the destination for a topic. Raises StoreRejected if the topic is too long."""
     found = _REPLIES.fullmatch(topic)
     if found is not None:
-        place = Place(Exchange(found[1], "direct", False), found[2])
+        destination = BusDestination(BusExchange(found[1], "direct", False), found[2])
     elif _PIDBOX.fullmatch(topic) is not None:
-        place = Place(Exchange(topic, "fanout", False), "")
+        destination = BusDestination(BusExchange(topic, "fanout", False), "")
     else:
         exchange, slash, key = topic.partition("/")
         if slash and exchange in names.event_exchanges:
-            place = Place(Exchange(exchange, "topic", True), key)
+            destination = BusDestination(BusExchange(exchange, "topic", True), key)
         else:
-            place = Place(Exchange(OTHERS, "topic", True), topic)
-    if max(len(place.exchange.name.encode()), len(place.routing_key.encode())) > _KEY_BYTES_MAX:
-        raise StoreRejected(f"topic {topic[:40]!r}... is too long: AMQP has room for {_KEY_BYTES_MAX} bytes")
-    return place
+            destination = BusDestination(BusExchange(TOPICS_EXCHANGE, "topic", True), topic)
+    if max(len(destination.exchange.name.encode()), len(destination.routing_key.encode())) > _KEY_BYTES_MAX:
+        raise StoreRejected(f"topic {topic[:40]!r}... is too long: AMQP allows {_KEY_BYTES_MAX} bytes")
+    return destination
 
 
-class Plan:
-    """How a set of topics is heard: one queue, its bindings, and what of all that comes is meant."""
+class SubscriptionPlan:
+    """The queue, bindings and filter that implement a subscription to a set of topics."""
 
-    def __init__(self, topics: Sequence[str], names: Names) -> None:
+    def __init__(self, topics: Sequence[str], names: BusOptions) -> None:
         self._exact = {topic for topic in topics if not topic.endswith("*")}
         self._prefixes = tuple({topic[:-1] for topic in topics if topic.endswith("*")})
         bindings = [_binding(topic, names) for topic in topics]
         self.bindings = tuple(dict.fromkeys(bindings))
-        first = bindings[0].exchange if bindings else Exchange(OTHERS, "topic", True)
-        hears_events = first.name in names.event_exchanges
-        self.arguments = (names.events if hears_events else names.control).table()
-        self._name, self._parts = _queue_name(first, topics[0] if topics else "", names, hears_events)
+        first = bindings[0].exchange if bindings else BusExchange(TOPICS_EXCHANGE, "topic", True)
+        is_for_events = first.name in names.event_exchanges
+        self.arguments = (names.events if is_for_events else names.control).table()
+        self._name, self._parts = _queue_name(first, topics[0] if topics else "", names, is_for_events)
 
     def queue(self, random: str, is_taken: bool) -> str:
-        """The name of the queue: the one that others expect, unless it is taken, else one with a random part."""
+        """Return the queue name that Celery expects, or one containing `random` if there is none or it is taken."""
         return self._name if self._name and not is_taken else random.join(self._parts)
 
     def topic_of(self, exchange: str, routing_key: str) -> str | None:
-        """The topic of what came this way; None if it is not meant."""
-        if exchange == OTHERS:
+        """Return the topic of a received message, or None if it was not subscribed to."""
+        if exchange == TOPICS_EXCHANGE:
             topic = routing_key
         elif _PIDBOX.fullmatch(exchange) is not None:
             topic = exchange
@@ -133,32 +133,34 @@ class Plan:
         return None
 
 
-def _queue_name(exchange: Exchange, topic: str, names: Names, hears_events: bool) -> tuple[str, tuple[str, str]]:
-    """The name that Celery would give it, "" if that is a random one, and what stands around something random."""
-    if hears_events:
+def _queue_name(
+    exchange: BusExchange, topic: str, names: BusOptions, is_for_events: bool
+) -> tuple[str, tuple[str, str]]:
+    """Return Celery's name for the queue ("" if random), and the prefix and suffix for a random name."""
+    if is_for_events:
         return "", (f"{names.event_prefix}.", "")
-    whose = topic.partition("/")[2] if exchange.kind == "direct" else names.node if exchange.kind == "fanout" else ""
-    if whose:
-        return f"{whose}.{exchange.name}", (f"{whose}.", f".{exchange.name}")
+    owner = topic.partition("/")[2] if exchange.kind == "direct" else names.node if exchange.kind == "fanout" else ""
+    if owner:
+        return f"{owner}.{exchange.name}", (f"{owner}.", f".{exchange.name}")
     return "", ("", f".{exchange.name}")
 
 
-def _binding(topic: str, names: Names) -> Binding:
+def _binding(topic: str, names: BusOptions) -> BusBinding:
     if not topic.endswith("*"):
-        place = place_of(topic, names)
-        key = place.routing_key
-        if place.exchange.kind == "topic" and not _WILD.isdisjoint(key.split(".")):
-            key = _EVERYTHING  # it means itself, and to the exchange it would be a pattern
-        return Binding(place.exchange, key)
+        destination = destination_of(topic, names)
+        key = destination.routing_key
+        if destination.exchange.kind == "topic" and not _WILD.isdisjoint(key.split(".")):
+            key = _EVERYTHING  # the key is literal, but the exchange would read it as a pattern
+        return BusBinding(destination.exchange, key)
     exchange, slash, prefix = topic[:-1].partition("/")
     if slash and exchange in names.event_exchanges:
-        return Binding(Exchange(exchange, "topic", True), _pattern(prefix))
-    return Binding(Exchange(OTHERS, "topic", True), _pattern(topic[:-1]))
+        return BusBinding(BusExchange(exchange, "topic", True), _pattern(prefix))
+    return BusBinding(BusExchange(TOPICS_EXCHANGE, "topic", True), _pattern(topic[:-1]))
 
 
 def _pattern(prefix: str) -> str:
-    """The narrowest pattern that brings all keys that begin so: it is made of whole words."""
-    words, dot, _ = prefix.rpartition(".")
-    if not dot or not _WILD.isdisjoint(words.split(".")):
+    """Return the narrowest binding pattern for all keys with this prefix. Patterns match whole segments only."""
+    segments, dot, _ = prefix.rpartition(".")
+    if not dot or not _WILD.isdisjoint(segments.split(".")):
         return _EVERYTHING
-    return f"{words}.{_EVERYTHING}"
+    return f"{segments}.{_EVERYTHING}"

@@ -1,4 +1,4 @@
-"""What must be there before a message can be published or taken, and where a message goes."""
+"""Routing of messages, and lazy declaration of the queues and exchanges needed to publish or consume them."""
 
 from __future__ import annotations
 
@@ -16,63 +16,64 @@ from celeriac.model.message import Message
 from celeriac.stores import amqp_delays
 from celeriac.stores.amqp_declare import Declarer, KnownQueue
 from celeriac.stores.amqp_errors import ChannelRefused
-from celeriac.stores.amqp_link import AmqpLink
-from celeriac.stores.amqp_steps import exchange_steps, names_of, queue_steps
+from celeriac.stores.amqp_link import SharedAmqpConnection
+from celeriac.stores.amqp_steps import exchange_steps, queue_names, queue_steps
 from celeriac.stores.faults import StoreMisconfigured
 
 __all__ = ["KnownQueue", "Route", "Topology"]
 
 _DELAY_S_MIN = 1.0
-"""A shorter delay is left to the worker: the server counts whole seconds."""
+"""Shorter delays are left to the worker, because the server counts whole seconds."""
 _BOUND_S = 60.0
-"""Whoever deletes a queue and makes it anew takes its binding to the delays away. No send fails by that, so it is made again
-now and then. Quorum queues, which delays are by default, keep what finds no way until then."""
+"""How often a queue's binding to the delay exchange is renewed. Recreating a queue removes the binding without making
+any publish fail. Quorum delay queues, the default, keep unroutable messages until then.
+"""
 
 
 class Route(NamedTuple):
-    """Where a message is published."""
+    """The exchange and routing key to which a message is published."""
 
     exchange: str
     routing_key: str
     queue: KnownQueue | None = None
-    """The queue it is meant for, if it is one."""
+    """The destination queue, if the message is addressed to one."""
 
 
-class _Memory:
-    """What is there, as far as one connection knows."""
+class _DeclarationCache:
+    """The declarations that were made on one connection."""
 
     def __init__(self, epoch: int) -> None:
         self.epoch = epoch
         self.routes: dict[str, Route] = {}
-        """By the name that messages have: straight to the queue."""
+        """Direct routes by the queue name or alias that messages use."""
         self.delayed: dict[str, float] = {}
-        """Names of queues that delayed messages find, and until when (monotonic) that is believed."""
+        """Queues bound to the delay exchange, with the monotonic time until which the binding is trusted."""
         self.consumed: set[str] = set()
         self.exchanges: set[str] = set()
         self.has_delays = False
 
 
 class Topology:
-    """Declares each thing once per connection, before its first use. Safe in threads.
+    """A router that declares each entity once per connection, before its first use. Thread-safe.
 
-    What exists with other arguments is used as it is. Raises StoreUnavailable; StoreRejected and StoreMisconfigured for
-    what is not there and is not ours to make.
+    An entity that exists with other arguments is used as it is. Methods raise StoreUnavailable, and StoreRejected or
+    StoreMisconfigured for a missing entity that may not be created.
     """
 
-    def __init__(self, link: AmqpLink, entities: Entities | Callable[[], Entities]) -> None:
-        """`entities`, or what gives those of the present settings."""
+    def __init__(self, connection: SharedAmqpConnection, entities: Entities | Callable[[], Entities]) -> None:
+        """Create a topology. `entities` may be a callable that returns those of the current settings."""
         self._given = entities
-        self._link = link
+        self._connection = connection
         self._warned: set[str] = set()
-        self._fresh()
+        self._reset_state()
         _topologies.add(self)
 
-    def _fresh(self) -> None:
-        """As if nothing had been declared."""
-        self._declarer = Declarer(self._link)
+    def _reset_state(self) -> None:
+        """Forget all declarations."""
+        self._declarer = Declarer(self._connection)
         self._lock = threading.Lock()
-        """One declares at a time. What is known already is read without it."""
-        self._memory = _Memory(-1)
+        """Serializes declarations. The cache is read without it."""
+        self._cache = _DeclarationCache(-1)
 
     @property
     def entities(self) -> Entities:
@@ -83,14 +84,14 @@ class Topology:
     # publishing
 
     def routes(self, messages: Sequence[Message], now: float) -> list[Route]:
-        """Where each of these goes, once everything it needs is there. One with an ETA waits in the server."""
-        ready = self._now().routes
+        """Return each message's route, declaring whatever it needs. Messages with an ETA go through the delay queues."""
+        ready = self._current_cache().routes
         missing = {m.queue for m in messages if not m.exchange and m.queue not in ready}
         if missing:
             ready = self._ready(sorted(missing)).routes
         found: list[Route] = []
         for message in messages:
-            # What goes to an exchange is delayed by its worker, for each queue that got it.
+            # A message addressed to an exchange is delayed by the worker of each queue that receives it.
             route = self._to_exchange(message) if message.exchange else ready[message.queue]
             queue = route.queue
             if queue is not None:
@@ -103,122 +104,123 @@ class Topology:
 
     def ready_to_publish(self, queues: Sequence[str]) -> None:
         """Declare these queues, by name or alias."""
-        ready = self._now().routes
+        ready = self._current_cache().routes
         missing = [name for name in queues if name not in ready]
         if missing:
             self._ready(missing)
 
     def delay_route(self, queue: str, delay_s: float) -> Route:
-        """Where a message is published that is to reach this queue in so many seconds, fractions dropped."""
-        memory = self._now()
-        route = memory.routes.get(queue) or self._ready([queue]).routes[queue]
+        """Return the route that delivers a message to `queue` after `delay_s`, rounded down to whole seconds."""
+        cache = self._current_cache()
+        route = cache.routes.get(queue) or self._ready([queue]).routes[queue]
         known = route.queue
         assert known is not None, queue
-        if time.monotonic() >= self._now().delayed.get(known.name, 0.0):
+        if time.monotonic() >= self._current_cache().delayed.get(known.name, 0.0):
             with self._lock:
-                self._let_delayed_in(known)
-        return Route(amqp_delays.entry_of(delay_s), amqp_delays.delay_key(known.name, delay_s), known)
+                self._bind_to_delays(known)
+        return Route(amqp_delays.entry_exchange(delay_s), amqp_delays.delay_key(known.name, delay_s), known)
 
     # consuming
 
     def ready_to_consume(self, queue: str) -> KnownQueue:
-        """Declare this queue, by name or alias, with all its bindings; what it is like."""
+        """Declare a queue, by name or alias, with all its bindings, and return its actual properties."""
         known = self._ready([queue]).routes[queue].queue
         assert known is not None, queue
-        if known.kind == "quorum" and known.name not in self._now().consumed:
-            # Celery's clients delay for quorum queues on topic exchanges, and rely on workers to declare what it takes.
+        if known.kind == "quorum" and known.name not in self._current_cache().consumed:
+            # Celery's clients delay messages for quorum queues on topic exchanges, and rely on workers for the
+            # bindings.
             shared = amqp_delays.shared_steps(self.entities.queue(queue))
             if shared:
                 with self._lock:
-                    self._let_delayed_in(known)
-                    self._declarer.do(shared)
-                    self._memory.consumed.add(known.name)
+                    self._bind_to_delays(known)
+                    self._declarer.declare_all(shared)
+                    self._cache.consumed.add(known.name)
         return known
 
     def bind(self, queue: str, exchange: Exchange, routing_key: str) -> None:
-        """Bind this queue to the exchange, too, and make both if they are not there."""
+        """Add a binding from `exchange` to `queue`, declaring both if necessary."""
         entity = self.entities.bind(queue, exchange, routing_key)
         with self._lock:
-            self._declarer.do(queue_steps(entity))
-            self._now().routes.pop(queue, None)
+            self._declarer.declare_all(queue_steps(entity))
+            self._current_cache().routes.pop(queue, None)
 
     def known(self, queue: str) -> KnownQueue | None:
-        """What this connection knows of the queue; nothing is asked."""
-        route = self._now().routes.get(queue)
+        """Return the cached properties of a queue, or None, without contacting the server."""
+        route = self._current_cache().routes.get(queue)
         return None if route is None else route.queue
 
     def forget(self, queues: Iterable[str] | None = None) -> None:
-        """Declare these (None: all) anew at their next use: somebody has deleted something."""
+        """Redeclare these queues (None: all) at their next use, because something was deleted on the server."""
         with self._lock:
-            memory = self._memory
+            cache = self._cache
             if queues is None:
-                self._memory = _Memory(-1)
+                self._cache = _DeclarationCache(-1)
                 return
             for name in queues:
-                memory.routes.pop(name, None)
-            memory.delayed.clear()
-            memory.consumed.clear()
-            memory.exchanges.clear()
-            memory.has_delays = False
+                cache.routes.pop(name, None)
+            cache.delayed.clear()
+            cache.consumed.clear()
+            cache.exchanges.clear()
+            cache.has_delays = False
 
-    # inside
+    # internals
 
-    def _now(self) -> _Memory:
-        """What the present connection knows; of an earlier one nothing counts, for the server may be another."""
-        memory = self._memory
-        return memory if memory.epoch == self._link.epoch else _Memory(-1)
+    def _current_cache(self) -> _DeclarationCache:
+        """Return the current connection's cache. An earlier one is void, since the server may have changed."""
+        cache = self._cache
+        return cache if cache.epoch == self._connection.epoch else _DeclarationCache(-1)
 
-    def _ready(self, queues: Sequence[str]) -> _Memory:
-        """What is known once these queues are there."""
+    def _ready(self, queues: Sequence[str]) -> _DeclarationCache:
+        """Declare any of `queues` that are not cached, and return the cache."""
         with self._lock:
-            memory = self._now()
-            entities = {e.name: e for e in map(self.entities.queue, queues) if e.name not in memory.routes}
+            cache = self._current_cache()
+            entities = {e.name: e for e in map(self.entities.queue, queues) if e.name not in cache.routes}
             if entities:
                 found = self._declarer.queues(list(entities.values()))
-                memory = self._kept()
+                cache = self._writable_cache()
                 for known in found:
                     route = Route("", known.name, known)
-                    memory.routes[known.name] = route
+                    cache.routes[known.name] = route
                     alias = entities[known.name].alias
                     if alias:
-                        memory.routes[alias] = route
+                        cache.routes[alias] = route
             for name in queues:
-                # By an alias that a later queue has taken over, or that came since.
-                memory.routes.setdefault(name, memory.routes[self.entities.queue(name).name])
-            return memory
+                # Covers an alias that was added later, or taken over by another queue.
+                cache.routes.setdefault(name, cache.routes[self.entities.queue(name).name])
+            return cache
 
-    def _kept(self) -> _Memory:
-        """Where to note what was just declared: the memory of the connection that did it."""
-        memory = self._now()
-        if memory is not self._memory:
-            memory = self._memory = _Memory(self._link.epoch)
-        return memory
+    def _writable_cache(self) -> _DeclarationCache:
+        """Return the cache in which to record a declaration: that of the connection which just made it."""
+        cache = self._current_cache()
+        if cache is not self._cache:
+            cache = self._cache = _DeclarationCache(self._connection.epoch)
+        return cache
 
-    def _let_delayed_in(self, known: KnownQueue) -> None:
-        if not self._now().has_delays:
+    def _bind_to_delays(self, known: KnownQueue) -> None:
+        if not self._current_cache().has_delays:
             self._declare_delays()
-            self._kept().has_delays = True
-        self._declarer.do(amqp_delays.own_steps(known.name))
-        self._kept().delayed[known.name] = time.monotonic() + _BOUND_S
+            self._writable_cache().has_delays = True
+        self._declarer.declare_all(amqp_delays.own_steps(known.name))
+        self._writable_cache().delayed[known.name] = time.monotonic() + _BOUND_S
 
     def _declare_delays(self) -> None:
-        """All levels in one write; if some exist with queues of another type, they stay what they are."""
+        """Declare all delay levels in one write. Existing queues of another type are used as they are."""
         steps = amqp_delays.delay_steps(self.entities.delay_kind)
-        are_new = self.entities.delay_kind == "quorum" and self._declarer.lacks(names_of(steps)[-1])
+        are_new = self.entities.delay_kind == "quorum" and self._declarer.is_missing(queue_names(steps)[-1])
         try:
-            self._declarer.do(steps)
+            self._declarer.declare_all(steps)
         except (ChannelRefused, StoreMisconfigured):
             self._declarer.each(steps)
         if are_new:
             self._declarer.flush()
 
     def _to_exchange(self, message: Message) -> Route:
-        if message.exchange not in self._now().exchanges:
+        if message.exchange not in self._current_cache().exchanges:
             entity = self.entities.exchange(message.exchange)
             with self._lock:
                 if entity is not None:
                     self._declarer.each(exchange_steps(entity))
-                self._kept().exchanges.add(message.exchange)
+                self._writable_cache().exchanges.add(message.exchange)
         return Route(message.exchange, message.routing_key)
 
     def _warn_of_priority(self, queue: KnownQueue) -> None:
@@ -226,8 +228,8 @@ class Topology:
             return
         self._warned.add(queue.name)
         warnings.warn(
-            f"queue {queue.name!r} keeps no priorities, so the priority of a message changes nothing there: declare it "
-            "with x-max-priority (setting task_queue_max_priority, or Queue(max_priority=10)); one that exists without "
+            f"queue {queue.name!r} has no priorities, so message priorities have no effect there: declare it "
+            "with x-max-priority (setting task_queue_max_priority, or Queue(max_priority=10)); an existing queue "
             "must be deleted first",
             CeleriacWarning,
             stacklevel=2,
@@ -238,9 +240,9 @@ _topologies: weakref.WeakSet[Topology] = weakref.WeakSet()
 
 
 def _after_fork() -> None:
-    """A thread of the parent may be declaring at this moment; here nobody is."""
+    """Reset all topologies in a forked child, since a parent thread may have been declaring."""
     for each in list(_topologies):
-        each._fresh()  # noqa: SLF001  # pyright: ignore[reportPrivateUsage] - of this file
+        each._reset_state()  # noqa: SLF001  # pyright: ignore[reportPrivateUsage] - same module
 
 
 os.register_at_fork(after_in_child=_after_fork)

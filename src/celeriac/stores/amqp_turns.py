@@ -1,4 +1,4 @@
-"""Who reads from a connection for all who wait at it, and who writes."""
+"""The locks that decide which thread reads from a shared connection and which writes to it."""
 
 from __future__ import annotations
 
@@ -7,34 +7,38 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 
-from celeriac.stores.amqp_channel import Awaited
-from celeriac.stores.amqp_errors import Fault, lost
+from celeriac.stores.amqp_channel import PendingReply
+from celeriac.stores.amqp_errors import AmqpError, connection_error
 
 
-class WriteTurn:
-    """Held while something is written, by one thread at a time; the only lock that is held while waiting for the peer."""
+class WriteLock:
+    """The lock held while writing to the socket. It is the only lock that is held while waiting for the peer."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self.owner = 0
 
-    def begin(self, where: str, timeout_s: float) -> None:
-        """Raises StoreUnavailable when others do not end in time, or when it is this thread's already."""
+    def begin(self, peer: str, timeout_s: float) -> None:
+        """Acquire the lock. Raises StoreUnavailable on timeout, or if this thread already holds it."""
         me = threading.get_ident()
         if self.owner == me or not self._lock.acquire(timeout=timeout_s):
-            why = "this thread is (a signal handler?)" if self.owner == me else "other threads were, all the time"
-            raise lost(f"the connection to {where} is in use: {why}; try again", maybe_done=False)
+            why = (
+                "this thread is already writing (in a signal handler?)"
+                if self.owner == me
+                else "timed out waiting for other threads"
+            )
+            raise connection_error(f"the connection to {peer} is in use: {why}; try again", maybe_done=False)
         self.owner = me
 
     def end(self) -> None:
-        """Let others."""
+        """Release the lock."""
         self.owner = 0
-        # After a fork by another thread the lock is a new one, and free.
+        # After a fork by another thread, the lock is a new, unlocked one.
         with suppress(RuntimeError):
             self._lock.release()
 
     def is_taken(self) -> bool:
-        """Whether somebody writes."""
+        """Return whether a thread is writing."""
         return self._lock.locked()
 
     def __enter__(self) -> None:
@@ -45,89 +49,93 @@ class WriteTurn:
         self.end()
 
 
-class ReadTurn:
-    """One thread reads at a time, for all: whoever waits and finds nobody at it. When it has what it wants, another goes on.
+class ReadCoordinator:
+    """Leader/follower election among the threads that wait on a connection.
 
-    `read` is called with the longest wait, by who reads; what it raises goes to that thread alone.
+    A waiting thread reads for all if no other does. When its own reply arrives, another waiting thread takes over. The
+    leader calls `read` with the longest time to wait, and only the leader receives its exceptions.
     """
 
-    def __init__(self, read: Callable[[float], bool | None], writing: WriteTurn) -> None:
+    def __init__(self, read: Callable[[float], bool | None], writing: WriteLock) -> None:
         self._read = read
         self._writing = writing
-        # Held for moments. A signal handler may come in here on the same thread.
+        # Held only briefly. Reentrant, because a signal handler may enter on the same thread.
         self.mutex = threading.RLock()
         self.owner = 0
-        """The thread that reads, 0 for none."""
-        self._followers: list[Awaited] = []
-        self._watchers: list[Awaited] = []
+        """The id of the reading thread, or 0."""
+        self._followers: list[PendingReply] = []
+        self._watchers: list[PendingReply] = []
 
-    def take(self) -> bool:
-        """Become the one who reads; False if somebody else is."""
+    def try_acquire(self) -> bool:
+        """Become the reading thread. Return False if that is not possible now."""
         me = threading.get_ident()
         with self.mutex:
-            # A signal handler on the thread that writes could not end the connection.
+            # A signal handler on the writing thread could not tear down the connection.
             if self.owner or self._writing.owner == me:
                 return False
             self.owner = me
             return True
 
-    def give(self) -> None:
-        """Be it no more; who waits for longest goes on."""
+    def release(self) -> None:
+        """Stop being the reading thread and wake the longest-waiting follower."""
         with self.mutex:
             self.owner = 0
             self._wake_follower(None)
 
-    def wait(self, awaited: Awaited, deadline: float, where: str, leads: bool = True) -> bool:
-        """Wait until it is done; False when the time is over. Reads for all meanwhile, if it `leads` and nobody else does.
+    def wait(self, awaited: PendingReply, deadline: float, peer: str, leads: bool = True) -> bool:
+        """Wait for `awaited` until the monotonic `deadline` and return whether it is done.
 
-        Raises what reading raises, StoreUnavailable.
+        With `leads`, this thread reads for all whenever no other does. Raises StoreUnavailable, and any error from
+        `read`.
         """
         if self.owner == threading.get_ident():
-            raise lost(f"this thread waits for {where} already (a signal handler?); try again", maybe_done=True)
+            raise connection_error(
+                f"this thread is already waiting for {peer} (in a signal handler?); try again", maybe_done=True
+            )
         while not awaited.done:
             left_s = deadline - time.monotonic()
             if left_s <= 0:
                 break
-            if leads and self.take():
+            if leads and self.try_acquire():
                 try:
                     self._lead(awaited, deadline)
                 finally:
-                    self.give()
+                    self.release()
             else:
                 self._follow(awaited, left_s, leads)
         return awaited.done
 
-    def _lead(self, awaited: Awaited, deadline: float) -> None:
+    def _lead(self, awaited: PendingReply, deadline: float) -> None:
         while not awaited.done and (left_s := deadline - time.monotonic()) > 0:
             self._read(left_s)
 
-    def watch(self, deadline: float, where: str, leads: bool = True) -> Awaited:
-        """Wait for anything that `tell` says; done, with its fault, if that came in time."""
-        told = Awaited()
+    def watch(self, deadline: float, peer: str, leads: bool = True) -> PendingReply:
+        """Wait for the next `notify_watchers`. The result is done, with any error, if that came before `deadline`."""
+        notification = PendingReply()
         with self.mutex:
-            self._watchers.append(told)
+            self._watchers.append(notification)
         try:
-            self.wait(told, deadline, where, leads)
+            self.wait(notification, deadline, peer, leads)
         finally:
             with self.mutex, suppress(ValueError):
-                self._watchers.remove(told)
-        return told
+                self._watchers.remove(notification)
+        return notification
 
-    def tell(self, fault: Fault | None) -> None:
-        """To all who `watch`."""
+    def notify_watchers(self, error: AmqpError | None) -> None:
+        """Wake all threads in `watch`, passing them `error`."""
         if self._watchers:
             with self.mutex:
                 watchers, self._watchers = self._watchers, []
             for each in watchers:
-                each.resolve(fault=fault)
+                each.resolve(error=error)
 
-    def _follow(self, awaited: Awaited, wait_s: float, leads: bool) -> None:
-        """Sleep until it is done, or, if it `leads`, until it is this thread's turn to read."""
+    def _follow(self, awaited: PendingReply, wait_s: float, leads: bool) -> None:
+        """Sleep until `awaited` is done or, with `leads`, until this thread may read."""
         gate = threading.Lock()
         gate.acquire()
 
         def wake() -> None:
-            # Several may wake it.
+            # Several threads may wake it.
             with suppress(RuntimeError):
                 gate.release()
 
@@ -144,10 +152,10 @@ class ReadTurn:
                 if awaited in self._followers:
                     self._followers.remove(awaited)
                 if not self.owner:
-                    # It may be this one that was woken to read, and that will not.
+                    # This thread may have been woken to read but will not, so pass the wakeup on.
                     self._wake_follower(awaited)
 
-    def _wake_follower(self, but: Awaited | None) -> None:
+    def _wake_follower(self, but: PendingReply | None) -> None:
         for each in self._followers:
             if each is not but and each.wake is not None:
                 each.wake()

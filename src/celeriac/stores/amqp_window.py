@@ -1,44 +1,51 @@
-"""How many deliveries a consumer may have out: decided here, in numbers alone.
+"""Pure functions that size a consumer's prefetch window.
 
-The server pushes until so many are unacknowledged; only a new subscription changes the number, and it counts anew. So it
-begins with what is wished for, and doubles while that is what holds the worker up.
+The server pushes until the window is full of unacknowledged deliveries. Only a new consumer can change the size, and it
+starts counting at zero. The window starts at the worker's demand and doubles while it limits throughput.
 """
 
 from __future__ import annotations
 
 WINDOW_MAX = 65_535
-"""The field has two bytes, and 0 in it means no bound."""
+"""The largest prefetch count. The field has two bytes, and 0 means unlimited."""
 _UNTAKEN_MAX = 512
 
 
-def first_window(wish: int, consumers: int) -> int:
-    """Of one that subscribes: its share of the wish. What it had before does not fill it."""
-    return _bounded(-(-max(1, wish) // max(1, consumers)))
+def first_window(demand: int, consumers: int) -> int:
+    """Return a new consumer's window: its share of the demand. Earlier deliveries do not count against it."""
+    return _bounded(-(-max(1, demand) // max(1, consumers)))
 
 
-def grown_window(window: int, out: int, held: int, wish: int, is_quick: bool) -> int | None:
-    """That of the next subscription, where this one gave everything and more is wished; None if it holds nobody up.
+def grown_window(window: int, out: int, held: int, demand: int, is_quick: bool) -> int | None:
+    """Return the window for the next consumer, or None if the current one is not full or there is no demand.
 
-    Where that happened at once, it doubles, up to all that the worker would like to have; what is still out of the
-    old one comes on top, for a moment. Else it is the wish: more would come back unwanted.
+    A window that filled quickly doubles, up to the worker's total capacity; the old consumer's deliveries briefly come
+    on top. Otherwise it equals the demand, since more would only be requeued.
 
-    :param out: unsettled deliveries of this subscription
-    :param held: those of all of this queue
+    Args:
+        window: The current consumer's window.
+        out: The current consumer's unsettled deliveries.
+        held: The unsettled deliveries of all consumers of the queue.
+        demand: How many more messages the worker wants.
+        is_quick: Whether the window filled quickly.
     """
-    if wish <= 0 or out < window:
+    if demand <= 0 or out < window:
         return None
-    return _bounded(max(wish, min(held + wish, 2 * window)) if is_quick else wish)
+    return _bounded(max(demand, min(held + demand, 2 * window)) if is_quick else demand)
 
 
-def may_subscribe(untaken: int, to_do: int, is_quick: bool) -> bool:
-    """Whether a node that finds nothing ready may open another window. What fills the last one will be ready in a moment, as a
-    rule: it looks past that slowly, and not far, or it would take in the whole queue meanwhile.
+def may_subscribe(untaken: int, pending_work: int, is_quick: bool) -> bool:
+    """Return whether a node with no ready deliveries may open another window.
 
-    :param untaken: deliveries of this queue that are due, and wait for an answer or for their turn
-    :param to_do: all that wait for the server, early ones too
-    :param is_quick: the last window was opened a moment ago
+    The deliveries that fill the last window usually become ready soon. The node prefetches past them slowly and not
+    far, or it would take in the whole queue meanwhile.
+
+    Args:
+        untaken: Due deliveries of this queue that wait for a check or for their turn to run.
+        pending_work: All deliveries that wait for a server operation, including early ones.
+        is_quick: Whether the last window was opened a moment ago.
     """
-    return max(untaken, to_do) < _UNTAKEN_MAX and not (untaken and is_quick)
+    return max(untaken, pending_work) < _UNTAKEN_MAX and not (untaken and is_quick)
 
 
 def _bounded(window: int) -> int:

@@ -1,4 +1,4 @@
-"""A folder as a shelf for large bodies: a file each, whose time of change is the end of its lifetime."""
+"""A blob store for large message bodies in a directory: one file each, with the expiry time as its mtime."""
 
 from __future__ import annotations
 
@@ -12,20 +12,20 @@ from pathlib import Path
 from celeriac.model.errors import BackendUnavailable
 from celeriac.model.ports import Clock
 
-_EVER = 2.0**33
-"""Later than any lifetime, and a time that every file system knows."""
+_NO_EXPIRY = 2.0**33
+"""A timestamp later than any expiry that every file system can still store."""
 _SWEEP_S = 60.0
-"""So often, at most, one process looks for what is over."""
+"""Minimum interval between two sweeps by one process."""
 _UNFINISHED_S = 3600.0
-"""After so long a file that somebody began to write belongs to one who was killed."""
+"""Age after which a temporary file is assumed to belong to a killed writer."""
 _LOCK = ".lock"
 _UNFINISHED = ".new-"
 
 
 class BlobFolder:
-    """Bodies as files. Any number of processes, also of several machines if the folder is shared between them.
+    """A blob store in a directory, safe for many processes, and for several machines if they share the directory.
 
-    What is over is removed by whoever uses the folder, at his first use and each minute.
+    Each process removes expired files on first use and then at most once a minute.
     """
 
     def __init__(self, folder: str, clock: Clock) -> None:
@@ -34,17 +34,18 @@ class BlobFolder:
         self._swept_at: float | None = None
 
     def put(self, key: str, data: bytes, keep_s: float | None) -> None:
-        """Write the file, whole or not at all."""
+        """Write a blob atomically. It expires after `keep_s` seconds, or never if that is None."""
         now = self._clock.wall()
-        until = _EVER if keep_s is None else now + keep_s
+        until = _NO_EXPIRY if keep_s is None else now + keep_s
         new = self._folder / f"{_UNFINISHED}{secrets.token_hex(8)}"
-        with self._translated():
+        with self._translate_errors():
             self._folder.mkdir(parents=True, exist_ok=True)
             self._sweep()
             try:
                 new.write_bytes(data)
                 os.utime(new, (now, until))
-                # Together with `_sweep`: a file that is renewed while somebody finds it old must not be removed.
+                # Excludes `_sweep`, which could otherwise remove a file that is replaced just after it was found
+                # expired.
                 with self._locked(fcntl.LOCK_SH):
                     new.replace(self._folder / key)
             except BaseException:
@@ -52,8 +53,8 @@ class BlobFolder:
                 raise
 
     def get(self, key: str) -> bytes | None:
-        """What is in the file, unless its lifetime is over."""
-        with self._translated():
+        """Return a blob, or None if it is missing or expired."""
+        with self._translate_errors():
             self._sweep()
             try:
                 with (self._folder / key).open("rb") as file:
@@ -62,7 +63,7 @@ class BlobFolder:
                 return None
 
     def _sweep(self) -> None:
-        """Remove what is over, if nobody else is at it."""
+        """Remove expired files, unless the lock is in use."""
         if self._swept_at is not None and self._clock.monotonic() - self._swept_at < _SWEEP_S:
             return
         self._swept_at = self._clock.monotonic()
@@ -76,7 +77,7 @@ class BlobFolder:
 
     @contextmanager
     def _locked(self, how: int) -> Iterator[None]:
-        """Hold the folder's lock, which ends with the process."""
+        """Hold the directory's lock, which the kernel releases if the process dies."""
         file = os.open(self._folder / _LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o666)
         try:
             fcntl.flock(file, how)
@@ -85,8 +86,8 @@ class BlobFolder:
             os.close(file)
 
     @contextmanager
-    def _translated(self) -> Iterator[None]:
+    def _translate_errors(self) -> Iterator[None]:
         try:
             yield
         except OSError as exc:
-            raise BackendUnavailable(f"the folder of large bodies {str(self._folder)!r}: {exc}") from exc
+            raise BackendUnavailable(f"cannot use the folder of large bodies {str(self._folder)!r}: {exc}") from exc

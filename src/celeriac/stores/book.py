@@ -1,4 +1,4 @@
-"""What a book tells that a store keeps, for a proof, of what happens to some of its tasks."""
+"""The audit log protocol: a store's own record of what happened to selected tasks, used by chaos tests."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import NamedTuple, Protocol
 
 
 class ClaimEntry(NamedTuple):
-    """A claim was made, or has ended (`node` is None), at a moment of the wall clock."""
+    """The start of a claim, or its end if `node` is None, at the wall-clock time `at`."""
 
     id: str
     node: int | None
@@ -15,7 +15,7 @@ class ClaimEntry(NamedTuple):
 
 
 class RecordEntry(NamedTuple):
-    """A record was committed with a transaction; or was to be, and the store kept an older one."""
+    """A committed result write, whether it took effect or the store kept an older record."""
 
     id: str
     state: str
@@ -23,42 +23,48 @@ class RecordEntry(NamedTuple):
     at: float
 
 
-class Book(Protocol):
-    """Who claimed the tasks of a proof when, and every record of a result that was committed, those too that the store
-    did not keep because an older one stands. Written down by the store itself, whoever did it."""
+class AuditLog(Protocol):
+    """A log of every claim and every committed result write of the tasks of a chaos test.
+
+    It includes writes that the store ignored because an earlier result takes precedence. The store itself writes the
+    log,
+    so it covers all processes.
+    """
 
     reply_to: str
-    """What the tasks of the book must be sent with, so that their records come to it; empty if it sees them anyway.
-    Such a record is the client's, too, and no part of the step that acknowledges its task."""
+    """The `reply_to` that audited tasks must be sent with for the log to receive their results; empty if not needed.
+
+    A result received this way also goes to the client, and is not written atomically with the task's acknowledgement.
+    """
 
     def open(self) -> None:
-        """From now on the book is kept. Raises StoreFault."""
+        """Start logging. Raises one of `STORE_ERRORS`."""
         ...
 
     def erase(self, queue: str) -> None:
-        """Remove the tasks of this book, whatever has become of them, their results and their queue."""
+        """Remove the audited tasks in any state, their results and their queue."""
         ...
 
     def close(self) -> None:
-        """Keep it no more. Idempotent."""
+        """Close the log. Idempotent."""
         ...
 
     def completed(self) -> int:
-        """How many records there are; costs nothing."""
+        """Return the number of logged result writes. Cheap."""
         ...
 
     def waiting(self) -> int:
-        """How many of the messages are still there, dead letters apart."""
+        """Return the number of audited messages still in the store, excluding dead letters."""
         ...
 
     def claims(self) -> Sequence[ClaimEntry]:
-        """All entries of claims, in the order of their commits."""
+        """Return all claim entries in commit order."""
         ...
 
     def records(self) -> Sequence[RecordEntry]:
-        """All records, in the order of their commits."""
+        """Return all logged result writes in commit order."""
         ...
 
     def damage(self) -> str:
-        """What is wrong with the store; empty if it is whole."""
+        """Return a description of any corruption in the store, or an empty string."""
         ...

@@ -1,5 +1,7 @@
-"""What can be wrong with a store that is broker and backend at once: each fault is the error of both ports,
-so that none has to be translated on its way out. The message says what to do next."""
+"""Errors of stores that are both broker and result backend.
+
+Each inherits from the matching error of both ports, so that it needs no translation. Messages should name the fix.
+"""
 
 from __future__ import annotations
 
@@ -14,19 +16,19 @@ from celeriac.model.errors import (
 
 
 class StoreUnavailable(BrokerUnavailable, BackendUnavailable):
-    """Not now; trying again may work."""
+    """The store is temporarily unavailable. A retry may succeed."""
 
     maybe_done = False
-    """True if the store was asked and did not answer: it may have done what was wanted, all of it."""
+    """True if the request was sent but not answered, so that the store may have carried it out in full."""
 
 
 class StoreRejected(BrokerRejected, BackendRejected):
-    """This will never work."""
+    """The store rejected the request. A retry cannot succeed."""
 
 
 class StoreMisconfigured(BrokerMisconfigured, BackendMisconfigured):
-    """Somebody must change the configuration or the file."""
+    """The configuration or the database file must be changed."""
 
 
-StoreFault = (StoreUnavailable, StoreRejected, StoreMisconfigured)
-"""All of them, for `except`."""
+STORE_ERRORS = (StoreUnavailable, StoreRejected, StoreMisconfigured)
+"""All store errors, for use in `except`."""

@@ -1,11 +1,12 @@
-"""What all stores that count the parts of chords have in common."""
+"""Definitions shared by all chord stores."""
 
 from __future__ import annotations
 
-KEPT_S = 6 * 3600.0
-"""What was taken is kept for so long: above any lease, and most outages, after which a run is repeated."""
+COMPLETED_CHORD_TTL_S = 6 * 3600.0
+"""How long a completed chord is kept: longer than any lease and most outages, after which a header task may run again.
+"""
 
 
-def in_order(index: int | None, task_id: str) -> tuple[bool, int, str]:
-    """Sorts parts as they stand in the header; those without a place, by their ids, behind them."""
+def header_sort_key(index: int | None, task_id: str) -> tuple[bool, int, str]:
+    """Return a sort key for header order. Results without an index come last, ordered by task id."""
     return index is None, index or 0, task_id

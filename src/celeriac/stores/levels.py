@@ -1,4 +1,4 @@
-"""How a message's priority becomes one of ten levels, the same in every store of ours."""
+"""The mapping from a message's priority to one of ten levels, shared by the built-in stores."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ _NAMED = {"low": 2, "normal": NORMAL, "high": 8}
 _ALLOWED = "an integer from 0 to 9, or 'low', 'normal' or 'high'"
 
 
-def level_of(priority: Priority) -> int:
-    """The level, 0 to 9, larger first. Raises BrokerRejected for anything that names none."""
+def priority_level(priority: Priority) -> int:
+    """Return the level of a priority, from 0 to 9, with 9 delivered first. Raises BrokerRejected if it is invalid."""
     if priority is None:
         return NORMAL
     if isinstance(priority, str):
@@ -25,8 +25,8 @@ def level_of(priority: Priority) -> int:
     return priority
 
 
-def check_placeable(message: Message) -> int:
-    """The message's level. Raises BrokerRejected, naming the field, if it has no place in a store."""
+def validate_message(message: Message) -> int:
+    """Validate a message's queue and priority and return its level. Raises BrokerRejected, naming the field."""
     if not message.queue:
         raise BrokerRejected(f"message {message.id!r}: queue is empty; name the queue to publish to")
-    return level_of(message.priority)
+    return priority_level(message.priority)

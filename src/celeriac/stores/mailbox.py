@@ -1,6 +1,7 @@
-"""Waiting for results on a server: one connection for all threads of a process, used only while somebody waits.
+"""Waiting for results over one connection that all threads of a process share.
 
-Whoever waits reads it for all, by way of an `Ear` of the server's kind; nobody waiting, nobody reads.
+One of the waiting threads reads on behalf of all, through a backend-specific `BackendListener`. There is no background
+thread, so nothing is read while no thread waits.
 """
 
 from __future__ import annotations
@@ -19,121 +20,138 @@ from celeriac.model.message import Record
 from celeriac.model.shield import shield
 from celeriac.model.states import READY_STATES, SUCCESS
 from celeriac.stores.faults import StoreUnavailable
-from celeriac.stores.watching import Wanted
+from celeriac.stores.watching import WatchState
 
 _NAP_S_MAX = 1.0
-"""How long one who does not read sleeps in one go."""
+"""The longest single sleep of a waiter that is not the reader."""
 
 
-class Ear(Protocol):
-    """What hears of records at one server. All methods are called with one lock held, but `dial`."""
+class BackendListener(Protocol):
+    """Receives result records from one server. All methods except `connect` are called with the mailbox's lock held."""
 
     kind: str
-    """Of the backend, for messages."""
+    """The name of the backend, for error messages."""
     connect_timeout_s: float
     answered: int
-    """The number of the last question that was answered."""
+    """The number of the last completed `subscribe` request."""
 
-    def ask(self, ids: Sequence[str], at_once: bool) -> int:
-        """Listen to these, and tell those that are there; the number that `answered` will have when all of these are
-        told. Only with `at_once` does anybody wait for it."""
+    def subscribe(self, ids: Sequence[str], at_once: bool) -> int:
+        """Subscribe to task ids and report their existing records.
+
+        Args:
+            ids: The task ids.
+            at_once: Whether the caller will wait for `answered` to reach the returned number.
+
+        Returns:
+            The value that `answered` has once all existing records have been reported.
+        """
         ...
 
-    def leave(self, ids: Iterable[str]) -> None:
-        """Listen to these no longer."""
+    def unsubscribe(self, ids: Iterable[str]) -> None:
+        """Unsubscribe from task ids."""
         ...
 
-    def look_again(self) -> float:
-        """Do what is due, if it is time; when to call it again, whether anything comes or not (monotonic): without a
-        connection, when to `dial`. Raises StoreFault."""
+    def run_timers(self) -> float:
+        """Do any periodic work that is due. Raises `StoreFault`.
+
+        Returns:
+            The monotonic time at which to call this again even if nothing arrives. While disconnected, the time at
+                which to call `connect`.
+        """
         ...
 
     def fileno(self) -> int | None:
-        """Readable when something has come; None if there is no connection."""
+        """Return a descriptor that is readable when data has arrived, or None if disconnected."""
         ...
 
-    def take_in(self) -> None:
-        """Tell all that has come. A lost connection is given up. Raises the fault of a server that refuses."""
+    def read_available(self) -> None:
+        """Report all received records. Drop a lost connection, and raise if the server refuses a request."""
         ...
 
-    def dial(self, wait_s: float) -> Any | None:
-        """A new connection, which `be_connected` puts to use; None if none can be had in about that time. Without the
-        lock, by one thread. Raises StoreUnavailable when the server has been away for very long, StoreMisconfigured."""
+    def connect(self, wait_s: float) -> Any | None:
+        """Open a connection for `attach`, or return None if that fails within about `wait_s`.
+
+        Called by one thread, without the lock.
+
+        Raises:
+            StoreUnavailable: The server has been unavailable for a long time.
+            StoreMisconfigured: The credentials or settings are wrong.
+        """
         ...
 
-    def be_connected(self, link: Any) -> None:
-        """Use this connection, and ask for all that is wanted."""
+    def attach(self, connection: Any, /) -> None:
+        """Start using this connection and subscribe to all wanted ids."""
         ...
 
     def close(self) -> None:
-        """Let go of the connection, and forget an outage: whoever asks next finds out for himself."""
+        """Drop the connection and reset the outage state, so that the next waiter starts afresh."""
         ...
 
 
-E = TypeVar("E", bound=Ear)
-MakeEar = Callable[[Mapping[str, object], Callable[[Record], None]], E]
-"""Takes the ids that are wanted, as long as they are, and what takes each record that is heard of."""
+E = TypeVar("E", bound=BackendListener)
+ListenerFactory = Callable[[Mapping[str, object], Callable[[Record], None]], E]
+"""Creates a listener from a live view of the wanted ids and a callback for each record received."""
 
 
-class Mailbox(Generic[E]):
-    """Where the threads of this process wait for results of one backend."""
+class ResultMailbox(Generic[E]):
+    """Distributes the result records of one backend to the waiting threads of this process."""
 
-    def __init__(self, make_ear: MakeEar[E]) -> None:
-        self._make_ear = make_ear
+    def __init__(self, make_listener: ListenerFactory[E]) -> None:
+        self._make_listener = make_listener
         self._is_open = False
         self._reset()
         _mailboxes.add(self)
 
     def _reset(self) -> None:
-        # Entered by itself, not by way of the condition, whose own steps could be broken into with the lock held.
+        # Acquire the lock directly. The condition's Python code could be interrupted while the lock is held.
         self.lock = threading.RLock()
         self._changed = threading.Condition(self.lock)
         self._pipe: tuple[int, int] | None = None
-        """Wakes the thread that reads."""
+        """A pipe that wakes the reading thread."""
         self._reading = False
         self._holds: dict[str, int] = {}
-        """How many waits and watches want an id."""
+        """By id, the number of waits and watches that want it."""
         self._waits: dict[str, int] = {}
-        """How many of them are single waits."""
+        """By id, the number of one-off waits among those."""
         self._arrived: dict[str, Record] = {}
-        """Of ids that are waited for singly: what was heard last."""
-        self._watches: list[Wanted] = []
-        self._orphans: deque[tuple[Wanted, set[str]]] = deque()
-        """Watches that were dropped without being closed."""
-        self.ear = self._ear = self._make_ear(self._holds, self._sort)
+        """The latest record of each id in `_waits`."""
+        self._watches: list[WatchState] = []
+        self._orphans: deque[tuple[WatchState, set[str]]] = deque()
+        """Watches that were garbage collected without being closed."""
+        self.listener = self._listener = self._make_listener(self._holds, self._dispatch)
 
-    # ---------------------------------------------------------------- life
+    # ---------------------------------------------------------------- lifecycle
 
     def open(self) -> None:
-        """Be ready; nothing is connected yet."""
+        """Allow waiting. The connection is opened on the first wait."""
         self._is_open = True
 
     def close(self) -> None:
-        """Who waits gets StoreUnavailable. Idempotent; it can be opened again."""
+        """Disconnect and make all waiters raise `StoreUnavailable`. Idempotent; the mailbox can be reopened."""
         with self.lock:
             self._is_open = False
-            self._ear.close()
-            self._nudge()
+            self._listener.close()
+            self._wake_waiters()
             self._close_pipe()
 
-    def forget_parent(self) -> None:
-        """In a forked child: nothing of the parent's is ours, and its waits are not, either."""
+    def reset_after_fork(self) -> None:
+        """Discard the parent's waiters, lock and pipe in a forked child."""
         pipe = self._pipe
-        self._reset()  # links close their own copies
+        self._reset()  # connections close their own inherited sockets
         for end in pipe or ():
             with suppress(OSError):
                 os.close(end)
 
-    # ---------------------------------------------------------------- single waits
+    # ---------------------------------------------------------------- one-off waits
 
     def wait(self, ids: Sequence[str], wait_s: float, final: bool) -> list[Record]:
-        """Records of `ids` (with `final`: in their last state) as soon as there is one; empty after about `wait_s`.
+        """Return the records of `ids` as soon as there is one, or none after about `wait_s`.
 
-        Raises as `until`.
+        With `final`, only records in a ready state count. Raises like `until`.
         """
         deadline = time.monotonic() + wait_s
         wanted = list(dict.fromkeys(ids))
-        # No time limit breaks into the books of who waits for what; but into the waiting.
+        # Task time limits may interrupt the waiting, but not the bookkeeping around it.
         guard = shield.mine
         guard.enter()
         try:
@@ -141,9 +159,9 @@ class Mailbox(Generic[E]):
                 for task_id in wanted:
                     self._waits[task_id] = self._waits.get(task_id, 0) + 1
                 self._hold(wanted)
-                number = self._ear.ask(wanted, len(wanted) > 1)
+                number = self._listener.subscribe(wanted, len(wanted) > 1)
             try:
-                return self.until(lambda: self._here(wanted, number, final), deadline)
+                return self.until(lambda: self._ready_records(wanted, number, final), deadline)
             finally:
                 with self.lock:
                     self._unwait(wanted)
@@ -151,28 +169,28 @@ class Mailbox(Generic[E]):
             guard.leave()
 
     def catch_up(self, wait_s: float) -> bool:
-        """Have told all that the server had when this was called; False if that took longer. Raises as `until`."""
+        """Wait until all records that the server has now are received. Return False on timeout. Raises like `until`."""
         deadline, is_over = time.monotonic() + wait_s, False
         guard = shield.mine
         guard.enter()
         try:
             with self.lock:
-                number = self._ear.ask((), True)
+                number = self._listener.subscribe((), True)
 
-            def here() -> list[Record] | None:
+            def check() -> list[Record] | None:
                 nonlocal is_over
-                is_over = self._ear.answered >= number
+                is_over = self._listener.answered >= number
                 return [] if is_over else None
 
-            self.until(here, deadline)
+            self.until(check, deadline)
             return is_over
         finally:
             guard.leave()
 
-    def _here(self, ids: Sequence[str], number: int, final: bool) -> list[Record] | None:
+    def _ready_records(self, ids: Sequence[str], number: int, final: bool) -> list[Record] | None:
         arrived = self._arrived
-        if not arrived or (self._ear.answered < number and len(ids) > 1):
-            return None  # all that are there are returned, not the first that is told
+        if not arrived or (self._listener.answered < number and len(ids) > 1):
+            return None  # wait for the lookup, to return all existing records and not just the first
         found = [record for task_id in ids if (record := arrived.get(task_id)) is not None]
         if final:
             found = [record for record in found if record.state in READY_STATES]
@@ -183,18 +201,18 @@ class Mailbox(Generic[E]):
             count = self._waits.get(task_id, 0) - 1
             if count > 0:
                 self._waits[task_id] = count
-            else:  # the books of a forked child are empty
+            else:  # may be missing, because a forked child starts empty
                 self._waits.pop(task_id, None)
                 self._arrived.pop(task_id, None)
-        self._let_go(ids)
+        self._release(ids)
 
     def _hold(self, ids: Iterable[str]) -> None:
         holds = self._holds
         for task_id in ids:
             holds[task_id] = holds.get(task_id, 0) + 1
 
-    def _let_go(self, ids: Iterable[str]) -> None:
-        """Want these no longer, and unsubscribe from those nobody wants."""
+    def _release(self, ids: Iterable[str]) -> None:
+        """Release these ids, and unsubscribe from those that no other waiter wants."""
         holds, gone = self._holds, []
         for task_id in ids:
             count = holds.get(task_id, 0) - 1
@@ -203,25 +221,29 @@ class Mailbox(Generic[E]):
             elif holds.pop(task_id, None) is not None:
                 gone.append(task_id)
         if gone:
-            self._ear.leave(gone)
+            self._listener.unsubscribe(gone)
 
-    def _sort(self, record: Record) -> None:
+    def _dispatch(self, record: Record) -> None:
         task_id = record.id
         if task_id in self._waits:
-            # What others than we tell may be overtaken; a success is final all the same.
+            # Records from other writers may arrive out of order, but a SUCCESS is always final.
             old = self._arrived.get(task_id)
             if old is None or old.state != SUCCESS:
                 self._arrived[task_id] = record
         for wanted in self._watches:
-            wanted.take(record)
+            wanted.offer(record)
 
     # ---------------------------------------------------------------- reading, by one thread for all
 
-    def until(self, here: Callable[[], list[Record] | None], deadline: float) -> list[Record]:
-        """What `here` finds, as soon as it is not None; empty at the deadline. It is asked with the lock held, again
-        whenever something has come. The caller's thread is inside the shield.
+    def until(self, check: Callable[[], list[Record] | None], deadline: float) -> list[Record]:
+        """Wait until `check` returns a list and return it, or return an empty list at `deadline` (monotonic).
 
-        Raises StoreUnavailable if this is closed, or the server is away for very long; StoreMisconfigured.
+        `check` is called with the lock held, again each time data arrives. The calling thread must be inside the time
+        limit shield.
+
+        Raises:
+            StoreUnavailable: The mailbox is closed, or the server has been unavailable for a long time.
+            StoreMisconfigured: The credentials or settings are wrong.
         """
         guard = shield.mine
         while True:
@@ -229,12 +251,12 @@ class Mailbox(Generic[E]):
                 guard.opened(bool)
             with self.lock:
                 self._adopt_orphans()
-                found = here()
+                found = check()
                 if found is not None:
                     return found
                 if not self._is_open:
                     raise StoreUnavailable(
-                        f"the {self._ear.kind} backend was closed while results were waited for; open it again"
+                        f"the {self._listener.kind} backend was closed while waiting for results; open it again"
                     )
                 left_s = deadline - time.monotonic()
                 if left_s <= 0:
@@ -252,23 +274,23 @@ class Mailbox(Generic[E]):
                     self._close_pipe()
 
     def _read(self, deadline: float) -> None:
-        """Wait for what comes, until there is something else to do or the deadline, and take it in."""
-        ear = self._ear
+        """Wait for data, a wakeup, the listener's next timer or the deadline, and process what has arrived."""
+        listener = self._listener
         with self.lock:
-            due_at = ear.look_again()
-            heard_at = ear.fileno()
+            due_at = listener.run_timers()
+            listener_fd = listener.fileno()
             wait_s = min(deadline, due_at) - time.monotonic()
             poll = select.poll()
             wake_end = self._wake_end()
             poll.register(wake_end, select.POLLIN)
-            if heard_at is not None:
-                poll.register(heard_at, select.POLLIN)
-        if heard_at is None and wait_s <= 0:
-            made = ear.dial(min(deadline - time.monotonic(), ear.connect_timeout_s))
+            if listener_fd is not None:
+                poll.register(listener_fd, select.POLLIN)
+        if listener_fd is None and wait_s <= 0:
+            made = listener.connect(min(deadline - time.monotonic(), listener.connect_timeout_s))
             if made is not None:
                 with self.lock:
                     if self._is_open:
-                        ear.be_connected(made)
+                        listener.attach(made)
                     else:
                         made.close()
             return
@@ -277,8 +299,8 @@ class Mailbox(Generic[E]):
             if any(fd == wake_end for fd, _ in ready):
                 with suppress(BlockingIOError):
                     os.read(wake_end, 4096)
-            if ear.fileno() == heard_at:
-                ear.take_in()
+            if listener.fileno() == listener_fd:
+                listener.read_available()
 
     def _wake_end(self) -> int:
         if self._pipe is None:
@@ -288,57 +310,57 @@ class Mailbox(Generic[E]):
         return self._pipe[0]
 
     def _close_pipe(self) -> None:
-        """Close it, unless this is open or somebody reads, who will do it then. The caller holds the lock."""
+        """Close the pipe once the mailbox is closed. An active reader does it later. The caller holds the lock."""
         if self._pipe is not None and not self._reading and not self._is_open:
             for end in self._pipe:
                 os.close(end)
             self._pipe = None
 
-    def _nudge(self) -> None:
-        """Have those who wait look at what they wait for. The caller holds the lock."""
+    def _wake_waiters(self) -> None:
+        """Wake all waiters, so that they check again. The caller holds the lock."""
         self._changed.notify_all()
         if self._pipe is not None and self._reading:
-            with suppress(BlockingIOError):  # full of nudges: it wakes anyway
+            with suppress(BlockingIOError):  # a full pipe wakes the reader anyway
                 os.write(self._pipe[1], b"!")
 
-    # ---------------------------------------------------------------- standing waits
+    # ---------------------------------------------------------------- watches
 
-    def begin(self, wanted: Wanted) -> None:
-        """Tell a standing wait what comes, from now on."""
+    def begin(self, wanted: WatchState) -> None:
+        """Register a watch, so that it receives records from now on."""
         with self.lock:
             self._watches.append(wanted)
 
-    def want(self, wanted: Wanted, ids: Sequence[str]) -> None:
-        """A standing wait wants these, which it did not want before. The caller holds the lock."""
+    def want(self, wanted: WatchState, ids: Sequence[str]) -> None:
+        """Add ids that are new to a watch. The caller holds the lock."""
         wanted.add(ids)
-        while wanted.has_unseen():  # it is asked for here
+        while wanted.has_unseen():  # discarded, because the listener looks them up
             wanted.unseen()
         self._hold(ids)
-        self._ear.ask(ids, False)
-        if wanted.has_news():  # told at once, and the one who waits may sleep already
-            self._nudge()
+        self._listener.subscribe(ids, False)
+        if wanted.has_updates():  # reported immediately, and the waiter may already be asleep
+            self._wake_waiters()
 
-    def unwant(self, wanted: Wanted, ids: Sequence[str]) -> None:
-        """It wants these no longer, which it wanted. The caller holds the lock."""
+    def unwant(self, wanted: WatchState, ids: Sequence[str]) -> None:
+        """Remove ids that a watch currently wants. The caller holds the lock."""
         wanted.discard(ids)
-        self._let_go(ids)
+        self._release(ids)
 
-    def wake(self, wanted: Wanted) -> None:
-        """Have the one in a standing wait return."""
+    def wake(self, wanted: WatchState) -> None:
+        """Make the thread that waits on a watch return."""
         with self.lock:
             wanted.woken = True
-            self._nudge()
+            self._wake_waiters()
 
-    def end(self, wanted: Wanted, ids: set[str]) -> None:
-        """Tell it nothing any more. `ids` is what it wanted; it is emptied."""
+    def end(self, wanted: WatchState, ids: set[str]) -> None:
+        """Unregister a watch and release `ids`, the set of its task ids, which is then cleared."""
         with self.lock:
             with suppress(ValueError):
                 self._watches.remove(wanted)
                 self.unwant(wanted, list(ids))
             ids.clear()
 
-    def abandon(self, wanted: Wanted, ids: set[str]) -> None:
-        """As `end`, of a watch that the garbage collector found, whatever this thread is at."""
+    def abandon(self, wanted: WatchState, ids: set[str]) -> None:
+        """Schedule `end` for a garbage-collected watch. Takes no lock, so it is safe in a finalizer."""
         self._orphans.append((wanted, ids))
 
     def _adopt_orphans(self) -> None:
@@ -346,12 +368,12 @@ class Mailbox(Generic[E]):
             self.end(*self._orphans.popleft())
 
 
-_mailboxes: weakref.WeakSet[Mailbox[Any]] = weakref.WeakSet()
+_mailboxes: weakref.WeakSet[ResultMailbox[Any]] = weakref.WeakSet()
 
 
 def _forget_in_child() -> None:
     for mailbox in list(_mailboxes):
-        mailbox.forget_parent()
+        mailbox.reset_after_fork()
 
 
 if hasattr(os, "register_at_fork"):

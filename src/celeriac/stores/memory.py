@@ -1,7 +1,8 @@
-"""The store of one process: queues, claims and dead letters in plain Python, under one lock.
+"""The in-process store: queues, claims and dead letters in plain Python objects under one lock.
 
-Nothing here is durable. Leases, attempts, fencing, delays and dead letters follow the same rules as in
-the stores that are, so a program may be developed and tested here and moved to those.
+Nothing is durable. Leases, attempts, fencing, delays and dead letters follow the same rules as in the durable stores,
+so
+a program can be developed and tested on this store and then moved to another.
 """
 
 from __future__ import annotations
@@ -17,19 +18,19 @@ from celeriac.model.clock import SystemClock
 from celeriac.model.errors import BrokerUnavailable
 from celeriac.model.message import Ack, Bury, Claim, Delivery, Message, Receipt, Release, Settled, Settlement
 from celeriac.model.ports import Clock
-from celeriac.stores.levels import check_placeable
-from celeriac.stores.memory_bells import MemoryBell
+from celeriac.stores.levels import validate_message
+from celeriac.stores.memory_bells import MemoryWakeup
 from celeriac.stores.memory_bus import MemoryTopics
-from celeriac.stores.memory_joins import MemoryJoins
+from celeriac.stores.memory_joins import MemoryChordStore
 from celeriac.stores.memory_kv import MemoryKv
 from celeriac.stores.memory_results import MemoryResults
 
-# A waiting taker looks again after this long even if nobody woke it: clocks may be moved by hand.
-_LOOK_AGAIN_S = 0.25
+# A blocked consumer checks again after this long without a wakeup, because tests may move the clock.
+_POLL_INTERVAL_S = 0.25
 
 
-class Held:
-    """One message in the store, with what changes about it."""
+class StoredMessage:
+    """A message in the store, with its mutable delivery state."""
 
     __slots__ = ("attempt", "crashes", "due_at", "key", "level", "message", "published_at")
 
@@ -43,20 +44,20 @@ class Held:
         self.due_at: float | None = None
 
 
-class Buried:
-    """A dead letter: the message, why, and when."""
+class BuriedMessage:
+    """A dead letter, with the reason and the time."""
 
     __slots__ = ("at", "held", "parked", "reason")
 
-    def __init__(self, held: Held, bury: Bury, at: float) -> None:
+    def __init__(self, held: StoredMessage, bury: Bury, at: float) -> None:
         self.held = held
         self.reason = bury.reason
         self.parked = bury.parked
         self.at = at
 
 
-class Line:
-    """One queue: what is ready, by level and age, and what is not yet due."""
+class MemoryQueue:
+    """One queue: the ready messages by priority and age, and the delayed messages by due time."""
 
     __slots__ = ("delayed", "paused", "ready")
 
@@ -68,8 +69,8 @@ class Line:
         self.paused = False
 
 
-class Flag:
-    """A cancellation: in force until `until_at`, and for every message published before that."""
+class CancelFlag:
+    """A cancellation, which covers every message of the task that is published before `until_at`."""
 
     __slots__ = ("keep_s", "until_at", "upto")
 
@@ -77,11 +78,11 @@ class Flag:
         self.until_at = until_at
         self.keep_s = keep_s
         self.upto = upto
-        """The largest key there was: everything up to it is covered, whatever the clock did meanwhile."""
+        """The largest key at the time of cancelling. All keys up to it are covered, even if the clock was changed."""
 
 
 class MemoryStore:
-    """Queues, results and topics that share one lock. Made by `named`, one per name and process."""
+    """Queues, results and topics under one lock. `get_memory_store` creates one per name and process."""
 
     def __init__(self, name: str, clock: Clock) -> None:
         self.name = name
@@ -91,36 +92,36 @@ class MemoryStore:
     def _reset(self) -> None:
         self.lock = threading.RLock()
         self.woken = threading.Condition(self.lock)
-        self.lines: dict[str, Line] = {}
-        self.waiting: dict[int, Held] = {}
-        self.claimed: dict[int, tuple[Held, int]] = {}
-        self.dead: dict[int, Buried] = {}
-        self.flags: dict[str, Flag] = {}
+        self.queues_by_name: dict[str, MemoryQueue] = {}
+        self.waiting: dict[int, StoredMessage] = {}
+        self.claimed: dict[int, tuple[StoredMessage, int]] = {}
+        self.dead: dict[int, BuriedMessage] = {}
+        self.flags: dict[str, CancelFlag] = {}
         self.results = MemoryResults(self.lock, self.clock)
         self.topics = MemoryTopics(self.lock)
         self.kv = MemoryKv(self.lock, self.clock)
-        self.joins = MemoryJoins(self.lock, self.clock)
+        self.joins = MemoryChordStore(self.lock, self.clock)
         self.version = 0
-        """Grows with each change that could give a taker something."""
+        """Incremented by every change that could make a message available."""
         self.on_messages: Callable[[Sequence[Message]], object] | None = None
-        """Shown all that comes in, if set, under the lock."""
-        for bell in getattr(self, "bells", ()):
-            bell.close()
-        self.bells: set[MemoryBell] = set()
+        """Optional hook that is called, under the lock, with every batch of incoming messages."""
+        for wakeup in getattr(self, "wakeups", ()):
+            wakeup.close()
+        self.wakeups: set[MemoryWakeup] = set()
         self._leases: dict[int, float] = {}
         self.last_key = 0
-        self._turn = 0
+        self._rotation = 0
 
     def wake(self) -> None:
-        """Have every taker look; the caller holds the lock."""
+        """Wake all consumers. The caller must hold the lock."""
         self.version += 1
         self.woken.notify_all()
-        for bell in self.bells:
-            bell.ring()
+        for wakeup in self.wakeups:
+            wakeup.notify()
 
     def publish(self, messages: Sequence[Message]) -> None:
-        """Take all of `messages` in, or none and raise BrokerRejected."""
-        levels = [check_placeable(message) for message in messages]
+        """Store all of `messages`, or raise BrokerRejected and store none."""
+        levels = [validate_message(message) for message in messages]
         with self.lock:
             self._insert(messages, levels)
             self.wake()
@@ -131,172 +132,175 @@ class MemoryStore:
             self.on_messages(messages)
         for message, level in zip(messages, levels):  # noqa: B905 - same length by construction
             self.last_key += 1
-            held = Held(self.last_key, level, message, now)
-            self.place(held, message.eta_at if message.eta_at is not None and message.eta_at > now else None)
+            held = StoredMessage(self.last_key, level, message, now)
+            self.enqueue(held, message.eta_at if message.eta_at is not None and message.eta_at > now else None)
 
-    def place(self, held: Held, due_at: float | None) -> None:
-        """Let `held` wait in its queue; its key keeps its old place there."""
-        line = self.line(held.message.queue)
+    def enqueue(self, held: StoredMessage, due_at: float | None) -> None:
+        """Put `held` into its queue. Its key preserves its original position."""
+        queue_state = self.queue_state(held.message.queue)
         held.due_at = due_at
         self.waiting[held.key] = held
         if due_at is None:
-            heapq.heappush(line.ready, (-held.level, held.key))
+            heapq.heappush(queue_state.ready, (-held.level, held.key))
         else:
-            heapq.heappush(line.delayed, (due_at, held.key))
+            heapq.heappush(queue_state.delayed, (due_at, held.key))
 
-    def line(self, queue: str) -> Line:
-        """The queue of that name, declared if it is new."""
-        line = self.lines.get(queue)
-        if line is None:
-            line = self.lines[queue] = Line()
-        return line
+    def queue_state(self, queue: str) -> MemoryQueue:
+        """Return the queue with this name, creating it if needed."""
+        queue_state = self.queues_by_name.get(queue)
+        if queue_state is None:
+            queue_state = self.queues_by_name[queue] = MemoryQueue()
+        return queue_state
 
-    def take(self, holder: Holder, claim: Claim, wait_s: float) -> list[Delivery]:
-        """Claim for `holder`, waiting up to `wait_s` for the first message."""
+    def take(self, owner: MemoryLeaseOwner, claim: Claim, wait_s: float) -> list[Delivery]:
+        """Claim messages for `owner`, waiting up to `wait_s` for the first one."""
         deadline = time.monotonic() + wait_s
         with self.woken:
             while True:
-                holder.check_open()
-                deliveries = self._claim(holder, claim)
+                owner.check_open()
+                deliveries = self._claim(owner, claim)
                 left_s = deadline - time.monotonic()
                 if deliveries or left_s <= 0:
                     return deliveries
                 self.woken.wait(min(left_s, self._idle_s(claim.queues)))
-                if not holder.is_open:
+                if not owner.is_open:
                     return []
 
     def _idle_s(self, queues: Sequence[str]) -> float:
-        """How long nothing can change without somebody notifying."""
-        idle_s = _LOOK_AGAIN_S
+        """Return how long to wait: until the next due time or lease expiry, neither of which causes a wakeup."""
+        idle_s = _POLL_INTERVAL_S
         for name in queues:
-            line = self.lines.get(name)
-            if line is not None and line.delayed:
-                idle_s = min(idle_s, line.delayed[0][0] - self.clock.wall())
+            queue_state = self.queues_by_name.get(name)
+            if queue_state is not None and queue_state.delayed:
+                idle_s = min(idle_s, queue_state.delayed[0][0] - self.clock.wall())
         if self._leases:
             idle_s = min(idle_s, min(self._leases.values()) - self.clock.monotonic())
         return max(idle_s, 0.001)
 
-    def _claim(self, holder: Holder, claim: Claim) -> list[Delivery]:
+    def _claim(self, owner: MemoryLeaseOwner, claim: Claim) -> list[Delivery]:
         self.return_expired()
         deliveries: list[Delivery] = []
         queues = claim.queues
         if not queues or claim.limit <= 0:
             return deliveries
-        # Each call begins with another queue, so that a full one never starves its neighbours.
-        self._turn += 1
-        start = self._turn % len(queues)
+        # Each call starts with a different queue, so that a busy queue never starves the others.
+        self._rotation += 1
+        start = self._rotation % len(queues)
         for name in queues[start:] + queues[:start]:
-            line = self.lines.get(name)
-            if line is None or line.paused:
+            queue_state = self.queues_by_name.get(name)
+            if queue_state is None or queue_state.paused:
                 continue
-            self.promote(line)
-            while line.ready and len(deliveries) < claim.limit:
-                deliveries.append(self._hand_over(holder, heapq.heappop(line.ready)[1]))
+            self.promote(queue_state)
+            while queue_state.ready and len(deliveries) < claim.limit:
+                deliveries.append(self._deliver(owner, heapq.heappop(queue_state.ready)[1]))
         if deliveries:
-            self._leases[holder.id] = self.clock.monotonic() + holder.lease_s
+            self._leases[owner.id] = self.clock.monotonic() + owner.lease_s
         return deliveries
 
-    def promote(self, line: Line) -> None:
-        """Make ready what has become due."""
+    def promote(self, queue_state: MemoryQueue) -> None:
+        """Move the delayed messages that are due to the ready heap."""
         now = self.clock.wall()
-        while line.delayed and line.delayed[0][0] <= now:
-            held = self.waiting[heapq.heappop(line.delayed)[1]]
+        while queue_state.delayed and queue_state.delayed[0][0] <= now:
+            held = self.waiting[heapq.heappop(queue_state.delayed)[1]]
             held.due_at = None
-            heapq.heappush(line.ready, (-held.level, held.key))
+            heapq.heappush(queue_state.ready, (-held.level, held.key))
 
-    def _hand_over(self, holder: Holder, key: int) -> Delivery:
+    def _deliver(self, owner: MemoryLeaseOwner, key: int) -> Delivery:
         held = self.waiting.pop(key)
         held.attempt += 1
-        self.claimed[key] = (held, holder.id)
+        self.claimed[key] = (held, owner.id)
         flag = self.flags.get(held.message.id) if self.flags else None
         cancelled = flag is not None and self.in_force(flag, held)
         return Delivery(held.message, Receipt(key, held.attempt), held.crashes, held.attempt > 1, cancelled)
 
-    def in_force(self, flag: Flag, held: Held) -> bool:
-        """Whether a cancellation covers this message: it had not run out when the message came."""
+    def in_force(self, flag: CancelFlag, held: StoredMessage) -> bool:
+        """Return whether a cancellation covers this message, that is, had not expired when it was published."""
         return held.key <= flag.upto or held.published_at < flag.until_at
 
-    def settle(self, holder: Holder, settlements: Sequence[Settlement], then_take: Claim | None) -> Settled:
-        """Carry out all that is not stale, then claim, as one step. Raises BrokerRejected, and then
-        nothing was done."""
-        levels = [[check_placeable(message) for message in each.follow_ups] for each in settlements]
+    def settle(self, owner: MemoryLeaseOwner, settlements: Sequence[Settlement], then_take: Claim | None) -> Settled:
+        """Apply all settlements that are not stale, then claim, atomically.
+
+        Raises:
+            BrokerRejected: A follow-up is invalid. Nothing was changed.
+        """
+        levels = [[validate_message(message) for message in each.follow_ups] for each in settlements]
         stale: list[Receipt] = []
         with self.lock:
-            holder.check_open()
+            owner.check_open()
             for settlement, its_levels in zip(settlements, levels):  # noqa: B905 - same length
-                if settlement.receipt is not None and not self._conclude(holder, settlement.receipt, settlement):
+                if settlement.receipt is not None and not self._apply_verdict(owner, settlement.receipt, settlement):
                     stale.append(settlement.receipt)
                     continue
                 self.results.write(settlement.records)
                 self._insert(settlement.follow_ups, its_levels)
-            deliveries = self._claim(holder, then_take) if then_take is not None else []
-            # A node hears its own rings too: none for acks, which give no taker anything.
+            deliveries = self._claim(owner, then_take) if then_take is not None else []
+            # A node also receives its own wakeups, so send none for acks, which make no message available.
             if any(one.follow_ups or isinstance(one.verdict, Release) for one in settlements):
                 self.wake()
         return Settled(tuple(stale), tuple(deliveries))
 
-    def _conclude(self, holder: Holder, receipt: Receipt, settlement: Settlement) -> bool:
-        """Carry out a verdict; False if the receipt is not held."""
-        if not self.holds(holder, receipt):
+    def _apply_verdict(self, owner: MemoryLeaseOwner, receipt: Receipt, settlement: Settlement) -> bool:
+        """Apply a verdict. Return False if the receipt is no longer held."""
+        if not self.holds(owner, receipt):
             return False
         held, _ = self.claimed.pop(int(receipt.key))
         verdict = settlement.verdict
         now = self.clock.wall()
         if isinstance(verdict, Ack):
-            self.left(held)
+            self.start_cancellation_expiry(held)
         elif isinstance(verdict, Bury):
             held.crashes += verdict.crashed
-            self.dead[held.key] = Buried(held, verdict, now)
+            self.dead[held.key] = BuriedMessage(held, verdict, now)
         else:
             held.crashes += verdict.crashed
-            self.place(held, now + verdict.after_s if verdict.after_s > 0 else None)
+            self.enqueue(held, now + verdict.after_s if verdict.after_s > 0 else None)
         return True
 
-    def left(self, held: Held) -> None:
-        """The message is gone for good: its cancellation, if any, runs out from now on."""
+    def start_cancellation_expiry(self, held: StoredMessage) -> None:
+        """Start the expiry period of any cancellation that covers this message, which is being deleted."""
         flag = self.flags.get(held.message.id) if self.flags else None
         if flag is not None and self.in_force(flag, held):
             flag.until_at = self.clock.wall() + flag.keep_s
 
-    def holds(self, holder: Holder, receipt: Receipt) -> bool:
-        """Whether `holder` still has this very delivery."""
+    def holds(self, owner: MemoryLeaseOwner, receipt: Receipt) -> bool:
+        """Return whether `owner` still holds exactly this delivery."""
         claim = self.claimed.get(receipt.key) if isinstance(receipt.key, int) else None
-        return claim is not None and claim[1] == holder.id and claim[0].attempt == receipt.attempt
+        return claim is not None and claim[1] == owner.id and claim[0].attempt == receipt.attempt
 
-    def extend(self, holder: Holder, receipts: Sequence[Receipt], lease_s: float) -> list[Receipt]:
-        """Renew the holder's lease; return the receipts it has no more."""
+    def extend(self, owner: MemoryLeaseOwner, receipts: Sequence[Receipt], lease_s: float) -> list[Receipt]:
+        """Renew the owner's lease and return the receipts it no longer holds."""
         with self.lock:
-            holder.check_open()
+            owner.check_open()
             self.return_expired()
-            if holder.id in self._leases:
-                self._leases[holder.id] = self.clock.monotonic() + lease_s
-            return [receipt for receipt in receipts if not self.holds(holder, receipt)]
+            if owner.id in self._leases:
+                self._leases[owner.id] = self.clock.monotonic() + lease_s
+            return [receipt for receipt in receipts if not self.holds(owner, receipt)]
 
-    def end_lease(self, holder: Holder) -> None:
-        """This holder is known to be dead: what it had is back at once."""
+    def end_lease(self, owner: MemoryLeaseOwner) -> None:
+        """Expire the lease of an owner that is known to be dead, requeuing its claims immediately."""
         with self.lock:
-            if holder.id in self._leases:
-                self._leases[holder.id] = self.clock.monotonic()
+            if owner.id in self._leases:
+                self._leases[owner.id] = self.clock.monotonic()
                 self.return_expired()
 
     def return_expired(self) -> int:
-        """Give back what holders had whose lease is over, uncounted; return how many."""
+        """Requeue the claims of expired leases without counting a crash, and return their number."""
         now = self.clock.monotonic()
-        over = {holder for holder, until in self._leases.items() if until <= now}
+        over = {owner for owner, until in self._leases.items() if until <= now}
         if not over:
             return 0
-        for holder in over:
-            del self._leases[holder]
-        back = [held for held, holder in self.claimed.values() if holder in over]
+        for owner in over:
+            del self._leases[owner]
+        back = [held for held, owner in self.claimed.values() if owner in over]
         for held in back:
             del self.claimed[held.key]
-            self.place(held, None)
+            self.enqueue(held, None)
         if back:
             self.wake()
         return len(back)
 
     def expire_flags(self) -> None:
-        """Forget cancellations that have run out and cover no message that is still here."""
+        """Remove cancellations that have expired and cover no remaining message."""
         now = self.clock.wall()
         over = {task_id for task_id, flag in self.flags.items() if flag.until_at <= now}
         if over:
@@ -306,8 +310,8 @@ class MemoryStore:
                 del self.flags[task_id]
 
 
-class Holder:
-    """One broker object, as the store knows it: who holds a claim."""
+class MemoryLeaseOwner:
+    """A broker instance as the owner of claims."""
 
     _ids = itertools.count(1)
 
@@ -317,7 +321,7 @@ class Holder:
         self.is_open = False
 
     def check_open(self) -> None:
-        """Raises BrokerUnavailable on a broker that was not opened."""
+        """Raise BrokerUnavailable unless the broker is open."""
         if not self.is_open:
             raise BrokerUnavailable("the memory broker is closed; call open() first")
 
@@ -326,8 +330,8 @@ _stores: dict[str, MemoryStore] = {}
 _stores_lock = threading.Lock()
 
 
-def named(name: str, clock: Clock | None = None) -> MemoryStore:
-    """The store of that name in this process; `clock` counts when it is made."""
+def get_memory_store(name: str, clock: Clock | None = None) -> MemoryStore:
+    """Return this process's store with this name. `clock` is used only if the store has to be created."""
     with _stores_lock:
         store = _stores.get(name)
         if store is None:
@@ -335,14 +339,14 @@ def named(name: str, clock: Clock | None = None) -> MemoryStore:
         return store
 
 
-def forget(name: str) -> None:
-    """The store of that name is of no more use: the next one begins empty."""
+def discard_memory_store(name: str) -> None:
+    """Discard the store with this name, so that the next one starts empty."""
     with _stores_lock:
         _stores.pop(name, None)
 
 
 def _empty_in_child() -> None:
-    """A forked child starts with empty stores and fresh locks: what its parent queued is its parent's."""
+    """Reset all stores and locks in a forked child. Queued messages stay with the parent."""
     global _stores_lock
     _stores_lock = threading.Lock()
     for store in _stores.values():

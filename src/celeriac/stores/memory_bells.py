@@ -1,4 +1,4 @@
-"""Doorbells inside one process: a pipe per listener, so that a node can poll it beside its sockets."""
+"""In-process wakeups: one pipe per listener, which a node can poll together with its sockets."""
 
 from __future__ import annotations
 
@@ -9,28 +9,28 @@ from contextlib import suppress
 _READ_BYTES = 4096
 
 
-class MemoryBell:
-    """Readable when rung for one of its queues."""
+class MemoryWakeup:
+    """A pipe that becomes readable on a notification for one of its queues."""
 
     def __init__(self, queues: Iterable[str]) -> None:
         self.queues = frozenset(queues)
         self._reader, self._writer = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
 
     def fileno(self) -> int:
-        """The descriptor to poll."""
+        """Return the descriptor to poll."""
         return self._reader
 
-    def ring(self) -> None:
-        """Make it readable. Never blocks."""
+    def notify(self) -> None:
+        """Make the pipe readable. Never blocks."""
         with suppress(BlockingIOError):
             os.write(self._writer, b"!")
 
-    def heard(self) -> bool:
-        """Clear it; False if it was not rung."""
+    def drain(self) -> bool:
+        """Consume pending notifications and return whether there were any."""
         try:
             return bool(os.read(self._reader, _READ_BYTES))
         except OSError:
-            return False  # not rung, or closed in a forked child
+            return False  # empty, or closed in a forked child
 
     def close(self) -> None:
         """Close both ends. Idempotent."""

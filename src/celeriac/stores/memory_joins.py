@@ -1,4 +1,4 @@
-"""The parts of chords in one process, under the lock of the store they belong to."""
+"""In-process chord counting, under the lock of the memory store."""
 
 from __future__ import annotations
 
@@ -7,13 +7,13 @@ from collections.abc import Sequence
 
 from celeriac.model.joining import Header, Part, Whole
 from celeriac.model.ports import Clock
-from celeriac.stores.joining import KEPT_S, in_order
+from celeriac.stores.joining import COMPLETED_CHORD_TTL_S, header_sort_key
 
 _SWEEP_EACH_CHORDS = 100
 
 
 class _Chord:
-    """What is known of one chord."""
+    """The state of one chord."""
 
     __slots__ = ("expected", "parts", "saved", "size", "taken_by", "until")
 
@@ -21,14 +21,14 @@ class _Chord:
         self.size: int | None = None
         self.saved = b""
         self.expected: set[str] = set()
-        """Tasks by which it was enlarged."""
+        """Ids of the tasks added by `enlarge`."""
         self.parts: dict[str, Part] = {}
         self.taken_by = ""
         self.until: float | None = None
 
 
-class MemoryJoins:
-    """`Joins` on a dictionary."""
+class MemoryChordStore:
+    """An implementation of `Joins` on a dictionary."""
 
     def __init__(self, lock: threading.RLock, clock: Clock) -> None:
         self._lock = lock
@@ -37,19 +37,19 @@ class MemoryJoins:
         self._new_until_sweep = _SWEEP_EACH_CHORDS
 
     def expect(self, headers: Sequence[Header]) -> None:
-        """Note the sizes."""
+        """Record the sizes of these chords."""
         with self._lock:
             for header in headers:
                 chord = self._chord(header.group_id, header.expires_s)
                 chord.size, chord.saved = header.size, header.saved
 
     def enlarge(self, group_id: str, task_id: str, expires_s: float | None) -> None:
-        """One part more."""
+        """Add one task to the header of a chord. Idempotent."""
         with self._lock:
             self._chord(group_id, expires_s).expected.add(task_id)
 
     def join(self, part: Part) -> Whole | None:
-        """Count this part; all of them for who has told the last one."""
+        """Count a header result. Return all header results if this task completed the chord, else None."""
         with self._lock:
             chord = self._chord(part.group_id, part.expires_s)
             if not chord.taken_by:
@@ -57,10 +57,10 @@ class MemoryJoins:
                 if chord.size is None or len(chord.parts) < chord.size + len(chord.expected):
                     return None
                 chord.taken_by = part.task_id
-                chord.until = self._clock.monotonic() + KEPT_S
+                chord.until = self._clock.monotonic() + COMPLETED_CHORD_TTL_S
             if chord.taken_by != part.task_id:
                 return None
-            parts = sorted(chord.parts.values(), key=lambda one: in_order(one.index, one.task_id))
+            parts = sorted(chord.parts.values(), key=lambda one: header_sort_key(one.index, one.task_id))
             return Whole(tuple(one.entry for one in parts), chord.saved)
 
     def _chord(self, group_id: str, expires_s: float | None) -> _Chord:
@@ -78,5 +78,5 @@ class MemoryJoins:
         if self._new_until_sweep <= 0:
             for other in [key for key, one in self._chords.items() if one.until is not None and one.until <= now]:
                 del self._chords[other]
-            # As many new ones as there are: the search costs each of them the same, however many there are.
+            # The interval grows with the number of chords, which keeps the amortized cost constant.
             self._new_until_sweep = max(_SWEEP_EACH_CHORDS, len(self._chords))

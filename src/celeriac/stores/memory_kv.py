@@ -1,4 +1,4 @@
-"""Keys and values of one process, with a lifetime, under the lock of the store they belong to."""
+"""In-process key-value storage with expiry, under the lock of the memory store."""
 
 from __future__ import annotations
 
@@ -6,14 +6,14 @@ import threading
 from collections.abc import Iterator, Sequence
 
 from celeriac.model.ports import Clock
-from celeriac.stores.kv_rules import added, check_entry, check_key, check_swap, check_ttl
+from celeriac.stores.kv_rules import add_to_counter, check_entry, check_key, check_swap, check_ttl
 
-# What is over is hidden from every verb, so the search for it may wait until it is cheap per write.
+# Every method hides expired keys, so removing them can wait until the cost per write is small.
 _SWEEP_EACH_WRITES = 1000
 
 
 class MemoryKv:
-    """`KvAtomic` on a dictionary."""
+    """An implementation of `KvAtomic` on a dictionary."""
 
     def __init__(self, lock: threading.RLock, clock: Clock) -> None:
         self._lock = lock
@@ -22,43 +22,43 @@ class MemoryKv:
         self._writes_until_sweep = _SWEEP_EACH_WRITES
 
     def get_many(self, keys: Sequence[str]) -> list[bytes | None]:
-        """The values in the order of `keys`; None for absent ones."""
+        """Return the values in the order of `keys`, with None for missing keys."""
         with self._lock:
             now = self._clock.monotonic()
             return [self._value(key, now) for key in keys]
 
     def set(self, key: str, value: bytes, ttl_s: float | None) -> None:
-        """Give `key` this value and this lifetime."""
+        """Set the value and lifetime of `key`."""
         check_entry(key, value, ttl_s)
         with self._lock:
             self._put(key, value, ttl_s, self._clock.monotonic())
 
     def delete_many(self, keys: Sequence[str]) -> None:
-        """Make `keys` absent."""
+        """Delete `keys`."""
         with self._lock:
             for key in keys:
                 self._entries.pop(key, None)
 
     def scan(self, prefix: str) -> Iterator[str]:
-        """Each present key that begins with `prefix`, as it is now."""
+        """Return an iterator over a snapshot of the keys that start with `prefix`."""
         with self._lock:
             now = self._clock.monotonic()
             found = [key for key in self._entries if key.startswith(prefix)]
             return iter([key for key in found if self._value(key, now) is not None])
 
     def add_if_absent(self, key: str, value: bytes, ttl_s: float | None) -> bool:
-        """Set `key` if it is absent."""
+        """Set `key` unless it exists, and return whether it was set."""
         check_entry(key, value, ttl_s)
         return self._swap(key, None, value, ttl_s)
 
     def incr(self, key: str, by: int, ttl_s: float | None) -> int:
-        """Add to the number at `key`; the lifetime is that of the first addition."""
+        """Add `by` to the counter at `key` and return the new value. Only the first increment sets the lifetime."""
         check_key(key)
         check_ttl(key, ttl_s)
         with self._lock:
             now = self._clock.monotonic()
             value = self._value(key, now)
-            total = added(key, value, by)
+            total = add_to_counter(key, value, by)
             if value is None:
                 self._put(key, b"%d" % total, ttl_s, now)
             else:
@@ -66,7 +66,7 @@ class MemoryKv:
             return total
 
     def compare_and_set(self, key: str, old: bytes | None, new: bytes | None, ttl_s: float | None) -> bool:
-        """Replace exactly `old`."""
+        """Set `key` to `new` if its value is `old`, and return whether it was. None means a missing key."""
         check_swap(key, new, ttl_s)
         return self._swap(key, old, new, ttl_s)
 
@@ -97,5 +97,5 @@ class MemoryKv:
         if self._writes_until_sweep <= 0:
             for other in [other for other, (_, until) in self._entries.items() if until is not None and until <= now]:
                 del self._entries[other]
-            # As many writes as there are keys: the search costs each of them the same, however many there are.
+            # The interval grows with the number of keys, which keeps the amortized cost constant.
             self._writes_until_sweep = max(_SWEEP_EACH_WRITES, len(self._entries))

@@ -1,4 +1,4 @@
-"""Result records of one process, by task id, with a lifetime and waiters."""
+"""In-process result records by task id, with expiry and blocking waits."""
 
 from __future__ import annotations
 
@@ -10,42 +10,42 @@ from contextlib import suppress
 from celeriac.model.message import Record
 from celeriac.model.ports import Clock
 from celeriac.model.states import READY_STATES, SUCCESS
-from celeriac.stores.watching import Wanted
+from celeriac.stores.watching import WatchState
 
-# Expired records are also hidden when read, so the search for them need not be eager.
+# Reads hide expired records, so removing them is not urgent.
 _SWEEP_EACH_S = 1.0
-# A waiter looks again after this long even if nobody woke it.
-_LOOK_AGAIN_S = 1.0
+# A waiter checks again after this long without a wakeup.
+_POLL_INTERVAL_S = 1.0
 
 
 class MemoryResults:
-    """Records under the lock of the store they belong to."""
+    """The result records of a memory store, guarded by the store's lock."""
 
     def __init__(self, lock: threading.RLock, clock: Clock) -> None:
         self._arrived = threading.Condition(lock)
         self._clock = clock
         self._records: dict[str, tuple[Record, float | None]] = {}
-        self._watches: list[Wanted] = []
+        self._watches: list[WatchState] = []
         self._swept_at = clock.monotonic()
 
     def write(self, records: Iterable[Record]) -> None:
-        """Keep each record, unless a SUCCESS is there, and wake those who wait."""
+        """Store records, never replacing a SUCCESS, and wake the waiters."""
         with self._arrived:
             now = self._clock.monotonic()
             for record in records:
-                if (old := self._living(record.id, now)) is None or old.state != SUCCESS:
+                if (old := self._unexpired(record.id, now)) is None or old.state != SUCCESS:
                     until = None if record.expires_s is None else now + record.expires_s
                     self._records[record.id] = (record, until)
                     for wanted in self._watches:
-                        wanted.take(record)
+                        wanted.offer(record)
             self._sweep(now)
             self._arrived.notify_all()
 
     def read(self, ids: Sequence[str]) -> list[Record | None]:
-        """Records in the order of `ids`, None where there is none."""
+        """Return the records in the order of `ids`, with None for unknown or expired ones."""
         with self._arrived:
             now = self._clock.monotonic()
-            return [self._living(task_id, now) for task_id in ids]
+            return [self._unexpired(task_id, now) for task_id in ids]
 
     def forget(self, ids: Iterable[str]) -> None:
         """Delete records; unknown ids are ignored."""
@@ -54,14 +54,16 @@ class MemoryResults:
                 self._records.pop(task_id, None)
 
     def forget_failure(self, task_id: str) -> None:
-        """Delete the record of a task that is to run again; a SUCCESS stays."""
+        """Delete the record of a task that will run again, unless it is a SUCCESS."""
         entry = self._records.get(task_id)
         if entry is not None and entry[0].state != SUCCESS:
             del self._records[task_id]
 
     def wait(self, ids: Sequence[str], wait_s: float, final: bool) -> list[Record]:
-        """Records of `ids` that are there (with `final`: in their last state), as soon as there is one; empty after
-        `wait_s`."""
+        """Return the records of `ids` as soon as there is one, or an empty list after `wait_s`.
+
+        With `final`, only records in a ready state count.
+        """
         deadline = time.monotonic() + wait_s
         with self._arrived:
             while True:
@@ -71,13 +73,13 @@ class MemoryResults:
                 left_s = deadline - time.monotonic()
                 if found or left_s <= 0:
                     return found
-                self._arrived.wait(min(left_s, _LOOK_AGAIN_S))
+                self._arrived.wait(min(left_s, _POLL_INTERVAL_S))
 
     def watch(self) -> MemoryWatch:
-        """A standing wait."""
+        """Return a new watch, a long-lived wait for many results."""
         return MemoryWatch(self)
 
-    def _living(self, task_id: str, now: float) -> Record | None:
+    def _unexpired(self, task_id: str, now: float) -> Record | None:
         entry = self._records.get(task_id)
         if entry is None:
             return None
@@ -95,49 +97,49 @@ class MemoryResults:
 
 
 class MemoryWatch:
-    """A standing wait for records of a memory store."""
+    """A long-lived wait for many results in a memory store."""
 
     def __init__(self, results: MemoryResults) -> None:
         self._results = results
-        self._arrived = results._arrived  # noqa: SLF001 - of one piece
-        self._wanted = Wanted()
+        self._arrived = results._arrived  # noqa: SLF001 - same module
+        self._wanted = WatchState()
         with self._arrived:
-            results._watches.append(self._wanted)  # noqa: SLF001 - of one piece
+            results._watches.append(self._wanted)  # noqa: SLF001 - same module
 
     def add(self, ids: Sequence[str]) -> None:
-        """Wait for these too."""
+        """Start watching `ids`."""
         with self._arrived:
             self._wanted.add(ids)
             self._arrived.notify_all()
 
     def discard(self, ids: Sequence[str]) -> None:
-        """Wait for these no longer."""
+        """Stop watching `ids`."""
         with self._arrived:
             self._wanted.discard(ids)
 
     def wait(self, wait_s: float) -> list[Record]:
-        """What is new, each change once; empty after `wait_s` or `wake`."""
+        """Return new records, each change once, or an empty list after `wait_s` or after `wake`."""
         deadline = time.monotonic() + wait_s
         wanted = self._wanted
         with self._arrived:
             while True:
                 for record in self._results.read(wanted.unseen()):
                     if record is not None:
-                        wanted.take(record)
-                found, left_s = wanted.news(), deadline - time.monotonic()
+                        wanted.offer(record)
+                found, left_s = wanted.pop_updates(), deadline - time.monotonic()
                 if found or left_s <= 0 or wanted.woken:
                     wanted.woken = False
                     return found
-                self._arrived.wait(min(left_s, _LOOK_AGAIN_S))
+                self._arrived.wait(min(left_s, _POLL_INTERVAL_S))
 
     def wake(self) -> None:
-        """Have the one who waits return."""
+        """Make a blocked `wait` return."""
         with self._arrived:
             self._wanted.woken = True
             self._arrived.notify_all()
 
     def close(self) -> None:
-        """Wait for nothing any more. Idempotent."""
+        """Stop watching. Idempotent."""
         self.wake()
         with self._arrived, suppress(ValueError):
-            self._results._watches.remove(self._wanted)  # noqa: SLF001 - of one piece
+            self._results._watches.remove(self._wanted)  # noqa: SLF001 - same module

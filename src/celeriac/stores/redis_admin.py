@@ -1,4 +1,4 @@
-"""What tools do to queues on Redis. Looks are taken in pieces, so that the server serves others in between."""
+"""Queue administration on Redis. Large reads are split into chunks, so that they do not block the server."""
 
 from __future__ import annotations
 
@@ -12,17 +12,18 @@ import msgspec
 
 from celeriac.model.message import DeadLetter, Depth, Waiting, WaitingState
 from celeriac.stores.faults import StoreRejected
-from celeriac.stores.redis_bindings import Bindings
-from celeriac.stores.redis_dead import DeadLetters, FailureKeys
-from celeriac.stores.redis_errors import ServerError, fault
-from celeriac.stores.redis_keys import Keys
-from celeriac.stores.redis_line import Line
+from celeriac.stores.redis_bindings import RedisBindings
+from celeriac.stores.redis_dead import FailureKeys, RedisDeadLetters
+from celeriac.stores.redis_errors import ServerError, translate_error
+from celeriac.stores.redis_keys import RedisKeys
+from celeriac.stores.redis_line import SharedRedisConnection
 from celeriac.stores.redis_scripts import script
 from celeriac.wire.envelope import decode_envelope
 
-LOOKED_AT_MAX = 10_000
-"""So many messages of a list are counted one by one, to tell those that wait for their time from those that wait for a
-worker; the rest counts as ready. `peek` looks further if its limit does."""
+SCANNED_MAX = 10_000
+"""The number of messages per list that are inspected to separate delayed from ready ones. The rest count as ready.
+`peek` goes further if its limit is higher.
+"""
 _PIECE = 500
 _CLAIMS_PIECE = 2000
 _PEEK_PIECE = 100
@@ -30,47 +31,50 @@ _PEEK_PIECE_MAX = 1000
 _SCAN_FOR_S = 1.0
 _SCAN_COUNT = 1000
 _IDS_MAX = 500
-# Exchanges of remote control and events: what is bound to them are no queues of tasks.
+# The exchanges for remote control and events. The queues bound to them are not task queues.
 _NOT_OF_TASKS = ("celery.pidbox", "celeryev")
 _decode_claim = msgspec.json.Decoder(tuple[msgspec.Raw, Any, Any]).decode
 
 
 class _Claims(NamedTuple):
-    """What the registry of claims says."""
+    """A summary of the claims in Celery's registry."""
 
     counts: dict[bytes, int]
-    """By kind: see ``claims.lua``."""
+    """Claim counts by kind, as defined in ``claims.lua``."""
     values: list[bytes]
 
 
-class Admin:
-    """The verbs of `BrokerAdmin` for one store. Any thread.
+class RedisAdmin:
+    """The `BrokerAdmin` operations for one store. Thread-safe.
 
-    :param failures: where the records are that a revival deletes, if the result backend shares the store
+    Args:
+        failures: The location of the failure records that `revive` deletes, if results share the server.
     """
 
-    def __init__(self, line: Line, keys: Keys, failures: FailureKeys | None = None) -> None:
-        self._line = line
+    def __init__(self, shared: SharedRedisConnection, keys: RedisKeys, failures: FailureKeys | None = None) -> None:
+        self._shared = shared
         self._keys = keys
-        self._letters = DeadLetters(line, keys, failures)
+        self._letters = RedisDeadLetters(shared, keys, failures)
 
-    # ---------------------------------------------------------------- looking
+    # ---------------------------------------------------------------- inspection
 
     def depth(self, queues: Sequence[str] = ()) -> list[Depth]:
-        """Counts of the named queues, or of all known ones, sorted by name."""
+        """Return the message counts of the given queues, or of all known queues, sorted by name."""
         names = sorted(set(queues)) if queues else self._known_queues()
         if not names:
             return []
         keys, steps = self._keys, self._keys.steps
-        counted = self._run([_call("depth", [keys.ours, keys.prefix], [name, keys.sep, *steps]) for name in names])
+        counted = self._run(
+            [_call("depth", [keys.own_prefix, keys.prefix], [name, keys.sep, *steps]) for name in names]
+        )
         claims = self._claims().counts
         claimed: Counter[str] = Counter()
         for kind, queues_of in self._queues_of(claims).items():
             claimed.update(dict.fromkeys(queues_of, claims[kind]))
         found: list[Depth] = []
-        for name, told in zip(names, counted, strict=True):
-            due, later, dead, parked, paused, given, *lengths = told
-            late = self._late(name, lengths)
+        for name, response in zip(names, counted, strict=True):
+            due, later, dead, parked, paused, given, *lengths = response
+            late = self._count_not_due(name, lengths)
             found.append(
                 Depth(
                     name,
@@ -85,7 +89,7 @@ class Admin:
         return found
 
     def peek(self, queue: str, limit: int, state: WaitingState | None = None) -> list[Waiting]:
-        """The next messages in the order of delivery, or those of one state."""
+        """Return the next messages in delivery order, optionally only those in `state`."""
         views: list[Waiting] = []
         if limit > 0 and state in {None, "ready"}:
             views += self._ready(queue, limit)
@@ -98,73 +102,72 @@ class Admin:
         return views
 
     def dead(self, queue: str | None, limit: int) -> list[DeadLetter]:
-        """Dead and parked letters, newest first; of all queues when `queue` is None."""
-        return self._letters.listed(self._own_queues() if queue is None else [queue], limit)
+        """Return dead and parked letters, newest first. If `queue` is None, include all queues."""
+        return self._letters.list_newest(self._own_queues() if queue is None else [queue], limit)
 
     def check_queue(self, queue: str) -> None:
-        """Raises StoreRejected if nothing can be taken from a queue of this name."""
+        """Raise `StoreRejected` if the queue name is reserved or one of its keys is not a list."""
         self._keys.check(queue)
         lists = self._keys.lists_of(queue)
         for key, kind in zip(lists, self._run([("TYPE", key) for key in lists]), strict=True):
             if _text(kind) not in {"list", "none"}:
                 raise StoreRejected(
-                    f"queue={queue[:80]!r}: the key {key[-80:]!r} on the Redis server holds something else ({_text(kind)}); "
-                    "another program uses it, or global_keyprefix must differ"
+                    f"queue={queue[:80]!r}: the key {key[-80:]!r} on the Redis server is not a list ({_text(kind)}); "
+                    "another program may be using it; use a different queue name or global_keyprefix"
                 )
 
-    # ---------------------------------------------------------------- doing
+    # ---------------------------------------------------------------- changes
 
     def purge(self, queue: str) -> int:
-        """Delete what is ready or delayed; how many."""
+        """Delete the ready and delayed messages of a queue and return their number."""
         keys = self._keys
-        return int(self._line.eval(script("purge"), [keys.due(queue), *keys.lists_of(queue)], []))
+        return int(self._shared.eval(script("purge"), [keys.due(queue), *keys.lists_of(queue)], []))
 
     def revive(self, ids: Sequence[str] = (), *, parked_tasks: Sequence[str] = ()) -> int:
-        """Put dead letters back with crashes and failure forgotten; how many."""
+        """Requeue dead letters, clearing their crash counts and failure records. Return their number."""
         return self._letters.revive(ids, parked_tasks)
 
     def drop(self, ids: Sequence[str]) -> int:
-        """Delete dead letters for good; how many."""
+        """Delete dead letters permanently and return their number."""
         return self._letters.drop(ids)
 
     def pause(self, queue: str, paused: bool) -> None:
-        """Stop or resume deliveries from a queue, known or not."""
+        """Pause or resume deliveries from a queue, which need not exist yet."""
         keys = self._keys
         self._run([("SADD" if paused else "SREM", keys.paused, queue), ("SADD", keys.queues, queue)])
 
     def cancel(self, ids: Sequence[str], keep_s: float = 86400.0) -> None:
-        """Mark tasks as cancelled; their parked letters go back on their queues."""
+        """Mark tasks as cancelled and requeue their parked letters."""
         for first in range(0, len(ids), _IDS_MAX):
             some = ids[first : first + _IDS_MAX]
-            self._line.eval(script("cancel"), [self._keys.cancelled], [keep_s, *some])
+            self._shared.eval(script("cancel"), [self._keys.cancelled], [keep_s, *some])
             self._letters.end_cancelled(some)
 
-    # ---------------------------------------------------------------- inside
+    # ---------------------------------------------------------------- internals
 
     def _run(self, commands: Sequence[Sequence[bytes | str | int | float]]) -> list[Any]:
-        """All commands at once. Raises the fault of the first that failed."""
-        replies = self._line.run(commands)
+        """Run commands in one round trip and raise the first error."""
+        replies = self._shared.run(commands)
         for reply in replies:
             if type(reply) is ServerError:
-                raise fault(reply)
+                raise translate_error(reply)
         return replies
 
     def _now(self) -> float:
-        """The server's time."""
-        seconds, micros = self._line.call("TIME")
+        """Return the server's time in seconds."""
+        seconds, micros = self._shared.call("TIME")
         return int(seconds) + int(micros) / 1e6
 
     def _own_queues(self) -> list[str]:
-        return sorted(_text(name) for name in self._line.call("SMEMBERS", self._keys.queues))
+        return sorted(_text(name) for name in self._shared.call("SMEMBERS", self._keys.queues))
 
     def _known_queues(self) -> list[str]:
-        """Queues that any of us has used, and those that Celery's programs have bound, as far as a bounded search
-        finds them: bindings lie among all other keys."""
+        """Return the queues that Celeriac has used, plus those bound by Celery that a time-limited SCAN finds."""
         known = set(self._own_queues())
         begin = self._keys.binding("")
         cursor, until = b"0", time.monotonic() + _SCAN_FOR_S
         while True:
-            cursor, names = self._line.call(
+            cursor, names = self._shared.call(
                 "SCAN", cursor, "MATCH", f"{_literal(begin)}*", "COUNT", _SCAN_COUNT, "TYPE", "set"
             )
             wanted = [name for name in names if not _text(name).endswith(_NOT_OF_TASKS)]
@@ -173,27 +176,27 @@ class Admin:
             if int(cursor) == 0 or time.monotonic() > until:
                 return sorted(known)
 
-    def _late(self, queue: str, lengths: Sequence[int]) -> int:
-        """How many messages stand on the lists of a queue before their time."""
+    def _count_not_due(self, queue: str, lengths: Sequence[int]) -> int:
+        """Count the messages in a queue's lists that are not due yet."""
         pieces = [
             _call("late_on", [key], [first, last, 0])
             for key, length in zip(self._keys.lists_of(queue), lengths, strict=True)
-            for first, last in _pieces(length, LOOKED_AT_MAX)
+            for first, last in _pieces(length, SCANNED_MAX)
         ]
-        return sum(told[0] for told in self._each(pieces))
+        return sum(response[0] for response in self._each(pieces))
 
     def _each(self, calls: Sequence[tuple[bytes | str | int | float, ...]]) -> Iterable[Any]:
-        """The replies, asked for one by one: each is work for the server."""
+        """Run expensive calls one at a time, so that the server can serve other clients in between."""
         for call in calls:
             yield self._run([call])[0]
 
     def _claims(self, kinds: Sequence[bytes] = (), limit: int = 0) -> _Claims:
-        """Claims of all workers by kind, and the values of the first ones of some kinds."""
+        """Count the claims of all workers by kind, and fetch up to `limit` values of the given kinds."""
         names = [self._keys.unacked, self._keys.unacked_index]
         found = _Claims({}, [])
         for first in count(0, _CLAIMS_PIECE):
             last = first + _CLAIMS_PIECE - 1
-            seen, number, *rest = self._line.eval(
+            seen, number, *rest = self._shared.eval(
                 script("claims"), names, [first, last, limit - len(found.values), *kinds]
             )
             for kind, claims in zip(rest[: 2 * number : 2], rest[1 : 2 * number : 2], strict=True):
@@ -204,8 +207,8 @@ class Admin:
         return found
 
     def _queues_of(self, kinds: Iterable[bytes]) -> dict[bytes, list[str]]:
-        """Which queue a kind of claim belongs to; all that may be meant where a routing key leads to several."""
-        bindings = Bindings(self._line, self._keys)
+        """Map each kind of claim to its queue, or to all candidates if its routing key matches several."""
+        bindings = RedisBindings(self._shared, self._keys)
         found: dict[bytes, list[str]] = {}
         for kind in kinds:
             exchange, over, key = _text(kind).rpartition("\0")
@@ -213,16 +216,16 @@ class Admin:
         return found
 
     def _ready(self, queue: str, limit: int) -> list[Waiting]:
-        """The next `limit` that a worker would get, by step: what is due goes to the front of its list."""
+        """Return the next `limit` ready messages. Within a priority step, delayed messages that are due come first."""
         keys, now = self._keys, self._now()
-        due = list(self._set_aside(queue, 0, min(limit, self._due_by(queue, now))))
+        due = list(self._read_due_set(queue, 0, min(limit, self._due_by(queue, now))))
         views: list[Waiting] = []
         for step in keys.steps:
             views += [_view(raw, queue, "ready") for at_step, raw, _ in due if at_step == step]
             last = -1
             while len(views) < limit:
                 piece = min(max(limit - len(views), _PEEK_PIECE), _PEEK_PIECE_MAX)
-                raws = self._line.call("LRANGE", keys.list_of(queue, step), last - piece + 1, last)
+                raws = self._shared.call("LRANGE", keys.list_of(queue, step), last - piece + 1, last)
                 for raw in reversed(raws):
                     view = _view(raw, queue, "ready")
                     if view.message.eta_at is None or view.message.eta_at <= now:
@@ -233,32 +236,33 @@ class Admin:
         return views[:limit]
 
     def _due_by(self, queue: str, now: float) -> int:
-        """How many of those that are set aside are due."""
-        return int(self._line.call("ZCOUNT", self._keys.due(queue), "-inf", f"{now:.6f}"))
+        """Count the messages in the queue's due set that are due by `now`."""
+        return int(self._shared.call("ZCOUNT", self._keys.due(queue), "-inf", f"{now:.6f}"))
 
-    def _set_aside(self, queue: str, first: int, limit: int) -> Iterable[tuple[int, bytes, float]]:
-        """Step, envelope and due time of those that are set aside, by due time, from one place on."""
+    def _read_due_set(self, queue: str, first: int, limit: int) -> Iterable[tuple[int, bytes, float]]:
+        """Yield priority step, envelope and due time from the due set, in due order, starting at index `first`."""
         key = self._keys.due(queue)
-        for place in range(first, first + limit, _PEEK_PIECE_MAX):
-            last = min(place + _PEEK_PIECE_MAX, first + limit) - 1
-            told = self._line.call("ZRANGE", key, place, last, "WITHSCORES")
-            for member, at in zip(told[::2], told[1::2], strict=True):
+        for offset in range(first, first + limit, _PEEK_PIECE_MAX):
+            last = min(offset + _PEEK_PIECE_MAX, first + limit) - 1
+            response = self._shared.call("ZRANGE", key, offset, last, "WITHSCORES")
+            for member, at in zip(response[::2], response[1::2], strict=True):
                 _, step, raw = member.split(b" ", 2)
                 yield int(step), raw, float(at)
-            if not told:
+            if not response:
                 return
 
     def _delayed(self, queue: str, limit: int) -> list[Waiting]:
-        """The first `limit` of those that wait for their time, set aside or on the lists."""
+        """Return the first `limit` delayed messages, from both the due set and the lists."""
         keys, now = self._keys, self._now()
         views = [
-            _view(raw, queue, "delayed", at) for _, raw, at in self._set_aside(queue, self._due_by(queue, now), limit)
+            _view(raw, queue, "delayed", at)
+            for _, raw, at in self._read_due_set(queue, self._due_by(queue, now), limit)
         ]
         lists = keys.lists_of(queue)
         lengths = self._run([("LLEN", key) for key in lists])
         for key, length in zip(lists, lengths, strict=True):
-            for first, last in _pieces(length, max(LOOKED_AT_MAX, limit)):
-                _, *raws = self._line.eval(script("late_on"), [key], [first, last, limit])
+            for first, last in _pieces(length, max(SCANNED_MAX, limit)):
+                _, *raws = self._shared.eval(script("late_on"), [key], [first, last, limit])
                 views += [_view(raw, queue, "delayed") for raw in raws]
         views.sort(key=lambda view: view.due_at or 0.0)
         return views[:limit]
@@ -269,7 +273,7 @@ def _call(name: str, keys: Sequence[str], args: Sequence[str | int]) -> tuple[by
 
 
 def _pieces(length: int, most: int) -> Iterable[tuple[int, int]]:
-    """Places on a list, counted from the end where workers take; `most` of them."""
+    """Yield index ranges that cover up to `most` messages at the consuming end of a list."""
     for first in range(max(-length, -most), 0, _PIECE):
         yield first, min(first + _PIECE - 1, -1)
 
@@ -282,7 +286,7 @@ def _view(raw: bytes, queue: str, state: WaitingState, due_at: float | None = No
 
 
 def _claimed(queue: str, value: bytes) -> Waiting:
-    """A claim as it stands in Celery's registry: a list of the envelope and where it came from."""
+    """Decode a claim from Celery's registry, which is a JSON list of envelope, exchange and routing key."""
     try:
         raw = bytes(_decode_claim(value)[0])
     except (msgspec.MsgspecError, UnicodeDecodeError):
@@ -296,5 +300,5 @@ def _text(data: bytes) -> str:
 
 
 def _literal(text: str) -> str:
-    """As a pattern that matches nothing but this."""
+    """Escape `text` for use in a Redis glob pattern."""
     return "".join(f"\\{char}" if char in "*?[]^\\-" else char for char in text)

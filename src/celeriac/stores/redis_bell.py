@@ -1,6 +1,6 @@
-"""A bell for lists that are too many to wait for: senders of ours name on a channel the list that was empty till then.
+"""Pub/sub wakeups for lists beyond the limit on blocking connections.
 
-Celery's senders ring no bell, so these lists are also looked at now and then.
+Celeriac producers publish a list's name when they push to it. Celery producers do not, so these lists are also polled.
 """
 
 from __future__ import annotations
@@ -9,43 +9,45 @@ import time
 from collections.abc import Collection
 
 from celeriac.stores.redis_errors import ServerError
-from celeriac.stores.redis_keys import Keys
-from celeriac.stores.redis_line import Line
-from celeriac.stores.redis_link import NOTHING, Link
+from celeriac.stores.redis_keys import RedisKeys
+from celeriac.stores.redis_line import SharedRedisConnection
+from celeriac.stores.redis_link import NOTHING, RedisConnection
 
 _LISTED_S = 30
-"""So long senders ring for a list after nobody has asked for it any more."""
+"""Seconds for which producers keep sending wakeups after the last registration."""
 _LIST_EACH_S = 10.0
 
 
-class Bell:
-    """Rings when something came into one of these lists. One thread at a time."""
+class RedisWakeupSubscriber:
+    """A subscription to the wakeups for a set of lists. Not thread-safe."""
 
-    def __init__(self, line: Line, keys: Keys, lists: Collection[str]) -> None:
-        self._line = line
+    def __init__(self, shared: SharedRedisConnection, keys: RedisKeys, lists: Collection[str]) -> None:
+        self._shared = shared
         self._keys = keys
         self._lists = frozenset(each.encode() for each in lists)
         self._listed_at = 0.0
-        self.link = Link(line.address, "celeriac-bell")
+        self.conn = RedisConnection(shared.address, "celeriac-bell")
 
-    def hang(self) -> bool:
-        """Have senders ring; True if a connection was made for it. Raises StoreFault."""
+    def subscribe(self) -> bool:
+        """Register the lists for wakeups and subscribe. Return True if a new connection was opened. Raises
+        `StoreFault`.
+        """
         now = time.monotonic()
         if not self._listed_at or now - self._listed_at > _LIST_EACH_S:
             listed = self._keys.listed
-            for reply in self._line.run((("SADD", listed, *self._lists), ("EXPIRE", listed, _LISTED_S))):
+            for reply in self._shared.run((("SADD", listed, *self._lists), ("EXPIRE", listed, _LISTED_S))):
                 if isinstance(reply, ServerError):
-                    raise self._line.link.fault(reply)
+                    raise self._shared.conn.translate_error(reply)
             self._listed_at = now
-        if self.link.is_open:
+        if self.conn.is_open:
             return False
-        self.link.connect()
-        self.link.send((("SUBSCRIBE", self._keys.bell),))
+        self.conn.connect()
+        self.conn.send((("SUBSCRIBE", self._keys.wakeup_channel),))
         return True
 
-    def heard(self) -> bool:
-        """Whether it rang for one of these lists; without waiting. Raises StoreUnavailable."""
-        rang = False
-        while (reply := self.link.receive(0.0)) is not NOTHING:
-            rang = rang or (isinstance(reply, list) and reply[0] == b"message" and reply[2] in self._lists)
-        return rang
+    def was_notified(self) -> bool:
+        """Return whether a wakeup for one of the lists has arrived, without blocking. Raises `StoreUnavailable`."""
+        notified = False
+        while (reply := self.conn.receive(0.0)) is not NOTHING:
+            notified = notified or (isinstance(reply, list) and reply[0] == b"message" and reply[2] in self._lists)
+        return notified

@@ -1,8 +1,7 @@
-"""A book that a Redis server keeps of what happens to some tasks: it tells every command that it carries out, in order
-and with the moment, to who asks for it (MONITOR), those of scripts, too.
+"""An audit log of selected tasks for chaos tests, built from the Redis MONITOR stream.
 
-Nobody else can see what two transactions did to one result. It costs the server about as much as the work itself, so
-it is for proofs.
+MONITOR reports every command in order and with a timestamp, including those that scripts run. It is the only way to see
+what two transactions did to the same result. It roughly doubles the server's load, so it is for tests only.
 """
 
 from __future__ import annotations
@@ -14,11 +13,11 @@ from typing import Any
 
 from celeriac.stores.book import ClaimEntry, RecordEntry
 from celeriac.stores.faults import StoreMisconfigured, StoreUnavailable
-from celeriac.stores.redis_address import Address
+from celeriac.stores.redis_address import RedisAddress
 from celeriac.stores.redis_errors import ServerError
-from celeriac.stores.redis_keys import Keys
-from celeriac.stores.redis_line import Line
-from celeriac.stores.redis_link import NOTHING, Link
+from celeriac.stores.redis_keys import RedisKeys
+from celeriac.stores.redis_line import SharedRedisConnection
+from celeriac.stores.redis_link import NOTHING, RedisConnection
 from celeriac.stores.redis_results import RecordLayout
 
 _MARK = re.compile(r"[a-z0-9-]{4,64}")
@@ -32,12 +31,13 @@ _TAG = re.compile(rb"\"celeriac:([0-9a-f]+):(\d+):\d+:[^\"]*\"")
 _STATE = re.compile(rb"\\\"status\\\": ?\\\"([A-Z]+)\\\"")
 
 
-class RedisBook:
-    """The book of one database of a server.
+class RedisAuditLog:
+    """The audit log of one Redis database.
 
-    :param url: the address of the broker; results lie in the same database
-    :param mark: how the ids of the tasks begin: 4 to 64 of ``a-z 0-9 -``
-    :param id_length: how long these ids are, all of them
+    Args:
+        url: The broker URL. Results must be in the same database.
+        mark: The prefix of the audited task ids: 4 to 64 characters from ``a-z 0-9 -``.
+        id_length: The length that all these ids have.
     """
 
     reply_to: str = ""
@@ -45,53 +45,53 @@ class RedisBook:
     def __init__(self, url: str, mark: str, id_length: int, options: Mapping[str, Any] | None = None) -> None:
         if not _MARK.fullmatch(mark):
             raise ValueError(f"mark={mark!r} must be 4 to 64 of a-z, 0-9 and -")
-        self._address = Address.parse(url, dict(options or {}))
-        self._keys = Keys(self._address.prefix)
-        self._line = Line(self._address, "celeriac-book")
+        self._address = RedisAddress.parse(url, dict(options or {}))
+        self._keys = RedisKeys(self._address.prefix)
+        self._shared = SharedRedisConnection(self._address, "celeriac-book")
         self._result_key = str(RecordLayout.of(url, dict(options or {})).key(""), "utf-8")
         self._registry = self._keys.unacked.encode()
         self._mark = mark
         self._id = re.compile(rf"{re.escape(mark)}[a-z0-9-]{{{id_length - len(mark)}}}".encode())
-        self._link: Link | None = None
+        self._conn: RedisConnection | None = None
         self._thread: threading.Thread | None = None
         self._stopping = threading.Event()
         self._held: dict[tuple[bytes, bytes], str] = {}
-        """By holder and key of a claim the task."""
+        """Task ids by the owner and key of their claim."""
         self._claims: list[ClaimEntry] = []
         self._records: list[RecordEntry] = []
-        self._trouble = ""
+        self._error = ""
 
     def open(self) -> None:
-        """From now on the book is kept. Raises StoreUnavailable; StoreMisconfigured if the server does not allow it."""
-        link = Link(self._address, "celeriac-book")
-        link.connect()
-        reply = link.run([("MONITOR",)])[0]
+        """Start recording. Raises `StoreUnavailable`, or `StoreMisconfigured` if the server refuses MONITOR."""
+        conn = RedisConnection(self._address, "celeriac-book")
+        conn.connect()
+        reply = conn.run([("MONITOR",)])[0]
         if isinstance(reply, ServerError):
-            link.close()
-            raise StoreMisconfigured(f"the server does not tell what it does: {reply}; the proof needs MONITOR")
-        self._link = link
-        self._thread = threading.Thread(target=self._read, args=(link,), name="book", daemon=True)
+            conn.close()
+            raise StoreMisconfigured(f"the Redis server refused MONITOR, which the chaos test needs: {reply}")
+        self._conn = conn
+        self._thread = threading.Thread(target=self._read, args=(conn,), name="book", daemon=True)
         self._thread.start()
 
-    def _read(self, link: Link) -> None:
+    def _read(self, conn: RedisConnection) -> None:
         while not self._stopping.is_set():
             try:
-                told = link.receive(_RECEIVE_S)
+                response = conn.receive(_RECEIVE_S)
             except StoreUnavailable as exc:
                 if not self._stopping.is_set():
-                    self._trouble = f"what was done cannot be read any more: {exc}"
+                    self._error = f"the MONITOR connection was lost: {exc}"
                 return
-            if told is not NOTHING:
-                self._note(told if isinstance(told, bytes) else str(told).encode())
+            if response is not NOTHING:
+                self._note(response if isinstance(response, bytes) else str(response).encode())
 
-    def _note(self, told: bytes) -> None:
-        entry = _ENTRY.match(told)
+    def _note(self, response: bytes) -> None:
+        entry = _ENTRY.match(response)
         if entry is None:
             return
         moment, command, key, rest = entry.groups()
         at = float(moment)
         if command == b"SET":
-            # The first try of each record; what replaces another one is tried a second time, without the NX.
+            # Count only a record's first attempt. A record that replaces another is written again without NX.
             if rest.endswith(b'"NX"') and self._id.search(key) and key.startswith(self._result_key.encode()):
                 state = _STATE.search(rest)
                 self._records.append(
@@ -103,26 +103,26 @@ class RedisBook:
             if command == b"HSET":
                 self._claimed(rest, at)
             else:
-                self._let_go(rest, at)
+                self._released(rest, at)
 
     def _claimed(self, rest: bytes, at: float) -> None:
-        for holder, key, value in _CLAIM.findall(rest):
+        for owner, key, value in _CLAIM.findall(rest):
             found = self._id.search(value)
             if found is not None:
                 task_id = found.group().decode()
-                self._held[holder, key] = task_id
-                self._claims.append(ClaimEntry(task_id, int(holder, 16), at))
+                self._held[owner, key] = task_id
+                self._claims.append(ClaimEntry(task_id, int(owner, 16), at))
 
-    def _let_go(self, rest: bytes, at: float) -> None:
+    def _released(self, rest: bytes, at: float) -> None:
         for tag in _TAG.findall(rest):
             task_id = self._held.pop(tag, None)
             if task_id is not None:
                 self._claims.append(ClaimEntry(task_id, None, at))
 
     def erase(self, queue: str) -> None:
-        """Remove the tasks of this book, whatever has become of them, their results and their queue."""
+        """Delete the audited tasks in any state, their results and their queue."""
         keys = self._keys
-        self._line.run(
+        self._shared.run(
             [
                 ("DEL", *keys.lists_of(queue), keys.due(queue)),
                 ("SREM", keys.queues, queue),
@@ -132,49 +132,51 @@ class RedisBook:
         )
         cursor: Any = b"0"
         while True:
-            cursor, found = self._line.call("SCAN", cursor, "MATCH", f"{self._result_key}{self._mark}*", "COUNT", _SCAN)
+            cursor, found = self._shared.call(
+                "SCAN", cursor, "MATCH", f"{self._result_key}{self._mark}*", "COUNT", _SCAN
+            )
             if found:
-                self._line.call("DEL", *found)
+                self._shared.call("DEL", *found)
             if cursor == b"0":
                 return
 
     def close(self) -> None:
-        """Keep it no more. Idempotent."""
+        """Stop recording. Idempotent."""
         self._stopping.set()
         if self._thread is not None:
             self._thread.join(_JOIN_S)
             self._thread = None
-        if self._link is not None:
-            self._link.close()
-            self._link = None
-        self._line.close()
+        if self._conn is not None:
+            self._conn.close()
+            self._conn = None
+        self._shared.close()
 
     def completed(self) -> int:
-        """How many records there are."""
+        """Return the number of result records written."""
         return len(self._records)
 
     def waiting(self) -> int:
-        """How many claims and messages of the queues of this proof are still there, dead letters apart."""
+        """Return the number of messages and claims left in the audited queues, excluding dead letters."""
         keys = self._keys
-        names = [name.decode() for name in self._line.call("SMEMBERS", keys.queues)]
+        names = [name.decode() for name in self._shared.call("SMEMBERS", keys.queues)]
         mine = [name for name in names if name.startswith(self._mark.rstrip("-"))]
         commands: list[tuple[str, ...]] = [("LLEN", each) for name in mine for each in keys.lists_of(name)]
         commands += [("ZCARD", keys.due(name)) for name in mine]
-        counts = sum(int(count) for count in self._line.run(commands)) if commands else 0
-        tags = self._line.call("ZRANGE", keys.unacked_index, 0, -1)
+        counts = sum(int(count) for count in self._shared.run(commands)) if commands else 0
+        tags = self._shared.call("ZRANGE", keys.unacked_index, 0, -1)
         return counts + sum(tag.decode().split(":", 4)[-1] in mine for tag in tags if tag.startswith(b"celeriac:"))
 
     def claims(self) -> list[ClaimEntry]:
-        """All entries of claims, in the order of their commits."""
+        """Return all claim entries in commit order."""
         return list(self._claims)
 
     def records(self) -> list[RecordEntry]:
-        """All records, in the order of their commits."""
+        """Return all record entries in commit order."""
         return list(self._records)
 
     def damage(self) -> str:
-        """What is wrong with the registry of claims, or with this book; empty if both are whole."""
-        if self._trouble:
-            return self._trouble
-        values, scores = self._line.run([("HLEN", self._keys.unacked), ("ZCARD", self._keys.unacked_index)])
-        return "" if values == scores else f"{values} claims stand in the registry, and {scores} in its index"
+        """Describe any inconsistency in the claim registry or failure of this log. Return "" if there is none."""
+        if self._error:
+            return self._error
+        values, scores = self._shared.run([("HLEN", self._keys.unacked), ("ZCARD", self._keys.unacked_index)])
+        return "" if values == scores else f"{values} claims are in the registry, but {scores} are in its index"

@@ -1,4 +1,4 @@
-"""Queues on a Redis server: what the broker is made of, put together."""
+"""The Redis broker implementation, which ties together publishing, claims, leases, listening and maintenance."""
 
 from __future__ import annotations
 
@@ -14,93 +14,98 @@ from msgspec.structs import replace
 from celeriac.model.entities import Entities
 from celeriac.model.errors import BrokerUnavailable
 from celeriac.model.message import Claim, Delivery, Message, Receipt, Settled, Settlement
-from celeriac.stores.faults import StoreFault, StoreRejected
-from celeriac.stores.redis_address import Address, options_of
-from celeriac.stores.redis_admin import Admin
+from celeriac.stores.faults import STORE_ERRORS, StoreRejected
+from celeriac.stores.redis_address import RedisAddress, merge_url_options
+from celeriac.stores.redis_admin import RedisAdmin
 from celeriac.stores.redis_bus import RedisBus
-from celeriac.stores.redis_claims import STEP_S, Claims
+from celeriac.stores.redis_claims import STEP_S, RedisClaims
 from celeriac.stores.redis_dead import FailureKeys
-from celeriac.stores.redis_exchanges import Exchanges
-from celeriac.stores.redis_janitor import Janitor
-from celeriac.stores.redis_leases import Leases
-from celeriac.stores.redis_line import Line
-from celeriac.stores.redis_listen import Listener
-from celeriac.stores.redis_options import keys_of, layout_of, replicas_of, visibility_of
-from celeriac.stores.redis_publish import Publisher
-from celeriac.stores.redis_server import notices_of
-from celeriac.stores.redis_step import NO_WISH, Scripts, Wish
+from celeriac.stores.redis_exchanges import RedisExchanges
+from celeriac.stores.redis_janitor import RedisJanitor
+from celeriac.stores.redis_leases import RedisLeases
+from celeriac.stores.redis_line import SharedRedisConnection
+from celeriac.stores.redis_listen import RedisQueueListener
+from celeriac.stores.redis_options import (
+    build_keys,
+    colocated_result_layout,
+    parse_publish_replicas,
+    parse_visibility_timeout,
+)
+from celeriac.stores.redis_publish import RedisPublisher
+from celeriac.stores.redis_server import fetch_notices
+from celeriac.stores.redis_step import NO_DEMAND, ClaimDemand, LeaseScripts
 
 DEFAULT_LEASE_S = 6.0
 _DAY_S = 86400.0
 _SWEEP_S = 0.5
-"""How often a taker that waits looks after the others, in programs without a node."""
-_LOOK_S = 1.0
-_WISH_FIRST = 16
-"""How many a wait may bring while nobody has said how many are wanted."""
+"""Interval between sweeps while `take` blocks, for programs that run no node."""
+_POLL_S = 1.0
+_INITIAL_DEMAND = 16
+"""The maximum number of messages that a wait claims before any caller has given a limit."""
 _SPARE_MAX = 4
-"""So many sets of connections are kept for the next takes that wait."""
+"""The maximum number of idle listeners kept for later blocking calls of `take`."""
 
 
 class RedisQueues:
-    """One opened broker: lines, holder, publisher, and what waits."""
+    """One Redis broker with its connections, lease owner, publisher and listeners."""
 
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
-        options = options_of(url, options)
-        self.address = address = Address.parse(url, options)
-        self.keys = keys = keys_of(address, options)
-        layout = layout_of(url, address, options)
+        options = merge_url_options(url, options)
+        self.address = address = RedisAddress.parse(url, options)
+        self.keys = keys = build_keys(address, options)
+        layout = colocated_result_layout(url, address, options)
         self.keeps_results = layout is not None or options.get("result_backend", 0) is None
         self.store_id = address.store_id if layout is None else layout.store_id
         self._lease_s = float(options.get("lease_s", DEFAULT_LEASE_S))
-        self._line = line = Line(address, f"celeriac-{secrets.token_hex(6)}")
-        # Who renews a lease sweeps, too: no answer is waited for so long that the lease ends.
-        patient = replace(address, timeout_s=min(STEP_S, address.timeout_s))
-        self._beat = beat = Line(patient, "celeriac-beat")
-        self._replicas = replicas_of(options)
-        # Never in the way of a step: what nobody waits for goes over the other connection.
-        self._bus = RedisBus(address, beat, keys, options)
+        self._shared = shared = SharedRedisConnection(address, f"celeriac-{secrets.token_hex(6)}")
+        # The thread that renews the lease also sweeps, so no reply may be awaited long enough for the lease to expire.
+        bounded = replace(address, timeout_s=min(STEP_S, address.timeout_s))
+        self._maintenance = maintenance = SharedRedisConnection(bounded, "celeriac-beat")
+        self._replicas = parse_publish_replicas(options)
+        # Background traffic uses the maintenance connection, so that it never delays a step.
+        self._bus = RedisBus(address, maintenance, keys, options)
         unnamed = Entities()
-        self.exchanges = Exchanges(beat, keys, self._bus, options.get("entities") or (lambda: unnamed))
-        self._publisher = Publisher(line, keys, self.exchanges, self._replicas)
-        scripts = Scripts(keys, address.db, address.db if layout is None else layout.db)
-        self._claims = claims = Claims(line, keys, scripts, self._publisher, layout)
-        self._leases = Leases(claims, beat, keys)
-        self._admin = Admin(line, keys, None if layout is None else FailureKeys(layout.task_prefix, layout.db))
-        self._janitor = Janitor(
-            beat,
+        self.exchanges = RedisExchanges(maintenance, keys, self._bus, options.get("entities") or (lambda: unnamed))
+        self._publisher = RedisPublisher(shared, keys, self.exchanges, self._replicas)
+        scripts = LeaseScripts(keys, address.db, address.db if layout is None else layout.db)
+        self._claims = claims = RedisClaims(shared, keys, scripts, self._publisher, layout)
+        self._leases = RedisLeases(claims, maintenance, keys)
+        self._admin = RedisAdmin(shared, keys, None if layout is None else FailureKeys(layout.task_prefix, layout.db))
+        self._janitor = RedisJanitor(
+            maintenance,
             keys,
-            claims.watcher,
+            claims.janitor_id,
             lease_s=self._lease_s,
             dead_expires_s=float(options.get("dead_expires_s") or 30 * _DAY_S),
-            visibility_s=visibility_of(options),
+            visibility_s=parse_visibility_timeout(options),
         )
         self._lock = threading.Lock()
-        self._listener: Listener | None = None
-        self._spare: dict[tuple[str, ...], list[Listener]] = {}
-        self._waiting: set[Listener] = set()
-        self._kept: list[Delivery] = []
-        self._wish = _WISH_FIRST
-        self._looked_at = 0.0
+        self._listener: RedisQueueListener | None = None
+        self._spare: dict[tuple[str, ...], list[RedisQueueListener]] = {}
+        self._waiting: set[RedisQueueListener] = set()
+        self._buffered: list[Delivery] = []
+        self._demand = _INITIAL_DEMAND
+        self._polled_at = 0.0
         self._is_open = False
 
-    # ---------------------------------------------------------------- life
+    # ---------------------------------------------------------------- lifecycle
 
     def open(self) -> None:
-        """Connect. Raises StoreUnavailable, StoreMisconfigured. Idempotent."""
+        """Connect. Idempotent. Raises `StoreUnavailable` or `StoreMisconfigured`."""
         if self._is_open:
             return
-        self._line.open()
+        self._shared.open()
         self._claims.begin(self._lease_s)
         self._is_open = True
 
     def close(self) -> None:
-        """Give back what nobody has looked at, and close everything. Idempotent."""
+        """Return buffered messages to their queues and close all connections. Idempotent."""
         if not self._is_open:
             return
         self._is_open = False
-        self.call_waiters()
-        # A server that is away takes back by itself what is left there.
-        with suppress(*StoreFault):
+        self.wake_waiters()
+        # If the server is unavailable, the remaining claims are returned when the lease expires.
+        with suppress(*STORE_ERRORS):
             self._stop_listening()
         with self._lock:
             spare = [one for found in self._spare.values() for one in found]
@@ -108,27 +113,27 @@ class RedisQueues:
         for listener in (*spare, *([self._listener] if self._listener is not None else [])):
             listener.close()
         self._listener = None
-        with suppress(*StoreFault):
+        with suppress(*STORE_ERRORS):
             self._claims.leave()
-        with suppress(*StoreFault):
+        with suppress(*STORE_ERRORS):
             self._janitor.leave()
         self._bus.close()
-        self._line.close()
-        self._beat.close()
+        self._shared.close()
+        self._maintenance.close()
 
     def _check_open(self) -> None:
         if not self._is_open:
             raise BrokerUnavailable("the Redis broker is closed; call open() first")
 
     @property
-    def admin(self) -> Admin:
-        """What tools do to queues. Raises BrokerUnavailable if this is closed."""
+    def admin(self) -> RedisAdmin:
+        """The queue administration operations. Raises `BrokerUnavailable` if the broker is closed."""
         self._check_open()
         return self._admin
 
     @property
     def bus(self) -> RedisBus:
-        """Broadcasts. Raises BrokerUnavailable if this is closed."""
+        """The broadcast bus. Raises `BrokerUnavailable` if the broker is closed."""
         self._check_open()
         return self._bus
 
@@ -141,18 +146,18 @@ class RedisQueues:
         self._publisher.publish(messages)
 
     def take(self, queues: Sequence[str], limit: int, wait_s: float) -> Sequence[Delivery]:
-        """Claim up to `limit`; return as soon as there is one, or empty after about `wait_s`."""
+        """Claim up to `limit` messages. Return as soon as there is one, or an empty sequence after about `wait_s`."""
         if not self._is_open:
             self._check_open()
         listener = self._listener
         listens = listener is not None and listener.is_on
-        if listens and not self._kept:
+        if listens and not self._buffered:
             self._fetch()
-        got: Sequence[Delivery] = self._take_kept(queues, limit)
+        got: Sequence[Delivery] = self._take_buffered(queues, limit)
         if not got:
             got = self._step((), queues, limit).deliveries
-        if not got and self._claims.holder.held:
-            # Whose lease is over gets nothing before what it had is taken back.
+        if not got and self._claims.owner.held:
+            # An owner with an expired lease gets nothing until a sweep has reclaimed its messages.
             self._janitor.sweep_sometimes()
         if not got and wait_s > 0 and not listens:
             return self._take_waiting(tuple(queues), limit, wait_s)
@@ -160,29 +165,30 @@ class RedisQueues:
         return got
 
     def settle(self, settlements: Sequence[Settlement], then_take: Claim | None) -> Settled:
-        """Verdicts, records, follow-ups and the next claim as one step."""
+        """Commit verdicts, result records and follow-ups, and claim the next messages, in one atomic step."""
         if not self._is_open:
             self._check_open()
         if not self.keeps_results and any(settlement.follow_ups for settlement in settlements):
-            raise StoreRejected("results are kept on another server: what follows is published on its own")
+            raise StoreRejected("results are stored on another server; publish follow-up messages separately")
         if then_take is None:
-            return self._claims.step(settlements, NO_WISH) if settlements else Settled()
-        kept = self._take_kept(then_take.queues, then_take.limit)
+            return self._claims.step(settlements, NO_DEMAND) if settlements else Settled()
+        buffered = self._take_buffered(then_take.queues, then_take.limit)
         try:
-            settled = self._step(settlements, then_take.queues, then_take.limit - len(kept))
+            settled = self._step(settlements, then_take.queues, then_take.limit - len(buffered))
         except BaseException:
             with self._lock:
-                self._kept = [*kept, *self._kept]
+                self._buffered = [*buffered, *self._buffered]
             raise
-        if kept:
-            # The step may have found out that others have taken back what came before it; it may have brought the same again.
-            held = self._claims.holder.held
-            kept = [one for one in kept if one.receipt.key in held]
-        self._rearm(then_take.limit - len(kept) - len(settled.deliveries))
-        return Settled(settled.stale, (*kept, *settled.deliveries)) if kept else settled
+        if buffered:
+            # The step may have found the lease lost. The buffered messages were reclaimed then, and may be in its
+            # reply.
+            held = self._claims.owner.held
+            buffered = [one for one in buffered if one.receipt.key in held]
+        self._rearm(then_take.limit - len(buffered) - len(settled.deliveries))
+        return Settled(settled.stale, (*buffered, *settled.deliveries)) if buffered else settled
 
     def extend(self, receipts: Sequence[Receipt], lease_s: float) -> Sequence[Receipt]:
-        """Renew the lease on everything held here; return what is no longer held."""
+        """Renew the lease on all claims and return the receipts that are no longer held."""
         self._check_open()
         return self._leases.extend(receipts, lease_s)
 
@@ -192,25 +198,25 @@ class RedisQueues:
         if len(queues) > 1:
             self._turn = turn = (self._turn + 1) % len(queues)
             queues = (*queues[turn:], *queues[:turn])
-        settled = claims.step(settlements, Wish(queues, limit))
+        settled = claims.step(settlements, ClaimDemand(queues, limit))
         if limit > len(settled.deliveries):
-            # All that was due is here; what is still known to become due stays known.
+            # Every message that was due has been claimed. Future due times are kept.
             self._publisher.forget_due(now)
-        self._pay_debts()
+        self._flush_pending_work()
         return settled
 
-    def _pay_debts(self) -> None:
-        """Now, or with the next step: what has come is to be given in any case."""
-        if self._claims.is_in_debt:
-            with suppress(*StoreFault):
-                self._claims.step((), NO_WISH)
+    def _flush_pending_work(self) -> None:
+        """Run pending work now. On failure leave it to the next step, so that claimed messages are still delivered."""
+        if self._claims.has_pending_work:
+            with suppress(*STORE_ERRORS):
+                self._claims.step((), NO_DEMAND)
 
     _turn = 0
 
     # ---------------------------------------------------------------- waiting in take
 
     def _take_waiting(self, queues: tuple[str, ...], limit: int, wait_s: float) -> Sequence[Delivery]:
-        """Wait with connections of our own: no node listens here."""
+        """Block on dedicated connections until a message arrives. Used when no node is listening."""
         deadline = time.monotonic() + wait_s
         listener = self._spare_listener(queues)
         got: list[Delivery] = []
@@ -220,9 +226,9 @@ class RedisQueues:
                 left_s = deadline - time.monotonic()
                 if left_s <= 0:
                     break
-                listener.wait(self._patience(queues, left_s))
+                listener.wait(self._wait_timeout(queues, left_s))
                 got = listener.drain()
-                if not got and self._is_worth_a_look(listener, queues):
+                if not got and self._should_poll(listener, queues):
                     got = list(self._step((), queues, limit).deliveries)
             got += listener.stop()
         except BaseException:
@@ -232,39 +238,42 @@ class RedisQueues:
                 self._waiting.discard(listener)
             if not got:
                 raise
-            # These are ours; the next call tells what is wrong.
+            # These messages are already claimed, so deliver them. The next call reports the error.
             self._claims.hand_back(got[limit:])
             return got[:limit]
-        self._put_away(queues, listener)
-        self._pay_debts()
+        self._release_listener(queues, listener)
+        self._flush_pending_work()
         if len(got) > limit:
             self._claims.hand_back(got[limit:])
         return got[:limit]
 
-    def _patience(self, queues: Sequence[str], left_s: float) -> float:
+    def _wait_timeout(self, queues: Sequence[str], left_s: float) -> float:
         due_at = self._publisher.next_due_at(queues)
         if due_at is not None:
             left_s = min(left_s, max(0.0, due_at - time.time()))
         return min(left_s, _SWEEP_S)
 
-    def _is_worth_a_look(self, listener: Listener, queues: Sequence[str]) -> bool:
+    def _should_poll(self, listener: RedisQueueListener, queues: Sequence[str]) -> bool:
         if not self._is_open:
             return False
         self._janitor.sweep_sometimes()
-        called, listener.was_called = listener.was_called, False
+        called, listener.poll_requested = listener.poll_requested, False
         due_at = self._publisher.next_due_at(queues)
         return (
-            called or listener.must_look() or self._claims.is_in_debt or (due_at is not None and due_at <= time.time())
+            called
+            or listener.needs_poll()
+            or self._claims.has_pending_work
+            or (due_at is not None and due_at <= time.time())
         )
 
-    def _spare_listener(self, queues: tuple[str, ...]) -> Listener:
+    def _spare_listener(self, queues: tuple[str, ...]) -> RedisQueueListener:
         with self._lock:
             spare = self._spare.get(queues)
-            listener = spare.pop() if spare else Listener(self._claims, self._line, self.keys, queues)
+            listener = spare.pop() if spare else RedisQueueListener(self._claims, self._shared, self.keys, queues)
             self._waiting.add(listener)
             return listener
 
-    def _put_away(self, queues: tuple[str, ...], listener: Listener) -> None:
+    def _release_listener(self, queues: tuple[str, ...], listener: RedisQueueListener) -> None:
         with self._lock:
             self._waiting.discard(listener)
             if self._is_open and sum(map(len, self._spare.values())) < _SPARE_MAX:
@@ -272,19 +281,19 @@ class RedisQueues:
                 return
         listener.close()
 
-    def call_waiters(self) -> None:
-        """Have everybody who waits here look."""
+    def wake_waiters(self) -> None:
+        """Wake every waiter on this broker and make it poll."""
         with self._lock:
             waiting = list(self._waiting)
         for listener in waiting:
-            listener.call()
+            listener.request_poll()
         if self._listener is not None:
-            self._listener.call()
+            self._listener.request_poll()
 
     # ---------------------------------------------------------------- Pollable
 
     def listen(self, queues: Sequence[str]) -> int | None:
-        """Begin to wait for these queues; a descriptor. No queues: stop, and give back what nobody took."""
+        """Start listening on `queues` and return a descriptor. With no queues, stop and return buffered messages."""
         if not queues:
             self._stop_listening()
             return None
@@ -293,105 +302,105 @@ class RedisQueues:
             if listener is not None:
                 self._stop_listening()
                 listener.close()
-            listener = self._listener = Listener(self._claims, self._line, self.keys, queues)
-        # Who cannot wait now looks, and is told then what is wrong.
-        with suppress(*StoreFault):
-            listener.arm(self._wish)
+            listener = self._listener = RedisQueueListener(self._claims, self._shared, self.keys, queues)
+        # If blocking fails now, the caller polls instead and gets the error then.
+        with suppress(*STORE_ERRORS):
+            listener.arm(self._demand)
         return listener.fileno()
 
     def heard(self) -> bool:
-        """Fetch what came."""
+        """Buffer the messages that have arrived, and return whether the caller should call `take`."""
         listener = self._listener
         if listener is None:
             return False
-        before = len(self._kept)
+        before = len(self._buffered)
         self._fetch()
-        called, listener.was_called = listener.was_called, False
-        left = self._wish - len(self._kept)
-        if len(self._kept) > before:
-            # To wait again takes a moment, and what came is to be on its way first: so at the next call.
+        called, listener.poll_requested = listener.poll_requested, False
+        left = self._demand - len(self._buffered)
+        if len(self._buffered) > before:
+            # Re-arming takes time, so defer it to the next call and let the new messages be dispatched first.
             listener.wake()
         elif listener.is_on and left > 0:
-            with suppress(*StoreFault):
+            with suppress(*STORE_ERRORS):
                 listener.arm(left)
-        return called or bool(self._kept)
+        return called or bool(self._buffered)
 
     def _fetch(self) -> None:
         listener = self._listener
         if listener is not None and (got := listener.drain()):
             with self._lock:
-                self._kept += got
+                self._buffered += got
 
     def changed(self) -> bool:
-        """Whether it is time to look."""
+        """Return whether it is time to poll."""
         if self._listener is not None and self._listener.is_on:
-            return self._listener.must_look() or self._claims.is_in_debt
+            return self._listener.needs_poll() or self._claims.has_pending_work
         now = time.monotonic()
-        if now - self._looked_at < _LOOK_S:
+        if now - self._polled_at < _POLL_S:
             return False
-        self._looked_at = now
+        self._polled_at = now
         return True
 
     def next_due_at(self, queues: Sequence[str]) -> float | None:
-        """When the next delayed message that is known here becomes due."""
+        """Return the earliest known due time of a delayed message, or None."""
         return self._publisher.next_due_at(queues)
 
     def ring(self, queue: str) -> None:
-        """Give what came of this queue to others, and wake who listens here."""
+        """Return this queue's buffered messages to the server and wake the local waiters."""
         self._check_open()
         with self._lock:
-            mine = [one for one in self._kept if one.message.queue == queue]
-            self._kept = [one for one in self._kept if one.message.queue != queue]
+            mine = [one for one in self._buffered if one.message.queue == queue]
+            self._buffered = [one for one in self._buffered if one.message.queue != queue]
         self._claims.hand_back(mine)
-        self.call_waiters()
+        self.wake_waiters()
 
     def _stop_listening(self) -> None:
         listener = self._listener
         if listener is not None and listener.is_on:
             got = listener.stop()
             with self._lock:
-                self._kept += got
+                self._buffered += got
         with self._lock:
-            mine, self._kept = self._kept, []
+            mine, self._buffered = self._buffered, []
         self._claims.hand_back(mine)
 
-    def _take_kept(self, queues: Sequence[str], limit: int) -> list[Delivery]:
-        """What came while we listened and nobody has looked at."""
-        if not self._kept:
+    def _take_buffered(self, queues: Sequence[str], limit: int) -> list[Delivery]:
+        """Remove and return up to `limit` messages of these queues that the listener has buffered."""
+        if not self._buffered:
             return []
         with self._lock:
-            fitting = [one for one in self._kept if one.message.queue in queues][:limit]
+            fitting = [one for one in self._buffered if one.message.queue in queues][:limit]
             taken = {one.receipt for one in fitting}
-            self._kept = [one for one in self._kept if one.receipt not in taken]
+            self._buffered = [one for one in self._buffered if one.receipt not in taken]
         return fitting
 
     def _rearm(self, limit: int) -> None:
-        """Whoever is still hungry goes on waiting, also at the lists that have just given something."""
+        """If demand remains, have the listener block again on the lists that have just delivered."""
         if limit > 0:
-            self._wish = limit
+            self._demand = limit
             listener = self._listener
             if listener is not None and listener.is_on and not listener.is_armed:
-                # Not here: what was just taken is to be on its way first.
+                # Deferred, so that the messages just taken are dispatched first.
                 listener.wake()
 
     # ---------------------------------------------------------------- Swept, Running, Noticed
 
     def sweep(self) -> int:
-        """Look after the store, if nobody else does."""
+        """Run maintenance unless another process is the janitor. Return the number of messages requeued."""
         self._check_open()
         self.exchanges.renew()
         return self._janitor.sweep()
 
     def may_have_parked(self) -> bool:
-        """False if nothing was parked at the last look."""
+        """Return False if the last sweep saw no parked messages."""
         return self._janitor.saw_parked
 
     def note_running(self, keys: Sequence[int]) -> None:
-        """These messages are being run."""
+        """Record on the server which claims are running."""
         self._check_open()
         self._leases.note_running(keys)
 
     def notices(self) -> Sequence[str]:
-        """What somebody who starts a worker should know of this server."""
+        """Return warnings about the server's configuration, to be logged at worker startup."""
         self._check_open()
-        return notices_of(self._beat, self._replicas)
+        return fetch_notices(self._maintenance, self._replicas)

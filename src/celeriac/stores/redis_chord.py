@@ -1,7 +1,7 @@
-"""The parts of chords, counted in Celery's keys in Redis, beside Celery's own workers.
+"""Counting of chord header results in Celery's Redis keys, so that both kinds of worker can share a chord.
 
-What the last part takes is moved to a key of ours, from which the run that took it can be repeated; for Celery the chord
-is dispatched by then, as when it has done so itself.
+The last header task moves the results to a Celeriac key, so that a repeated run of that task gets them again. For
+Celery the chord is then marked as dispatched, just as if it had done that itself.
 """
 
 from __future__ import annotations
@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from celeriac.model.joining import Header, Part, Whole
-from celeriac.stores.joining import KEPT_S
-from celeriac.stores.redis_line import Line
+from celeriac.stores.joining import COMPLETED_CHORD_TTL_S
+from celeriac.stores.redis_line import SharedRedisConnection
 from celeriac.stores.redis_link import Argument, Command
 from celeriac.stores.redis_results import RecordLayout, run_repeatable
 from celeriac.stores.redis_scripts import script
@@ -18,19 +18,20 @@ from celeriac.stores.redis_scripts import script
 _LIFE_S_MAX = 10**9
 
 
-class RedisJoins:
-    """`Joins` on one line.
+class RedisChordStore:
+    """The `Joins` operations over a shared connection.
 
-    :param ordered: where no part has ended yet: keep the order of the header (``result_chord_ordered``)
+    Args:
+        ordered: Whether a chord that has no results yet keeps its header order (``result_chord_ordered``).
     """
 
-    def __init__(self, line: Line, layout: RecordLayout, ordered: bool) -> None:
-        self._line = line
+    def __init__(self, shared: SharedRedisConnection, layout: RecordLayout, ordered: bool) -> None:
+        self._shared = shared
         self._layout = layout
         self._ordered = ordered
 
     def expect(self, headers: Sequence[Header]) -> None:
-        """Write what a client of Celery writes, so that its workers count these chords, too."""
+        """Store the group and size of each header as a Celery client does, so that Celery workers can count too."""
         commands: list[Command] = []
         for header in headers:
             base, life = self._layout.group_key(header.group_id), _life(header.expires_s)
@@ -38,30 +39,37 @@ class RedisJoins:
                 commands.append(("SET", base, header.saved, *life))
             commands.append(("SET", f"{base}.s", header.size, *life))
         if commands:
-            run_repeatable(self._line, commands)
+            run_repeatable(self._shared, commands)
 
     def enlarge(self, group_id: str, task_id: str, expires_s: float | None) -> None:
-        """One part more, once, however often it is said."""
+        """Increase a chord's size by one task. Idempotent per task."""
         base = self._layout.group_key(group_id)
         keys = [f"{base}.t", f"{base}.celeriac:1:more"]
-        self._line.eval(script("chord_more"), keys, [task_id, _seconds(expires_s), int(KEPT_S)])
+        self._shared.eval(script("chord_more"), keys, [task_id, _seconds(expires_s), int(COMPLETED_CHORD_TTL_S)])
 
     def join(self, part: Part) -> Whole | None:
-        """Count this part; all of them if it was the last."""
+        """Record one header result. Return all results if it completed the chord, otherwise None."""
         base = self._layout.group_key(part.group_id)
         score = "+inf" if part.index is None else str(part.index)
         keys = [f"{base}{end}" for end in (".j", ".t", ".s", ".d", ".c", "", f".celeriac:1:taken:{part.task_id}")]
         life_s = _seconds(part.expires_s)
-        args: list[Argument] = [f"{part.task_id}:{score}", part.entry, int(self._ordered), score, life_s, int(KEPT_S)]
-        told, *rest = self._line.eval(script("chord_part"), keys, args)
-        if told != 1:
+        args: list[Argument] = [
+            f"{part.task_id}:{score}",
+            part.entry,
+            int(self._ordered),
+            score,
+            life_s,
+            int(COMPLETED_CHORD_TTL_S),
+        ]
+        status, *rest = self._shared.eval(script("chord_part"), keys, args)
+        if status != 1:
             return None
         entries, saved = rest
         return Whole(tuple(entries), saved)
 
 
 def _seconds(expires_s: float | None) -> int:
-    """A lifetime as scripts take it; 0 stands for ever."""
+    """Convert a lifetime to whole seconds for the scripts. None (no expiry) becomes 0."""
     return 0 if expires_s is None else max(1, int(min(expires_s, _LIFE_S_MAX)))
 
 

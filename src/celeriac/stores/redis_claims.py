@@ -1,4 +1,4 @@
-"""What one opened broker has claimed on a Redis server: steps of its holder, and what becomes of a step unanswered."""
+"""The claims of one open Redis broker: settle-and-claim steps, and recovery when a step's reply is lost."""
 
 from __future__ import annotations
 
@@ -10,166 +10,190 @@ from contextlib import suppress
 from typing import Any, NamedTuple
 
 from celeriac.model.message import Ack, Bury, Delivery, Message, Receipt, Record, Release, Settled, Settlement
-from celeriac.stores.faults import StoreFault, StoreRejected, StoreUnavailable
-from celeriac.stores.redis_errors import ServerError, fault
-from celeriac.stores.redis_keys import Keys, claim_tag
-from celeriac.stores.redis_line import Line
-from celeriac.stores.redis_publish import Publisher
+from celeriac.stores.faults import STORE_ERRORS, StoreRejected, StoreUnavailable
+from celeriac.stores.redis_errors import ServerError, translate_error
+from celeriac.stores.redis_keys import RedisKeys, claim_tag
+from celeriac.stores.redis_line import SharedRedisConnection
+from celeriac.stores.redis_publish import RedisPublisher
 from celeriac.stores.redis_results import RecordLayout
-from celeriac.stores.redis_step import LOST, NO_WISH, Answer, Batch, Held, Holder, Inbox, Scripts, Wish, answer_of
+from celeriac.stores.redis_step import (
+    LOST,
+    NO_DEMAND,
+    ClaimDemand,
+    HeldClaim,
+    Inbox,
+    LeaseScripts,
+    RedisLeaseOwner,
+    StepBatch,
+    StepReply,
+    parse_step_reply,
+)
 from celeriac.wire.envelope import decode_envelope
 
 STEP_S = 2.0
-"""A step is short: a server that is silent for so long has a trouble, and the node must see it."""
-_LIVES_MAX = 4
-"""So many holders in a row that nobody knows any more mean that something else is wrong."""
+"""Timeout of one step. Steps are short, so a longer silence is a server problem that the node must notice."""
+_STEP_ATTEMPTS_MAX = 4
+"""Maximum attempts per step. Losing this many lease owners in a row indicates a different problem."""
 
 
-class _Unsure(NamedTuple):
-    """A step whose answer was lost."""
+class _UnconfirmedStep(NamedTuple):
+    """A step whose reply was lost."""
 
-    holder: Holder
+    owner: RedisLeaseOwner
     number: int
     receipts: Sequence[Receipt]
     bare: Sequence[Settlement]
-    batch: Batch
+    batch: StepBatch
 
 
-class Lost(NamedTuple):
-    """A claim of a waiting connection whose answer was lost, or may still come to be."""
+class UnconfirmedClaim(NamedTuple):
+    """A claim by a blocked connection whose reply was lost or will never be read."""
 
-    holder: Holder
+    owner: RedisLeaseOwner
     slot: int
     number: int
     inbox: Inbox
 
 
-class Claims:
-    """The claims of one opened broker. Any thread; one step at a time.
+class RedisClaims:
+    """The claims of one open broker. Thread-safe; steps run one at a time.
 
-    :param line: for steps
-    :param layout: how records are written on this server; None where they are kept elsewhere
+    Args:
+        shared: The connection that runs the steps.
+        layout: The result layout on this server, or None if results are stored elsewhere.
     """
 
     def __init__(
-        self, line: Line, keys: Keys, scripts: Scripts, publisher: Publisher, layout: RecordLayout | None
+        self,
+        shared: SharedRedisConnection,
+        keys: RedisKeys,
+        scripts: LeaseScripts,
+        publisher: RedisPublisher,
+        layout: RecordLayout | None,
     ) -> None:
-        self._line = line
+        self._shared = shared
         self._keys = keys
         self._publisher = publisher
         self._layout = layout
         self._lock = threading.RLock()
-        self._unsure: _Unsure | None = None
+        self._unconfirmed: _UnconfirmedStep | None = None
         self._done: dict[Receipt, bool] = {}
-        """Receipts of an unanswered step that was carried out, and whether they were stale: until they are asked for."""
+        """Receipts settled by a step whose reply was lost, and whether each was stale. Kept until the caller retries.
+        """
         self._done_bare: list[Settlement] = []
-        self._parking: dict[str, tuple[Held, float]] = {}
-        """By tag what was claimed before its time, and when that is."""
-        self._lost: list[Lost] = []
-        self._unwanted: dict[int | str, Held] = {}
-        """Held, and to be put back with the next step: nobody has looked at them."""
+        self._parking: dict[str, tuple[HeldClaim, float]] = {}
+        """By tag, messages that were claimed before their ETA, with that ETA."""
+        self._lost: list[UnconfirmedClaim] = []
+        self._unwanted: dict[int | str, HeldClaim] = {}
+        """Claims that were never handed to the caller. The next step returns them to their queues."""
         self._numbers = 0
         self._slots = 0
         self.scripts = scripts
-        self.watcher = secrets.token_hex(8)
-        """The name of this object as janitor."""
-        self.holder = self._new_holder(0.0)
-        self.troubles = 0
-        """Grows whenever the server does not answer: connections that wait may be dead then, too."""
-        line.on_connected(self.note_connected)
+        self.janitor_id = secrets.token_hex(8)
+        """The id that this broker uses when it is the janitor."""
+        self.owner = self._new_owner(0.0)
+        self.error_epoch = 0
+        """Incremented on every server error or reconnect, after which blocked connections may be dead too."""
+        shared.on_connected(self.note_connected)
 
-    def note_connected(self, _link: object) -> None:
-        """A line has a new connection, perhaps to another server: those that wait may be at the old one."""
-        self.troubles += 1
+    def note_connected(self, _conn: object) -> None:
+        """Record a reconnect. It may have reached another server while blocked connections still wait on the old one."""
+        self.error_epoch += 1
 
-    # ---------------------------------------------------------------- holders
+    # ---------------------------------------------------------------- lease owners
 
     def begin(self, lease_s: float) -> None:
-        """Be a new holder."""
+        """Start over as a new lease owner."""
         with self._lock:
-            self.holder = self._new_holder(lease_s)
-            self._unsure = None
+            self.owner = self._new_owner(lease_s)
+            self._unconfirmed = None
             self._done, self._done_bare = {}, []
             self._parking, self._lost, self._unwanted = {}, [], {}
 
     def leave(self) -> None:
-        """Be no holder any more, if nothing is held. Raises StoreUnavailable."""
+        """Unregister the lease owner if it holds no claims. Raises `StoreUnavailable`."""
         with self._lock:
-            if self.is_in_debt:
-                self.step((), NO_WISH)
-            holder = self.holder
-            if holder.is_joined and not holder.held and self._unsure is None:
-                self._line.run(
-                    (("ZREM", self._keys.nodes, holder.name), ("UNLINK", self._keys.node(holder.name))),
-                    self.bound_s,
+            if self.has_pending_work:
+                self.step((), NO_DEMAND)
+            owner = self.owner
+            if owner.is_joined and not owner.held and self._unconfirmed is None:
+                self._shared.run(
+                    (("ZREM", self._keys.nodes, owner.name), ("UNLINK", self._keys.node(owner.name))),
+                    self.step_timeout_s,
                 )
-                holder.is_joined = False
+                owner.is_joined = False
 
     @property
-    def bound_s(self) -> float:
-        """On one step."""
-        return min(STEP_S, self._line.address.timeout_s)
+    def step_timeout_s(self) -> float:
+        """The timeout of one step, in seconds."""
+        return min(STEP_S, self._shared.address.timeout_s)
 
     def new_slot(self) -> int:
-        """A number for a connection that claims, too."""
+        """Allocate a slot number for another connection that claims messages."""
         with self._lock:
             self._slots += 1
             return self._slots
 
     def new_number(self) -> int:
-        """A number for a request."""
+        """Allocate a request number."""
         with self._lock:
             self._numbers += 1
             return self._numbers
 
-    def lose(self, holder: Holder) -> None:
-        """Others have taken back what this holder had: go on as another one."""
+    def replace_owner(self, owner: RedisLeaseOwner) -> None:
+        """Continue as a new lease owner after the claims of `owner` were reclaimed."""
         with self._lock:
-            if self.holder is holder:
-                self.holder = self._new_holder(holder.lease_s)
-                # What it had comes back to the queues without us.
+            if self.owner is owner:
+                self.owner = self._new_owner(owner.lease_s)
+                # The janitor returns the old owner's messages to their queues.
                 self._parking, self._lost, self._unwanted = {}, [], {}
 
-    def _new_holder(self, lease_s: float) -> Holder:
-        return Holder(secrets.token_hex(8), (1 + secrets.randbelow(1 << 30)) << 20, lease_s, self.watcher)
+    def _new_owner(self, lease_s: float) -> RedisLeaseOwner:
+        return RedisLeaseOwner(secrets.token_hex(8), (1 + secrets.randbelow(1 << 30)) << 20, lease_s, self.janitor_id)
 
     # ---------------------------------------------------------------- steps
 
-    def step(self, settlements: Sequence[Settlement], wish: Wish) -> Settled:
-        """Settle and claim. Raises StoreUnavailable, StoreRejected; then nothing is done, or it is found out with the
-        next step what was."""
+    def step(self, settlements: Sequence[Settlement], demand: ClaimDemand) -> Settled:
+        """Settle messages and claim new ones in one atomic script.
+
+        Raises:
+            StoreUnavailable: The step either did not run, or the next step will find out whether it did.
+            StoreRejected: The server refused the step.
+        """
         with self._lock:
-            self._pay_debts()
-            looked: dict[bytes, str] = {}
-            for _ in range(_LIVES_MAX):
-                holder = self.holder
+            self._recover_unconfirmed()
+            inspected: dict[bytes, str] = {}
+            for _ in range(_STEP_ATTEMPTS_MAX):
+                owner = self.owner
                 stale: list[Receipt] = []
-                batch = Batch(looked)
+                batch = StepBatch(inspected)
                 receipts = self._fill(batch, settlements, stale)
-                answer = self._ask(holder, batch, wish, receipts, settlements)
+                answer = self._run_step(owner, batch, demand, receipts, settlements)
                 if answer is None:
-                    self.lose(holder)
+                    self.replace_owner(owner)
                     continue
                 if answer.unsure:
-                    batch.look_into(answer.unsure)
+                    batch.inspect_compressed(answer.unsure)
                     continue
-                self._was_done(holder, receipts, batch)
+                self._forget_settled(owner, receipts, batch)
                 if answer.stale:
                     stale += [receipts[at - 1] for at in answer.stale if at <= len(receipts)]
                 if self._done or self._done_bare:
                     asked = {settlement.receipt for settlement in settlements}
                     self._done = {receipt: was for receipt, was in self._done.items() if receipt not in asked}
                     self._done_bare = [settlement for settlement in self._done_bare if settlement not in settlements]
-                got = self.absorb(holder, wish.queues, answer) if answer.envelopes else ()
+                got = self.register_claims(owner, demand.queues, answer) if answer.envelopes else ()
                 if answer.due:
-                    self.note_due(wish.queues, answer)
-                if batch.words:
-                    self._publisher.exchanges.say(batch.words)
+                    self.note_due(demand.queues, answer)
+                if batch.broadcasts:
+                    self._publisher.exchanges.send_broadcasts(batch.broadcasts)
                 return Settled(tuple(stale), tuple(got))
-            raise StoreUnavailable(f"{self._line.link.where} forgot this process {_LIVES_MAX} times in a row")
+            raise StoreUnavailable(
+                f"{self._shared.conn.where} lost the lease of this process {_STEP_ATTEMPTS_MAX} times in a row"
+            )
 
-    def _was_done(self, holder: Holder, receipts: Sequence[Receipt], batch: Batch) -> None:
-        held = holder.held
+    def _forget_settled(self, owner: RedisLeaseOwner, receipts: Sequence[Receipt], batch: StepBatch) -> None:
+        held = owner.held
         for receipt in receipts:
             held.pop(receipt.key, None)
         for key in batch.unwanted:
@@ -179,94 +203,94 @@ class Claims:
             self._parking.pop(tag, None)
 
     def known_keys(self) -> list[str]:
-        """The keys of all that this process knows it holds, as text."""
+        """Return the keys of all claims that this process knows about, as strings."""
         parking = [tag.split(":", 3)[2] for tag in list(self._parking)]
-        return [*map(str, list(self.holder.held)), *parking]
+        return [*map(str, list(self.owner.held)), *parking]
 
     @property
-    def is_in_debt(self) -> bool:
-        """Whether a step is to be made, whoever wants one: something must be put away, put back, or found out."""
-        return bool(self._parking or self._lost or self._unwanted or self._unsure is not None)
+    def has_pending_work(self) -> bool:
+        """Whether a step is needed regardless of demand, to park messages, return them or recover a lost reply."""
+        return bool(self._parking or self._lost or self._unwanted or self._unconfirmed is not None)
 
-    def _pay_debts(self) -> None:
-        """Find out what became of what was not answered, and end what is half done."""
-        if self._unsure is not None:
-            self._resolve(self._unsure)
+    def _recover_unconfirmed(self) -> None:
+        """Find out the outcome of requests whose replies were lost, and clean up after them."""
+        if self._unconfirmed is not None:
+            self._resolve(self._unconfirmed)
         while self._lost:
             lost = self._lost[-1]
-            self.run(self._line, self.scripts.recover_command(lost.holder, lost.slot, lost.number, lost.inbox))
+            self.run(self._shared, self.scripts.recover_command(lost.owner, lost.slot, lost.number, lost.inbox))
             self._lost.pop()
 
-    def give_up(self, lost: Lost) -> None:
-        """Whatever this claim brings goes back."""
+    def abandon_claim(self, lost: UnconfirmedClaim) -> None:
+        """Have the next step return whatever this claim fetched to its queue."""
         with self._lock:
-            if lost.holder is self.holder:
+            if lost.owner is self.owner:
                 self._lost.append(lost)
 
-    def _ask(
+    def _run_step(
         self,
-        holder: Holder,
-        batch: Batch,
-        wish: Wish,
+        owner: RedisLeaseOwner,
+        batch: StepBatch,
+        demand: ClaimDemand,
         receipts: Sequence[Receipt],
         settlements: Sequence[Settlement],
-    ) -> Answer | None:
-        """One round trip; None if the holder is not known any more."""
+    ) -> StepReply | None:
+        """Run the step script once. Return None if the server no longer knows the owner."""
         self._numbers += 1
         number = self._numbers
         declare = self._publisher.declare(batch.queues) if batch.queues else ()
         try:
-            reply = self._line.run((*declare, self.scripts.step_command(holder, batch, wish, 0, number)), self.bound_s)[
-                -1
-            ]
+            reply = self._shared.run(
+                (*declare, self.scripts.step_command(owner, batch, demand, 0, number)), self.step_timeout_s
+            )[-1]
         except StoreUnavailable as exc:
-            self.troubles += 1
+            self.error_epoch += 1
             if exc.maybe_done:
                 bare = [s for s in settlements if s.receipt is None]
-                self._unsure = _Unsure(holder, number, receipts, bare, batch)
+                self._unconfirmed = _UnconfirmedStep(owner, number, receipts, bare, batch)
             raise
         if type(reply) is ServerError:
-            self.troubles += 1
-            raise fault(reply, self._line.link.where)
+            self.error_epoch += 1
+            raise translate_error(reply, self._shared.conn.where)
         if reply == LOST:
             return None
-        holder.is_joined = True
-        return answer_of(reply)
+        owner.is_joined = True
+        return parse_step_reply(reply)
 
-    def _resolve(self, unsure: _Unsure) -> None:
-        """Find out what became of a step that was not answered; what it claimed goes back."""
-        reply = self.run(self._line, self.scripts.recover_command(unsure.holder, 0, unsure.number))
-        was_done, told = reply
+    def _resolve(self, unsure: _UnconfirmedStep) -> None:
+        """Find out whether an unconfirmed step ran, and return the messages that it claimed to their queues."""
+        reply = self.run(self._shared, self.scripts.recover_command(unsure.owner, 0, unsure.number))
+        was_done, response = reply
         if was_done:
-            stale = {int(at) - 1 for at in told.split()}
+            stale = {int(at) - 1 for at in response.split()}
             for at, receipt in enumerate(unsure.receipts):
                 self._done[receipt] = at in stale
             self._done_bare += unsure.bare
-            self._was_done(unsure.holder, unsure.receipts, unsure.batch)
-        if not unsure.holder.is_joined:
-            # The request may still be on its way, and make known a holder that nobody had heard of when it was asked
-            # about. What it claims then comes back by itself, if nobody renews that lease.
-            self.lose(unsure.holder)
-        self._unsure = None
+            self._forget_settled(unsure.owner, unsure.receipts, unsure.batch)
+        if not unsure.owner.is_joined:
+            # The request may still be in transit. It would register an owner that did not exist when the recovery ran,
+            # and so was not fenced. With a new owner, that lease is never renewed and its claims are returned.
+            self.replace_owner(unsure.owner)
+        self._unconfirmed = None
 
-    def run(self, line: Line, command: Sequence[bytes | str | int]) -> Any:
-        """One script of a holder. Raises StoreUnavailable, and what the server refuses."""
+    def run(self, shared: SharedRedisConnection, command: Sequence[bytes | str | int]) -> Any:
+        """Run one command or script with the step timeout. Connection failures and error replies raise."""
         try:
-            (reply,) = line.run((command,), self.bound_s)
+            (reply,) = shared.run((command,), self.step_timeout_s)
         except StoreUnavailable:
-            self.troubles += 1
+            self.error_epoch += 1
             raise
         if type(reply) is ServerError:
-            raise fault(reply, line.link.where)
+            raise translate_error(reply, shared.conn.where)
         return reply
 
-    # ---------------------------------------------------------------- what is sent
+    # ---------------------------------------------------------------- requests
 
-    def _fill(self, batch: Batch, settlements: Sequence[Settlement], stale: list[Receipt]) -> list[Receipt]:
-        """Say what the script is told; the receipts in it by their positions. Raises StoreRejected, BrokerRejected."""
+    def _fill(self, batch: StepBatch, settlements: Sequence[Settlement], stale: list[Receipt]) -> list[Receipt]:
+        """Add the settlements to `batch` and return its receipts by position. Raises `StoreRejected`, `BrokerRejected`."""
         receipts: list[Receipt] = []
-        held, tags, seen = self.holder.held, batch.tags, set()
-        others: list[tuple[int, Settlement, Held]] = []
+        held, tags, seen = self.owner.held, batch.tags, set()
+        others: list[tuple[int, Settlement, HeldClaim]] = []
         for settlement in settlements:
             receipt = settlement.receipt
             position = 0
@@ -292,18 +316,18 @@ class Claims:
         for claim in self._unwanted.values():
             tags.append(claim.tag)
             batch.others.append((len(tags), "R", claim.step, claim.queue, 0, claim.attempt - 1, claim.crashes))
-        parking = dict(self._parking)  # others may add to it
+        parking = dict(self._parking)  # other threads may add to it
         batch.unwanted, batch.parked = tuple(self._unwanted), tuple(parking)
         for claim, due_at in parking.values():
             tags.append(claim.tag)
             batch.others.append((len(tags), "P", claim.step, claim.queue, due_at))
         if others:
-            # The last one goes to the front last: what was claimed first comes first again.
-            others.sort(key=_from_last)
+            # Each message is pushed to the front, so reverse order restores the original order.
+            others.sort(key=_newest_first)
             batch.others += [self._verdict(*one) for one in others]
         return receipts
 
-    def _verdict(self, position: int, settlement: Settlement, claim: Held) -> tuple[object, ...]:
+    def _verdict(self, position: int, settlement: Settlement, claim: HeldClaim) -> tuple[object, ...]:
         verdict = settlement.verdict
         if isinstance(verdict, Release):
             if verdict.after_s > 0:
@@ -317,26 +341,26 @@ class Claims:
             position, "B", claim.step, claim.queue, claim.id, claim.task, verdict.reason, parked, claim.attempt, crashes
         )  # fmt: skip
 
-    def _add_records(self, batch: Batch, position: int, records: Sequence[Record]) -> None:
+    def _add_records(self, batch: StepBatch, position: int, records: Sequence[Record]) -> None:
         if self._layout is None:
-            raise StoreRejected("records are kept on another server: write them to the backend itself")
+            raise StoreRejected("results are stored on another server; write the records to the result backend")
         for record in records:
             batch.add_record(position, *self._layout.args(record))
 
-    def _add_follow_ups(self, batch: Batch, position: int, messages: Sequence[Message]) -> None:
-        spread = self._publisher.exchanges.spread(messages)
-        batch.words += spread.words
-        for message in spread.messages:
+    def _add_follow_ups(self, batch: StepBatch, position: int, messages: Sequence[Message]) -> None:
+        fan_out = self._publisher.exchanges.fan_out(messages)
+        batch.broadcasts += fan_out.broadcasts
+        for message in fan_out.messages:
             batch.queues.add(message.queue)
-            batch.follow_ups += (position, *self._publisher.placed(message))
+            batch.follow_ups += (position, *self._publisher.encode(message))
 
-    # ---------------------------------------------------------------- what came
+    # ---------------------------------------------------------------- replies
 
-    def absorb(self, holder: Holder, queues: Sequence[str], answer: Answer) -> list[Delivery]:
-        """The deliveries of a claim, which this process holds from now on; none if the holder is not ours any more."""
-        if holder is not self.holder:
+    def register_claims(self, owner: RedisLeaseOwner, queues: Sequence[str], answer: StepReply) -> list[Delivery]:
+        """Record the claims in a step reply and return their deliveries. Return none if `owner` has been replaced."""
+        if owner is not self.owner:
             return []
-        held, name, key = holder.held, holder.name, answer.first_key
+        held, name, key = owner.held, owner.name, answer.first_key
         runs, envelopes, at = answer.runs, answer.envelopes, 0
         scored_at = time.monotonic()
         deliveries: list[Delivery] = []
@@ -346,7 +370,7 @@ class Claims:
                 key += 1
                 at += 1
                 message, attempts, crashes, _, _, _ = decode_envelope(raw, queue)
-                claim = Held(
+                claim = HeldClaim(
                     claim_tag(name, key, step, queue),
                     attempts + 1,
                     step,
@@ -357,7 +381,7 @@ class Claims:
                     scored_at,
                 )
                 if message.eta_at is not None and message.eta_at > answer.now:
-                    # Only its body says so, which no script reads.
+                    # The ETA is only in the message body, which the scripts do not read.
                     self._parking[claim.tag] = claim, message.eta_at
                     self._publisher.note_due(queue, message.eta_at)
                     continue
@@ -365,32 +389,32 @@ class Claims:
                 deliveries.append(
                     Delivery(message, Receipt(key, attempts + 1), crashes, attempts > 0, at in answer.cancelled)
                 )
-        holder.base = max(holder.base, key)
+        owner.base = max(owner.base, key)
         return deliveries
 
-    def note_due(self, queues: Sequence[str], answer: Answer) -> None:
-        """What becomes due next, as the server sees it."""
+    def note_due(self, queues: Sequence[str], answer: StepReply) -> None:
+        """Record the next due times from a step reply, converted from the server's clock to the local one."""
         skew_s = time.time() - answer.now
         for at in range(0, len(answer.due), 2):
             if answer.due[at] > 0:
                 self._publisher.note_due(queues[int(answer.due[at]) - 1], float(answer.due[at + 1]) + skew_s)
 
     def hand_back(self, deliveries: Sequence[Delivery]) -> None:
-        """Put back what nobody has looked at; it counts as not delivered. If the server is away, with the next step."""
+        """Return unprocessed deliveries without counting an attempt. If the server is down, the next step does it."""
         if not deliveries:
             return
         with self._lock:
-            held = self.holder.held
-            # The last one goes to the front last.
+            held = self.owner.held
+            # Each message is pushed to the front, so reverse order restores the original order.
             for one in sorted(deliveries, key=lambda one: -int(one.receipt.key)):
                 claim = held.get(one.receipt.key)
                 if claim is not None and claim.attempt == one.receipt.attempt:
                     self._unwanted[one.receipt.key] = claim
-            with suppress(*StoreFault):
-                self.step((), NO_WISH)
+            with suppress(*STORE_ERRORS):
+                self.step((), NO_DEMAND)
 
 
-def _from_last(one: tuple[int, Settlement, Held]) -> int:
+def _newest_first(one: tuple[int, Settlement, HeldClaim]) -> int:
     receipt = one[1].receipt
     assert receipt is not None
     return -int(receipt.key)

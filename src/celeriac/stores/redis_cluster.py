@@ -1,4 +1,4 @@
-"""Which node of a cluster has the keys of an app: one, since all of them are under one hash tag."""
+"""Redis Cluster support: locating the one node that holds an app's keys, which all share a hash tag."""
 
 from __future__ import annotations
 
@@ -12,24 +12,30 @@ from celeriac.stores.redis_errors import ServerError
 SLOTS = 16384
 
 
-def slot_of(key: str) -> int:
-    """The slot that a cluster keeps a key in."""
+def key_slot(key: str) -> int:
+    """Return the cluster hash slot of a key."""
     return binascii.crc_hqx((hash_tag(key) or key).encode(), 0) % SLOTS
 
 
-def slot_for(prefix: str, where: str) -> int:
-    """The slot of everything with that prefix. Raises StoreMisconfigured if that is not one slot."""
+def prefix_slot(prefix: str, where: str) -> int:
+    """Return the hash slot of all keys with this prefix.
+
+    Raises:
+        StoreMisconfigured: The prefix has no hash tag, so its keys would spread over several slots.
+    """
     if not hash_tag(prefix):
         raise StoreMisconfigured(
-            f"{where} is a node of a cluster: an app there needs all its keys on one node. Add ?cluster=true to the "
-            f"address (keys then begin with {CLUSTER_PREFIX}), or set global_keyprefix to something with a hash tag"
+            f"{where} is a cluster node, so all keys of the app must be in one slot. Add ?cluster=true to the "
+            f"URL (keys then begin with {CLUSTER_PREFIX}), or set global_keyprefix to a prefix with a hash tag"
         )
-    return slot_of(prefix)
+    return key_slot(prefix)
 
 
-def owner_of(slot: int, nodes: Any) -> tuple[str, int] | None:
-    """The master of a slot, from the reply to CLUSTER SLOTS; None if no node has it now. An empty host is the one
-    that was asked."""
+def find_slot_owner(slot: int, nodes: Any) -> tuple[str, int] | None:
+    """Return the host and port of a slot's master from a CLUSTER SLOTS reply, or None if the slot is unassigned.
+
+    An empty host means the node that was queried.
+    """
     for first, last, master, *_ in nodes if isinstance(nodes, list) else ():
         if first <= slot <= last:
             host = master[0]
@@ -37,8 +43,8 @@ def owner_of(slot: int, nodes: Any) -> tuple[str, int] | None:
     return None
 
 
-def redirection(error: ServerError) -> tuple[str, int] | None:
-    """Where MOVED or ASK sends us; None if it is neither."""
+def parse_redirect(error: ServerError) -> tuple[str, int] | None:
+    """Return the target of a MOVED or ASK error, or None for any other error."""
     if error.code not in {"MOVED", "ASK"}:
         return None
     host, _, port = error.text.split(" ")[2].rpartition(":")

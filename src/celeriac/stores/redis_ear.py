@@ -1,9 +1,8 @@
-"""The connection of those who wait for results: subscriptions and questions on one connection, in one write each.
+"""The Redis result listener, which uses one connection for both subscriptions and lookups.
 
-A record's key is also the channel on which the record itself is told. So who wants one subscribes, and then looks once
-for what was there before: in one write, since in the third version of the protocol both go over one connection. After a
-loss of the connection all that is wanted is subscribed to and looked at again. Writers that tell nobody are found by
-looking again, ever more rarely.
+A result record is published on a channel named after its key. A waiter subscribes and then looks the key up once, in
+case the record already exists. RESP3 allows both in one write on one connection. After a reconnect, all wanted ids are
+subscribed to and looked up again. Records from writers that do not publish are found by rechecking with backoff.
 """
 
 from __future__ import annotations
@@ -20,113 +19,114 @@ from celeriac.model.states import READY_STATES
 from celeriac.stores.faults import StoreUnavailable
 from celeriac.stores.record_values import record_of
 from celeriac.stores.redis_errors import ServerError
-from celeriac.stores.redis_link import NOTHING, Link
+from celeriac.stores.redis_link import NOTHING, RedisConnection
 from celeriac.stores.redis_results import RecordLayout
 
-_LOOK_FIRST_S = 0.5
-"""When to look for what nobody told, after a wait began; the pause doubles."""
-_LOOK_LAST_S = 5.0
-_LOOKED_MAX = 4096
-"""So many ids the safety net looks up at once; the others next time."""
+_RECHECK_FIRST_S = 0.5
+"""Delay from the start of a wait to the first recheck. It doubles after each one."""
+_RECHECK_LAST_S = 5.0
+_RECHECK_MAX = 4096
+"""The maximum number of ids per recheck. The rest follow in the next one."""
 _CHUNK = 256
-"""So many ids are asked for in one command, and large records among them are answered together."""
+"""The maximum number of ids per command. Their records, however large, come in one reply."""
 _WINDOW = 4
-"""So many commands are under way: the server keeps the answers of those that have not been read."""
+"""The maximum number of lookups in flight, because the server buffers unread replies."""
 _CONNECT_FIRST_S = 0.05
-"""Pause after a connection was lost or could not be made; it doubles."""
+"""Initial delay before reconnecting. It doubles after each failure."""
 _CONNECT_LAST_S = 1.0
-_DIAL_S_MIN = 1.0
-"""Who waits for less all the same tries for so long: else nobody who waits in short steps would ever be connected."""
+_CONNECT_TIMEOUT_MIN_S = 1.0
+"""Minimum connect timeout. Without it, a caller that waits in short intervals would never connect."""
 _OUTAGE_S_MAX = 60.0
-"""A server that is away for longer is not waited for: who waits is told. Above a failover and the start of a large one."""
+"""After an outage this long, waiters get an error. It exceeds a failover and the startup of a large server."""
 
 
-class _Question(Struct):
-    """A look that is under way."""
+class _Lookup(Struct):
+    """A lookup in flight."""
 
     ids: list[str]
     number: int
-    """Of the wait that asked; 0 for nobody's."""
+    """The request number that its reply completes, or 0 for none."""
     due_at: float
-    """When the answer is overdue."""
+    """The monotonic time at which the reply is overdue."""
 
 
-class RedisEar:
-    """An `Ear` of the mailbox. All methods are called with one lock held, but `dial`.
+class RedisResultListener:
+    """The `BackendListener` for Redis. All methods except `connect` are called with the mailbox's lock held.
 
-    :param wanted: the ids that are wanted, as long as they are
-    :param tell: takes each record that is heard of
+    Args:
+        wanted: A live view of the task ids that are being waited for.
+        on_record: Called with each record received.
     """
 
     kind = "Redis"
 
-    def __init__(self, layout: RecordLayout, wanted: Mapping[str, object], tell: Callable[[Record], None]) -> None:
+    def __init__(self, layout: RecordLayout, wanted: Mapping[str, object], on_record: Callable[[Record], None]) -> None:
         self._layout = layout
         self.connect_timeout_s = layout.address.connect_timeout_s
         self._key_len = len(layout.task_prefix)
         self._wanted = wanted
-        self._tell = tell
-        self.link: Link | None = None
+        self._on_record = on_record
+        self.conn: RedisConnection | None = None
         self.answered = 0
-        """The number of the last wait whose first look was answered."""
+        """The number of the last request whose initial lookup is complete."""
         self._asked = 0
         self._subscribed: set[str] = set()
         self._seen: list[Record] = []
-        """What was there when the present connection was made."""
+        """The records found while the current connection was being opened."""
         self._queue: deque[tuple[list[str], int]] = deque()
-        """Questions that are not under way yet."""
-        self._questions: deque[_Question] = deque()
+        """Lookups that have not been sent yet."""
+        self._lookups: deque[_Lookup] = deque()
         self._round: list[str] = []
-        """What the safety net is still to look up in this round."""
-        self._pause_s = _LOOK_FIRST_S
-        self._look_at = 0.0
+        """The ids that the current recheck round has yet to look up."""
+        self._pause_s = _RECHECK_FIRST_S
+        self._recheck_at = 0.0
         self._down_since: float | None = None
         self._down_pause_s = _CONNECT_FIRST_S
-        self._dial_at = 0.0
+        self._connect_at = 0.0
 
-    # ---------------------------------------------------------------- asking
+    # ---------------------------------------------------------------- subscriptions
 
-    def ask(self, ids: Sequence[str], at_once: bool = False) -> int:
-        """Listen to these, and look them up once; the number that `answered` will have then."""
+    def subscribe(self, ids: Sequence[str], at_once: bool = False) -> int:
+        """Subscribe to these ids and look them up once. Return the value that `answered` will have afterwards."""
         self._asked += 1
-        look_at = time.monotonic() + _LOOK_FIRST_S
-        if len(ids) >= len(self._wanted):  # nobody else waits
-            self._look_at = look_at
-        self._look_at = min(self._look_at, look_at)
-        self._pause_s = _LOOK_FIRST_S
-        if self.link is not None:  # else all that is wanted is asked for as soon as there is one
+        recheck_at = time.monotonic() + _RECHECK_FIRST_S
+        if len(ids) >= len(self._wanted):  # there are no other waiters
+            self._recheck_at = recheck_at
+        self._recheck_at = min(self._recheck_at, recheck_at)
+        self._pause_s = _RECHECK_FIRST_S
+        if self.conn is not None:  # otherwise `attach` subscribes to all wanted ids
             self._enqueue(ids, self._asked)
             self._pump()
         return self._asked
 
-    def leave(self, ids: Iterable[str]) -> None:
-        """Listen to these no longer."""
+    def unsubscribe(self, ids: Iterable[str]) -> None:
+        """Unsubscribe from these ids."""
         gone = [task_id for task_id in ids if task_id in self._subscribed]
-        if gone and self.link is not None:
+        if gone and self.conn is not None:
             self._subscribed.difference_update(gone)
             keys = list(map(self._layout.key, gone))
             self._send([(b"UNSUBSCRIBE", *keys[start : start + _CHUNK]) for start in range(0, len(keys), _CHUNK)])
 
-    def look_again(self) -> float:
-        """The safety net, if it is time: ask for what is wanted once more, some of it each time; when it is time again."""
+    def run_timers(self) -> float:
+        """Recheck a batch of wanted ids if that is due, and return the monotonic time of the next call."""
         now = time.monotonic()
-        if self.link is not None and now >= self._look_at:
-            self._look_again(self.link, now)
-        if self.link is None:
-            return self._dial_at
-        return min(self._look_at, self._questions[0].due_at) if self._questions else self._look_at
+        if self.conn is not None and now >= self._recheck_at:
+            self._recheck(self.conn, now)
+        if self.conn is None:
+            return self._connect_at
+        return min(self._recheck_at, self._lookups[0].due_at) if self._lookups else self._recheck_at
 
-    def _look_again(self, link: Link, now: float) -> None:
-        if link.is_deposed():
-            self.hang_up()  # the new master is dialled at once, and asked for all that is wanted
+    def _recheck(self, conn: RedisConnection, now: float) -> None:
+        if conn.master_changed():
+            self.disconnect()  # the reader then connects to the new master and resubscribes
             return
         if not self._queue:
             if not self._round:
                 self._round = list(self._wanted)
-            self._enqueue(self._round[-_LOOKED_MAX:], 0)
-            del self._round[-_LOOKED_MAX:]
-        self._pause_s = min(self._pause_s * 2, _LOOK_LAST_S)
-        self._look_at = now + self._pause_s
+            self._enqueue(self._round[-_RECHECK_MAX:], 0)
+            del self._round[-_RECHECK_MAX:]
+        self._pause_s = min(self._pause_s * 2, _RECHECK_LAST_S)
+        self._recheck_at = now + self._pause_s
         self._pump()
 
     def _enqueue(self, ids: Sequence[str], number: int) -> None:
@@ -134,106 +134,111 @@ class RedisEar:
             self._queue.append((list(ids[start : start + _CHUNK]), number if start + _CHUNK >= len(ids) else 0))
 
     def _pump(self) -> None:
-        """Send questions, as many as may be under way."""
-        while self._queue and len(self._questions) < _WINDOW and self.link is not None:
+        """Send queued lookups until the window is full."""
+        while self._queue and len(self._lookups) < _WINDOW and self.conn is not None:
             ids, number = self._queue.popleft()
             ids = [task_id for task_id in ids if task_id in self._wanted]
             if not ids:
-                continue  # nobody waits for the answer any more
+                continue  # no waiter needs these ids any more
             key = self._layout.key
             commands = [(b"MGET", *map(key, ids))]
             new = [task_id for task_id in ids if task_id not in self._subscribed]
             if new:
                 self._subscribed.update(new)
                 commands.insert(0, (b"SUBSCRIBE", *map(key, new)))
-            self._questions.append(_Question(ids, number, time.monotonic() + self._layout.address.timeout_s))
+            self._lookups.append(_Lookup(ids, number, time.monotonic() + self._layout.address.timeout_s))
             self._send(commands)
 
     def _send(self, commands: Sequence[Sequence[bytes]]) -> None:
-        assert self.link is not None
+        assert self.conn is not None
         try:
-            self.link.send(commands)
+            self.conn.send(commands)
         except StoreUnavailable:
-            self.hang_up()  # who reads dials again, and asks for everything
+            self.disconnect()  # the reader reconnects and resubscribes
 
-    # ---------------------------------------------------------------- hearing
+    # ---------------------------------------------------------------- reading
 
     def fileno(self) -> int | None:
-        """The connection's."""
-        return None if self.link is None else self.link.fileno()
+        """Return the connection's descriptor, or None if disconnected."""
+        return None if self.conn is None else self.conn.fileno()
 
-    def take_in(self) -> None:
-        """Tell all that has come. A lost connection is given up; who reads dials again then. Raises the fault of a
-        server that refuses."""
-        link = self.link
-        if link is None:
+    def read_available(self) -> None:
+        """Dispatch all received records. A lost connection is dropped for the reader to reopen; a refusal raises."""
+        conn = self.conn
+        if conn is None:
             return
         try:
-            reply = link.receive(0.0)
+            reply = conn.receive(0.0)
             while reply is not NOTHING:
-                self._sort(link, reply)
-                reply = link.rest()
-            if self._questions and self._questions[0].due_at <= time.monotonic():
-                raise StoreUnavailable(f"{link.where} does not answer")
+                self._dispatch(conn, reply)
+                reply = conn.read_buffered()
+            if self._lookups and self._lookups[0].due_at <= time.monotonic():
+                raise StoreUnavailable(f"{conn.where} did not answer in time")
         except StoreUnavailable:
-            self.hang_up()
-        except BaseException:  # a refusal: trying again will not help
-            self.hang_up()
+            self.disconnect()
+        except BaseException:  # a refusal, which a retry would not fix
+            self.disconnect()
             raise
 
-    def _sort(self, link: Link, reply: object) -> None:
+    def _dispatch(self, conn: RedisConnection, reply: object) -> None:
         if isinstance(reply, hiredis.PushNotification):
             kind, channel, data = reply
             if kind == b"message":
                 task_id = channel[self._key_len :].decode("utf-8", "surrogatepass")
                 if task_id in self._wanted:
-                    self._tell(record_of(task_id, data))
+                    self._on_record(record_of(task_id, data))
             return
         if isinstance(reply, ServerError):
-            raise link.fault(reply)
+            raise conn.translate_error(reply)
         assert isinstance(reply, list)
-        question = self._questions.popleft()
-        for task_id, value in zip(question.ids, reply, strict=True):
+        lookup = self._lookups.popleft()
+        for task_id, value in zip(lookup.ids, reply, strict=True):
             if value is not None:
-                self._tell(record_of(task_id, value))
-        self.answered = max(self.answered, question.number)
-        # Only an answer ends an outage: a server that loads its data takes connections.
+                self._on_record(record_of(task_id, value))
+        self.answered = max(self.answered, lookup.number)
+        # Only a reply ends an outage, because a server that is loading its data still accepts connections.
         self._down_since, self._down_pause_s = None, _CONNECT_FIRST_S
         self._pump()
 
     # ---------------------------------------------------------------- the connection
 
-    def dial(self, wait_s: float) -> Link | None:
-        """A new connection, which `be_connected` puts to use; None if none can be had, in `wait_s` or a little more.
-        Without the lock, by one thread.
+    def connect(self, wait_s: float) -> RedisConnection | None:
+        """Open a connection for `attach`, or return None if that fails within about `wait_s`.
 
-        Raises StoreUnavailable when the server has been away for very long, StoreMisconfigured.
+        Called by one thread, without the lock.
+
+        Raises:
+            StoreUnavailable: The outage has lasted longer than `_OUTAGE_S_MAX`.
+            StoreMisconfigured: The credentials or settings are wrong.
         """
-        link = Link(self._layout.address, "celeriac-results")
-        bound_s = max(wait_s, _DIAL_S_MIN)
+        conn = RedisConnection(self._layout.address, "celeriac-results")
+        bound_s = max(wait_s, _CONNECT_TIMEOUT_MIN_S)
         try:
-            link.connect(bound_s)
-            self._seen = self._look(link, bound_s)
-            link.call("HELLO", "3", timeout_s=bound_s)
+            conn.connect(bound_s)
+            self._seen = self._fetch_existing(conn, bound_s)
+            conn.call("HELLO", "3", timeout_s=bound_s)
         except StoreUnavailable:
-            link.close()
-            self._be_down()
+            conn.close()
+            self._record_outage()
             if self._down_since is not None and time.monotonic() - self._down_since > _OUTAGE_S_MAX:
                 raise
             return None
         except BaseException:
-            link.close()
+            conn.close()
             raise
-        return link
+        return conn
 
-    def _look(self, link: Link, bound_s: float) -> list[Record]:
-        """What is there of all that is wanted. A server hangs up on subscribers for whom too much waits (32 MB), large
-        answers included; who has not subscribed yet gets them."""
+    def _fetch_existing(self, conn: RedisConnection, bound_s: float) -> list[Record]:
+        """Fetch the wanted records that already exist.
+
+        This runs before subscribing, because the server disconnects a subscriber whose pending output, including large
+        replies, exceeds 32 MB.
+        """
         ends_at = time.monotonic() + bound_s
         wanted, found = list(self._wanted), list[Record]()
         for start in range(0, len(wanted), _CHUNK):
             ids = wanted[start : start + _CHUNK]
-            values = link.call(b"MGET", *map(self._layout.key, ids), timeout_s=bound_s)
+            values = conn.call(b"MGET", *map(self._layout.key, ids), timeout_s=bound_s)
             found += [
                 record_of(task_id, value) for task_id, value in zip(ids, values, strict=True) if value is not None
             ]
@@ -241,15 +246,15 @@ class RedisEar:
                 break
         return found
 
-    def be_connected(self, link: Link) -> None:
-        """Use this connection, and ask for all that is wanted."""
-        self.link = link
+    def attach(self, conn: RedisConnection) -> None:
+        """Start using this connection, and subscribe to and look up all wanted ids."""
+        self.conn = conn
         seen, self._seen = self._seen, []
         for record in seen:
-            self._tell(record)
-        self._pause_s, self._look_at = _LOOK_FIRST_S, time.monotonic() + _LOOK_FIRST_S
+            self._on_record(record)
+        self._pause_s, self._recheck_at = _RECHECK_FIRST_S, time.monotonic() + _RECHECK_FIRST_S
         over = {record.id for record in seen if record.state in READY_STATES and record.id in self._wanted}
-        if over:  # nobody asks for these again, but they may change
+        if over:  # these need no second lookup, but may still change
             self._subscribed |= over
             self._send([(b"SUBSCRIBE", *map(self._layout.key, over))])
         left = [task_id for task_id in self._wanted if task_id not in over]
@@ -258,25 +263,25 @@ class RedisEar:
             self.answered = self._asked
         self._pump()
 
-    def hang_up(self) -> None:
-        """Let go of the connection; what is wanted stays wanted."""
-        link, self.link = self.link, None
-        if link is not None:
-            link.close()
-            self._be_down()
+    def disconnect(self) -> None:
+        """Drop the connection. The wanted ids are resubscribed after a reconnect."""
+        conn, self.conn = self.conn, None
+        if conn is not None:
+            conn.close()
+            self._record_outage()
         self._subscribed.clear()
         self._queue.clear()
-        self._questions.clear()
+        self._lookups.clear()
         self._round.clear()
 
     def close(self) -> None:
-        """Let go of the connection, and forget an outage: whoever asks next finds out for himself."""
-        self.hang_up()
-        self._down_since, self._down_pause_s, self._dial_at = None, _CONNECT_FIRST_S, 0.0
+        """Drop the connection and reset the outage state, so that the next waiter starts afresh."""
+        self.disconnect()
+        self._down_since, self._down_pause_s, self._connect_at = None, _CONNECT_FIRST_S, 0.0
 
-    def _be_down(self) -> None:
+    def _record_outage(self) -> None:
         now = time.monotonic()
         if self._down_since is None:
             self._down_since = now
-        self._dial_at = now + self._down_pause_s
+        self._connect_at = now + self._down_pause_s
         self._down_pause_s = min(2 * self._down_pause_s, _CONNECT_LAST_S)

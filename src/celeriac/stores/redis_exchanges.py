@@ -1,9 +1,9 @@
-"""Exchanges on Redis, which has none: whoever publishes puts a copy into every queue that is bound, as Celery does.
+"""Emulation of exchanges on Redis. As in Celery, the producer pushes a copy to every bound queue.
 
-A set for each exchange holds its bindings. Celery says what is for all workers on a channel, where its workers and clients
-miss one another; here every worker has a queue of its own for it, as on RabbitMQ. That queue is bound by the empty key,
-which tells it from those of Celery's workers, and by the default key, by which clients of Celery look for it. It has an end:
-the janitor deletes it when its worker has not been seen for so long.
+Each exchange has a set of bindings. Celery sends broadcasts over a pub/sub channel, where its workers and clients can
+miss each other. Celeriac gives every worker its own broadcast queue, as on RabbitMQ. That queue is bound with the empty
+key, which distinguishes it from the queues of Celery workers, and with the default key, which Celery clients use. The
+janitor deletes it when its worker has stopped renewing it.
 """
 
 from __future__ import annotations
@@ -19,116 +19,121 @@ from msgspec.structs import replace
 
 from celeriac.model.entities import Entities, Exchange, Queue
 from celeriac.model.message import Message
-from celeriac.stores.faults import StoreFault, StoreRejected, StoreUnavailable
-from celeriac.stores.redis_bindings import Bindings
+from celeriac.stores.faults import STORE_ERRORS, StoreRejected, StoreUnavailable
+from celeriac.stores.redis_bindings import RedisBindings
 from celeriac.stores.redis_bus import RedisBus
 from celeriac.stores.redis_errors import ServerError
-from celeriac.stores.redis_keys import BINDINGS_LIFE_MS, Keys
-from celeriac.stores.redis_line import Line
+from celeriac.stores.redis_keys import BINDINGS_LIFE_MS, RedisKeys
+from celeriac.stores.redis_line import SharedRedisConnection
 from celeriac.stores.redis_link import Command
 from celeriac.stores.redis_scripts import script
-from celeriac.stores.redis_strange import tell_strange
+from celeriac.stores.redis_strange import log_bad_keys
 from celeriac.wire.bindings import encode_binding
 from celeriac.wire.envelope import encode_envelope
 
 _RENEW_EACH_S = 30.0
-"""How often a worker says that its own queues are wanted: also after a server has lost that."""
+"""Interval at which a worker renews its broadcast queues. This also restores them if the server has lost them."""
 _FOR_EVER_S = 1e9
 _FANOUT = "fanout"
-_PASSING_MAX = 1000
+_TRANSIENT_MAX = 1000
 
 
-class Spread(NamedTuple):
-    """Messages, each for one queue, and what is to be said to workers of Celery when these are stored."""
+class FanOut(NamedTuple):
+    """The routed messages, one per queue, and the broadcasts to send to Celery workers once these are stored."""
 
     messages: Sequence[Message]
-    words: Sequence[tuple[str, bytes]] = ()
-    """Channel and envelope."""
+    broadcasts: Sequence[tuple[str, bytes]] = ()
+    """Pairs of channel and envelope."""
 
 
-class Exchanges:
-    """The exchanges of one app. Any thread.
+class RedisExchanges:
+    """The exchanges of one app. Thread-safe.
 
-    :param entities: the queues and exchanges of the present settings
+    Args:
+        entities: Returns the queues and exchanges of the current settings.
     """
 
-    def __init__(self, line: Line, keys: Keys, bus: RedisBus, entities: Callable[[], Entities]) -> None:
-        self._line = line
+    def __init__(
+        self, shared: SharedRedisConnection, keys: RedisKeys, bus: RedisBus, entities: Callable[[], Entities]
+    ) -> None:
+        self._shared = shared
         self._keys = keys
         self._entities = entities
         self._bus = bus
         self._declared: set[str] = set()
         self._generation = -1
         self._own: dict[str, Queue] = {}
-        """Those that this process has for itself."""
-        self._passing: set[str] = set()
+        """The broadcast queues of this process."""
+        self._transient: set[str] = set()
         self._renew_at = 0.0
 
     # ---------------------------------------------------------------- publishing
 
-    def spread(self, messages: Sequence[Message]) -> Spread:
-        """A copy for every queue that gets a message, where it is for an exchange. Raises StoreUnavailable; StoreRejected
-        if nobody would get one."""
+    def fan_out(self, messages: Sequence[Message]) -> FanOut:
+        """Replace each message that is addressed to an exchange with one copy per receiving queue.
+
+        Raises:
+            StoreUnavailable: The bindings could not be read.
+            StoreRejected: A message has no receiver.
+        """
         if not any(message.exchange for message in messages):
-            return Spread(messages)
+            return FanOut(messages)
         found: list[Message] = []
-        words: list[tuple[str, bytes]] = []
+        broadcasts: list[tuple[str, bytes]] = []
         for message in messages:
             if not message.exchange:
                 found.append(message)
                 continue
             queues, keys = self._receivers(message.exchange, message.routing_key)
-            said = self._words(message, keys)
+            encoded = self._encode_broadcasts(message, keys)
             if queues:
-                words += said
-            elif not sum(self._bus.tell(*word) or 0 for word in said):
+                broadcasts += encoded
+            elif not sum(self._bus.publish_channel(*broadcast) or 0 for broadcast in encoded):
                 raise StoreRejected(
                     f"exchange {message.exchange!r} has no queue for routing_key={message.routing_key!r}: start a worker that "
-                    "takes from one, or name it in task_queues"
+                    "consumes from a bound queue, or declare one in task_queues"
                 )
             found += [replace(message, queue=queue) for queue in queues]
-        return Spread(found, words)
+        return FanOut(found, broadcasts)
 
-    def say(self, words: Iterable[tuple[str, bytes]]) -> None:
-        """Tell workers of Celery. Who is not connected now hears nothing, so it is no error if nobody is."""
-        for word in words:
-            with suppress(*StoreFault):
-                self._bus.tell(*word)
+    def send_broadcasts(self, broadcasts: Iterable[tuple[str, bytes]]) -> None:
+        """Publish broadcasts to the Celery workers that are connected now. Best effort: errors are ignored."""
+        for broadcast in broadcasts:
+            with suppress(*STORE_ERRORS):
+                self._bus.publish_channel(*broadcast)
 
-    def is_passing(self, queue: str) -> bool:
-        """Whether the queue is that of one worker and ends with it, so that no list of queues is to name it."""
-        return queue in self._passing
+    def is_transient(self, queue: str) -> bool:
+        """Return whether the queue belongs to a single worker and expires with it, so that it must not be declared."""
+        return queue in self._transient
 
     def _receivers(self, exchange: str, key: str) -> tuple[list[str], set[str]]:
-        """The queues that get what is published there; and if it is for all workers, the keys by which Celery's listen."""
+        """Return the receiving queues and, for a broadcast, the routing keys on which Celery workers listen."""
         entity = self._entities().exchange(exchange)
         kind = None if entity is None else entity.type
         if kind == "headers":
-            raise StoreRejected(
-                f"exchange {exchange!r} is of type headers, which there is on RabbitMQ alone: use topic"
-            )
+            raise StoreRejected(f"exchange {exchange!r} has the type headers, which only RabbitMQ supports; use topic")
         self._declare(exchange)
         keys = self._keys
-        bound = Bindings(self._line, keys).of(exchange)
+        bound = RedisBindings(self._shared, keys).of(exchange)
         own = [each.queue for each in bound if not each.key and not each.is_topic]
-        found = set(self._awaited(exchange, own)) if own else set[str]()
+        found = set(self._live_queues(exchange, own)) if own else set[str]()
         others: set[str] = set()
         if found or kind == _FANOUT:
             others = {each.key for each in bound if each.key}
-            if len(self._passing) > _PASSING_MAX:
-                self._passing = set(self._own)
-            self._passing |= found
+            if len(self._transient) > _TRANSIENT_MAX:
+                self._transient = set(self._own)
+            self._transient |= found
         else:
             found = {each.queue for each in bound if each.takes(key)}
-        return sorted(queue for queue in found if not keys.is_taken(queue)), others
+        return sorted(queue for queue in found if not keys.is_reserved(queue)), others
 
-    def _awaited(self, exchange: str, queues: Sequence[str]) -> list[str]:
-        """Those whose worker was seen of late; others, and what Celery's workers do not read, would fill for ever."""
-        scores = self._line.call("ZMSCORE", self._keys.replies, *[self._entry(exchange, queue) for queue in queues])
+    def _live_queues(self, exchange: str, queues: Sequence[str]) -> list[str]:
+        """Return the queues whose worker was seen recently. Others, including unread Celery queues, would grow forever."""
+        scores = self._shared.call("ZMSCORE", self._keys.replies, *[self._entry(exchange, queue) for queue in queues])
         return [queue for queue, score in zip(queues, scores, strict=True) if score is not None]
 
-    def _words(self, message: Message, keys: Iterable[str]) -> list[tuple[str, bytes]]:
-        """What workers of Celery that listen by these keys hear."""
+    def _encode_broadcasts(self, message: Message, keys: Iterable[str]) -> list[tuple[str, bytes]]:
+        """Return channel and envelope for the Celery workers that listen on these routing keys."""
         by_channel = {self._bus.channel_of(f"{message.exchange}/{key}"): key for key in sorted(keys)}
         return [
             (channel, encode_envelope(replace(message, routing_key=key), tag=secrets.token_hex(16)))
@@ -136,9 +141,9 @@ class Exchanges:
         ]
 
     def _declare(self, exchange: str) -> None:
-        """Write down what the settings bind to an exchange, once per connection."""
-        if self._generation != self._line.generation:
-            self._generation, self._declared = self._line.generation, set()
+        """Store the configured bindings of an exchange, once per connection."""
+        if self._generation != self._shared.generation:
+            self._generation, self._declared = self._shared.generation, set()
         if exchange not in self._declared:
             self._write(
                 command
@@ -148,30 +153,33 @@ class Exchanges:
             )
             self._declared.add(exchange)
 
-    # ---------------------------------------------------------------- taking
+    # ---------------------------------------------------------------- consuming
 
     def serve(self, name: str) -> None:
-        """From now on what its exchanges get for this queue comes into it. Raises StoreFault; if nothing else is refused than
-        bindings of a queue that has a name of its own, that is only said."""
+        """Bind a queue to its exchanges, so that it receives their messages.
+
+        Raises `StoreFault`. If the server only refuses the bindings of a named (non-broadcast) queue, that is logged
+        instead.
+        """
         queue = self.entity(name)
         if queue.is_broadcast:
             self._own[queue.name] = queue
-            self._passing.add(queue.name)
+            self._transient.add(queue.name)
             self._renew(queue)
         else:
             self._write(c for exchange, key, _ in queue.all_bindings for c in self._bind(exchange, key, queue.name))
 
     def entity(self, name: str) -> Queue:
-        """What the settings say of a queue, or of all that they do not name."""
+        """Return the configured declaration of a queue, or the default one if the settings do not name it."""
         return self._entities().queue(name)
 
     def bind(self, name: str, exchange: Exchange, key: str) -> None:
-        """The queue gets this, too. Raises StoreFault."""
+        """Add a binding to a queue. Raises `StoreFault`."""
         self._entities().bind(name, exchange, key)
         self.serve(name)
 
     def renew(self) -> None:
-        """The queues of this worker alone are still wanted. Raises StoreFault."""
+        """Renew this worker's broadcast queues if the interval has passed. Raises `StoreFault`."""
         if self._own and time.monotonic() >= self._renew_at:
             self._renew_at = time.monotonic() + _RENEW_EACH_S
             for queue in list(self._own.values()):
@@ -181,16 +189,16 @@ class Exchanges:
         keys = self._keys
         life_s = queue.expires or _FOR_EVER_S
         for exchange, _, _ in queue.all_bindings:
-            places = (keys.binding(exchange.name), keys.replies, keys.binding_deadlines)
+            script_keys = (keys.binding(exchange.name), keys.replies, keys.binding_deadlines)
             for key in ("", self._entities().default_routing_key):
                 member = encode_binding(key, queue.name, keys.sep)
                 entry = self._entry(exchange.name, queue.name, key)
-                self._line.eval(script("ask"), places, (member, entry, life_s, exchange.name, BINDINGS_LIFE_MS))
+                self._shared.eval(script("ask"), script_keys, (member, entry, life_s, exchange.name, BINDINGS_LIFE_MS))
 
-    # ---------------------------------------------------------------- inside
+    # ---------------------------------------------------------------- internals
 
     def _entry(self, exchange: str, queue: str, key: str = "") -> str:
-        """What the janitor deletes in the end."""
+        """Return the member of the ``replies`` set that lists the keys for the janitor to delete on expiry."""
         keys = self._keys
         member = encode_binding(key, queue, keys.sep)
         return json.dumps([keys.prefix + queue, keys.binding(exchange), member, queue])
@@ -199,15 +207,16 @@ class Exchanges:
         keys = self._keys
         member = encode_binding(key, queue, keys.sep, is_topic=exchange.type == "topic")
         return [
-            ("SADD", place, member) for place in (keys.binding(exchange.name), keys.binding_permanent(exchange.name))
+            ("SADD", binding_key, member)
+            for binding_key in (keys.binding(exchange.name), keys.binding_permanent(exchange.name))
         ]
 
     def _write(self, commands: Iterable[Command]) -> None:
-        """Write bindings down. Where that is refused somebody is told, and all that needs none goes on."""
+        """Store bindings. A refusal is only logged, so that work that needs no bindings continues."""
         asked = list(commands)
-        for (_, key, _), reply in zip(asked, self._line.run(asked) if asked else (), strict=True):
+        for (_, key, _), reply in zip(asked, self._shared.run(asked) if asked else (), strict=True):
             if isinstance(reply, ServerError):
-                fault = self._line.link.fault(reply)
-                if isinstance(fault, StoreUnavailable):
-                    raise fault
-                tell_strange([f"{key!s}\n{reply.text}".encode()])
+                error = self._shared.conn.translate_error(reply)
+                if isinstance(error, StoreUnavailable):
+                    raise error
+                log_bad_keys([f"{key!s}\n{reply.text}".encode()])

@@ -1,7 +1,8 @@
-"""The janitor: one holder at a time looks after a store on Redis.
+"""Maintenance of a Redis store, performed by one process at a time: the janitor.
 
-It makes ready what is due, puts back what dead holders had and what Celery's workers held for too long, and removes
-what is over. The others ask now and then whether it is their turn, the more of them the less often.
+The janitor promotes delayed messages that are due, requeues the claims of dead lease owners and the overdue claims of
+Celery workers, and removes expired data. The other processes periodically try to take over, less often the more of them
+there are.
 """
 
 from __future__ import annotations
@@ -14,41 +15,42 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from celeriac.stores.faults import StoreRejected
-from celeriac.stores.redis_cancel import Cancellations
-from celeriac.stores.redis_dead import DeadLetters
-from celeriac.stores.redis_errors import ServerError, fault
-from celeriac.stores.redis_keys import Keys
-from celeriac.stores.redis_line import Line
+from celeriac.stores.redis_cancel import CancellationExpirer
+from celeriac.stores.redis_dead import RedisDeadLetters
+from celeriac.stores.redis_errors import ServerError, translate_error
+from celeriac.stores.redis_keys import RedisKeys
+from celeriac.stores.redis_line import SharedRedisConnection
 from celeriac.stores.redis_restore import Restorer
 from celeriac.stores.redis_scripts import script
-from celeriac.stores.redis_strange import tell_failed, tell_strange
+from celeriac.stores.redis_strange import log_bad_keys, log_sweep_failure
 
-# A janitor that says nothing for so long is replaced.
+# A janitor that is silent for this long is replaced.
 _TERM_S = 1.5
-# So many due messages are made ready in one sweep; who takes from a queue makes ready what it needs by itself.
+# Maximum due messages promoted per sweep. Consumers also promote the messages that they need.
 _PROMOTE_MAX = 1024
-# Claims of one dead holder that come back in one run of the script.
+# Maximum claims of one dead owner that are requeued per script call.
 _RETURN_MAX = 512
-# Batches per sweep: more wait for the next one, so that a sweep stays short.
+# Maximum batches per sweep, to keep sweeps short. The rest waits for the next sweep.
 _BATCHES_MAX = 8
-# Nor longer than so at a distant server: who sweeps has a lease to renew.
+# Time limit of a sweep, for distant servers. The sweeping thread also has a lease to renew.
 _SWEEP_S_MAX = 1.0
-# A waiting connection of a dead machine may be given a message until the server sees that it is gone.
+# The blocked connection of a dead machine can still receive a message until the server notices that it is gone.
 _INBOX_FOR_S = 120.0
-# The pause before the run after the second crash; who crashed more often is delivered at once, to be buried.
+# Delay before the run that follows the second crash. After more crashes the message is delivered at once, to be
+# dead-lettered.
 _PAUSE_AFTER_CRASH_S = 1.0
-# All who are not the janitor ask about so often in a second, together.
+# Target rate of takeover attempts per second, summed over all other processes.
 _ASKED_PER_S = 5.0
 _ASK_AGAIN_S = 0.4
 _ASK_AGAIN_MAX_S = 30.0
-# Old letters are looked for this often: they are old by days.
+# Interval between checks for expired dead letters, whose lifetime is measured in days.
 _LETTERS_EACH_S = 60.0
 _REPLIES_MAX = 200
 _SWEEP_IN_TAKE_EACH_S = 0.5
 
 
 class _Work(NamedTuple):
-    """What there is to do."""
+    """The pending maintenance that the janitor script reports."""
 
     overdue: int
     cancelled: int
@@ -57,116 +59,126 @@ class _Work(NamedTuple):
     gone: list[str]
 
 
-class Janitor:
-    """Looks after a store for one holder. Any thread; a sweep under way is not joined by another.
+class RedisJanitor:
+    """Runs maintenance on behalf of one broker. Thread-safe; a call during a running sweep returns at once.
 
-    :param holder: who sweeps
-    :param lease_s: of holders; the janitor's own term is not longer
-    :param dead_expires_s: how long dead letters are kept
-    :param visibility_s: Celery's ``visibility_timeout``
+    Args:
+        owner: The id under which this process acts as the janitor.
+        lease_s: The lease duration, which also caps the janitor's term.
+        dead_expires_s: Seconds for which dead letters are kept.
+        visibility_s: Celery's ``visibility_timeout``.
     """
 
     def __init__(
-        self, line: Line, keys: Keys, holder: str, *, lease_s: float, dead_expires_s: float, visibility_s: float
+        self,
+        shared: SharedRedisConnection,
+        keys: RedisKeys,
+        owner: str,
+        *,
+        lease_s: float,
+        dead_expires_s: float,
+        visibility_s: float,
     ) -> None:
-        self._line = line
+        self._shared = shared
         self._keys = keys
-        self._holder = holder
+        self._owner = owner
         self._term_s = min(_TERM_S, lease_s)
         self._dead_expires_s = dead_expires_s
         self._visibility_s = visibility_s
-        self._letters = DeadLetters(line, keys)
-        self._cancellations = Cancellations(line, keys)
-        self._restorer = Restorer(line, keys, visibility_s)
+        self._letters = RedisDeadLetters(shared, keys)
+        self._cancellations = CancellationExpirer(shared, keys)
+        self._restorer = Restorer(shared, keys, visibility_s)
         self._busy = threading.Lock()
         self._pid = os.getpid()
         self._ask_at = self._swept_at = self._letters_at = 0.0
         self._batches = _BATCHES_MAX
         self._ends_at = 0.0
         self.is_janitor = False
-        """Whether it was at the last look."""
+        """Whether this process was the janitor at the last sweep."""
         self.saw_parked = True
-        """Whether tasks were parked then; True before the first."""
+        """Whether parked tasks existed at the last sweep. True before the first one."""
 
     def sweep(self) -> int:
-        """Look after the store, if nobody else does; how many messages of holders came back."""
+        """Run maintenance unless another process is the janitor. Return the number of messages requeued."""
         if self._pid != os.getpid():
-            # After a fork: the parent's thread that was sweeping is not here, and will not let go.
+            # After a fork, the lock may be held by a parent thread that does not exist here.
             self._busy, self._pid, self.is_janitor = threading.Lock(), os.getpid(), False
         if time.monotonic() < self._ask_at or not self._busy.acquire(blocking=False):
             return 0
         try:
             self._swept_at = time.monotonic()
-            work = self._look()
-            return 0 if work is None else self._do(work)
+            work = self._fetch_work()
+            return 0 if work is None else self._run_work(work)
         finally:
             self._busy.release()
 
     def sweep_sometimes(self) -> int:
-        """Sweep if the last one is a while ago: for takers in programs where no node sweeps."""
+        """Sweep unless the last sweep was recent. For consumers in programs that run no node."""
         return self.sweep() if time.monotonic() - self._swept_at > _SWEEP_IN_TAKE_EACH_S else 0
 
     def leave(self) -> None:
-        """Let another one be the janitor. Raises StoreUnavailable."""
+        """Give up the janitor role. Raises `StoreUnavailable`."""
         if self.is_janitor:
             self.is_janitor = False
-            self._line.eval(script("give_up"), [self._keys.janitor], [self._holder])
+            self._shared.eval(script("give_up"), [self._keys.janitor], [self._owner])
 
-    # ---------------------------------------------------------------- inside
+    # ---------------------------------------------------------------- internals
 
-    def _look(self) -> _Work | None:
-        """What there is to do, or None if it is not ours."""
+    def _fetch_work(self) -> _Work | None:
+        """Run the janitor script and return the pending work, or None if another process is the janitor."""
         keys = self._keys
-        told: list[Any] = self._line.eval(
+        response: list[Any] = self._shared.eval(
             script("janitor"),
-            [keys.ours, keys.prefix, keys.unacked_index],
-            [self._holder, int(self._term_s * 1000), keys.sep, self._visibility_s, _PROMOTE_MAX, *keys.steps],
+            [keys.own_prefix, keys.prefix, keys.unacked_index],
+            [self._owner, int(self._term_s * 1000), keys.sep, self._visibility_s, _PROMOTE_MAX, *keys.steps],
         )
-        self.is_janitor, self.saw_parked = bool(told[0]), bool(told[2])
+        self.is_janitor, self.saw_parked = bool(response[0]), bool(response[2])
         if not self.is_janitor:
             self._cancellations.forget()
-            pause_s = min(max(_ASK_AGAIN_S, told[1] / _ASKED_PER_S), _ASK_AGAIN_MAX_S)
+            pause_s = min(max(_ASK_AGAIN_S, response[1] / _ASKED_PER_S), _ASK_AGAIN_MAX_S)
             self._ask_at = time.monotonic() + pause_s
             return None
-        overdue, cancelled, replies, dead, gone, strange = told[3:]
-        if strange:
-            tell_strange(strange)
+        overdue, cancelled, replies, dead, gone, bad_keys = response[3:]
+        if bad_keys:
+            log_bad_keys(bad_keys)
         return _Work(overdue, cancelled, replies, _names(dead), _names(gone))
 
-    def _do(self, work: _Work) -> int:
-        """Carry it out; how many messages came back. What strangers have written may make a part fail, again and again: the
-        others are done all the same."""
+    def _run_work(self, work: _Work) -> int:
+        """Do the pending work and return the number of messages requeued.
+
+        Data written by other programs can make one part fail every time, so a failure does not stop the other parts.
+        """
         self._batches, self._ends_at = _BATCHES_MAX, time.monotonic() + _SWEEP_S_MAX
         back = 0
-        for holder in work.dead:
-            back += self._part("take back what a dead worker had", partial(self._return_from, holder))
-        back += self._part("take back what dead workers were waiting for", partial(self._empty, work))
-        back += self._part("put back what was held for too long", partial(self._restore, work))
-        self._part("remove cancellations that are over", partial(self._cancel, work))
-        self._part("remove replies that nobody waits for", partial(self._unreply, work))
-        self._part("remove old dead letters", self._forget_letters)
+        for owner in work.dead:
+            back += self._run_part("requeue the messages of a dead worker", partial(self._return_from, owner))
+        back += self._run_part("empty the inboxes of dead workers", partial(self._drain_inboxes, work))
+        back += self._run_part("restore messages past the visibility timeout", partial(self._restore, work))
+        self._run_part("remove expired cancellations", partial(self._expire_cancellations, work))
+        self._run_part("remove abandoned reply lists", partial(self._expire_replies, work))
+        self._run_part("remove old dead letters", self._expire_dead_letters)
         return back
 
-    def _part(self, what: str, do: Callable[[], int]) -> int:
+    def _run_part(self, what: str, do: Callable[[], int]) -> int:
         try:
             return do()
         except (StoreRejected, ValueError, TypeError, LookupError) as exc:
-            tell_failed(what, exc)
+            log_sweep_failure(what, exc)
             return 0
 
     def _has_time(self) -> bool:
         return self._batches > 0 and time.monotonic() < self._ends_at
 
-    def _return_from(self, holder: str) -> int:
-        """What a dead holder has goes back."""
+    def _return_from(self, owner: str) -> int:
+        """Requeue the messages of a dead owner and return their number."""
         back, more = 0, 1
         while more and self._has_time():
-            ((count, more),) = self._take_back([holder])
+            ((count, more),) = self._take_back([owner])
             back += count
             self._batches -= bool(count or more)
         return back
 
-    def _empty(self, work: _Work) -> int:
+    def _drain_inboxes(self, work: _Work) -> int:
         return sum(count for count, _ in self._take_back(work.gone)) if work.gone else 0
 
     def _restore(self, work: _Work) -> int:
@@ -176,35 +188,37 @@ class Janitor:
             self._batches -= 1
         return back
 
-    def _cancel(self, work: _Work) -> int:
-        self._cancellations.remove_over(any_over=bool(work.cancelled), ends_at=self._ends_at)
+    def _expire_cancellations(self, work: _Work) -> int:
+        self._cancellations.remove_expired(any_over=bool(work.cancelled), ends_at=self._ends_at)
         return 0
 
-    def _unreply(self, work: _Work) -> int:
+    def _expire_replies(self, work: _Work) -> int:
         if work.replies:
             endings = [f"{self._keys.sep}{step}" for step in self._keys.steps if step]
-            self._line.eval(script("replies_over"), [self._keys.replies, self._keys.ours], [_REPLIES_MAX, *endings])
+            self._shared.eval(
+                script("replies_over"), [self._keys.replies, self._keys.own_prefix], [_REPLIES_MAX, *endings]
+            )
         return 0
 
-    def _forget_letters(self) -> int:
+    def _expire_dead_letters(self) -> int:
         now = time.monotonic()
         if now - self._letters_at > _LETTERS_EACH_S:
             self._letters_at = now
-            if self._letters.remove_over(self._dead_expires_s):
+            if self._letters.remove_expired(self._dead_expires_s):
                 self._letters_at = 0.0
         return 0
 
     def _take_back(self, holders: Sequence[str]) -> list[tuple[int, int]]:
-        """A batch of what each holder has whose lease is over: how many came back, and whether there are more."""
+        """Requeue one batch per expired owner. Return, for each, the number requeued and whether more remain."""
         keys, take_back = self._keys, script("return_claims")
-        names = [keys.ours, keys.prefix, keys.unacked, keys.unacked_index]
+        names = [keys.own_prefix, keys.prefix, keys.unacked, keys.unacked_index]
         rest: list[str | float] = [keys.sep, _RETURN_MAX, _INBOX_FOR_S, _PAUSE_AFTER_CRASH_S, *keys.steps]
-        replies = self._line.run([("EVALSHA", take_back.sha, len(names), *names, holder, *rest) for holder in holders])
+        replies = self._shared.run([("EVALSHA", take_back.sha, len(names), *names, owner, *rest) for owner in holders])
         for reply in replies:
             if type(reply) is ServerError:
-                raise fault(reply)
+                raise translate_error(reply)
         return [(int(count), int(more)) for count, more in replies]
 
 
-def _names(told: Sequence[bytes]) -> list[str]:
-    return [name.decode("utf-8", "replace") for name in told]
+def _names(response: Sequence[bytes]) -> list[str]:
+    return [name.decode("utf-8", "replace") for name in response]

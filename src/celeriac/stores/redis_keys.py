@@ -1,33 +1,30 @@
-"""The names of all keys on a Redis server: Celery's, as they are, and ours beside them.
+"""The names of all Redis keys, both Celery's and Celeriac's.
 
-Celery's keys hold what any worker of the fleet may handle. Ours hold what Celery has no place for, begin with
-``celeriac:1:`` (the 1 is the version of their layout), and are ignored by Celery.
+Celery's keys hold the data that either kind of worker may handle. Celeriac's own keys hold everything else. They begin
+with ``celeriac:1:``, where 1 is the layout version, and Celery ignores them. An owner is a lease owner: one open
+broker.
 
-==========================  ==========================================================================================
-key of ours                 what
-==========================  ==========================================================================================
-``queues``                  set: every queue that one of us has published to or taken from
-``nodes``                   zset: holder -> server time (seconds) its lease ends
-``node:<holder>``           hash: ``k`` the last key given out, ``n`` the number of the last request, ``s`` which receipts
-                            of it were stale, ``c<slot>`` what the last claim of a connection gave, ``f<slot>`` up to
-                            which number its requests come too late, ``i<step>:<queue>`` that there is an inbox, ``r``
-                            the keys that are being run
-``inbox:<holder>:<step>:<queue>``  list: what a waiting connection was given and has not claimed yet
-``due:<queue>``             zset: ``<16 hex digits> <step> <envelope>`` -> when it is due; the digits keep equals in order
-``soonest``                 zset: queue -> when the first message in its ``due`` set is due
-``gone``                    zset: dead holder -> until when its inboxes are looked at, though its claims are back
-``count``                   the number those digits come from
-``sent:<client>``           the number of a publisher's last batch, for some seconds
-``listed``                  set, for seconds: lists that somebody only looks at now and then; who fills one rings
-``paused``                  set of queues
-``cancelled``               zset: task id -> server time the cancellation ends
-``letters``, ...            dead and parked letters, see ``redis_lua/letters.lua``
-``janitor``                 string: the holder that looks after the others, for some seconds
-``replies``                 zset: reply list, or queue of a single worker -> server time nobody reads it any more
-==========================  ==========================================================================================
+- ``queues`` (set): every queue that Celeriac has published to or consumed from.
+- ``nodes`` (zset): owner -> server time in seconds at which its lease expires.
+- ``node:<owner>`` (hash): ``k`` is the last claim key issued, ``n`` the number of the last request, ``s`` the stale
+  receipts of that request, ``c<slot>`` the last claim of a connection, ``f<slot>`` the request number up to which that
+  connection is fenced, ``i<step>:<queue>`` marks an inbox, ``r`` lists the running claim keys, and ``a`` is the time of
+  the last claim.
+- ``inbox:<owner>:<step>:<queue>`` (list): messages that a blocked connection has received but not yet claimed.
+- ``due:<queue>`` (zset): ``<16 hex digits> <step> <envelope>`` -> due time. The digits keep ties in order.
+- ``soonest`` (zset): queue -> earliest due time in its ``due`` set.
+- ``gone`` (zset): dead owner -> time until which its inboxes are still checked after its claims were returned.
+- ``count``: the counter for the hex digits in ``due``.
+- ``sent:<client>``: the number of a publisher's last batch. Expires after some seconds.
+- ``listed`` (set, expiring): lists that a consumer polls. A producer that pushes to one publishes a wakeup.
+- ``paused`` (set): paused queues.
+- ``cancelled`` (zset): task id -> server time at which the cancellation expires.
+- ``letters`` and related keys: dead and parked letters, described in ``letters.lua``.
+- ``janitor`` (string, expiring): the id of the process that currently does the maintenance.
+- ``replies`` (zset): reply list or per-worker queue -> server time at which it counts as abandoned.
 
-A claim stands in Celery's ``unacked`` and ``unacked_index`` under `claim_tag`, and holds the triple that Celery's
-workers can put back: ``[<envelope>, "", "<queue>"]``.
+A claim is stored in Celery's registry (``unacked`` and ``unacked_index``) under its `claim_tag`. Its value is the
+triple that Celery workers can restore: ``[<envelope>, "", "<queue>"]``.
 """
 
 from __future__ import annotations
@@ -42,19 +39,20 @@ DEFAULT_STEPS = (0, 3, 6, 9)
 CLUSTER_PREFIX = "{celeriac}:"
 """Puts all keys of an app on one shard, so that every script stays atomic."""
 BINDINGS_LIFE_MS = 3_600_000
-"""So long Celery keeps the bindings of an exchange that nobody declares any more."""
+"""How long Celery keeps the bindings of an exchange that is no longer declared."""
 _OURS = "celeriac:1:"
 _UNACKED = ("unacked", "unacked_index", "unacked_mutex")
 _REPLIES = ".pidbox"
 
 
-class Keys:
-    """All names for one prefix. Values are text; what comes from the server is bytes.
+class RedisKeys:
+    """The key names for one prefix. Names are strings, while the server returns bytes.
 
-    :param prefix: stands before every key (``global_keyprefix``)
-    :param sep: between a queue and its priority step, as all participants have it
-    :param steps: the priority steps, ascending, the first goes first
-    :param unacked: the names of Celery's registry, if they are not the usual ones
+    Args:
+        prefix: Prepended to every key (``global_keyprefix``).
+        sep: The separator between a queue name and its priority step. All clients and workers must agree on it.
+        steps: The priority steps in ascending order. The first is delivered first.
+        unacked: The names of Celery's registry, its index and its mutex.
     """
 
     def __init__(
@@ -68,78 +66,78 @@ class Keys:
         self.sep = sep
         self.steps = tuple(steps)
         self.unacked, self.unacked_index, self.unacked_mutex = (prefix + name for name in unacked)
-        self.ours = ours = prefix + _OURS
-        self.queues = ours + "queues"
-        self.nodes = ours + "nodes"
-        self.count = ours + "count"
-        self.listed = ours + "listed"
-        self.paused = ours + "paused"
-        self.cancelled = ours + "cancelled"
-        self.bell = ours + "bell"
-        """The channel on which lists of `listed` are named when something came into them."""
-        self.janitor = ours + "janitor"
-        self.replies = ours + "replies"
+        self.own_prefix = own_prefix = prefix + _OURS
+        self.queues = own_prefix + "queues"
+        self.nodes = own_prefix + "nodes"
+        self.count = own_prefix + "count"
+        self.listed = own_prefix + "listed"
+        self.paused = own_prefix + "paused"
+        self.cancelled = own_prefix + "cancelled"
+        self.wakeup_channel = own_prefix + "bell"
+        """The channel that carries the name of a list in `listed` when a message is pushed to that list."""
+        self.janitor = own_prefix + "janitor"
+        self.replies = own_prefix + "replies"
         self.binding_deadlines = prefix + "_kombu.binding_deadlines"
-        """Until when the bindings of exchanges are kept that nobody declares for good."""
+        """The expiry times of exchange bindings that are not permanent."""
         self.list_of = lru_cache(maxsize=4096)(self._list_of)
-        """The list of a queue and a step: `list_of(queue, step)`."""
+        """Returns the list key of a queue and priority step: `list_of(queue, step)`."""
 
     def _list_of(self, queue: str, step: int) -> str:
         return f"{self.prefix}{queue}{self.sep}{step}" if step else self.prefix + queue
 
     def lists_of(self, queue: str) -> tuple[str, ...]:
-        """The lists of all steps, in the order of delivery."""
+        """Return the list keys of all priority steps, in delivery order."""
         return tuple(self.list_of(queue, step) for step in self.steps)
 
-    def is_taken(self, queue: str) -> bool:
-        """True if a queue cannot have this name: keys of other kinds, or replies to remote commands, are under it."""
+    def is_reserved(self, queue: str) -> bool:
+        """Return whether this queue name collides with internal keys or with reply lists of remote control."""
         if queue.endswith(_REPLIES):
             return True
         others = (self.unacked, self.unacked_index, self.unacked_mutex)
-        kinds = (self.ours, self.binding(""), self.binding_permanent(""))
+        kinds = (self.own_prefix, self.binding(""), self.binding_permanent(""))
         return any(key in others or key.startswith(kinds) for key in self.lists_of(queue))
 
     def check(self, queue: str) -> None:
-        """Raises StoreRejected if a queue cannot have this name."""
-        if self.is_taken(queue):
+        """Raise `StoreRejected` if this queue name is reserved."""
+        if self.is_reserved(queue):
             raise StoreRejected(
-                f"queue={queue[:80]!r}: this name is that of keys which Celery or celeriac keep on a Redis server; "
-                "give the queue another"
+                f"queue={queue[:80]!r}: this name is reserved for internal keys of Celery or celeriac on Redis; "
+                "choose another queue name"
             )
 
     # ---------------------------------------------------------------- Celery's
 
     def binding(self, exchange: str) -> str:
-        """The set of what is bound to an exchange."""
+        """Return the key of the set of an exchange's bindings."""
         return f"{self.prefix}_kombu.binding.{exchange}"
 
     def binding_permanent(self, exchange: str) -> str:
-        """Those of them that never end."""
+        """Return the key of the set of an exchange's bindings that never expire."""
         return f"{self.prefix}_kombu.binding_permanent.{exchange}"
 
     def bound(self, queue: str) -> str:
-        """The member of `binding` for a queue bound by its own name."""
+        """Return the `binding` member for a queue that is bound by its own name."""
         return f"{queue}{self.sep}{self.sep}{queue}"
 
-    # ---------------------------------------------------------------- ours
+    # ---------------------------------------------------------------- Celeriac's
 
-    def node(self, holder: str) -> str:
-        """The hash of a holder."""
-        return f"{self.ours}node:{holder}"
+    def node(self, owner: str) -> str:
+        """Return the key of a lease owner's state hash."""
+        return f"{self.own_prefix}node:{owner}"
 
-    def inbox(self, holder: str, step: int, queue: str) -> str:
-        """Where a waiting connection of a holder gets what it waits for."""
-        return f"{self.ours}inbox:{holder}:{step}:{queue}"
+    def inbox(self, owner: str, step: int, queue: str) -> str:
+        """Return the key of the list into which an owner's blocked connection moves messages."""
+        return f"{self.own_prefix}inbox:{owner}:{step}:{queue}"
 
     def due(self, queue: str) -> str:
-        """What waits for its time."""
-        return f"{self.ours}due:{queue}"
+        """Return the key of the sorted set of a queue's delayed messages."""
+        return f"{self.own_prefix}due:{queue}"
 
     def sent(self, client: str) -> str:
-        """The number of the last batch that a publisher sent."""
-        return f"{self.ours}sent:{client}"
+        """Return the key that holds the number of a publisher's last batch."""
+        return f"{self.own_prefix}sent:{client}"
 
 
-def claim_tag(holder: str, key: int, step: int, queue: str) -> str:
-    """Under which a claim of ours stands in Celery's registry."""
-    return f"celeriac:{holder}:{key}:{step}:{queue}"
+def claim_tag(owner: str, key: int, step: int, queue: str) -> str:
+    """Return the tag under which a claim is stored in Celery's registry."""
+    return f"celeriac:{owner}:{key}:{step}:{queue}"

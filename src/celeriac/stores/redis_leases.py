@@ -1,4 +1,4 @@
-"""What keeps the claims of a holder its own: its lease, their places in Celery's index, and word of what runs."""
+"""Lease renewal on Redis, including the claims' scores in Celery's index and the list of running claims."""
 
 from __future__ import annotations
 
@@ -7,45 +7,45 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 from celeriac.model.message import Receipt
-from celeriac.stores.faults import StoreFault
-from celeriac.stores.redis_claims import Claims
-from celeriac.stores.redis_keys import Keys
-from celeriac.stores.redis_line import Line
-from celeriac.stores.redis_step import LOST, NO_WISH, SHORT, Held
+from celeriac.stores.faults import STORE_ERRORS
+from celeriac.stores.redis_claims import RedisClaims
+from celeriac.stores.redis_keys import RedisKeys
+from celeriac.stores.redis_line import SharedRedisConnection
+from celeriac.stores.redis_step import LOST, NO_DEMAND, SHORT, HeldClaim
 
 _SCORE_S = 100.0
-"""A claim's place in Celery's index is renewed when it is so old: long before anybody takes it for abandoned."""
+"""The age at which a claim's score in Celery's index is refreshed, long before it would count as abandoned."""
 _IDLE_LEASE_S = 45.0
-"""Who holds nothing gets a longer lease, shortened with its first claim, and renews it rarely: many may be idle."""
+"""An idle owner gets this longer lease and renews it rarely, as many may be idle. Its first claim shortens it."""
 _IDLE_EACH_S = 15.0
 _ALIVE_S = 10.0
-"""Who is idle makes sure so often that the server answers; a heartbeat does that, too."""
-_ALIVE_OF_MANY_S = 1.5
-"""The same where another server may become the master: so soon must be seen that this one is it no more."""
+"""Interval at which an idle owner pings the server, unless other traffic has been answered."""
+_SENTINEL_ALIVE_S = 1.5
+"""The same interval with Sentinel, where a change of master must be noticed quickly."""
 _CHECK_S = 20.0
-"""So long after a trouble it is made sure that nothing is claimed by us and known to nobody."""
+"""Seconds after a server error at which to check for claims that the server has but this process does not know."""
 
 
-class Leases:
-    """Renewals, on a line of their own: they must not wait for a step. One thread at a time."""
+class RedisLeases:
+    """Renews leases on a separate connection, so that a renewal never waits for a step. Not thread-safe."""
 
-    def __init__(self, claims: Claims, beat: Line, keys: Keys) -> None:
+    def __init__(self, claims: RedisClaims, maintenance: SharedRedisConnection, keys: RedisKeys) -> None:
         self._claims = claims
-        self._beat = beat
+        self._maintenance = maintenance
         self._keys = keys
-        self._troubles = claims.troubles
+        self._seen_error_epoch = claims.error_epoch
         self._check_at = 0.0
         self._idle_until = 0.0
-        self._alive_s = _ALIVE_OF_MANY_S if beat.address.master_name else _ALIVE_S
-        beat.on_connected(claims.note_connected)
+        self._alive_s = _SENTINEL_ALIVE_S if maintenance.address.master_name else _ALIVE_S
+        maintenance.on_connected(claims.note_connected)
 
     def extend(self, receipts: Sequence[Receipt], lease_s: float) -> list[Receipt]:
-        """Renew the lease; those of `receipts` that are held no longer. Raises StoreUnavailable."""
+        """Renew the lease and return the receipts that are no longer held. Raises `StoreUnavailable`."""
         claims = self._claims
-        holder = claims.holder
-        held = holder.held
+        owner = claims.owner
+        held = owner.held
         lost: list[Receipt] = []
-        asked: list[tuple[Receipt, Held]] = []
+        asked: list[tuple[Receipt, HeldClaim]] = []
         for receipt in receipts:
             claim = held.get(receipt.key)
             if claim is None or claim.attempt != receipt.attempt:
@@ -54,19 +54,19 @@ class Leases:
                 asked.append((receipt, claim))
         now = time.monotonic()
         must_check = self._must_check(now)
-        # Who makes sure is not told to be idle: the server answers that with the lease alone.
-        is_idle = not held and holder.is_joined and not claims.is_in_debt and not must_check
+        # A check for unknown claims must not request the idle lease, because the script may then return early.
+        is_idle = not held and owner.is_joined and not claims.has_pending_work and not must_check
         if is_idle and now < self._idle_until:
-            # Connections that wait are as dead as this one, if it is.
-            if now - self._beat.answered_at >= self._alive_s:
-                claims.run(self._beat, ("PING",))
+            # If this connection is dead, the blocked connections are too.
+            if now - self._maintenance.answered_at >= self._alive_s:
+                claims.run(self._maintenance, ("PING",))
             return lost
         self._idle_until = now + _IDLE_EACH_S if is_idle else 0.0
         old = [(key, claim) for key, claim in list(held.items()) if now - claim.scored_at > _SCORE_S]
         reply = claims.run(
-            self._beat,
+            self._maintenance,
             claims.scripts.extend_command(
-                holder,
+                owner,
                 lease_s,
                 [claim.tag for _, claim in asked],
                 [claim.tag for _, claim in old],
@@ -75,9 +75,9 @@ class Leases:
             ),
         )
         if reply == LOST:
-            claims.lose(holder)
+            claims.replace_owner(owner)
             return list(receipts)
-        holder.is_joined = True
+        owner.is_joined = True
         if reply == SHORT:
             self._idle_until = 0.0
             return lost
@@ -88,24 +88,24 @@ class Leases:
             receipt = asked[at - 1][0]
             lost.append(receipt)
             held.pop(receipt.key, None)
-        if claims.is_in_debt:
-            # Whoever takes nothing for long pays now.
-            with suppress(*StoreFault):
-                claims.step((), NO_WISH)
+        if claims.has_pending_work:
+            # An owner that takes no messages for a long time would otherwise never do its pending work.
+            with suppress(*STORE_ERRORS):
+                claims.step((), NO_DEMAND)
         return lost
 
     def note_running(self, keys: Sequence[int]) -> None:
-        """Leave word which claims are being run. Raises StoreUnavailable."""
+        """Record on the server which claims are running. Raises `StoreUnavailable`."""
         claims = self._claims
-        holder = claims.holder
-        if holder.is_joined:
-            word = ("HSET", self._keys.node(holder.name), "r", " ".join(map(str, keys)))
-            self._beat.call(*word, timeout_s=claims.bound_s)
+        owner = claims.owner
+        if owner.is_joined:
+            command = ("HSET", self._keys.node(owner.name), "r", " ".join(map(str, keys)))
+            self._maintenance.call(*command, timeout_s=claims.step_timeout_s)
 
     def _must_check(self, now: float) -> bool:
-        troubles = self._claims.troubles
-        if troubles != self._troubles:
-            self._troubles = troubles
+        error_epoch = self._claims.error_epoch
+        if error_epoch != self._seen_error_epoch:
+            self._seen_error_epoch = error_epoch
             self._check_at = now + _CHECK_S
         elif self._check_at and now > self._check_at:
             self._check_at = 0.0

@@ -1,4 +1,4 @@
-"""A connection that all threads share and that comes back by itself."""
+"""A Redis connection that is shared between threads and reconnects automatically."""
 
 from __future__ import annotations
 
@@ -13,152 +13,155 @@ from typing import Any
 
 from celeriac.model.shield import shield
 from celeriac.stores.faults import StoreUnavailable
-from celeriac.stores.redis_address import Address
-from celeriac.stores.redis_cluster import redirection
-from celeriac.stores.redis_errors import ServerError, fault, lost
-from celeriac.stores.redis_link import SLOW_S, Argument, Command, Link, pack
+from celeriac.stores.redis_address import RedisAddress
+from celeriac.stores.redis_cluster import parse_redirect
+from celeriac.stores.redis_errors import ServerError, connection_error, translate_error
+from celeriac.stores.redis_link import SLOW_S, Argument, Command, RedisConnection, pack
 from celeriac.stores.redis_scripts import Script, script_by_sha
 
-# A connection that was used a moment ago is taken for alive: the look would cost as much as a small command.
+# A connection used this recently is assumed alive, because checking costs as much as a small command.
 _TRUST_S = 0.02
-# Sentinels tell a master that comes back that it is none after some ten seconds.
-_DOUBT_S = 12.0
-_ASK_S = 1.0
-_WATCH_S = 3.0
-# Sentinels that do not answer cost time.
-_REST_S = 30.0
+# Sentinels take about ten seconds to demote a former master that comes back.
+_SUSPECT_FOR_S = 12.0
+_SUSPECT_CHECK_S = 1.0
+_MASTER_CHECK_S = 3.0
+# Pause after no sentinel replied, because each unanswered query costs a timeout.
+_SENTINEL_BACKOFF_S = 30.0
 _REDIRECTED = frozenset({"MOVED", "ASK"})
-# In a script of Redis 6.2 such a refusal has another code.
-_SAYS_NO_MASTER = re.compile("READONLY |MASTERDOWN ").search
+# Matched by text, because Redis 6.2 reports these errors under another code when a script raises them.
+_is_not_master_error = re.compile("READONLY |MASTERDOWN ").search
 
-Hook = Callable[[Link], None]
+Hook = Callable[[RedisConnection], None]
 
 
-class Line:
-    """A Link and its lock: any thread, one exchange at a time, out of reach of time limits, each within its timeout.
+class SharedRedisConnection:
+    """A thread-safe `RedisConnection`. Exchanges are serialized, have a timeout and are shielded from task time limits.
 
-    Connects at first use and after each loss. What could not be sent at all is tried once more on a new connection;
-    what was sent and not answered is the caller's to judge (`maybe_done`).
+    It connects on first use and after each disconnect. A request that could not be sent at all is retried once on a new
+    connection. If a request was sent but not answered, the exception has `maybe_done` set and the caller decides.
     """
 
-    def __init__(self, address: Address, name: str = "") -> None:
+    def __init__(self, address: RedisAddress, name: str = "") -> None:
         self.address = address
-        self.link = Link(address, name)
+        self.conn = RedisConnection(address, name)
         self.generation = 0
-        """Counts connections, so that what was learned on an earlier one can be forgotten."""
+        """Incremented on every connect, so that callers can invalidate per-connection caches."""
         self._lock = threading.Lock()
         self._owner = 0
         self._used_at = 0.0
         self._trust_s = 0.0 if address.master_name else _TRUST_S
-        self._doubted_until = self._ask_at = 0.0
-        """Until when sentinels are asked often whether there is another master, and when next."""
+        self._suspect_until = self._check_at = 0.0
+        """The end of the period of frequent Sentinel checks, and the time of the next check (monotonic)."""
         self._hooks: list[Hook] = []
-        _lines.add(self)
+        _shared_connections.add(self)
 
     @property
     def trips(self) -> int:
-        """How often something was written and an answer waited for."""
-        return self.link.trips
+        """The number of round trips made."""
+        return self.conn.trips
 
     def on_connected(self, hook: Hook) -> None:
-        """Call `hook` with the link after each connecting, before anything else is sent; what it raises ends the try."""
+        """Register a hook that runs after every connect, before any other command. If it raises, the connect fails."""
         self._hooks.append(hook)
 
     @property
     def answered_at(self) -> float:
-        """When the server answered last (monotonic)."""
+        """The monotonic time of the server's last reply."""
         return self._used_at
 
     def open(self, timeout_s: float | None = None) -> None:
-        """Connect, unless connected. Raises StoreUnavailable, StoreMisconfigured."""
-        self._enter(timeout_s or self.address.connect_timeout_s)
+        """Connect unless already connected. Raises `StoreUnavailable` or `StoreMisconfigured`."""
+        self._acquire(timeout_s or self.address.connect_timeout_s)
         try:
-            self._ready(time.monotonic() + (timeout_s or self.address.connect_timeout_s))
+            self._ensure_connected(time.monotonic() + (timeout_s or self.address.connect_timeout_s))
         finally:
-            self._leave()
+            self._release()
 
     def call(self, *args: Argument, timeout_s: float | None = None) -> Any:
-        """One command and its reply. Raises the fault that an error reply means."""
-        return self._told(self.run((args,), timeout_s)[0])
+        """Run one command and return its reply. An error reply raises the matching store exception."""
+        return self._raise_if_error(self.run((args,), timeout_s)[0])
 
     def eval(
         self, script: Script, keys: Sequence[Argument], args: Sequence[Argument], timeout_s: float | None = None
     ) -> Any:
-        """Run a script and return its reply; it is loaded where it is missing. Raises the fault of an error reply."""
-        return self._told(self.run((("EVALSHA", script.sha, len(keys), *keys, *args),), timeout_s)[0])
+        """Run a script, loading it if necessary, and return its reply. An error reply raises a store exception."""
+        return self._raise_if_error(self.run((("EVALSHA", script.sha, len(keys), *keys, *args),), timeout_s)[0])
 
     def run(self, commands: Sequence[Command], timeout_s: float | None = None) -> list[Any]:
-        """All commands in one write, and all replies; an error reply stands in its place as a ServerError.
+        """Send commands in one write and return all replies, with a `ServerError` in place of each error reply.
 
-        A script of ours that the server has lost is loaded and run then, after the others. A cluster's redirections
-        are followed. Raises StoreUnavailable, within the timeout.
+        A registered script that is missing on the server is loaded and run after the other commands. Cluster
+        redirections are followed.
+
+        Raises:
+            StoreUnavailable: The connection failed or the timeout expired.
         """
         bound_s = timeout_s or self.address.timeout_s
-        data = pack(commands)  # a hundred thousand messages take their time, which is not the server's
+        data = pack(commands)  # before the clock starts: packing a huge batch is not the server's time
         now = time.monotonic()
         deadline = now + bound_s
-        self._enter(bound_s)
+        self._acquire(bound_s)
         try:
-            link = self.link
-            was_open = link.is_open
+            conn = self.conn
+            was_open = conn.is_open
             if not was_open or now - self._used_at > self._trust_s:
-                was_open = self._ready(deadline)
-            errors = link.errors_seen
-            # The same bound as ever, as long as that is nearly true: the kernel need not be told anew.
-            left_s = bound_s if time.monotonic() - now < bound_s / 10 else _left(deadline)
+                was_open = self._ensure_connected(deadline)
+            errors = conn.errors_seen
+            # Reuse the same timeout while it is nearly accurate, which avoids resetting the socket options.
+            left_s = bound_s if time.monotonic() - now < bound_s / 10 else _time_left(deadline)
             try:
-                replies = link.exchange(data, len(commands), left_s)
+                replies = conn.exchange(data, len(commands), left_s)
             except StoreUnavailable as exc:
                 if exc.maybe_done or not was_open:
                     raise
-                self._ready(deadline)
-                replies = link.exchange(data, len(commands), _left(deadline))
-            if link.errors_seen != errors:
-                replies = self._mended(commands, replies, deadline)
+                self._ensure_connected(deadline)
+                replies = conn.exchange(data, len(commands), _time_left(deadline))
+            if conn.errors_seen != errors:
+                replies = self._retry_recoverable(commands, replies, deadline)
             self._used_at = done_at = time.monotonic()
             if done_at - now > SLOW_S:
-                self._doubted_until, self._ask_at = done_at + _DOUBT_S, 0.0
+                self._suspect_until, self._check_at = done_at + _SUSPECT_FOR_S, 0.0
             return replies
         finally:
-            self._leave()
+            self._release()
 
     def close(self) -> None:
         """Close the connection; the next use opens it again. Idempotent."""
-        self._enter(self.address.timeout_s)
+        self._acquire(self.address.timeout_s)
         try:
-            self.link.close()
+            self.conn.close()
         finally:
-            self._leave()
+            self._release()
 
-    def forget_parent(self) -> None:
-        """In a forked child: own nothing of the parent's, whatever its threads were at. Done by itself after a fork."""
+    def reset_after_fork(self) -> None:
+        """Drop the parent's lock and socket in a forked child. Runs automatically after a fork."""
         self._lock = threading.Lock()
         self._owner = 0
-        self.link.hang_up()
+        self.conn.disconnect()
 
     # ---------------------------------------------------------------- inside
 
-    def _enter(self, timeout_s: float) -> None:
-        """Be the one thread in here, out of reach of time limits. Raises StoreUnavailable."""
+    def _acquire(self, timeout_s: float) -> None:
+        """Take the lock and shield this thread from time limits. Raises `StoreUnavailable` if the lock is busy."""
         guard = shield.mine
         guard.enter()
         me = threading.get_ident()
         try:
-            # A signal handler that comes back into its own thread's exchange must not wait for itself.
+            # A signal handler that interrupts its own thread's exchange would deadlock on the lock.
             is_mine = self._owner == me
             if is_mine or not self._lock.acquire(timeout=timeout_s):
-                why = "this thread is (a signal handler?)" if is_mine else "other threads were, all the time"
-                raise lost(
-                    f"the connection to {self.link.where or 'Redis'} is in use: {why}; try again", maybe_done=False
+                why = "this thread (in a signal handler?)" if is_mine else "other threads for the whole timeout"
+                raise connection_error(
+                    f"the connection to {self.conn.where or 'Redis'} is in use by {why}; try again", maybe_done=False
                 )
         except BaseException:
             guard.leave()
             raise
         self._owner = me
 
-    def _leave(self) -> None:
+    def _release(self) -> None:
         self._owner = 0
-        # After a fork by another thread the lock is a new one, and free.
+        # After a fork the lock has been replaced by an unlocked one.
         with suppress(RuntimeError):
             self._lock.release()
         guard = shield.mine
@@ -166,105 +169,107 @@ class Line:
         if guard.threat is not None:
             guard.out()
 
-    def _ready(self, deadline: float) -> bool:
-        """Have a connection; True if there was one."""
-        link = self.link
-        if link.is_open:
-            if not link.is_stale() and not (self._trust_s == 0.0 and self._is_deposed()):
+    def _ensure_connected(self, deadline: float) -> bool:
+        """Connect if necessary. Return True if the existing connection was kept."""
+        conn = self.conn
+        if conn.is_open:
+            if not conn.is_stale() and not (self._trust_s == 0.0 and self._master_changed()):
                 return True
-            link.close()
-        link.connect(_left(deadline))
+            conn.close()
+        conn.connect(_time_left(deadline))
         self.generation += 1
         now = time.monotonic()
-        self._doubted_until, self._ask_at = now + _DOUBT_S, now + _ASK_S
+        self._suspect_until, self._check_at = now + _SUSPECT_FOR_S, now + _SUSPECT_CHECK_S
         try:
             for hook in self._hooks:
-                hook(link)
+                hook(conn)
         except BaseException:
-            link.close()
+            conn.close()
             raise
         return False
 
-    def _is_deposed(self) -> bool:
-        """Whether sentinels know another master. They are asked now and then, and often after any trouble.
+    def _master_changed(self) -> bool:
+        """Return whether the sentinels name another master. Checks periodically, and more often after a problem.
 
-        A master that was away takes itself for one until it is told, and confirms what will be forgotten then; so does
-        one that somebody replaced on purpose.
+        A master that was unreachable, or was replaced by a manual failover, keeps acting as master until it is demoted.
+        The writes that it confirms in that time are lost.
         """
         now = time.monotonic()
-        if now < self._ask_at:
+        if now < self._check_at:
             return False
-        doubts = now < self._doubted_until
-        told = self.link.is_deposed(doubts)
-        self._ask_at = now + (_ASK_S if doubts else _WATCH_S if told is not None else _REST_S)
-        return bool(told)
+        is_suspect = now < self._suspect_until
+        changed = self.conn.master_changed(is_suspect)
+        self._check_at = now + (
+            _SUSPECT_CHECK_S if is_suspect else _MASTER_CHECK_S if changed is not None else _SENTINEL_BACKOFF_S
+        )
+        return bool(changed)
 
-    def _mended(self, commands: Sequence[Command], replies: list[Any], deadline: float) -> list[Any]:
-        """The replies, with what can be put right put right: a lost script, keys that moved."""
+    def _retry_recoverable(self, commands: Sequence[Command], replies: list[Any], deadline: float) -> list[Any]:
+        """Retry the commands that failed because of a missing script or a redirection, and return the updated replies."""
         wrong = [index for index, reply in enumerate(replies) if type(reply) is ServerError]
         codes = {replies[index].code for index in wrong}
         if codes & _REDIRECTED:
-            return self._redirected(commands, replies, deadline)
+            return self._follow_redirect(commands, replies, deadline)
         if "NOSCRIPT" in codes:
             again = [index for index in wrong if replies[index].code == "NOSCRIPT"]
-            texts = [_with_text(commands[index]) for index in again]
+            texts = [_as_eval(commands[index]) for index in again]
             if all(texts):
-                for index, reply in zip(again, self.link.run(texts, _left(deadline)), strict=True):
+                for index, reply in zip(again, self.conn.run(texts, _time_left(deadline)), strict=True):
                     replies[index] = reply
-        if any(type(reply) is ServerError and _SAYS_NO_MASTER(reply.text) for reply in replies):
-            # Somebody else is the master now: the next connection finds out who.
-            self.link.close()
+        if any(type(reply) is ServerError and _is_not_master_error(reply.text) for reply in replies):
+            # Another server is the master now. Reconnecting finds it.
+            self.conn.close()
         return replies
 
-    def _redirected(self, commands: Sequence[Command], replies: list[Any], deadline: float) -> list[Any]:
-        """Send what was refused to the node that was named: all of a transaction, else the refused ones."""
-        link = self.link
+    def _follow_redirect(self, commands: Sequence[Command], replies: list[Any], deadline: float) -> list[Any]:
+        """Resend the redirected commands, or the whole transaction, to the node that the error names."""
+        conn = self.conn
         errors = [reply for reply in replies if type(reply) is ServerError and reply.code in _REDIRECTED]
         whole = any(isinstance(c[0], str) and c[0].upper() == "MULTI" for c in commands)
         again = [
             i for i, reply in enumerate(replies) if whole or (type(reply) is ServerError and reply.code in _REDIRECTED)
         ]
-        target = redirection(errors[0])
+        target = parse_redirect(errors[0])
         assert target is not None
         target = (target[0] or self.address.endpoints[0][0], target[1])
         if errors[0].code == "ASK":
             sent = [each for i in again for each in (("ASKING",), commands[i])]
-            answers = link.aside(target, sent, _left(deadline))[1::2]
+            answers = conn.run_on_node(target, sent, _time_left(deadline))[1::2]
         else:
-            link.close()
-            link.redirect = target
-            self._ready(deadline)
-            answers = link.run([commands[i] for i in again], _left(deadline))
+            conn.close()
+            conn.redirect = target
+            self._ensure_connected(deadline)
+            answers = conn.run([commands[i] for i in again], _time_left(deadline))
         for index, reply in zip(again, answers, strict=True):
             replies[index] = reply
         return replies
 
-    def _told(self, reply: Any) -> Any:
+    def _raise_if_error(self, reply: Any) -> Any:
         if type(reply) is ServerError:
-            raise fault(reply, self.link.where)
+            raise translate_error(reply, self.conn.where)
         return reply
 
 
-def _left(deadline: float) -> float:
+def _time_left(deadline: float) -> float:
     left_s = deadline - time.monotonic()
     if left_s <= 0:
-        raise lost("no time was left to ask Redis", maybe_done=False)
+        raise connection_error("timed out before the request could be sent to Redis", maybe_done=False)
     return left_s
 
 
-def _with_text(command: Command) -> Command:
-    """The same call of a script, with its text, which loads it; nothing if it is no script of ours."""
+def _as_eval(command: Command) -> Command:
+    """Convert an EVALSHA into an EVAL, which also loads the script. Return an empty command for an unknown script."""
     sha = command[1] if len(command) > 1 else ""
     script = script_by_sha(sha.decode() if isinstance(sha, bytes) else str(sha))
     return ("EVAL", script.text, *command[2:]) if script else ()
 
 
-_lines: weakref.WeakSet[Line] = weakref.WeakSet()
+_shared_connections: weakref.WeakSet[SharedRedisConnection] = weakref.WeakSet()
 
 
 def _forget_in_child() -> None:
-    for line in list(_lines):
-        line.forget_parent()
+    for shared in list(_shared_connections):
+        shared.reset_after_fork()
 
 
 if hasattr(os, "register_at_fork"):

@@ -1,7 +1,7 @@
-"""Waiting for messages without asking: one blocked connection for each list, which brings what it was woken for.
+"""Waiting for messages without polling, using one blocked connection per list.
 
-A connection says two things in one write: move the next message of a list into an inbox of ours, waiting for one; and
-claim what is in the inbox, with what else there is. So a waiting node is woken by the claimed message itself.
+Each connection sends two commands in one write: a BLMOVE from the list into an inbox, and a step that claims the inbox
+along with any other ready messages. The reply that wakes a node therefore already contains the claimed message.
 """
 
 from __future__ import annotations
@@ -14,272 +14,275 @@ from contextlib import suppress
 from typing import Any
 
 from celeriac.model.message import Delivery
-from celeriac.stores.faults import StoreFault, StoreUnavailable
-from celeriac.stores.redis_address import Address
-from celeriac.stores.redis_bell import Bell
-from celeriac.stores.redis_claims import Claims, Lost
+from celeriac.stores.faults import STORE_ERRORS, StoreUnavailable
+from celeriac.stores.redis_address import RedisAddress
+from celeriac.stores.redis_bell import RedisWakeupSubscriber
+from celeriac.stores.redis_claims import RedisClaims, UnconfirmedClaim
 from celeriac.stores.redis_errors import ServerError
-from celeriac.stores.redis_keys import Keys
-from celeriac.stores.redis_line import Line
-from celeriac.stores.redis_link import NOTHING, Link
-from celeriac.stores.redis_step import EMPTY, LOST, Holder, Inbox, Wish, answer_of
+from celeriac.stores.redis_keys import RedisKeys
+from celeriac.stores.redis_line import SharedRedisConnection
+from celeriac.stores.redis_link import NOTHING, RedisConnection
+from celeriac.stores.redis_step import EMPTY, LOST, ClaimDemand, Inbox, RedisLeaseOwner, parse_step_reply
 
 LISTS_MAX = 32
-"""So many lists are waited for, each by a connection; those beyond are looked at now and then."""
+"""The maximum number of lists with a blocked connection. Further lists are polled."""
 _BLOCK_S = 90
 _LATE_S = 3.0
-"""A wait that has not ended so long after it should have is waiting at a dead connection."""
+"""A BLMOVE that overruns its timeout by this much indicates a dead connection."""
 _STOP_S = 2.0
 _ENDS_S = 0.02
-"""A wait that was told to end ends within a round trip, or had not begun."""
-_LOOK_S = 1.0
-"""How often is looked for what rings no bell: queues that are paused, lists beyond the limit."""
+"""An unblocked BLMOVE returns within a round trip. If it takes longer, it had not started yet."""
+_POLL_S = 1.0
+"""Polling interval for paused queues and for lists beyond `LISTS_MAX`."""
 _REPLIES = 2
 
 
-class _Watch:
-    """One list and the connection that waits for it."""
+class _ListWaiter:
+    """One list and the connection that blocks on it."""
 
-    def __init__(self, address: Address, slot: int, step: int, queue: str) -> None:
-        self.link = Link(address, "celeriac-waits")
+    def __init__(self, address: RedisAddress, slot: int, step: int, queue: str) -> None:
+        self.conn = RedisConnection(address, "celeriac-waits")
         self.slot = slot
         self.inbox = Inbox(step, queue)
         self.is_armed = False
-        self.holder: Holder | None = None
+        self.owner: RedisLeaseOwner | None = None
         self.queues: Sequence[str] = ()
         self.number = 0
         self.is_unsure = False
-        """What its last claim brought was not read."""
+        """Whether the reply to its last claim is still unread."""
         self.is_paused = False
         self.armed_at = 0.0
         self.replies: list[Any] = []
         self.waits = 0
-        """How often it began to wait."""
+        """The number of waits started."""
 
 
-class Listener:
-    """Waits for some queues. One thread at a time.
+class RedisQueueListener:
+    """Waits for messages on a set of queues. Not thread-safe, except where noted.
 
-    :param line: ends waits before their time
+    Args:
+        shared: The connection that sends CLIENT UNBLOCK to end waits early.
     """
 
-    def __init__(self, claims: Claims, line: Line, keys: Keys, queues: Sequence[str]) -> None:
+    def __init__(
+        self, claims: RedisClaims, shared: SharedRedisConnection, keys: RedisKeys, queues: Sequence[str]
+    ) -> None:
         self._claims = claims
-        self._line = line
+        self._shared = shared
         self._keys = keys
         self.queues = tuple(queues)
         self._queues = tuple(dict.fromkeys(queues))
         lists = [(step, queue) for step in keys.steps for queue in self._queues]
         self._watches = {
-            at: _Watch(line.address, claims.new_slot(), step, queue)
+            at: _ListWaiter(shared.address, claims.new_slot(), step, queue)
             for at, (step, queue) in enumerate(lists[:LISTS_MAX])
         }
         beyond = [keys.list_of(queue, step) for step, queue in lists[LISTS_MAX:]]
-        self._bell = Bell(line, keys, beyond) if beyond else None
+        self._wakeup = RedisWakeupSubscriber(shared, keys, beyond) if beyond else None
         self._poll = select.epoll()
         self._wake_fd = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
         self._poll.register(self._wake_fd, select.EPOLLIN)
-        self._by_fd: dict[int, _Watch] = {}
-        self._troubles = claims.troubles
+        self._by_fd: dict[int, _ListWaiter] = {}
+        self._seen_error_epoch = claims.error_epoch
         self._limit = 1
         self._turn = 0
-        self._looked_at = time.monotonic()
+        self._polled_at = time.monotonic()
         self.is_on = False
-        self.was_called = False
-        """Whether `call` woke it since this was last set to False."""
+        self.poll_requested = False
+        """Set by `request_poll` and by wakeups, and reset by the caller."""
 
     def fileno(self) -> int:
-        """Readable when something came."""
+        """Return a descriptor that becomes readable on a reply or a wakeup."""
         return self._poll.fileno()
 
-    def call(self) -> None:
-        """Have whoever waits here look; any thread."""
-        self.was_called = True
+    def request_poll(self) -> None:
+        """Wake the waiting thread and make it poll the queues. Thread-safe."""
+        self.poll_requested = True
         self.wake()
 
     def wake(self) -> None:
-        """Have whoever waits here come by; any thread."""
+        """Wake the waiting thread without requesting a poll. Thread-safe."""
         with suppress(OSError):
             os.eventfd_write(self._wake_fd, 1)
 
     def wait(self, seconds: float) -> bool:
-        """Wait until something came."""
+        """Wait up to `seconds` for a reply or a wakeup, and return whether one arrived."""
         return bool(self._poll.poll(max(0.0, seconds), 1))
 
     # ---------------------------------------------------------------- waiting
 
     @property
     def is_armed(self) -> bool:
-        """Whether it waits at every list that is not paused, and trusts its connections."""
-        return self._troubles == self._claims.troubles and all(
+        """Whether every list that is not paused has a blocked connection, with no server error since."""
+        return self._seen_error_epoch == self._claims.error_epoch and all(
             watch.is_armed or watch.is_paused for watch in self._watches.values()
         )
 
     def arm(self, limit: int) -> None:
-        """Wait at every list, for so many messages at most. Raises StoreFault."""
+        """Block on every list, each claiming at most `limit` messages. Raises `StoreFault`."""
         self.is_on = True
         self._limit = max(1, limit)
         claims = self._claims
-        if self._troubles != claims.troubles:
-            self._mistrust()
+        if self._seen_error_epoch != claims.error_epoch:
+            self._reset_connections()
         try:
             for watch in self._watches.values():
-                if watch.is_armed and watch.holder is not claims.holder:
+                if watch.is_armed and watch.owner is not claims.owner:
                     self._drop(watch)
                 if not watch.is_armed and not watch.is_paused:
                     self._arm(watch)
-            if self._bell is not None and self._bell.hang():
-                self._poll.register(self._bell.link.fileno(), select.EPOLLIN)
-        except StoreFault:
-            # Whatever it is: who does not wait must look, or nobody would see that it is over.
-            claims.troubles += 1
+            if self._wakeup is not None and self._wakeup.subscribe():
+                self._poll.register(self._wakeup.conn.fileno(), select.EPOLLIN)
+        except STORE_ERRORS:
+            # After any failure the caller must poll, or it would never notice that the server has recovered.
+            claims.error_epoch += 1
             raise
 
-    def _arm(self, watch: _Watch) -> None:
+    def _arm(self, watch: _ListWaiter) -> None:
         claims = self._claims
-        link = watch.link
-        if not link.is_open or watch.holder is not claims.holder:
+        conn = watch.conn
+        if not conn.is_open or watch.owner is not claims.owner:
             self._prepare(watch)
-        holder = claims.holder
+        owner = claims.owner
         queues = self._queues
         if len(queues) > 1:
-            # Each claim begins with another queue, so that none starves.
+            # Rotate the queues, so that none starves.
             self._turn = turn = (self._turn + 1) % len(queues)
             queues = queues[turn:] + queues[:turn]
-        watch.holder, watch.queues = holder, queues
+        watch.owner, watch.queues = owner, queues
         watch.number = claims.new_number()
         step, queue = watch.inbox
         keys = self._keys
-        wish = Wish(queues, self._limit, watch.inbox)
-        wait = ("BLMOVE", keys.list_of(queue, step), keys.inbox(holder.name, step, queue), "RIGHT", "LEFT", _BLOCK_S)
+        demand = ClaimDemand(queues, self._limit, watch.inbox)
+        wait = ("BLMOVE", keys.list_of(queue, step), keys.inbox(owner.name, step, queue), "RIGHT", "LEFT", _BLOCK_S)
         watch.replies = []
         watch.is_unsure = True
-        link.send((wait, claims.scripts.step_command(holder, EMPTY, wish, watch.slot, watch.number)))
+        conn.send((wait, claims.scripts.step_command(owner, EMPTY, demand, watch.slot, watch.number)))
         watch.is_armed = True
         watch.waits += 1
         watch.armed_at = time.monotonic()
 
-    def _prepare(self, watch: _Watch) -> None:
-        """Connect, for the present holder; what an earlier wait brought and nobody read is put back before."""
+    def _prepare(self, watch: _ListWaiter) -> None:
+        """Connect and register the inbox for the current owner, after returning the unread claims of earlier waits."""
         claims = self._claims
-        if not claims.holder.is_joined or claims.is_in_debt:
-            claims.step((), Wish((), 0))
-        link = watch.link
-        if not link.is_open:
-            link.connect(claims.bound_s)
-            self._by_fd[link.fileno()] = watch
-            self._poll.register(link.fileno(), select.EPOLLIN)
-        holder = claims.holder
+        if not claims.owner.is_joined or claims.has_pending_work:
+            claims.step((), ClaimDemand((), 0))
+        conn = watch.conn
+        if not conn.is_open:
+            conn.connect(claims.step_timeout_s)
+            self._by_fd[conn.fileno()] = watch
+            self._poll.register(conn.fileno(), select.EPOLLIN)
+        owner = claims.owner
         step, queue = watch.inbox
-        replies = link.run(
+        replies = conn.run(
             (
                 ("SCRIPT", "LOAD", claims.scripts.step.text),
-                ("HSET", self._keys.node(holder.name), f"i{step}:{queue}", 1),
+                ("HSET", self._keys.node(owner.name), f"i{step}:{queue}", 1),
             ),
-            claims.bound_s,
+            claims.step_timeout_s,
         )
         for reply in replies:
             if isinstance(reply, ServerError):
-                raise link.fault(reply)
+                raise conn.translate_error(reply)
 
-    # ---------------------------------------------------------------- what comes
+    # ---------------------------------------------------------------- reading
 
     def drain(self) -> list[Delivery]:
-        """What came, claimed; without waiting."""
+        """Return the claimed messages that have arrived, without blocking."""
         got: list[Delivery] = []
         for fd, _ in self._poll.poll(0):
             if fd == self._wake_fd:
                 with suppress(BlockingIOError):
                     os.eventfd_read(fd)
             elif fd not in self._by_fd:
-                self._hear_bell()
+                self._read_wakeup()
             else:
                 watch = self._by_fd[fd]
                 got += self._read(watch, 0.0)
-                if not watch.is_armed and watch.link.is_open and not watch.is_paused and not got:
-                    # Its time was over, or what it brought must wait.
+                if not watch.is_armed and watch.conn.is_open and not watch.is_paused and not got:
+                    # The BLMOVE timed out, or the message that it fetched is not due yet.
                     try:
                         self._arm(watch)
-                    except StoreFault:
-                        self._claims.troubles += 1
+                    except STORE_ERRORS:
+                        self._claims.error_epoch += 1
         return got
 
-    def _hear_bell(self) -> None:
-        assert self._bell is not None
+    def _read_wakeup(self) -> None:
+        assert self._wakeup is not None
         try:
-            self.was_called = self._bell.heard() or self.was_called
+            self.poll_requested = self._wakeup.was_notified() or self.poll_requested
         except StoreUnavailable:
-            # The kernel forgets a descriptor that was closed.
-            self._claims.troubles += 1
+            # No need to unregister: epoll drops a closed descriptor.
+            self._claims.error_epoch += 1
 
-    def _read(self, watch: _Watch, timeout_s: float) -> list[Delivery]:
-        """The replies of a wait, if they are there."""
-        link = watch.link
+    def _read(self, watch: _ListWaiter, timeout_s: float) -> list[Delivery]:
+        """Read the replies to a wait and return its deliveries, or none if the replies are incomplete."""
+        conn = watch.conn
         if not watch.is_armed:
-            # Nothing was asked, so all there can be is its end.
-            self._claims.troubles += 1
+            # No request is outstanding, so a readable socket means that the connection has closed.
+            self._claims.error_epoch += 1
             self._drop(watch)
             return []
         try:
             while len(watch.replies) < _REPLIES:
-                reply = link.receive(timeout_s)
+                reply = conn.receive(timeout_s)
                 if reply is NOTHING:
                     return []
                 watch.replies.append(reply)
         except StoreUnavailable:
-            self._claims.troubles += 1
+            self._claims.error_epoch += 1
             self._drop(watch)
             return []
-        moved, told = watch.replies
+        moved, response = watch.replies
         watch.replies = []
         watch.is_armed = False
-        holder = watch.holder
-        assert holder is not None
+        owner = watch.owner
+        assert owner is not None
         cannot_wait = type(moved) is ServerError and moved.code != "UNBLOCKED"
-        if type(told) is ServerError:
-            self._claims.troubles += 1
+        if type(response) is ServerError:
+            self._claims.error_epoch += 1
             self._drop(watch)
             return []
         watch.is_unsure = False
-        if told == LOST:
-            self._claims.lose(holder)
+        if response == LOST:
+            self._claims.replace_owner(owner)
             return []
-        answer = answer_of(told)
-        # Something that is no list has its name, or this user may not wait: it is looked at as seldom as one that is paused.
+        answer = parse_step_reply(response)
+        # If the key is not a list or ACL rules forbid BLMOVE, poll the list like a paused one.
         watch.is_paused = cannot_wait or (bool(answer.due) and answer.due[0] == -1)
-        got = self._claims.absorb(holder, watch.queues, answer)
+        got = self._claims.register_claims(owner, watch.queues, answer)
         self._claims.note_due(watch.queues, answer)
         return got
 
-    def must_look(self) -> bool:
-        """Whether a look is due that nobody will ring for: connections failed, queues are paused, lists are too many."""
+    def needs_poll(self) -> bool:
+        """Return whether to poll without a wakeup: after connection failures, for paused queues or for excess lists."""
         if not self.is_on:
             return False
         now = time.monotonic()
-        if self._troubles != self._claims.troubles:
+        if self._seen_error_epoch != self._claims.error_epoch:
             return True
         for watch in self._watches.values():
             if watch.is_armed:
                 if now - watch.armed_at > _BLOCK_S + _LATE_S:
-                    self._claims.troubles += 1
+                    self._claims.error_epoch += 1
                     return True
-                if watch.holder is not self._claims.holder:
+                if watch.owner is not self._claims.owner:
                     return True
-        looks = self._bell is not None or any(watch.is_paused for watch in self._watches.values())
-        if looks and now - self._looked_at > _LOOK_S:
-            self._looked_at = now
+        polls = self._wakeup is not None or any(watch.is_paused for watch in self._watches.values())
+        if polls and now - self._polled_at > _POLL_S:
+            self._polled_at = now
             for watch in self._watches.values():
                 watch.is_paused = False
             return True
         return False
 
-    # ---------------------------------------------------------------- ending
+    # ---------------------------------------------------------------- stopping
 
     def stop(self) -> list[Delivery]:
-        """End the waits; what had come meanwhile. Never raises: what cannot be read now is put back later."""
+        """End all waits and return the messages that arrived. Never raises; unread claims are requeued later."""
         self.is_on = False
-        if self._bell is not None:
-            self._bell.link.close()
+        if self._wakeup is not None:
+            self._wakeup.conn.close()
         armed = [watch for watch in self._watches.values() if watch.is_armed]
         got: list[Delivery] = []
         if not armed:
@@ -287,51 +290,51 @@ class Listener:
         deadline = time.monotonic() + _STOP_S
         try:
             while armed and time.monotonic() < deadline:
-                # One whose wait had not begun when it was to end waits on: it is told again.
-                self._line.run([("CLIENT", "UNBLOCK", watch.link.client_id) for watch in armed], _STOP_S)
-                patience_s = _ENDS_S
+                # CLIENT UNBLOCK has no effect on a BLMOVE that has not started yet, so it is repeated.
+                self._shared.run([("CLIENT", "UNBLOCK", watch.conn.client_id) for watch in armed], _STOP_S)
+                read_timeout_s = _ENDS_S
                 for watch in armed:
-                    got += self._read(watch, patience_s)
+                    got += self._read(watch, read_timeout_s)
                     if watch.is_armed:
-                        patience_s = 0.0
+                        read_timeout_s = 0.0
                 armed = [watch for watch in armed if watch.is_armed]
-        except StoreFault:
-            self._claims.troubles += 1
+        except STORE_ERRORS:
+            self._claims.error_epoch += 1
         for watch in armed:
             self._drop(watch)
         return got
 
     def close(self) -> None:
-        """Close all connections. Idempotent; call `stop` before."""
+        """Close all connections. Idempotent. Call `stop` first."""
         for watch in self._watches.values():
             self._drop(watch)
-        if self._bell is not None:
-            self._bell.link.close()
+        if self._wakeup is not None:
+            self._wakeup.conn.close()
         if not self._poll.closed:
             self._poll.close()
             os.close(self._wake_fd)
 
-    def _mistrust(self) -> None:
-        """Something went wrong with the server: connections that wait may be dead without knowing it."""
-        self._troubles = self._claims.troubles
-        if self._bell is not None:
-            self._bell.link.close()
+    def _reset_connections(self) -> None:
+        """Drop all connections after a server error, because blocked ones may have died unnoticed."""
+        self._seen_error_epoch = self._claims.error_epoch
+        if self._wakeup is not None:
+            self._wakeup.conn.close()
         for watch in self._watches.values():
             self._drop(watch)
 
-    def _drop(self, watch: _Watch) -> None:
+    def _drop(self, watch: _ListWaiter) -> None:
         watch.is_armed = False
-        if watch.is_unsure and watch.holder is not None:
-            self._claims.give_up(Lost(watch.holder, watch.slot, watch.number, watch.inbox))
+        if watch.is_unsure and watch.owner is not None:
+            self._claims.abandon_claim(UnconfirmedClaim(watch.owner, watch.slot, watch.number, watch.inbox))
         watch.is_unsure = False
-        link = watch.link
-        if link.is_open:
-            fd = link.fileno()
+        conn = watch.conn
+        if conn.is_open:
+            fd = conn.fileno()
             self._by_fd.pop(fd, None)
             with suppress(OSError):
                 self._poll.unregister(fd)
         else:
-            # Its descriptor is closed already, and the kernel has forgotten it.
+            # The descriptor is already closed, so epoll has dropped it.
             for fd in [fd for fd, other in self._by_fd.items() if other is watch]:
                 del self._by_fd[fd]
-        link.close()
+        conn.close()

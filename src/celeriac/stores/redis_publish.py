@@ -1,4 +1,4 @@
-"""Messages on their way to a Redis server: one write, one answer, and no doubt about what was stored."""
+"""Publishing to Redis in one round trip, with recovery from lost replies that avoids duplicates."""
 
 from __future__ import annotations
 
@@ -12,41 +12,44 @@ from contextlib import suppress
 from typing import Any
 
 from celeriac.model.message import Message
-from celeriac.stores.faults import StoreFault, StoreUnavailable
-from celeriac.stores.redis_errors import ServerError, fault, lost
-from celeriac.stores.redis_exchanges import Exchanges
-from celeriac.stores.redis_keys import Keys
-from celeriac.stores.redis_line import Line
+from celeriac.stores.faults import STORE_ERRORS, StoreUnavailable
+from celeriac.stores.redis_errors import ServerError, connection_error, translate_error
+from celeriac.stores.redis_exchanges import RedisExchanges
+from celeriac.stores.redis_keys import RedisKeys
+from celeriac.stores.redis_line import SharedRedisConnection
 from celeriac.stores.redis_link import Command
 from celeriac.wire.envelope import encode_envelope, step_of
 
 _MARKER_MORE_S = 10
-"""So much longer than a publish may take the number of a publisher's last batch is kept: nobody asks for it later."""
+"""Seconds that the marker of a publisher's last batch outlives the publish timeout. It is never read later."""
 _ONE_PACKET_BYTES = 1300
-"""Two small commands arrive together or not at all; larger ones may be cut apart, so they go as a transaction."""
+"""Two small commands arrive in one packet or not at all. Larger ones may be split, so they need a transaction."""
 _FIRST_SHARE = 0.6
-"""Of the time for a publish; the rest is for finding out what an unanswered one did."""
+"""The share of the publish timeout for the first attempt. The rest is for recovering from a lost reply."""
 _SLOWEST_BYTES_PER_S = 10_000_000
-"""A large batch has the time besides that a line of this speed takes for it."""
+"""The timeout of a large batch grows by its transfer time at this speed."""
 _PAUSE_S = 0.05
 _LISTED_S = 1.0
-"""How often a sender looks who only looks at lists now and then."""
+"""Interval at which a producer refreshes the set of polled lists, which need wakeups."""
 
 
-class Publisher:
-    """Sends batches of messages. Any thread, one batch at a time.
+class RedisPublisher:
+    """Publishes batches of messages. Thread-safe; batches are sent one at a time.
 
-    :param exchanges: say which queues get what is for an exchange
-    :param replicas: how many replicas must have a batch before it counts as stored
+    Args:
+        exchanges: Resolves messages that are addressed to an exchange into queues.
+        replicas: The number of replicas that must confirm a batch before it counts as stored.
     """
 
-    def __init__(self, line: Line, keys: Keys, exchanges: Exchanges, replicas: int = 0) -> None:
-        self._line = line
+    def __init__(
+        self, shared: SharedRedisConnection, keys: RedisKeys, exchanges: RedisExchanges, replicas: int = 0
+    ) -> None:
+        self._shared = shared
         self._keys = keys
         self.exchanges = exchanges
         self._replicas = replicas
         self._lock = threading.RLock()
-        self._marker_s = int(line.address.timeout_s) + _MARKER_MORE_S
+        self._marker_s = int(shared.address.timeout_s) + _MARKER_MORE_S
         self._pid = 0
         self._client = self._marker = self._reply_to = ""
         self._number = 0
@@ -57,28 +60,33 @@ class Publisher:
         self._due: dict[str, float] = {}
 
     def publish(self, messages: Sequence[Message]) -> None:
-        """Store all messages, or raise and store none. Raises StoreUnavailable, StoreRejected, BrokerRejected.
+        """Store all messages, or raise and store none.
 
-        A batch whose answer is lost is asked for on the next connection, and sent again only if it was not stored.
+        If the reply is lost, the batch is looked up on a new connection and resent only if it was not stored.
+
+        Raises:
+            StoreUnavailable: The server is unreachable. `maybe_sent` is set if the outcome is unknown.
+            StoreRejected: The server refused the batch.
+            BrokerRejected: A message cannot be encoded.
         """
         if not messages:
             return
         if messages[0].exchange or (len(messages) > 1 and any(message.exchange for message in messages)):
-            spread = self.exchanges.spread(messages)
-            if spread.messages:
-                self._store(spread.messages)
-            self.exchanges.say(spread.words)
+            fan_out = self.exchanges.fan_out(messages)
+            if fan_out.messages:
+                self._store(fan_out.messages)
+            self.exchanges.send_broadcasts(fan_out.broadcasts)
         else:
             self._store(messages)
 
     def _store(self, messages: Sequence[Message]) -> None:
-        """Put each message on the list of its queue."""
+        """Push each message onto the list of its queue."""
         with self._lock:
             if self._pid != os.getpid():
                 self._begin()
             self._number = number = self._number + 1
             pushes = self._pushes(messages)
-            timeout_s = self._line.address.timeout_s
+            timeout_s = self._shared.address.timeout_s
             if len(messages) > 1:
                 timeout_s += sum(len(message.body) for message in messages) / _SLOWEST_BYTES_PER_S
                 self._marker_s = max(self._marker_s, int(timeout_s) + _MARKER_MORE_S)
@@ -88,25 +96,28 @@ class Publisher:
             except StoreUnavailable as exc:
                 if not exc.maybe_done:
                     raise
-                self._make_sure(pushes, number, deadline, exc)
+                self._confirm_or_resend(pushes, number, deadline, exc)
             if self._listed:
-                self._ring(pushes)  # whoever is not woken looks soon
+                self._notify_pollers(pushes)  # best effort: a consumer that misses it polls soon
 
-    def placed(self, message: Message) -> tuple[str, bytes]:
-        """The list a message goes to, and its envelope. Raises BrokerRejected."""
+    def encode(self, message: Message) -> tuple[str, bytes]:
+        """Return a message's list key and envelope. Raises `BrokerRejected`."""
         with self._lock:
             if self._pid != os.getpid():
                 self._begin()
             self._number += 1
-            return self._placed(message, f"{self._client}-{self._number:x}")
+            return self._encode(message, f"{self._client}-{self._number:x}")
 
     def declare(self, queues: Collection[str]) -> list[Command]:
-        """What makes these queues known to everybody, if this connection has not done it. Raises StoreRejected for a name
-        that no queue can have: what is stored under it would be in the way of everybody."""
-        if self._generation != self._line.generation:
-            self._generation = self._line.generation
+        """Return the commands that declare those of `queues` not yet declared on this connection.
+
+        Raises:
+            StoreRejected: A queue name is reserved. Messages stored under it would disrupt all clients.
+        """
+        if self._generation != self._shared.generation:
+            self._generation = self._shared.generation
             self._declared = set()
-        fresh = [queue for queue in queues if queue not in self._declared and not self.exchanges.is_passing(queue)]
+        fresh = [queue for queue in queues if queue not in self._declared and not self.exchanges.is_transient(queue)]
         if not fresh:
             return []
         keys = self._keys
@@ -122,32 +133,32 @@ class Publisher:
     # ---------------------------------------------------------------- due times
 
     def note_due(self, queue: str, due_at: float) -> None:
-        """Something of this queue becomes due then."""
+        """Record that a message in this queue becomes due at `due_at` (wall clock)."""
         known = self._due.get(queue)
         if known is None or due_at < known or known <= time.time():
             self._due[queue] = due_at
 
     def next_due_at(self, queues: Sequence[str]) -> float | None:
-        """The next due time that is known here."""
+        """Return the earliest known due time for these queues, or None."""
         found = [due_at for queue in queues if (due_at := self._due.get(queue)) is not None]
         return min(found) if found else None
 
     def forget_due(self, now: float) -> None:
-        """Those moments are past, and somebody has looked."""
+        """Discard the due times up to `now`, after a poll has covered them."""
         for queue in [queue for queue, due_at in self._due.items() if due_at <= now]:
             self._due.pop(queue, None)
 
-    # ---------------------------------------------------------------- inside
+    # ---------------------------------------------------------------- internals
 
     def _begin(self) -> None:
-        """Be a publisher of this process: a forked one is another."""
+        """Create a publisher identity for this process. A forked child needs its own."""
         self._pid = os.getpid()
         self._client = secrets.token_hex(8)
         self._marker = self._keys.sent(self._client)
         self._reply_to = str(uuid.uuid4())
         self._declared = set()
 
-    def _placed(self, message: Message, tag: str) -> tuple[str, bytes]:
+    def _encode(self, message: Message, tag: str) -> tuple[str, bytes]:
         envelope = encode_envelope(message, tag=tag, reply_to=self._reply_to)
         if message.eta_at is not None:
             self.note_due(message.queue, message.eta_at)
@@ -156,126 +167,130 @@ class Publisher:
     def _pushes(self, messages: Sequence[Message]) -> list[Command]:
         tag = f"{self._client}-{self._number:x}"
         if len(messages) == 1:
-            return [("LPUSH", *self._placed(messages[0], tag))]
+            return [("LPUSH", *self._encode(messages[0], tag))]
         by_list: dict[str, list[str | bytes]] = {}
         for at, message in enumerate(messages):
-            place, envelope = self._placed(message, f"{tag}-{at:x}")
-            pushed = by_list.get(place)
+            list_key, envelope = self._encode(message, f"{tag}-{at:x}")
+            pushed = by_list.get(list_key)
             if pushed is None:
-                by_list[place] = ["LPUSH", place, envelope]
+                by_list[list_key] = ["LPUSH", list_key, envelope]
             else:
                 pushed.append(envelope)
         return list(by_list.values())
 
     def _send(self, pushes: Sequence[Command], number: int, timeout_s: float) -> None:
         commands: list[Command] = [*pushes, ("SET", self._marker, number, "EX", self._marker_s)]
-        is_whole = len(pushes) > 1 or len(pushes[0]) > 3 or len(pushes[0][2]) > _ONE_PACKET_BYTES  # type: ignore[arg-type]
-        if is_whole:
+        is_transaction = len(pushes) > 1 or len(pushes[0]) > 3 or len(pushes[0][2]) > _ONE_PACKET_BYTES  # type: ignore[arg-type]
+        if is_transaction:
             commands = [("MULTI",), *commands, ("EXEC",)]
-        at = len(commands) - 1 if is_whole else 0
+        at = len(commands) - 1 if is_transaction else 0
         fresh = self._undeclared(pushes)
         if fresh:
             commands = [*fresh, *commands]
             at += len(fresh)
-        looks = time.monotonic() - self._listed_at > _LISTED_S
-        if looks:
+        polls = time.monotonic() - self._listed_at > _LISTED_S
+        if polls:
             commands.append(("SMEMBERS", self._keys.listed))
         if self._replicas:
             commands.append(("WAIT", self._replicas, int(timeout_s * 800)))
-        replies = self._line.run(commands, timeout_s)
+        replies = self._shared.run(commands, timeout_s)
         try:
             self._check(replies, at)
-        except StoreFault:
-            self._generation = -1  # what was to be declared with it may not be
-            self._take_back(pushes, replies[at])
+        except STORE_ERRORS:
+            self._generation = -1  # the declarations in this request may have failed too
+            self._roll_back(pushes, replies[at])
             raise
-        if looks:
+        if polls:
             self._listed_at = time.monotonic()
             self._listed = frozenset(found) if isinstance(found := replies[-2 if self._replicas else -1], list) else ()
         if self._replicas:
             self._check_replicas(replies[-1])
 
-    def _check_replicas(self, told: Any) -> None:
-        if type(told) is ServerError:
-            raise fault(told, self._line.link.where)
-        if told < self._replicas:
-            raise lost(
-                f"{self._line.link.where} has the messages, but only {told} replicas of {self._replicas} "
+    def _check_replicas(self, response: Any) -> None:
+        if type(response) is ServerError:
+            raise translate_error(response, self._shared.conn.where)
+        if response < self._replicas:
+            raise connection_error(
+                f"{self._shared.conn.where} stored the messages, but only {response} of {self._replicas} replicas "
                 "(publish_replicas) confirmed them in time",
                 maybe_done=True,
             )
 
     def _undeclared(self, pushes: Sequence[Command]) -> list[Command]:
-        """Where all lists of a batch are known, there is nothing to say."""
-        declared, generation = self._declared, self._line.generation
+        """Return the commands that declare the queues of a batch, or none if all its lists are declared."""
+        declared, generation = self._declared, self._shared.generation
         if generation == self._generation and all(push[1] in declared for push in pushes):
             return []
         commands: list[Command] = []
         for push in pushes:
-            place = str(push[1])
-            queue = place[len(self._keys.prefix) :].split(self._keys.sep, maxsplit=1)[0]
+            list_key = str(push[1])
+            queue = list_key[len(self._keys.prefix) :].split(self._keys.sep, maxsplit=1)[0]
             commands += self.declare((queue,))
-            self._declared.add(place)
+            self._declared.add(list_key)
         return commands
 
     def _check(self, replies: Sequence[Any], at: int) -> None:
         for reply in replies[: at + 1]:
             if type(reply) is ServerError and reply.code != "EXECABORT":
-                raise fault(reply, self._line.link.where)
-        told = replies[at]
-        if type(told) is ServerError:
-            raise fault(told, self._line.link.where)
-        if isinstance(told, list):
-            for reply in told:
+                raise translate_error(reply, self._shared.conn.where)
+        response = replies[at]
+        if type(response) is ServerError:
+            raise translate_error(response, self._shared.conn.where)
+        if isinstance(response, list):
+            for reply in response:
                 if type(reply) is ServerError:
-                    raise fault(reply, self._line.link.where)
+                    raise translate_error(reply, self._shared.conn.where)
 
-    def _take_back(self, pushes: Sequence[Command], told: Any) -> None:
-        """A server goes on behind what it refuses, also in a transaction: nothing of the batch is to stay."""
-        replies = told if isinstance(told, list) else [told]
+    def _roll_back(self, pushes: Sequence[Command], response: Any) -> None:
+        """Remove the stored part of a failed batch. Redis continues after a failed command, even in a transaction."""
+        replies = response if isinstance(response, list) else [response]
         stored = [push for push, reply in zip(pushes, replies, strict=False) if type(reply) is not ServerError]
-        back = [("LREM", place, 1, envelope) for _, place, *envelopes in stored for envelope in envelopes]
+        back = [("LREM", list_key, 1, envelope) for _, list_key, *envelopes in stored for envelope in envelopes]
         if back:
-            with suppress(*StoreFault):  # then the sender is told of the first fault
-                self._line.run(back)
+            with suppress(*STORE_ERRORS):  # the caller gets the original error
+                self._shared.run(back)
 
-    def _make_sure(self, pushes: Sequence[Command], number: int, deadline: float, cause: StoreUnavailable) -> None:
-        """The answer was lost: ask whether the batch is stored, and send it again if it is not."""
-        old_id = self._line.link.client_id
+    def _confirm_or_resend(
+        self, pushes: Sequence[Command], number: int, deadline: float, cause: StoreUnavailable
+    ) -> None:
+        """After a lost reply, check whether the batch was stored and resend it if not."""
+        old_id = self._shared.conn.client_id
         while (left_s := deadline - time.monotonic()) > 0:
             try:
-                # What is still on its way over the connection that was given up must not come after the look.
-                self._cut_off(old_id, left_s)
+                # A request still in transit on the abandoned connection must not arrive after the check.
+                self._kill_connection(old_id, left_s)
                 left_s = max(deadline - time.monotonic(), 0.001)
-                marker = self._line.call("GET", self._marker, timeout_s=left_s)
+                marker = self._shared.call("GET", self._marker, timeout_s=left_s)
                 if marker is not None and int(marker) == number:
                     if self._replicas:
-                        # Whoever has this has all that was written before it.
+                        # A replica that confirms this write also has all earlier writes.
                         mark = ("SET", self._marker, number, "EX", self._marker_s)
-                        told = self._line.run((mark, ("WAIT", self._replicas, int(left_s * 800))), left_s)
-                        self._check_replicas(told[-1])
+                        response = self._shared.run((mark, ("WAIT", self._replicas, int(left_s * 800))), left_s)
+                        self._check_replicas(response[-1])
                     return
                 self._send(pushes, number, max(deadline - time.monotonic(), 0.001))
                 return
             except StoreUnavailable as exc:
                 cause = exc
                 if exc.maybe_done:
-                    old_id = self._line.link.client_id  # this try may be on its way, too
+                    old_id = self._shared.conn.client_id  # this attempt may be in transit too
                 time.sleep(min(_PAUSE_S, max(0.0, deadline - time.monotonic())))
         cause.maybe_sent = True
         raise cause
 
-    def _cut_off(self, client_id: int, timeout_s: float) -> None:
-        """End a connection of ours at the server, if it is there; numbers begin anew when a server does."""
-        (told,) = self._line.run((("CLIENT", "LIST", "ID", client_id),), timeout_s)
-        # Who may not look or end connections (ACL rules) takes the risk of a task that runs twice.
-        if isinstance(told, bytes) and f" name={self._line.link.name} ".encode() in told:
-            self._line.run((("CLIENT", "KILL", "ID", client_id),), timeout_s)
+    def _kill_connection(self, client_id: int, timeout_s: float) -> None:
+        """Kill an earlier connection of this publisher. Its name is checked, because a restarted server reuses ids."""
+        (response,) = self._shared.run((("CLIENT", "LIST", "ID", client_id),), timeout_s)
+        # If ACL rules forbid listing or killing clients, a task may be stored twice.
+        if isinstance(response, bytes) and f" name={self._shared.conn.name} ".encode() in response:
+            self._shared.run((("CLIENT", "KILL", "ID", client_id),), timeout_s)
 
-    def _ring(self, pushes: Sequence[Command]) -> None:
-        """Wake those who wait for too many lists to wait for these."""
-        places = {str(push[1]).encode() for push in pushes}
-        bells: list[Command] = [("PUBLISH", self._keys.bell, place) for place in places if place in self._listed]
-        if bells:
-            with suppress(*StoreFault):
-                self._line.run(bells)
+    def _notify_pollers(self, pushes: Sequence[Command]) -> None:
+        """Publish wakeups for the lists that consumers poll instead of blocking on."""
+        list_keys = {str(push[1]).encode() for push in pushes}
+        notifications: list[Command] = [
+            ("PUBLISH", self._keys.wakeup_channel, list_key) for list_key in list_keys if list_key in self._listed
+        ]
+        if notifications:
+            with suppress(*STORE_ERRORS):
+                self._shared.run(notifications)

@@ -1,7 +1,7 @@
-"""What workers of Celery's kind held for longer than the visibility timeout goes back, as they would do it themselves:
-under their lock, to the front of its list, marked as redelivered.
+"""Restoring of messages that Celery workers have held for longer than the visibility timeout.
 
-What is bound nowhere any more becomes a dead letter: Celery would drop it.
+This follows Celery's procedure: under its mutex, each message goes to the front of its list, marked as redelivered. A
+message that no queue is bound to receive becomes a dead letter, where Celery would drop it.
 """
 
 from __future__ import annotations
@@ -13,21 +13,21 @@ import time
 from typing import Any, NamedTuple
 
 from celeriac.model.errors import BrokerRejected
-from celeriac.stores.redis_bindings import Bindings
-from celeriac.stores.redis_keys import Keys
-from celeriac.stores.redis_line import Line
+from celeriac.stores.redis_bindings import RedisBindings
+from celeriac.stores.redis_keys import RedisKeys
+from celeriac.stores.redis_line import SharedRedisConnection
 from celeriac.stores.redis_scripts import script
 from celeriac.wire.envelope import step_of
 
 _MUTEX_MS = 30_000
-"""A janitor that dies in between is waited for that long. Each message is put back only while the lock is ours."""
+"""Lifetime of the mutex, which is the delay if a janitor dies holding it. Each restore checks that it is still held."""
 _BATCH = 100
 _MARK_LENGTH = 5
 _UNREADABLE = "unreadable"
 
 
-class _Way(NamedTuple):
-    """Where one message goes, and as what."""
+class _Destination(NamedTuple):
+    """The lists to which a message is restored, or the dead letter that it becomes if there are none."""
 
     lists: list[str]
     raw: bytes
@@ -39,78 +39,90 @@ class _Way(NamedTuple):
 
 
 class Restorer:
-    """Puts a batch back. For the janitor, one thread.
+    """Restores overdue claims in batches. Used by the janitor; not thread-safe.
 
-    :param visibility_s: Celery's ``visibility_timeout``
+    Args:
+        visibility_s: Celery's ``visibility_timeout``.
     """
 
-    def __init__(self, line: Line, keys: Keys, visibility_s: float) -> None:
-        self._line = line
+    def __init__(self, shared: SharedRedisConnection, keys: RedisKeys, visibility_s: float) -> None:
+        self._shared = shared
         self._keys = keys
         self._visibility_s = visibility_s
 
     def restore(self, ends_at: float) -> int:
-        """Put back a batch, or what can be until then (monotonic); how many. 0 while somebody else is at it."""
-        keys, line = self._keys, self._line
+        """Restore one batch, stopping at `ends_at` (monotonic). Return the count, or 0 if the mutex is taken."""
+        keys, shared = self._keys, self._shared
         token = secrets.token_hex(16)
-        names = [keys.ours, keys.unacked_mutex, keys.unacked, keys.unacked_index]
-        held, *told = line.eval(script("overdue"), names, [token, _MUTEX_MS, self._visibility_s, _BATCH])
+        names = [keys.own_prefix, keys.unacked_mutex, keys.unacked, keys.unacked_index]
+        held, *response = shared.eval(script("overdue"), names, [token, _MUTEX_MS, self._visibility_s, _BATCH])
         if not held:
             return 0
-        count, bindings = 0, Bindings(line, keys)
+        count, bindings = 0, RedisBindings(shared, keys)
         try:
-            # Each goes to the front, so that the one held longest stands there in the end.
-            for tag, value in reversed(list(zip(told[::2], told[1::2], strict=True))):
-                way = self._way(value, bindings)
-                count += line.eval(
+            # Each message is pushed to the front, so reverse order puts the oldest claim first.
+            for tag, value in reversed(list(zip(response[::2], response[1::2], strict=True))):
+                destination = self._destination(value, bindings)
+                count += shared.eval(
                     script("restore"),
-                    [*names, *way.lists],
-                    [token, tag, value, self._visibility_s, way.raw, way.queue, way.step, way.id, way.task, way.reason],
+                    [*names, *destination.lists],
+                    [
+                        token,
+                        tag,
+                        value,
+                        self._visibility_s,
+                        destination.raw,
+                        destination.queue,
+                        destination.step,
+                        destination.id,
+                        destination.task,
+                        destination.reason,
+                    ],
                 )
                 if time.monotonic() > ends_at:
                     break
         finally:
-            line.eval(script("give_up"), [keys.unacked_mutex], [token])
+            shared.eval(script("give_up"), [keys.unacked_mutex], [token])
         return count
 
-    def _way(self, value: bytes, bindings: Bindings) -> _Way:
-        """What becomes of an entry of the registry."""
+    def _destination(self, value: bytes, bindings: RedisBindings) -> _Destination:
+        """Return the destination of a registry entry."""
         try:
             envelope, exchange, key = json.loads(value)
             step = _step(envelope, self._keys)
             raw = _redelivered(envelope)
         except (ValueError, TypeError, LookupError, RecursionError, AttributeError) as exc:
             digest = hashlib.sha256(value).hexdigest()[:16]
-            return _Way(
+            return _Destination(
                 [],
                 value,
                 queue=_UNREADABLE,
                 id=f"{_UNREADABLE}-{digest}",
-                reason=f"an entry of the registry is no message: {exc}",
+                reason=f"an entry in the unacked registry is not a valid message: {exc}",
             )
         exchange, key = _text(exchange), _text(key)
         queues = bindings.queues_of(exchange, key)
         if queues:
-            return _Way([self._keys.list_of(queue, step) for queue in queues], raw)
+            return _Destination([self._keys.list_of(queue, step) for queue in queues], raw)
         headers = envelope["headers"]
-        return _Way(
+        return _Destination(
             [],
             raw,
             step,
             key or exchange,
             _text(headers.get("id") or envelope["properties"].get("correlation_id")),
             _text(headers.get("task")),
-            f"exchange {exchange!r} has no queue for the routing key {key!r}; revived, it goes to the queue of this letter",
+            f"exchange {exchange!r} has no queue for the routing key {key!r}; if revived, the message goes to this dead letter's queue",
         )
 
 
 def _text(value: object) -> str:
-    """As text that every store takes; nothing is none."""
+    """Convert a value to text that is valid UTF-8. None becomes the empty string."""
     return "" if value is None else str(value).encode("utf-8", "replace").decode()
 
 
-def _step(envelope: dict[str, Any], keys: Keys) -> int:
-    """The step of a message; a number beyond the steps is the nearest of 0 to 9."""
+def _step(envelope: dict[str, Any], keys: RedisKeys) -> int:
+    """Return the priority step of a message, clamping its priority to the range 0 to 9."""
     number = envelope["properties"].get("priority")
     if not isinstance(number, int):
         return keys.steps[0]
@@ -121,7 +133,7 @@ def _step(envelope: dict[str, Any], keys: Keys) -> int:
 
 
 def _redelivered(envelope: dict[str, Any]) -> bytes:
-    """The envelope as a later delivery has it."""
+    """Mark the envelope as redelivered, increment its delivery count and encode it."""
     headers, properties = envelope["headers"], envelope["properties"]
     headers["redelivered"] = True
     properties["delivery_info"]["redelivered"] = True

@@ -1,7 +1,6 @@
-"""Results in Redis, in Celery's layout: ``celery-task-meta-<id>`` holds the record, its name is the channel that tells it.
+"""Result records in Redis, in Celery's layout: ``celery-task-meta-<id>`` is both a record's key and its channel.
 
-One server has one `ResultStore` in a process, whoever uses it. `RecordLayout` is what another store on the same server
-needs to write records in a transaction of its own.
+`RecordLayout` also lets a broker on the same server write records within its own transaction.
 """
 
 from __future__ import annotations
@@ -16,9 +15,9 @@ from celeriac.model.message import Record
 from celeriac.model.states import SUCCESS
 from celeriac.stores.faults import StoreUnavailable
 from celeriac.stores.record_values import record_of, value_of
-from celeriac.stores.redis_address import Address, options_of
+from celeriac.stores.redis_address import RedisAddress, merge_url_options
 from celeriac.stores.redis_errors import ServerError
-from celeriac.stores.redis_line import Line
+from celeriac.stores.redis_line import SharedRedisConnection
 from celeriac.stores.redis_link import Command
 from celeriac.stores.redis_scripts import script
 from celeriac.wire.records import SAVED_GROUP
@@ -26,91 +25,92 @@ from celeriac.wire.records import SAVED_GROUP
 _TASK = "celery-task-meta-"
 _ENDS_OF_PREFIXES = (":", "_", "-", ".")
 _CHUNK = 1000
-"""So many keys go into one command: a server does nothing else meanwhile."""
+"""The maximum number of keys per command, because a command blocks the server."""
 _SWAPS_MAX = 100
-"""Whoever is overtaken this often, record after record, has no turn."""
+"""The maximum number of compare-and-swap attempts for one record."""
 _MS_MAX = 10**14
-"""The longest lifetime, some three thousand years: what the server adds to its clock must fit 64 bits."""
+"""The longest lifetime, about three thousand years. Added to the server's clock, it must fit in 64 bits."""
 
 
 class RecordLayout(Struct, frozen=True):
-    """How records are stored. Opens nothing."""
+    """The keys and encoding of result records. Opens no connection."""
 
-    address: Address
+    address: RedisAddress
     prefix: str
-    """What the keys of this backend begin with, as Celery makes it of ``global_keyprefix``."""
+    """The key prefix of this backend, derived from ``global_keyprefix`` as Celery does it."""
     task_prefix: bytes
     ordered_chords: bool = True
-    """Whether chords that begin here keep the order of their header (`result_chord_ordered`)."""
+    """Whether chords started here keep the order of their header (`result_chord_ordered`)."""
 
     @classmethod
     def of(cls, url: str, options: Mapping[str, Any]) -> RecordLayout:
-        """That of a result backend with this address and these options. Raises StoreMisconfigured."""
-        address = Address.parse(url, options)
+        """Return the layout of the result backend with this URL and options. Raises `StoreMisconfigured`."""
+        address = RedisAddress.parse(url, options)
         prefix = address.prefix
         if prefix and not prefix.endswith(_ENDS_OF_PREFIXES):
             prefix += "_"
-        ordered = options_of(url, options).get("result_chord_ordered")
+        ordered = merge_url_options(url, options).get("result_chord_ordered")
         return cls(address, prefix, f"{prefix}{_TASK}".encode(), ordered is None or bool(ordered))
 
     @property
     def db(self) -> int:
-        """The number of the database."""
+        """The database number."""
         return self.address.db
 
     @property
     def store_id(self) -> str:
-        """Names the store."""
+        """An identifier of the key space."""
         return self.address.store_id
 
     def key(self, task_id: str) -> bytes:
-        """The key of a task's record, and the channel that tells it; a saved group's is that of Celery, too."""
+        """Return the key and channel name of a task's record. Saved groups also use Celery's key."""
         if task_id.startswith(SAVED_GROUP):
             return f"{self.prefix}{task_id}".encode("utf-8", "surrogatepass")
         return self.task_prefix + task_id.encode("utf-8", "surrogatepass")
 
     def group_key(self, group_id: str) -> str:
-        """The key of a group, and the beginning of those of a chord."""
+        """Return the key of a group, which is also the prefix of its chord keys."""
         return f"{self.prefix}{SAVED_GROUP}{group_id}"
 
     def args(self, record: Record) -> tuple[bytes, bytes, int]:
-        """What ``store_record`` of ``records.lua`` is given: key, value and lifetime in milliseconds, 0 for ever."""
+        """Return the arguments of ``store_record`` in ``records.lua``: key, value and lifetime in ms (0 for none)."""
         return self.key(record.id), value_of(record), milliseconds(record.expires_s)
 
-    def settle_unsure(self, line: Line, records: Sequence[Record]) -> None:
-        """Store records of which a script said that what stands in their place must be looked into first.
+    def store_over_compressed(self, shared: SharedRedisConnection, records: Sequence[Record]) -> None:
+        """Store records whose keys hold a compressed value, which a script cannot check for SUCCESS.
 
-        Raises StoreUnavailable.
+        Raises:
+            StoreUnavailable: The connection failed, or a record kept changing.
         """
         for record in records:
             key, value, expires_ms = self.args(record)
             for _ in range(_SWAPS_MAX):
-                old = line.call(b"GET", key)
+                old = shared.call(b"GET", key)
                 if old is not None and record_of(record.id, old).state == SUCCESS:
                     break
-                if old is None:  # gone meanwhile
-                    if not line.eval(script("write_records"), [key], [value, expires_ms]):
+                if old is None:  # deleted in the meantime
+                    if not shared.eval(script("write_records"), [key], [value, expires_ms]):
                         break
-                elif line.eval(script("swap_record"), [key], [old, value, expires_ms]):
+                elif shared.eval(script("swap_record"), [key], [old, value, expires_ms]):
                     break
             else:
                 raise StoreUnavailable(f"the record of {record.id} changed {_SWAPS_MAX} times while it was written")
 
 
 def milliseconds(seconds: float | None) -> int:
-    """A lifetime as the server takes it; 0 stands for ever."""
+    """Convert a lifetime to milliseconds for the server. None (no expiry) becomes 0."""
     return 0 if seconds is None else max(1, int(min(seconds * 1000 + 0.999, _MS_MAX)))
 
 
-class Results:
-    """Records on one line."""
+class RedisResults:
+    """Reads and writes result records over a shared connection."""
 
-    def __init__(self, line: Line, layout: RecordLayout) -> None:
-        self._line = line
+    def __init__(self, shared: SharedRedisConnection, layout: RecordLayout) -> None:
+        self._shared = shared
         self._layout = layout
 
     def write(self, records: Sequence[Record]) -> None:
-        """Store records; the last of an id wins, but nothing replaces a SUCCESS; who waits is told."""
+        """Store records and notify waiters. The last record of an id wins, but a SUCCESS is never replaced."""
         for start in range(0, len(records), _CHUNK):
             part = records[start : start + _CHUNK]
             keys: list[bytes] = []
@@ -119,19 +119,19 @@ class Results:
                 key, value, expires_ms = self._layout.args(record)
                 keys.append(key)
                 args += (value, expires_ms)
-            unsure = self._line.eval(script("write_records"), keys, args)
+            unsure = self._shared.eval(script("write_records"), keys, args)
             if unsure:
-                self._layout.settle_unsure(self._line, [part[place] for place in unsure])
+                self._layout.store_over_compressed(self._shared, [part[index] for index in unsure])
 
     def read(self, ids: Sequence[str]) -> list[Record | None]:
-        """The records of `ids` in that order; None where there is none."""
+        """Return the records of `ids` in order, with None for missing ones."""
         if not ids:
             return []
         key = self._layout.key
         parts = [ids[start : start + _CHUNK] for start in range(0, len(ids), _CHUNK)]
         found: list[Record | None] = []
         for part, values in zip(
-            parts, run_repeatable(self._line, [(b"MGET", *map(key, part)) for part in parts]), strict=True
+            parts, run_repeatable(self._shared, [(b"MGET", *map(key, part)) for part in parts]), strict=True
         ):
             found += (
                 None if value is None else record_of(task_id, value)
@@ -144,20 +144,20 @@ class Results:
         if ids:
             keys = list(map(self._layout.key, ids))
             run_repeatable(
-                self._line, [(b"UNLINK", *keys[start : start + _CHUNK]) for start in range(0, len(keys), _CHUNK)]
+                self._shared, [(b"UNLINK", *keys[start : start + _CHUNK]) for start in range(0, len(keys), _CHUNK)]
             )
 
 
-def run_repeatable(line: Line, commands: Sequence[Command]) -> list[Any]:
-    """The replies to commands that may be given twice. Raises the fault of an error reply."""
+def run_repeatable(shared: SharedRedisConnection, commands: Sequence[Command]) -> list[Any]:
+    """Run idempotent commands, retrying once if the connection breaks. An error reply raises a store exception."""
     began = time.monotonic()
     try:
-        replies = line.run(commands)
+        replies = shared.run(commands)
     except StoreUnavailable as exc:
-        if not exc.maybe_done or time.monotonic() - began > line.address.timeout_s / 2:
+        if not exc.maybe_done or time.monotonic() - began > shared.address.timeout_s / 2:
             raise
-        replies = line.run(commands)  # the connection broke; another one may do
+        replies = shared.run(commands)  # retry on a new connection
     for reply in replies:
         if isinstance(reply, ServerError):
-            raise line.link.fault(reply)
+            raise shared.conn.translate_error(reply)
     return replies

@@ -1,4 +1,4 @@
-"""Lua scripts of ours by name: the files beside this module, each with the digest the server knows it by."""
+"""Loading of the Lua scripts and lookup by name or SHA-1 digest."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ _INCLUDE = re.compile(r"^--\s*@?include:?\s+(\w+)\s*$")
 
 
 class Script(Struct, frozen=True):
-    """A script and its digest."""
+    """A Lua script and its SHA-1 digest."""
 
     name: str
     text: str
@@ -26,20 +26,23 @@ _by_sha: dict[str, Script] = {}
 
 @cache
 def script(name: str) -> Script:
-    """The script in ``redis_lua/<name>.lua``. A line ``--@include other`` stands for the text of that other file, where
-    it is first met: fragments that define local functions may include one another."""
-    return script_of(name, "\n".join(_lines(name, set())))
+    """Load the script ``<name>.lua`` from the Lua folder.
+
+    A line ``--@include other`` is replaced by the text of that file the first time it appears, so fragments that define
+    local functions may include one another.
+    """
+    return register_script(name, "\n".join(_lines(name, set())))
 
 
-def script_of(name: str, text: str) -> Script:
-    """A script of this text, known to `script_by_sha`."""
+def register_script(name: str, text: str) -> Script:
+    """Create a script from `text` and make it available to `script_by_sha`."""
     made = Script(name, text, hashlib.sha1(text.encode(), usedforsecurity=False).hexdigest())
     _by_sha[made.sha] = made
     return made
 
 
 def script_by_sha(sha: str) -> Script | None:
-    """The script of a digest, if it is one of ours that was looked up in this process."""
+    """Return the script with this digest, or None if this process has not registered it."""
     return _by_sha.get(sha)
 
 
@@ -48,7 +51,7 @@ def _lines(name: str, seen: set[str]) -> list[str]:
         return []
     seen.add(name)
     lines: list[str] = []
-    for line in (_FOLDER / f"{name}.lua").read_text(encoding="utf-8").splitlines():
-        found = _INCLUDE.match(line)
-        lines += _lines(found[1], seen) if found else [line]
+    for shared in (_FOLDER / f"{name}.lua").read_text(encoding="utf-8").splitlines():
+        found = _INCLUDE.match(shared)
+        lines += _lines(found[1], seen) if found else [shared]
     return lines

@@ -1,4 +1,4 @@
-"""Where the master is: asked of its sentinels."""
+"""Discovery of the master through Redis Sentinel."""
 
 from __future__ import annotations
 
@@ -7,51 +7,55 @@ import time
 from collections.abc import Mapping
 
 from celeriac.stores.faults import StoreMisconfigured, StoreUnavailable
-from celeriac.stores.redis_address import Address
-from celeriac.stores.redis_errors import ServerError, fault
-from celeriac.stores.redis_wire import Command, Wire, context_of, greeting, pack
+from celeriac.stores.redis_address import RedisAddress
+from celeriac.stores.redis_errors import ServerError, translate_error
+from celeriac.stores.redis_wire import Command, RedisTransport, hello_command, pack, ssl_context_for
 
 _SHORT_S = 0.4
-"""For a sentinel that is asked whether it knows more than others."""
+"""Timeout per sentinel when checking for a newer master."""
 
 
-def find_master(address: Address, deadline: float) -> tuple[str, int]:
-    """Host and port of the master of that name, from the first sentinel that knows it.
+def find_master(address: RedisAddress, deadline: float) -> tuple[str, int]:
+    """Return the master's host and port from the first sentinel that knows it.
 
-    Raises StoreUnavailable when none does, StoreMisconfigured when all of them say that there is no such master or
-    refuse us.
+    Raises:
+        StoreUnavailable: No sentinel provided the master.
+        StoreMisconfigured: Every sentinel denied access or does not know the master name.
     """
-    said: list[Exception] = []
+    errors: list[Exception] = []
     for sentinel in address.endpoints:
         remaining_s = deadline - time.monotonic()
         if remaining_s <= 0:
             break
         try:
-            # The time that is left is shared by those that were not asked yet, so that one dead host leaves some.
-            asked_s = max(remaining_s / (len(address.endpoints) - len(said)), 0.05)
-            found, _ = _ask(address, sentinel, min(asked_s, remaining_s))
+            # Split the remaining time among the remaining sentinels, so that one dead host cannot use it all.
+            asked_s = max(remaining_s / (len(address.endpoints) - len(errors)), 0.05)
+            found, _ = _query_sentinel(address, sentinel, min(asked_s, remaining_s))
         except (StoreUnavailable, StoreMisconfigured) as exc:
-            said.append(exc)
+            errors.append(exc)
             continue
         if found is not None:
             return found
-        said.append(StoreMisconfigured(f"{sentinel[0]}:{sentinel[1]} knows no master {address.master_name!r}"))
-    text = "; ".join(str(exc) for exc in said) or "no time was left to ask"
-    if said and all(isinstance(exc, StoreMisconfigured) for exc in said):
-        raise StoreMisconfigured(f"no sentinel leads to the master {address.master_name!r} (master_name): {text}")
-    raise StoreUnavailable(f"no sentinel leads to the master {address.master_name!r}: {text}")
+        errors.append(
+            StoreMisconfigured(f"{sentinel[0]}:{sentinel[1]} does not know the master {address.master_name!r}")
+        )
+    text = "; ".join(str(exc) for exc in errors) or "timed out before querying any sentinel"
+    if errors and all(isinstance(exc, StoreMisconfigured) for exc in errors):
+        raise StoreMisconfigured(f"no sentinel could provide the master {address.master_name!r} (master_name): {text}")
+    raise StoreUnavailable(f"no sentinel could provide the master {address.master_name!r}: {text}")
 
 
-def newest_master(address: Address, *, one: bool = False) -> tuple[str, int] | None:
-    """The master of the latest election that any sentinel knows of, or `one` of them; None if none of them says.
+def newest_master(address: RedisAddress, *, one: bool = False) -> tuple[str, int] | None:
+    """Return the master of the latest known election, or None if no sentinel reports one.
 
-    For some seconds after an election there are sentinels that have not heard of it.
+    All sentinels are queried, because some lag behind for a few seconds after an election. With `one`, only a random
+    sentinel is queried.
     """
     found: dict[int, tuple[str, int]] = {}
     asked = (random.choice(address.endpoints),) if one else address.endpoints
     for sentinel in asked:
         try:
-            where, epoch = _ask(address, sentinel, _SHORT_S)
+            where, epoch = _query_sentinel(address, sentinel, _SHORT_S)
         except (StoreUnavailable, StoreMisconfigured):
             continue
         if where is not None:
@@ -59,41 +63,43 @@ def newest_master(address: Address, *, one: bool = False) -> tuple[str, int] | N
     return found[max(found)] if found else None
 
 
-def _ask(address: Address, sentinel: tuple[str, int], timeout_s: float) -> tuple[tuple[str, int] | None, int]:
-    """The master that this sentinel knows, and the number of the election that made it one."""
-    wire = Wire()
-    wire.dial(sentinel, min(timeout_s, address.connect_timeout_s), context_of(address.sentinel_tls))
+def _query_sentinel(
+    address: RedisAddress, sentinel: tuple[str, int], timeout_s: float
+) -> tuple[tuple[str, int] | None, int]:
+    """Return the master that this sentinel reports and its configuration epoch."""
+    transport = RedisTransport()
+    transport.open_socket(sentinel, min(timeout_s, address.connect_timeout_s), ssl_context_for(address.sentinel_tls))
     try:
         commands: list[Command] = [
-            greeting(address.sentinel_user, address.sentinel_password, ""),
+            hello_command(address.sentinel_user, address.sentinel_password, ""),
             ["SENTINEL", "GET-MASTER-ADDR-BY-NAME", address.master_name],
             ["SENTINEL", "MASTER", address.master_name],
         ]
-        hello, where, facts = wire.exchange(pack(commands), len(commands), timeout_s)
+        hello, where, facts = transport.exchange(pack(commands), len(commands), timeout_s)
         for reply in (hello, where):
             if isinstance(reply, ServerError):
-                raise fault(reply, f"the sentinel at {sentinel[0]}:{sentinel[1]}")
+                raise translate_error(reply, f"the sentinel at {sentinel[0]}:{sentinel[1]}")
         if not where:
             return None, 0
-        told = dict(zip(facts[::2], facts[1::2], strict=False)) if isinstance(facts, list) else {}
-        _refuse_lonely(address, sentinel, told)
-        return (where[0].decode(), int(where[1])), _number(told, b"config-epoch")
+        info = dict(zip(facts[::2], facts[1::2], strict=False)) if isinstance(facts, list) else {}
+        _check_min_other_sentinels(address, sentinel, info)
+        return (where[0].decode(), int(where[1])), _number(info, b"config-epoch")
     finally:
-        wire.hang_up()
+        transport.disconnect()
 
 
-def _refuse_lonely(address: Address, sentinel: tuple[str, int], told: Mapping[bytes, bytes]) -> None:
-    """A sentinel that sees too few others may be cut off with a master that was deposed (`min_other_sentinels`)."""
-    if not address.min_other_sentinels or not told:
+def _check_min_other_sentinels(address: RedisAddress, sentinel: tuple[str, int], info: Mapping[bytes, bytes]) -> None:
+    """Reject a sentinel that sees too few peers, because it may be partitioned together with a demoted master."""
+    if not address.min_other_sentinels or not info:
         return
-    others = _number(told, b"num-other-sentinels")
+    others = _number(info, b"num-other-sentinels")
     if others < address.min_other_sentinels:
         raise StoreUnavailable(
-            f"the sentinel at {sentinel[0]}:{sentinel[1]} sees {others} others, and min_other_sentinels is "
+            f"the sentinel at {sentinel[0]}:{sentinel[1]} sees {others} other sentinels, but min_other_sentinels is "
             f"{address.min_other_sentinels}"
         )
 
 
-def _number(told: Mapping[bytes, bytes], name: bytes) -> int:
-    number = told.get(name, b"0")
+def _number(info: Mapping[bytes, bytes], name: bytes) -> int:
+    number = info.get(name, b"0")
     return int(number) if number.isdigit() else 0

@@ -1,6 +1,6 @@
-"""What a step of a holder says to the server, and what the server answers: one script, one round trip.
+"""Requests and replies of the Lua scripts that settle, claim, renew and recover. Each call is one round trip.
 
-The scripts are in ``redis_lua/``; the names that are the same for every call of a process stand in front of their text.
+Values that are the same for every call in a process are prepended to the script text as constants.
 """
 
 from __future__ import annotations
@@ -15,19 +15,19 @@ import msgspec
 from celeriac.model.states import SUCCESS
 from celeriac.stores.faults import StoreRejected
 from celeriac.stores.record_values import record_of
-from celeriac.stores.redis_keys import Keys
-from celeriac.stores.redis_scripts import Script, script, script_of
-from celeriac.stores.redis_strange import tell_strange
+from celeriac.stores.redis_keys import RedisKeys
+from celeriac.stores.redis_scripts import Script, register_script, script
+from celeriac.stores.redis_strange import log_bad_keys
 
 _encode = msgspec.msgpack.Encoder().encode
 LOST = b"lost"
-"""The holder is not known any more: others have taken back what it had."""
+"""Script reply: the server no longer knows the lease owner, because its claims were reclaimed."""
 SHORT = b"short"
-"""The longer lease of an idle holder was not given: it has claimed something a moment ago."""
+"""Script reply: the longer idle lease was refused, because the owner claimed a message recently."""
 
 
-class Held(NamedTuple):
-    """What this process knows of a claim of its own."""
+class HeldClaim(NamedTuple):
+    """The local record of a claim that this process holds."""
 
     tag: str
     attempt: int
@@ -37,92 +37,104 @@ class Held(NamedTuple):
     task: str
     crashes: int
     scored_at: float
-    """Monotonic time of its place in Celery's index."""
+    """The monotonic time at which the claim's score in Celery's index was last set."""
 
 
 class Inbox(NamedTuple):
-    """Of a waiting connection."""
+    """The priority step and queue that identify a blocked connection's inbox."""
 
     step: int
     queue: str
 
 
-class Batch:
-    """What one step settles, as the script takes it. Positions begin with 1; 0 stands for no receipt."""
+class StepBatch:
+    """The settlements of one step, in the script's format. Positions start at 1, and 0 means no receipt."""
 
-    __slots__ = ("follow_ups", "looked", "others", "parked", "queues", "records", "seen", "tags", "unwanted", "words")
+    __slots__ = (
+        "broadcasts",
+        "follow_ups",
+        "inspected",
+        "others",
+        "parked",
+        "queues",
+        "records",
+        "seen",
+        "tags",
+        "unwanted",
+    )
 
-    def __init__(self, looked: dict[bytes, str] | None = None) -> None:
-        self.looked: dict[bytes, str] = {} if looked is None else looked
-        """By key the SHA-1 of a compressed record that gives way; nothing for a SUCCESS, which stays."""
+    def __init__(self, inspected: dict[bytes, str] | None = None) -> None:
+        self.inspected: dict[bytes, str] = {} if inspected is None else inspected
+        """By key, the SHA-1 of a compressed record that may be replaced, or "" for a SUCCESS, which must stay."""
         self.tags: list[str] = []
         self.others: list[tuple[Any, ...]] = []
         self.records: list[Any] = []
         self.follow_ups: list[Any] = []
         self.queues: set[str] = set()
-        """Of what follows."""
-        self.words: list[tuple[str, bytes]] = []
-        """To be said when all is done: see `Exchanges`."""
+        """The queues of the follow-up messages."""
+        self.broadcasts: list[tuple[str, bytes]] = []
+        """Broadcasts to publish after the step has succeeded. See `RedisExchanges`."""
         self.seen: dict[int, str] = {}
-        """By the number of a record the SHA-1 of the compressed one that it may replace."""
+        """By record number, the SHA-1 of the compressed record that it may replace."""
         self.unwanted: Sequence[int | str] = ()
         self.parked: Sequence[str] = ()
-        """Keys of what goes back unseen, and tags of what is put away: with this step, and no other."""
+        """The keys of the unprocessed claims that this step returns, and the tags of those that it parks."""
 
     def add_record(self, position: int, key: bytes, value: bytes, expires_ms: int) -> None:
-        """One more, unless a SUCCESS is known to stand in its place."""
-        if self.looked and (seen := self.looked.get(key)) is not None:
+        """Add a result record, unless its key is known to hold a SUCCESS."""
+        if self.inspected and (seen := self.inspected.get(key)) is not None:
             if not seen:
                 return
             self.seen[len(self.records) // 4 + 1] = seen
         self.records += (position, key, value, expires_ms)
 
-    def look_into(self, unsure: Sequence[Any]) -> None:
-        """Note what the compressed records are that stand where some of these are to go."""
+    def inspect_compressed(self, unsure: Sequence[Any]) -> None:
+        """Decode the compressed records that the script could not inspect, and note which may be replaced."""
         for at, old in zip(unsure[::2], unsure[1::2], strict=True):
             is_final = record_of("", old).state == SUCCESS
-            self.looked[self.records[4 * at + 1]] = "" if is_final else sha1(old, usedforsecurity=False).hexdigest()
+            self.inspected[self.records[4 * at + 1]] = "" if is_final else sha1(old, usedforsecurity=False).hexdigest()
 
 
-EMPTY = Batch()
+EMPTY = StepBatch()
 
 
-class Wish(NamedTuple):
-    """What a step is to claim."""
+class ClaimDemand(NamedTuple):
+    """The queues from which a step claims, and the maximum number of messages."""
 
     queues: Sequence[str]
     limit: int
     inbox: Inbox | None = None
 
 
-NO_WISH = Wish((), 0)
+NO_DEMAND = ClaimDemand((), 0)
 
 
-class Answer(NamedTuple):
-    """What a step did."""
+class StepReply(NamedTuple):
+    """The decoded reply of the step script."""
 
     first_key: int
-    """The key before that of the first envelope."""
+    """The claim key that precedes the key of the first envelope."""
     stale: Sequence[int]
     runs: Sequence[int]
-    """Step, place in the queues and count, again and again: whose the envelopes are."""
+    """Flat triples of priority step, queue position and count, giving the origin of the envelopes."""
     envelopes: Sequence[bytes]
     cancelled: Sequence[int]
     unsure: Sequence[Any]
-    """Place of a record and the compressed one that stands there, again and again: then nothing was done."""
+    """Flat pairs of record index and the compressed value at its key. If there are any, nothing was settled."""
     due: Sequence[Any]
     now: float
-    strange: Sequence[bytes]
-    """Keys that hold something else than they should."""
+    bad_keys: Sequence[bytes]
+    """Keys that hold an unexpected type or could not be used."""
 
 
-class Scripts:
-    """The scripts of one store, and what is said to them.
+class LeaseScripts:
+    """The step, extend and recover scripts of one store, and builders for their commands.
 
-    :param result_db: the database of the results on the same server
+    Args:
+        result_db: The database number of the results on the same server.
     """
 
-    def __init__(self, keys: Keys, broker_db: int, result_db: int) -> None:
+    def __init__(self, keys: RedisKeys, broker_db: int, result_db: int) -> None:
         names = {
             "PREFIX": _quoted(keys.prefix),
             "SEP": _quoted(keys.sep),
@@ -133,98 +145,109 @@ class Scripts:
             "BROKER_DB": str(broker_db),
         }
         head = "".join(f"local {name} = {value}\n" for name, value in names.items())
-        self.step = _with_names("step", head)
-        self.extend = _with_names("extend", head)
-        self.recover = _with_names("recover", head)
+        self.step = _with_constants("step", head)
+        self.extend = _with_constants("extend", head)
+        self.recover = _with_constants("recover", head)
         self._key = keys.nodes
 
     def step_command(
-        self, holder: Holder, batch: Batch, wish: Wish, slot: int = 0, number: int = 0
+        self, owner: RedisLeaseOwner, batch: StepBatch, demand: ClaimDemand, slot: int = 0, number: int = 0
     ) -> tuple[bytes | str | int, ...]:
-        """One step of a holder on the connection `slot`, under a number of its own."""
-        said = _encode(
+        """Build the command for one step on the connection `slot`. `number` must be unique to the request."""
+        request = _encode(
             (
-                holder.name,
-                holder.joins,
-                holder.lease_s,
+                owner.name,
+                owner.join_state,
+                owner.lease_s,
                 slot,
                 number,
                 batch.tags,
                 batch.others,
                 len(batch.records),
                 batch.seen or 0,
-                wish.queues,
-                wish.limit,
-                wish.inbox,
-                holder.base,
-                holder.watcher,
+                demand.queues,
+                demand.limit,
+                demand.inbox,
+                owner.base,
+                owner.janitor_id,
             )
         )
-        return ("EVALSHA", self.step.sha, 1, self._key, said, *batch.records, *batch.follow_ups)
+        return ("EVALSHA", self.step.sha, 1, self._key, request, *batch.records, *batch.follow_ups)
 
     def extend_command(
         self,
-        holder: Holder,
+        owner: RedisLeaseOwner,
         lease_s: float,
         tags: Sequence[str],
         renewed: Sequence[str],
         keys: Sequence[str] | None = None,
         idle_lease_s: float | None = None,
     ) -> tuple[bytes | str | int, ...]:
-        """Renew a lease; with `keys`, put back what is claimed and not among them. With `idle_lease_s` it becomes so
-        long, unless the holder has claimed something a moment ago: then the answer is `SHORT`."""
-        said = _encode((holder.name, holder.joins, lease_s, tags, renewed, keys, idle_lease_s))
-        return ("EVALSHA", self.extend.sha, 1, self._key, said)
+        """Build the command that renews a lease.
+
+        Args:
+            owner: The lease owner.
+            lease_s: The lease duration in seconds.
+            tags: Claims to check. The reply lists the positions of those that are no longer held.
+            renewed: Claims whose score in Celery's index is refreshed.
+            keys: If given, the owner's claims that are not among these keys go back to their queues.
+            idle_lease_s: A longer lease to use instead. If the owner claimed a message recently, it is refused and the
+                reply is `SHORT`.
+        """
+        request = _encode((owner.name, owner.join_state, lease_s, tags, renewed, keys, idle_lease_s))
+        return ("EVALSHA", self.extend.sha, 1, self._key, request)
 
     def recover_command(
-        self, holder: Holder, slot: int, number: int, inbox: Inbox | None = None
+        self, owner: RedisLeaseOwner, slot: int, number: int, inbox: Inbox | None = None
     ) -> tuple[bytes | str | int, ...]:
-        """Ask what became of a request."""
-        return ("EVALSHA", self.recover.sha, 1, self._key, holder.name, slot, number, *(inbox or ()))
+        """Build the command that finds out the outcome of a request whose reply was lost."""
+        return ("EVALSHA", self.recover.sha, 1, self._key, owner.name, slot, number, *(inbox or ()))
 
 
-class Holder:
-    """Who claims: one opened broker, until its lease ends.
+class RedisLeaseOwner:
+    """The identity under which an open broker claims messages, until its lease is lost.
 
-    :param name: random, so that no two are one
+    Args:
+        name: A random, unique name.
     """
 
-    __slots__ = ("base", "held", "is_joined", "lease_s", "name", "watcher")
+    __slots__ = ("base", "held", "is_joined", "janitor_id", "lease_s", "name")
 
-    def __init__(self, name: str, base: int, lease_s: float, watcher: str) -> None:
+    def __init__(self, name: str, base: int, lease_s: float, janitor_id: str) -> None:
         self.name = name
         self.base = base
-        """Where its keys begin, then the last one that it was given: no two holders share one, and no server that has lost
-        its last moments gives one again, or an old receipt would fit another claim."""
+        """A random start for claim keys, later the last key issued. Keys must not repeat between owners or after the
+        server loses its latest writes, or an old receipt could match a new claim.
+        """
         self.lease_s = lease_s
-        self.watcher = watcher
-        """The name under which this process looks after the others, if it does."""
+        self.janitor_id = janitor_id
+        """The id that this process uses when it is the janitor."""
         self.is_joined = False
-        """Whether the server has answered it once: from then on, not to be known there means to be lost."""
-        self.held: dict[int | str, Held] = {}
+        """Whether the server has registered this owner. From then on, being unknown there means the lease is lost."""
+        self.held: dict[int | str, HeldClaim] = {}
 
     @property
-    def joins(self) -> int:
-        """0: it is known and holds something, 1: it holds nothing, 2: it is not known yet."""
+    def join_state(self) -> int:
+        """0 if registered and holding claims, 1 if registered without claims, 2 if not yet registered."""
         return 2 if not self.is_joined else 0 if self.held else 1
 
 
-def answer_of(reply: Any) -> Answer:
-    """The reply of a step that is not `LOST`."""
-    if not isinstance(reply, list) or len(reply) != len(Answer._fields):
-        raise StoreRejected(f"the script for a step answers {reply!r}; which server is this?")
+def parse_step_reply(reply: Any) -> StepReply:
+    """Decode a step reply other than `LOST`, and log the bad keys that it reports."""
+    if not isinstance(reply, list) or len(reply) != len(StepReply._fields):
+        raise StoreRejected(f"unexpected reply {reply!r} from the step script; is the server Redis-compatible?")
     seconds, micros = reply[7]
     reply[7] = int(seconds) + int(micros) / 1e6
     if reply[8]:
-        tell_strange(reply[8])
-    return Answer(*reply)
+        log_bad_keys(reply[8])
+    return StepReply(*reply)
 
 
 @lru_cache(maxsize=64)
-def _with_names(name: str, head: str) -> Script:
-    return script_of(name, head + script(name).text)
+def _with_constants(name: str, head: str) -> Script:
+    return register_script(name, head + script(name).text)
 
 
 def _quoted(text: str) -> str:
-    """A string of Lua, whatever is in it."""
+    """Return `text` as a Lua string literal with every byte escaped."""
     return '"' + "".join(f"\\{byte:03d}" for byte in text.encode()) + '"'

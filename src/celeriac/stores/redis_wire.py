@@ -1,4 +1,4 @@
-"""One socket to one Redis server: bytes out, replies in, every wait bounded, errors translated."""
+"""Socket transport to one Redis server, with RESP parsing, timeouts and error translation."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ from typing import Any, Final
 import hiredis
 
 from celeriac.stores.faults import StoreMisconfigured, StoreRejected, StoreUnavailable
-from celeriac.stores.redis_errors import ServerError, fault, lost
-from celeriac.stores.tls import Tls
+from celeriac.stores.redis_errors import ServerError, connection_error, translate_error
+from celeriac.stores.tls import TlsOptions
 
 Argument = bytes | str | int | float
 Command = Sequence[Argument]
@@ -31,40 +31,46 @@ class _Nothing(Enum):
 
 
 NOTHING: Final = _Nothing.NOTHING
-"""There is no reply (yet); None is a reply of its own."""
+"""Sentinel value for "no reply yet", needed because None is a valid reply."""
 
 _CHUNK_BYTES = 1 << 16
-# A peer that vanished without a word is noticed after some 25 seconds of silence, also by who only listens.
+# Detects a silently vanished peer after about 25 seconds, even on a connection that only reads.
 _KEEPALIVE = (("TCP_KEEPIDLE", 10), ("TCP_KEEPINTVL", 5), ("TCP_KEEPCNT", 3))
 _ENDED = (EOFError, ConnectionError)
-# The kernel takes 0 for "no bound".
+# The kernel treats a timeout of 0 as "no timeout".
 _SHORTEST_S = 0.001
-# A server nearby answers sooner than a sleeping core wakes up: for so long is looked before anybody sleeps. It costs no
-# more processor time than a sleep, where answers come; where none come it is tried at each 64th exchange.
+# A nearby server replies faster than a sleeping core wakes up, so busy-poll this long before blocking. When replies
+# arrive in time, that costs no more CPU than sleeping. When they do not, it backs off to every 64th exchange.
 _SPIN_NS = 60_000
 _SPIN_MISSES_MAX = 6
 _SLOWEST_BYTES_PER_S = 1_000_000
-"""An answer has the time besides that a line of this speed takes for it: what was too large once would be so again."""
+"""The timeout grows by the transfer time at this speed. Otherwise a large reply would time out on every attempt."""
 _CORES = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
 
 
 def pack(commands: Sequence[Command]) -> bytes:
-    """Commands as they go to the server. Numbers are written as Python writes them. Raises StoreRejected for text that has no
-    bytes, half of a surrogate pair."""
+    """Encode commands as RESP. Numbers use Python's formatting.
+
+    Raises:
+        StoreRejected: A string cannot be encoded, for example because it contains a lone surrogate.
+    """
     one = hiredis.pack_command
     try:
         return b"".join([one(tuple(command)) for command in commands])  # type: ignore[arg-type]
     except UnicodeEncodeError as exc:
-        raise StoreRejected(f"a name or a text for the Redis server is none: {exc}") from None
+        raise StoreRejected(f"a string for the Redis server cannot be encoded: {exc}") from None
 
 
-class Wire:
-    """One thread at a time. After any failure of the socket it is closed, so that no reply is ever taken for another's."""
+class RedisTransport:
+    """One socket to a Redis server. Not thread-safe.
+
+    Any socket failure closes it, so that a reply is never matched to the wrong request.
+    """
 
     _sock: socket.socket | None = None
 
     def __init__(self) -> None:
-        self._by_kernel = False
+        self._kernel_timeouts = False
         self._spins = False
         self._spin_pause = self._spin_misses = 0
         self._wait_s = 0.0
@@ -73,36 +79,43 @@ class Wire:
         self._reader = self._fresh_reader()
         self._gets = self._reader.gets
         self.where = ""
-        """The server, for messages; never with a secret."""
+        """A description of the server for messages. Contains no secrets."""
         self.trips = 0
-        """How often something was written and an answer waited for."""
+        """The number of round trips made."""
         self.errors_seen = 0
-        """How many error replies came."""
+        """The number of error replies received."""
 
     def __del__(self) -> None:
-        # Who was never closed must not leave a descriptor to the garbage collector.
-        self.hang_up()
+        # Close explicitly, so that a transport that was never closed does not leave its socket to the garbage
+        # collector.
+        self.disconnect()
 
     @property
     def is_open(self) -> bool:
-        """Whether there is a connection, as far as is known."""
+        """Whether the socket is open. The peer may have closed its end unnoticed."""
         return self._sock is not None
 
     def fileno(self) -> int:
-        """The descriptor; readable when something came. Read until NOTHING: there may be more in our buffers.
-        Raises StoreUnavailable when closed."""
+        """Return the socket's descriptor. Once it is readable, read until NOTHING, as more replies may be buffered.
+
+        Raises:
+            StoreUnavailable: The transport is closed.
+        """
         return self._socket().fileno()
 
-    def dial(self, target: tuple[str, int] | str, timeout_s: float, tls: ssl.SSLContext | None) -> None:
-        """Connect to a host and port, or to a socket's path. Raises StoreUnavailable, StoreMisconfigured."""
-        self.hang_up()
+    def open_socket(self, target: tuple[str, int] | str, timeout_s: float, tls: ssl.SSLContext | None) -> None:
+        """Connect to a host and port or to a Unix socket path.
+
+        Raises:
+            StoreUnavailable: The server is unreachable.
+            StoreMisconfigured: Permission was denied or TLS negotiation failed.
+        """
+        self.disconnect()
         self.where = f"Redis at {target}" if isinstance(target, str) else f"Redis at {target[0]}:{target[1]}"
         try:
-            sock = _connected(target, timeout_s)
+            sock = _create_socket(target, timeout_s)
         except PermissionError as exc:
-            raise StoreMisconfigured(
-                f"{self.where} cannot be reached: {exc}; this user may not use the socket"
-            ) from exc
+            raise StoreMisconfigured(f"{self.where} cannot be reached: {exc}; check the socket's permissions") from exc
         except (OSError, UnicodeError) as exc:
             raise StoreUnavailable(f"{self.where} cannot be reached: {str(exc) or type(exc).__name__}") from exc
         try:
@@ -112,34 +125,35 @@ class Wire:
         except BaseException as exc:
             sock.close()
             if isinstance(exc, OSError):
-                raise self._tls_fault(exc) from exc
+                raise self._tls_error(exc) from exc
             raise
-        # What the kernel bounds needs no call of its own per read; a patched socket or TLS must wait in Python.
-        self._by_kernel = type(sock) is socket.socket and socket.socket.__module__ == "socket"
-        self._spins = self._by_kernel and _CORES > 1
+        # Kernel timeouts save a system call per read. Monkey-patched and TLS sockets need Python's timeouts.
+        self._kernel_timeouts = type(sock) is socket.socket and socket.socket.__module__ == "socket"
+        self._spins = self._kernel_timeouts and _CORES > 1
         self._spin_pause = self._spin_misses = 0
         self._wait_s = 0.0
         self._poll = None
         self._reader = self._fresh_reader()
         self._gets = self._reader.gets
-        if self._by_kernel:
+        if self._kernel_timeouts:
             sock.settimeout(None)
         self._sock = sock
-        self._bound(timeout_s)
+        self._set_timeout(timeout_s)
 
-    def hang_up(self) -> None:
-        """Close the descriptor. Idempotent; nothing is said to the server, so a forked child may do it, too."""
+    def disconnect(self) -> None:
+        """Close the socket. Idempotent. Sends nothing to the server, so it is safe in a forked child."""
         sock, self._sock = self._sock, None
         if sock is not None:
             with suppress(OSError):
                 sock.close()
 
     def exchange(self, data: bytes, count: int, timeout_s: float) -> list[Any]:
-        """Write `data` in one go and return `count` replies; error replies are values.
+        """Write `data` and return the next `count` replies. Error replies are returned as values.
 
-        Raises StoreUnavailable, with `maybe_done` unless the first byte could not be sent.
+        Raises:
+            StoreUnavailable: The connection failed. `maybe_done` is set unless no byte was sent.
         """
-        self.push(data, timeout_s)
+        self.write(data, timeout_s)
         self.trips += 1
         gets = self._gets
         replies: list[Any] = []
@@ -158,42 +172,43 @@ class Wire:
                     raise TimeoutError
                 deadline += self._fill(timeout_s) / _SLOWEST_BYTES_PER_S
         except BaseException as exc:
-            refusal = _refusal(replies[-1]) if replies and isinstance(exc, _ENDED) else None
-            self._give_up(exc if refusal is None else fault(refusal, self.where), timeout_s, sent=True)
+            refusal = _as_protocol_error(replies[-1]) if replies and isinstance(exc, _ENDED) else None
+            self._fail(exc if refusal is None else translate_error(refusal, self.where), timeout_s, sent=True)
             raise
         return replies
 
-    def push(self, data: bytes, timeout_s: float) -> None:
-        """Write without waiting for an answer. Raises StoreUnavailable."""
+    def write(self, data: bytes, timeout_s: float) -> None:
+        """Write `data` without waiting for a reply. Raises `StoreUnavailable` if the connection fails."""
         sock = self._socket()
         if timeout_s != self._wait_s:
-            self._bound(timeout_s)
+            self._set_timeout(timeout_s)
         try:
             sent = sock.send(data)
         except BaseException as exc:
-            self._give_up(exc, timeout_s, sent=False)
+            self._fail(exc, timeout_s, sent=False)
             raise
         if sent < len(data):
             try:
                 sock.sendall(memoryview(data)[sent:])
             except BaseException as exc:
-                refusal = self._last_word() if isinstance(exc, _ENDED) else None
-                self._give_up(exc if refusal is None else fault(refusal, self.where), timeout_s, sent=True)
+                refusal = self._read_protocol_error() if isinstance(exc, _ENDED) else None
+                self._fail(exc if refusal is None else translate_error(refusal, self.where), timeout_s, sent=True)
                 raise
 
-    def _last_word(self) -> ServerError | None:
-        """Why a server hung up in the middle of a request, if it said so."""
+    def _read_protocol_error(self) -> ServerError | None:
+        """Return the protocol error, if any, that the server sent before it closed the connection mid-request."""
         with suppress(OSError, EOFError, hiredis.HiredisError):
-            while (found := _refusal(reply := self._gets())) is None:
+            while (found := _as_protocol_error(reply := self._gets())) is None:
                 if reply is NOTHING:
                     self._fill(0.0)
             return found
         return None
 
-    def pull(self, timeout_s: float) -> Any:
-        """The next reply, or NOTHING after `timeout_s`; then the connection is as good as before.
+    def read_reply(self, timeout_s: float) -> Any:
+        """Return the next reply, or NOTHING after `timeout_s`. A timeout leaves the connection usable.
 
-        Raises StoreUnavailable when it is lost.
+        Raises:
+            StoreUnavailable: The connection was lost.
         """
         reply = self._buffered()
         if reply is not NOTHING:
@@ -211,23 +226,27 @@ class Wire:
                     return reply
                 timeout_s = max(0.0, deadline - time.monotonic())
         except BaseException as exc:
-            self._give_up(exc, timeout_s, sent=True)
+            self._fail(exc, timeout_s, sent=True)
             raise
 
-    def rest(self) -> Any:
-        """The next reply of those that came with the last one, or NOTHING. For who polls the descriptor again: it tells of
-        what has come since. Raises as `pull`."""
-        return self._buffered() if self._by_kernel else self.pull(0.0)  # TLS keeps what no descriptor tells of
+    def read_buffered(self) -> Any:
+        """Return the next reply that has already been received, or NOTHING. Raises like `read_reply`.
+
+        For callers that poll the descriptor afterwards, which reveals any data that arrived later.
+        """
+        return self._buffered() if self._kernel_timeouts else self.read_reply(0.0)  # poll() cannot see TLS buffers
 
     def _buffered(self) -> Any:
         try:
             return self._gets()
         except hiredis.HiredisError as exc:
-            self._give_up(exc, 0.0, sent=True)
+            self._fail(exc, 0.0, sent=True)
             raise
 
     def is_stale(self) -> bool:
-        """Whether the connection ended, or says something unasked; without waiting. Only between exchanges."""
+        """Check without blocking whether the connection has closed or has unsolicited data. Call between exchanges
+        only.
+        """
         sock = self._sock
         if sock is None:
             return True
@@ -237,21 +256,23 @@ class Wire:
         return bool(self._poll.poll(0))
 
     def _fill(self, timeout_s: float) -> int:
-        """Read what is there, or wait for it; how many bytes. Raises what the socket raises; EOFError at the end."""
+        """Read into the parser, waiting if needed, and return the byte count. Raises socket errors and `EOFError`."""
         sock = self._sock
         if sock is None:
             raise EOFError
         chunk = self._chunk
         if timeout_s != self._wait_s:
-            self._bound(timeout_s)
-        size = sock.recv_into(chunk, _CHUNK_BYTES, socket.MSG_DONTWAIT if self._by_kernel and timeout_s <= 0 else 0)
+            self._set_timeout(timeout_s)
+        size = sock.recv_into(
+            chunk, _CHUNK_BYTES, socket.MSG_DONTWAIT if self._kernel_timeouts and timeout_s <= 0 else 0
+        )
         if not size:
             raise EOFError
         self._reader.feed(chunk, 0, size)  # type: ignore[arg-type]  # any buffer will do
         return size
 
     def _spin(self) -> None:
-        """Read what comes within a moment, without going to sleep; who waits in vain tries more rarely."""
+        """Busy-poll briefly for data, backing off exponentially after each miss."""
         if self._spin_pause > 0:
             self._spin_pause -= 1
             return
@@ -273,9 +294,9 @@ class Wire:
             self._spin_misses = 0
             return
 
-    def _bound(self, timeout_s: float) -> None:
+    def _set_timeout(self, timeout_s: float) -> None:
         sock = self._socket()
-        if not self._by_kernel:
+        if not self._kernel_timeouts:
             sock.settimeout(timeout_s if timeout_s > 0 else 0.0)
         elif timeout_s > 0:
             whole = max(timeout_s, _SHORTEST_S)
@@ -283,18 +304,18 @@ class Wire:
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, packed)
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, packed)
         else:
-            # One read that does not wait leaves the bound of the others as it is.
+            # A non-blocking read uses MSG_DONTWAIT and leaves the socket's timeout unchanged.
             return
         self._wait_s = timeout_s
 
     def _socket(self) -> socket.socket:
         if self._sock is None:
-            raise lost(f"the connection to {self.where or 'Redis'} is closed", maybe_done=False)
+            raise connection_error(f"the connection to {self.where or 'Redis'} is closed", maybe_done=False)
         return self._sock
 
-    def _give_up(self, exc: BaseException, timeout_s: float, *, sent: bool) -> None:
-        """Hang up, and raise what a failure of the socket means; whatever else broke in is the caller's to raise on."""
-        self.hang_up()
+    def _fail(self, exc: BaseException, timeout_s: float, *, sent: bool) -> None:
+        """Disconnect and raise the store exception for a socket failure. The caller re-raises any other exception."""
+        self.disconnect()
         if isinstance(exc, StoreUnavailable):
             return
         if isinstance(exc, StoreRejected):
@@ -306,20 +327,22 @@ class Wire:
         elif isinstance(exc, OSError):
             text = f"the connection to {self.where} failed: {exc}"
         elif isinstance(exc, hiredis.HiredisError):
-            text = f"{self.where} answers in no protocol of Redis: {exc}"
+            text = f"{self.where} sent an invalid RESP reply: {exc}"
         else:
             return
-        raise lost(text, maybe_done=sent) from exc
+        raise connection_error(text, maybe_done=sent) from exc
 
-    def _tls_fault(self, exc: OSError) -> Exception:
+    def _tls_error(self, exc: OSError) -> Exception:
         if isinstance(exc, ssl.SSLCertVerificationError):
             return StoreMisconfigured(
-                f"{self.where} shows a certificate that is not trusted ({exc.verify_message}); name its authority by "
-                "ssl_ca_certs, or, on a network of your own, switch the check off by ssl_cert_reqs=none"
+                f"{self.where} has a certificate that is not trusted ({exc.verify_message}); pass its CA in "
+                "ssl_ca_certs, or, on a private network, disable verification with ssl_cert_reqs=none"
             )
         if isinstance(exc, ssl.SSLError):
-            return StoreMisconfigured(f"{self.where} does not speak TLS as we do ({exc.reason}); is that its TLS port?")
-        return StoreUnavailable(f"{self.where} broke off while TLS was being set up: {str(exc) or type(exc).__name__}")
+            return StoreMisconfigured(f"{self.where} failed the TLS handshake ({exc.reason}); is that its TLS port?")
+        return StoreUnavailable(
+            f"{self.where} closed the connection during the TLS handshake: {str(exc) or type(exc).__name__}"
+        )
 
     def _fresh_reader(self) -> hiredis.Reader:
         return hiredis.Reader(replyError=self._error, notEnoughData=NOTHING)
@@ -329,12 +352,12 @@ class Wire:
         return ServerError(text)
 
 
-def _refusal(reply: Any) -> ServerError | None:
-    """A reply after which the server hangs up, since it will not read what comes: a value that is too large, say."""
+def _as_protocol_error(reply: Any) -> ServerError | None:
+    """Return the reply if it is a protocol error (such as an oversized value), after which the server disconnects."""
     return reply if type(reply) is ServerError and "Protocol error" in reply.text else None
 
 
-def _connected(target: tuple[str, int] | str, timeout_s: float) -> socket.socket:
+def _create_socket(target: tuple[str, int] | str, timeout_s: float) -> socket.socket:
     if isinstance(target, str):
         sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         try:
@@ -345,7 +368,7 @@ def _connected(target: tuple[str, int] | str, timeout_s: float) -> socket.socket
             raise
         return sock
     sock = socket.create_connection(target, timeout_s)
-    with suppress(OSError, AttributeError):  # an odd network stack: slower, or later to notice a death, but usable
+    with suppress(OSError, AttributeError):  # without these options the socket is slower but still usable
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         for name, value in _KEEPALIVE:
@@ -356,8 +379,8 @@ def _connected(target: tuple[str, int] | str, timeout_s: float) -> socket.socket
 Target = tuple[str, int] | str
 
 
-class Hello:
-    """What a server says of itself when it is greeted."""
+class HelloReply:
+    """The server properties from a HELLO reply."""
 
     __slots__ = ("client_id", "mode", "role", "version")
 
@@ -369,19 +392,19 @@ class Hello:
         self.client_id = int(pairs.get(b"id") or 0)
 
 
-def greeting(user: str, password: str, name: str) -> list[Argument]:
-    """The command that logs in, and asks who is there."""
+def hello_command(user: str, password: str, name: str) -> list[Argument]:
+    """Return the HELLO command that authenticates, names the connection and fetches the server properties."""
     hello: list[Argument] = ["HELLO", "2"]
     if password or user:
         hello += ["AUTH", user or "default", password]
     if name:
-        # Names of connections have no spaces.
+        # Connection names must not contain spaces.
         hello += ["SETNAME", "".join(sign if "!" <= sign <= "~" else "-" for sign in name)]
     return hello
 
 
-def context_of(tls: Tls | None) -> ssl.SSLContext | None:
-    """The context for a connection, if it is to be encrypted."""
+def ssl_context_for(tls: TlsOptions | None) -> ssl.SSLContext | None:
+    """Return an SSL context for these options, or None if TLS is off."""
     return None if tls is None else tls.context()
 
 

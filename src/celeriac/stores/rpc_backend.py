@@ -1,4 +1,4 @@
-"""All that a backend of replies is made of: one queue of results per address and process, whoever uses it."""
+"""The store behind the ``rpc://`` backend: one result queue per server address and process, shared by all its users."""
 
 from __future__ import annotations
 
@@ -17,53 +17,57 @@ from celeriac.model.states import READY_STATES, SUCCESS
 from celeriac.model.urls import mask_url, parse_url
 from celeriac.stores import amqp_shared
 from celeriac.stores.amqp_address import SCHEMES, AmqpAddress
-from celeriac.stores.amqp_link import AmqpLink
+from celeriac.stores.amqp_link import SharedAmqpConnection
 from celeriac.stores.amqp_publisher import AmqpPublisher, Nacked, Outgoing
-from celeriac.stores.faults import StoreFault, StoreMisconfigured, StoreUnavailable
-from celeriac.stores.mailbox import Mailbox
-from celeriac.stores.rpc_ear import RpcEar
-from celeriac.stores.rpc_replies import reply_of
+from celeriac.stores.faults import STORE_ERRORS, StoreMisconfigured, StoreUnavailable
+from celeriac.stores.mailbox import ResultMailbox
+from celeriac.stores.rpc_ear import RpcResultListener
+from celeriac.stores.rpc_replies import encode_reply
 
 log = logging.getLogger("celeriac.amqp")
 
 _NAME_BYTES_MAX = 255
-"""A longer address is nobody's: no queue can have that name."""
+"""The longest queue name. A longer `reply_to` cannot name a queue."""
 _CLUSTER_MIN = 3
-"""Of fewer servers, those that are left when one is away are no majority."""
+"""The smallest cluster that keeps a majority when one server is down."""
 _REFUSED_S = 3.0
-"""So long a queue may refuse results before they are dropped: the results of all other callers wait behind them."""
-_FORGIVEN_S = 30.0
-"""A refusal so long after the last one is a first one."""
+"""How long a queue may refuse results before they are dropped. Results for all other callers wait behind them."""
+_REFUSAL_RESET_S = 30.0
+"""A refusal this long after the previous one counts as a first refusal."""
 
 
 class ReplyLayout(Struct, frozen=True):
-    """Where replies go, and how they are kept."""
+    """The server and the queue settings for replies."""
 
     address: AmqpAddress
     expires_s: float | None
     is_persistent: bool
-    """Whether results that nobody has fetched survive a restart of the server."""
+    """Whether unfetched results survive a server restart."""
     is_replicated: bool = False
-    """Whether the queue is a quorum queue. A classic one lies on one server of a cluster, and while that is away its name can
-    be neither used nor declared anew."""
+    """Whether the queue is a quorum queue. A classic queue lives on one server of a cluster, and its name can be
+    neither used nor redeclared while that server is down.
+    """
 
     @staticmethod
     def of(url: str, options: Mapping[str, Any]) -> ReplyLayout:
-        """``rpc://`` stands for the broker, which ``options["broker"]`` describes (``url``, ``options``); with a host it is
-        an address itself. Raises StoreMisconfigured."""
-        told = {name: value for name, value in options.items() if name not in ("broker", "reply_queue_type")}
+        """Build the layout from a backend URL and options. Raises StoreMisconfigured.
+
+        A bare ``rpc://`` means the broker, given as ``options["broker"]`` with the keys ``url`` and ``options``. A URL
+        with a host names its own server.
+        """
+        address_options = {name: value for name, value in options.items() if name not in ("broker", "reply_queue_type")}
         broker = options.get("broker")
         if parse_url(url.partition(";")[0]).host or broker is None:
-            address = AmqpAddress.parse(url, told)
+            address = AmqpAddress.parse(url, address_options)
         else:
-            where = broker["url"]
-            first = where if isinstance(where, str) else where[0]
+            broker_url = broker["url"]
+            first = broker_url if isinstance(broker_url, str) else broker_url[0]
             if first.partition(":")[0].lower() not in SCHEMES:
                 raise StoreMisconfigured(
-                    f"result_backend rpc:// sends results over the broker, which must be RabbitMQ then, and broker_url is "
-                    f"{mask_url(first)!r}; set result_backend to an address of its own, for instance that of the broker"
+                    f"result_backend rpc:// sends results over the broker, which must be RabbitMQ, but broker_url is "
+                    f"{mask_url(first)!r}; set result_backend to the URL of a result store, e.g. the broker's URL"
                 )
-            address = AmqpAddress.parse(where, broker["options"])
+            address = AmqpAddress.parse(broker_url, broker["options"])
         expires_s = options.get("result_expires_s")
         kind = options.get("reply_queue_type") or ("quorum" if len(address.endpoints) >= _CLUSTER_MIN else "classic")
         if kind not in ("classic", "quorum"):
@@ -73,7 +77,7 @@ class ReplyLayout(Struct, frozen=True):
 
 
 class ReplyStore:
-    """Results that come to this process, and those it sends to others. Made by `reply_store`."""
+    """The results that this process receives and sends. Created by `reply_store`."""
 
     def __init__(self, layout: ReplyLayout) -> None:
         self.layout = layout
@@ -81,20 +85,20 @@ class ReplyStore:
         self._own: AmqpPublisher | None = None
         self._users: set[int] = set()
         self._refusers: dict[str, tuple[float, float]] = {}
-        """Queues that take no results, with their first and their last refusal (monotonic)."""
+        """Queues that refuse results, with the monotonic times of their first and last refusal."""
 
     @property
     def address(self) -> str:
         """The name of this process's queue."""
-        return self.mailbox.ear.queue
+        return self.mailbox.listener.queue
 
     def open(self, user: int) -> None:
-        """Be ready; connections are made when they are needed."""
+        """Register a user of the store. Connections are made on demand."""
         self.mailbox.open()
         self._users.add(user)
 
     def close(self, user: int) -> None:
-        """Close everything when the last user has: the queue and what was kept are gone then."""
+        """Unregister a user. After the last one, close the connections and discard the queue and the cached results."""
         self._users.discard(user)
         if not self._users:
             self.mailbox.close()
@@ -102,20 +106,20 @@ class ReplyStore:
                 self._own.close()
 
     def reach(self) -> None:
-        """Have the queue of this process. Cheap when it is there."""
-        self.mailbox.ear.reach()
+        """Make sure that this process's queue exists. Cheap if it does."""
+        self.mailbox.listener.reach()
 
     def write(self, records: Sequence[Record]) -> None:
-        """Send each to whom it names. Nobody, or somebody who is gone, is no error."""
+        """Send each record to its `reply_to` queue. A missing `reply_to` or a deleted queue is not an error."""
         persistent = self.layout.is_persistent
         items: list[Outgoing] = []
         for record in records:
-            place = record.reply_to
-            if not place or len(place.encode("utf-8", "replace")) > _NAME_BYTES_MAX:
+            reply_to = record.reply_to
+            if not reply_to or len(reply_to.encode("utf-8", "replace")) > _NAME_BYTES_MAX:
                 continue
-            if place == self.address:
+            if reply_to == self.address:
                 self.reach()
-            items.append(Outgoing("", place, *reply_of(record, persistent), mandatory=False))
+            items.append(Outgoing("", reply_to, *encode_reply(record, persistent), mandatory=False))
         if not items:
             return
         try:
@@ -130,11 +134,13 @@ class ReplyStore:
                 self._note_refusals(items, set())
 
     def _note_refusals(self, sent: Sequence[Outgoing], refusing: set[str]) -> float:
-        """For how many seconds all of `refusing` have taken nothing."""
+        """Record refusals and return for how many seconds all queues in `refusing` have been refusing."""
         now = time.monotonic()
         taking = {item.routing_key for item in sent} - refusing
         known = {
-            name: span for name, span in self._refusers.items() if name not in taking and now - span[1] < _FORGIVEN_S
+            name: span
+            for name, span in self._refusers.items()
+            if name not in taking and now - span[1] < _REFUSAL_RESET_S
         }
         spans = {name: (known[name][0] if name in known else now, now) for name in refusing}
         self._refusers = known | spans
@@ -142,48 +148,54 @@ class ReplyStore:
 
     def _own_publisher(self) -> AmqpPublisher:
         if self._own is None:
-            # Nobody beats for it.
-            self._own = AmqpPublisher(AmqpLink(self.layout.address, "celeriac-replies", 0.0))
+            # No heartbeats, because no thread services this connection.
+            self._own = AmqpPublisher(SharedAmqpConnection(self.layout.address, "celeriac-replies", 0.0))
         return self._own
 
     def read(self, ids: Sequence[str]) -> list[Record | None]:
-        """What has come for `ids`, in that order. Raises StoreUnavailable."""
+        """Return the received record for each of `ids`, or None. Raises StoreUnavailable."""
         with self.mailbox.lock:
-            found = [self._kept(task_id) for task_id in ids]
+            found = [self._cached(task_id) for task_id in ids]
         if all(record is not None and record.state == SUCCESS for record in found):
-            return found  # nothing replaces these
+            return found  # a success is never replaced
         self._catch_up()
         with self.mailbox.lock:
-            return [self._kept(task_id) for task_id in ids]
+            return [self._cached(task_id) for task_id in ids]
 
-    def _kept(self, task_id: str) -> Record | None:
-        return self.mailbox.ear.kept.get(task_id)
+    def _cached(self, task_id: str) -> Record | None:
+        return self.mailbox.listener.cache.get(task_id)
 
     def forget(self, ids: Sequence[str]) -> None:
-        """Forget what has come for `ids`. Raises StoreUnavailable."""
+        """Discard the received records of `ids`. Raises StoreUnavailable."""
         if ids:
-            # What is on its way would be remembered.
+            # Receive records in flight first, or they would be cached afterwards.
             self._catch_up()
             with self.mailbox.lock:
                 for task_id in ids:
-                    self.mailbox.ear.kept.forget(task_id)
-                self.mailbox.ear.acknowledge()
+                    self.mailbox.listener.cache.forget(task_id)
+                self.mailbox.listener.acknowledge()
 
     def _catch_up(self) -> None:
         timeout_s = self.layout.address.timeout_s
         if not self.mailbox.catch_up(timeout_s):
-            raise StoreUnavailable(f"{self.mailbox.ear.link.where} did not answer within {timeout_s:g} s")
+            raise StoreUnavailable(f"{self.mailbox.listener.connection.peer} did not answer within {timeout_s:g} s")
 
     def wait(self, ids: Sequence[str], wait_s: float, final: bool) -> list[Record]:
-        """Records of `ids` (with `final`: in their last state) as soon as there is one; empty after about `wait_s`."""
+        """Return records of `ids` as soon as there is one, or none after about `wait_s`. With `final`, only ready
+        states count.
+        """
         if wait_s > 0:
             return self.mailbox.wait(ids, wait_s, final)
         found = [record for record in self.read(ids) if record is not None]
         return [record for record in found if record.state in READY_STATES] if final else found
 
 
-def _mailbox(layout: ReplyLayout) -> Mailbox[RpcEar]:
-    return Mailbox(lambda wanted, tell: RpcEar(layout.address, layout.expires_s, wanted, tell, layout.is_replicated))
+def _mailbox(layout: ReplyLayout) -> ResultMailbox[RpcResultListener]:
+    return ResultMailbox(
+        lambda wanted, on_record: RpcResultListener(
+            layout.address, layout.expires_s, wanted, on_record, layout.is_replicated
+        )
+    )
 
 
 _stores: weakref.WeakValueDictionary[ReplyLayout, ReplyStore] = weakref.WeakValueDictionary()
@@ -191,16 +203,16 @@ _lock = threading.Lock()
 
 
 def reply_store(layout: ReplyLayout) -> ReplyStore:
-    """The store of that layout in this process; made if there is none."""
+    """Return this process's store for `layout`, creating it if necessary."""
     with _lock:
         store = _stores.get(layout)
         if store is None:
             store = _stores[layout] = ReplyStore(layout)
-            # Also at the end of a program that closes nothing: its queue would lie there for a day.
-            weakref.finalize(store, _let_go, store.mailbox)
+            # Also runs at exit if the program never closes the backend; otherwise its queue would remain for a day.
+            weakref.finalize(store, _close_quietly, store.mailbox)
         return store
 
 
-def _let_go(mailbox: Mailbox[RpcEar]) -> None:
-    with suppress(*StoreFault):
+def _close_quietly(mailbox: ResultMailbox[RpcResultListener]) -> None:
+    with suppress(*STORE_ERRORS):
         mailbox.close()

@@ -1,11 +1,11 @@
-"""What hears of results that are sent as replies: one queue per process, read over one connection while somebody waits.
+"""The listener for ``rpc://`` results: one queue per process, consumed over one connection while a caller waits.
 
-The queue is named in the messages of tasks that this process sends, so it is there before the first of them
-(`RpcEar.reach`). Results lie in it until somebody waits; from then on the server sends them as they come. It is not
-deleted with the connection, and what was on its way then was not acknowledged: it comes again, and once more does no harm.
+Task messages name the queue, so it is declared before the first task is sent (`RpcResultListener.reach`). Results stay
+in it until a caller waits; from then on the server pushes them. The queue outlives the connection. Results in flight
+during a connection loss are unacknowledged and are redelivered, and duplicates are harmless.
 
-Whether all that was in the queue has come is asked by a fence: an empty message to ourselves, which comes out behind it.
-The same shows that the server and the queue are still there.
+To learn whether everything in the queue has arrived, the listener sends a *fence*: an empty message to its own queue,
+which arrives after all earlier ones. A fence also proves that the server and the queue still exist.
 """
 
 from __future__ import annotations
@@ -22,46 +22,48 @@ from celeriac.model.message import Record
 from celeriac.model.shield import shielded
 from celeriac.model.states import SUCCESS
 from celeriac.stores.amqp_address import AmqpAddress
-from celeriac.stores.amqp_channel import AmqpChannel, Heard
+from celeriac.stores.amqp_channel import AmqpChannel, ChannelEvent
 from celeriac.stores.amqp_declare import Declarer
-from celeriac.stores.amqp_errors import lost
-from celeriac.stores.amqp_link import AmqpLink
-from celeriac.stores.faults import StoreFault, StoreRejected, StoreUnavailable
-from celeriac.stores.rpc_kept import Kept
-from celeriac.stores.rpc_replies import fence, reply_in
+from celeriac.stores.amqp_errors import connection_error
+from celeriac.stores.amqp_link import SharedAmqpConnection
+from celeriac.stores.faults import STORE_ERRORS, StoreRejected, StoreUnavailable
+from celeriac.stores.rpc_kept import ReplyCache
+from celeriac.stores.rpc_replies import decode_reply, fence
 from celeriac.wire.amqp import methods, replies
 from celeriac.wire.amqp.frames import Deliver
 from celeriac.wire.amqp.publishing import publish_frames
 
 _SILENCE_S = 10.0
-"""Who waits and has heard nothing for so long asks whether the server is there."""
-_PATIENCE_S = 3.0
-"""So long it has time to answer that."""
-_LOOK_S = 1.0
-"""While the server takes no messages, nothing can be asked: then it is looked so often whether it does again."""
+"""After this long without input, a waiting caller sends a fence to check the server."""
+_FENCE_TIMEOUT_S = 3.0
+"""How long a fence may take to arrive."""
+_POLL_S = 1.0
+"""How often to check the connection, e.g. for the end of a resource alarm, during which no fence can be sent."""
 _EXPIRES_S = 86400.0
-"""The queue of a process that ended without a word is deleted after so long, where results never expire."""
+"""If results never expire, the queue of a process that exited without closing is deleted after this long."""
 _EXPIRES_S_MIN = 60.0
 _CONNECT_FIRST_S = 0.05
-"""Pause after a connection was lost or could not be made; it doubles."""
+"""The first pause after a lost or failed connection. It doubles."""
 _CONNECT_LAST_S = 1.0
-_DIAL_S_MIN = 1.0
-"""Who waits for less all the same tries for so long: else nobody who waits in short steps would ever be connected."""
+_CONNECT_TIMEOUT_MIN_S = 1.0
+"""The minimum connect timeout. Without it, a caller that waits in short steps would never connect."""
 _OUTAGE_S_MAX = 60.0
-"""A server that is away for longer is not waited for: who waits is told."""
+"""After an outage this long, waiting callers get the error."""
 _UNACKED_MAX = 256
-"""So many messages may come once more when the connection is lost."""
+"""The most messages that may be redelivered after a connection loss."""
 _WRITE_S = 1.0
 _CLOSE_S = 1.0
 
 
-class RpcEar:
-    """An `Ear` of the mailbox; all methods but `dial` and `reach` are called with its lock held.
+class RpcResultListener:
+    """The result listener for reply queues. All methods but `connect` and `reach` run under its owner's lock.
 
-    :param expires_s: how long results matter; None: for ever
-    :param wanted: the ids that are wanted, as long as they are
-    :param tell: takes each record that is heard of
-    :param is_replicated: whether the queue is a quorum queue
+    Args:
+        address: The server.
+        expires_s: How long results are kept, in seconds, or None for no limit.
+        wanted: A live view of the task ids that callers wait for.
+        on_record: Called with each received record.
+        is_replicated: Whether the queue is a quorum queue.
     """
 
     kind = "rpc"
@@ -71,41 +73,41 @@ class RpcEar:
         address: AmqpAddress,
         expires_s: float | None,
         wanted: Mapping[str, object],
-        tell: Callable[[Record], None],
+        on_record: Callable[[Record], None],
         is_replicated: bool = False,
     ) -> None:
         self.connect_timeout_s = address.connect_timeout_s
         self.queue = random_id()
-        """Its name: what messages have as `reply_to`."""
-        self.kept = Kept(wanted, expires_s)
-        # Nobody beats while nobody waits; a fence does more than a beat.
-        self.link = AmqpLink(address, "celeriac-results", 0.0)
-        self._declarer = Declarer(self.link)
-        self._tell = tell
+        """The queue's name, which task messages carry as `reply_to`."""
+        self.cache = ReplyCache(wanted, expires_s)
+        # No heartbeats: nothing services the connection between waits, and a fence checks more than a heartbeat does.
+        self.connection = SharedAmqpConnection(address, "celeriac-results", 0.0)
+        self._declarer = Declarer(self.connection)
+        self._on_record = on_record
         self._is_replicated = is_replicated
         self._expires_s = max(_EXPIRES_S_MIN, expires_s or _EXPIRES_S)
         self._is_expiring = bool(expires_s)
         self._reached_until = 0.0
-        """Until then the queue is known to be there."""
-        self._look_at = 0.0
-        """When to see whether the connection is still there, before something is sent."""
+        """The monotonic time until which the queue is known to exist."""
+        self._poll_at = 0.0
+        """When to next check, before a task is sent, that the connection is alive."""
         self._reaching = threading.Lock()
         self._channel: AmqpChannel | None = None
-        self._heard: AmqpChannel | None = None
-        """The one on which results come. Who only declares the queue may have opened another one since."""
+        self._consumer_channel: AmqpChannel | None = None
+        """The channel that receives results. `reach` may have opened a newer one since."""
         self._consumes = False
-        self._events: deque[tuple[int, Heard]] = deque()
-        """What came, whatever thread has read it, with the number of the subscription."""
+        self._events: deque[tuple[int, ChannelEvent]] = deque()
+        """Events read by any thread, each with its subscription number."""
         self._subscription = 0
         self._dials = 0
         self.answered = 0
         self._asked = 0
         self._tag = 0
-        """The last message on this channel."""
+        """The last delivery tag on this channel."""
         self._unacked = 0
         self._fences: deque[tuple[int, float]] = deque()
-        """Numbers that are under way, and when they are overdue."""
-        self._heard_at = 0.0
+        """The fences in flight, as (number, monotonic deadline)."""
+        self._received_at = 0.0
         self._down_since: float | None = None
         self._down_pause_s = _CONNECT_FIRST_S
         self._dial_at = 0.0
@@ -114,43 +116,45 @@ class RpcEar:
 
     @property
     def is_reached(self) -> bool:
-        """True if the queue was declared."""
+        """Whether the queue has been declared."""
         return self._reached_until > 0.0
 
     def reach(self) -> None:
-        """Have the queue, before a message names it. Cheap when it is there. Any thread.
+        """Make sure that the queue exists before a message names it. Cheap if it does. Thread-safe.
 
         Raises StoreUnavailable, StoreMisconfigured.
         """
         now = time.monotonic()
-        if now >= self._look_at:
-            # Nobody reads while nobody waits. A server that comes back may be another one, without the queue.
-            self._look_at = now + _LOOK_S
+        if now >= self._poll_at:
+            # Nothing reads between waits, so check for a loss here. After a reconnect the queue may be gone.
+            self._poll_at = now + _POLL_S
             with suppress(StoreUnavailable):
-                self.link.pump()
+                self.connection.poll_events()
         channel = self._channel
         if now >= self._reached_until or channel is None or not channel.is_open:
             self._reach(self.connect_timeout_s)
-            # Whoever waits is to look at what this thread may have read for it.
-            self.link.ring()
+            # Wake any waiter, since this thread may have read its results.
+            self.connection.notify()
 
     @shielded
     def _reach(self, timeout_s: float) -> AmqpChannel:
-        # A signal handler that comes back into its own thread's declaring must not wait for itself.
+        # The timeout prevents a deadlock if a signal handler re-enters on the declaring thread.
         if not self._reaching.acquire(timeout=timeout_s):
-            raise lost(f"the queue of results at {self.link.where} is being declared; try again", maybe_done=False)
+            raise connection_error(
+                f"the queue of results at {self.connection.peer} is being declared; try again", maybe_done=False
+            )
         try:
             channel = self._channel
             is_new = channel is None or not channel.is_open
             if channel is None or is_new:
                 self._subscription = number = self._subscription + 1
-                channel = self.link.open_channel(lambda event: self._events.append((number, event)), timeout_s)
+                channel = self.connection.open_channel(lambda event: self._events.append((number, event)), timeout_s)
                 self._channel = channel
             now = time.monotonic()
             if is_new or now >= self._reached_until:
                 arguments: dict[str, object] = {"x-expires": round(self._expires_s * 1000)}
                 if self._is_expiring:
-                    # A process that sends for months, and asks for nothing, must not fill its server.
+                    # A process that sends tasks for months without reading results must not fill the server.
                     arguments["x-message-ttl"] = arguments["x-expires"]
                 if self._is_replicated:
                     arguments["x-queue-type"] = "quorum"
@@ -158,101 +162,110 @@ class RpcEar:
                 channel.call(frames, replies.QUEUE_DECLARE_OK, timeout_s)
                 if self._is_replicated and now >= self._reached_until:
                     self._declarer.flush()
-                # To declare it counts as a use: it is not forgotten while this process sends.
+                # A declaration counts as a use, so the queue does not expire while this process sends tasks.
                 self._reached_until = now + self._expires_s / 2
             return channel
         finally:
-            # After a fork by another thread the lock is a new one, and free.
+            # After a fork by another thread, the lock is a new, unlocked one.
             with suppress(RuntimeError):
                 self._reaching.release()
 
-    # ---------------------------------------------------------------- asking
+    # ---------------------------------------------------------------- requests
 
-    def ask(self, ids: Sequence[str], at_once: bool) -> int:
-        """Tell those that are here; with `at_once`, `answered` grows when all that the server had has come, too."""
+    def subscribe(self, ids: Sequence[str], at_once: bool) -> int:
+        """Report the cached records of `ids` and return the request's number.
+
+        With `at_once`, `answered` reaches that number once everything that was in the queue has arrived.
+        """
         self._asked += 1
         is_here = bool(ids)
         for task_id in ids:
-            record = self.kept.get(task_id)
+            record = self.cache.get(task_id)
             if record is not None:
-                self._tell(record)
-            is_here = is_here and record is not None and record.state == SUCCESS  # nothing replaces it
-        if at_once and self.answered == self._asked - 1 and (is_here or self.link.is_blocked or not self.is_reached):
-            # Nothing could be asked, or nothing is to be.
+                self._on_record(record)
+            is_here = is_here and record is not None and record.state == SUCCESS  # a success is never replaced
+        if (
+            at_once
+            and self.answered == self._asked - 1
+            and (is_here or self.connection.is_blocked or not self.is_reached)
+        ):
+            # A fence is either impossible or unnecessary.
             self.answered = self._asked
         elif at_once:
-            self._ask_server()
+            self._send_fence()
         return self._asked
 
-    def _ask_server(self) -> None:
-        """Send a fence, if there is a connection; else it is sent as soon as there is one."""
+    def _send_fence(self) -> None:
+        """Send a fence now if connected; otherwise it is sent on the next connect."""
         channel = self._channel
         if not self._consumes or channel is None:
             return
         properties = fence(self._asked)
-        frames = publish_frames(channel.number, "", self.queue, properties, b"", self.link.frame_max, mandatory=True)
+        frames = publish_frames(
+            channel.number, "", self.queue, properties, b"", self.connection.frame_max, mandatory=True
+        )
         try:
             channel.send(frames, _WRITE_S)
         except StoreUnavailable:
-            self.hang_up()
+            self.disconnect()
         else:
-            self._fences.append((self._asked, time.monotonic() + _PATIENCE_S))
+            self._fences.append((self._asked, time.monotonic() + _FENCE_TIMEOUT_S))
 
-    def leave(self, ids: Iterable[str]) -> None:
-        """Nothing to do: all that names this process comes here."""
+    def unsubscribe(self, ids: Iterable[str]) -> None:
+        """Do nothing, because every result for this process arrives on the same queue."""
 
-    def look_again(self) -> float:
-        """Ask whether the server is there, if nothing was heard for long; when it is time again."""
+    def run_timers(self) -> float:
+        """Check the server after a long silence, and return the monotonic time at which to be called again."""
         now = time.monotonic()
         if not self._consumes:
             return self._dial_at
         if self._unacked and not self._has_more():
-            # Nobody is to be kept waiting by it, so it is said when there is nothing else to do.
+            # Acknowledge only when idle, so that it delays no waiter.
             self.acknowledge()
-        if self.link.is_blocked:
+        if self.connection.is_blocked:
             self._fences.clear()
             self.answered = self._asked
-            return now + _LOOK_S
+            return now + _POLL_S
         if self._fences:
             if now < self._fences[0][1]:
                 return self._fences[0][1]
-            self.link.close()
-            self.hang_up()
-        elif now >= self._heard_at + _SILENCE_S:
-            self._ask_server()
+            self.connection.close()
+            self.disconnect()
+        elif now >= self._received_at + _SILENCE_S:
+            self._send_fence()
         return self._due_at()
 
     def _has_more(self) -> bool:
         poll = select.poll()
-        poll.register(self.link.fileno(), select.POLLIN)
+        poll.register(self.connection.fileno(), select.POLLIN)
         return bool(poll.poll(0))
 
     def _due_at(self) -> float:
         if not self._consumes:
             return self._dial_at
-        return self._fences[0][1] if self._fences else self._heard_at + _SILENCE_S
+        return self._fences[0][1] if self._fences else self._received_at + _SILENCE_S
 
-    # ---------------------------------------------------------------- hearing
+    # ---------------------------------------------------------------- receiving
 
     def fileno(self) -> int | None:
-        """The connection's."""
-        return self.link.fileno() if self._consumes else None
+        """Return the connection's descriptor, or None while not consuming."""
+        return self.connection.fileno() if self._consumes else None
 
-    def take_in(self) -> None:
-        """Keep and tell all that has come."""
+    def read_available(self) -> None:
+        """Cache and report all results that have arrived."""
         if not self._consumes:
             return
         try:
-            self.link.pump(attending=True)
+            self.connection.poll_events(is_reader=True)
         except StoreUnavailable:
-            self._sort()
-            self.hang_up()
+            self._process_events()
+            self.disconnect()
         else:
-            self._sort()
-            if self._channel is not self._heard:
-                self.hang_up()
+            self._process_events()
+            if self._channel is not self._consumer_channel:
+                self.disconnect()
 
-    def _sort(self) -> None:
+    def _process_events(self) -> None:
         events = self._events
         gone, tag = False, 0
         while events:
@@ -260,16 +273,16 @@ class RpcEar:
             if type(event) is Deliver:
                 if number == self._subscription:
                     tag = event.delivery_tag
-                told = reply_in(event.header, event.body)
-                if type(told) is Record:
-                    if self.kept.put(told):
-                        self._tell(told)
-                elif type(told) is int:
-                    self._passed(told)
+                reply = decode_reply(event.header, event.body)
+                if type(reply) is Record:
+                    if self.cache.put(reply):
+                        self._on_record(reply)
+                elif type(reply) is int:
+                    self._on_fence(reply)
             elif number == self._subscription:
-                # The channel or the subscription ended, or the fence came back: the queue is gone.
+                # The channel closed, the consumer was cancelled, or the fence was returned: the queue may be gone.
                 gone = True
-            self._heard_at = time.monotonic()
+            self._received_at = time.monotonic()
         if tag:
             self._unacked += tag - self._tag
             self._tag = tag
@@ -277,17 +290,17 @@ class RpcEar:
                 self.acknowledge()
         if gone:
             self._reached_until = min(self._reached_until, time.monotonic())
-            self.hang_up()
+            self.disconnect()
 
     def acknowledge(self) -> None:
-        """What has come so far need not come again."""
+        """Acknowledge all results received so far."""
         channel, unacked, self._unacked = self._channel, self._unacked, 0
         if unacked and self._consumes and channel is not None:
-            with suppress(*StoreFault):  # then it comes again
+            with suppress(*STORE_ERRORS):  # on failure they are redelivered
                 channel.send(methods.basic_ack(channel.number, self._tag, multiple=True), _WRITE_S)
 
-    def _passed(self, number: int) -> None:
-        # A number that was never asked is somebody else's.
+    def _on_fence(self, number: int) -> None:
+        # A number that was never sent belongs to another sender.
         if number <= self._asked:
             self.answered = max(self.answered, number)
         while self._fences and self._fences[0][0] <= number:
@@ -295,61 +308,63 @@ class RpcEar:
 
     # ---------------------------------------------------------------- the connection
 
-    def dial(self, wait_s: float) -> AmqpChannel | None:
-        """A channel on which results come; `be_connected` puts it to use. Without the lock, by one thread."""
-        timeout_s = max(wait_s, _DIAL_S_MIN)
+    def connect(self, wait_s: float) -> AmqpChannel | None:
+        """Start a consumer and return its channel for `attach`, or None on failure. Called by one thread, without the
+        lock.
+        """
+        timeout_s = max(wait_s, _CONNECT_TIMEOUT_MIN_S)
         try:
             channel = self._reach(timeout_s)
-            # Another name each time: the server may still know the one before, on the same channel.
+            # Use a new consumer tag, because the server may still know the previous one on this channel.
             self._dials += 1
             frames = methods.basic_consume(channel.number, self.queue, f"results-{self._dials}")
             channel.call(frames, replies.BASIC_CONSUME_OK, timeout_s)
         except (StoreUnavailable, StoreRejected) as exc:
             if isinstance(exc, StoreRejected):
                 self._reached_until = min(self._reached_until, time.monotonic())
-            self._be_down()
+            self._schedule_reconnect()
             if self._down_since is not None and time.monotonic() - self._down_since > _OUTAGE_S_MAX:
                 raise
             return None
         return channel
 
-    def be_connected(self, link: AmqpChannel) -> None:
-        """Results come on this channel from now on."""
-        self._channel = self._heard = link
+    def attach(self, connection: AmqpChannel) -> None:
+        """Start receiving results on a channel returned by `connect`."""
+        self._channel = self._consumer_channel = connection
         self._consumes = True
         self._tag = self._unacked = 0
-        self._heard_at = time.monotonic()
+        self._received_at = time.monotonic()
         self._down_since, self._down_pause_s = None, _CONNECT_FIRST_S
-        self._sort()
+        self._process_events()
         if self.answered < self._asked:
-            self._ask_server()
+            self._send_fence()
 
-    def hang_up(self) -> None:
-        """No results come from now on; what is wanted stays wanted."""
+    def disconnect(self) -> None:
+        """Stop receiving and schedule a reconnect. The wanted ids are kept."""
         if self._consumes:
             self._consumes = False
-            self._be_down()
+            self._schedule_reconnect()
         self._fences.clear()
 
     def close(self) -> None:
         """Delete the queue and close the connection. Idempotent; never raises."""
         channel = self._channel
-        if self.is_reached and channel is not None and channel.is_open and not self.link.is_blocked:
-            # One that cannot be deleted now expires.
-            with suppress(*StoreFault):
+        if self.is_reached and channel is not None and channel.is_open and not self.connection.is_blocked:
+            # If the delete fails, the queue expires later.
+            with suppress(*STORE_ERRORS):
                 channel.call(methods.queue_delete(channel.number, self.queue), replies.QUEUE_DELETE_OK, _CLOSE_S)
         self._consumes = False
         self._unacked = 0
         self._channel = None
-        self.link.close()
+        self.connection.close()
         self._reached_until = 0.0
         self._fences.clear()
         self._events.clear()
-        self.kept.clear()
+        self.cache.clear()
         self.answered = self._asked
         self._down_since, self._down_pause_s, self._dial_at = None, _CONNECT_FIRST_S, 0.0
 
-    def _be_down(self) -> None:
+    def _schedule_reconnect(self) -> None:
         now = time.monotonic()
         if self._down_since is None:
             self._down_since = now

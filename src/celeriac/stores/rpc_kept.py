@@ -1,4 +1,4 @@
-"""Results that have come to this process, until somebody asks for them. They are nowhere else, and there is a bound."""
+"""A bounded cache of the ``rpc://`` results that this process has received. It holds their only copy."""
 
 from __future__ import annotations
 
@@ -15,41 +15,42 @@ from celeriac.wire.records import RecordHead, encode_failure
 log = logging.getLogger("celeriac.results")
 
 RECORDS_MAX = 10_000
-"""So many are kept that nobody waits for."""
+"""The most records that are kept, apart from those that a caller waits for."""
 BYTES_MAX = 64 * 1024 * 1024
-"""And so much of them in all."""
+"""The limit on their total size."""
 _DROPPED_MAX = 20_000
-"""So many ids are remembered of those that were dropped, so that who asks for one is told."""
+"""How many ids of evicted records are remembered, so that reading one reports the eviction."""
 _RECORD_BYTES = 500
-"""What a record takes beside its payload, about."""
-_SAID_EACH_S = 60.0
+"""The approximate memory overhead of a record beyond its payload."""
+_WARN_INTERVAL_S = 60.0
 _DROPPED = (
-    f"its result came and was dropped: over {RECORDS_MAX:,} others, or {BYTES_MAX >> 20} MiB of them, came and nobody asked "
-    "for any. Set ignore_result where results are not read, or use a result_backend that stores them"
+    f"its result was dropped: more than {RECORDS_MAX:,} results, or {BYTES_MAX >> 20} MiB, were received and not "
+    "read. Set ignore_result where results are not read, or use a result_backend that stores them"
 )
 
 
-class Kept:
-    """By task id. The caller has a lock.
+class ReplyCache:
+    """Received records by task id. Not thread-safe: the caller holds a lock.
 
-    :param wanted: ids that somebody waits for: they are not dropped
-    :param expires_s: how long a record is kept; None: as long as there is room
+    Args:
+        wanted: The ids that callers wait for. Their records are not evicted.
+        expires_s: How long a record is kept, in seconds, or None to keep it until it is evicted.
     """
 
     def __init__(self, wanted: Container[str], expires_s: float | None) -> None:
         self._wanted = wanted
         self._expires_s = expires_s
         self._records: OrderedDict[str, tuple[Record, float]] = OrderedDict()
-        """With the time when it came, the oldest first."""
+        """Records with their arrival times, oldest first."""
         self._bytes = 0
         self._dropped: OrderedDict[str, None] = OrderedDict()
-        self._say_at = 0.0
+        self._warn_at = 0.0
 
     def __len__(self) -> int:
         return len(self._records)
 
     def get(self, task_id: str) -> Record | None:
-        """The last record of a task; a FAILURE if it had to be dropped."""
+        """Return a task's latest record, a FAILURE record if it was evicted, or None."""
         found = self._records.get(task_id)
         if found is not None:
             return found[0]
@@ -59,7 +60,7 @@ class Kept:
         return None
 
     def put(self, record: Record) -> bool:
-        """Keep a record; False if a success of that task is there, which nothing replaces."""
+        """Store a record. Return False if the task already has a SUCCESS record, which is never replaced."""
         records, now = self._records, time.monotonic()
         old = records.get(record.id)
         if old is not None:
@@ -74,31 +75,31 @@ class Kept:
         if self._expires_s is not None:
             self._expire(now - self._expires_s)
         if len(records) > RECORDS_MAX or self._bytes > BYTES_MAX:
-            self._make_room(now)
+            self._evict(now)
         return True
 
     def forget(self, task_id: str) -> None:
-        """As if it had never come."""
+        """Remove a task's record and any note of its eviction."""
         found = self._records.pop(task_id, None)
         if found is not None:
             self._bytes -= _size(found[0])
         self._dropped.pop(task_id, None)
 
     def clear(self) -> None:
-        """Forget all."""
+        """Remove all records."""
         self._records.clear()
         self._dropped.clear()
         self._bytes = 0
 
     def _expire(self, before: float) -> None:
         while self._records:
-            task_id, (_, came_at) = next(iter(self._records.items()))
-            if came_at > before:
+            task_id, (_, received_at) = next(iter(self._records.items()))
+            if received_at > before:
                 return
             self.forget(task_id)
 
-    def _make_room(self, now: float) -> None:
-        """Drop the oldest, but for those that are waited for, which become young again."""
+    def _evict(self, now: float) -> None:
+        """Evict the oldest records. Those that a caller waits for move to the end instead."""
         for _ in range(len(self._records)):
             if len(self._records) <= RECORDS_MAX and self._bytes <= BYTES_MAX:
                 return
@@ -111,8 +112,8 @@ class Kept:
             self._dropped[task_id] = None
             if len(self._dropped) > _DROPPED_MAX:
                 self._dropped.popitem(last=False)
-            if now >= self._say_at:
-                self._say_at = now + _SAID_EACH_S
+            if now >= self._warn_at:
+                self._warn_at = now + _WARN_INTERVAL_S
                 log.warning("task %s: %s", task_id, _DROPPED, extra={"action": "results_dropped"})
 
 

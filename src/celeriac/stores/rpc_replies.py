@@ -1,4 +1,4 @@
-"""Results as replies on AMQP: one message each, as Celery's workers send them, to the queue of whoever sent the task."""
+"""Encoding of results as AMQP replies in Celery's format: one message per result, for the queue of the task's sender."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from celeriac.model.message import Record
 from celeriac.stores.faults import StoreRejected
 from celeriac.stores.record_values import record_of, value_of
 from celeriac.wire.amqp.errors import ProtocolError
-from celeriac.wire.amqp.fields import encode_table, short_text
+from celeriac.wire.amqp.fields import encode_short_string, encode_table
 from celeriac.wire.amqp.properties import Properties, decode_properties, encode_properties
 from celeriac.wire.records import COMPRESSED_MARK
 from celeriac.wire.serializers import BY_CONTENT_TYPE
@@ -22,22 +22,24 @@ _EMPTY_TABLE_BYTES = 4
 _PLACEHOLDER = "x"
 
 
-def reply_of(record: Record, persistent: bool) -> tuple[bytes, bytes]:
-    """Properties and body of the message that tells of a record. Raises StoreRejected if its id is too long."""
+def encode_reply(record: Record, persistent: bool) -> tuple[bytes, bytes]:
+    """Return the encoded properties and the body of a record's reply. Raises StoreRejected if its id is too long."""
     body, compression = value_of(record), ""
     if body.startswith(COMPRESSED_MARK):
-        # In a message it is the header that says so.
+        # In a reply, a header names the compression instead of a prefix in the body.
         method, _, body = body[len(COMPRESSED_MARK) :].partition(b"\0")
         compression = method.decode("ascii", "replace")
     try:
-        return _head(record.content_type, compression, persistent) + short_text("correlation_id", record.id), body
+        return _head(record.content_type, compression, persistent) + encode_short_string(
+            "correlation_id", record.id
+        ), body
     except EncodeError as exc:
         raise StoreRejected(f"the result of task {record.id[:40]!r}... cannot be sent: {exc}") from exc
 
 
 @lru_cache(_KINDS_MAX)
 def _head(content_type: str, compression: str, persistent: bool) -> bytes:
-    """The properties up to the last one, which is the task's id."""
+    """Return the encoded properties without the last one, the task id."""
     known = BY_CONTENT_TYPE.get(content_type)
     properties = Properties(
         content_type=content_type,
@@ -47,17 +49,20 @@ def _head(content_type: str, compression: str, persistent: bool) -> bytes:
         priority=0,
         correlation_id=_PLACEHOLDER,
     )
-    return encode_properties(properties)[: -len(short_text("correlation_id", _PLACEHOLDER))]
+    return encode_properties(properties)[: -len(encode_short_string("correlation_id", _PLACEHOLDER))]
 
 
 def fence(number: int) -> bytes:
-    """Properties of an empty message to oneself: whatever came into the queue before it comes out before it."""
+    """Return the properties of a fence: an empty message to the own queue that arrives after all earlier messages."""
     return encode_properties(Properties(delivery_mode=_TRANSIENT, message_id=str(number), type=_FENCE))
 
 
-def reply_in(header: bytes, body: bytes) -> Record | int | None:
-    """The record that a message tells of, or the number of a fence; None for what is neither. One that cannot be
-    understood is a FAILURE, whose decoding says so: who waits for it must not wait for ever."""
+def decode_reply(header: bytes, body: bytes) -> Record | int | None:
+    """Return the record in a reply, the number of a fence, or None for any other message.
+
+    A reply with an undecodable body becomes a FAILURE record that reports this, so that its caller does not wait
+    forever.
+    """
     try:
         _, properties = decode_properties(header)
         if properties.type == _FENCE and properties.message_id.isdecimal():

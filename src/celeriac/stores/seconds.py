@@ -1,4 +1,4 @@
-"""Times in the options of an address."""
+"""Parsing of durations in URL and transport options."""
 
 from __future__ import annotations
 
@@ -9,18 +9,24 @@ from typing import Any
 from celeriac.stores.faults import StoreMisconfigured
 
 
-def seconds_of(told: Mapping[str, Any], names: tuple[str, ...], default: float) -> float:
-    """The first of `names` that says something. None and 0 say nothing: no wait is without a bound."""
+def parse_seconds_option(options: Mapping[str, Any], names: tuple[str, ...], default: float) -> float:
+    """Return the first positive value among the options `names`, in seconds, or else `default`.
+
+    None and 0 count as unset, because every wait must have a limit.
+
+    Raises:
+        StoreMisconfigured: A value is not a finite number.
+    """
     for name in names:
-        value = told.get(name)
+        value = options.get(name)
         if value is None or value == "":
             continue
         try:
             seconds = float(value)
         except (TypeError, ValueError) as exc:
-            raise StoreMisconfigured(f"{name}={value!r} is no number of seconds") from exc
+            raise StoreMisconfigured(f"{name}={value!r} is not a number of seconds") from exc
         if not math.isfinite(seconds):
-            raise StoreMisconfigured(f"{name}={value!r} is no bound; write a number of seconds")
+            raise StoreMisconfigured(f"{name}={value!r} is not finite; use a number of seconds")
         if seconds > 0:
             return seconds
     return default

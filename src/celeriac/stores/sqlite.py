@@ -1,7 +1,7 @@
-"""The store of a SQLite file in this process, shared by all brokers and backends on that file.
+"""The per-process SQLite store, shared by all brokers and backends that use the same file.
 
-It owns two connections: the main one, and one for renewing leases, so that a beat never waits for a
-transaction of this process. All writes of many threads that wait at once go into one transaction.
+The store owns two connections: the main one, and one for lease renewals, so that a renewal never waits for another
+transaction of this process. Threads that publish concurrently share one transaction (group commit).
 """
 
 from __future__ import annotations
@@ -18,294 +18,309 @@ from celeriac.model.ids import random_id
 from celeriac.model.message import Claim, Delivery, Message, Receipt, Record, Settled, Settlement
 from celeriac.stores import sqlite_admin
 from celeriac.stores import sqlite_messages as messages_sql
-from celeriac.stores.faults import StoreFault, StoreUnavailable
-from celeriac.stores.sqlite_bells import Bells, Listener, bell_of, leave_folder, runtime_dir
-from celeriac.stores.sqlite_files import check_place
-from celeriac.stores.sqlite_link import Link
+from celeriac.stores.faults import STORE_ERRORS, StoreUnavailable
+from celeriac.stores.sqlite_bells import FifoListener, FifoWakeups, clean_runtime_dir, queue_fifo_name, runtime_dir
+from celeriac.stores.sqlite_files import check_location
+from celeriac.stores.sqlite_link import SqliteConnection
 from celeriac.stores.sqlite_messages import (
-    Haul,
-    Parcel,
+    ClaimedRows,
+    PackedMessage,
     QueueIds,
     StaleReceipt,
-    anything,
     claim,
-    deliveries,
+    decode_deliveries,
+    has_claimable,
     insert,
     pack,
 )
-from celeriac.stores.sqlite_nodes import Holder
-from celeriac.stores.sqlite_push import Mailbox, Post
+from celeriac.stores.sqlite_nodes import SqliteLeaseOwner
+from celeriac.stores.sqlite_push import DatagramSender, SqliteResultListener
 from celeriac.stores.sqlite_results import read_records, write_records
-from celeriac.stores.sqlite_settle import Settling
+from celeriac.stores.sqlite_settle import SettleTransaction
 
-# Messages of other threads that one transaction takes along, so that none waits for a giant one.
-_TOGETHER_MAX = 4096
-# What waits in `take` looks this often when no bell rings: writers of other users cannot ring ours.
-LOOK_AGAIN_S = 0.05
+# Maximum number of messages in a group commit, so that no thread waits for a huge transaction.
+_GROUP_COMMIT_MAX = 4096
+# How often a blocked `take` polls without a wakeup. Writers that run as another user cannot notify this process.
+POLL_INTERVAL_S = 0.05
 
 
 class _Batch:
-    """One caller's messages on their way into a shared transaction."""
+    """One caller's messages, waiting for a group commit."""
 
-    __slots__ = ("done", "fault", "parcels")
+    __slots__ = ("done", "error", "packed_messages")
 
-    def __init__(self, parcels: list[Parcel]) -> None:
-        self.parcels = parcels
+    def __init__(self, packed_messages: list[PackedMessage]) -> None:
+        self.packed_messages = packed_messages
         self.done = False
-        self.fault: Exception | None = None
+        self.error: Exception | None = None
 
 
 class SqliteStore:
-    """Queues, results and topics in one file. Made by `store_at`, one per path and process."""
+    """Queues, results and topics in one file. `get_sqlite_store` creates one per path and process."""
 
     def __init__(self, path: str, timeout_s: float, durable: bool) -> None:
         self.path = path
         self.oid = random_id()
-        """Names this process's store to others; changes in a forked child."""
-        self.main = Link(path, timeout_s, durable)
-        self.beat = Link(path, timeout_s, durable)
+        """Identifies this store to other processes. A forked child gets a new id."""
+        self.main = SqliteConnection(path, timeout_s, durable)
+        self.renewal = SqliteConnection(path, timeout_s, durable)
         self.folder = runtime_dir(path)
-        self.bells = Bells(self.folder, path)
-        self.post = Post(self.folder)
-        self.mailbox = Mailbox(self.folder, self.read_records)
+        self.wakeups = FifoWakeups(self.folder, path)
+        self.result_sender = DatagramSender(self.folder)
+        self.result_listener = SqliteResultListener(self.folder, self.read_records)
         self.queues = QueueIds(self.main)
-        self.holders: weakref.WeakSet[Holder] = weakref.WeakSet()
+        self.owners: weakref.WeakSet[SqliteLeaseOwner] = weakref.WeakSet()
         self._waiting: deque[_Batch] = deque()
-        self._leading = threading.Lock()
+        self._leader_lock = threading.Lock()
         self._users: set[int] = set()
-        self._turn = 0
+        self._rotation = 0
 
-    # ---------------------------------------------------------------- life
+    # ---------------------------------------------------------------- lifecycle
 
     def open(self, user: int) -> None:
-        """Check the place, connect, create or migrate. Raises StoreFault."""
-        check_place(self.path)
-        runtime_dir(self.path)  # the last one out may have removed it
-        self.main.unlock()
-        self.beat.unlock()
+        """Check the file's location, connect, and create or migrate the schema. Raises one of `STORE_ERRORS`."""
+        check_location(self.path)
+        runtime_dir(self.path)  # the last process to close may have removed it
+        self.main.allow_reopen()
+        self.renewal.allow_reopen()
         self.main.read(lambda conn: conn.execute("select 1").fetchone())
         self._users.add(user)
 
     def close(self, user: int) -> None:
-        """Close everything when the last user goes. Idempotent."""
+        """Unregister `user` and release all resources if it was the last one. Idempotent."""
         self._users.discard(user)
         if not self._users:
             self.release()
 
     def release(self) -> None:
-        """Close connections, bells and sockets until somebody opens the store again."""
-        self.beat.close(for_good=True)
-        self.main.close(for_good=True)
-        self.bells.close()
-        self.post.close()
-        self.mailbox.close()
+        """Close the connections, FIFOs and sockets until the store is opened again."""
+        self.renewal.close(permanently=True)
+        self.main.close(permanently=True)
+        self.wakeups.close()
+        self.result_sender.close()
+        self.result_listener.close()
         if self.folder is not None:
-            leave_folder(self.folder)
+            clean_runtime_dir(self.folder)
 
-    def be_strict(self, timeout_s: float, durable: bool) -> None:
-        """Meet the wishes of one more user: the shorter wait, the greater durability."""
-        for link in (self.main, self.beat):
-            link.timeout_s = min(link.timeout_s, timeout_s)
-            if durable and not link.durable:
-                link.durable = True
-                link.close()  # the next connection is a durable one
+    def tighten_options(self, timeout_s: float, durable: bool) -> None:
+        """Merge in another user's options, keeping the shorter timeout and the stronger durability."""
+        for connection in (self.main, self.renewal):
+            connection.timeout_s = min(connection.timeout_s, timeout_s)
+            if durable and not connection.durable:
+                connection.durable = True
+                connection.close()  # it reconnects in durable mode
 
-    def forget_parent(self, oid: str) -> None:
-        """In a forked child: be another holder at another address; share nothing."""
+    def after_fork_in_child(self, oid: str) -> None:
+        """Take a new identity in a forked child and drop all state shared with the parent."""
         self.oid = oid
         self.main.after_fork_in_child()
-        self.beat.after_fork_in_child()
-        self.bells.forget()
-        self.post.forget()
-        self.mailbox.forget()
-        self._leading = threading.Lock()
+        self.renewal.after_fork_in_child()
+        self.wakeups.after_fork_in_child()
+        self.result_sender.after_fork_in_child()
+        self.result_listener.after_fork_in_child()
+        self._leader_lock = threading.Lock()
         self._waiting.clear()
-        for holder in list(self.holders):
-            holder.forget(oid)
+        for owner in list(self.owners):
+            owner.after_fork_in_child(oid)
 
     # ---------------------------------------------------------------- publish
 
     def publish(self, messages: Iterable[Message]) -> None:
-        """Accept all of `messages` or none; threads that publish at once share a transaction."""
-        parcels = pack(messages)
-        if not parcels:
+        """Store all of `messages` or none. Threads that publish concurrently share a transaction."""
+        packed_messages = pack(messages)
+        if not packed_messages:
             return
-        if not self._waiting and self._leading.acquire(blocking=False):
+        if not self._waiting and self._leader_lock.acquire(blocking=False):
             try:
-                self.main.write(insert, self.queues, parcels)
+                self.main.write(insert, self.queues, packed_messages)
             finally:
-                self._leading.release()
+                self._leader_lock.release()
         else:
-            self._publish_together(_Batch(parcels))
-        if len(parcels) == 1:
-            self.bells.ring(bell_of(parcels[0].queue))
+            self._publish_grouped(_Batch(packed_messages))
+        if len(packed_messages) == 1:
+            self.wakeups.notify(queue_fifo_name(packed_messages[0].queue))
             return
-        for queue in {parcel.queue for parcel in parcels}:
-            self.bells.ring(bell_of(queue))
+        for queue in {packed.queue for packed in packed_messages}:
+            self.wakeups.notify(queue_fifo_name(queue))
 
-    def _publish_together(self, batch: _Batch) -> None:
-        """Queue behind the thread that is storing now; then store for all that queue, or find it done."""
+    def _publish_grouped(self, batch: _Batch) -> None:
+        """Wait for the current leader, then commit all waiting batches unless it has already committed this one."""
         self._waiting.append(batch)
         timeout_s = self.main.timeout_s
-        if not self._leading.acquire(timeout=timeout_s):
+        if not self._leader_lock.acquire(timeout=timeout_s):
             try:
                 self._waiting.remove(batch)
             except ValueError:
-                # It is in a leader's hands, whose own waiting is bounded too.
-                if not self._leading.acquire(timeout=timeout_s):
+                # A leader has taken the batch, and the leader's own wait is bounded too.
+                if not self._leader_lock.acquire(timeout=timeout_s):
                     raise StoreUnavailable("the database is too busy; the messages may have been stored") from None
             else:
-                raise StoreUnavailable("other threads kept the database busy all the time; try again")
+                raise StoreUnavailable("timed out waiting for other threads to release the database; try again")
         try:
-            while not batch.done:  # those before us may fill a transaction or two
-                self._lead()
+            while not batch.done:  # earlier batches may fill several transactions
+                self._commit_group()
         finally:
-            self._leading.release()
-        if batch.fault is not None:
-            raise batch.fault
+            self._leader_lock.release()
+        if batch.error is not None:
+            raise batch.error
 
-    def _lead(self) -> None:
-        """Store what all waiting threads have to publish."""
+    def _commit_group(self) -> None:
+        """Commit the batches of the waiting threads, up to `_GROUP_COMMIT_MAX` messages."""
         batches: list[_Batch] = []
         count = 0
-        while self._waiting and count < _TOGETHER_MAX:
+        while self._waiting and count < _GROUP_COMMIT_MAX:
             batches.append(self._waiting.popleft())
-            count += len(batches[-1].parcels)
-        fault: Exception = StoreUnavailable("publishing was interrupted; try again")
+            count += len(batches[-1].packed_messages)
+        error: Exception = StoreUnavailable("publishing was interrupted; try again")
         try:
             if len(batches) > 1:
                 try:
-                    self.main.write(insert, self.queues, [parcel for batch in batches for parcel in batch.parcels])
+                    self.main.write(
+                        insert, self.queues, [packed for batch in batches for packed in batch.packed_messages]
+                    )
                 except StoreUnavailable as exc:
-                    fault = exc
+                    error = exc
                     return
-                except StoreFault:
-                    pass  # somebody's message does not fit: let each try alone
+                except STORE_ERRORS:
+                    pass  # one message was rejected: retry each batch on its own
                 else:
                     for batch in batches:
                         batch.done = True
                     return
             for batch in batches:
                 try:
-                    self.main.write(insert, self.queues, batch.parcels)
-                except StoreFault as exc:
-                    batch.fault = exc
+                    self.main.write(insert, self.queues, batch.packed_messages)
+                except STORE_ERRORS as exc:
+                    batch.error = exc
                 batch.done = True
         finally:
             for batch in batches:
                 if not batch.done:
-                    batch.fault, batch.done = fault, True
+                    batch.error, batch.done = error, True
 
     # ---------------------------------------------------------------- take and settle
 
-    def take(self, holder: Holder, wish: Claim, *, look_first: bool) -> Sequence[Delivery]:
-        """Claim what is there, without waiting. A look that finds nothing spares the writers' gate; it is one
-        more statement when there is something."""
-        if not wish.queues or wish.limit <= 0 or (look_first and not self.main.read(anything, wish.queues)):
+    def take(self, owner: SqliteLeaseOwner, request: Claim, *, check_first: bool) -> Sequence[Delivery]:
+        """Claim available messages without waiting.
+
+        With `check_first`, a read comes first. That avoids the writer lock when the queues are empty and costs one
+        extra
+        statement when they are not.
+        """
+        if (
+            not request.queues
+            or request.limit <= 0
+            or (check_first and not self.main.read(has_claimable, request.queues))
+        ):
             return ()
-        self._turn += 1
-        return self._handed_over(holder, self.main.write(claim, holder, wish, self._turn))
+        self._rotation += 1
+        return self._decode_claimed(owner, self.main.write(claim, owner, request, self._rotation))
 
     def take_waiting(
-        self, holder: Holder, wish: Claim, wait_s: float, when_idle: Callable[[], int]
+        self, owner: SqliteLeaseOwner, request: Claim, wait_s: float, on_idle: Callable[[], int]
     ) -> Sequence[Delivery]:
-        """Claim, waiting up to `wait_s` for the first message; when there is nothing, `when_idle` may
-        bring some back."""
+        """Claim messages, waiting up to `wait_s` for the first one.
+
+        `on_idle` is called while the queues are empty. It may requeue messages, and returns how many.
+        """
         try:
-            return self._take_waiting(holder, wish, time.monotonic() + wait_s, when_idle)
+            return self._take_waiting(owner, request, time.monotonic() + wait_s, on_idle)
         except StoreUnavailable:
-            if holder.is_open:
+            if owner.is_open:
                 raise
             return ()  # closed by another thread while we waited
 
     def _take_waiting(
-        self, holder: Holder, wish: Claim, deadline: float, when_idle: Callable[[], int]
+        self, owner: SqliteLeaseOwner, request: Claim, deadline: float, on_idle: Callable[[], int]
     ) -> Sequence[Delivery]:
-        deliveries = self.take(holder, wish, look_first=True)
-        if not deliveries and when_idle():
-            deliveries = self.take(holder, wish, look_first=True)
+        deliveries = self.take(owner, request, check_first=True)
+        if not deliveries and on_idle():
+            deliveries = self.take(owner, request, check_first=True)
         if deliveries or time.monotonic() >= deadline:
             return deliveries
-        listener = self.bells.listen([bell_of(name) for name in wish.queues])
+        listener = self.wakeups.listen([queue_fifo_name(name) for name in request.queues])
         try:
             while True:
-                deliveries = self.take(holder, wish, look_first=True)
+                deliveries = self.take(owner, request, check_first=True)
                 left_s = deadline - time.monotonic()
-                if deliveries or left_s <= 0 or not holder.is_open:
+                if deliveries or left_s <= 0 or not owner.is_open:
                     return deliveries
-                self._nap(listener, min(left_s, self._until_due_s(wish.queues)))
-                when_idle()
+                self._wait_for_wakeup(listener, min(left_s, self._until_due_s(request.queues)))
+                on_idle()
         finally:
             if listener is not None:
                 listener.close()
 
     def _until_due_s(self, queues: Sequence[str]) -> float:
-        """How long to wait for a bell: the next delayed message needs none, foreign writers cannot ring."""
+        """Return how long to wait for a wakeup. Due messages and other users' writes cause none, so the wait is short."""
         due_at = self.main.read(lambda conn: sqlite_admin.next_due_at(conn, queues))
-        return LOOK_AGAIN_S if due_at is None else min(max(due_at - time.time(), 0.001), LOOK_AGAIN_S)
+        return POLL_INTERVAL_S if due_at is None else min(max(due_at - time.time(), 0.001), POLL_INTERVAL_S)
 
     @staticmethod
-    def _nap(listener: Listener | None, nap_s: float) -> None:
+    def _wait_for_wakeup(listener: FifoListener | None, sleep_s: float) -> None:
         if listener is not None:
-            listener.wait(nap_s)
+            listener.wait(sleep_s)
         else:
-            time.sleep(nap_s)
+            time.sleep(sleep_s)
 
-    def _handed_over(self, holder: Holder, haul: Haul) -> list[Delivery]:
-        good, damaged = deliveries(haul)
+    def _decode_claimed(self, owner: SqliteLeaseOwner, claimed_rows: ClaimedRows) -> list[Delivery]:
+        good, damaged = decode_deliveries(claimed_rows)
         if damaged:
-            # What cannot be buried now stays claimed, and is met again by who takes it next.
-            with suppress(*StoreFault):
-                self.main.write(lambda conn: messages_sql.bury_damaged(conn, holder.node, damaged))
-        for queue in haul.more:
-            self.bells.ring(bell_of(queue))
+            # If dead-lettering fails, the rows stay claimed and are detected again by the next claim that gets them.
+            with suppress(*STORE_ERRORS):
+                self.main.write(lambda conn: messages_sql.bury_damaged(conn, owner.node, damaged))
+        for queue in claimed_rows.more:
+            self.wakeups.notify(queue_fifo_name(queue))
         return good
 
-    def settle(self, holder: Holder, settlements: Sequence[Settlement], then_take: Claim | None) -> Settled:
-        """Verdicts, records, follow-ups and the next claim in one transaction."""
-        self._turn += 1
-        settling = Settling(holder, self.queues, settlements, then_take, self._turn)
-        if settling.is_plain:
+    def settle(self, owner: SqliteLeaseOwner, settlements: Sequence[Settlement], then_take: Claim | None) -> Settled:
+        """Apply verdicts, write records, publish follow-ups and make the next claim, in one transaction."""
+        self._rotation += 1
+        transaction = SettleTransaction(owner, self.queues, settlements, then_take, self._rotation)
+        if transaction.only_acks:
             try:
-                self.main.write(settling.all_acks)
+                self.main.write(transaction.settle_all_acks)
             except StaleReceipt:
-                self.main.write(settling.one_by_one)
+                self.main.write(transaction.settle_each)
         else:
-            self.main.write(settling.one_by_one)
-        if settling.records:
-            self.notify(settling.records, settling.all_kept)
-        for queue in settling.touched:
-            self.bells.ring(bell_of(queue))
-        got = self._handed_over(holder, settling.haul) if settling.haul.rows else ()
-        return Settled(tuple(settling.stale), tuple(got))
+            self.main.write(transaction.settle_each)
+        if transaction.records:
+            self.notify(transaction.records, transaction.all_stored)
+        for queue in transaction.touched:
+            self.wakeups.notify(queue_fifo_name(queue))
+        got = self._decode_claimed(owner, transaction.claimed_rows) if transaction.claimed_rows.rows else ()
+        return Settled(tuple(transaction.stale), tuple(got))
 
-    def extend(self, holder: Holder, receipts: Sequence[Receipt], lease_s: float) -> list[Receipt]:
-        """Renew the holder's lease, on the connection of its own; return the receipts it has no more."""
+    def extend(self, owner: SqliteLeaseOwner, receipts: Sequence[Receipt], lease_s: float) -> list[Receipt]:
+        """Renew the owner's lease on the renewal connection and return the receipts it no longer holds."""
 
         def work(conn: sqlite3.Connection) -> set[tuple[int, int]]:
-            if holder.node:
-                holder.renew(conn, lease_s)
-            return set(conn.execute("select key, attempt from claimed where node=?", (holder.node,)).fetchall())
+            if owner.node:
+                owner.renew(conn, lease_s)
+            return set(conn.execute("select key, attempt from claimed where node=?", (owner.node,)).fetchall())
 
-        held = self.beat.write(work)
+        held = self.renewal.write(work)
         return [receipt for receipt in receipts if receipt not in held]
 
     def data_version(self) -> int:
-        """Changes when another connection has committed."""
+        """Return a number that changes whenever another connection commits."""
         return self.main.read(lambda conn: int(conn.execute("pragma data_version").fetchone()[0]))
 
     # ---------------------------------------------------------------- results
 
     def write_records(self, records: Sequence[Record]) -> None:
-        """Store results and tell those who wait for them."""
+        """Store results and notify their waiters."""
         if records:
             self.notify(records, self.main.write(write_records, records))
 
-    def notify(self, records: Sequence[Record], all_kept: bool) -> None:
-        """Tell those who wait for these results, here and elsewhere; to look for themselves if some were refused."""
-        self.mailbox.deliver(records, all_kept)
-        self.post.send(records, self.oid, all_kept)
+    def notify(self, records: Sequence[Record], all_stored: bool) -> None:
+        """Notify the waiters in this and other processes.
+
+        Unless `all_stored`, they receive only the ids and read the records from the database.
+        """
+        self.result_listener.deliver(records, all_stored)
+        self.result_sender.send(records, self.oid, all_stored)
 
     def read_records(self, ids: Sequence[str]) -> list[Record | None]:
-        """Results in the order of `ids`; None for unknown or expired ones."""
+        """Return the records in the order of `ids`, with None for unknown or expired ones."""
         return self.main.read(read_records, ids)

@@ -1,4 +1,7 @@
-"""What tools do to the queues of a SQLite store. Each function runs inside a read or write of the caller."""
+"""Administrative operations on the queues of a SQLite store.
+
+Each function runs inside the caller's read or write transaction.
+"""
 
 from __future__ import annotations
 
@@ -18,12 +21,12 @@ select q.name, q.paused,
   (select count(*) from dead where queue=q.id and parked)
 from queue q
 """
-# Many ids are looked up this many at a time.
+# Maximum number of rows that one `purge` call deletes from each table.
 _PURGE_MAX = 1000
 
 
 def depth(conn: sqlite3.Connection, queues: Sequence[str]) -> list[Depth]:
-    """Counts of the named queues, or of all, sorted by name."""
+    """Return the message counts of the named queues (default: all), sorted by name."""
     now = time.time()
     if queues:
         rows = [
@@ -42,8 +45,8 @@ def depth(conn: sqlite3.Connection, queues: Sequence[str]) -> list[Depth]:
     ]
 
 
-def _shown(key: int, data: bytes) -> Message:
-    """The message, or what stands for it if its bytes are damaged."""
+def _decode_or_placeholder(key: int, data: bytes) -> Message:
+    """Decode a stored message, or return a placeholder if its bytes are damaged."""
     try:
         return messages_sql.unpack(data)
     except messages_sql.UNREADABLE:
@@ -51,13 +54,13 @@ def _shown(key: int, data: bytes) -> Message:
 
 
 def peek(conn: sqlite3.Connection, queue: str, limit: int, wanted: WaitingState | None = None) -> list[Waiting]:
-    """The next messages in the order of delivery; those of one state if `wanted` names it."""
+    """Return the next messages in delivery order, optionally only those in the state `wanted`."""
     now = time.time()
     row = conn.execute("select id from queue where name=?", (queue,)).fetchone()
     if row is None or limit <= 0:
         return []
     views: list[Waiting] = []
-    # What is due but not yet made ready counts as ready, at its place.
+    # A message that is due but not yet promoted is listed as ready, in its delivery position.
     sources: tuple[tuple[str, WaitingState], ...] = (
         (
             """select rank, key, attempt, crashes, null as due_at from ready where queue=:queue union all
@@ -79,12 +82,12 @@ def peek(conn: sqlite3.Connection, queue: str, limit: int, wanted: WaitingState 
         for _, key, attempt, crashes, due_at in rows:
             body = conn.execute("select data from message where key=?", (key,)).fetchone()
             if body is not None:
-                views.append(Waiting(_shown(key, body[0]), state, due_at, attempt, crashes))
+                views.append(Waiting(_decode_or_placeholder(key, body[0]), state, due_at, attempt, crashes))
     return views
 
 
 def purge(conn: sqlite3.Connection, queue: str) -> int:
-    """Delete up to a batch of what waits in a queue; return how many, 0 when nothing is left."""
+    """Delete one batch of ready and delayed messages and return their number, 0 once the queue is empty."""
     row = conn.execute("select id from queue where name=?", (queue,)).fetchone()
     if row is None:
         return 0
@@ -92,7 +95,7 @@ def purge(conn: sqlite3.Connection, queue: str) -> int:
     ready = conn.execute("select queue, rank, key from ready where queue=? limit ?", (queue_id, _PURGE_MAX)).fetchall()
     due = conn.execute("select queue, due_at, key from due where queue=? limit ?", (queue_id, _PURGE_MAX)).fetchall()
     keys = [(one[2],) for one in ready + due]
-    messages_sql.left(conn, [key for (key,) in keys])
+    messages_sql.start_cancellation_expiry(conn, [key for (key,) in keys])
     conn.executemany("delete from ready where queue=? and rank=? and key=?", ready)
     conn.executemany("delete from due where queue=? and due_at=? and key=?", due)
     conn.executemany("delete from message where key=?", keys)
@@ -100,29 +103,29 @@ def purge(conn: sqlite3.Connection, queue: str) -> int:
 
 
 def dead(conn: sqlite3.Connection, queue: str | None, limit: int) -> list[DeadLetter]:
-    """Dead and parked letters, newest first."""
+    """Return dead letters, including parked ones, newest first."""
     rows = conn.execute(
         "select d.key, m.data, d.reason, d.buried_at, d.crashes, d.parked from dead d join message m on m.key=d.key "
         "where ? is null or d.queue=(select id from queue where name=?) order by d.buried_at desc, d.key desc limit ?",
         (queue, queue, max(limit, 0)),
     ).fetchall()
     return [
-        DeadLetter(_shown(key, data), reason, at, crashes, bool(parked))
+        DeadLetter(_decode_or_placeholder(key, data), reason, at, crashes, bool(parked))
         for key, data, reason, at, crashes, parked in rows
     ]
 
 
 def revive(conn: sqlite3.Connection, ids: Iterable[str], parked_tasks: Iterable[str]) -> list[str]:
-    """Put dead letters back, their crashes and their failure forgotten; return the queue of each."""
+    """Requeue dead letters, clearing their crash counts and failure results. Return the queue of each."""
     found = {row[0]: row for task_id in ids for row in _dead_rows(conn, "task_id=?", task_id)}
     found.update({row[0]: row for task in parked_tasks for row in _dead_rows(conn, "parked and task=?", task)})
     conn.executemany(
         "delete from result where id=? and state<>'SUCCESS'", [(task_id,) for *_, task_id in found.values()]
     )
-    return _dig_out(conn, found.values())
+    return _requeue_dead(conn, found.values())
 
 
-def _dig_out(conn: sqlite3.Connection, rows: Iterable[tuple[int, int, int, int, str]]) -> list[str]:
+def _requeue_dead(conn: sqlite3.Connection, rows: Iterable[tuple[int, int, int, int, str]]) -> list[str]:
     queues: list[str] = []
     for key, queue, rank, attempt, _ in rows:
         conn.execute("delete from dead where key=?", (key,))
@@ -131,8 +134,8 @@ def _dig_out(conn: sqlite3.Connection, rows: Iterable[tuple[int, int, int, int, 
     return queues
 
 
-def anything_parked(conn: sqlite3.Connection) -> bool:
-    """Whether a message waits for code that knows its task."""
+def has_parked(conn: sqlite3.Connection) -> bool:
+    """Return whether any message is parked, waiting for a worker that knows its task."""
     return conn.execute("select 1 from dead where parked limit 1").fetchone() is not None
 
 
@@ -145,16 +148,16 @@ def _dead_rows(conn: sqlite3.Connection, where: str, value: str) -> list[tuple[i
 
 
 def drop(conn: sqlite3.Connection, ids: Iterable[str]) -> int:
-    """Delete dead letters for good."""
+    """Delete dead letters permanently and return their number."""
     keys = {row[0] for task_id in ids for row in _dead_rows(conn, "task_id=?", task_id)}
-    messages_sql.left(conn, keys)
+    messages_sql.start_cancellation_expiry(conn, keys)
     conn.executemany("delete from dead where key=?", [(key,) for key in keys])
     conn.executemany("delete from message where key=?", [(key,) for key in keys])
     return len(keys)
 
 
 def pause(conn: sqlite3.Connection, queue: str, paused: bool) -> None:
-    """Stop or resume deliveries from a queue, known or not."""
+    """Pause or resume deliveries from a queue, creating the queue if necessary."""
     conn.execute(
         "insert into queue(name, paused) values(?,?) on conflict(name) do update set paused=excluded.paused",
         (queue, int(paused)),
@@ -162,27 +165,27 @@ def pause(conn: sqlite3.Connection, queue: str, paused: bool) -> None:
 
 
 def cancel(conn: sqlite3.Connection, ids: Sequence[str], keep_s: float) -> list[str]:
-    """Flag tasks as cancelled, and put back their parked letters; return the queue of each letter."""
+    """Flag tasks as cancelled and requeue their parked messages. Return the queue of each requeued message."""
     until_at = time.time() + keep_s
     conn.executemany(
         "insert or replace into cancel select ?, ?, ?, ifnull(max(key), 0) from message",
         [(task_id, until_at, keep_s) for task_id in ids],
     )
-    if not anything_parked(conn):
+    if not has_parked(conn):
         return []
     found = {row[0]: row for task_id in ids for row in _dead_rows(conn, "parked and task_id=?", task_id)}
-    return _dig_out(conn, found.values())
+    return _requeue_dead(conn, found.values())
 
 
 def next_due_at(conn: sqlite3.Connection, queues: Iterable[str]) -> float | None:
-    """When the next delayed message of these queues becomes due. One statement, for idle takers ask often."""
+    """Return when the next delayed message of these queues is due. A single statement: idle consumers call it often."""
     names = tuple(queues)
     if not names:
         return None
-    marks = ",?" * (len(names) - 1)
+    placeholders = ",?" * (len(names) - 1)
     (first,) = conn.execute(
         "select min((select min(due_at) from due where queue=q.id)) from queue q "  # noqa: S608 - question marks only
-        f"where not paused and name in (?{marks})",
+        f"where not paused and name in (?{placeholders})",
         names,
     ).fetchone()
     return None if first is None else float(first)

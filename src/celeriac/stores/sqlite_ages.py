@@ -1,8 +1,8 @@
-"""So that no task waits for ever: while more urgent ones keep coming, the one that has waited longest has a turn now and then.
+"""Starvation protection: while urgent messages keep arriving, the longest-waiting message is claimed now and then.
 
-Who claims counts what he has taken of a queue. After a hundred messages he looks whether others stand behind all of them,
-and have stood there for long; the oldest is the next. A single urgent task behind a million others is next all the same:
-those others are not passed over, for they were taken until it came.
+Each lease owner counts its claims per queue. After 100 messages it checks whether messages of a lower priority than all
+of those have waited for long, and claims the oldest next. A single urgent message behind a large backlog still goes
+first: the backlog does not count as starved, because it was being consumed until that message arrived.
 """
 
 from __future__ import annotations
@@ -10,40 +10,42 @@ from __future__ import annotations
 import sqlite3
 import time
 
-TURN_EACH = 100
-"""Of so many messages one goes to who is passed over."""
-PATIENCE_S = 60.0
-"""Who waits for less is not passed over: a burst of urgent tasks is done first, as one expects."""
+CHECK_EVERY = 100
+"""Number of claimed messages between two checks for a starved one."""
+STARVED_AFTER_S = 60.0
+"""Minimum wait before a message counts as starved, so that a short burst of urgent tasks still runs first."""
 
-_BEHIND = "select rank, key from ready where queue=? and rank>? order by rank, key limit 1"
+_NEXT_LOWER_PRIORITY = "select rank, key from ready where queue=? and rank>? order by rank, key limit 1"
 
 
-class Ages:
-    """What one holder has taken since it last looked. Inside a transaction; one that is repeated counts twice, and that is no
-    harm."""
+class StarvationGuard:
+    """One lease owner's claim counts since its last starvation check.
+
+    Used inside a transaction. A retried transaction counts twice, which is harmless.
+    """
 
     __slots__ = ("_taken",)
 
     def __init__(self) -> None:
         self._taken: dict[int, tuple[int, int]] = {}
-        """By queue: how many, and the rank of the least urgent."""
+        """Maps a queue id to the number of claims and the rank of the least urgent one."""
 
-    def note(self, queue: int, count: int, rank: int) -> None:
-        """So many were taken, the last one of this rank."""
+    def record_claim(self, queue: int, count: int, rank: int) -> None:
+        """Record that `count` messages were claimed, the last of them with this rank."""
         before, worst = self._taken.get(queue, (0, 0))
         self._taken[queue] = (before + count, max(worst, rank))
 
-    def turn_of(self, conn: sqlite3.Connection, queue: int) -> tuple[int, int] | None:
-        """Rank and key of the message that has its turn now, though more urgent ones are there; mostly None."""
+    def find_starved(self, conn: sqlite3.Connection, queue: int) -> tuple[int, int] | None:
+        """Return the (rank, key) of a starved message to claim ahead of more urgent ones, or None."""
         count, worst = self._taken.get(queue, (0, 0))
-        if count < TURN_EACH:
+        if count < CHECK_EVERY:
             return None
         del self._taken[queue]
         oldest: tuple[int, int] | None = None
-        # One step per rank: there are ten.
-        while row := conn.execute(_BEHIND, (queue, worst)).fetchone():
+        # One query per rank, of which there are ten.
+        while row := conn.execute(_NEXT_LOWER_PRIORITY, (queue, worst)).fetchone():
             worst = row[0]
             if oldest is None or row[1] < oldest[1]:
                 oldest = row
         # A key is the microsecond at which its message was accepted.
-        return oldest if oldest is not None and time.time() - oldest[1] / 1e6 > PATIENCE_S else None
+        return oldest if oldest is not None and time.time() - oldest[1] / 1e6 > STARVED_AFTER_S else None

@@ -1,8 +1,8 @@
-"""Doorbells: how a process that waits hears of a commit at once.
+"""Cross-process wakeups, which let a waiting process notice a commit immediately.
 
-One FIFO per bell in a private directory of this user and database; a ring is one byte. Whoever waits on a
-bell with others is woken alone. Nothing depends on it: without the directory (another user, a container,
-a read-only /tmp) every waiter polls.
+Each wakeup channel is a FIFO in a directory private to this user and database, and a notification is one byte. If
+several processes wait on a FIFO, one is woken. Wakeups are only an optimization: without the directory (another user, a
+container, a read-only /tmp) waiters poll.
 """
 
 from __future__ import annotations
@@ -20,56 +20,56 @@ from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-# A Unix socket's address holds 108 bytes; this leaves room for our own part.
+# A Unix socket path is limited to 108 bytes; this leaves space for the part that is appended.
 _BASE_CHARS_MAX = 40
-# How long a ringer trusts that a FIFO is there, or is not; meanwhile waiters poll.
+# How long a notifier caches that a FIFO exists, or does not. Waiters poll in the meantime.
 _TRUST_S = 1.0
 _ABSENT_S = 0.1
 _READ_BYTES = 65536
-# Tells whose bells these are, so that those of a deleted database can be removed.
+# File that holds the database's path, so that the directory of a deleted database can be removed.
 _OWNER = "database"
 _LOST_AFTER_S = 3600.0
 _TIDY_MAX = 1000
-# Bells a process keeps open; beyond it begins anew, so that thousands of queues cost no descriptors.
+# Maximum number of cached FIFOs. The cache is then cleared, so that thousands of queues do not exhaust descriptors.
 _OPEN_MAX = 256
 
 
 def runtime_dir(path: str) -> str | None:
-    """The private directory of this user for the database at `path`, made if needed; None if none can be had."""
+    """Return this user's private directory for the database at `path`, creating it if needed; None if unavailable."""
     base = os.environ.get("XDG_RUNTIME_DIR", "")
     if not base or len(base) > _BASE_CHARS_MAX or not Path(base).is_dir():
         base = "/tmp"  # noqa: S108 - only below a directory that is checked to be ours
-    mine = f"{base}/celeriac-{os.geteuid()}"
-    place = f"{mine}/{hashlib.sha256(os.fsencode(path)).hexdigest()[:16]}"
+    user_dir = f"{base}/celeriac-{os.geteuid()}"
+    database_dir = f"{user_dir}/{hashlib.sha256(os.fsencode(path)).hexdigest()[:16]}"
     try:
-        for folder in (mine, place):
+        for folder in (user_dir, database_dir):
             with suppress(FileExistsError):
                 Path(folder).mkdir(mode=0o700)
             found = os.lstat(folder)
             private = stat.S_ISDIR(found.st_mode) and found.st_uid == os.geteuid() and not found.st_mode & 0o077
             if not private:
                 return None
-        owner = Path(place, _OWNER)
+        owner = Path(database_dir, _OWNER)
         if not owner.exists():
             owner.write_bytes(os.fsencode(path))
     except OSError:
         return None
-    return place
+    return database_dir
 
 
-def leave_folder(folder: str) -> None:
-    """Remove what of a runtime directory nobody uses, and itself if that is all of it. Never raises."""
+def clean_runtime_dir(folder: str) -> None:
+    """Remove unused FIFOs from a runtime directory, and the directory itself if nothing is left. Never raises."""
     with suppress(OSError):
         for path in Path(folder).iterdir():
-            if path.name.startswith("q-") and not _is_heard(path):
+            if path.name.startswith("q-") and not _has_reader(path):
                 path.unlink()
         if [path.name for path in Path(folder).iterdir()] == [_OWNER]:
             Path(folder, _OWNER).unlink()
             Path(folder).rmdir()
 
 
-def _is_heard(path: Path) -> bool:
-    """Whether any process has the FIFO open for reading."""
+def _has_reader(path: Path) -> bool:
+    """Return whether any process has the FIFO open for reading."""
     try:
         os.close(os.open(path, os.O_WRONLY | os.O_NONBLOCK | os.O_CLOEXEC | os.O_NOFOLLOW))
     except OSError:
@@ -77,8 +77,8 @@ def _is_heard(path: Path) -> bool:
     return True
 
 
-def forget_lost_databases(folder: str) -> None:
-    """Remove the directories, beside `folder`, of databases that are gone for long. Never raises."""
+def remove_orphaned_dirs(folder: str) -> None:
+    """Remove the siblings of `folder` that are old and whose database no longer exists. Never raises."""
     for other in list(Path(folder).parent.iterdir())[:_TIDY_MAX]:
         with suppress(OSError):
             is_old = time.time() - other.stat().st_mtime > _LOST_AFTER_S
@@ -89,40 +89,40 @@ def forget_lost_databases(folder: str) -> None:
 
 
 @functools.lru_cache(maxsize=1024)
-def bell_of(queue: str) -> str:
-    """The file name of a queue's bell."""
+def queue_fifo_name(queue: str) -> str:
+    """Return the file name of a queue's wakeup FIFO."""
     return "q-" + hashlib.blake2s(queue.encode("utf-8", "surrogatepass"), digest_size=8).hexdigest()
 
 
-class Bells:
-    """The bells of one database, as this process rings them."""
+class FifoWakeups:
+    """This process's access to the wakeup FIFOs of one database."""
 
     def __init__(self, folder: str | None, path: str) -> None:
         self.folder = folder
         self._path = path
-        # Guards descriptors: a byte must never go to a number that another thread has closed meanwhile.
+        # Guards the descriptors, so that no thread writes to one that another thread has just closed.
         self._lock = threading.Lock()
         self._open: dict[str, tuple[int, int, float]] = {}
-        """name -> (descriptor or -1, inode, trusted until)"""
-        self._listeners: weakref.WeakSet[Listener] = weakref.WeakSet()
+        """Maps a FIFO name to (descriptor or -1, inode, cache expiry time)."""
+        self._listeners: weakref.WeakSet[FifoListener] = weakref.WeakSet()
 
-    def ring(self, name: str) -> None:
-        """Wake one that waits on this bell. Never blocks, never raises."""
+    def notify(self, name: str) -> None:
+        """Wake one process that waits on this FIFO. Never blocks and never raises."""
         if self.folder is None:
             return
         now = time.monotonic()
         with self._lock:
             known = self._open.get(name)
             if known is None or known[2] < now:
-                known = self._look(name, known, now)
+                known = self._refresh(name, known, now)
             if known[0] >= 0:
                 try:  # noqa: SIM105 - as hot as publishing
                     os.write(known[0], b"!")
                 except OSError:
-                    pass  # full: whoever listens has been rung for long
+                    pass  # the FIFO is full, so a wakeup is already pending
 
-    def ring_once(self, name: str) -> None:
-        """Ring a bell that is not worth remembering. Never blocks, never raises."""
+    def notify_once(self, name: str) -> None:
+        """Like `notify`, but without caching the descriptor. Never blocks and never raises."""
         if self.folder is None:
             return
         with suppress(OSError):
@@ -133,7 +133,7 @@ class Bells:
                 os.close(fd)
 
     def is_abandoned(self, name: str) -> bool:
-        """True if there is such a bell and no process listens to it: who did has died. Never blocks, never raises."""
+        """Return whether the FIFO exists but has no reader, which means its listener died. Never blocks or raises."""
         if self.folder is None:
             return False
         try:
@@ -142,7 +142,7 @@ class Bells:
             return exc.errno == errno.ENXIO
         return False
 
-    def _look(self, name: str, known: tuple[int, int, float] | None, now: float) -> tuple[int, int, float]:
+    def _refresh(self, name: str, known: tuple[int, int, float] | None, now: float) -> tuple[int, int, float]:
         try:
             inode = os.stat(f"{self.folder}/{name}").st_ino  # noqa: PTH116 - as hot as publishing
         except OSError:
@@ -151,7 +151,7 @@ class Bells:
             entry = (known[0], inode, now + _TRUST_S)
         else:
             if known is not None and known[0] >= 0:
-                del self._open[name]  # first: nothing may ring by the number of a closed one
+                del self._open[name]  # before closing, so that a closed descriptor is never written to
                 os.close(known[0])
             if len(self._open) >= _OPEN_MAX:
                 self._close_all()
@@ -163,18 +163,18 @@ class Bells:
         self._open[name] = entry
         return entry
 
-    def listen(self, names: Sequence[str]) -> Listener | None:
-        """An ear for these bells; None where there are none to be had."""
+    def listen(self, names: Sequence[str]) -> FifoListener | None:
+        """Return a listener for these FIFOs, or None if wakeups are unavailable."""
         if self.folder is None or not hasattr(select, "epoll"):
             return None
         paths = [f"{self.folder}/{name}" for name in names]
         try:
-            listener = Listener(paths)
+            listener = FifoListener(paths)
         except FileNotFoundError:
-            # The last one out has just removed the directory.
+            # The last process to close has just removed the directory.
             try:
                 runtime_dir(self._path)
-                listener = Listener(paths)
+                listener = FifoListener(paths)
             except OSError:
                 return None
         except OSError:
@@ -183,7 +183,7 @@ class Bells:
         return listener
 
     def close(self) -> None:
-        """Close all descriptors. Idempotent; ringing opens them again."""
+        """Close all descriptors. Idempotent; `notify` reopens them."""
         with self._lock:
             self._close_all()
 
@@ -193,25 +193,25 @@ class Bells:
             if fd >= 0:
                 os.close(fd)
 
-    def forget(self) -> None:
-        """In a forked child: close the copies of the parent's descriptors, whatever its threads were at."""
+    def after_fork_in_child(self) -> None:
+        """Close the inherited descriptors in a forked child, regardless of locks held by the parent's threads."""
         self._lock = threading.Lock()
         self._close_all()
         for listener in list(self._listeners):
-            listener.forget()
+            listener.after_fork_in_child()
 
 
 def _open_fifo(path: str) -> int:
-    """For reading and writing, so that neither side ever sees the other leave."""
+    """Open a FIFO for both reading and writing, so that neither side ever sees the other close it."""
     fd = os.open(path, os.O_RDWR | os.O_NONBLOCK | os.O_CLOEXEC | os.O_NOFOLLOW)
     if not stat.S_ISFIFO(os.fstat(fd).st_mode):
         os.close(fd)
-        raise OSError(f"{path!r} is no FIFO")
+        raise OSError(f"{path!r} is not a FIFO")
     return fd
 
 
-class Listener:
-    """Waits on some bells; of several listeners to one bell, a ring wakes one."""
+class FifoListener:
+    """A listener on a set of wakeup FIFOs. A notification wakes only one of a FIFO's listeners."""
 
     def __init__(self, paths: Iterable[str]) -> None:
         self._lock = threading.Lock()
@@ -228,40 +228,40 @@ class Listener:
             raise
 
     def fileno(self) -> int:
-        """A descriptor that is readable when a bell was rung."""
+        """Return a descriptor that is readable after a notification."""
         return self._epoll.fileno()
 
     def wait(self, wait_s: float) -> bool:
-        """Whether a bell was rung within `wait_s`; clears it. False too when another thread closes us meanwhile."""
+        """Wait up to `wait_s` for a notification and consume it. Return False on timeout or if closed meanwhile."""
         try:
-            rung = self._epoll.poll(wait_s, 1)
+            notified = self._epoll.poll(wait_s, 1)
         except (ValueError, OSError):
             return False
-        if rung:
-            self.heard()
-        return bool(rung)
+        if notified:
+            self.drain()
+        return bool(notified)
 
-    def heard(self) -> bool:
-        """Clear the bells; False if another listener was faster."""
-        rung = False
-        # Not without the lock: the number of a descriptor just closed may be another file's by now.
+    def drain(self) -> bool:
+        """Consume pending notifications. Return False if another listener consumed them first."""
+        notified = False
+        # The lock is needed because a descriptor that was just closed may already refer to another file.
         with self._lock:
             for fd in self._fds:
                 try:
-                    rung = bool(os.read(fd, _READ_BYTES)) or rung
+                    notified = bool(os.read(fd, _READ_BYTES)) or notified
                 except OSError:
-                    continue  # nothing in it
-        return rung
+                    continue  # empty
+        return notified
 
     def close(self) -> None:
-        """Listen no more. Idempotent."""
+        """Stop listening. Idempotent."""
         with self._lock:
             self._epoll.close()
             fds, self._fds = self._fds, []
             for fd in fds:
                 os.close(fd)
 
-    def forget(self) -> None:
-        """In a forked child: close the copies of the parent's descriptors, whatever its threads were at."""
+    def after_fork_in_child(self) -> None:
+        """Close the inherited descriptors in a forked child, regardless of locks held by the parent's threads."""
         self._lock = threading.Lock()
         self.close()

@@ -1,8 +1,10 @@
-"""A book that a SQLite store keeps of what happens to some of its tasks: who claimed them when, and every record of
-a result that was committed, those too that the store did not keep because an older one stands.
+"""The audit log of a SQLite store, used by chaos tests.
 
-Triggers write it, in the very transactions it tells of. So what was rolled back is not in it, and what was committed
-is, whoever did it. It is for proofs: a claim and a result cost a row each more.
+For selected tasks it records every claim and every committed result write, including writes that the store ignored
+because an earlier result takes precedence.
+
+Triggers write the log inside the audited transactions, so it contains exactly what was committed, by any process. Each
+claim and each result costs one extra row.
 """
 
 from __future__ import annotations
@@ -11,11 +13,11 @@ import re
 import sqlite3
 
 from celeriac.stores.book import ClaimEntry, RecordEntry
-from celeriac.stores.sqlite_link import Link
+from celeriac.stores.sqlite_link import SqliteConnection
 
-_MARK = re.compile(r"[a-z0-9-]{4,64}")
+_ID_PREFIX = re.compile(r"[a-z0-9-]{4,64}")
 _TIMEOUT_S = 20.0
-"""A book is read while many others write."""
+"""Generous, because the log is read while many processes write."""
 
 _TABLES = ("book_task", "book_claim", "book_record")
 _OF_MESSAGES = ("ready", "due", "claimed", "dead", "message")
@@ -39,30 +41,31 @@ create trigger book_completes before insert on result when new.id glob '{mark}*'
   insert into book_record(id, state, payload, at) values(new.id, new.state, new.payload, {now});
 end;
 """
-# `before insert`: it fires for each record that anybody wants kept, also where the store then keeps an older one. A
-# trigger after it would not see the second of two successes.
+# `before insert` fires for every attempted write, even if the store then keeps an older record. An `after` trigger
+# would miss the second of two successes.
 
 
-class SqliteBook:
-    """The book of one database. It has to be there.
+class SqliteAuditLog:
+    """The audit log of one existing database. Implements `celeriac.stores.book.AuditLog`.
 
-    :param path: the database
-    :param mark: how the ids of the tasks begin: 4 to 64 of ``a-z 0-9 -``
-    :param id_length: how long these ids are, all of them
+    Args:
+        path: Path of the database.
+        mark: Prefix of the audited task ids: 4 to 64 characters of ``a-z 0-9 -``.
+        id_length: Length that all audited ids have.
     """
 
     reply_to: str = ""
 
     def __init__(self, path: str, mark: str, id_length: int) -> None:
-        if not _MARK.fullmatch(mark):
+        if not _ID_PREFIX.fullmatch(mark):
             raise ValueError(f"mark={mark!r} must be 4 to 64 of a-z, 0-9 and -")
         self._mark = mark
         self._id_length = id_length
-        self._link = Link(path, _TIMEOUT_S, durable=False)
+        self._connection = SqliteConnection(path, _TIMEOUT_S, durable=False)
 
     def open(self) -> None:
-        """From now on the book is kept; one that an earlier proof has left is removed. Raises StoreFault."""
-        self._link.write(self._create)
+        """Start logging, replacing any log left by an earlier run. Raises one of `STORE_ERRORS`."""
+        self._connection.write(self._create)
 
     def _create(self, conn: sqlite3.Connection) -> None:
         _drop(conn)
@@ -80,9 +83,8 @@ class SqliteBook:
                 statement = ""
 
     def erase(self, queue: str) -> None:
-        """Remove the tasks of this book, whatever has become of them, their results, their queue, and the book, which must be
-        open."""
-        self._link.write(self._erase, queue)
+        """Remove the audited tasks in any state, their results, their queue and the log itself, which must be open."""
+        self._connection.write(self._erase, queue)
 
     def _erase(self, conn: sqlite3.Connection, queue: str) -> None:
         for table in _OF_MESSAGES:
@@ -92,18 +94,18 @@ class SqliteBook:
         _drop(conn)
 
     def close(self) -> None:
-        """Close. The book stays, and is kept, until it is erased. Idempotent."""
-        self._link.close(for_good=True)
+        """Close the connection. Logging continues until `erase` is called. Idempotent."""
+        self._connection.close(permanently=True)
 
     def completed(self) -> int:
-        """How many records there are; costs nothing."""
-        return self._link.read(
+        """Return the number of logged result writes. Cheap."""
+        return self._connection.read(
             lambda conn: int(conn.execute("select ifnull(max(number), 0) from book_record").fetchone()[0])
         )
 
     def waiting(self) -> int:
-        """How many of the messages are still there, dead letters apart."""
-        return self._link.read(
+        """Return the number of audited messages still in the store, excluding dead letters."""
+        return self._connection.read(
             lambda conn: int(
                 conn.execute(
                     "select count(*) from book_task t cross join message m on m.key=t.key "
@@ -113,8 +115,8 @@ class SqliteBook:
         )
 
     def claims(self) -> list[ClaimEntry]:
-        """All entries of claims, in the order of their commits."""
-        return self._link.read(
+        """Return all claim entries in commit order."""
+        return self._connection.read(
             lambda conn: [
                 ClaimEntry(*row)
                 for row in conn.execute(
@@ -124,8 +126,8 @@ class SqliteBook:
         )
 
     def records(self) -> list[RecordEntry]:
-        """All records, in the order of their commits."""
-        return self._link.read(
+        """Return all logged result writes in commit order."""
+        return self._connection.read(
             lambda conn: [
                 RecordEntry(*row)
                 for row in conn.execute("select id, state, payload, at from book_record order by number")
@@ -133,8 +135,8 @@ class SqliteBook:
         )
 
     def damage(self) -> str:
-        """What is wrong with the file; empty if it is whole."""
-        found = self._link.read(lambda conn: str(conn.execute("pragma integrity_check").fetchone()[0]))
+        """Return the problem found by SQLite's integrity check, or an empty string."""
+        found = self._connection.read(lambda conn: str(conn.execute("pragma integrity_check").fetchone()[0]))
         return "" if found == "ok" else found
 
 

@@ -1,4 +1,4 @@
-"""Where a SQLite store lies, and whether it may lie there."""
+"""Resolution and validation of a SQLite store's path."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path
 from celeriac.model.urls import mask_url, parse_url
 from celeriac.stores.faults import StoreMisconfigured
 
-# Locks and shared memory are not coherent between machines there, and SQLite's log needs both.
+# On these file systems, locks and shared memory are not coherent between machines. SQLite's WAL needs both.
 _NETWORK = frozenset(
     {
         "9p",
@@ -39,8 +39,8 @@ _NETWORK = frozenset(
 _ESCAPED = re.compile(r"\\([0-7]{3})")
 
 
-def path_of(url: str) -> str:
-    """The absolute path a ``sqlite:///`` address means. Raises StoreMisconfigured for other forms."""
+def database_path(url: str) -> str:
+    """Return the absolute path of a ``sqlite:///`` URL. Raises StoreMisconfigured for other forms."""
     parsed = parse_url(url)
     if parsed.host:
         raise StoreMisconfigured(
@@ -52,27 +52,27 @@ def path_of(url: str) -> str:
     return os.path.realpath(parsed.path)
 
 
-def check_place(path: str) -> None:
-    """Raises StoreMisconfigured if the directory is missing, or lies on a network file system."""
+def check_location(path: str) -> None:
+    """Raise StoreMisconfigured if the directory is missing or on a network file system, or if `path` is a directory."""
     folder = Path(path).parent
     if not folder.is_dir():
         raise StoreMisconfigured(f"the directory {str(folder)!r} of the database does not exist; create it")
     if Path(path).is_dir():
-        raise StoreMisconfigured(f"{path!r} is a directory; the address must name a file in it")
+        raise StoreMisconfigured(f"{path!r} is a directory; the URL must name a file in it")
     try:
         mounts = Path("/proc/self/mountinfo").read_text(encoding="utf-8", errors="surrogateescape")
     except OSError:
-        return  # no procfs: nothing to judge by
+        return  # no procfs, so the check is not possible
     kind = file_system_of(path, mounts)
     if kind in _NETWORK:
         raise StoreMisconfigured(
-            f"{path!r} lies on a network file system ({kind}), where SQLite loses data; "
+            f"{path!r} is on a network file system ({kind}), where SQLite loses data; "
             "move the database to a local disk, or use a broker with a server"
         )
 
 
 def file_system_of(path: str, mountinfo: str) -> str:
-    """The type of file system `path` lies on, by the text of ``/proc/self/mountinfo``."""
+    """Return the type of the file system that contains `path`, given the text of ``/proc/self/mountinfo``."""
     best, kind = -1, ""
     for line in mountinfo.splitlines():
         left, _, right = line.partition(" - ")
@@ -81,7 +81,7 @@ def file_system_of(path: str, mountinfo: str) -> str:
             continue
         point = _ESCAPED.sub(lambda match: chr(int(match.group(1), 8)), fields[4])
         inside = path == point or path.startswith(point.rstrip("/") + "/")
-        # The last of equal mount points lies on top.
+        # Of several mounts at the same point, the last one is visible.
         if inside and len(point) >= best:
             best, kind = len(point), right.split()[0]
     return kind

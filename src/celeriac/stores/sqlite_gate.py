@@ -1,8 +1,8 @@
-"""The writers' gate: a file lock taken before each write transaction.
+"""The writer lock: a file lock taken before each write transaction.
 
-SQLite's own waiting sleeps in growing steps, so that a busy database makes unlucky writers wait a
-second and its log is never reset. Writers that queue at a file lock are served within milliseconds.
-Whoever writes without the gate (a shell) is still kept out by SQLite itself.
+SQLite's busy handler sleeps in growing steps, so on a busy database an unlucky writer waits for a second and the WAL is
+never reset. Writers that wait for a file lock are served within milliseconds. A program that ignores this lock, such as
+the sqlite3 shell, is still serialized by SQLite itself.
 """
 
 from __future__ import annotations
@@ -13,20 +13,20 @@ import time
 
 from celeriac.stores.faults import StoreMisconfigured, StoreUnavailable
 
-# From a fraction of a typical transaction up to a time that costs no CPU to speak of.
-_FIRST_NAP_S = 0.00005
-_LONGEST_NAP_S = 0.001
+# The sleep grows from a fraction of a typical transaction to an interval that costs almost no CPU.
+_FIRST_SLEEP_S = 0.00005
+_LONGEST_SLEEP_S = 0.001
 
 
-class Gate:
-    """One holder's handle on the gate of a database. Not for use by two threads at once."""
+class WriterLock:
+    """One connection's handle on the writer lock of a database. Not thread-safe."""
 
     def __init__(self, path: str) -> None:
         self._path = path
         self.fd = -1
 
     def open(self) -> None:
-        """Open the file, making it if needed. Raises StoreMisconfigured. Idempotent."""
+        """Open the lock file, creating it if needed. Idempotent. Raises StoreMisconfigured."""
         if self.fd >= 0:
             return
         try:
@@ -36,26 +36,28 @@ class Gate:
                 f"cannot open {self._path!r}: {exc.strerror}; the directory and this file must be writable"
             ) from exc
 
-    def queue(self, deadline: float) -> None:
-        """Become the one writer. Raises StoreUnavailable when it is not our turn by `deadline` (monotonic)."""
-        nap_s = _FIRST_NAP_S
+    def acquire(self, deadline: float) -> None:
+        """Acquire the lock. Raises StoreUnavailable if it is still busy at the monotonic time `deadline`."""
+        sleep_s = _FIRST_SLEEP_S
         while True:
             try:
                 fcntl.flock(self.fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError:
                 if time.monotonic() >= deadline:
-                    raise StoreUnavailable("other processes kept the database busy all the time; try again") from None
+                    raise StoreUnavailable(
+                        "timed out waiting for other processes to release the database; try again"
+                    ) from None
             else:
                 return
-            time.sleep(nap_s)
-            nap_s = min(nap_s * 1.5, _LONGEST_NAP_S)
+            time.sleep(sleep_s)
+            sleep_s = min(sleep_s * 1.5, _LONGEST_SLEEP_S)
 
     def leave(self) -> None:
-        """Let the next writer in."""
+        """Release the lock."""
         fcntl.flock(self.fd, fcntl.LOCK_UN)
 
     def close(self) -> None:
-        """Give the file up. Idempotent."""
+        """Close the lock file. Idempotent."""
         fd, self.fd = self.fd, -1
         if fd >= 0:
             os.close(fd)

@@ -1,4 +1,4 @@
-"""One connection to a SQLite store: its lock, its place at the gate, and its errors translated."""
+"""A connection to a SQLite store, with locking, fork handling and error translation."""
 
 from __future__ import annotations
 
@@ -13,43 +13,44 @@ from typing import Concatenate, ParamSpec, TypeVar
 
 from celeriac.model.shield import shield
 from celeriac.stores.faults import StoreMisconfigured, StoreRejected, StoreUnavailable
-from celeriac.stores.sqlite_gate import Gate
+from celeriac.stores.sqlite_gate import WriterLock
 from celeriac.stores.sqlite_schema import MIGRATIONS, Migration, check_version, migrate
 
 P = ParamSpec("P")
 T = TypeVar("T")
 
-_BUSY_NAP_S = 0.002
-# A file that was there a moment ago is taken for there: the look would cost as much as a small statement.
+_BUSY_SLEEP_S = 0.002
+# How long to assume that the file has not been replaced. Checking costs as much as a small statement.
 _TRUST_S = 0.05
-# Pages in the log before somebody copies them back: rarer copies cost less, and 16 MB of log is bearable.
+# WAL pages between checkpoints. Rare checkpoints are cheaper, and a 16 MB log is acceptable.
 _CHECKPOINT_PAGES = 4000
 _CACHE_KIB = 16 * 1024
 _MMAP_BYTES = 256 * 1024 * 1024
-# More statements than we have, so that none is ever parsed twice.
+# Larger than the number of distinct statements, so that none is parsed twice.
 _STATEMENTS = 256
-# A fork waits this long for transactions of other threads; then it goes on and the child forgets the handle.
+# How long a fork waits for other threads' transactions. After that it proceeds and the child abandons the handle.
 _FORK_WAIT_S = 5.0
 
-# Handles that a forked child inherited in the midst of a transaction. Closing them would meddle with the
-# parent's locks, so they are kept, unused, for ever.
+# Handles that a forked child inherited in the middle of a transaction. Closing them would disturb the parent's locks,
+# so they are kept alive and never used.
 _never_close: list[sqlite3.Connection] = []
 
-# Python 3.10 has no error codes on exceptions, so texts it is: they are SQLite's own and stable.
+# Exceptions carry no error code on Python 3.10, so SQLite's messages, which are stable, are matched instead.
 _MISCONFIGURED = {
-    "file is not a database": "is no SQLite database; move it away, or name another file",
-    "malformed": "is damaged; restore it from a backup, or move it away and start anew",
+    "file is not a database": "is not a SQLite database; move it away, or use another file",
+    "malformed": "is damaged; restore it from a backup, or move it away to start with an empty database",
     "readonly": "cannot be written; the file and its directory must be writable by this user",
     "unable to open": "cannot be opened; the file and its directory must be readable and writable by this user",
 }
 
 
-class Link:
-    """A connection and its lock. Opened at first use, closed before a fork, opened again afterwards.
+class SqliteConnection:
+    """A thread-safe connection that opens on first use, closes before a fork and reopens afterwards.
 
-    :param path: the database
-    :param timeout_s: bound on the waiting of each call
-    :param durable: whether each commit must survive the loss of power
+    Args:
+        path: Path of the database.
+        timeout_s: Maximum time that a call waits for locks.
+        durable: Whether each commit must survive a power loss.
     """
 
     def __init__(
@@ -59,19 +60,19 @@ class Link:
         self.timeout_s = timeout_s
         self.durable = durable
         self.generation = 0
-        """Counts connections and rollbacks, so that what was learned meanwhile can be forgotten."""
+        """Incremented by every connect and rollback, so that callers can invalidate their caches."""
         self._migrations = migrations
         self._lock = threading.RLock()
-        self._gate = Gate(f"{path}-gate")
+        self._writer_lock = WriterLock(f"{path}-gate")
         self._conn: sqlite3.Connection | None = None
         self._file = (0, 0)
         self._trusted_until = 0.0
         self._inside = False
-        self._shut = False
+        self._closed_permanently = False
 
     def write(self, work: Callable[Concatenate[sqlite3.Connection, P], T], *args: P.args, **kwargs: P.kwargs) -> T:
-        """Run `work` as one write transaction: all of it is committed, or none of it and a StoreFault raised."""
-        # Flat, and with the calls of others inside: this is on the way of every message.
+        """Run `work` as one write transaction. On a database error, roll back and raise one of `STORE_ERRORS`."""
+        # Helper calls are inlined here, because every message takes this path.
         now = time.monotonic()
         deadline = now + self.timeout_s
         self._enter()
@@ -79,15 +80,15 @@ class Link:
             conn = self._conn if now < self._trusted_until else self._connected(now, deadline)
             assert conn is not None
             try:
-                # From here to the end whatever breaks in, and wherever, leaves neither lock nor transaction behind.
+                # From here on, an asynchronous exception at any point leaves neither a lock nor a transaction behind.
                 try:
-                    fcntl.flock(self._gate.fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                    fcntl.flock(self._writer_lock.fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
                 except BlockingIOError:
-                    self._gate.queue(deadline)
+                    self._writer_lock.acquire(deadline)
                 try:
                     conn.execute("begin immediate")
                 except sqlite3.OperationalError as exc:
-                    _patiently(conn, "begin immediate", deadline, exc)
+                    _execute_with_retry(conn, "begin immediate", deadline, exc)
                 result = work(conn, *args, **kwargs)
                 conn.execute("commit")
                 return result
@@ -98,14 +99,14 @@ class Link:
                         conn.execute("rollback")
                 raise
             finally:
-                fcntl.flock(self._gate.fd, fcntl.LOCK_UN)
+                fcntl.flock(self._writer_lock.fd, fcntl.LOCK_UN)
         except (sqlite3.Error, OverflowError, UnicodeError, OSError) as exc:
-            raise self._fault(exc) from exc
+            raise self._translate_error(exc) from exc
         finally:
             self._leave()
 
     def read(self, work: Callable[Concatenate[sqlite3.Connection, P], T], *args: P.args, **kwargs: P.kwargs) -> T:
-        """Run `work`, which only reads. Raises StoreFault."""
+        """Run `work`, which must only read. Raises one of `STORE_ERRORS`."""
         now = time.monotonic()
         deadline = now + self.timeout_s
         self._enter()
@@ -119,27 +120,27 @@ class Link:
                     now = time.monotonic()
                     if "locked" not in str(exc) or now >= deadline:
                         raise
-                time.sleep(_BUSY_NAP_S)
+                time.sleep(_BUSY_SLEEP_S)
         except (sqlite3.Error, OverflowError, UnicodeError) as exc:
-            raise self._fault(exc) from exc
+            raise self._translate_error(exc) from exc
         finally:
             self._leave()
 
     def _enter(self) -> None:
-        """Be the one thread in here, out of reach of time limits. Raises StoreUnavailable."""
+        """Take the thread lock and defer time-limit exceptions. Raises StoreUnavailable."""
         guard = shield.mine
         guard.enter()
         if not self._lock.acquire(timeout=self.timeout_s):
             guard.leave()
-            raise StoreUnavailable("other threads kept the database busy all the time; try again")
+            raise StoreUnavailable("timed out waiting for other threads to release the database; try again")
         if self._inside:
             self._lock.release()
             guard.leave()
-            raise StoreUnavailable("this thread is within the database already (a signal handler?); try again")
+            raise StoreUnavailable("this thread is already using the database (in a signal handler?); try again")
         self._inside = True
 
     def _leave(self) -> None:
-        """Let others in; what was held back is raised now."""
+        """Release the thread lock and raise any deferred exception."""
         self._inside = False
         self._lock.release()
         guard = shield.mine
@@ -148,7 +149,7 @@ class Link:
             guard.out()
 
     def _connected(self, now: float, deadline: float) -> sqlite3.Connection:
-        """The connection, opened if need be, on the file that is there; the answer holds for a moment."""
+        """Return the connection, opening it if needed and checking that the file was not replaced (cached briefly)."""
         conn = self._conn
         if conn is not None:
             try:
@@ -160,16 +161,16 @@ class Link:
                 return conn
             self._disconnect()
             raise StoreUnavailable(
-                f"{self.path!r} was removed or replaced while it was open; the next try opens what is there now"
+                f"{self.path!r} was removed or replaced while it was open; the next attempt opens the current file"
             )
-        if self._shut:
+        if self._closed_permanently:
             raise StoreUnavailable(f"{self.path!r} was closed by another thread; call open() first")
-        self._gate.open()
-        self._gate.queue(deadline)
+        self._writer_lock.open()
+        self._writer_lock.acquire(deadline)
         try:
             conn = self._connect(deadline)
         finally:
-            self._gate.leave()
+            self._writer_lock.leave()
         self._conn = conn
         self._trusted_until = now + _TRUST_S
         self.generation += 1
@@ -180,14 +181,14 @@ class Link:
             self.path, timeout=0, isolation_level=None, check_same_thread=False, cached_statements=_STATEMENTS
         )
         try:
-            _patiently(conn, "pragma journal_mode=WAL", deadline)
+            _execute_with_retry(conn, "pragma journal_mode=WAL", deadline)
             conn.execute(f"pragma synchronous={'FULL' if self.durable else 'NORMAL'}")
             conn.execute(f"pragma wal_autocheckpoint={_CHECKPOINT_PAGES}")
             conn.execute(f"pragma cache_size=-{_CACHE_KIB}")
             conn.execute(f"pragma mmap_size={_MMAP_BYTES}")
             conn.execute("pragma temp_store=MEMORY")
             if not check_version(conn, self._migrations):
-                _patiently(conn, "begin immediate", deadline)
+                _execute_with_retry(conn, "begin immediate", deadline)
                 migrate(conn, self._migrations)
                 conn.execute("commit")
             stat = Path(self.path).stat()
@@ -197,7 +198,7 @@ class Link:
         self._file = (stat.st_ino, stat.st_dev)
         return conn
 
-    def _fault(self, exc: BaseException) -> Exception:
+    def _translate_error(self, exc: BaseException) -> Exception:
         text = str(exc)
         if isinstance(exc, (sqlite3.DataError, OverflowError)) or "too big" in text:
             return StoreRejected(f"the database cannot hold a value of that size: {text}")
@@ -209,12 +210,12 @@ class Link:
                 return StoreMisconfigured(f"{self.path!r} {advice} (SQLite: {text})")
         if "locked" in text:
             return StoreUnavailable(
-                f"{self.path!r} is locked by another program; end it, or try again (SQLite: {text})"
+                f"{self.path!r} is locked by another program; stop it, or try again (SQLite: {text})"
             )
         if "full" in text or "No space" in text:
-            return StoreUnavailable(f"no room is left for {self.path!r}; free some disk space (SQLite: {text})")
+            return StoreUnavailable(f"no space is left for {self.path!r}; free some disk space (SQLite: {text})")
         self._disconnect()
-        return StoreUnavailable(f"{self.path!r} failed; the next try opens it anew (SQLite: {text})")
+        return StoreUnavailable(f"access to {self.path!r} failed; the next attempt reopens it (SQLite: {text})")
 
     def _disconnect(self) -> None:
         conn, self._conn = self._conn, None
@@ -223,59 +224,64 @@ class Link:
             with suppress(sqlite3.Error):
                 conn.close()
 
-    def unlock(self) -> None:
-        """After a `close(for_good=True)`: let the link open again."""
-        self._shut = False
+    def allow_reopen(self) -> None:
+        """Allow the connection to open again after `close(permanently=True)`."""
+        self._closed_permanently = False
 
-    def close(self, *, for_good: bool = False) -> None:
-        """Close the connection; the next use opens it again, unless it was for good. The last one out leaves a
-        single clean file."""
-        self._shut = for_good or self._shut
+    def close(self, *, permanently: bool = False) -> None:
+        """Close the connection. The next use reopens it, unless it was closed `permanently`.
+
+        Closing the last connection to a database merges the WAL and leaves a single file.
+        """
+        self._closed_permanently = permanently or self._closed_permanently
         if not self._lock.acquire(timeout=self.timeout_s):
-            raise StoreUnavailable("other threads kept the database busy all the time; close again later")
+            raise StoreUnavailable("timed out waiting for other threads to release the database; close it again later")
         try:
             if not self._inside:
                 self._disconnect()
-                self._gate.close()
+                self._writer_lock.close()
         finally:
             self._lock.release()
 
     def before_fork(self) -> bool:
-        """Close, and keep everybody out until `after_fork_in_parent`; False if that was not possible in time."""
+        """Close the connection and hold its lock until `after_fork_in_parent`. Return False if it is in use."""
         if not self._lock.acquire(timeout=_FORK_WAIT_S):
             return False
         if self._inside:
             self._lock.release()
             return False
         self._disconnect()
-        self._gate.close()
+        self._writer_lock.close()
         return True
 
     def after_fork_in_parent(self) -> None:
-        """Let everybody in again."""
+        """Release the lock taken by `before_fork`."""
         self._lock.release()
 
     def after_fork_in_child(self) -> None:
-        """Begin anew, whatever the other threads of the parent were at."""
+        """Reset all state in a forked child, regardless of what the parent's threads were doing."""
         if self._conn is not None:
             _never_close.append(self._conn)
             self._conn = None
         self._trusted_until = 0.0
-        self._gate.close()
+        self._writer_lock.close()
         self._inside = False
         shield.mine.inside = 0
         self._lock = threading.RLock()
 
 
-def _patiently(
+def _execute_with_retry(
     conn: sqlite3.Connection, statement: str, deadline: float, refused: sqlite3.OperationalError | None = None
 ) -> None:
-    """Execute, waiting for programs that know no gate; `refused` is what a first try was told."""
+    """Execute `statement`, retrying while a program that ignores the writer lock has the database locked.
+
+    `refused` is the error of the caller's own first attempt, if there was one.
+    """
     while True:
         if refused is not None:
             if "locked" not in str(refused) or time.monotonic() >= deadline:
                 raise refused
-            time.sleep(_BUSY_NAP_S)
+            time.sleep(_BUSY_SLEEP_S)
         try:
             conn.execute(statement)
         except sqlite3.OperationalError as exc:

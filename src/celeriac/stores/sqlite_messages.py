@@ -1,5 +1,7 @@
-"""Messages in SQLite: how they are accepted, claimed and settled. Each function runs inside a transaction
-of the caller; each statement here is one native loop over a batch wherever that is possible."""
+"""Publishing, claiming and settling of messages in a SQLite store.
+
+Each function runs inside the caller's transaction. Wherever possible, one statement handles a whole batch.
+"""
 
 from __future__ import annotations
 
@@ -13,33 +15,33 @@ import msgspec
 
 from celeriac.model.message import Ack, Bury, Claim, Delivery, Message, Receipt, Verdict
 from celeriac.stores.faults import StoreRejected
-from celeriac.stores.levels import LEVELS, NORMAL, check_placeable
-from celeriac.stores.sqlite_link import Link
-from celeriac.stores.sqlite_nodes import Holder, lease_now
+from celeriac.stores.levels import LEVELS, NORMAL, validate_message
+from celeriac.stores.sqlite_link import SqliteConnection
+from celeriac.stores.sqlite_nodes import SqliteLeaseOwner, lease_now
 
 _encode = msgspec.msgpack.Encoder().encode
 UNREADABLE = (msgspec.DecodeError, UnicodeDecodeError)
-"""What decoding of damaged bytes raises."""
+"""The exceptions raised by decoding damaged bytes."""
 _decode = msgspec.msgpack.Decoder(Message).decode
 
-# Due messages made ready in one claim, so that a flood of them never holds the writers' gate for long.
+# Due messages promoted per claim, so that a flood of them never holds the writer lock for long.
 _PROMOTE_MAX = 256
 
 _TAKE = (
-    # `cross join` fixes the order of the loops: the planner, knowing no statistics, may choose the other one.
+    # `cross join` fixes the join order. Without statistics, the planner might choose the other one.
     "select r.key, r.rank, r.attempt, r.crashes, m.data from ready r cross join message m on m.key=r.key "
     "where r.queue=? order by r.rank, r.key limit ?"
 )
 _NORMAL_RANK = LEVELS - 1 - NORMAL
-# A named tuple's own constructor is a Python function; this is the native one below it.
-_new_parcel = tuple.__new__
+# A named tuple's constructor is a Python function; calling the native one is faster.
+_new_packed = tuple.__new__
 _new_receipt = tuple.__new__
 
-GlanceRow = tuple[str, int, int, int, int, "float | None"]
+QueueStatus = tuple[str, int, int, int, int, "float | None"]
 
 
-class Parcel(NamedTuple):
-    """A message made ready to be stored, outside of any lock."""
+class PackedMessage(NamedTuple):
+    """A message that was validated and encoded for storage before any lock is taken."""
 
     queue: str
     rank: int
@@ -47,74 +49,78 @@ class Parcel(NamedTuple):
     data: bytes
 
 
-# (key, rank, attempt before, crashes, data): a claimed row, not yet decoded. Plain, for there are many.
+# A claimed row before decoding: (key, rank, previous attempt, crashes, data). A plain tuple, for speed.
 TakenRow = tuple[int, int, int, int, bytes]
 
 
-class Haul(NamedTuple):
-    """What a claim got."""
+class ClaimedRows(NamedTuple):
+    """The result of a claim, before decoding."""
 
     rows: list[TakenRow]
     more: list[str]
-    """Queues that have more than was wished for."""
+    """Queues that still have ready messages after the limit was reached."""
     cancelled: frozenset[int]
     """Keys of messages whose tasks were cancelled."""
 
 
-NOTHING = Haul([], [], frozenset())
+NOTHING_CLAIMED = ClaimedRows([], [], frozenset())
 
 
 class StaleReceipt(Exception):
-    """At least one receipt of a batch is not held: settle it one by one."""
+    """At least one receipt of a batch is no longer held, so the batch must be settled one by one."""
 
 
-class Damaged(NamedTuple):
-    """A claimed row whose bytes are no message."""
+class DamagedRow(NamedTuple):
+    """A claimed row whose bytes cannot be decoded as a message."""
 
     receipt: Receipt
     reason: str
     data: bytes
 
 
-def pack(messages: Iterable[Message]) -> list[Parcel]:
-    """Check and encode. Raises BrokerRejected."""
-    parcels: list[Parcel] = []
+def pack(messages: Iterable[Message]) -> list[PackedMessage]:
+    """Validate and encode messages. Raises BrokerRejected."""
+    packed_messages: list[PackedMessage] = []
     for one in messages:
         priority = one.priority
-        # The usual ones at once; everything else is checked, or refused with the reason.
-        rank = _NORMAL_RANK if priority is None and one.queue else LEVELS - 1 - check_placeable(one)
+        # Fast path for the default priority. Anything else is validated.
+        rank = _NORMAL_RANK if priority is None and one.queue else LEVELS - 1 - validate_message(one)
         try:
-            parcels.append(_new_parcel(Parcel, (one.queue, rank, one.eta_at, _encode(one))))
+            packed_messages.append(_new_packed(PackedMessage, (one.queue, rank, one.eta_at, _encode(one))))
         except (TypeError, ValueError, OverflowError) as exc:
             raise StoreRejected(
-                f"message {one.id!r} cannot be stored: {exc}; its fields must be of their types"
+                f"message {one.id!r} cannot be stored: {exc}; its fields must have their declared types"
             ) from exc
-    return parcels
+    return packed_messages
 
 
 def unpack(data: bytes) -> Message:
-    """The message of some stored bytes. Raises one of UNREADABLE."""
+    """Decode a stored message. Raises one of `UNREADABLE`."""
     return _decode(data)
 
 
 class QueueIds:
-    """Numbers of queues, remembered until the link's generation changes: then a number may never have been
-    committed, or the file may be another one."""
+    """A cache of queue ids by name.
 
-    def __init__(self, link: Link) -> None:
-        self._link = link
+    The cache is cleared when the connection's generation changes, because an id may then have been rolled back or the
+    file
+    may have been replaced.
+    """
+
+    def __init__(self, connection: SqliteConnection) -> None:
+        self._connection = connection
         self._generation = -1
         self._known: dict[str, int] = {}
 
     def known(self) -> dict[str, int]:
-        """What is remembered, by name."""
-        if self._link.generation != self._generation:
+        """Return the cached ids by queue name."""
+        if self._connection.generation != self._generation:
             self._known.clear()
-            self._generation = self._link.generation
+            self._generation = self._connection.generation
         return self._known
 
     def declare(self, conn: sqlite3.Connection, name: str) -> int:
-        """The number of a queue that is not remembered; a new one if it is new."""
+        """Look up and cache the id of a queue, creating the queue if needed."""
         row = conn.execute("select id from queue where name=?", (name,)).fetchone()
         number = row[0] if row else conn.execute("insert into queue(name) values(?)", (name,)).lastrowid
         assert number is not None
@@ -122,13 +128,13 @@ class QueueIds:
         return number
 
 
-def insert(conn: sqlite3.Connection, queues: QueueIds, parcels: Sequence[Parcel]) -> None:
-    """Accept messages in their order."""
+def insert(conn: sqlite3.Connection, queues: QueueIds, packed_messages: Sequence[PackedMessage]) -> None:
+    """Insert messages, preserving their order."""
     now_us = time.time_ns() // 1000
     now = now_us / 1e6
     known = queues.known()
-    if len(parcels) == 1:
-        name, rank, eta_at, data = parcels[0]
+    if len(packed_messages) == 1:
+        name, rank, eta_at, data = packed_messages[0]
         number = known.get(name) or queues.declare(conn, name)
         last = conn.execute(
             "insert into message values(max(?, (select ifnull(max(key), 0) + 1 from message)), ?)", (now_us, data)
@@ -142,7 +148,7 @@ def insert(conn: sqlite3.Connection, queues: QueueIds, parcels: Sequence[Parcel]
     bodies: list[tuple[int, bytes]] = []
     ready: list[tuple[int, int, int]] = []
     due: list[tuple[int, float, int, int]] = []
-    for name, rank, eta_at, data in parcels:
+    for name, rank, eta_at, data in packed_messages:
         number = known.get(name) or queues.declare(conn, name)
         bodies.append((key, data))
         if eta_at is not None and eta_at > now:
@@ -157,71 +163,82 @@ def insert(conn: sqlite3.Connection, queues: QueueIds, parcels: Sequence[Parcel]
         conn.executemany("insert into due values(?,?,?,?,0,0)", due)
 
 
-def glance(conn: sqlite3.Connection, node: int, queues: Sequence[str]) -> dict[str, GlanceRow]:
-    """What a claim must know beforehand, in one statement: of each queue that is known and not paused,
-    (name, number, has ready, has due, any cancellation, our lease)."""
-    marks = ",?" * (len(queues) - 1)
+def queue_status(conn: sqlite3.Connection, node: int, queues: Sequence[str]) -> dict[str, QueueStatus]:
+    """Fetch what a claim needs to know about each existing, unpaused queue, in one statement.
+
+    Returns:
+        By queue name: (name, id, has ready messages, has due messages, any cancellation exists, lease expiry of
+            `node`).
+    """
+    placeholders = ",?" * (len(queues) - 1)
     rows = conn.execute(
         "select name, id, exists(select 1 from ready where queue=q.id), "  # noqa: S608 - question marks only
         "exists(select 1 from due where queue=q.id and due_at<=?), exists(select 1 from cancel), "
-        f"(select lease_until from node where id=?) from queue q where not paused and name in (?{marks})",
+        f"(select lease_until from node where id=?) from queue q where not paused and name in (?{placeholders})",
         (time.time(), node, *queues),
     ).fetchall()
     return {row[0]: row for row in rows}
 
 
-def anything(conn: sqlite3.Connection, queues: Sequence[str]) -> bool:
-    """Whether a claim would find something: a look that needs no gate."""
-    return any(row[2] or row[3] for row in glance(conn, 0, queues).values())
+def has_claimable(conn: sqlite3.Connection, queues: Sequence[str]) -> bool:
+    """Return whether a claim would find a message. Needs no writer lock."""
+    return any(row[2] or row[3] for row in queue_status(conn, 0, queues).values())
 
 
 def claim(
-    conn: sqlite3.Connection, holder: Holder, wish: Claim, turn: int, seen: dict[str, GlanceRow] | None = None
-) -> Haul:
-    """Claim for `holder`, beginning with another queue at each `turn`; `seen` is a glance of this transaction,
-    after which nothing became ready."""
-    names = wish.queues
-    if not names or wish.limit <= 0:
-        return NOTHING
+    conn: sqlite3.Connection,
+    owner: SqliteLeaseOwner,
+    request: Claim,
+    rotation: int,
+    seen: dict[str, QueueStatus] | None = None,
+) -> ClaimedRows:
+    """Claim messages for `owner`.
+
+    `rotation` selects the first queue, so that the queues take turns. `seen` is the result of `queue_status` in this
+    transaction, if no message has become ready since.
+    """
+    names = request.queues
+    if not names or request.limit <= 0:
+        return NOTHING_CLAIMED
     if seen is None:
-        seen = glance(conn, holder.node, names)
+        seen = queue_status(conn, owner.node, names)
     taken: list[TakenRow] = []
     more: list[str] = []
     any_cancelled = 0
-    start = turn % len(names)
+    start = rotation % len(names)
     for name in names[start:] + names[:start] if start else names:
-        left = wish.limit - len(taken)
+        remaining = request.limit - len(taken)
         row = seen.get(name)
-        if row is None or left <= 0 or not (row[2] or row[3]):
+        if row is None or remaining <= 0 or not (row[2] or row[3]):
             continue
         _, number, _, is_due, any_cancelled, lease_until = row
         if is_due:
-            _promote(conn, number, max(left, _PROMOTE_MAX))
-        if not taken and (lease_until is None or lease_until < lease_now() + holder.lease_s / 2):
-            holder.ensure(conn)
-        passed_over = holder.ages.turn_of(conn, number)
-        if passed_over is not None:
-            taken.append(_claim_one(conn, holder.node, number, passed_over))
-            left -= 1
-        rows = conn.execute(_TAKE, (number, left)).fetchall()
+            _promote(conn, number, max(remaining, _PROMOTE_MAX))
+        if not taken and (lease_until is None or lease_until < lease_now() + owner.lease_s / 2):
+            owner.ensure(conn)
+        starved = owner.starvation_guard.find_starved(conn, number)
+        if starved is not None:
+            taken.append(_claim_one(conn, owner.node, number, starved))
+            remaining -= 1
+        rows = conn.execute(_TAKE, (number, remaining)).fetchall()
         if rows:
             last = rows[-1]
-            holder.ages.note(number, len(rows), last[1])
+            owner.starvation_guard.record_claim(number, len(rows), last[1])
             conn.execute(
                 "insert into claimed select key, ?, attempt + 1, crashes, queue, rank from ready "
                 "where queue=? order by rank, key limit ?",
-                (holder.node, number, left),
+                (owner.node, number, remaining),
             )
             conn.execute("delete from ready where queue=? and (rank, key) <= (?, ?)", (number, last[1], last[0]))
             taken += rows
-        if len(rows) == left and conn.execute("select 1 from ready where queue=? limit 1", (number,)).fetchone():
+        if len(rows) == remaining and conn.execute("select 1 from ready where queue=? limit 1", (number,)).fetchone():
             more.append(name)
-    return Haul(taken, more, _cancelled(conn, taken) if any_cancelled else NOTHING.cancelled)
+    return ClaimedRows(taken, more, _cancelled(conn, taken) if any_cancelled else NOTHING_CLAIMED.cancelled)
 
 
-def _claim_one(conn: sqlite3.Connection, node: int, queue: int, place: tuple[int, int]) -> TakenRow:
-    """Claim the message that is ready there, at (rank, key)."""
-    where = (queue, *place)
+def _claim_one(conn: sqlite3.Connection, node: int, queue: int, position: tuple[int, int]) -> TakenRow:
+    """Claim the ready message at `position`, a (rank, key) pair."""
+    where = (queue, *position)
     row: TakenRow = conn.execute(
         "select r.key, r.rank, r.attempt, r.crashes, m.data from ready r cross join message m on m.key=r.key "
         "where r.queue=? and r.rank=? and r.key=?",
@@ -248,7 +265,7 @@ def _cancelled(conn: sqlite3.Connection, taken: Iterable[TakenRow]) -> frozenset
 
 
 def _promote(conn: sqlite3.Connection, queue: int, limit: int) -> None:
-    """Make ready what has become due, `limit` at most."""
+    """Move up to `limit` due messages to the `ready` table."""
     now = time.time()
     last = conn.execute(
         "select due_at, key from due where queue=? and due_at<=? order by due_at, key limit 1 offset ?",
@@ -263,42 +280,42 @@ def _promote(conn: sqlite3.Connection, queue: int, limit: int) -> None:
     conn.execute("delete from due where queue=? and (due_at, key) <= (?, ?)", args)
 
 
-def deliveries(haul: Haul) -> tuple[list[Delivery], list[Damaged]]:
-    """What was claimed, decoded; apart, what cannot be."""
+def decode_deliveries(claimed_rows: ClaimedRows) -> tuple[list[Delivery], list[DamagedRow]]:
+    """Decode claimed rows into deliveries, and return the undecodable rows separately."""
     good: list[Delivery] = []
-    bad: list[Damaged] = []
-    cancelled = haul.cancelled
-    for key, _, before, crashes, data in haul.rows:
+    bad: list[DamagedRow] = []
+    cancelled = claimed_rows.cancelled
+    for key, _, before, crashes, data in claimed_rows.rows:
         receipt = _new_receipt(Receipt, (key, before + 1))
         try:
             message = _decode(data)
         except UNREADABLE as exc:
-            bad.append(Damaged(receipt, f"the stored message is damaged: {exc}", data))
+            bad.append(DamagedRow(receipt, f"the stored message is damaged: {exc}", data))
             continue
         good.append(Delivery(message, receipt, crashes, before > 0, key in cancelled))
     return good, bad
 
 
-def bury_damaged(conn: sqlite3.Connection, node: int, damaged: Iterable[Damaged]) -> None:
-    """Make dead letters of what is no message, keeping the bytes as the body."""
+def bury_damaged(conn: sqlite3.Connection, node: int, damaged: Iterable[DamagedRow]) -> None:
+    """Turn undecodable rows into dead letters that have the original bytes as their body."""
     for receipt, reason, data in damaged:
         row = _held(conn, node, receipt)
         if row is not None:
             queue = queue_name(conn, row[0])
             shown = damaged_message(receipt.key, data, queue)
             conn.execute("update message set data=? where key=?", (_encode(shown), receipt.key))
-            _conclude(conn, receipt, row, Bury(reason))
+            _apply_verdict(conn, receipt, row, Bury(reason))
 
 
 def damaged_message(key: int | str, data: bytes, queue: str = "") -> Message:
-    """What stands for a message whose stored bytes are none."""
+    """Return a placeholder for a message whose stored bytes cannot be decoded."""
     return Message(f"damaged-{key}", "", queue, b"{}", data, "application/octet-stream", "binary")
 
 
 def settle_acks(conn: sqlite3.Connection, node: int, receipts: Sequence[Receipt], any_cancelled: bool) -> None:
-    """Acknowledge all of `receipts`. Raises StaleReceipt, and then the transaction must be rolled back."""
+    """Acknowledge all of `receipts`. Raises StaleReceipt, after which the transaction must be rolled back."""
     if any_cancelled:
-        left(conn, [receipt.key for receipt in receipts])
+        start_cancellation_expiry(conn, [receipt.key for receipt in receipts])
     done = conn.executemany(
         "delete from claimed where key=? and attempt=? and node=?", [(key, attempt, node) for key, attempt in receipts]
     ).rowcount
@@ -308,21 +325,21 @@ def settle_acks(conn: sqlite3.Connection, node: int, receipts: Sequence[Receipt]
 
 
 def any_cancellation(conn: sqlite3.Connection) -> bool:
-    """Whether any task is flagged as cancelled."""
+    """Return whether any task is flagged as cancelled."""
     return conn.execute("select 1 from cancel limit 1").fetchone() is not None
 
 
 def settle_one(conn: sqlite3.Connection, node: int, receipt: Receipt, verdict: Verdict) -> int | None:
-    """Carry out a verdict; return the queue's number, or None if the receipt is not held."""
+    """Apply a verdict and return the queue's id, or None if the receipt is no longer held."""
     row = _held(conn, node, receipt)
     if row is None:
         return None
-    _conclude(conn, receipt, row, verdict)
+    _apply_verdict(conn, receipt, row, verdict)
     return row[0]
 
 
 def queue_name(conn: sqlite3.Connection, number: int) -> str:
-    """The name of a queue that is known to be there."""
+    """Return the name of an existing queue."""
     (name,) = conn.execute("select name from queue where id=?", (number,)).fetchone()
     return str(name)
 
@@ -334,12 +351,12 @@ def _held(conn: sqlite3.Connection, node: int, receipt: Receipt) -> tuple[int, i
     return row
 
 
-def _conclude(conn: sqlite3.Connection, receipt: Receipt, row: tuple[int, int, int], verdict: Verdict) -> None:
+def _apply_verdict(conn: sqlite3.Connection, receipt: Receipt, row: tuple[int, int, int], verdict: Verdict) -> None:
     queue, rank, crashes = row
     key, attempt = receipt
     conn.execute("delete from claimed where key=?", (key,))
     if isinstance(verdict, Ack):
-        left(conn, [key])
+        start_cancellation_expiry(conn, [key])
         conn.execute("delete from message where key=?", (key,))
     elif isinstance(verdict, Bury):
         (data,) = conn.execute("select data from message where key=?", (key,)).fetchone()
@@ -364,7 +381,7 @@ def _conclude(conn: sqlite3.Connection, receipt: Receipt, row: tuple[int, int, i
 
 
 def release(conn: sqlite3.Connection, key: int | str, row: tuple[int, int, int, int], after_s: float) -> None:
-    """Put a message, of which no row is left, back to wait; its key keeps its old place."""
+    """Requeue a message whose state row was deleted. Its key preserves its original position."""
     queue, rank, attempt, crashes = row
     if after_s > 0:
         conn.execute("insert into due values(?,?,?,?,?,?)", (queue, time.time() + after_s, key, rank, attempt, crashes))
@@ -372,8 +389,8 @@ def release(conn: sqlite3.Connection, key: int | str, row: tuple[int, int, int, 
         conn.execute("insert into ready values(?,?,?,?,?)", (queue, rank, key, attempt, crashes))
 
 
-def left(conn: sqlite3.Connection, keys: Iterable[int | str]) -> None:
-    """These messages are about to be deleted: a cancellation of theirs runs out from now on."""
+def start_cancellation_expiry(conn: sqlite3.Connection, keys: Iterable[int | str]) -> None:
+    """Start the expiry period of any cancellation that covers these messages, which are about to be deleted."""
     if not any_cancellation(conn):
         return
     now = time.time()

@@ -1,4 +1,4 @@
-"""Result records in SQLite. Each function runs inside a read or write of the caller."""
+"""Result records in a SQLite store. Each function runs inside the caller's read or write transaction."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ _READ_MANY = (
     "select r.id, r.state, r.payload, r.content_type, r.expires_at "
     "from json_each(?) wanted cross join result r on r.id=wanted.value"
 )
-# SQLite's own JSON ends a text at this character.
+# SQLite's JSON functions truncate a string at this character.
 _NUL = "\0"
 
 
 def write_records(conn: sqlite3.Connection, records: Sequence[Record]) -> bool:
-    """Keep records; nothing replaces a SUCCESS that has not expired. False if one was refused for that."""
+    """Store records, never replacing an unexpired SUCCESS. Return False if a record was skipped for that reason."""
     now = time.time()
     rows = [
         (one.id, None if one.expires_s is None else now + one.expires_s, one.state, one.content_type, one.payload, now)
@@ -42,7 +42,10 @@ def write_records(conn: sqlite3.Connection, records: Sequence[Record]) -> bool:
 
 
 def read_records(conn: sqlite3.Connection, ids: Sequence[str]) -> list[Record | None]:
-    """Records in the order of `ids`; None for unknown or expired ones. One statement, and so one moment, however many."""
+    """Return the records in the order of `ids`, with None for unknown or expired ones.
+
+    One statement reads them all, so they come from one snapshot.
+    """
     if len(ids) == 1:
         rows = conn.execute(_READ_ONE, (ids[0],)).fetchall()
     else:

@@ -1,9 +1,10 @@
-"""Tables of a SQLite store, and how an older file becomes a newer one.
+"""The schema of a SQLite store and its migrations.
 
-A message's key is the microsecond at which it was accepted, or one more than the largest key there is,
-whichever is larger: keys grow in the order of publishing, tell the time, and cost no counter.
-A message's bytes are written once; what changes about it lies in a small row in exactly one of
-``ready``, ``due``, ``claimed`` and ``dead``.
+A message's key is the microsecond at which it was accepted, or the largest existing key plus one if that is greater.
+Keys therefore grow in publishing order, double as timestamps and need no counter. A message's bytes are written once.
+Its mutable state is a small row in exactly one of ``ready``, ``due``, ``claimed`` and ``dead``.
+
+The table ``ear`` holds topic subscriptions, and ``word`` holds broadcast messages.
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ _KV = """
 create table kv(key text primary key, value blob not null, expires_at real, until real, boot_id text) without rowid;
 create index kv_by_expiry on kv(expires_at) where expires_at is not null;
 """
-_WALKED_RESULTS = """
+_UNINDEXED_RESULTS = """
 alter table result rename to result_before;
 create table result(id text primary key, expires_at real, state text not null, content_type text not null,
                     payload blob not null) without rowid;
@@ -52,9 +53,9 @@ insert into result select id, expires_at, state, content_type, payload from resu
 drop table result_before;
 insert or replace into meta values('results_soonest', 0);
 """
-# The lifetime stands before the payload: who walks through all of them need not read those. No index: see
-# sqlite_expiry.
-_JOINS = """
+# `expires_at` precedes the payload so that the expiry scan need not read payloads. `celeriac.stores.sqlite_expiry`
+# explains why there is no index.
+_CHORDS = """
 create table chord(key integer primary key, id text unique, size int, more int not null default 0,
                    told int not null default 0, taker text, expires_at real, until real, boot_id text);
 create index chord_by_expiry on chord(expires_at) where expires_at is not null;
@@ -62,10 +63,11 @@ create table chord_header(chord integer primary key, saved blob not null);
 create table chord_part(chord int not null, task_id text not null, place int, announced int not null default 0,
                         entry blob, primary key(chord, task_id)) without rowid;
 """
-# cancel.upto is the largest key there was: a cancellation covers all up to it, and what came before `until_at`.
-# rank is 9 minus the level, so that plain ascending order is the order of delivery.
+# cancel.upto is the largest key at the time of cancelling. A cancellation covers all keys up to it, and all messages
+# published before `until_at`.
+# rank is 9 minus the priority level, so that ascending order is delivery order.
 
-# "CelQ": tells this file from another program's database.
+# "CelQ": distinguishes this file from another program's database.
 APPLICATION_ID = 0x43656C51
 
 Migration = Callable[[sqlite3.Connection], None]
@@ -86,20 +88,20 @@ def _add_kv(conn: sqlite3.Connection) -> None:
     _run(conn, _KV)
 
 
-def _walk_results(conn: sqlite3.Connection) -> None:
-    _run(conn, _WALKED_RESULTS)
+def _drop_result_expiry_index(conn: sqlite3.Connection) -> None:
+    _run(conn, _UNINDEXED_RESULTS)
 
 
-def _add_joins(conn: sqlite3.Connection) -> None:
-    _run(conn, _JOINS)
+def _add_chords(conn: sqlite3.Connection) -> None:
+    _run(conn, _CHORDS)
 
 
-MIGRATIONS: tuple[Migration, ...] = (_create, _add_kv, _walk_results, _add_joins)
-"""Step n makes version n + 1 of version n. Never change a step that was released: add one."""
+MIGRATIONS: tuple[Migration, ...] = (_create, _add_kv, _drop_result_expiry_index, _add_chords)
+"""Migration n upgrades version n to n + 1. Never change a released migration; add a new one."""
 
 
 def version_of(conn: sqlite3.Connection) -> int:
-    """The schema version of the file, 0 if it is empty. Raises StoreMisconfigured for a foreign file."""
+    """Return the file's schema version, 0 if it is empty. Raises StoreMisconfigured for another program's file."""
     (application_id,) = conn.execute("pragma application_id").fetchone()
     if application_id == APPLICATION_ID:
         row = conn.execute("select value from meta where name='schema'").fetchone()
@@ -111,7 +113,7 @@ def version_of(conn: sqlite3.Connection) -> int:
 
 
 def check_version(conn: sqlite3.Connection, migrations: Sequence[Migration] = MIGRATIONS) -> bool:
-    """Whether the file is of our version. Raises StoreMisconfigured if it is newer."""
+    """Return whether the file's schema is current. Raises StoreMisconfigured if it is newer."""
     version = version_of(conn)
     if version > len(migrations):
         raise StoreMisconfigured(
@@ -122,8 +124,7 @@ def check_version(conn: sqlite3.Connection, migrations: Sequence[Migration] = MI
 
 
 def migrate(conn: sqlite3.Connection, migrations: Sequence[Migration] = MIGRATIONS) -> None:
-    """Bring the file to our version, within a transaction the caller has begun. Raises StoreMisconfigured
-    if it is newer."""
+    """Upgrade the schema inside the caller's transaction. Raises StoreMisconfigured if the file is newer."""
     check_version(conn, migrations)
     for step in migrations[version_of(conn) :]:
         step(conn)

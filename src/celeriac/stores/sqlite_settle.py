@@ -1,4 +1,4 @@
-"""One call of `settle` on a SQLite store: what it asks for, and what became of it."""
+"""The transaction behind one `settle` call on a SQLite store."""
 
 from __future__ import annotations
 
@@ -7,76 +7,79 @@ from collections.abc import Iterable, Sequence
 
 from celeriac.model.message import Ack, Claim, Receipt, Record, Release, Settlement
 from celeriac.stores.sqlite_messages import (
-    NOTHING,
-    Parcel,
+    NOTHING_CLAIMED,
+    PackedMessage,
     QueueIds,
     any_cancellation,
     claim,
-    glance,
     insert,
     pack,
     queue_name,
+    queue_status,
     settle_acks,
     settle_one,
 )
-from celeriac.stores.sqlite_nodes import Holder
+from celeriac.stores.sqlite_nodes import SqliteLeaseOwner
 from celeriac.stores.sqlite_results import write_records
 
 
-class Settling:
-    """Its methods are works of a transaction, and may run again if the first attempt was rolled back."""
+class SettleTransaction:
+    """The input and outcome of one `settle` call.
+
+    The methods are transaction bodies, and may run again after a rollback.
+    """
 
     def __init__(
         self,
-        holder: Holder,
+        owner: SqliteLeaseOwner,
         queues: QueueIds,
         settlements: Sequence[Settlement],
         then_take: Claim | None,
-        turn: int,
+        rotation: int,
     ) -> None:
-        self._holder = holder
+        self._owner = owner
         self._queues = queues
         self._settlements = settlements
-        self._wish = then_take
-        self._turn = turn
+        self._request = then_take
+        self._rotation = rotation
         self._receipts: list[Receipt] = []
-        self._parcels: list[Parcel] = []
-        self._parcels_of: dict[int, list[Parcel]] = {}
-        self.is_plain = True
-        """Everything is acknowledged, or has nothing to settle."""
+        self._packed: list[PackedMessage] = []
+        self._packed_by_index: dict[int, list[PackedMessage]] = {}
+        self.only_acks = True
+        """True if every settlement is an acknowledgement or has no receipt."""
         self.records: list[Record] = []
-        self.all_kept = True
+        self.all_stored = True
         self.stale: list[Receipt] = []
-        self.haul = NOTHING
+        self.claimed_rows = NOTHING_CLAIMED
         for index, one in enumerate(settlements):
             if one.receipt is not None:
                 self._receipts.append(one.receipt)
                 if type(one.verdict) is not Ack:
-                    self.is_plain = False
+                    self.only_acks = False
             if one.records:
                 self.records += one.records
             if one.follow_ups:
-                self._parcels_of[index] = parcels = pack(one.follow_ups)
-                self._parcels += parcels
-        self.touched = {parcel.queue for parcel in self._parcels} if self._parcels else set[str]()
-        """Queues whose takers must look."""
+                self._packed_by_index[index] = packed_messages = pack(one.follow_ups)
+                self._packed += packed_messages
+        self.touched = {packed.queue for packed in self._packed} if self._packed else set[str]()
+        """Queues whose consumers must be notified."""
 
-    def all_acks(self, conn: sqlite3.Connection) -> None:
-        """The fast way: everything is acknowledged and held. Raises StaleReceipt if something is not held."""
-        wish = self._wish
-        seen = glance(conn, self._holder.node, wish.queues) if wish is not None and wish.queues else {}
+    def settle_all_acks(self, conn: sqlite3.Connection) -> None:
+        """Settle a batch of acknowledgements (the fast path). Raises StaleReceipt if one is no longer held."""
+        request = self._request
+        seen = queue_status(conn, self._owner.node, request.queues) if request is not None and request.queues else {}
         if self._receipts:
             some = next(iter(seen.values()), None)
-            settle_acks(conn, self._holder.node, self._receipts, bool(some[4]) if some else any_cancellation(conn))
+            settle_acks(conn, self._owner.node, self._receipts, bool(some[4]) if some else any_cancellation(conn))
         if self.records:
-            self.all_kept = write_records(conn, self.records)
-        if self._parcels:
-            insert(conn, self._queues, self._parcels)
-        if wish is not None:
-            self.haul = claim(conn, self._holder, wish, self._turn, None if self._parcels else seen)
+            self.all_stored = write_records(conn, self.records)
+        if self._packed:
+            insert(conn, self._queues, self._packed)
+        if request is not None:
+            self.claimed_rows = claim(conn, self._owner, request, self._rotation, None if self._packed else seen)
 
-    def one_by_one(self, conn: sqlite3.Connection) -> None:
-        """Any verdicts, any of them stale."""
+    def settle_each(self, conn: sqlite3.Connection) -> None:
+        """Settle messages one at a time, allowing any verdict and stale receipts."""
         self.stale = []
         released: set[str] = set()
         effective: list[int] = []
@@ -84,26 +87,26 @@ class Settling:
             if settlement.receipt is None:
                 effective.append(index)
                 continue
-            queue = settle_one(conn, self._holder.node, settlement.receipt, settlement.verdict)
+            queue = settle_one(conn, self._owner.node, settlement.receipt, settlement.verdict)
             if queue is None:
                 self.stale.append(settlement.receipt)
                 continue
             effective.append(index)
             if isinstance(settlement.verdict, Release):
                 released.add(queue_name(conn, queue))
-        self._carry(conn, effective)
+        self._store_effects(conn, effective)
         self.touched |= released
-        if self._wish is not None:
-            self.haul = claim(conn, self._holder, self._wish, self._turn)
+        if self._request is not None:
+            self.claimed_rows = claim(conn, self._owner, self._request, self._rotation)
 
-    def _carry(self, conn: sqlite3.Connection, effective: Iterable[int]) -> None:
-        """Store what goes with those settlements that have effect."""
-        self.records, parcels = [], list[Parcel]()
+    def _store_effects(self, conn: sqlite3.Connection, effective: Iterable[int]) -> None:
+        """Store the records and follow-ups of the settlements that were not stale."""
+        self.records, packed_messages = [], list[PackedMessage]()
         for index in effective:
             self.records += self._settlements[index].records
-            parcels += self._parcels_of.get(index, ())
+            packed_messages += self._packed_by_index.get(index, ())
         if self.records:
-            self.all_kept = write_records(conn, self.records)
-        if parcels:
-            insert(conn, self._queues, parcels)
-        self.touched = {parcel.queue for parcel in parcels}
+            self.all_stored = write_records(conn, self.records)
+        if packed_messages:
+            insert(conn, self._queues, packed_messages)
+        self.touched = {packed.queue for packed in packed_messages}

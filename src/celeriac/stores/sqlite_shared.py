@@ -1,4 +1,4 @@
-"""One store per file and process, and what happens to all of them when the process forks."""
+"""The registry of SQLite stores, one per file and process, and its fork hooks."""
 
 from __future__ import annotations
 
@@ -8,50 +8,50 @@ import weakref
 from contextlib import suppress
 
 from celeriac.model.ids import random_id
-from celeriac.stores.faults import StoreFault
+from celeriac.stores.faults import STORE_ERRORS
 from celeriac.stores.sqlite import SqliteStore
-from celeriac.stores.sqlite_link import Link
+from celeriac.stores.sqlite_link import SqliteConnection
 
 _stores: weakref.WeakValueDictionary[str, SqliteStore] = weakref.WeakValueDictionary()
 _lock = threading.Lock()
-# Links that were closed, with their locks held, for the fork that is under way.
-_parked: list[Link] = []
+# Connections that are closed and locked for the fork in progress.
+_closed_for_fork: list[SqliteConnection] = []
 
 
-def store_at(path: str, timeout_s: float, *, durable: bool) -> SqliteStore:
-    """The store of that file in this process; made if there is none. The strictest wishes of all users count."""
+def get_sqlite_store(path: str, timeout_s: float, *, durable: bool) -> SqliteStore:
+    """Return this process's store for `path`, creating it if needed. The strictest options of all callers apply."""
     with _lock:
         store = _stores.get(path)
         if store is None:
             store = _stores[path] = SqliteStore(path, timeout_s, durable)
             # A store that was never closed must not leave its connections to the garbage collector.
-            weakref.finalize(store, _close_links, (store.main, store.beat))
-        store.be_strict(timeout_s, durable)
+            weakref.finalize(store, _close_connections, (store.main, store.renewal))
+        store.tighten_options(timeout_s, durable)
         return store
 
 
-def _close_links(links: tuple[Link, ...]) -> None:
-    for link in links:
-        with suppress(*StoreFault):
-            link.close()
+def _close_connections(connections: tuple[SqliteConnection, ...]) -> None:
+    for connection in connections:
+        with suppress(*STORE_ERRORS):
+            connection.close()
 
 
 def _before_fork() -> None:
     for store in list(_stores.values()):
-        _parked.extend(link for link in (store.main, store.beat) if link.before_fork())
+        _closed_for_fork.extend(connection for connection in (store.main, store.renewal) if connection.before_fork())
 
 
 def _after_in_parent() -> None:
-    while _parked:
-        _parked.pop().after_fork_in_parent()
+    while _closed_for_fork:
+        _closed_for_fork.pop().after_fork_in_parent()
 
 
 def _after_in_child() -> None:
     global _lock
     _lock = threading.Lock()
-    _parked.clear()
+    _closed_for_fork.clear()
     for store in list(_stores.values()):
-        store.forget_parent(random_id())
+        store.after_fork_in_child(random_id())
 
 
 if hasattr(os, "register_at_fork"):

@@ -1,4 +1,7 @@
-"""The sweep: what dead holders had comes back, and what is due to expire goes. One process at a time."""
+"""Maintenance of a SQLite store: requeues the claims of dead owners and removes expired rows.
+
+One process sweeps at a time.
+"""
 
 from __future__ import annotations
 
@@ -12,56 +15,64 @@ from pathlib import Path
 
 from celeriac.stores import sqlite_messages as messages_sql
 from celeriac.stores.sqlite import SqliteStore
-from celeriac.stores.sqlite_bells import bell_of, forget_lost_databases
+from celeriac.stores.sqlite_bells import queue_fifo_name, remove_orphaned_dirs
 from celeriac.stores.sqlite_expiry import expire_results
-from celeriac.stores.sqlite_nodes import BOOT_ID, Gone, gone_holders, lease_now, lock_sweeper, marked_keys, open_nodes
+from celeriac.stores.sqlite_nodes import (
+    BOOT_ID,
+    LostOwner,
+    find_lost_owners,
+    lease_now,
+    lock_sweeper,
+    open_nodes,
+    running_keys,
+)
 
-# Rows that one sweep removes of each kind: the gate must stay free for those who work.
+# Rows of each kind removed per transaction, few enough not to keep workers from the writer lock.
 _EXPIRE_MAX = 500
-# As long as a sweep goes on removing when there is much: several times faster than tasks can finish.
+# Time limit for removal in one sweep. It is enough to remove rows several times faster than tasks can finish.
 _EXPIRE_FOR_S = 0.1
-# The pause before the run after the n-th crash; a run that crashed more often is delivered at once, to be buried.
+# Delay before redelivery, by crash count. After more crashes a message is redelivered at once, to be dead-lettered.
 _PAUSE_AFTER_CRASH_S = {2: 1.0}
-# What is said on a topic is kept this long for subscribers that read slowly.
-_WORD_LIFE_S = 60.0
+# How long broadcast messages are kept for slow subscribers.
+_BROADCAST_TTL_S = 60.0
 _SWEEP_IN_TAKE_EACH_S = 0.5
 _RENEW_WITHIN_S = 0.4
-# So often in a row is "another process sweeps" believed; a sweep takes milliseconds.
+# After finding the sweeper lock taken this many times in a row, sweep anyway. A sweep takes milliseconds.
 _REFUSED_MAX = 3
-# Leftover sockets and bells of dead processes are looked for this often.
+# Interval between checks for sockets and FIFOs left behind by dead processes.
 _TIDY_EACH_S = 60.0
-# A cancellation has run out, and covers no message that is still here: all that are here are younger.
-_CANCEL_OVER = "until_at<=? and max(upto, until_at*1e6) < ifnull((select min(key) from message), 9e18)"
+# The cancellation has expired and covers no remaining message, because all of them are newer.
+_CANCEL_EXPIRED = "until_at<=? and max(upto, until_at*1e6) < ifnull((select min(key) from message), 9e18)"
 
 
-class Sweeper:
-    """Sweeps one store for this process."""
+class SqliteSweeper:
+    """This process's sweeper for one store."""
 
     def __init__(self, store: SqliteStore, dead_expires_s: float) -> None:
         self._store = store
         self._dead_expires_s = dead_expires_s
         self._tidied_at = self._swept_at = 0.0
         self._refused = 0
-        """How often in a row another process was sweeping."""
+        """Number of consecutive sweeps that found the sweeper lock taken."""
         self._suspects: dict[int, float] = {}
-        """Holders whose lease is over, and since when we know."""
+        """Maps each owner with an expired lease to the time at which that was first seen."""
 
     def sweep(self) -> int:
-        """Take back and expire; return how many messages came back, 0 while another process sweeps."""
+        """Requeue lost claims and remove expired rows. Return the number requeued, 0 if another process is sweeping."""
         self._swept_at = time.monotonic()
         fd = open_nodes(self._store.path)
         try:
             if lock_sweeper(fd):
                 self._refused = 0
             else:
-                # The lock spares work, it guards nothing: when it is never free, who has it must have been stopped amid
-                # its sweep, and is itself one of those to look after.
+                # The lock only avoids duplicate work. If it is never free, its process was stopped in the middle of a
+                # sweep and may itself have claims to requeue.
                 self._refused += 1
                 if self._refused < _REFUSED_MAX:
                     return 0
-            back, queues = self._take_back(fd)
+            back, queues = self._reclaim(fd)
             for queue in queues:
-                self._store.bells.ring(bell_of(queue))
+                self._store.wakeups.notify(queue_fifo_name(queue))
             self._expire()
             if time.monotonic() - self._tidied_at > _TIDY_EACH_S:
                 self._tidied_at = time.monotonic()
@@ -70,31 +81,33 @@ class Sweeper:
         finally:
             os.close(fd)
 
-    def sweep_sometimes(self) -> int:
-        """Sweep if the last one is a while ago: for takers in programs where no node sweeps each second."""
+    def sweep_if_due(self) -> int:
+        """Sweep unless the last sweep was recent. For consumers in programs where no node sweeps every second."""
         return self.sweep() if time.monotonic() - self._swept_at > _SWEEP_IN_TAKE_EACH_S else 0
 
-    def _ripe(self, gone: Iterable[Gone]) -> set[int]:
-        """Rows of those whose process is dead, and those whose lease has been over for a while of ours too: when the
-        whole machine stood still, or one writer kept all others out, everybody gets a moment to renew."""
-        now = time.monotonic()
-        self._suspects = {one.node: self._suspects.get(one.node, now) for one in gone}
-        return {one.node for one in gone if one.surely or now - self._suspects[one.node] >= _RENEW_WITHIN_S}
+    def _reclaimable(self, lost: Iterable[LostOwner]) -> set[int]:
+        """Return the ids of owners that are dead, or whose lease this process has seen expired for a grace period.
 
-    def _take_back(self, fd: int) -> tuple[int, set[str]]:
-        ripe = self._ripe(self._store.main.read(lambda conn: gone_holders(conn, fd)))
-        if not ripe:
+        The grace period lets owners renew after the whole machine was frozen or one writer blocked all others.
+        """
+        now = time.monotonic()
+        self._suspects = {one.node: self._suspects.get(one.node, now) for one in lost}
+        return {one.node for one in lost if one.is_dead or now - self._suspects[one.node] >= _RENEW_WITHIN_S}
+
+    def _reclaim(self, fd: int) -> tuple[int, set[str]]:
+        reclaimable = self._reclaimable(self._store.main.read(lambda conn: find_lost_owners(conn, fd)))
+        if not reclaimable:
             return 0, set()
-        looked_at = time.monotonic()
+        checked_at = time.monotonic()
 
         def work(conn: sqlite3.Connection) -> tuple[int, set[str]]:
             back, queues = 0, set[str]()
-            # Looked up again: between the look and the gate a holder may have renewed its lease.
-            waited = time.monotonic() - looked_at >= _RENEW_WITHIN_S
-            for node, region, units, surely in gone_holders(conn, fd):
-                if not surely and (waited or node not in ripe):
+            # Check again: an owner may have renewed its lease while this process waited for the writer lock.
+            waited = time.monotonic() - checked_at >= _RENEW_WITHIN_S
+            for node, region, units, is_dead in find_lost_owners(conn, fd):
+                if not is_dead and (waited or node not in reclaimable):
                     continue
-                running = marked_keys(fd, region, units) if region is not None else set[int]()
+                running = running_keys(fd, region, units) if region is not None else set[int]()
                 rows = conn.execute("select distinct queue from claimed where node=?", (node,)).fetchall()
                 queues.update(messages_sql.queue_name(conn, queue) for (queue,) in rows)
                 back += _return_claims(conn, node, running)
@@ -104,47 +117,47 @@ class Sweeper:
         return self._store.main.write(work)
 
     def _expire(self) -> None:
-        """Remove what is over, batch by batch, for a bounded time; between batches others get the gate."""
+        """Remove expired rows for a bounded time, releasing the writer lock between batches."""
         until = time.monotonic() + _EXPIRE_FOR_S
-        while self._store.main.read(self._any_over):
-            full = self._store.main.write(self._remove_over)
+        while self._store.main.read(self._any_expired):
+            full = self._store.main.write(self._remove_expired)
             if not full or time.monotonic() > until:
                 break
         expire_results(self._store.main, time.time, until)
 
-    def _any_over(self, conn: sqlite3.Connection) -> bool:
+    def _any_expired(self, conn: sqlite3.Connection) -> bool:
         now = time.time()
         (due,) = conn.execute(
             "select ifnull((select at from word order by id limit 1)<=?, 0) "  # noqa: S608 - our own text
             "or exists(select 1 from dead where buried_at<=?) "
             "or exists(select 1 from ear where until<=? or boot_id<>?) "
-            f"or exists(select 1 from cancel where {_CANCEL_OVER})",
-            (now - _WORD_LIFE_S, now - self._dead_expires_s, lease_now(), BOOT_ID, now),
+            f"or exists(select 1 from cancel where {_CANCEL_EXPIRED})",
+            (now - _BROADCAST_TTL_S, now - self._dead_expires_s, lease_now(), BOOT_ID, now),
         ).fetchone()
         return bool(due)
 
-    def _remove_over(self, conn: sqlite3.Connection) -> bool:
-        """Remove one batch of each kind; whether there may be more."""
+    def _remove_expired(self, conn: sqlite3.Connection) -> bool:
+        """Remove one batch of each kind of expired row and return whether there may be more."""
         now = time.time()
-        # In order of time, so the first one that is not over ends the search.
-        words = conn.execute("select id, at from word order by id limit ?", (_EXPIRE_MAX,)).fetchall()
-        old_words = [(number,) for number, at in words if at <= now - _WORD_LIFE_S]
-        conn.executemany("delete from word where id=?", old_words)
+        # Ids are in time order, so only the first rows can have expired.
+        broadcasts = conn.execute("select id, at from word order by id limit ?", (_EXPIRE_MAX,)).fetchall()
+        old_broadcasts = [(number,) for number, at in broadcasts if at <= now - _BROADCAST_TTL_S]
+        conn.executemany("delete from word where id=?", old_broadcasts)
         conn.execute("delete from ear where until<=? or boot_id<>?", (lease_now(), BOOT_ID))
-        letters = conn.execute(
+        dead_letters = conn.execute(
             "select key from dead where buried_at<=? limit ?", (now - self._dead_expires_s, _EXPIRE_MAX)
         ).fetchall()
-        messages_sql.left(conn, [key for (key,) in letters])
-        conn.executemany("delete from dead where key=?", letters)
-        conn.executemany("delete from message where key=?", letters)
+        messages_sql.start_cancellation_expiry(conn, [key for (key,) in dead_letters])
+        conn.executemany("delete from dead where key=?", dead_letters)
+        conn.executemany("delete from message where key=?", dead_letters)
         flags = conn.execute(
-            f"delete from cancel where id in (select id from cancel where {_CANCEL_OVER} limit ?)",  # noqa: S608
+            f"delete from cancel where id in (select id from cancel where {_CANCEL_EXPIRED} limit ?)",  # noqa: S608
             (now, _EXPIRE_MAX),
         ).rowcount
-        return max(len(old_words), len(letters), flags) >= _EXPIRE_MAX
+        return max(len(old_broadcasts), len(dead_letters), flags) >= _EXPIRE_MAX
 
     def _tidy(self) -> None:
-        """Remove sockets and subscribers' bells that no process owns any more."""
+        """Remove result sockets and subscriber FIFOs that no process owns any more."""
         folder = self._store.folder
         if folder is None:
             return
@@ -156,11 +169,11 @@ class Sweeper:
                 )
                 if is_stale:
                     path.unlink(missing_ok=True)
-        forget_lost_databases(folder)
+        remove_orphaned_dirs(folder)
 
 
 def _return_claims(conn: sqlite3.Connection, node: int, running: set[int]) -> int:
-    """Put a dead holder's messages back; those that were running have one crash more."""
+    """Requeue a dead owner's messages, counting a crash for those that were running."""
     count: int = conn.execute("select count(*) from claimed where node=?", (node,)).fetchone()[0]
     for key in running:
         row = conn.execute(
@@ -175,7 +188,7 @@ def _return_claims(conn: sqlite3.Connection, node: int, running: set[int]) -> in
 
 
 def _is_bound(path: Path) -> bool:
-    """Whether a process still listens at a socket's file."""
+    """Return whether a process is still bound to a socket file."""
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as probe:
         try:
             probe.connect(str(path))

@@ -1,4 +1,4 @@
-"""TLS to a server: options in Celery's names, and the context they make."""
+"""TLS options, under Celery's names, and the SSL context built from them."""
 
 from __future__ import annotations
 
@@ -31,8 +31,8 @@ _VERIFY = {
 }
 
 
-class Tls(Struct, frozen=True, kw_only=True):
-    """How to encrypt, and whom to believe."""
+class TlsOptions(Struct, frozen=True, kw_only=True):
+    """Certificates and verification settings of a TLS connection."""
 
     verify: int = int(ssl.CERT_REQUIRED)
     """One of `ssl.CERT_NONE`, `ssl.CERT_OPTIONAL`, `ssl.CERT_REQUIRED`."""
@@ -45,7 +45,11 @@ class Tls(Struct, frozen=True, kw_only=True):
     check_hostname: bool = True
 
     def context(self) -> ssl.SSLContext:
-        """A context for connections to a server. Raises StoreMisconfigured, naming the file that cannot be used."""
+        """Create a client SSL context.
+
+        Raises:
+            StoreMisconfigured: A certificate or key file cannot be loaded.
+        """
         made = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         made.check_hostname = self.check_hostname and self.verify == ssl.CERT_REQUIRED
         made.verify_mode = ssl.VerifyMode(self.verify)
@@ -55,7 +59,7 @@ class Tls(Struct, frozen=True, kw_only=True):
             elif self.verify != ssl.CERT_NONE:
                 made.load_default_certs(ssl.Purpose.SERVER_AUTH)
         except (OSError, ValueError) as exc:
-            named = self.ca_certs or self.ca_path or "what was given"
+            named = self.ca_certs or self.ca_path or "the given CA data"
             raise StoreMisconfigured(f"ssl_ca_certs: {named!r} cannot be used: {exc}") from exc
         try:
             if self.certfile:
@@ -67,27 +71,35 @@ class Tls(Struct, frozen=True, kw_only=True):
         return made
 
     def __repr__(self) -> str:
-        return f"<Tls verify={self.verify} ca_certs={self.ca_certs!r} certfile={self.certfile!r}>"
+        return f"<TlsOptions verify={self.verify} ca_certs={self.ca_certs!r} certfile={self.certfile!r}>"
 
 
-def tls_of(told: Mapping[str, Any], *, wanted: bool) -> Tls | None:
-    """The TLS that options ask for: `ssl` (True, or a dictionary) or the ``ssl_...`` themselves; None if nothing does.
+def parse_tls_options(options: Mapping[str, Any], *, wanted: bool) -> TlsOptions | None:
+    """Parse the `ssl` option (a flag or a dictionary) and the ``ssl_...`` options.
 
-    `wanted` if the address asks for it. Raises StoreMisconfigured.
+    Args:
+        options: The transport options.
+        wanted: Whether the URL scheme requires TLS.
+
+    Returns:
+        The TLS options, or None if neither `wanted` nor `ssl` enables TLS.
+
+    Raises:
+        StoreMisconfigured: `ssl_cert_reqs` is invalid.
     """
-    given = told.get("ssl")
+    given = options.get("ssl")
     if isinstance(given, str):
         given = given.lower() in {"1", "true", "yes", "on"}
     nested: Mapping[str, Any] = given if isinstance(given, Mapping) else {}
     found: dict[str, Any] = {}
     for name in _NAMES:
-        for place, key in ((nested, name), (nested, f"ssl_{name}"), (told, f"ssl_{name}")):
-            if place.get(key) is not None:
-                found[name] = place[key]
+        for source, key in ((nested, name), (nested, f"ssl_{name}"), (options, f"ssl_{name}")):
+            if source.get(key) is not None:
+                found[name] = source[key]
     if not wanted and not given:
         return None
     hostname = found.get("check_hostname", True)
-    return Tls(
+    return TlsOptions(
         verify=_verify(found.get("cert_reqs")),
         ca_certs=str(found.get("ca_certs", "")),
         ca_path=str(found.get("ca_path", "")),

@@ -1,4 +1,4 @@
-"""What a standing wait for records is after, and what came for it: the part that all stores share."""
+"""The bookkeeping of a result watch, shared by all backends."""
 
 from __future__ import annotations
 
@@ -8,88 +8,88 @@ from collections.abc import Iterable, Sequence
 from celeriac.model.message import Record
 from celeriac.model.states import SUCCESS
 
-_LOOK_MAX = 512
-"""So many ids are looked up in the store at once, so that others get at it in between."""
-_AGAIN_MAX = 4096
-"""So many ids the safety net looks up at once; the others next time."""
+_FETCH_MAX = 512
+"""The maximum number of ids per lookup, so that other users can reach the store in between."""
+_RECHECK_MAX = 4096
+"""The maximum number of ids per recheck. The rest follow in the next one."""
 
 
-class Wanted:
-    """Ids that somebody waits for. Guarded by the lock of its store."""
+class WatchState:
+    """The task ids of one watch and their pending updates. Guarded by the lock of its store."""
 
     def __init__(self) -> None:
-        self._told: dict[str, Record | None] = {}
-        """By id what was told last."""
+        self._reported: dict[str, Record | None] = {}
+        """By id, the last record that was reported."""
         self._unseen: deque[str] = deque()
-        """What must be looked up: it may have been there before we listened."""
+        """Ids to look up, because their records may predate the subscription."""
         self._round: list[str] = []
-        """What is still to be looked up again in this round of the safety net."""
-        self._news: dict[str, Record] = {}
+        """The ids that the current recheck round has yet to look up."""
+        self._updates: dict[str, Record] = {}
         self.woken = False
-        """Who waits is to return."""
+        """Whether the waiting thread should return."""
 
     def add(self, ids: Iterable[str]) -> None:
-        """Want these too; they are looked up once."""
+        """Watch these ids and schedule one lookup for each new one."""
         for task_id in ids:
-            if task_id not in self._told:
-                self._told[task_id] = None
+            if task_id not in self._reported:
+                self._reported[task_id] = None
                 self._unseen.append(task_id)
 
     def discard(self, ids: Iterable[str]) -> None:
-        """Want these no longer."""
+        """Stop watching these ids."""
         for task_id in ids:
-            self._told.pop(task_id, None)
-            self._news.pop(task_id, None)
+            self._reported.pop(task_id, None)
+            self._updates.pop(task_id, None)
 
-    def take(self, record: Record) -> None:
-        """A record was stored: it is news if it is wanted and differs from what was told."""
-        if record.id not in self._told:
+    def offer(self, record: Record) -> None:
+        """Queue a stored record as an update if it is watched and differs from the last one seen."""
+        if record.id not in self._reported:
             return
-        last = self._news.get(record.id) or self._told[record.id]
-        # What two processes tell may be overtaken; a success is final all the same.
+        last = self._updates.get(record.id) or self._reported[record.id]
+        # Records from two processes may arrive out of order, but a SUCCESS is always final.
         if last is None or (last.state != SUCCESS and (last.state != record.state or last.payload != record.payload)):
-            self._news[record.id] = record
+            self._updates[record.id] = record
 
-    def look_at(self, task_id: str) -> None:
-        """A record was stored that must be fetched."""
-        if task_id in self._told:
+    def schedule_fetch(self, task_id: str) -> None:
+        """Schedule a lookup of a record that is known to have been stored."""
+        if task_id in self._reported:
             self._unseen.append(task_id)
 
-    def look_again(self) -> None:
-        """The safety net: look up what may have been missed, some of it each time."""
+    def schedule_recheck(self) -> None:
+        """Schedule lookups for the next batch of watched ids, in case a notification was missed."""
         if not self._round:
-            self._round = list(reversed(self._told))
-        self._unseen.extend(reversed(self._round[-_AGAIN_MAX:]))
-        del self._round[-_AGAIN_MAX:]
+            self._round = list(reversed(self._reported))
+        self._unseen.extend(reversed(self._round[-_RECHECK_MAX:]))
+        del self._round[-_RECHECK_MAX:]
 
     def has_unseen(self) -> bool:
-        """True if something is to be looked up."""
+        """Return whether any lookups are scheduled."""
         return bool(self._unseen)
 
     def unseen(self) -> Sequence[str]:
-        """What to look up now."""
+        """Remove and return the next batch of ids to look up."""
         if not self._unseen:
             return ()
-        told = self._told
+        reported = self._reported
         found: list[str] = []
-        while self._unseen and len(found) < _LOOK_MAX:
+        while self._unseen and len(found) < _FETCH_MAX:
             task_id = self._unseen.popleft()
-            if task_id in told:
+            if task_id in reported:
                 found.append(task_id)
         return found
 
-    def has_news(self) -> bool:
-        """True if something came that was not told."""
-        return bool(self._news)
+    def has_updates(self) -> bool:
+        """Return whether any updates have not been reported yet."""
+        return bool(self._updates)
 
-    def news(self) -> list[Record]:
-        """What came, each change once."""
-        if not self._news:
+    def pop_updates(self) -> list[Record]:
+        """Return the pending updates and mark them as reported."""
+        if not self._updates:
             return []
-        found = list(self._news.values())
-        self._told.update(self._news)
-        self._news.clear()
+        found = list(self._updates.values())
+        self._reported.update(self._updates)
+        self._updates.clear()
         return found
 
     def __len__(self) -> int:
-        return len(self._told)
+        return len(self._reported)

@@ -33,9 +33,9 @@ from celeriac.catalogue import AMQP_SCHEMES, is_amqp
 from celeriac.model.errors import CeleriacError
 from celeriac.model.message import Record
 from celeriac.model.states import READY_STATES
-from celeriac.stores.book import Book, RecordEntry
-from celeriac.stores.sqlite_book import SqliteBook
-from celeriac.stores.sqlite_files import path_of
+from celeriac.stores.book import AuditLog, RecordEntry
+from celeriac.stores.sqlite_book import SqliteAuditLog
+from celeriac.stores.sqlite_files import database_path
 from celeriac.testing.chaos_cast import COMMAND, Cast, ChaosError, Scene
 from celeriac.testing.chaos_judge import Claim, Completion, Evidence, Final, Report, judge
 from celeriac.testing.chaos_tasks import TASKS_OF_POOL, make_app, read_notes
@@ -244,21 +244,21 @@ class _Proof:
         return found + list(held.values())
 
 
-def _book_of(url: str, mark: str, ids: Sequence[str]) -> tuple[str, Book]:
+def _book_of(url: str, mark: str, ids: Sequence[str]) -> tuple[str, AuditLog]:
     """The address for workers, which have another working directory, and the book of that store."""
     scheme = url.partition(":")[0]
     id_length = len(ids[0]) if ids else 0
     if scheme == "sqlite":
-        path = str(Path(path_of(url)).absolute())
-        return f"sqlite:///{path}", SqliteBook(path, mark, id_length)
+        path = str(Path(database_path(url)).absolute())
+        return f"sqlite:///{path}", SqliteAuditLog(path, mark, id_length)
     if scheme in _REDIS:
-        from celeriac.stores.redis_book import RedisBook  # loads the driver
+        from celeriac.stores.redis_book import RedisAuditLog  # loads the driver
 
-        return url, RedisBook(url, mark, id_length)
+        return url, RedisAuditLog(url, mark, id_length)
     if scheme in AMQP_SCHEMES:
-        from celeriac.stores.amqp_book import AmqpBook  # loads the codec
+        from celeriac.stores.amqp_book import AmqpAuditLog  # loads the codec
 
-        return url, AmqpBook(url, mark, len(ids))
+        return url, AmqpAuditLog(url, mark, len(ids))
     raise ChaosError(
         f"chaos cannot see in {scheme} whether a completion was recorded twice; use SQLite, Redis or RabbitMQ"
     )

@@ -1,8 +1,9 @@
-"""Header tables and the JSON text that stands for them in a `Message`.
+"""Conversion between AMQP header tables and the JSON headers of a `Message`.
 
-What JSON lacks and a table has (moments, decimals, bytes) is a typed value in the text, as in extended JSON. Typed
-values that a table would change (a moment with a fraction of a second, or in another zone) stay the mappings they are
-in the text, so that they come back as they were.
+Table types that JSON lacks (timestamps, decimals, bytes) become typed values, as in extended JSON. A typed value that a
+table would alter, such as a datetime with microseconds or in another time zone, stays a mapping in the table, so that
+it
+survives the round trip.
 """
 
 from __future__ import annotations
@@ -20,13 +21,13 @@ import msgspec
 from celeriac.model.errors import DecodeError, EncodeError
 from celeriac.model.iso import parse_iso
 from celeriac.wire.amqp.fields import encode_table
-from celeriac.wire.amqp_marks import EXTRA
+from celeriac.wire.amqp_marks import EXTRA_HEADER
 from celeriac.wire.extended_json import TYPE_MARK
 
 DELIVERY_COUNT = "x-delivery-count"
 DEATHS = "x-death"
-_BROKERS = ("x-death", "x-first-death-", "x-last-death-", "x-delivery-count", EXTRA)
-"""Headers that a broker adds, and ours; they are no task's."""
+_BROKER_HEADERS = ("x-death", "x-first-death-", "x-last-death-", "x-delivery-count", EXTRA_HEADER)
+"""Prefixes of the headers added by the broker or by Celeriac, which do not belong to the task."""
 _TYPED = {"__type__", "__value__"}
 _LENGTH_BYTES = 4
 
@@ -34,49 +35,51 @@ _encode = msgspec.json.Encoder().encode
 _decode = msgspec.json.Decoder().decode
 
 
-def entries_of(headers: bytes) -> bytes:
-    """The entries of the table that says what these headers, a JSON object, say; without the table's length.
+def json_to_table_entries(headers: bytes) -> bytes:
+    """Encode a JSON object of headers as field table entries, without the table's length prefix.
 
-    Raises DecodeError for what is no JSON object, EncodeError naming the header that no table can hold.
+    Raises:
+        DecodeError: `headers` is not a JSON object.
+        EncodeError: A header cannot be represented in a table. The message names it.
     """
     if not headers:
         return b""
-    told = _told(headers)
+    fields = _parse_json(headers)
     if TYPE_MARK in headers:
         try:
-            told = {name: _lowered(value) for name, value in told.items()}
+            fields = {name: _to_table_value(value) for name, value in fields.items()}
         except RecursionError:
             raise EncodeError("headers are nested too deeply") from None
-    return encode_table(told)[_LENGTH_BYTES:]
+    return encode_table(fields)[_LENGTH_BYTES:]
 
 
-def _told(headers: bytes) -> dict[str, Any]:
+def _parse_json(headers: bytes) -> dict[str, Any]:
     try:
-        told = _decode(headers)
+        fields = _decode(headers)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         try:
-            told = json.loads(headers)  # bare NaN, which Python's writers send
+            fields = json.loads(headers)  # accepts the bare NaN that Python's encoder writes
         except (ValueError, RecursionError) as exc:
             raise DecodeError(f"headers are not JSON: {exc}") from None
-    if told is None:
+    if fields is None:
         return {}
-    if not isinstance(told, dict):
-        raise DecodeError(f"headers are a JSON {type(told).__name__}, not an object")
-    return told
+    if not isinstance(fields, dict):
+        raise DecodeError(f"headers are a JSON {type(fields).__name__}, not an object")
+    return fields
 
 
-def _lowered(value: Any) -> Any:
-    """The value with the typed ones in it as those of a table, where that loses nothing."""
+def _to_table_value(value: Any) -> Any:
+    """Replace the typed values in `value` by native table types where that is lossless."""
     if isinstance(value, list):
-        return [_lowered(one) for one in value]
+        return [_to_table_value(one) for one in value]
     if not isinstance(value, dict):
         return value
     if value.keys() == _TYPED:
-        return _untyped(value)
-    return {name: _lowered(one) for name, one in value.items()}
+        return _unwrap_typed(value)
+    return {name: _to_table_value(one) for name, one in value.items()}
 
 
-def _untyped(value: Mapping[str, Any]) -> Any:
+def _unwrap_typed(value: Mapping[str, Any]) -> Any:
     kind, text = value["__type__"], value["__value__"]
     if not isinstance(text, str):
         return value
@@ -90,32 +93,32 @@ def _untyped(value: Mapping[str, Any]) -> Any:
             found = parse_iso(text)
         elif kind == "decimal":
             found = Decimal(text)
-        again = _typed(found)["__value__"] if found is not None and encode_table({"": found}) else None
+        again = _wrap_typed(found)["__value__"] if found is not None and encode_table({"": found}) else None
     except (ValueError, ArithmeticError, TypeError, DecodeError, EncodeError):
         return value
     whole = not isinstance(found, datetime) or (found.tzinfo is not None and not found.microsecond)
     return found if again == text and whole else value
 
 
-def without_brokers(table: Mapping[str, Any]) -> dict[str, Any]:
-    """The headers that are the task's."""
-    return {name: value for name, value in table.items() if not (name[:2] == "x-" and name.startswith(_BROKERS))}
+def strip_broker_headers(table: Mapping[str, Any]) -> dict[str, Any]:
+    """Return only the headers that belong to the task."""
+    return {name: value for name, value in table.items() if not (name[:2] == "x-" and name.startswith(_BROKER_HEADERS))}
 
 
-def in_one_order(headers: bytes) -> bytes:
-    """The same for all headers that differ in their order alone: a server sorts those of a message that it moves."""
+def normalize_header_order(headers: bytes) -> bytes:
+    """Return a form of `headers` that ignores their order, because a server sorts the headers of a message it moves."""
     return b",".join(sorted(headers[1:-1].split(b",")))
 
 
-def text_of(table: Mapping[str, Any]) -> bytes:
-    """The JSON text of a table's headers."""
+def table_to_json(table: Mapping[str, Any]) -> bytes:
+    """Encode a header table as JSON."""
     if _is_plain(table):
         return _encode(table)
-    return json.dumps(_raised(table), ensure_ascii=False, separators=(",", ":")).encode()
+    return json.dumps(_to_json_value(table), ensure_ascii=False, separators=(",", ":")).encode()
 
 
 def _is_plain(value: Any) -> bool:
-    """Whether JSON holds it as it is."""
+    """Return whether JSON can represent `value` without typed values."""
     kind = type(value)
     if kind is str or kind is int or value is None or kind is bool:
         return True
@@ -126,16 +129,16 @@ def _is_plain(value: Any) -> bool:
     return kind is float and math.isfinite(value)
 
 
-def _raised(value: Any) -> Any:
-    """The value with what JSON lacks as typed values."""
+def _to_json_value(value: Any) -> Any:
+    """Replace the types that JSON lacks in `value` by typed values."""
     if isinstance(value, dict):
-        return {name: _raised(one) for name, one in value.items()}
+        return {name: _to_json_value(one) for name, one in value.items()}
     if isinstance(value, list):
-        return [_raised(one) for one in value]
-    return _typed(value) if isinstance(value, (datetime, Decimal, bytes)) else value
+        return [_to_json_value(one) for one in value]
+    return _wrap_typed(value) if isinstance(value, (datetime, Decimal, bytes)) else value
 
 
-def _typed(value: datetime | Decimal | bytes) -> dict[str, str]:
+def _wrap_typed(value: datetime | Decimal | bytes) -> dict[str, str]:
     if isinstance(value, datetime):
         zoned = value if value.tzinfo is None else value.astimezone(timezone.utc)
         return {"__type__": "datetime", "__value__": zoned.isoformat()}

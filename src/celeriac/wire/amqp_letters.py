@@ -1,4 +1,4 @@
-"""Letters on AMQP: what our buses carry (see `letters`), as Celery's processes read and write it there."""
+"""Conversion between broadcast messages (see `celeriac.wire.letters`) and the AMQP form that Celery uses for them."""
 
 from __future__ import annotations
 
@@ -12,34 +12,37 @@ from celeriac.model.errors import DecodeError, EncodeError
 from celeriac.wire.amqp.errors import ProtocolError
 from celeriac.wire.amqp.frames import Deliver
 from celeriac.wire.amqp.properties import Properties, decode_properties
-from celeriac.wire.amqp_headers import entries_of, text_of
+from celeriac.wire.amqp_headers import json_to_table_entries, table_to_json
 from celeriac.wire.envelope_parts import Parts, patient_parts
 from celeriac.wire.fields import decode_mapping
 
-PLAIN = "application/x-celeriac"
-"""Content type of what is no letter: it travels as it is."""
-_BEGIN = b'{"body": "'
-"""How an envelope of a letter begins."""
+RAW_CONTENT_TYPE = "application/x-celeriac"
+"""Content type of bus data that is not a broadcast envelope and is sent unchanged."""
+_ENVELOPE_PREFIX = b'{"body": "'
+"""The first bytes of a broadcast envelope."""
 _PERSISTENT = 2
 _LENGTH_BYTES = 4
 
 _encode = msgspec.json.Encoder().encode
 
 
-def letter_out(data: bytes) -> tuple[Properties, bytes]:
-    """How what is said on a bus travels: a letter as Celery writes it, with its headers in the header table; anything
-    else, and letters with headers that no table holds, as the bytes they are."""
-    parts = patient_parts(data) if data.startswith(_BEGIN) else ""
+def encode_broadcast(data: bytes) -> tuple[Properties, bytes]:
+    """Convert bus data to AMQP properties and a body.
+
+    A broadcast envelope is written as Celery writes it, with its headers in the header table. Other data, and envelopes
+    whose headers no table can represent, are sent as raw bytes.
+    """
+    parts = patient_parts(data) if data.startswith(_ENVELOPE_PREFIX) else ""
     if isinstance(parts, Parts):
         try:
             return _properties(parts), parts.body
         except (EncodeError, DecodeError):
-            pass  # the bytes as they are say the same to those who can read them
-    return Properties(content_type=PLAIN, headers=bytes(_LENGTH_BYTES), delivery_mode=1, priority=0), data
+            pass  # fall back to raw bytes, which Celeriac's subscribers can read
+    return Properties(content_type=RAW_CONTENT_TYPE, headers=bytes(_LENGTH_BYTES), delivery_mode=1, priority=0), data
 
 
 def _properties(parts: Parts) -> Properties:
-    entries = entries_of(parts.headers)
+    entries = json_to_table_entries(parts.headers)
     others = decode_mapping("properties", parts.properties)
     mode = others.get("delivery_mode", _PERSISTENT)
     return Properties(
@@ -53,25 +56,28 @@ def _properties(parts: Parts) -> Properties:
     )
 
 
-def letter_in(deliver: Deliver) -> bytes:
-    """What a delivery says on a bus: the inverse of `letter_out`, and for what Celery sent, the letter it would be.
-    Raises ProtocolError for headers that cannot be read."""
+def decode_broadcast(deliver: Deliver) -> bytes:
+    """Convert a delivery to bus data, as the inverse of `encode_broadcast`. A message from Celery becomes an envelope.
+
+    Raises:
+        ProtocolError: The headers cannot be decoded.
+    """
     _, sent = decode_properties(deliver.header)
-    if sent.content_type == PLAIN:
+    if sent.content_type == RAW_CONTENT_TYPE:
         return deliver.body
     try:
-        headers = text_of(sent.table())
+        headers = table_to_json(sent.table())
     except RecursionError:
         raise ProtocolError("headers are nested too deeply") from None
-    told: dict[str, Any] = {"delivery_mode": sent.delivery_mode or 1}
+    fields: dict[str, Any] = {"delivery_mode": sent.delivery_mode or 1}
     for name in ("correlation_id", "reply_to"):
         if getattr(sent, name):
-            told[name] = getattr(sent, name)
-    told["delivery_info"] = {"exchange": deliver.exchange, "routing_key": deliver.routing_key}
-    told |= {"priority": sent.priority or 0, "body_encoding": "base64", "delivery_tag": str(uuid4())}
+            fields[name] = getattr(sent, name)
+    fields["delivery_info"] = {"exchange": deliver.exchange, "routing_key": deliver.routing_key}
+    fields |= {"priority": sent.priority or 0, "body_encoding": "base64", "delivery_tag": str(uuid4())}
     return b"".join(
         (
-            _BEGIN,
+            _ENVELOPE_PREFIX,
             b64encode(deliver.body),
             b'", "content-encoding": ',
             _encode(sent.content_encoding or "utf-8"),
@@ -80,7 +86,7 @@ def letter_in(deliver: Deliver) -> bytes:
             b', "headers": ',
             headers,
             b', "properties": ',
-            _encode(told),
+            _encode(fields),
             b"}",
         )
     )

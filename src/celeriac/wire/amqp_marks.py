@@ -1,8 +1,10 @@
-"""What we note on messages on AMQP: in the property `app_id`, which Celery ignores and which its retries do not carry.
+"""A message's delivery history, stored in the AMQP property `app_id`, which Celery ignores and does not copy on retry.
 
-The header table stays as Celery writes it. Only what a `Message` says and no header or property does (a task that the
-headers do not name, a priority by name, properties that AMQP lacks) stands in one more header, `x-celeriac`, and that is
-believed only if the `app_id` announces it: a message that Celery made of one of ours has it from a former life.
+The header table stays as Celery writes it. Fields of a `Message` that no header or property can express (a task that
+the
+headers do not name, a named priority, properties that AMQP lacks) go into one extra header, `x-celeriac`. That header
+is
+trusted only if `app_id` announces it, because a message that Celery derived from one of ours carries a stale copy.
 """
 
 from __future__ import annotations
@@ -11,53 +13,55 @@ import re
 
 from msgspec import Struct
 
-from celeriac.wire.amqp.fields import short_text
+from celeriac.wire.amqp.fields import encode_short_string
 
-BEGIN = "celeriac/1 "
-"""How an `app_id` of ours begins."""
-EXTRA = "x-celeriac"
-"""The header for what has no place elsewhere; headers that begin so are no task's."""
+APP_ID_PREFIX = "celeriac/1 "
+"""The prefix of an `app_id` written by Celeriac."""
+EXTRA_HEADER = "x-celeriac"
+"""The header for data that fits nowhere else. Headers with this prefix never belong to the task."""
 
 _COUNT_MAX = 10**9 - 1
 _read = re.compile(r"celeriac/1 (\d{1,9}) (\d{1,9}) (-|r?f?s?x?)(?: ([A-Za-z0-9:._-]{1,120}))?").fullmatch
 
 
-class Marks(Struct, frozen=True, gc=False):
-    """What our copies of a message say of its life so far."""
+class DeliveryHistory(Struct, frozen=True, gc=False):
+    """The history that a republished copy of a message carries."""
 
     attempts: int = 0
-    """How often it was delivered before."""
+    """Number of earlier deliveries."""
     crashes: int = 0
     running: bool = False
-    """It was in a body when this copy was made."""
+    """Whether the task was running when this copy was made."""
     copy: str = ""
-    """Which of several copies this is: up to 120 letters, digits and any of ``:._-``."""
+    """The id of this copy: up to 120 letters, digits and any of ``:._-``."""
     follows: bool = False
-    """It was published as a follow-up of another message."""
+    """Whether the message was published as a follow-up of another message."""
     suspect: bool = False
-    """It came back from somebody who may have died of it, and has not run to its end since."""
+    """Whether the message came back from a consumer that it may have crashed, and has not completed a run since."""
 
 
-NO_MARKS = Marks()
+NO_HISTORY = DeliveryHistory()
 
 
-def app_id_of(marks: Marks, extra: bool) -> str:
-    """The text that stands in `app_id`; `extra` announces the header `x-celeriac`."""
-    flags = "r" * marks.running + "f" * marks.follows + "s" * marks.suspect + "x" * extra
-    attempts, crashes = min(marks.attempts, _COUNT_MAX), min(marks.crashes, _COUNT_MAX)
-    text = f"{BEGIN}{attempts} {crashes} {flags or '-'}"
-    return f"{text} {marks.copy}" if marks.copy else text
+def format_app_id(history: DeliveryHistory, extra: bool) -> str:
+    """Format `history` as an `app_id`. `extra` announces the header `x-celeriac`."""
+    flags = "r" * history.running + "f" * history.follows + "s" * history.suspect + "x" * extra
+    attempts, crashes = min(history.attempts, _COUNT_MAX), min(history.crashes, _COUNT_MAX)
+    text = f"{APP_ID_PREFIX}{attempts} {crashes} {flags or '-'}"
+    return f"{text} {history.copy}" if history.copy else text
 
 
-def marks_in(app_id: str) -> tuple[Marks, bool] | None:
-    """The marks that an `app_id` says, and whether there is more in `x-celeriac`; None if it is somebody else's."""
+def parse_app_id(app_id: str) -> tuple[DeliveryHistory, bool] | None:
+    """Return the history in an `app_id` and whether it announces `x-celeriac`, or None for a foreign `app_id`."""
     found = _read(app_id)
     if found is None or not found[3]:
         return None
     attempts, crashes, flags, copy = found.groups()
-    return Marks(int(attempts), int(crashes), "r" in flags, copy or "", "f" in flags, "s" in flags), "x" in flags
+    return DeliveryHistory(
+        int(attempts), int(crashes), "r" in flags, copy or "", "f" in flags, "s" in flags
+    ), "x" in flags
 
 
-def encoded_app_id(marks: Marks) -> bytes:
-    """The property with its length. Raises EncodeError for a `copy` that is too long."""
-    return short_text("app_id", app_id_of(marks, extra=False))
+def encode_app_id(history: DeliveryHistory) -> bytes:
+    """Encode the `app_id` property with its length prefix. Raises EncodeError if `history.copy` is too long."""
+    return encode_short_string("app_id", format_app_id(history, extra=False))

@@ -1,6 +1,6 @@
-"""Task messages from AMQP whose headers stand as usual, read in a fraction of the time (see `amqp_segments`).
+"""The fast path for decoding AMQP task messages with the usual header order (see `celeriac.wire.amqp_segments`).
 
-Anything else is None here, and is left to those who read with patience.
+Any other message yields None and is left to the general decoder in `celeriac.wire.amqp_messages`.
 """
 
 from __future__ import annotations
@@ -14,31 +14,31 @@ from typing import NamedTuple
 import msgspec
 
 from celeriac.model.message import Message
-from celeriac.wire.amqp_marks import NO_MARKS, Marks, marks_in
-from celeriac.wire.amqp_segments import CELERYS, SORTED, Order, Segment, segments_in_json
+from celeriac.wire.amqp_marks import NO_HISTORY, DeliveryHistory, parse_app_id
+from celeriac.wire.amqp_segments import CELERY_ORDER, SORTED_ORDER, HeaderOrder, Segment, json_segment_caches
 from celeriac.wire.fields import UNREADABLE
 
 _TEXTS_MAX = 1000
 _QUEUES_MAX = 1000
-_FORMS_MAX = 4
-"""So many forms are tried for each queue; most hold one or two kinds of messages."""
+_TEMPLATES_MAX = 4
+"""Number of templates tried per queue. Most queues carry one or two kinds of message."""
 _LAYOUTS_MAX = 4096
 _ID_BYTES = 36
-"""Of the ids that clients make."""
+"""Length of the task ids that clients generate."""
 _REPLY_TO, _APP_ID = 0x02, 0x08
 _CLASS = b"\x00\x3c"
 _FLAGS_AT = 12
 _MODES = {2: b"", 1: b'{"delivery_mode":1}'}
-"""What a message's properties say of its delivery mode."""
+"""Maps a delivery mode to the corresponding `Message.properties`."""
 
 _length = struct.Struct(">I").pack
 _length_at = struct.Struct(">I").unpack_from
-_odd = re.compile(rb'[\x00-\x1f"\\]').search
+_needs_escaping = re.compile(rb'[\x00-\x1f"\\]').search
 _encode = msgspec.json.Encoder().encode
 
 
-class _Types(dict[bytes, tuple[str, str]]):
-    """What two short strings that follow one another say: a message's content type and encoding."""
+class _ContentTypeCache(dict[bytes, tuple[str, str]]):
+    """A cache from two consecutive encoded short strings to (content type, content encoding)."""
 
     def __missing__(self, raw: bytes) -> tuple[str, str]:
         size = raw[0]
@@ -49,44 +49,46 @@ class _Types(dict[bytes, tuple[str, str]]):
         return made
 
 
-class _Endings(dict[bytes, "tuple[str, Marks] | None"]):
-    """What stands behind the correlation id of messages with these flags: the reply's address, and the marks. None is for
-    those who read with patience."""
+class _TrailerCache(dict[bytes, "tuple[str, DeliveryHistory] | None"]):
+    """A cache from the bytes after the correlation id to (reply_to, history), for one set of property flags.
+
+    None means that the general decoder is needed.
+    """
 
     def __init__(self, flags: bytes) -> None:
         super().__init__()
         self._has_reply_to = flags[0] & _REPLY_TO != 0
         self._has_app_id = flags[1] & _APP_ID != 0
 
-    def __missing__(self, raw: bytes) -> tuple[str, Marks] | None:
-        made = self._told(raw)
+    def __missing__(self, raw: bytes) -> tuple[str, DeliveryHistory] | None:
+        made = self._parse(raw)
         if len(self) >= _TEXTS_MAX:
             self.clear()
         self[raw] = made
         return made
 
-    def _told(self, raw: bytes) -> tuple[str, Marks] | None:
-        at, reply_to, marks = 0, "", NO_MARKS
+    def _parse(self, raw: bytes) -> tuple[str, DeliveryHistory] | None:
+        at, reply_to, history = 0, "", NO_HISTORY
         if self._has_reply_to:
             at = 1 + raw[0]
             reply_to = raw[1:at].decode()
         if self._has_app_id:
             begin = at + 1
             at = begin + raw[at]
-            found = marks_in(raw[begin:at].decode())
+            found = parse_app_id(raw[begin:at].decode())
             if found is None or found[1]:
                 return None
-            marks = found[0]
-        return (reply_to, marks) if at == len(raw) else None
+            history = found[0]
+        return (reply_to, history) if at == len(raw) else None
 
 
-_types = _Types()
-_endings = {flags: _Endings(flags) for flags in (b"\xfe\x00", b"\xfe\x08", b"\xfc\x00", b"\xfc\x08")}
-"""For each of the flags that are usual."""
+_types = _ContentTypeCache()
+_trailers = {flags: _TrailerCache(flags) for flags in (b"\xfe\x00", b"\xfe\x08", b"\xfc\x00", b"\xfc\x08")}
+"""One cache for each usual combination of property flags."""
 
 
-class _Said(NamedTuple):
-    """What a message says but for its id, its texts and its body."""
+class _SharedFields(NamedTuple):
+    """The fields of a message other than its id, `argsrepr`, `kwargsrepr` and body."""
 
     task: str
     content_type: str
@@ -97,110 +99,116 @@ class _Said(NamedTuple):
     delivery_count: int
 
 
-class _Form(NamedTuple):
-    """What messages have in common that differ in their id, `argsrepr` and `kwargsrepr` alone."""
+class _Template(NamedTuple):
+    """The common parts of messages that differ only in their id, `argsrepr` and `kwargsrepr`."""
 
     number: int
     is_sorted: bool
     begin: bytes
-    """Flags and types."""
+    """The property flags, content type and content encoding."""
     pieces: tuple[bytes, ...]
-    """What stands before, between and behind the four values, but for their lengths; up to the correlation id."""
+    """The bytes before, between and after the four variable values, up to the correlation id, without their lengths."""
     texts: tuple[bytes, ...]
-    """The same in JSON."""
+    """The same pieces as JSON."""
     table_bytes: int
-    """Of the headers without both texts."""
+    """Size of the header table without `argsrepr` and `kwargsrepr`."""
     size_bytes: int
-    """Of the content header without both texts and what stands behind the correlation id."""
+    """Size of the content header without those two values and the bytes after the correlation id."""
     args_at: int
-    """Where the length of `argsrepr` stands."""
+    """Offset of the length prefix of `argsrepr`."""
     to_kwargs: int
-    """From there to the length of `kwargsrepr`, if `argsrepr` is empty."""
-    endings: _Endings
-    said: _Said
+    """Distance from `args_at` to the length prefix of `kwargsrepr` if `argsrepr` is empty."""
+    trailers: _TrailerCache
+    shared: _SharedFields
 
 
 class _Layout(NamedTuple):
-    """Messages of a form whose texts have certain lengths: everything stands in one place."""
+    """A template specialized for given lengths of `argsrepr` and `kwargsrepr`, so that all offsets are fixed."""
 
     cut: Callable[[bytes], tuple[bytes, ...]]
-    """Up to the end of the correlation id: five pieces that are fixed, between them four values, and the id again."""
+    """Splits a content header into five fixed pieces, the four values between them, and the correlation id."""
     fixed: tuple[bytes, ...]
 
 
-_forms: dict[str, list[_Form]] = {}
-_NO_FORMS: list[_Form] = []
+_templates: dict[str, list[_Template]] = {}
+_NO_TEMPLATES: list[_Template] = []
 _layouts: dict[tuple[int, int, int], _Layout] = {}
-"""By the form's number and the lengths of `argsrepr` and `kwargsrepr`."""
+"""Keyed by the template number and the lengths of `argsrepr` and `kwargsrepr`."""
 _numbers = count()
 
 
-def quick_message(header: bytes, body: bytes, queue: str) -> tuple[Message, Marks, int] | None:
-    """The message that a delivery is, with its marks and its count of deliveries, if all it says is in headers that
-    stand as usual."""
+def decode_message_fast(header: bytes, body: bytes, queue: str) -> tuple[Message, DeliveryHistory, int] | None:
+    """Return a delivery's (message, history, delivery count), or None if it needs the general decoder."""
     if not header.startswith(_CLASS):
         return None
     try:
-        for form in _forms.get(queue, _NO_FORMS):
-            found = _formed(form, header, body, queue)
+        for template in _templates.get(queue, _NO_TEMPLATES):
+            found = _decode_by_template(template, header, body, queue)
             if found is not None:
                 return found
-        return _read(header, body, queue)
+        return _decode_by_segments(header, body, queue)
     except (IndexError, KeyError, struct.error, UnicodeDecodeError):
         return None
 
 
-# -------------------------------------------------------------------------------------------------------- by its form
+# -------------------------------------------------------------------------------------------------------- by template
 
 
-def _formed(form: _Form, header: bytes, body: bytes, queue: str) -> tuple[Message, Marks, int] | None:
-    """The message, if it is of the form."""
-    number, is_sorted, _, _, texts, _, size_bytes, args_at, to_kwargs, endings, said = form
-    room = len(header) - size_bytes
-    if room < 0:
+def _decode_by_template(
+    template: _Template, header: bytes, body: bytes, queue: str
+) -> tuple[Message, DeliveryHistory, int] | None:
+    """Decode the message if it matches `template`, else return None."""
+    number, is_sorted, _, _, texts, _, size_bytes, args_at, to_kwargs, trailers, shared = template
+    spare_bytes = len(header) - size_bytes
+    if spare_bytes < 0:
         return None
     args_bytes = _length_at(header, args_at)[0]
-    if args_bytes > room:
+    if args_bytes > spare_bytes:
         return None
     kwargs_bytes = _length_at(header, args_at + args_bytes + to_kwargs)[0]
     varied_bytes = args_bytes + kwargs_bytes
-    if varied_bytes > room:
+    if varied_bytes > spare_bytes:
         return None
-    layout = _layouts.get((number, args_bytes, kwargs_bytes)) or _lay_out(form, args_bytes, kwargs_bytes)
-    begin, one, second, two, third, three, fourth, four, last, known_as = layout[0](header)
-    if (begin, second, third, fourth, last) != layout[1] or not known_as == two == (four if is_sorted else one):
+    layout = _layouts.get((number, args_bytes, kwargs_bytes)) or _build_layout(template, args_bytes, kwargs_bytes)
+    begin, one, second, two, third, three, fourth, four, last, message_id = layout[0](header)
+    if (begin, second, third, fourth, last) != layout[1] or not message_id == two == (four if is_sorted else one):
         return None
-    ending = endings[header[size_bytes + varied_bytes :]]
-    if ending is None or _odd(b"".join((one, three, four))):
+    trailer = trailers[header[size_bytes + varied_bytes :]]
+    if trailer is None or _needs_escaping(b"".join((one, three, four))):
         return None
     headers = b"".join((texts[0], one, texts[1], two, texts[2], three, texts[3], four, texts[4]))
     if not headers.isascii():
-        headers.decode()  # each piece is UTF-8 if the whole is: between them stands ASCII
-    return _message(known_as, headers, body, queue, said, ending)
+        headers.decode()  # validates each piece too, because ASCII separates them
+    return _build_message(message_id, headers, body, queue, shared, trailer)
 
 
-def _lay_out(form: _Form, args_bytes: int, kwargs_bytes: int) -> _Layout:
+def _build_layout(template: _Template, args_bytes: int, kwargs_bytes: int) -> _Layout:
     sizes = (args_bytes, _ID_BYTES, kwargs_bytes, _ID_BYTES)
-    if not form.is_sorted:
+    if not template.is_sorted:
         sizes = (_ID_BYTES, _ID_BYTES, args_bytes, kwargs_bytes)
-    *before, last = form.pieces
+    *before, last = template.pieces
     fixed = [piece + _length(size) for piece, size in zip(before, sizes, strict=True)]
-    fixed[0] = form.begin + _length(form.table_bytes + args_bytes + kwargs_bytes) + fixed[0]
+    fixed[0] = template.begin + _length(template.table_bytes + args_bytes + kwargs_bytes) + fixed[0]
     between = "".join(f"{len(piece)}s{size}s" for piece, size in zip(fixed, sizes, strict=True))
     made = _Layout(struct.Struct(f"{_FLAGS_AT}x{between}{len(last)}s{_ID_BYTES}s").unpack_from, (*fixed, last))
     if len(_layouts) >= _LAYOUTS_MAX:
         _layouts.clear()
-    _layouts[form.number, args_bytes, kwargs_bytes] = made
+    _layouts[template.number, args_bytes, kwargs_bytes] = made
     return made
 
 
-def _message(
-    known_as: bytes, headers: bytes, body: bytes, queue: str, said: _Said, ending: tuple[str, Marks]
-) -> tuple[Message, Marks, int]:
-    task, content_type, content_encoding, priority, eta_at, properties, delivery_count = said
-    reply_to, marks = ending
+def _build_message(
+    message_id: bytes,
+    headers: bytes,
+    body: bytes,
+    queue: str,
+    shared: _SharedFields,
+    trailer: tuple[str, DeliveryHistory],
+) -> tuple[Message, DeliveryHistory, int]:
+    task, content_type, content_encoding, priority, eta_at, properties, delivery_count = shared
+    reply_to, history = trailer
     message = Message(
-        known_as.decode(),
+        message_id.decode(),
         task,
         queue,
         headers,
@@ -212,50 +220,50 @@ def _message(
         reply_to,
         properties,
     )
-    return message, marks, delivery_count
+    return message, history, delivery_count
 
 
-# --------------------------------------------------------------------------------------------------- by its segments
+# -------------------------------------------------------------------------------------------------------- by segments
 
 
-class _Way:
-    """How a table is cut whose headers stand in this order."""
+class _SplitPlan:
+    """The steps for splitting a table whose headers are in a given order."""
 
     __slots__ = ("id_at", "is_sorted", "last", "steps")
 
-    def __init__(self, order: Order) -> None:
-        *before, self.last = segments_in_json(order)
-        marks = [bytes((len(name),)) + name.encode() + b"S" for name in order.varied]
-        self.steps = [(mark, len(mark) + 4, known) for mark, known in zip(marks, before, strict=True)]
+    def __init__(self, order: HeaderOrder) -> None:
+        *before, self.last = json_segment_caches(order)
+        history = [bytes((len(name),)) + name.encode() + b"S" for name in order.varied]
+        self.steps = [(mark, len(mark) + 4, known) for mark, known in zip(history, before, strict=True)]
         self.id_at = order.varied.index("id")
-        self.is_sorted = order is SORTED
+        self.is_sorted = order is SORTED_ORDER
 
 
-_celerys, _sorted = _Way(CELERYS), _Way(SORTED)
+_celery_plan, _sorted_plan = _SplitPlan(CELERY_ORDER), _SplitPlan(SORTED_ORDER)
 
 
-def _read(header: bytes, body: bytes, queue: str) -> tuple[Message, Marks, int] | None:
-    endings = _endings[header[_FLAGS_AT : _FLAGS_AT + 2]]
+def _decode_by_segments(header: bytes, body: bytes, queue: str) -> tuple[Message, DeliveryHistory, int] | None:
+    trailers = _trailers[header[_FLAGS_AT : _FLAGS_AT + 2]]
     begin = 16 + header[14]
     begin += header[begin - 1]
     content_type, content_encoding = _types[header[14:begin]]
     start = begin + 4
     end = start + int(_length_at(header, begin)[0])
-    # What follows the headers: delivery mode, priority, correlation id, and the ending.
+    # The headers are followed by the delivery mode, the priority, the correlation id and the trailer.
     at = end + 3 + header[end + 2]
-    known_as = header[end + 3 : at]
+    message_id = header[end + 3 : at]
     properties = _MODES.get(header[end])
-    ending = endings[header[at:]]
-    if ending is None or properties is None or content_type == UNREADABLE or not known_as:
+    trailer = trailers[header[at:]]
+    if trailer is None or properties is None or content_type == UNREADABLE or not message_id:
         return None
-    cut = _cut(header, start, end)
-    if cut is None or cut.values[cut.way.id_at] != known_as:
+    cut = _split_table(header, start, end)
+    if cut is None or cut.values[cut.plan.id_at] != message_id:
         return None
     last = cut.segments[-1]
-    task = last.task if cut.way.is_sorted else cut.segments[0].task
+    task = last.task if cut.plan.is_sorted else cut.segments[0].task
     if not task:
         return None
-    said = _Said(
+    shared = _SharedFields(
         task,
         content_type or "application/json",
         content_encoding or "utf-8",
@@ -266,32 +274,32 @@ def _read(header: bytes, body: bytes, queue: str) -> tuple[Message, Marks, int] 
     )
     texts = tuple(segment.text for segment in cut.segments)
     one, two, three, four = cut.values
-    if _odd(b"".join(cut.values)):
+    if _needs_escaping(b"".join(cut.values)):
         one, two, three, four = [_encode(value.decode())[1:-1] for value in cut.values]
-    elif cut.is_known and len(known_as) == _ID_BYTES:
-        _learn(cut, header[_FLAGS_AT:begin], header[end : end + 3], texts, said, queue)
+    elif cut.is_known and len(message_id) == _ID_BYTES:
+        _cache_template(cut, header[_FLAGS_AT:begin], header[end : end + 3], texts, shared, queue)
     headers = b"".join((texts[0], one, texts[1], two, texts[2], three, texts[3], four, texts[4]))
     if not headers.isascii():
-        headers.decode()  # as above
-    return _message(known_as, headers, body, queue, said, ending)
+        headers.decode()  # validates UTF-8, as above
+    return _build_message(message_id, headers, body, queue, shared, trailer)
 
 
-class _Cut(NamedTuple):
-    """A table cut into segments and the four values between them."""
+class _SplitTable(NamedTuple):
+    """A table split into segments and the four values between them."""
 
-    way: _Way
+    plan: _SplitPlan
     segments: list[Segment]
     values: list[bytes]
     pieces: list[bytes]
-    """The segments as the table has them."""
+    """The segments in their table encoding."""
     is_known: bool
-    """None of them is here for the first time."""
+    """Whether all segments were already cached."""
 
 
-def _cut(data: bytes, at: int, limit: int) -> _Cut | None:
-    way = _celerys if data.startswith(b"\x04lang", at) else _sorted
+def _split_table(data: bytes, at: int, limit: int) -> _SplitTable | None:
+    plan = _celery_plan if data.startswith(b"\x04lang", at) else _sorted_plan
     segments, values, pieces, is_known = [], [], [], True
-    for mark, size, known in way.steps:
+    for mark, size, known in plan.steps:
         found = data.find(mark, at, limit)
         if found < 0:
             return None
@@ -306,17 +314,19 @@ def _cut(data: bytes, at: int, limit: int) -> _Cut | None:
         segments.append(segment)
         values.append(data[begin:at])
     raw = data[at:limit]
-    is_known = is_known and raw in way.last
-    last = way.last[raw]
+    is_known = is_known and raw in plan.last
+    last = plan.last[raw]
     if last is None or at > limit:
         return None
-    return _Cut(way, [*segments, last], values, [*pieces, raw], is_known)
+    return _SplitTable(plan, [*segments, last], values, [*pieces, raw], is_known)
 
 
-def _learn(cut: _Cut, begin: bytes, modes: bytes, texts: tuple[bytes, ...], said: _Said, queue: str) -> None:
-    """Note the form of a message, if its id is that of the root, too."""
+def _cache_template(
+    cut: _SplitTable, begin: bytes, modes: bytes, texts: tuple[bytes, ...], shared: _SharedFields, queue: str
+) -> None:
+    """Cache a template for this message if its id equals its root id."""
     one, two, _, four = cut.values
-    is_sorted = cut.way.is_sorted
+    is_sorted = cut.plan.is_sorted
     if two != (four if is_sorted else one):
         return
     pieces = (*cut.pieces[:-1], cut.pieces[-1] + modes)
@@ -328,7 +338,7 @@ def _learn(cut: _Cut, begin: bytes, modes: bytes, texts: tuple[bytes, ...], said
         args_at += value_bytes + second + value_bytes + third
     table_bytes = sum(map(len, cut.pieces)) + 4 * len(cut.values) + 2 * _ID_BYTES
     size_bytes = _FLAGS_AT + len(begin) + 4 + table_bytes + len(modes) + _ID_BYTES
-    form = _Form(
+    template = _Template(
         next(_numbers),
         is_sorted,
         begin,
@@ -338,9 +348,9 @@ def _learn(cut: _Cut, begin: bytes, modes: bytes, texts: tuple[bytes, ...], said
         size_bytes,
         args_at,
         to_kwargs,
-        _endings[begin[:2]],
-        said,
+        _trailers[begin[:2]],
+        shared,
     )
-    if len(_forms) >= _QUEUES_MAX:
-        _forms.clear()
-    _forms[queue] = [form, *_forms.get(queue, _NO_FORMS)[: _FORMS_MAX - 1]]
+    if len(_templates) >= _QUEUES_MAX:
+        _templates.clear()
+    _templates[queue] = [template, *_templates.get(queue, _NO_TEMPLATES)[: _TEMPLATES_MAX - 1]]

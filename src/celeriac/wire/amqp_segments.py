@@ -1,9 +1,9 @@
-"""Headers that stand in a row, as a table has them and as JSON has them: translated once, and remembered.
+"""Cached conversion of runs of headers between field table encoding and JSON.
 
-Of the headers of a task message, four differ from message to message: `id`, `root_id`, `argsrepr` and `kwargsrepr`.
-What stands before, between and behind them is a segment. It is read as a whole sequence of headers, and it may hold
-only names that belong to its place; so no name can be there twice, and what is put together of segments and the four
-texts is what reading all of it would give.
+Four headers of a task message vary from message to message: `id`, `root_id`, `argsrepr` and `kwargsrepr`. The runs of
+headers before, between and after them are called segments. A segment must parse as a whole sequence of headers and may
+contain only the names allowed at its position. No name can therefore occur twice, and joining the converted segments
+with the four values gives the same result as converting all headers at once.
 """
 
 from __future__ import annotations
@@ -17,12 +17,12 @@ import msgspec
 from celeriac.model.errors import DecodeError, EncodeError
 from celeriac.wire.amqp.errors import ProtocolError
 from celeriac.wire.amqp.fields import decode_table
-from celeriac.wire.amqp_headers import DELIVERY_COUNT, entries_of, text_of, without_brokers
+from celeriac.wire.amqp_headers import DELIVERY_COUNT, json_to_table_entries, strip_broker_headers, table_to_json
 from celeriac.wire.times import posix_of
 
 _SEGMENTS_MAX = 1000
 _SEGMENT_BYTES_MAX = 1024
-"""So many segments are remembered of each place, and none that is longer."""
+"""Limits on the number of cached segments per position, and on the size of each."""
 _COUNT_MAX = (1 << 31) - 1
 
 _VARIED = {"id", "root_id", "argsrepr", "kwargsrepr"}
@@ -30,7 +30,7 @@ _length = Struct(">I").pack
 
 
 class Segment(NamedTuple):
-    """A segment as the other side has it: from the value before it to the value behind it."""
+    """A segment in the target encoding, reaching from the preceding variable value to the next."""
 
     text: bytes
     task: str = ""
@@ -38,23 +38,23 @@ class Segment(NamedTuple):
     delivery_count: int = 0
 
 
-class Order(NamedTuple):
-    """In which order the headers stand."""
+class HeaderOrder(NamedTuple):
+    """An order of task headers that the fast paths recognize."""
 
     varied: tuple[str, str, str, str]
-    places: tuple[frozenset[str], ...]
-    """What may stand before each of the four; behind the last one may be anything else."""
+    allowed: tuple[frozenset[str], ...]
+    """The names allowed before each of the four variable headers. Any other name may follow the last one."""
 
-    def fits(self, told: dict[str, Any], place: int) -> bool:
-        """Whether these are headers that belong there, and nowhere else."""
-        if place < len(self.places):
-            return told.keys() <= self.places[place]
-        if told.keys() & _VARIED.union(*self.places):
+    def fits(self, fields: dict[str, Any], position: int) -> bool:
+        """Return whether all these headers belong at this position and at no other."""
+        if position < len(self.allowed):
+            return fields.keys() <= self.allowed[position]
+        if fields.keys() & _VARIED.union(*self.allowed):
             return False
-        return without_brokers(told).keys() == told.keys() - {DELIVERY_COUNT}
+        return strip_broker_headers(fields).keys() == fields.keys() - {DELIVERY_COUNT}
 
 
-CELERYS = Order(
+CELERY_ORDER = HeaderOrder(
     ("id", "root_id", "argsrepr", "kwargsrepr"),
     (
         frozenset({"lang", "task"}),
@@ -63,9 +63,9 @@ CELERYS = Order(
         frozenset(),
     ),
 )
-"""As Celery and we write them."""
+"""The order in which Celery and Celeriac write headers."""
 
-SORTED = Order(
+SORTED_ORDER = HeaderOrder(
     ("argsrepr", "id", "kwargsrepr", "root_id"),
     (
         frozenset(),
@@ -74,11 +74,11 @@ SORTED = Order(
         frozenset({"lang", "origin", "parent_id", "replaced_task_nesting", "retries"}),
     ),
 )
-"""As RabbitMQ hands them over when it has added one: on quorum queues, the count of deliveries."""
+"""The order in which RabbitMQ delivers headers after adding one, such as the delivery count of a quorum queue."""
 
 
-class Segments(dict[bytes, "Segment | None"]):
-    """What the segments of one place were translated to; None stands for one that is none."""
+class SegmentCache(dict[bytes, "Segment | None"]):
+    """A cache of the converted segments of one position. None marks an invalid segment."""
 
     def __init__(self, make: Callable[[bytes], Segment | None]) -> None:
         super().__init__()
@@ -93,9 +93,13 @@ class Segments(dict[bytes, "Segment | None"]):
         return made
 
 
-def _segment(text: bytes, told: dict[str, Any]) -> Segment | None:
-    task, eta, count = told.get("task"), told.get("eta"), told.get(DELIVERY_COUNT, 0)
-    if type(count) is not int or not 0 <= count <= _COUNT_MAX or ("task" in told and not (task and type(task) is str)):
+def _segment(text: bytes, fields: dict[str, Any]) -> Segment | None:
+    task, eta, count = fields.get("task"), fields.get("eta"), fields.get(DELIVERY_COUNT, 0)
+    if (
+        type(count) is not int
+        or not 0 <= count <= _COUNT_MAX
+        or ("task" in fields and not (task and type(task) is str))
+    ):
         return None
     if eta is None:
         return Segment(text, task or "", None, count)
@@ -105,51 +109,55 @@ def _segment(text: bytes, told: dict[str, Any]) -> Segment | None:
         return None
 
 
-def _in_json(order: Order, place: int, raw: bytes) -> Segment | None:
-    """Entries of a table as a piece of JSON."""
+def _segment_to_json(order: HeaderOrder, position: int, raw: bytes) -> Segment | None:
+    """Convert table entries to a JSON fragment."""
     try:
-        told, _ = decode_table(_length(len(raw)) + raw)
+        fields, _ = decode_table(_length(len(raw)) + raw)
     except ProtocolError:
         return None
-    if not order.fits(told, place):
+    if not order.fits(fields, position):
         return None
-    text = text_of(without_brokers(told))[1:-1]
-    before = b'"' if place else b"{"
-    if place and text:
+    text = table_to_json(strip_broker_headers(fields))[1:-1]
+    before = b'"' if position else b"{"
+    if position and text:
         before += b","
-    if place == len(order.varied):
-        return _segment(before + text + b"}", told)
-    if place or text:
+    if position == len(order.varied):
+        return _segment(before + text + b"}", fields)
+    if position or text:
         text += b","
-    return _segment(b'%b%b"%b":"' % (before, text, order.varied[place].encode()), told)
+    return _segment(b'%b%b"%b":"' % (before, text, order.varied[position].encode()), fields)
 
 
-def _in_table(order: Order, place: int, raw: bytes) -> Segment | None:
-    """A piece of JSON, with the brace or comma that it begins with, as entries of a table."""
+def _segment_to_table(order: HeaderOrder, position: int, raw: bytes) -> Segment | None:
+    """Convert a JSON fragment, including its leading brace or comma, to table entries."""
     try:
-        told: dict[str, Any] = msgspec.json.decode(b"{" + raw[1:] + b"}") if raw else {}
-        entries = entries_of(b"{" + raw[1:] + b"}") if raw else b""
+        fields: dict[str, Any] = msgspec.json.decode(b"{" + raw[1:] + b"}") if raw else {}
+        entries = json_to_table_entries(b"{" + raw[1:] + b"}") if raw else b""
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError, EncodeError):
         return None
-    if not order.fits(told, place):
+    if not order.fits(fields, position):
         return None
-    if place < len(order.varied):
-        name = order.varied[place].encode()
+    if position < len(order.varied):
+        name = order.varied[position].encode()
         entries += bytes((len(name),)) + name + b"S"
-    return _segment(entries, told)
+    return _segment(entries, fields)
 
 
-def _maker(
-    make: Callable[[Order, int, bytes], Segment | None], order: Order, place: int
+def _bind_converter(
+    make: Callable[[HeaderOrder, int, bytes], Segment | None], order: HeaderOrder, position: int
 ) -> Callable[[bytes], Segment | None]:
-    return lambda raw: make(order, place, raw)
+    return lambda raw: make(order, position, raw)
 
 
-def segments_in_json(order: Order) -> Sequence[Segments]:
-    """For each place, its segments from table to JSON."""
-    return [Segments(_maker(_in_json, order, place)) for place in range(len(order.varied) + 1)]
+def json_segment_caches(order: HeaderOrder) -> Sequence[SegmentCache]:
+    """Return one cache per position that converts segments from table encoding to JSON."""
+    return [
+        SegmentCache(_bind_converter(_segment_to_json, order, position)) for position in range(len(order.varied) + 1)
+    ]
 
 
-def segments_in_table(order: Order) -> Sequence[Segments]:
-    """For each place, its segments from JSON to table."""
-    return [Segments(_maker(_in_table, order, place)) for place in range(len(order.varied) + 1)]
+def table_segment_caches(order: HeaderOrder) -> Sequence[SegmentCache]:
+    """Return one cache per position that converts segments from JSON to table encoding."""
+    return [
+        SegmentCache(_bind_converter(_segment_to_table, order, position)) for position in range(len(order.varied) + 1)
+    ]

@@ -1,6 +1,6 @@
-"""Task messages whose headers stand as usual, put on AMQP in a fraction of the time (see `amqp_segments`).
+"""The fast path for encoding AMQP task messages with the usual header order (see `celeriac.wire.amqp_segments`).
 
-Anything else is None here, and is left to those who write with patience.
+Any other message yields None and is left to the general encoder in `celeriac.wire.amqp_messages`.
 """
 
 from __future__ import annotations
@@ -15,68 +15,72 @@ import msgspec
 
 from celeriac.model.message import Message
 from celeriac.wire.amqp.fields import SHORT_BYTES_MAX
-from celeriac.wire.amqp_marks import Marks, encoded_app_id
-from celeriac.wire.amqp_segments import CELERYS, segments_in_table
+from celeriac.wire.amqp_marks import DeliveryHistory, encode_app_id
+from celeriac.wire.amqp_segments import CELERY_ORDER, table_segment_caches
 from celeriac.wire.fields import UNREADABLE
 
 _SHAPES_MAX = 1000
 _LAYOUTS_MAX = 4096
 _ID_BYTES = 36
-"""Of the ids that clients make."""
+"""Length of the task ids that clients generate."""
 
-_odd = re.compile(rb'[\x00-\x1f"\\]').search
+_needs_escaping = re.compile(rb'[\x00-\x1f"\\]').search
 _length = struct.Struct(">I").pack
 
 
 _Shape = tuple[str, str, int, int, str, bool]
 
 
-class _Form(NamedTuple):
-    """What all plain calls of one task have in common. They differ in their id, which is that of the root, too, and in
-    `argsrepr` and `kwargsrepr`."""
+class _Template(NamedTuple):
+    """The common parts of all plain calls of one task.
+
+    Such calls differ only in their id, which is also their root id, and in `argsrepr` and `kwargsrepr`.
+    """
 
     number: int
     texts: tuple[bytes, ...]
-    """In JSON: what stands before the id, the id of the root and `argsrepr`, and behind `kwargsrepr`."""
+    """The JSON before the id, before the root id, before `argsrepr` and after `kwargsrepr`."""
     pieces: tuple[bytes, ...]
-    """Among the properties, but for what depends on lengths: what stands before the headers, before the id, the id of the
-    root and `argsrepr`, behind `kwargsrepr`, and behind the correlation id."""
+    """The encoded properties without the lengths that vary.
+
+    The pieces precede the headers, the id, the root id and `argsrepr`, and follow `kwargsrepr` and the correlation id.
+    """
     args_at: int
-    """Where `argsrepr` begins in JSON."""
+    """Offset of the value of `argsrepr` in the JSON."""
     text_bytes: int
-    """Of the JSON without both texts."""
+    """Size of the JSON without the values of `argsrepr` and `kwargsrepr`."""
     table_bytes: int
-    """Of the table without both texts."""
+    """Size of the table without those two values."""
 
 
 class _Layout(NamedTuple):
-    """Calls whose texts have certain lengths."""
+    """A template specialized for given lengths of `argsrepr` and `kwargsrepr`."""
 
     cut: Callable[[bytes], tuple[bytes, ...]]
-    """Their JSON: four pieces that are fixed, between them both ids and both texts."""
+    """Splits the JSON into four fixed pieces and the four variable values."""
     fixed: tuple[bytes, ...]
     pieces: tuple[bytes, ...]
-    """Among the properties: what stands before, between and behind id, id, both texts and correlation id."""
+    """The encoded properties before, between and after the four variable values and the correlation id."""
 
 
-class _Around(NamedTuple):
-    """What stands before and behind the headers."""
+class _Surround(NamedTuple):
+    """The encoded properties before and after the header table."""
 
     before: bytes
     modes: bytes
     reply_to: bytes
 
 
-class _Arounds(dict[_Shape, "_Around | None"]):
-    def __missing__(self, shape: _Shape) -> _Around | None:
+class _SurroundCache(dict[_Shape, "_Surround | None"]):
+    def __missing__(self, shape: _Shape) -> _Surround | None:
         if len(self) >= _SHAPES_MAX:
             self.clear()
-        self[shape] = made = _around(shape)
+        self[shape] = made = _build_surround(shape)
         return made
 
 
-def _around(shape: _Shape) -> _Around | None:
-    content_type, content_encoding, delivery_mode, number, reply_to, marked = shape
+def _build_surround(shape: _Shape) -> _Surround | None:
+    content_type, content_encoding, delivery_mode, number, reply_to, has_history = shape
     try:
         texts = [text.encode() for text in (content_type, content_encoding, reply_to)]
     except UnicodeEncodeError:
@@ -86,16 +90,16 @@ def _around(shape: _Shape) -> _Around | None:
     if content_type == UNREADABLE or not 0 <= number <= SHORT_BYTES_MAX or not 0 <= delivery_mode <= SHORT_BYTES_MAX:
         return None
     types, encoding, reply = (bytes((len(text),)) + text for text in texts)
-    flags = bytes((0xFE if reply_to else 0xFC, 8 if marked else 0))
-    return _Around(flags + types + encoding, bytes((delivery_mode, number)), reply if reply_to else b"")
+    flags = bytes((0xFE if reply_to else 0xFC, 8 if has_history else 0))
+    return _Surround(flags + types + encoding, bytes((delivery_mode, number)), reply if reply_to else b"")
 
 
-_arounds = _Arounds()
-_forms: dict[tuple[str, _Shape], _Form] = {}
+_surrounds = _SurroundCache()
+_templates: dict[tuple[str, _Shape], _Template] = {}
 _layouts: dict[tuple[int, int, int], _Layout] = {}
-"""By the form's number and the lengths of `argsrepr` and `kwargsrepr`."""
+"""Keyed by the template number and the lengths of `argsrepr` and `kwargsrepr`."""
 _numbers = count()
-_to_first, _to_second, _to_third, _, _to_last = segments_in_table(CELERYS)
+_to_first, _to_second, _to_third, _, _to_last = table_segment_caches(CELERY_ORDER)
 _KWARGS = b"\x0akwargsreprS"
 _KWARGS_TEXT = b'","kwargsrepr":"'
 _TO_ARGS = b',"argsrepr":"'
@@ -105,63 +109,67 @@ _rest_of_string = re.compile(rb'[^"\\]*(?:\\.[^"\\]*)*', re.DOTALL).match
 _decode_text = msgspec.json.Decoder(str).decode
 
 
-def quick_properties(
-    message: Message, marks: Marks | None, delivery_mode: int, reply_to: str, number: int
+def encode_properties_fast(
+    message: Message, history: DeliveryHistory | None, delivery_mode: int, reply_to: str, number: int
 ) -> bytes | None:
-    """The properties of a message that says nothing that is not in its headers; `number` is its priority. Raises
-    EncodeError for marks that do not fit."""
+    """Encode the properties of a message that its headers fully describe, or return None for any other message.
+
+    `number` is the AMQP priority. Raises EncodeError if `history` does not fit into `app_id`.
+    """
     task_id = message.id.encode("utf-8", "replace")
     reply_to = message.reply_to or reply_to
-    shape = (message.content_type, message.content_encoding, delivery_mode, number, reply_to, marks is not None)
-    form = _forms.get((message.task, shape))
-    own = b"" if marks is None else encoded_app_id(marks)
-    if form is not None and message.eta_at is None:
-        filled = _filled(form, message.headers, task_id, own)
+    shape = (message.content_type, message.content_encoding, delivery_mode, number, reply_to, history is not None)
+    template = _templates.get((message.task, shape))
+    app_id = b"" if history is None else encode_app_id(history)
+    if template is not None and message.eta_at is None:
+        filled = _fill_template(template, message.headers, task_id, app_id)
         if filled is not None:
             return filled
-    around = _arounds[shape]
-    if around is None or len(task_id) > SHORT_BYTES_MAX:
+    surround = _surrounds[shape]
+    if surround is None or len(task_id) > SHORT_BYTES_MAX:
         return None
-    table = _table(message, task_id, shape, around)
+    table = _build_table(message, task_id, shape, surround)
     if table is None:
         return None
-    size, known_as = _length(len(table)), bytes((len(task_id),)) + task_id
-    return b"".join((around.before, size, table, around.modes, known_as, around.reply_to, own))
+    size, message_id = _length(len(table)), bytes((len(task_id),)) + task_id
+    return b"".join((surround.before, size, table, surround.modes, message_id, surround.reply_to, app_id))
 
 
-def _filled(form: _Form, headers: bytes, task_id: bytes, own: bytes) -> bytes | None:
-    """The properties, if these headers are of the form."""
-    number, _, _, args_at, text_bytes, _ = form
+def _fill_template(template: _Template, headers: bytes, task_id: bytes, app_id: bytes) -> bytes | None:
+    """Return the encoded properties if `headers` match `template`, else None."""
+    number, _, _, args_at, text_bytes, _ = template
     args_bytes = headers.find(_KWARGS_TEXT, args_at) - args_at
     kwargs_bytes = len(headers) - text_bytes - args_bytes
     if args_bytes < 0 or kwargs_bytes < 0:
         return None
-    cut, fixed, pieces = _layouts.get((number, args_bytes, kwargs_bytes)) or _lay_out(form, args_bytes, kwargs_bytes)
-    begin, known_as, to_root, root_id, to_args, args, kwargs, end = cut(headers)
-    if (begin, to_root, to_args, end) != fixed or not known_as == root_id == task_id:
+    cut, fixed, pieces = _layouts.get((number, args_bytes, kwargs_bytes)) or _build_layout(
+        template, args_bytes, kwargs_bytes
+    )
+    begin, message_id, to_root, root_id, to_args, args, kwargs, end = cut(headers)
+    if (begin, to_root, to_args, end) != fixed or not message_id == root_id == task_id:
         return None
-    if _odd(b"".join((task_id, args, kwargs))):
+    if _needs_escaping(b"".join((task_id, args, kwargs))):
         return None
     first, second, third, fourth, last, reply_to = pieces
-    return b"".join((first, task_id, second, task_id, third, args, fourth, kwargs, last, task_id, reply_to, own))
+    return b"".join((first, task_id, second, task_id, third, args, fourth, kwargs, last, task_id, reply_to, app_id))
 
 
-def _lay_out(form: _Form, args_bytes: int, kwargs_bytes: int) -> _Layout:
-    begin, to_root, to_args, end = map(len, form.texts)
+def _build_layout(template: _Template, args_bytes: int, kwargs_bytes: int) -> _Layout:
+    begin, to_root, to_args, end = map(len, template.texts)
     ids = f"{begin}s{_ID_BYTES}s{to_root}s{_ID_BYTES}s{to_args}s"
     cut = struct.Struct(f"{ids}{args_bytes}s{len(_KWARGS_TEXT)}x{kwargs_bytes}s{end}s")
-    before, first, second, third, last, reply_to = form.pieces
-    size = _length(form.table_bytes + args_bytes + kwargs_bytes)
+    before, first, second, third, last, reply_to = template.pieces
+    size = _length(template.table_bytes + args_bytes + kwargs_bytes)
     args, kwargs = third + _length(args_bytes), _KWARGS + _length(kwargs_bytes)
-    made = _Layout(cut.unpack, form.texts, (before + size + first, second, args, kwargs, last, reply_to))
+    made = _Layout(cut.unpack, template.texts, (before + size + first, second, args, kwargs, last, reply_to))
     if len(_layouts) >= _LAYOUTS_MAX:
         _layouts.clear()
-    _layouts[form.number, args_bytes, kwargs_bytes] = made
+    _layouts[template.number, args_bytes, kwargs_bytes] = made
     return made
 
 
-def _table(message: Message, task_id: bytes, shape: _Shape, around: _Around) -> bytes | None:
-    """The entries of the table, put together of segments. Notes the form."""
+def _build_table(message: Message, task_id: bytes, shape: _Shape, surround: _Surround) -> bytes | None:
+    """Build the table entries from cached segments, and cache a template if the call is a plain one."""
     headers = message.headers
     to_id = headers.find(_TO_ID)
     begin = to_id + len(_TO_ID)
@@ -193,20 +201,22 @@ def _table(message: Message, task_id: bytes, shape: _Shape, around: _Around) -> 
     )
     if root_id == task_id and len(task_id) == _ID_BYTES and message.eta_at is None:
         texts = (headers[:begin], headers[end:root_at], headers[after:args_at], headers[to_last - 1 :])
-        modes = around.modes + bytes((_ID_BYTES,))
-        fixed = (around.before, *pieces[:-1], last.text + modes, around.reply_to)
+        modes = surround.modes + bytes((_ID_BYTES,))
+        fixed = (surround.before, *pieces[:-1], last.text + modes, surround.reply_to)
         text_bytes = sum(map(len, texts)) + 2 * _ID_BYTES + len(_KWARGS_TEXT)
-        if len(_forms) >= _SHAPES_MAX:
-            _forms.clear()
-        _forms[message.task, shape] = _Form(
+        if len(_templates) >= _SHAPES_MAX:
+            _templates.clear()
+        _templates[message.task, shape] = _Template(
             next(_numbers), texts, fixed, args_at, text_bytes, len(table) - len(args) - len(kwargs)
         )
     return table
 
 
 def _string_at(text: bytes, at: int) -> tuple[bytes, int]:
-    """The text of the JSON string whose inner part begins there, and where what follows it begins; that is at the end
-    if no table can hold it."""
+    """Return the value of the JSON string whose content starts at `at`, and the offset after it.
+
+    If no table can represent the string, the offset is the end of `text`.
+    """
     end = text.find(b'"', at)
     found = text[at:end]
     if b"\\" not in found:

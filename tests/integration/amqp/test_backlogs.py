@@ -12,7 +12,7 @@ import pytest
 from celeriac.brokers.amqp import AmqpBroker
 from celeriac.model.message import Ack, Bury, Delivery, Message, Release, Settlement
 from celeriac.stores.amqp_fronts import FRONT_S
-from celeriac.stores.amqp_link import AmqpLink
+from celeriac.stores.amqp_link import SharedAmqpConnection
 from celeriac.stores.amqp_publisher import AmqpPublisher, Outgoing
 from celeriac.wire.amqp.fields import encode_table
 from celeriac.wire.amqp.frames import FRAME_MAX_DEFAULT
@@ -76,7 +76,7 @@ def found_before_the_end(node: AmqpBroker, name: str) -> Delivery:
 def die(node: AmqpBroker) -> None:
     """Its connection ends, and it hands nothing back."""
     node._queues._node.stop()
-    node._queues.settled()
+    node._queues.sync_acks()
     node._queues.work.close()
 
 
@@ -211,7 +211,7 @@ def test_a_task_whose_headers_fill_a_frame_is_counted_and_buried_as_any_other(op
     node = opened(amqp_hold_ttl_s=1.0 * SCALE)
     send(node, ["before"])
     full = properties(FRAME_MAX_DEFAULT - 20 - len(properties(0)))
-    with closing(AmqpPublisher(AmqpLink(node._queues.send.address, "stranger"))) as stranger:
+    with closing(AmqpPublisher(SharedAmqpConnection(node._queues.send.address, "stranger"))) as stranger:
         stranger.publish([Outgoing("", "q", full, b"[[1], {}, {}]")])
     node.settle([Settlement(taken(node, 2)[0].receipt, Ack())])
     for crashes in range(2):

@@ -38,7 +38,7 @@ def made(url: str, **options: Any) -> AmqpBroker:
 @pytest.fixture(autouse=True)
 def no_haste(monkeypatch: pytest.MonkeyPatch) -> None:
     """A letter may be lost on a busy machine; those of these tests are waited for."""
-    monkeypatch.setattr(amqp_bus, "_SAY_S", WAIT_S)
+    monkeypatch.setattr(amqp_bus, "_SEND_TIMEOUT_S", WAIT_S)
 
 
 @pytest.fixture
@@ -214,15 +214,15 @@ def test_a_listener_lives_longer_than_the_beats_of_its_connection(rabbit_vhost: 
 def test_where_a_node_attends_the_connection_a_listener_only_waits(broker: AmqpBroker, eventually: Eventually) -> None:
     ear = broker.subscribe(["t"])
     link = broker._queues.work
-    link.attended = True
-    link.beaten_at = float("inf")  # as by the node; else a thread of the process would read in its place
+    link.has_reader = True
+    link.last_beat_at = float("inf")  # as by the node; else a thread of the process would read in its place
     call = Call(lambda: ear.receive(WAIT_S))
     call.settle_in()
     broker.publish_topic("t", b"1")
     assert select.select([link.fileno()], [], [], WAIT_S)[0], "it has come"
     call.settle_in()
     assert call.running, "nobody has read it"
-    eventually(link.pump)
+    eventually(link.poll_events)
     assert list(call.result(WAIT_S)) == [("t", b"1")]
 
 
@@ -235,12 +235,12 @@ def test_of_what_a_slow_listener_leaves_the_oldest_is_lost(
         broker.publish_topic("t", str(number).encode())
 
     def have_come() -> bool:
-        broker._queues.work.pump()
-        return ear._lost + len(ear._words) == 5
+        broker._queues.work.poll_events()
+        return ear._lost + len(ear._buffer) == 5
 
     eventually(have_come)
     assert [data for _, data in heard(ear)] == [b"2", b"3", b"4"]
-    assert "2 letters of a broadcast were lost" in caplog.text
+    assert "2 broadcast messages were lost" in caplog.text
 
 
 def test_letters_of_many_threads_wait_for_no_confirm_and_are_all_heard(broker: AmqpBroker) -> None:

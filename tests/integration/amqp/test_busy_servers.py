@@ -12,9 +12,9 @@ import pytest
 from celeriac.brokers.amqp import AmqpBroker
 from celeriac.model.message import Ack, Delivery, Message, Settlement
 from celeriac.stores.amqp_address import AmqpAddress
-from celeriac.stores.amqp_arrivals import HOLD_PREFIX, hold_name
-from celeriac.stores.amqp_channel import Heard
-from celeriac.stores.amqp_link import AmqpLink
+from celeriac.stores.amqp_arrivals import HOLD_PREFIX, hold_queue_name
+from celeriac.stores.amqp_channel import ChannelEvent
+from celeriac.stores.amqp_link import SharedAmqpConnection
 from celeriac.stores.faults import StoreUnavailable
 from celeriac.wire.amqp import methods, replies
 from servers.rabbit import PATIENT, RabbitServer, Vhost
@@ -31,7 +31,7 @@ def opened(vhost: Vhost, open_broker: Callable[..., AmqpBroker]) -> Callable[...
     return partial(open_broker, vhost.url(), **OPTIONS)
 
 
-def unheard(_: Heard) -> None:
+def unheard(_: ChannelEvent) -> None:
     """For channels on which nothing is to come unasked."""
 
 
@@ -61,7 +61,7 @@ def test_a_question_that_stays_open_does_not_end_the_connection_of_a_server_that
 ) -> None:
     vhost.declare("dead", x_queue_type="quorum")
     rabbit_of_stages.orphan(vhost.name, "dead")
-    link = AmqpLink(AmqpAddress.parse(vhost.url(), {**PATIENT, "timeout_s": SHORT_S}), "test of patience")
+    link = SharedAmqpConnection(AmqpAddress.parse(vhost.url(), {**PATIENT, "timeout_s": SHORT_S}), "test of patience")
     held, channel = link.open_channel(unheard), link.open_channel(unheard)
 
     with pytest.raises(StoreUnavailable, match=f"did not answer within {SHORT_S:.3g} s"):
@@ -79,7 +79,7 @@ def test_a_hold_queue_that_nobody_leads_is_replaced(
     broker = opened()
     holds = broker._queues._relay.holds
     # As if the server had died while it made this node's.
-    dead = hold_name(broker._queues._sorter.instance, "q")
+    dead = hold_queue_name(broker._queues._triage.instance, "q")
     holds._declare(dead, "q")
     rabbit_of_stages.orphan(vhost.name, dead)
     broker.publish([message("a"), message("b")])

@@ -21,7 +21,7 @@ from celeriac.model.message import Ack, Message, Release, Settlement
 from celeriac.stores.amqp_address import AmqpAddress
 from celeriac.stores.amqp_declare import Declarer
 from celeriac.stores.amqp_delays import delay_steps
-from celeriac.stores.amqp_link import AmqpLink
+from celeriac.stores.amqp_link import SharedAmqpConnection
 from celeriac.stores.amqp_publisher import AmqpPublisher, Outgoing
 from celeriac.testing.clients import scale, wait_until
 from celeriac.wire.amqp.fields import encode_table
@@ -170,9 +170,9 @@ def test_a_server_that_says_something_wrong_is_waited_out(lie: str) -> None:
 def test_a_busy_server_may_take_longer_for_a_long_list_than_for_one_question() -> None:
     """All that delays messages is declared at once, which takes a server a second, and a busy one many."""
     with liar({}, 0.02 * scale()) as url:
-        link = AmqpLink(AmqpAddress.parse(url, {"timeout_s": 1.0 * scale()}), "impatient")
+        link = SharedAmqpConnection(AmqpAddress.parse(url, {"timeout_s": 1.0 * scale()}), "impatient")
         began_at = time.monotonic()
-        Declarer(link).do(delay_steps("classic"))
+        Declarer(link).declare_all(delay_steps("classic"))
         assert time.monotonic() - began_at > 1.5 * scale(), "it was no long list"
         link.close()
 
@@ -292,7 +292,7 @@ STRANGE: Mapping[str, Properties] = {
 def test_whatever_strangers_write_is_delivered_once_and_holds_up_nobody(rabbit_vhost: Vhost, kind: str) -> None:
     """Each with a good message behind it."""
     rabbit_vhost.declare("q", x_queue_type=kind)
-    publisher = AmqpPublisher(AmqpLink(AmqpAddress.parse(rabbit_vhost.url(), PATIENT), "stranger"))
+    publisher = AmqpPublisher(SharedAmqpConnection(AmqpAddress.parse(rabbit_vhost.url(), PATIENT), "stranger"))
     broker = AmqpBroker(rabbit_vhost.url(), {**PATIENT, "amqp_hold_ttl_s": 1.0 * scale()})
     broker.open()
     for number, (name, properties) in enumerate(STRANGE.items()):

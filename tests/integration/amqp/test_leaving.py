@@ -26,7 +26,7 @@ pytestmark = pytest.mark.usefixtures("slow_holds")
 @pytest.fixture(autouse=True)
 def no_haste(monkeypatch: pytest.MonkeyPatch) -> None:
     """A server that is busy has time to see a node off; else that leaves behind what could not be cleared."""
-    for name in ("amqp_broker._SEEN_S", "amqp_holds._LEAVE_S", "amqp_link.CLOSE_S"):
+    for name in ("amqp_broker._ACK_SYNC_S", "amqp_holds._LEAVE_S", "amqp_link.CLOSE_S"):
         monkeypatch.setattr(f"celeriac.stores.{name}", BOUND_S * scale())
 
 
@@ -62,7 +62,7 @@ def relayed(broker: AmqpBroker, vhost: Vhost) -> list[Delivery]:
 
     def are_there() -> bool:
         with table.lock:
-            return all(held.sub.feed.is_hold for held in table.held.values())
+            return all(held.consumer.feed.is_hold for held in table.held.values())
 
     def have_come() -> bool:
         broker.heard()
@@ -123,7 +123,7 @@ def test_who_leaves_while_copies_are_on_their_way_leaves_one_of_each(
     opened: Callable[[], AmqpBroker], monkeypatch: pytest.MonkeyPatch, are_late: bool
 ) -> None:
     if are_late:
-        monkeypatch.setattr("celeriac.stores.amqp_broker._SEEN_S", 0.0)
+        monkeypatch.setattr("celeriac.stores.amqp_broker._ACK_SYNC_S", 0.0)
     ids = [f"m{number}" for number in range(40)]
     former, leaving = opened(), opened()
     former.publish([Message(each, "t", "p", b"{}", b"[]") for each in ids])
@@ -158,10 +158,10 @@ def test_what_a_hold_queue_got_back_while_nobody_consumed_it_is_not_lost_with_it
 ) -> None:
     broker = opened()
     relayed(broker, vhost)
-    lane = broker._queues._relay.holds.lane
-    assert lane is not None
+    inbound = broker._queues._relay.holds.inbound
+    assert inbound is not None
 
-    lane.channel.close()
+    inbound.channel.close()
     broker.close()
 
     assert {each.message.id for each in taken(opened(), len(QUEUES))} == {"of-p", "of-q"}

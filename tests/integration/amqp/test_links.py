@@ -17,13 +17,13 @@ import pytest
 
 from celeriac.model.shield import shield
 from celeriac.stores.amqp_address import AmqpAddress
-from celeriac.stores.amqp_channel import AmqpChannel, Ended, Heard
+from celeriac.stores.amqp_channel import AmqpChannel, ChannelEnded, ChannelEvent
 from celeriac.stores.amqp_errors import ChannelRefused
-from celeriac.stores.amqp_link import AmqpLink
+from celeriac.stores.amqp_link import SharedAmqpConnection
 from celeriac.stores.faults import StoreUnavailable
 from celeriac.testing.proxy import FaultyProxy
 from celeriac.wire.amqp import methods, replies
-from celeriac.wire.amqp.frames import Deliver, Got, Method
+from celeriac.wire.amqp.frames import Deliver, GetOk, Method
 from celeriac.wire.amqp.properties import Properties, encode_properties
 from celeriac.wire.amqp.publishing import publish_frames
 from forking import in_child
@@ -42,9 +42,9 @@ def address(rabbit_url: str) -> AmqpAddress:
 
 
 @pytest.fixture
-def link(address: AmqpAddress) -> Iterator[AmqpLink]:
+def link(address: AmqpAddress) -> Iterator[SharedAmqpConnection]:
     """One that never beats: else a thread of the process would read from it now and then."""
-    made = AmqpLink(address, "test of links", 0)
+    made = SharedAmqpConnection(address, "test of links", 0)
     yield made
     made.close()
 
@@ -55,14 +55,14 @@ def proxied_address(rabbit_vhost: Vhost, proxy: FaultyProxy) -> AmqpAddress:
 
 
 @pytest.fixture
-def proxied(proxied_address: AmqpAddress) -> Iterator[AmqpLink]:
+def proxied(proxied_address: AmqpAddress) -> Iterator[SharedAmqpConnection]:
     """As `link`."""
-    made = AmqpLink(proxied_address, "test of links", 0)
+    made = SharedAmqpConnection(proxied_address, "test of links", 0)
     yield made
     made.close()
 
 
-def unheard(_: Heard) -> None:
+def unheard(_: ChannelEvent) -> None:
     """For channels on which nothing is to come unasked."""
 
 
@@ -99,7 +99,7 @@ def is_readable(fd: int, wait_s: float = 0.0) -> bool:
 # ---------------------------------------------------------------- what it brings
 
 
-def test_a_link_opens_at_first_use_and_knows_what_the_server_says_of_itself(link: AmqpLink) -> None:
+def test_a_link_opens_at_first_use_and_knows_what_the_server_says_of_itself(link: SharedAmqpConnection) -> None:
     assert (link.is_open, link.epoch) == (False, 0)
 
     channel = link.open_channel(unheard)
@@ -110,7 +110,7 @@ def test_a_link_opens_at_first_use_and_knows_what_the_server_says_of_itself(link
 
 
 def test_the_server_knows_the_connection_by_its_name(
-    link: AmqpLink, rabbit_vhost: Vhost, eventually: Eventually
+    link: SharedAmqpConnection, rabbit_vhost: Vhost, eventually: Eventually
 ) -> None:
     link.open()
 
@@ -120,7 +120,7 @@ def test_the_server_knows_the_connection_by_its_name(
     eventually(lambda: names() == {"test of links"}, within_s=15.0)
 
 
-def test_several_commands_in_one_write_are_answered_in_their_order(link: AmqpLink) -> None:
+def test_several_commands_in_one_write_are_answered_in_their_order(link: SharedAmqpConnection) -> None:
     channel = link.open_channel(unheard)
     declare(channel, "q")
     publish(channel, "q", b"one", b"two")
@@ -129,15 +129,15 @@ def test_several_commands_in_one_write_are_answered_in_their_order(link: AmqpLin
         [(methods.basic_get(channel.number, "q", no_ack=True), replies.BASIC_GET_OK)] * 3
     )
 
-    assert isinstance(first, Got)
-    assert isinstance(second, Got)
+    assert isinstance(first, GetOk)
+    assert isinstance(second, GetOk)
     assert (first.body, first.messages, second.body) == (b"one", 1, b"two")
     assert isinstance(third, Method)
     assert replies.read_method(third) == replies.GetEmpty()
 
 
-def test_each_channel_has_its_own_owner(link: AmqpLink) -> None:
-    heard: dict[str, list[Heard]] = {"a": [], "b": []}
+def test_each_channel_has_its_own_owner(link: SharedAmqpConnection) -> None:
+    heard: dict[str, list[ChannelEvent]] = {"a": [], "b": []}
     channels = {name: link.open_channel(heard[name].append) for name in heard}
     for name, channel in channels.items():
         declare(channel, name)
@@ -146,7 +146,7 @@ def test_each_channel_has_its_own_owner(link: AmqpLink) -> None:
     publish(channels["b"], "a", b"for a")
 
     while not all(heard.values()):
-        assert link.pump(5.0)
+        assert link.poll_events(5.0)
 
     assert {name: [each.body for each in told if isinstance(each, Deliver)] for name, told in heard.items()} == {
         "a": [b"for a"],
@@ -154,8 +154,8 @@ def test_each_channel_has_its_own_owner(link: AmqpLink) -> None:
     }
 
 
-def test_a_channel_that_was_closed_leaves_its_number_to_another(link: AmqpLink) -> None:
-    heard: list[Heard] = []
+def test_a_channel_that_was_closed_leaves_its_number_to_another(link: SharedAmqpConnection) -> None:
+    heard: list[ChannelEvent] = []
     first = link.open_channel(heard.append)
 
     first.close()
@@ -167,22 +167,22 @@ def test_a_channel_that_was_closed_leaves_its_number_to_another(link: AmqpLink) 
         declare(first, "q")
 
 
-def test_closing_says_goodbye_and_the_next_use_opens_again(link: AmqpLink) -> None:
-    heard: list[Heard] = []
+def test_closing_says_goodbye_and_the_next_use_opens_again(link: SharedAmqpConnection) -> None:
+    heard: list[ChannelEvent] = []
     channel = link.open_channel(heard.append)
 
     link.close()
     link.close()
 
     assert (link.is_open, channel.is_open) == (False, False)
-    assert [type(each) for each in heard] == [Ended]
+    assert [type(each) for each in heard] == [ChannelEnded]
     assert link.open_channel(unheard).epoch == 2
 
 
 # ---------------------------------------------------------------- threads
 
 
-def test_threads_share_a_connection_and_each_gets_its_own_answers(link: AmqpLink) -> None:
+def test_threads_share_a_connection_and_each_gets_its_own_answers(link: SharedAmqpConnection) -> None:
     wrong: list[object] = []
 
     def work(name: str) -> None:
@@ -205,7 +205,7 @@ def test_threads_share_a_connection_and_each_gets_its_own_answers(link: AmqpLink
     assert not any(each.is_alive() for each in threads)
 
 
-def test_threads_share_a_channel(link: AmqpLink) -> None:
+def test_threads_share_a_channel(link: SharedAmqpConnection) -> None:
     channel = link.open_channel(unheard)
     wrong: list[object] = []
 
@@ -224,14 +224,14 @@ def test_threads_share_a_channel(link: AmqpLink) -> None:
     assert wrong == []
 
 
-def test_who_waits_for_messages_holds_up_nobody_who_asks(link: AmqpLink) -> None:
-    heard: list[Heard] = []
+def test_who_waits_for_messages_holds_up_nobody_who_asks(link: SharedAmqpConnection) -> None:
+    heard: list[ChannelEvent] = []
     listening = link.open_channel(heard.append)
     declare(listening, "q")
     consume(listening, "q")
     asking = link.open_channel(unheard)
     told: list[bool] = []
-    waiter = threading.Thread(target=lambda: told.append(link.pump(60.0)))
+    waiter = threading.Thread(target=lambda: told.append(link.poll_events(60.0)))
     waiter.start()
 
     for _ in range(20):
@@ -244,12 +244,12 @@ def test_who_waits_for_messages_holds_up_nobody_who_asks(link: AmqpLink) -> None
     assert [each.body for each in heard if isinstance(each, Deliver)] == [b"at last"]
 
 
-def test_who_waits_behind_the_one_who_reads_is_told_too(link: AmqpLink) -> None:
+def test_who_waits_behind_the_one_who_reads_is_told_too(link: SharedAmqpConnection) -> None:
     channel = link.open_channel(unheard)
     declare(channel, "q")
     consume(channel, "q")
     told: list[bool] = []
-    waiters = [threading.Thread(target=lambda: told.append(link.pump(60.0))) for _ in range(4)]
+    waiters = [threading.Thread(target=lambda: told.append(link.poll_events(60.0))) for _ in range(4)]
     for each in waiters:
         each.start()
 
@@ -260,37 +260,37 @@ def test_who_waits_behind_the_one_who_reads_is_told_too(link: AmqpLink) -> None:
     assert told == [True] * 4
 
 
-def test_where_somebody_attends_others_only_wait(link: AmqpLink, eventually: Eventually) -> None:
+def test_where_somebody_attends_others_only_wait(link: SharedAmqpConnection, eventually: Eventually) -> None:
     heard: list[int] = []
     channel = link.open_channel(lambda _: heard.append(threading.get_ident()))
     declare(channel, "q")
     consume(channel, "q")
-    link.attended = True
+    link.has_reader = True
     told: list[bool] = []
-    waiter = threading.Thread(target=lambda: told.append(link.pump(60.0)))
+    waiter = threading.Thread(target=lambda: told.append(link.poll_events(60.0)))
     waiter.start()
     # Who comes later is not told of what came before.
     eventually(lambda: link._reading._watchers)
     publish(channel, "q", b"!")
 
-    eventually(lambda: link.pump() or heard)
+    eventually(lambda: link.poll_events() or heard)
     waiter.join(30.0)
 
     assert (told, heard) == ([True], [threading.get_ident()])
 
 
-def test_nothing_came_is_no_error(link: AmqpLink) -> None:
+def test_nothing_came_is_no_error(link: SharedAmqpConnection) -> None:
     link.open()
 
-    assert link.pump() is False
-    assert link.pump(0.05) is False
+    assert link.poll_events() is False
+    assert link.poll_events(0.05) is False
 
 
-def test_what_comes_is_sent_from_where_it_is_heard(link: AmqpLink) -> None:
+def test_what_comes_is_sent_from_where_it_is_heard(link: SharedAmqpConnection) -> None:
     """An owner may answer at once; it cannot wait there."""
     refused: list[Exception] = []
 
-    def answer(event: Heard) -> None:
+    def answer(event: ChannelEvent) -> None:
         if isinstance(event, Deliver) and event.body == b"ping":
             publish(channel, "q", b"pong")
             try:
@@ -300,14 +300,14 @@ def test_what_comes_is_sent_from_where_it_is_heard(link: AmqpLink) -> None:
         else:
             heard.append(event)
 
-    heard: list[Heard] = []
+    heard: list[ChannelEvent] = []
     channel = link.open_channel(answer)
     declare(channel, "q")
     consume(channel, "q")
     publish(channel, "q", b"ping")
 
     while not heard:
-        assert link.pump(5.0)
+        assert link.poll_events(5.0)
 
     assert [each.body for each in heard if isinstance(each, Deliver)] == [b"pong"]
     assert len(refused) == 1
@@ -316,12 +316,12 @@ def test_what_comes_is_sent_from_where_it_is_heard(link: AmqpLink) -> None:
 # ---------------------------------------------------------------- the descriptor
 
 
-def test_the_descriptor_is_readable_when_something_came_and_not_when_it_was_read(link: AmqpLink) -> None:
-    heard: list[Heard] = []
+def test_the_descriptor_is_readable_when_something_came_and_not_when_it_was_read(link: SharedAmqpConnection) -> None:
+    heard: list[ChannelEvent] = []
     channel = link.open_channel(heard.append)
     declare(channel, "q")
     consume(channel, "q")
-    link.pump(attending=True)
+    link.poll_events(is_reader=True)
     fd = link.fileno()
     assert not is_readable(fd)
 
@@ -329,17 +329,17 @@ def test_the_descriptor_is_readable_when_something_came_and_not_when_it_was_read
 
     assert is_readable(fd, 10.0)
     while not heard:
-        link.pump(attending=True)
+        link.poll_events(is_reader=True)
     assert not is_readable(fd)
 
 
-def test_the_descriptor_tells_what_another_thread_has_read(link: AmqpLink) -> None:
-    heard: list[Heard] = []
+def test_the_descriptor_tells_what_another_thread_has_read(link: SharedAmqpConnection) -> None:
+    heard: list[ChannelEvent] = []
     channel = link.open_channel(heard.append)
     declare(channel, "q")
     consume(channel, "q")
     fd = link.fileno()
-    link.pump(attending=True)
+    link.poll_events(is_reader=True)
 
     def ask() -> None:
         publish(channel, "q", b"!")
@@ -352,18 +352,18 @@ def test_the_descriptor_tells_what_another_thread_has_read(link: AmqpLink) -> No
 
     assert len(heard) == 1
     assert is_readable(fd)
-    other = threading.Thread(target=link.pump)
+    other = threading.Thread(target=link.poll_events)
     other.start()
     other.join(30.0)
     assert is_readable(fd)
-    link.pump(attending=True)
+    link.poll_events(is_reader=True)
     assert not is_readable(fd)
 
 
 def test_the_descriptor_stays_when_the_connection_is_lost_and_comes_back(
-    proxied: AmqpLink, proxy: FaultyProxy, eventually: Eventually
+    proxied: SharedAmqpConnection, proxy: FaultyProxy, eventually: Eventually
 ) -> None:
-    heard: list[Heard] = []
+    heard: list[ChannelEvent] = []
     first = proxied.open_channel(unheard)
     fd = proxied.fileno()
     assert not is_readable(fd)
@@ -372,14 +372,14 @@ def test_the_descriptor_stays_when_the_connection_is_lost_and_comes_back(
 
     assert is_readable(fd, 10.0)
     with pytest.raises(StoreUnavailable):
-        proxied.pump(attending=True)
+        proxied.poll_events(is_reader=True)
     assert not first.is_open
     channel = proxied.open_channel(heard.append)
     declare(channel, "q")
     consume(channel, "q")
-    proxied.pump(attending=True)
+    proxied.poll_events(is_reader=True)
     assert (proxied.fileno(), proxied.epoch) == (fd, 2)
-    eventually(lambda: proxied.pump(attending=True) or not is_readable(fd))
+    eventually(lambda: proxied.poll_events(is_reader=True) or not is_readable(fd))
     publish(channel, "q", b"!")
     assert is_readable(fd, 10.0)
 
@@ -387,23 +387,23 @@ def test_the_descriptor_stays_when_the_connection_is_lost_and_comes_back(
 # ---------------------------------------------------------------- refusals and losses
 
 
-def test_a_refused_command_ends_its_channel_and_no_other(link: AmqpLink) -> None:
-    heard: list[Heard] = []
+def test_a_refused_command_ends_its_channel_and_no_other(link: SharedAmqpConnection) -> None:
+    heard: list[ChannelEvent] = []
     channel, other = link.open_channel(heard.append), link.open_channel(unheard)
 
-    with pytest.raises(ChannelRefused, match="not there") as refused:
+    with pytest.raises(ChannelRefused, match="does not exist") as refused:
         inspect(channel, "nowhere")
 
     assert (refused.value.code, "nowhere" in refused.value.reason) == (404, True)
     assert (channel.is_open, other.is_open, link.epoch) == (False, True, 1)
-    assert [type(each) for each in heard] == [Ended]
+    assert [type(each) for each in heard] == [ChannelEnded]
     with pytest.raises(ChannelRefused):
         inspect(channel, "nowhere")
     assert declare(other, "q").queue == "q"
     assert link.open_channel(unheard).number == channel.number
 
 
-def test_what_stood_before_a_refused_command_was_done_and_what_stood_behind_it_was_not(link: AmqpLink) -> None:
+def test_what_stood_before_a_refused_command_was_done_and_what_stood_behind_it_was_not(link: SharedAmqpConnection) -> None:
     channel, other = link.open_channel(unheard), link.open_channel(unheard)
     number = channel.number
 
@@ -424,10 +424,10 @@ def test_what_stood_before_a_refused_command_was_done_and_what_stood_behind_it_w
     ("arguments", "code"), [({"durable": True}, 405), ({"durable": False, "exclusive": True, "auto_delete": True}, 406)]
 )
 def test_another_declaration_of_a_queue_is_refused_with_its_code(
-    link: AmqpLink, address: AmqpAddress, arguments: dict[str, Any], code: int
+    link: SharedAmqpConnection, address: AmqpAddress, arguments: dict[str, Any], code: int
 ) -> None:
     declare(link.open_channel(unheard), "q")
-    other = AmqpLink(address, "another") if code == 405 else link
+    other = SharedAmqpConnection(address, "another") if code == 405 else link
     try:
         channel = other.open_channel(unheard)
         with pytest.raises(ChannelRefused) as refused:
@@ -440,9 +440,9 @@ def test_another_declaration_of_a_queue_is_refused_with_its_code(
 
 
 def test_a_lost_connection_is_told_to_all_who_wait_and_to_every_owner_once(
-    proxied: AmqpLink, proxy: FaultyProxy
+    proxied: SharedAmqpConnection, proxy: FaultyProxy
 ) -> None:
-    heard: list[Heard] = []
+    heard: list[ChannelEvent] = []
     channels = [proxied.open_channel(heard.append) for _ in range(3)]
     proxy.stall()
     failed: list[BaseException] = []
@@ -467,28 +467,28 @@ def test_a_lost_connection_is_told_to_all_who_wait_and_to_every_owner_once(
     assert [type(each) for each in failed] == [StoreUnavailable] * 3
     assert all(isinstance(each, StoreUnavailable) and each.maybe_done for each in failed)
     assert sorted(each.channel for each in heard) == sorted(each.number for each in channels)
-    assert {type(each) for each in heard} == {Ended}
+    assert {type(each) for each in heard} == {ChannelEnded}
     proxy.heal()
     assert proxied.open_channel(unheard).epoch == 2
 
 
 def test_a_connection_that_somebody_closes_says_who(
-    link: AmqpLink, rabbit_vhost: Vhost, eventually: Eventually
+    link: SharedAmqpConnection, rabbit_vhost: Vhost, eventually: Eventually
 ) -> None:
-    heard: list[Heard] = []
+    heard: list[ChannelEvent] = []
     link.open_channel(heard.append)
     eventually(lambda: rabbit_vhost.close_connections("maintenance today"), within_s=15.0)
 
     with pytest.raises(StoreUnavailable, match="maintenance today"):
-        link.pump(30.0)
+        link.poll_events(30.0)
 
-    assert [type(each) for each in heard] == [Ended]
+    assert [type(each) for each in heard] == [ChannelEnded]
     assert link.open_channel(unheard).epoch == 2
 
 
 def test_a_server_that_does_not_answer_is_given_up_within_the_bound(rabbit_vhost: Vhost, proxy: FaultyProxy) -> None:
     options = {**PATIENT, "timeout_s": 2.0 * SCALE}
-    link = AmqpLink(AmqpAddress.parse(rabbit_vhost.url(port=proxy.port), options), "test of links")
+    link = SharedAmqpConnection(AmqpAddress.parse(rabbit_vhost.url(port=proxy.port), options), "test of links")
     channel = link.open_channel(unheard)
     proxy.stall()
 
@@ -505,7 +505,7 @@ def test_a_server_that_does_not_answer_is_given_up_within_the_bound(rabbit_vhost
 def test_an_answer_that_came_while_this_thread_was_held_up_counts(rabbit_vhost: Vhost, proxy: FaultyProxy) -> None:
     """Whoever is late himself must not take the server for dead, and give up all that he holds."""
     options = {**PATIENT, "timeout_s": 1.0 * SCALE}
-    link = AmqpLink(AmqpAddress.parse(rabbit_vhost.url(port=proxy.port), options), "test of links")
+    link = SharedAmqpConnection(AmqpAddress.parse(rabbit_vhost.url(port=proxy.port), options), "test of links")
     channel = link.open_channel(unheard)
     proxy.delay(0.1)
     before = signal.signal(signal.SIGALRM, lambda *_: time.sleep(1.5 * SCALE))
@@ -519,11 +519,11 @@ def test_an_answer_that_came_while_this_thread_was_held_up_counts(rabbit_vhost: 
     link.close()
 
 
-def test_a_command_that_could_not_be_sent_was_not_done(proxied: AmqpLink, proxy: FaultyProxy) -> None:
+def test_a_command_that_could_not_be_sent_was_not_done(proxied: SharedAmqpConnection, proxy: FaultyProxy) -> None:
     channel = proxied.open_channel(unheard)
     proxy.reset()
     with pytest.raises(StoreUnavailable):
-        proxied.pump(30.0)
+        proxied.poll_events(30.0)
 
     with pytest.raises(StoreUnavailable) as failed:
         channel.send(methods.basic_qos(channel.number, 1))
@@ -534,21 +534,21 @@ def test_a_command_that_could_not_be_sent_was_not_done(proxied: AmqpLink, proxy:
 def test_a_silent_server_is_lost_after_two_beats(
     rabbit_vhost: Vhost, proxy: FaultyProxy, eventually: Eventually
 ) -> None:
-    link = AmqpLink(AmqpAddress.parse(rabbit_vhost.url(port=proxy.port), {"heartbeat": BEAT_S}), "test of beats")
-    heard: list[Heard] = []
+    link = SharedAmqpConnection(AmqpAddress.parse(rabbit_vhost.url(port=proxy.port), {"heartbeat": BEAT_S}), "test of beats")
+    heard: list[ChannelEvent] = []
     link.open_channel(heard.append)
     assert link.beat()
     proxy.stall("to_client")
 
     eventually(lambda: not link.beat(), within_s=20.0)
 
-    assert [type(each) for each in heard] == [Ended]
-    assert "said nothing" in str(heard[0])
+    assert [type(each) for each in heard] == [ChannelEnded]
+    assert "sent nothing" in str(heard[0])
     link.close()
 
 
 def test_beats_keep_an_idle_connection_alive(rabbit_vhost: Vhost) -> None:
-    link = AmqpLink(AmqpAddress.parse(rabbit_vhost.url(), {**PATIENT, "heartbeat": BEAT_S}), "test of beats")
+    link = SharedAmqpConnection(AmqpAddress.parse(rabbit_vhost.url(), {**PATIENT, "heartbeat": BEAT_S}), "test of beats")
     link.open()
     until = time.monotonic() + 3.5 * BEAT_S
     while time.monotonic() < until:
@@ -561,7 +561,7 @@ def test_beats_keep_an_idle_connection_alive(rabbit_vhost: Vhost) -> None:
 
 
 def test_a_program_that_does_not_look_after_its_connection_keeps_it(rabbit_vhost: Vhost) -> None:
-    link = AmqpLink(AmqpAddress.parse(rabbit_vhost.url(), {**PATIENT, "heartbeat": BEAT_S}), "test of beats")
+    link = SharedAmqpConnection(AmqpAddress.parse(rabbit_vhost.url(), {**PATIENT, "heartbeat": BEAT_S}), "test of beats")
     channel = link.open_channel(unheard)
     time.sleep(3.5 * BEAT_S)
 
@@ -573,8 +573,8 @@ def test_a_program_that_does_not_look_after_its_connection_keeps_it(rabbit_vhost
 def test_a_dead_server_is_noticed_where_nobody_looks_after_the_connection(
     rabbit_vhost: Vhost, proxy: FaultyProxy, eventually: Eventually
 ) -> None:
-    link = AmqpLink(AmqpAddress.parse(rabbit_vhost.url(port=proxy.port), {"heartbeat": 1}), "test of beats")
-    heard: list[Heard] = []
+    link = SharedAmqpConnection(AmqpAddress.parse(rabbit_vhost.url(port=proxy.port), {"heartbeat": 1}), "test of beats")
+    heard: list[ChannelEvent] = []
     link.open_channel(heard.append)
     proxy.stall()
 
@@ -582,14 +582,14 @@ def test_a_dead_server_is_noticed_where_nobody_looks_after_the_connection(
 
     # The thread that has closed it tells the channels next.
     eventually(lambda: heard, within_s=20.0)
-    assert [type(each) for each in heard] == [Ended]
+    assert [type(each) for each in heard] == [ChannelEnded]
 
 
 def test_nobody_looks_after_connections_that_are_closed(rabbit_vhost: Vhost, eventually: Eventually) -> None:
     def threads() -> list[str]:
         return [each.name for each in threading.enumerate() if each.name == "celeriac-beats"]
 
-    link = AmqpLink(AmqpAddress.parse(rabbit_vhost.url(), {"heartbeat": 1}), "test of beats")
+    link = SharedAmqpConnection(AmqpAddress.parse(rabbit_vhost.url(), {"heartbeat": 1}), "test of beats")
     link.open()
     # One that is about to end may still be seen.
     eventually(lambda: len(threads()) == 1)
@@ -603,7 +603,7 @@ def test_nobody_looks_after_connections_that_are_closed(rabbit_vhost: Vhost, eve
 
 
 def test_who_never_beats_agrees_with_the_server_on_none(address: AmqpAddress, rabbit_vhost: Vhost) -> None:
-    link = AmqpLink(AmqpAddress.parse(rabbit_vhost.url(), {"heartbeat": 1}), "test of beats", heartbeat_s=0)
+    link = SharedAmqpConnection(AmqpAddress.parse(rabbit_vhost.url(), {"heartbeat": 1}), "test of beats", heartbeat_s=0)
     link.open()
     time.sleep(3.5)
 
@@ -615,7 +615,7 @@ def test_who_never_beats_agrees_with_the_server_on_none(address: AmqpAddress, ra
 # ---------------------------------------------------------------- forks, signals, time limits
 
 
-def test_a_forked_child_leaves_the_connection_to_its_parent_and_opens_its_own(link: AmqpLink) -> None:
+def test_a_forked_child_leaves_the_connection_to_its_parent_and_opens_its_own(link: SharedAmqpConnection) -> None:
     channel = link.open_channel(unheard)
     declare(channel, "q")
     fd = link.fileno()
@@ -633,9 +633,9 @@ def test_a_forked_child_leaves_the_connection_to_its_parent_and_opens_its_own(li
     assert (link.epoch, link.fileno()) == (1, fd)
 
 
-def test_a_fork_in_the_middle_of_a_wait_does_not_hold_up_the_child(link: AmqpLink) -> None:
+def test_a_fork_in_the_middle_of_a_wait_does_not_hold_up_the_child(link: SharedAmqpConnection) -> None:
     link.open()
-    waiter = threading.Thread(target=link.pump, args=(3.0,))
+    waiter = threading.Thread(target=link.poll_events, args=(3.0,))
     waiter.start()
 
     said = in_child(lambda: link.open_channel(unheard).epoch)
@@ -645,7 +645,7 @@ def test_a_fork_in_the_middle_of_a_wait_does_not_hold_up_the_child(link: AmqpLin
     assert declare(link.open_channel(unheard), "q").queue == "q"
 
 
-def test_a_signal_handler_that_comes_back_into_its_own_wait_is_told_so(link: AmqpLink, eventually: Eventually) -> None:
+def test_a_signal_handler_that_comes_back_into_its_own_wait_is_told_so(link: SharedAmqpConnection, eventually: Eventually) -> None:
     channel, other = link.open_channel(unheard), link.open_channel(unheard)
     caught: list[BaseException] = []
     me, is_over = threading.get_ident(), threading.Event()
@@ -667,7 +667,7 @@ def test_a_signal_handler_that_comes_back_into_its_own_wait_is_told_so(link: Amq
     thread = threading.Thread(target=interrupt)
     try:
         thread.start()
-        eventually(lambda: link.pump(0.5) or caught)
+        eventually(lambda: link.poll_events(0.5) or caught)
     finally:
         is_over.set()
         thread.join(30.0)
@@ -677,7 +677,7 @@ def test_a_signal_handler_that_comes_back_into_its_own_wait_is_told_so(link: Amq
     assert inspect(channel, "q").queue == "q"
 
 
-def test_what_wants_to_break_in_waits_until_an_exchange_is_over(link: AmqpLink) -> None:
+def test_what_wants_to_break_in_waits_until_an_exchange_is_over(link: SharedAmqpConnection) -> None:
     class Enough(Exception):
         pass
 
@@ -714,7 +714,7 @@ def closed_port() -> int:
 
 def test_of_several_servers_the_first_that_can_be_reached_is_taken(rabbit_vhost: Vhost) -> None:
     url = f"{rabbit_vhost.url(port=closed_port())};{rabbit_vhost.url()}"
-    link = AmqpLink(AmqpAddress.parse(url, {}), "test of failover")
+    link = SharedAmqpConnection(AmqpAddress.parse(url, {}), "test of failover")
 
     assert declare(link.open_channel(unheard), "q").queue == "q"
     link.close()
@@ -727,7 +727,7 @@ def test_a_server_that_takes_connections_and_says_nothing_does_not_use_up_the_ti
         deaf.bind(("127.0.0.1", 0))
         deaf.listen()
         url = f"{rabbit_vhost.url(port=deaf.getsockname()[1])};{rabbit_vhost.url()}"
-        link = AmqpLink(AmqpAddress.parse(url, {"connect_timeout": 4 * SCALE}), "test of failover")
+        link = SharedAmqpConnection(AmqpAddress.parse(url, {"connect_timeout": 4 * SCALE}), "test of failover")
 
         assert declare(link.open_channel(unheard), "q").queue == "q"
     link.close()
@@ -737,12 +737,12 @@ def test_after_a_loss_the_next_server_is_tried_first(rabbit_vhost: Vhost, rabbit
     target = ("127.0.0.1", rabbit_server.port)
     with FaultyProxy(target) as one, FaultyProxy(target) as two:
         url = f"{rabbit_vhost.url(port=one.port)};{rabbit_vhost.url(port=two.port)}"
-        link = AmqpLink(AmqpAddress.parse(url, {"connect_timeout": 10 * SCALE}), "test of failover")
+        link = SharedAmqpConnection(AmqpAddress.parse(url, {"connect_timeout": 10 * SCALE}), "test of failover")
         link.open()
         assert (one.accepted, two.accepted) == (1, 0)
         one.reset()
         with pytest.raises(StoreUnavailable):
-            link.pump(30.0)
+            link.poll_events(30.0)
 
         link.open()
 
@@ -755,13 +755,13 @@ def test_no_server_at_all_is_told_with_the_last_of_them(rabbit_vhost: Vhost) -> 
     url = ";".join(rabbit_vhost.url(port=each) for each in ports)
 
     with pytest.raises(StoreUnavailable, match=f"{ports[1]} cannot be reached") as failed:
-        AmqpLink(AmqpAddress.parse(url, {}), "test of failover").open()
+        SharedAmqpConnection(AmqpAddress.parse(url, {}), "test of failover").open()
 
     assert failed.value.maybe_done is False
 
 
 def test_a_message_that_comes_too_late_for_who_asked_goes_back(
-    proxied: AmqpLink, proxy: FaultyProxy, link: AmqpLink, eventually: Eventually
+    proxied: SharedAmqpConnection, proxy: FaultyProxy, link: SharedAmqpConnection, eventually: Eventually
 ) -> None:
     channel, other = proxied.open_channel(unheard), link.open_channel(unheard)
     other.call(methods.queue_declare(other.number, "q", durable=False, auto_delete=True), replies.QUEUE_DECLARE_OK)
@@ -780,14 +780,14 @@ def test_a_message_that_comes_too_late_for_who_asked_goes_back(
     proxy.heal()
 
     def is_free() -> bool:
-        proxied.pump()
+        proxied.poll_events()
         return channel.number not in proxied._channels
 
     eventually(is_free, what="the server has let go of the channel")
     assert proxied.open_channel(unheard).number == channel.number
 
 
-def test_a_write_that_is_broken_off_ends_the_connection(proxied: AmqpLink, proxy: FaultyProxy) -> None:
+def test_a_write_that_is_broken_off_ends_the_connection(proxied: SharedAmqpConnection, proxy: FaultyProxy) -> None:
     """Half a frame would make the rest unreadable."""
 
     class Enough(Exception):
@@ -818,7 +818,7 @@ def test_a_write_that_is_broken_off_ends_the_connection(proxied: AmqpLink, proxy
         signal.signal(signal.SIGUSR1, before)
 
     assert not proxied.is_open
-    with pytest.raises(StoreUnavailable, match="broken off"):
+    with pytest.raises(StoreUnavailable, match="was interrupted"):
         channel.send(methods.basic_qos(channel.number, 1))
     proxy.heal()
     assert declare(proxied.open_channel(unheard), "q").queue == "q"
@@ -832,13 +832,13 @@ from gevent import monkey
 monkey.patch_all()
 import gevent
 from celeriac.stores.amqp_address import AmqpAddress
-from celeriac.stores.amqp_link import AmqpLink
+from celeriac.stores.amqp_link import SharedAmqpConnection
 from celeriac.stores.amqp_publisher import AmqpPublisher, Outgoing
 from celeriac.wire.amqp import methods, replies
 from celeriac.wire.amqp.properties import Properties, encode_properties
 
 address = AmqpAddress.parse(sys.argv[1], {})
-link, publisher = AmqpLink(address, "greenlets"), AmqpPublisher(AmqpLink(address, "greenlets", 0))
+link, publisher = SharedAmqpConnection(address, "greenlets"), AmqpPublisher(SharedAmqpConnection(address, "greenlets", 0))
 heard, ticks = [], []
 channel = link.open_channel(heard.append)
 channel.call(methods.queue_declare(channel.number, "q", durable=False, exclusive=False), replies.QUEUE_DECLARE_OK)
@@ -855,13 +855,13 @@ def send(name):
 
 def hear():
     while len(heard) < 60:
-        link.pump(5.0)
+        link.poll_events(5.0)
 
 gevent.spawn(tick)
 gevent.joinall([gevent.spawn(hear), *(gevent.spawn(send, name) for name in "abc")], timeout=60, raise_error=True)
 before = len(ticks)
 for _ in range(40):
-    assert link.pump(0.5) is False
+    assert link.poll_events(0.5) is False
     if len(ticks) - before > 10:
         break
 print(len(heard), len(ticks) - before > 10)
@@ -873,10 +873,10 @@ WITHOUT_POLL = """
 import select, sys
 del select.poll, select.epoll
 from celeriac.stores.amqp_address import AmqpAddress
-from celeriac.stores.amqp_link import AmqpLink
-link = AmqpLink(AmqpAddress.parse(sys.argv[1], {}), "without poll")
+from celeriac.stores.amqp_link import SharedAmqpConnection
+link = SharedAmqpConnection(AmqpAddress.parse(sys.argv[1], {}), "without poll")
 link.open_channel(print)
-print(link.pump(0.1))
+print(link.poll_events(0.1))
 link.close()
 """
 
@@ -904,9 +904,9 @@ def test_a_process_from_which_something_took_poll_can_wait_too(rabbit_url: str) 
 
 
 @pytest.fixture
-def pair(proxied_address: AmqpAddress) -> Iterator[tuple[AmqpLink, AmqpLink]]:
+def pair(proxied_address: AmqpAddress) -> Iterator[tuple[SharedAmqpConnection, SharedAmqpConnection]]:
     """Two, of which the second may have the connection of the first; as `link`."""
-    first, second = AmqpLink(proxied_address, "first", 0), AmqpLink(proxied_address, "second", 0)
+    first, second = SharedAmqpConnection(proxied_address, "first", 0), SharedAmqpConnection(proxied_address, "second", 0)
     second.spare = first
     yield first, second
     first.close()
@@ -914,7 +914,7 @@ def pair(proxied_address: AmqpAddress) -> Iterator[tuple[AmqpLink, AmqpLink]]:
 
 
 def test_a_link_takes_over_a_connection_that_nobody_uses_in_place_of_a_new_one(
-    pair: tuple[AmqpLink, AmqpLink], proxy: FaultyProxy
+    pair: tuple[SharedAmqpConnection, SharedAmqpConnection], proxy: FaultyProxy
 ) -> None:
     first, second = pair
     first.open()
@@ -930,7 +930,7 @@ def test_a_link_takes_over_a_connection_that_nobody_uses_in_place_of_a_new_one(
     assert inspect(channel, "q").queue == "q"
 
 
-def test_a_connection_in_use_is_not_taken_over(pair: tuple[AmqpLink, AmqpLink], proxy: FaultyProxy) -> None:
+def test_a_connection_in_use_is_not_taken_over(pair: tuple[SharedAmqpConnection, SharedAmqpConnection], proxy: FaultyProxy) -> None:
     first, second = pair
     used = first.open_channel(unheard)
 
@@ -939,7 +939,7 @@ def test_a_connection_in_use_is_not_taken_over(pair: tuple[AmqpLink, AmqpLink], 
     assert (used.is_open, proxy.accepted) == (True, 2)
 
 
-def test_a_lost_connection_is_not_taken_over(pair: tuple[AmqpLink, AmqpLink], proxy: FaultyProxy) -> None:
+def test_a_lost_connection_is_not_taken_over(pair: tuple[SharedAmqpConnection, SharedAmqpConnection], proxy: FaultyProxy) -> None:
     first, second = pair
     first.open()
     proxy.reset()
@@ -951,7 +951,7 @@ def test_a_lost_connection_is_not_taken_over(pair: tuple[AmqpLink, AmqpLink], pr
 
 
 def test_a_channel_is_opened_on_a_new_connection_where_the_old_one_was_lost_unseen(
-    proxied: AmqpLink, proxy: FaultyProxy
+    proxied: SharedAmqpConnection, proxy: FaultyProxy
 ) -> None:
     proxied.open()
     proxy.reset()

@@ -12,7 +12,7 @@ from celeriac.brokers.amqp import AmqpBroker
 from celeriac.model.errors import BrokerUnavailable
 from celeriac.model.message import Ack, Bury, Message, Release, Settlement
 from celeriac.stores.amqp_address import AmqpAddress
-from celeriac.stores.amqp_link import AmqpLink
+from celeriac.stores.amqp_link import SharedAmqpConnection
 from celeriac.testing.clients import Client, Site, adapter_path, scale, wait_until
 from celeriac.testing.proxy import FaultyProxy
 from celeriac.wire.amqp import methods, replies
@@ -168,8 +168,8 @@ def test_a_task_whose_process_died_stands_behind_the_few_that_wait(opened, rabbi
     (got,) = heard(broker, 1)
     broker.listen([])
     # What its consumer still brought would not wait in the queue, and would go back to the end of a quorum queue.
-    wait_until(lambda: not broker._queues._intake.has_surplus, BOUND_S * scale(), "no consumer brings more")
-    broker._queues.settled()
+    wait_until(lambda: not broker._queues._push.has_surplus, BOUND_S * scale(), "no consumer brings more")
+    broker._queues.sync_acks()
     broker.publish([message("b"), message("c")])
     broker.settle([Settlement(got.receipt, Release(crashed=True))])
     seen = []
@@ -304,7 +304,7 @@ def test_a_copy_that_comes_back_since_its_node_was_slow_is_no_second_task(opened
     (got,) = heard(broker, 1)
     queues = broker._queues
     held = queues._table.held[got.receipt.key]
-    queues._relay.holds._consume = lambda feed, lane: None  # as if the server were long in beginning
+    queues._relay.holds._consume = lambda feed, inbound: None  # as if the server were long in beginning
     queues._relay.move([held], is_running=True)
     if is_settled:
         assert not broker.settle([Settlement(got.receipt, Ack())]).stale
@@ -346,7 +346,7 @@ def test_a_node_that_only_lost_its_connection_while_it_ran_a_task_has_not_crashe
 def test_a_queue_that_somebody_else_has_for_himself_stops_no_other(opened, kind, rabbit_url, caplog):
     if kind == "quorum":
         pytest.skip("a quorum queue of RabbitMQ 3.10 lets others consume beside an exclusive consumer")
-    other = AmqpLink(AmqpAddress.parse(rabbit_url, PATIENT), "other")
+    other = SharedAmqpConnection(AmqpAddress.parse(rabbit_url, PATIENT), "other")
     broker = opened()
     broker.publish([message("a1", "a"), message("b1", "b")])
     channel = other.open_channel(lambda event: None)
@@ -371,7 +371,7 @@ def test_the_end_of_one_channel_leaves_no_acknowledgement_of_another_queue_out(o
     broker.publish([message("a1", "a"), message("b1", "b")])
     got = sorted(heard(broker, 2, queues=("a", "b")), key=lambda each: each.message.id)
     queues = broker._queues
-    queues._intake.feeds["a"].lane.channel.close()
+    queues._push.feeds["a"].inbound.channel.close()
     with pytest.raises(BrokerUnavailable):
         # As when it ends in this very moment.
         queues._settler.settle([Settlement(each.receipt, Ack()) for each in got])
@@ -386,10 +386,10 @@ def test_what_the_end_of_a_channel_gave_back_is_not_held_on(opened, kind):
     heard(broker, 2, queues=("a", "b"))
     queues = broker._queues
     held = sorted(queues._table.held.values(), key=lambda each: each.message.id, reverse=True)
-    queues._intake.feeds["a"].lane.channel.close()
+    queues._push.feeds["a"].inbound.channel.close()
     # On a quorum queue it is a copy and an acknowledgement, whose loss is told.
     with pytest.raises(BrokerUnavailable) if kind == "quorum" else nullcontext():
-        queues._settler.hand_back(held)
+        queues._settler.release_unwanted(held)
     assert not queues._table.held
 
 
@@ -408,7 +408,7 @@ def test_a_node_that_wants_nothing_leaves_what_comes_to_others(opened):
     busy, other = opened(), opened()
 
     def consumers():
-        return other._queues.admin._places.counts(["q"])["q"].consumers
+        return other._queues.admin._browser.counts(["q"])["q"].consumers
 
     busy.listen(["q"])
     assert consumers() == 1
@@ -497,7 +497,7 @@ def test_a_hold_queue_gives_its_node_more_than_the_two_thousand_that_no_limit_me
 def test_a_suspect_whose_copy_never_comes_runs_all_the_same(opened, rabbit_vhost):
     left_by_the_dead(opened, 1)
     broker = opened(amqp_relay_s=600.0, amqp_hold_ttl_s=600.0)
-    broker._queues._relay.holds._consume = lambda feed, lane: None  # as if the server were long in beginning
+    broker._queues._relay.holds._consume = lambda feed, inbound: None  # as if the server were long in beginning
     (got,) = heard(broker, 1)
     assert not broker.secure([got.receipt])
     (hold,) = holds(rabbit_vhost)
@@ -514,11 +514,11 @@ def test_a_consumer_is_not_cancelled_before_the_server_has_confirmed_it(rabbit_v
         queues = broker._queues
         proxy.stall("to_server")
         assert not broker.take(["q"], 5, 0.0)  # subscribes anew
-        queues._intake.take_surplus()
+        queues._push.take_surplus()
         proxy.heal()
-        queues.settled()
+        queues.sync_acks()
         broker.listen([])
-        wait_until(lambda: not queues.admin._places.counts(["q"])["q"].consumers, BOUND_S * scale(), "it is cancelled")
+        wait_until(lambda: not queues.admin._browser.counts(["q"])["q"].consumers, BOUND_S * scale(), "it is cancelled")
         assert not broker.settle([Settlement(got.receipt, Ack())]).stale
         broker.close()
 
@@ -533,9 +533,9 @@ def test_with_a_state_store_a_death_in_the_middle_of_a_large_hand_back_doubles_n
     heard(dying, 20)
     queues = dying._queues
     queues._node.stop()
-    queues._intake.take_surplus(["q"])
+    queues._push.take_surplus(["q"])
     queues._settler._acknowledge = len  # it does not get so far
-    queues._settler.hand_back(list(queues._table.held.values()))
+    queues._settler.release_unwanted(list(queues._table.held.values()))
     dying.close()
     other = node()
     wait_until(lambda: other.depth(["q"])[0].ready == 40, BOUND_S * scale(), "both of each wait")

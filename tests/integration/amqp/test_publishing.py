@@ -17,9 +17,9 @@ import pytest
 from celeriac import Celeriac
 from celeriac.exceptions import BrokerRejected
 from celeriac.stores.amqp_address import AmqpAddress
-from celeriac.stores.amqp_channel import Ended, Heard
+from celeriac.stores.amqp_channel import ChannelEnded, ChannelEvent
 from celeriac.stores.amqp_errors import ChannelRefused
-from celeriac.stores.amqp_link import AmqpLink
+from celeriac.stores.amqp_link import SharedAmqpConnection
 from celeriac.stores.amqp_publisher import AmqpPublisher, Outgoing, Unroutable
 from celeriac.stores.amqp_socket import AmqpSocket
 from celeriac.stores.faults import StoreMisconfigured, StoreRejected, StoreUnavailable
@@ -38,7 +38,7 @@ TRANSIENT = encode_properties(Properties(delivery_mode=1))
 
 @pytest.fixture
 def publisher(rabbit_url: str) -> Iterator[AmqpPublisher]:
-    made = AmqpPublisher(AmqpLink(AmqpAddress.parse(rabbit_url, PATIENT), "test of publishing", 0))
+    made = AmqpPublisher(SharedAmqpConnection(AmqpAddress.parse(rabbit_url, PATIENT), "test of publishing", 0))
     yield made
     made.close()
 
@@ -46,7 +46,7 @@ def publisher(rabbit_url: str) -> Iterator[AmqpPublisher]:
 @pytest.fixture
 def proxied(rabbit_vhost: Vhost, proxy: FaultyProxy) -> Iterator[AmqpPublisher]:
     address = AmqpAddress.parse(rabbit_vhost.url(port=proxy.port), {"timeout_s": BOUND_S})
-    made = AmqpPublisher(AmqpLink(address, "test of publishing", 0))
+    made = AmqpPublisher(SharedAmqpConnection(address, "test of publishing", 0))
     yield made
     made.close()
 
@@ -63,10 +63,10 @@ class Counter:
     """Counts queues over a connection of its own, since the management interface is late."""
 
     def __init__(self, url: str) -> None:
-        self.link = AmqpLink(AmqpAddress.parse(url, PATIENT), "counter", 0)
+        self.connection = SharedAmqpConnection(AmqpAddress.parse(url, PATIENT), "counter", 0)
 
     def __call__(self, queue: str) -> int:
-        channel = self.link.open_channel(_unheard)
+        channel = self.connection.open_channel(_unheard)
         asked = channel.call(methods.queue_inspect(channel.number, queue), replies.QUEUE_DECLARE_OK)
         assert isinstance(asked, Method)
         said = replies.read_method(asked)
@@ -75,7 +75,7 @@ class Counter:
         return said.messages
 
 
-def _unheard(_: Heard) -> None:
+def _unheard(_: ChannelEvent) -> None:
     pass
 
 
@@ -83,7 +83,7 @@ def _unheard(_: Heard) -> None:
 def count(rabbit_url: str) -> Iterator[Counter]:
     made = Counter(rabbit_url)
     yield made
-    made.link.close()
+    made.connection.close()
 
 
 # ---------------------------------------------------------------- what is taken
@@ -101,11 +101,11 @@ def test_what_was_published_is_there_when_the_call_returns(
 
 
 def test_nothing_to_publish_needs_no_server() -> None:
-    publisher = AmqpPublisher(AmqpLink(AmqpAddress.parse("amqp://127.0.0.1:1", {}), "test of publishing"))
+    publisher = AmqpPublisher(SharedAmqpConnection(AmqpAddress.parse("amqp://127.0.0.1:1", {}), "test of publishing"))
 
     publisher.publish([])
 
-    assert not publisher.link.is_open
+    assert not publisher.connection.is_open
 
 
 def test_more_than_a_window_is_stored_in_order(publisher: AmqpPublisher, rabbit_vhost: Vhost) -> None:
@@ -150,7 +150,7 @@ def test_threads_share_the_connection_and_each_waits_for_its_own(
         each.join(120.0)
 
     assert wrong == []
-    assert publisher.link.epoch == 1
+    assert publisher.connection.epoch == 1
     assert [bodies(rabbit_vhost, each) for each in names] == [[b"%d" % n for n in range(40)]] * len(names)
 
 
@@ -176,14 +176,14 @@ def test_letters_to_an_exchange_that_is_not_there_harm_no_message(
     publisher.publish([to("q", b"task")])
 
     def is_over() -> bool:
-        publisher.link.pump()
-        return publisher._letters is not None and not publisher._letters.is_open
+        publisher.connection.poll_events()
+        return publisher._unconfirmed_channel is not None and not publisher._unconfirmed_channel.is_open
 
     eventually(is_over, what="the server has closed the channel of letters")
     publisher.publish_unconfirmed([letter])
 
     eventually(lambda: count("q") == 2)
-    assert publisher.link.epoch == 1
+    assert publisher.connection.epoch == 1
 
 
 # ---------------------------------------------------------------- what is not
@@ -200,7 +200,7 @@ def test_a_message_that_no_queue_takes_is_refused_by_its_place(publisher: AmqpPu
     assert (refused.value.code, refused.value.unsent) == (312, (1, 3, 4))
     assert bodies(rabbit_vhost, "q") == [b"0", b"2"]
     publisher.publish([to("q", b"3")])
-    assert publisher.link.epoch == 1
+    assert publisher.connection.epoch == 1
 
 
 def test_of_two_threads_the_one_whose_message_came_back_is_told(publisher: AmqpPublisher, rabbit_vhost: Vhost) -> None:
@@ -235,7 +235,7 @@ def test_an_exchange_that_is_not_there_is_refused_by_name_and_the_next_message_i
     assert refused.value.code == 404
     publisher.publish([to("q", b"next")])
     assert bodies(rabbit_vhost, "q") == [b"next"]
-    assert publisher.link.epoch == 1
+    assert publisher.connection.epoch == 1
 
 
 def test_what_the_server_refuses_is_no_refusal_of_what_others_publish_beside_it(
@@ -300,7 +300,7 @@ def test_a_user_who_may_not_write_is_told_to_change_that(rabbit_server: Rabbit, 
     rabbit_server.make_user(user)
     try:
         rabbit_server.allow(user, rabbit_vhost.name, write="^$")
-        publisher = AmqpPublisher(AmqpLink(AmqpAddress.parse(rabbit_vhost.url(user=user), {}), "test", 0))
+        publisher = AmqpPublisher(SharedAmqpConnection(AmqpAddress.parse(rabbit_vhost.url(user=user), {}), "test", 0))
 
         with pytest.raises(StoreMisconfigured, match="permissions"):
             publisher.publish([Outgoing("amq.topic", "k", PERSISTENT, b"")])
@@ -317,7 +317,7 @@ def test_a_connection_that_was_lost_while_nobody_used_it_is_no_error(
 ) -> None:
     rabbit_vhost.declare("q")
     publisher.publish([to("q", b"1")])
-    descriptor = publisher.link.fileno()
+    descriptor = publisher.connection.fileno()
 
     def is_closed() -> bool:
         # The server lists connections late: the first may be one that has long gone.
@@ -329,7 +329,7 @@ def test_a_connection_that_was_lost_while_nobody_used_it_is_no_error(
     publisher.publish([to("q", b"2")])
 
     assert bodies(rabbit_vhost, "q") == [b"1", b"2"]
-    assert publisher.link.epoch == 2
+    assert publisher.connection.epoch == 2
 
 
 def test_a_connection_that_is_lost_before_the_confirm_leaves_a_doubt(
@@ -397,7 +397,7 @@ def test_a_server_that_reads_nothing_is_given_up_within_the_bound(
     proxied.publish([to("q", b"0")])
     proxy.stall("to_server")
 
-    with pytest.raises(StoreUnavailable, match=r"did not answer within|took nothing for"):
+    with pytest.raises(StoreUnavailable, match=r"did not answer within|accepted no data for"):
         proxied.publish([to("q", os.urandom(30_000_000))])
 
     proxy.heal()
@@ -450,14 +450,14 @@ def test_a_forked_child_publishes_on_a_connection_of_its_own(publisher: AmqpPubl
     if pid == 0:
         try:
             publisher.publish([to("q", b"child")])
-            os._exit(0 if publisher.link.epoch == 2 else 2)
+            os._exit(0 if publisher.connection.epoch == 2 else 2)
         finally:
             os._exit(1)
     assert os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == 0
 
     publisher.publish([to("q", b"parent again")])
 
-    assert publisher.link.epoch == 1
+    assert publisher.connection.epoch == 1
     assert bodies(rabbit_vhost, "q") == [b"parent", b"child", b"parent again"]
 
 
@@ -470,9 +470,9 @@ def test_an_alarm_stops_publishing_and_nothing_else_and_is_named(
     vhost = rabbit_of_stages.make_vhost()
     vhost.declare("q")
     address = AmqpAddress.parse(vhost.url(), {"timeout_s": BOUND_S})
-    heard: list[Heard] = []
-    work = AmqpLink(address, "work")
-    publisher = AmqpPublisher(AmqpLink(address, "send", 0))
+    heard: list[ChannelEvent] = []
+    work = SharedAmqpConnection(address, "work")
+    publisher = AmqpPublisher(SharedAmqpConnection(address, "send", 0))
     channel = work.open_channel(heard.append)
     publisher.publish([to("q", b"before")])
     waiter = threading.Thread(target=publisher.publish, args=([to("q", b"waited")], 60.0))
@@ -481,21 +481,21 @@ def test_an_alarm_stops_publishing_and_nothing_else_and_is_named(
 
         with pytest.raises(StoreUnavailable, match=r"alarm.*low on memory") as first:
             publisher.publish([to("q", b"in doubt")])
-        with pytest.raises(StoreUnavailable, match=r"takes no messages.*low on memory") as second:
+        with pytest.raises(StoreUnavailable, match=r"blocks publishing.*low on memory") as second:
             publisher.publish([to("q", b"not sent")])
-        with pytest.raises(StoreUnavailable, match="takes no messages") as third:
+        with pytest.raises(StoreUnavailable, match="blocks publishing") as third:
             publisher.publish_unconfirmed([to("q", b"not sent")])
 
         assert (first.value.maybe_sent, second.value.maybe_sent, third.value.maybe_sent) == (True, False, False)
         assert (first.value.maybe_done, second.value.maybe_done, third.value.maybe_done) == (True, False, False)
-        assert publisher.link.is_blocked
+        assert publisher.connection.is_blocked
         assert not work.is_blocked
         channel.call(methods.queue_inspect(channel.number, "q"), replies.QUEUE_DECLARE_OK)
-        assert not [each for each in heard if isinstance(each, Ended)]
+        assert not [each for each in heard if isinstance(each, ChannelEnded)]
         waiter.start()
     waiter.join(60.0)
 
-    assert not publisher.link.is_blocked
+    assert not publisher.connection.is_blocked
     assert bodies(vhost, "q") == [b"before", b"in doubt", b"waited"]
     publisher.close()
     work.close()
@@ -530,7 +530,7 @@ def test_what_was_confirmed_is_there_whatever_happened_to_the_connection(
     chance = random.Random(7)
     # On a busy machine several cuts meet one connection.
     cuts = 0
-    while (cuts < 40 or proxied.link.epoch <= 20) and not strange:
+    while (cuts < 40 or proxied.connection.epoch <= 20) and not strange:
         cuts += 1
         at = len(confirmed)
         while len(confirmed) < at + chance.randrange(200) and not strange:
@@ -546,7 +546,7 @@ def test_what_was_confirmed_is_there_whatever_happened_to_the_connection(
     stored = bodies(rabbit_vhost, "q")
     assert set(confirmed) <= set(stored)
     assert len(stored) == len(set(stored))
-    assert proxied.link.epoch > 20
+    assert proxied.connection.epoch > 20
 
 
 def test_a_refusal_brings_a_new_channel_and_costs_other_threads_nothing(
@@ -557,7 +557,7 @@ def test_a_refusal_brings_a_new_channel_and_costs_other_threads_nothing(
     rabbit_vhost.declare("full", x_max_length=0, x_overflow="reject-publish")
 
     def be_refused() -> None:
-        with pytest.raises(StoreUnavailable, match="did not take 1 of 1"):
+        with pytest.raises(StoreUnavailable, match="did not accept 1 of 1"):
             publisher.publish([to("full")])
 
     publisher.publish([to("q")])

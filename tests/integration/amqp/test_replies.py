@@ -212,10 +212,10 @@ def test_who_waits_hears_again_when_another_thread_was_the_first_to_connect_afte
     proxied: RpcBackend, writer: RpcBackend, proxy: FaultyProxy, monkeypatch: pytest.MonkeyPatch, eventually: Eventually
 ) -> None:
     monkeypatch.setattr(rpc_ear, "_SILENCE_S", 1000.0)
-    call, ear = waiting(proxied, "a"), proxied._store.mailbox.ear
-    eventually(lambda: ear._consumes)
+    call, listener = waiting(proxied, "a"), proxied._store.mailbox.listener
+    eventually(lambda: listener._consumes)
     with proxied._store.mailbox.lock:
-        ear._reached_until = 0.0  # as after half a lifetime of the queue
+        listener._reached_until = 0.0  # as after half a lifetime of the queue
         proxy.reset()
         eventually(lambda: reached(proxied))
     writer.write([success("a", proxied.address)])
@@ -233,7 +233,7 @@ def test_a_server_that_is_silent_is_noticed_by_who_waits(
     proxied: RpcBackend, writer: RpcBackend, proxy: FaultyProxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(rpc_ear, "_SILENCE_S", 0.2)
-    monkeypatch.setattr(rpc_ear, "_PATIENCE_S", 0.5)
+    monkeypatch.setattr(rpc_ear, "_FENCE_TIMEOUT_S", 0.5)
     call = waiting(proxied, "a")
     proxy.stall()  # what is connected now stays so for ever; who comes anew gets through
     writer.write([success("a", proxied.address)])
@@ -254,11 +254,11 @@ def test_a_queue_that_somebody_deletes_is_made_anew_by_who_waits(
 def test_a_server_that_comes_back_without_the_queue_has_it_again_before_the_next_message(
     proxied: RpcBackend, proxy: FaultyProxy, rabbit_vhost: Vhost, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(rpc_ear, "_LOOK_S", 0.0)
+    monkeypatch.setattr(rpc_ear, "_POLL_S", 0.0)
     proxied.reach()
     rabbit_vhost.delete(proxied.address)
     proxy.reset()
-    assert select.select([proxied._store.mailbox.ear.link.fileno()], [], [], WAIT_S)[0], "the end has come"
+    assert select.select([proxied._store.mailbox.listener.connection.fileno()], [], [], WAIT_S)[0], "the end has come"
     proxied.reach()
     assert proxied.address in rabbit_vhost.names()
 

@@ -16,7 +16,7 @@ from celeriac.backends.sqlite import SqliteBackend
 from celeriac.brokers.amqp import AmqpBroker
 from celeriac.exceptions import BrokerMisconfigured, BrokerRejected, BrokerUnavailable
 from celeriac.model.message import Ack, Bury, Delivery, Message, Release, Settlement, Verdict
-from celeriac.stores.amqp_arrivals import WORN
+from celeriac.stores.amqp_arrivals import DELIVERY_COUNT_LIMIT
 from celeriac.stores.faults import StoreUnavailable
 from servers.rabbit import Vhost
 
@@ -172,13 +172,13 @@ def test_looking_again_and_again_loses_nothing_and_brings_nothing_near_its_end(
     broker = opened(queue_type=kind)
     ended(broker, Bury("why"), "dead", "gone")
     broker.publish([message("waits"), message("too")])
-    for _ in range(3 * WORN):
+    for _ in range(3 * DELIVERY_COUNT_LIMIT):
         assert dead(broker) == ["gone", "dead"]
         assert sorted(each.message.id for each in broker.peek("q", 10)) == ["too", "waits"]
     for queue in ("q", "q.dead"):
         counts = [each.properties["headers"].get("x-delivery-count", 0) for each in rabbit_vhost.look(queue)]
         assert len(counts) == 2
-        assert all(count <= WORN + 1 for count in counts), "a newer server drops a message at 20"
+        assert all(count <= DELIVERY_COUNT_LIMIT + 1 for count in counts), "a newer server drops a message at 20"
     got = [taken(broker) for _ in range(2)]
     assert sorted(each.message.id for each in got) == ["too", "waits"]
     assert [each.crashes for each in got] == [0, 0]

@@ -17,7 +17,7 @@ from celeriac.model.entities import Entities
 from celeriac.model.message import Message
 from celeriac.stores.amqp_address import AmqpAddress
 from celeriac.stores.amqp_delays import DELAY_S_MAX, delay_key, is_delayed
-from celeriac.stores.amqp_link import AmqpLink
+from celeriac.stores.amqp_link import SharedAmqpConnection
 from celeriac.stores.amqp_publisher import AmqpPublisher, Outgoing
 from celeriac.stores.amqp_topology import KnownQueue, Route, Topology
 from celeriac.wire.amqp_messages import encode_message
@@ -33,10 +33,10 @@ class Client:
     """A process that declares and publishes."""
 
     def __init__(self, url: str, entities: Entities | None = None) -> None:
-        self.link = AmqpLink(AmqpAddress.parse(url, PATIENT), "test")
+        self.connection = SharedAmqpConnection(AmqpAddress.parse(url, PATIENT), "test")
         # Classic delays, but where they are what is tried: a vhost that goes while quorum ones start breaks RabbitMQ.
-        self.topology = Topology(self.link, entities or Entities(delay_kind="classic"))
-        self.publisher = AmqpPublisher(AmqpLink(AmqpAddress.parse(url, PATIENT), "test-send"))
+        self.topology = Topology(self.connection, entities or Entities(delay_kind="classic"))
+        self.publisher = AmqpPublisher(SharedAmqpConnection(AmqpAddress.parse(url, PATIENT), "test-send"))
 
     def send(self, *messages: Message) -> list[Route]:
         routes = self.topology.routes(messages, time.time())
@@ -50,7 +50,7 @@ class Client:
 
     def close(self) -> None:
         self.publisher.close()
-        self.link.close()
+        self.connection.close()
 
 
 @pytest.fixture
@@ -113,8 +113,8 @@ def test_after_a_lost_connection_all_is_declared_again(connect: Callable[..., Cl
     client = connect()
     client.topology.ready_to_publish(["q"])
     rabbit_vhost.delete("q")
-    client.link.close()
-    client.link.open()
+    client.connection.close()
+    client.connection.open()
     client.send(message("q"))
     assert ids(rabbit_vhost, "q") == ["id"]
 
@@ -167,9 +167,9 @@ def test_servers_that_fill_in_types_are_asked_for_them(connect: Callable[..., Cl
     rabbit_vhost.declare("typed", x_queue_type="classic", x_max_priority=4)
     rabbit_vhost.declare("quorum", x_queue_type="quorum")
     client = connect()
-    client.link.open()
+    client.connection.open()
     # This one does not, and answers as those do that have nothing to fill in.
-    client.link.server = {**client.link.server, "version": "4.1.0"}
+    client.connection.server = {**client.connection.server, "version": "4.1.0"}
     client.topology.ready_to_publish(["plain", "typed", "quorum", "new"])
     known = [client.topology.known(name) for name in ("plain", "typed", "quorum", "new")]
     assert known == [
@@ -318,7 +318,7 @@ def test_an_exchange_that_nobody_declared_is_an_error_at_the_send(connect: Calla
 
 def test_a_priority_on_a_queue_without_priorities_warns_once(connect: Callable[..., Client]):
     client = connect(Entities([Queue("ranked", max_priority=10), Queue("plain")]))
-    with pytest.warns(CeleriacWarning, match="'plain' keeps no priorities"):
+    with pytest.warns(CeleriacWarning, match="'plain' has no priorities"):
         client.send(message("plain", priority=5))
     with warnings.catch_warnings():
         warnings.simplefilter("error")

@@ -12,9 +12,9 @@ from typing import Any
 import pytest
 
 from celeriac.stores.amqp_address import AmqpAddress
-from celeriac.stores.amqp_channel import Heard
+from celeriac.stores.amqp_channel import ChannelEvent
 from celeriac.stores.amqp_errors import ChannelRefused
-from celeriac.stores.amqp_link import AmqpLink
+from celeriac.stores.amqp_link import SharedAmqpConnection
 from celeriac.stores.faults import StoreMisconfigured, StoreUnavailable
 from celeriac.wire.amqp import methods, replies
 from celeriac.wire.amqp.properties import Properties, encode_properties
@@ -25,14 +25,14 @@ from servers.tls import Authority
 from waiting import SCALE
 
 
-def opened(url: str, **options: Any) -> AmqpLink:
-    link = AmqpLink(AmqpAddress.parse(url, {**PATIENT, **options}), "test of ways in", 0)
+def opened(url: str, **options: Any) -> SharedAmqpConnection:
+    link = SharedAmqpConnection(AmqpAddress.parse(url, {**PATIENT, **options}), "test of ways in", 0)
     link.open()
     link.close()
     return link
 
 
-def unheard(_: Heard) -> None:
+def unheard(_: ChannelEvent) -> None:
     """For channels on which nothing is to come unasked."""
 
 
@@ -47,7 +47,7 @@ def test_a_user_gets_in_by_a_password(rabbit_url: str, method: str) -> None:
 def test_a_virtual_host_may_have_any_name(rabbit_server: Rabbit) -> None:
     vhost = rabbit_server.make_vhost("/a b/ü%2f?#;@")
     try:
-        link = AmqpLink(AmqpAddress.parse(vhost.url(), {}), "test of ways in", 0)
+        link = SharedAmqpConnection(AmqpAddress.parse(vhost.url(), {}), "test of ways in", 0)
         channel = link.open_channel(unheard)
         channel.call(methods.queue_declare(channel.number, "here"), replies.QUEUE_DECLARE_OK)
 
@@ -76,7 +76,7 @@ def test_a_user_without_rights_in_a_virtual_host_is_told_so(rabbit_server: Rabbi
         with pytest.raises(StoreMisconfigured, match=f"access to vhost '{rabbit_vhost.name}' refused"):
             opened(rabbit_vhost.url(user=user))
         rabbit_server.allow(user, rabbit_vhost.name, configure="^mine$")
-        link = AmqpLink(AmqpAddress.parse(rabbit_vhost.url(user=user), {}), "test of ways in", 0)
+        link = SharedAmqpConnection(AmqpAddress.parse(rabbit_vhost.url(user=user), {}), "test of ways in", 0)
         channel = link.open_channel(unheard)
         with pytest.raises(StoreMisconfigured, match=r"permissions.*queue 'yours'"):
             channel.call(methods.queue_declare(channel.number, "yours"), replies.QUEUE_DECLARE_OK)
@@ -91,12 +91,12 @@ def test_as_many_connections_as_a_virtual_host_takes_are_a_fault_that_passes(
 ) -> None:
     rabbit_server.http("PUT", f"vhost-limits/{rabbit_vhost.quoted}/max-connections", {"value": 0})
 
-    with pytest.raises(StoreUnavailable, match="as many connections as it takes"):
+    with pytest.raises(StoreUnavailable, match="connection limit is reached"):
         opened(rabbit_vhost.url())
 
 
 def test_a_way_to_log_in_that_the_server_has_not_is_told_with_those_it_has(rabbit_url: str) -> None:
-    with pytest.raises(StoreMisconfigured, match=r"nobody in by EXTERNAL, but by .*PLAIN"):
+    with pytest.raises(StoreMisconfigured, match=r"does not accept login by EXTERNAL; it offers .*PLAIN"):
         opened(rabbit_url, login_method="EXTERNAL")
 
 
@@ -141,11 +141,11 @@ def test_who_says_nothing_is_given_up_within_the_connect_timeout() -> None:
 @pytest.mark.parametrize(
     ("words", "match"),
     [
-        (b"HTTP/1.1 400 Bad Request\r\n\r\n", "no AMQP 0-9-1 server"),
-        (b"AMQP\x00\x01\x00\x00", "another protocol than AMQP 0-9-1"),
-        (b"\x01\x00\x00\xff\xff\xff\xff\x00", "no AMQP 0-9-1 server"),
-        (b"\x01\x00\x00\x00\x00\x00\x04\x00\x0a\x00\x0a\xce", "no AMQP 0-9-1 server"),
-        (b"\x01\x00\x00\x00\x00\x00\x04\x00\x14\x00\x0b\xce", "no AMQP 0-9-1 server"),
+        (b"HTTP/1.1 400 Bad Request\r\n\r\n", "not an AMQP 0-9-1 server"),
+        (b"AMQP\x00\x01\x00\x00", "a protocol other than AMQP 0-9-1"),
+        (b"\x01\x00\x00\xff\xff\xff\xff\x00", "not an AMQP 0-9-1 server"),
+        (b"\x01\x00\x00\x00\x00\x00\x04\x00\x0a\x00\x0a\xce", "not an AMQP 0-9-1 server"),
+        (b"\x01\x00\x00\x00\x00\x00\x04\x00\x14\x00\x0b\xce", "not an AMQP 0-9-1 server"),
     ],
 )
 def test_who_speaks_something_else_is_no_server_of_ours(words: bytes, match: str) -> None:
@@ -205,13 +205,13 @@ def test_a_server_that_breaks_the_protocol_later_is_left_and_everybody_is_told(r
 
     thread = threading.Thread(target=serve)
     thread.start()
-    link = AmqpLink(AmqpAddress.parse(rabbit_vhost.url(port=listener.getsockname()[1]), {}), "test", 0)
-    heard: list[Heard] = []
+    link = SharedAmqpConnection(AmqpAddress.parse(rabbit_vhost.url(port=listener.getsockname()[1]), {}), "test", 0)
+    heard: list[ChannelEvent] = []
     link.open_channel(heard.append)
     spoil.set()
 
-    with pytest.raises(StoreUnavailable, match="no AMQP"):
-        link.pump(30.0)
+    with pytest.raises(StoreUnavailable, match="invalid AMQP data"):
+        link.poll_events(30.0)
 
     thread.join(30.0)
     listener.close()
@@ -251,9 +251,9 @@ def certificates(authority: Authority) -> Mapping[str, str]:
 
 
 def test_tls_with_certificates_of_both_sides_leads_in(tls_server: RabbitServer, authority: Authority) -> None:
-    link = AmqpLink(AmqpAddress.parse(tls_server.url(), {"ssl": certificates(authority)}), "test of TLS", 0)
+    link = SharedAmqpConnection(AmqpAddress.parse(tls_server.url(), {"ssl": certificates(authority)}), "test of TLS", 0)
     channel = link.open_channel(unheard)
-    heard: list[Heard] = []
+    heard: list[ChannelEvent] = []
     consuming = link.open_channel(heard.append)
     number = consuming.number
     channel.call(methods.queue_declare(channel.number, "large", auto_delete=True), replies.QUEUE_DECLARE_OK)
@@ -262,14 +262,14 @@ def test_tls_with_certificates_of_both_sides_leads_in(tls_server: RabbitServer, 
     properties = encode_properties(Properties())
     channel.send(publish_frames(channel.number, "", "large", properties, body, link.frame_max))
     while not heard:
-        link.pump(10.0)
+        link.poll_events(10.0)
 
     assert getattr(heard[0], "body", None) == body
     link.close()
 
 
 def test_threads_share_an_encrypted_connection(tls_server: RabbitServer, authority: Authority) -> None:
-    link = AmqpLink(AmqpAddress.parse(tls_server.url(), {"ssl": certificates(authority)}), "test of TLS", 0)
+    link = SharedAmqpConnection(AmqpAddress.parse(tls_server.url(), {"ssl": certificates(authority)}), "test of TLS", 0)
     wrong: list[object] = []
 
     def work(name: str) -> None:
@@ -345,13 +345,13 @@ def test_a_channel_that_holds_a_message_too_long_ends_as_a_fault_that_passes(
     vhost = tls_server.make_vhost("slow")
     vhost.declare("q")
     vhost.put("q", b"task")
-    link = AmqpLink(AmqpAddress.parse(vhost.url(), {"ssl": certificates(authority)}), "test of refusals")
-    heard: list[Heard] = []
+    link = SharedAmqpConnection(AmqpAddress.parse(vhost.url(), {"ssl": certificates(authority)}), "test of refusals")
+    heard: list[ChannelEvent] = []
     channel = link.open_channel(heard.append)
     channel.call(methods.basic_get(channel.number, "q"), replies.BASIC_GET_OK)
 
     while not heard:
-        link.pump(30.0)
+        link.poll_events(30.0)
 
     fault = getattr(heard[0], "fault", None)
     assert isinstance(fault, StoreUnavailable)

@@ -11,10 +11,10 @@ from celeriac import Celeriac
 from celeriac.exceptions import BackendMisconfigured, BrokerMisconfigured, BrokerUnavailable
 from celeriac.model.message import Ack, Record, Settlement
 from celeriac.stores.faults import StoreMisconfigured, StoreUnavailable
-from celeriac.stores.redis_address import Address
-from celeriac.stores.redis_line import Line
-from celeriac.stores.redis_link import Link
-from celeriac.stores.redis_server import notices_of
+from celeriac.stores.redis_address import RedisAddress
+from celeriac.stores.redis_line import SharedRedisConnection
+from celeriac.stores.redis_link import RedisConnection
+from celeriac.stores.redis_server import fetch_notices
 from servers.redis import Sentinel
 
 
@@ -96,7 +96,7 @@ class Changing:
 def test_passwords_that_change_are_asked_for_at_each_connecting(make_redis):
     server = make_redis(password="first")
     provider = Changing()
-    line = Line(Address.parse(f"redis://127.0.0.1:{server.port}", {"credential_provider": provider}))
+    line = SharedRedisConnection(RedisAddress.parse(f"redis://127.0.0.1:{server.port}", {"credential_provider": provider}))
     assert line.call("PING") == b"PONG"
     with server.client() as client:
         client.config_set("requirepass", "second")
@@ -164,11 +164,11 @@ def test_certificates_are_read_anew_at_each_connecting(make_redis, authority, tm
     server = make_redis(tls=authority)
     trusted = tmp_path / "authority.pem"
     trusted.write_bytes(authority.cert.read_bytes())
-    link = Link(Address.parse(server.url(ssl_ca_certs=trusted), {}))
-    link.connect()
+    conn = RedisConnection(RedisAddress.parse(server.url(ssl_ca_certs=trusted), {}))
+    conn.connect()
     trusted.write_text("another one")
     with pytest.raises(StoreMisconfigured, match="ssl_ca_certs"):
-        link.connect()
+        conn.connect()
 
 
 def test_tls_options_from_settings(make_redis, authority):
@@ -216,24 +216,24 @@ def test_tls_to_a_server_without_it_is_told(redis_server, redis_url):
 
 def test_sentinels_lead_to_the_master_and_after_a_failover_to_the_new_one(sentinels):
     app = app_at(sentinels.url())
-    line = Line(Address.parse(sentinels.url(), {}))
+    line = SharedRedisConnection(RedisAddress.parse(sentinels.url(), {}))
     line.call("SET", "before", 1)
     old = sentinels.master()
-    assert line.link.where.endswith(f":{old.port}")
+    assert line.conn.where.endswith(f":{old.port}")
     assert line.call("WAIT", 1, 30_000, timeout_s=40) == 1
 
     sentinels.fail_over()
 
     after = tried(lambda: line.call("INCR", "before"))
     assert after == 2
-    assert line.link.where.endswith(f":{sentinels.master().port}")
+    assert line.conn.where.endswith(f":{sentinels.master().port}")
     assert sentinels.master() is not old
     assert job(app) == 5
     line.close()
 
 
 def test_when_the_master_dies_the_next_one_is_found(sentinels):
-    line = Line(Address.parse(sentinels.url(), {}))
+    line = SharedRedisConnection(RedisAddress.parse(sentinels.url(), {}))
     line.call("SET", "kept", 1)
     assert line.call("WAIT", 1, 30_000, timeout_s=40) == 1
     old = sentinels.master()
@@ -242,7 +242,7 @@ def test_when_the_master_dies_the_next_one_is_found(sentinels):
     new = sentinels.wait_for_another(old)
 
     assert tried(lambda: line.call("GET", "kept")) == b"1"
-    assert line.link.where.endswith(f":{new.port}")
+    assert line.conn.where.endswith(f":{new.port}")
     line.close()
 
 
@@ -257,13 +257,13 @@ def test_a_master_that_no_sentinel_knows_is_misconfigured(sentinels):
     url = sentinels.url().replace(f"master_name={sentinels.master_name}", "master_name=nobody")
 
     with pytest.raises(StoreMisconfigured, match=r"nobody.*master_name"):
-        Link(Address.parse(url, {})).connect()
+        RedisConnection(RedisAddress.parse(url, {})).connect()
 
 
 def test_a_sentinel_that_sees_too_few_others_is_not_believed(sentinels):
     with pytest.raises(StoreUnavailable, match="min_other_sentinels is 3"):
-        Link(Address.parse(sentinels.url(), {"min_other_sentinels": 3})).connect()
-    Link(Address.parse(sentinels.url(), {"min_other_sentinels": 2})).connect()
+        RedisConnection(RedisAddress.parse(sentinels.url(), {"min_other_sentinels": 3})).connect()
+    RedisConnection(RedisAddress.parse(sentinels.url(), {"min_other_sentinels": 2})).connect()
 
 
 def test_sentinels_and_their_master_may_have_passwords_of_their_own(make_redis, tmp_path):
@@ -284,11 +284,11 @@ def test_sentinels_and_their_master_may_have_passwords_of_their_own(make_redis, 
 
 
 def test_what_a_failover_can_lose_is_said_and_the_option_that_prevents_it(sentinels):
-    line = Line(Address.parse(sentinels.url(), {}))
+    line = SharedRedisConnection(RedisAddress.parse(sentinels.url(), {}))
 
-    assert any("publish_replicas is 0" in said for said in notices_of(line))
-    assert not any("publish_replicas" in said for said in notices_of(line, publish_replicas=1))
-    assert any("publish_replicas is 2, and 1 replicas" in said for said in notices_of(line, publish_replicas=2))
+    assert any("publish_replicas is 0" in said for said in fetch_notices(line))
+    assert not any("publish_replicas" in said for said in fetch_notices(line, publish_replicas=1))
+    assert any("publish_replicas is 2, and 1 replicas" in said for said in fetch_notices(line, publish_replicas=2))
 
 
 def tried(work, times=50):
@@ -363,45 +363,45 @@ def test_a_cluster_has_all_keys_of_an_app_on_one_node(cluster):
 @pytest.mark.parametrize("number", [0, 1, 2])
 def test_any_node_leads_to_the_one_with_our_keys(cluster, number):
     node = cluster.nodes[number]
-    link = Link(Address.parse(f"redis://127.0.0.1:{node.port}/0?cluster=true", {}))
+    conn = RedisConnection(RedisAddress.parse(f"redis://127.0.0.1:{node.port}/0?cluster=true", {}))
 
-    link.connect()
+    conn.connect()
 
-    assert link.mode == "cluster"
-    assert link.call("SET", "{celeriac}:who", "me") == b"OK"
-    link.close()
+    assert conn.mode == "cluster"
+    assert conn.call("SET", "{celeriac}:who", "me") == b"OK"
+    conn.close()
 
 
 def test_another_prefix_may_be_on_another_node(cluster):
     places = set()
     for name in ("a", "b", "c", "d", "e", "f"):
-        link = Link(Address.parse(cluster.url(global_keyprefix=f"{{{name}}}:"), {}))
-        link.connect()
-        assert link.call("SET", f"{{{name}}}:key", 1) == b"OK"
-        places.add(link.where)
-        link.close()
+        conn = RedisConnection(RedisAddress.parse(cluster.url(global_keyprefix=f"{{{name}}}:"), {}))
+        conn.connect()
+        assert conn.call("SET", f"{{{name}}}:key", 1) == b"OK"
+        places.add(conn.where)
+        conn.close()
     assert len(places) > 1
 
 
 def test_keys_that_moved_to_another_node_are_followed(cluster):
-    address = Address.parse(cluster.url(global_keyprefix="{moving}:"), {})
-    line = Line(address)
+    address = RedisAddress.parse(cluster.url(global_keyprefix="{moving}:"), {})
+    line = SharedRedisConnection(address)
     line.call("SET", "{moving}:before", 1)
-    home = next(node for node in cluster.nodes if line.link.where.endswith(f":{node.port}"))
+    home = next(node for node in cluster.nodes if line.conn.where.endswith(f":{node.port}"))
     other = next(node for node in cluster.nodes if node is not home)
 
     move_slot(home, other, "{moving}:", cluster)
 
     assert line.call("GET", "{moving}:before") == b"1"
     assert line.run([("MULTI",), ("INCR", "{moving}:before"), ("EXEC",)])[-1] == [2]
-    assert line.link.where.endswith(f":{other.port}")
+    assert line.conn.where.endswith(f":{other.port}")
     line.close()
 
 
 def test_keys_on_their_way_to_another_node_are_followed_too(cluster):
-    line = Line(Address.parse(cluster.url(global_keyprefix="{asking}:"), {}))
+    line = SharedRedisConnection(RedisAddress.parse(cluster.url(global_keyprefix="{asking}:"), {}))
     line.call("SET", "{asking}:a", 1)
-    home = next(node for node in cluster.nodes if line.link.where.endswith(f":{node.port}"))
+    home = next(node for node in cluster.nodes if line.conn.where.endswith(f":{node.port}"))
     other = next(node for node in cluster.nodes if node is not home)
     slot, there = begin_move(home, other, "{asking}:")
     with home.client() as source:
@@ -465,9 +465,9 @@ def test_results_that_another_node_may_have_share_no_step_with_their_queues(clus
 
 
 def test_connecting_to_a_cluster_says_that_one_app_loads_one_node(cluster):
-    line = Line(Address.parse(cluster.url(), {}))
+    line = SharedRedisConnection(RedisAddress.parse(cluster.url(), {}))
 
-    assert any("one node of the cluster" in said for said in notices_of(line))
+    assert any("one node of the cluster" in said for said in fetch_notices(line))
     line.close()
 
 
@@ -475,18 +475,18 @@ def test_connecting_to_a_cluster_says_that_one_app_loads_one_node(cluster):
 
 
 def test_a_server_without_a_log_of_its_writes_is_named(make_redis):
-    line = Line(Address.parse(make_redis({"appendonly": "no"}).url(), {}))
-    assert [said for said in notices_of(line) if "appendonly" in said]
+    line = SharedRedisConnection(RedisAddress.parse(make_redis({"appendonly": "no"}).url(), {}))
+    assert [said for said in fetch_notices(line) if "appendonly" in said]
 
-    line = Line(Address.parse(make_redis({"appendonly": "yes"}).url(), {}))
-    assert notices_of(line) == []
+    line = SharedRedisConnection(RedisAddress.parse(make_redis({"appendonly": "yes"}).url(), {}))
+    assert fetch_notices(line) == []
 
 
 @pytest.mark.parametrize("policy", ["allkeys-lru", "volatile-ttl"])
 def test_a_server_that_drops_keys_when_memory_is_short_is_named(make_redis, policy):
-    line = Line(Address.parse(make_redis({"appendonly": "yes", "maxmemory-policy": policy}).url(), {}))
+    line = SharedRedisConnection(RedisAddress.parse(make_redis({"appendonly": "yes", "maxmemory-policy": policy}).url(), {}))
 
-    (said,) = notices_of(line)
+    (said,) = fetch_notices(line)
     assert f"maxmemory-policy {policy}" in said
     assert "noeviction" in said
 
@@ -495,7 +495,7 @@ def test_a_server_that_lets_nobody_look_is_used_all_the_same(make_redis):
     server = make_redis(users={"admin": "on >secret ~* &* +@all", "app": "on >pass ~* &* +@all -info"})
     url = f"redis://app:pass@127.0.0.1:{server.port}/0"
 
-    assert notices_of(Line(Address.parse(url, {}))) == []
+    assert fetch_notices(SharedRedisConnection(RedisAddress.parse(url, {}))) == []
     assert job(app_at(url)) == 5
 
 

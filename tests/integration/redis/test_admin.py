@@ -11,13 +11,13 @@ import pytest
 
 from celeriac.model.message import Depth, Message
 from celeriac.stores import redis_admin
-from celeriac.stores.redis_address import Address
-from celeriac.stores.redis_admin import Admin
+from celeriac.stores.redis_address import RedisAddress
+from celeriac.stores.redis_admin import RedisAdmin
 from celeriac.stores.redis_dead import FailureKeys
-from celeriac.stores.redis_janitor import Janitor
-from celeriac.stores.redis_keys import Keys, claim_tag
-from celeriac.stores.redis_line import Line
-from celeriac.stores.redis_scripts import script, script_of
+from celeriac.stores.redis_janitor import RedisJanitor
+from celeriac.stores.redis_keys import RedisKeys, claim_tag
+from celeriac.stores.redis_line import SharedRedisConnection
+from celeriac.stores.redis_scripts import script, register_script
 from celeriac.wire.envelope import encode_envelope, step_of
 from celeriac.wire.records import COMPRESSED_MARK
 
@@ -30,10 +30,10 @@ class Store:
 
     def __init__(self, url, client, prefix=""):
         self.client = client
-        self.keys = Keys(prefix)
-        self.line = Line(Address.parse(url, {"global_keyprefix": prefix}))
-        self.admin = Admin(self.line, self.keys, FailureKeys("celery-task-meta-", RESULTS_DB))
-        self.bury_script = script_of(
+        self.keys = RedisKeys(prefix)
+        self.line = SharedRedisConnection(RedisAddress.parse(url, {"global_keyprefix": prefix}))
+        self.admin = RedisAdmin(self.line, self.keys, FailureKeys("celery-task-meta-", RESULTS_DB))
+        self.bury_script = register_script(
             "bury in a test",
             script("letters").text
             + "\nbury(KEYS[1], tonumber(ARGV[7]), ARGV[1], 3, ARGV[2], ARGV[3], ARGV[4], ARGV[5], ARGV[6] == '1', 2, 1)",
@@ -72,7 +72,7 @@ class Store:
 
     def bury(self, name, queue="q", *, task="t", parked=False, at=1000.0):
         args = [queue, self.envelope(name, queue), name, task, "why", int(parked), at]
-        self.line.eval(self.bury_script, [self.keys.ours], args)
+        self.line.eval(self.bury_script, [self.keys.own_prefix], args)
 
     def depth(self, queue="q"):
         (found,) = self.admin.depth([queue])
@@ -129,7 +129,7 @@ def test_what_is_due_and_not_yet_on_its_list_counts_as_ready(store):
 
 
 def test_a_long_list_is_told_apart_as_far_as_it_is_looked_at(store, monkeypatch):
-    monkeypatch.setattr(redis_admin, "LOOKED_AT_MAX", 1200)
+    monkeypatch.setattr(redis_admin, "SCANNED_MAX", 1200)
     with store.client.pipeline() as pipe:
         for number in range(1300):
             pipe.lpush(store.keys.list_of("q", 0), store.envelope(f"m{number}", eta_at=time.time() + 3600))
@@ -254,8 +254,8 @@ def test_nothing_is_left_of_letters_that_are_gone(store):
     store.bury("a")
     store.bury("b", parked=True)
     assert store.admin.drop(["a", "b"]) == 2
-    ours = store.keys.ours.encode()
-    assert set(store.client.scan_iter()) - before == {ours + b"letters:last", ours + b"queues"}
+    own_prefix = store.keys.own_prefix.encode()
+    assert set(store.client.scan_iter()) - before == {own_prefix + b"letters:last", own_prefix + b"queues"}
 
 
 def test_reviving_deletes_the_record_of_a_failure_in_another_database_and_never_a_success(store, redis_server):
@@ -287,7 +287,7 @@ def test_who_only_looks_at_a_list_now_and_then_is_rung_for_when_letters_come_bac
     place = store.keys.list_of("q", 3)
     store.client.sadd(store.keys.listed, place)
     with store.client.pubsub() as ear:
-        ear.subscribe(store.keys.bell)
+        ear.subscribe(store.keys.wakeup_channel)
         ear.get_message(timeout=5)
         store.admin.revive(["a"])
         heard = ear.get_message(timeout=5)
@@ -299,14 +299,14 @@ def test_who_only_looks_at_a_list_now_and_then_is_rung_for_when_letters_come_bac
 
 
 def test_on_a_cluster_all_of_it_works_under_one_hash_tag(cluster):
-    address = Address.parse(cluster.url(), {})
-    keys, line = Keys(address.prefix), Line(address)
-    admin = Admin(line, keys, FailureKeys(f"{address.prefix}celery-task-meta-", 0))
-    janitor = Janitor(line, keys, "me", lease_s=5.0, dead_expires_s=60.0, visibility_s=60.0)
+    address = RedisAddress.parse(cluster.url(), {})
+    keys, line = RedisKeys(address.prefix), SharedRedisConnection(address)
+    admin = RedisAdmin(line, keys, FailureKeys(f"{address.prefix}celery-task-meta-", 0))
+    janitor = RedisJanitor(line, keys, "me", lease_s=5.0, dead_expires_s=60.0, visibility_s=60.0)
     envelope = encode_envelope(Message("a", "t", "q", b"{}", b"[]"), tag="tag")
     line.call("SADD", keys.queues, "q")
     line.call("ZADD", keys.due("q"), time.time() - 1, b"%016x 0 " % 1 + envelope)
-    line.call("ZADD", f"{keys.ours}soonest", time.time() - 1, "q")
+    line.call("ZADD", f"{keys.own_prefix}soonest", time.time() - 1, "q")
     line.call("ZADD", keys.nodes, 1.0, "dead")
     tag = claim_tag("dead", 1, 0, "q")
     line.call("HSET", keys.unacked, tag, b"[" + envelope + b',"","q"]')

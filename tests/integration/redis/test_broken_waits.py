@@ -36,7 +36,7 @@ def test_a_wait_that_is_broken_into_at_any_line_leaves_nothing_behind(app, redis
     result = app.AsyncResult("never")
     for line in itertools.count(1, 1 if connected else 3):
         if not connected:
-            mailbox._ear.close()
+            mailbox._listener.close()
         if not broken_at(line, lambda: result.get(timeout=0.002)):
             break
         assert on_another_thread(lambda: backend.wait(["other"], 0.001) == [])

@@ -21,7 +21,7 @@ from celeriac.brokers.redis import RedisBroker
 from celeriac.model.errors import BrokerUnavailable
 from celeriac.model.message import Ack, Claim, Delivery, Message, Record, Release, Settlement
 from celeriac.stores import redis_broker, redis_leases, redis_publish
-from celeriac.stores.redis_step import Batch
+from celeriac.stores.redis_step import StepBatch
 from celeriac.testing.clients import ever_longer, scale, wait_until
 from celeriac.testing.proxy import FaultyProxy
 from celeriac.wire.records import RecordHead, encode_state, encode_success
@@ -143,22 +143,22 @@ class TestClaims:
         assert (again.receipt.attempt, again.crashes, again.redelivered) == (2, 1, True)
 
     def test_what_ran_when_its_holder_died_counts_a_crash_and_what_waited_does_not(self, make):
-        holder, other = make(lease_s=0.5), make()
-        holder.publish([message("ran"), message("waited"), message("rested")])
-        by_id = {each.message.id: each.receipt.key for each in take(holder, 3)}
-        holder.note_running([by_id["ran"], by_id["rested"]])
-        holder.note_running([by_id["ran"]])
+        owner, other = make(lease_s=0.5), make()
+        owner.publish([message("ran"), message("waited"), message("rested")])
+        by_id = {each.message.id: each.receipt.key for each in take(owner, 3)}
+        owner.note_running([by_id["ran"], by_id["rested"]])
+        owner.note_running([by_id["ran"]])
         back = {each.message.id: each.crashes for each in take(other, 3)}
         assert back == {"ran": 1, "waited": 0, "rested": 0}
 
     def test_who_was_idle_loses_what_it_claims_as_soon_as_anybody(self, make, outside):
-        holder, other = make(lease_s=0.5), make()
-        assert not holder.take(["q"], 1, 0.0)
-        holder.extend([], 0.5)
+        owner, other = make(lease_s=0.5), make()
+        assert not owner.take(["q"], 1, 0.0)
+        owner.extend([], 0.5)
         ((_, ends_at),) = outside.zrange("celeriac:1:nodes", 0, -1, withscores=True)
         assert ends_at > time.time() + 10, "nothing depends on it, so it need not be renewed soon"
-        holder.publish([message("a")])
-        take(holder, 1)
+        owner.publish([message("a")])
+        take(owner, 1)
         ((_, ends_at),) = outside.zrange("celeriac:1:nodes", 0, -1, withscores=True)
         assert ends_at <= time.time() + 0.5
         began = time.monotonic()
@@ -167,37 +167,37 @@ class TestClaims:
 
     def test_who_has_just_claimed_gets_no_long_lease_whatever_it_knows_of_that_itself(self, make, outside):
         """The answer to a claim may be unread when the lease is renewed."""
-        holder = make(lease_s=2.0)
-        holder.publish([message("a")])
-        holder.settle([Settlement(take(holder, 1)[0].receipt, Ack())])
+        owner = make(lease_s=2.0)
+        owner.publish([message("a")])
+        owner.settle([Settlement(take(owner, 1)[0].receipt, Ack())])
         for _ in range(2):
             began = time.time()
-            holder.extend([], 2.0)
+            owner.extend([], 2.0)
             ((_, ends_at),) = outside.zrange("celeriac:1:nodes", 0, -1, withscores=True)
             assert began < ends_at <= time.time() + 2.0
 
     def test_a_holder_that_lost_everything_goes_on_as_another_one(self, make, outside):
-        holder, other = make(lease_s=0.5), make()
-        holder.publish([message("a")])
-        (old,) = take(holder, 1)
+        owner, other = make(lease_s=0.5), make()
+        owner.publish([message("a")])
+        (old,) = take(owner, 1)
         (new,) = take(other, 1)
-        assert holder.extend([old.receipt], 30.0) == [old.receipt]
-        assert list(holder.settle([Settlement(old.receipt, Ack())]).stale) == [old.receipt]
+        assert owner.extend([old.receipt], 30.0) == [old.receipt]
+        assert list(owner.settle([Settlement(old.receipt, Ack())]).stale) == [old.receipt]
         assert not other.settle([Settlement(new.receipt, Ack())]).stale
-        holder.publish([message("b")])
-        assert not holder.settle([Settlement(take(holder, 1)[0].receipt, Ack())]).stale
+        owner.publish([message("b")])
+        assert not owner.settle([Settlement(take(owner, 1)[0].receipt, Ack())]).stale
         assert not outside.exists("unacked")
 
     def test_what_others_took_back_before_its_answer_was_read_is_given_once(self, make, outside, eventually):
-        holder, other = make(lease_s=0.5), make()
-        holder.listen(["q"])
+        owner, other = make(lease_s=0.5), make()
+        owner.listen(["q"])
         other.publish([message("a")])
         eventually(lambda: outside.exists("unacked"))
         eventually(lambda: other.sweep() and not outside.exists("unacked"))
-        assert holder.heard()
-        got = holder.settle([], Claim(("q",), 10)).deliveries
+        assert owner.heard()
+        got = owner.settle([], Claim(("q",), 10)).deliveries
         assert ids(got) == ["a"]
-        assert not holder.settle([Settlement(got[0].receipt, Ack())], None).stale
+        assert not owner.settle([Settlement(got[0].receipt, Ack())], None).stale
 
     def test_results_in_another_database_of_the_server_are_written_in_the_same_step(self, make, redis_server):
         results = redis_server.url().rsplit("/", 1)[0] + "/5"
@@ -273,7 +273,7 @@ class TestClaims:
         def killed(*_: object) -> None:
             raise KeyboardInterrupt
 
-        monkeypatch.setattr(Batch, "look_into", killed)
+        monkeypatch.setattr(StepBatch, "inspect_compressed", killed)
         with pytest.raises(KeyboardInterrupt):
             broker.settle([Settlement(got.receipt, Ack(), (encode_success(head, 1, 1.0),))])
         assert (outside.hlen("unacked"), outside.zcard("unacked_index")) == (1, 1)
@@ -603,11 +603,11 @@ class TestUnanswered:
         broker.publish([message("known"), message("unknown")])
         known, unknown = broker.take(["q"], 2, 0.0)
         # As if nobody had been told of it, some time ago.
-        holder = broker._queues._claims.holder
-        tag = holder.held.pop(unknown.receipt.key).tag
-        for name in (tag, holder.held[known.receipt.key].tag):
+        owner = broker._queues._claims.owner
+        tag = owner.held.pop(unknown.receipt.key).tag
+        for name in (tag, owner.held[known.receipt.key].tag):
             outside.zincrby("unacked_index", -30, name)
-        broker._queues._claims.troubles += 1
+        broker._queues._claims.error_epoch += 1
         assert not broker.extend([known.receipt], 30.0)
         assert not broker.extend([known.receipt], 30.0)
         assert not broker.extend([known.receipt], 30.0)
@@ -619,9 +619,9 @@ class TestUnanswered:
         broker.publish([message("unknown")])
         (unknown,) = broker.take(["q"], 1, 0.0)
         # As if another master had not heard of its end.
-        tag = broker._queues._claims.holder.held.pop(unknown.receipt.key).tag
+        tag = broker._queues._claims.owner.held.pop(unknown.receipt.key).tag
         outside.zincrby("unacked_index", -30, tag)
-        broker._queues._claims.troubles += 1
+        broker._queues._claims.error_epoch += 1
         for _ in range(3):
             assert not broker.extend([], 30.0)
         assert not outside.exists("unacked")

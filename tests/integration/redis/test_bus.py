@@ -18,10 +18,10 @@ from celeriac.control.words import CONTROL_TOPIC, Reply, Request, decode_request
 from celeriac.model.clock import SystemClock
 from celeriac.model.logical_clock import LogicalClock
 from celeriac.stores.faults import StoreMisconfigured, StoreRejected, StoreUnavailable
-from celeriac.stores.redis_address import Address
+from celeriac.stores.redis_address import RedisAddress
 from celeriac.stores.redis_bus import RedisBus
-from celeriac.stores.redis_keys import Keys
-from celeriac.stores.redis_line import Line
+from celeriac.stores.redis_keys import RedisKeys
+from celeriac.stores.redis_line import SharedRedisConnection
 from celeriac.testing.proxy import FaultyProxy
 from celeriac.wire.letters import encode_letter
 from celeriac.worker.threads import Ear, Mailbox
@@ -37,12 +37,12 @@ LIST = "key-of-mine.reply.celery.pidbox"
 
 @pytest.fixture
 def open_bus(redis_url: str) -> Iterator[Open]:
-    made: list[tuple[RedisBus, Line]] = []
+    made: list[tuple[RedisBus, SharedRedisConnection]] = []
 
     def make(url: str = redis_url, **options: Any) -> RedisBus:
-        address = Address.parse(url, options)
-        line = Line(address)
-        made.append((RedisBus(address, line, Keys(address.prefix), options), line))
+        address = RedisAddress.parse(url, options)
+        line = SharedRedisConnection(address)
+        made.append((RedisBus(address, line, RedisKeys(address.prefix), options), line))
         return made[-1][0]
 
     yield make

@@ -354,7 +354,7 @@ def test_of_many_parts_that_end_at_once_exactly_one_gets_all(redis_url, outsider
             if whole is not None:
                 with lock:
                     got.append(whole)
-        store.line.close()
+        store.shared.close()
 
     threads = [threading.Thread(target=end_parts, args=(range(start, 60, 4),)) for start in range(4)]
     for thread in threads:

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 import celeriac
-from celeriac.stores.redis_address import Address
-from celeriac.stores.redis_link import OLDEST, Link
+from celeriac.stores.redis_address import RedisAddress
+from celeriac.stores.redis_link import MIN_VERSION, RedisConnection
 from celeriac.stores.redis_scripts import script
 
 SOURCE = Path(celeriac.__file__).parent
@@ -36,7 +36,7 @@ CONDITIONS = {"NX", "XX", "GT", "LT"}
 @pytest.fixture(scope="module")
 def since(redis_server):
     """Command or subcommand ("CLIENT|ID") in capitals -> the version it came with, as the server itself tells."""
-    link = Link(Address.parse(redis_server.url(), {}))
+    link = RedisConnection(RedisAddress.parse(redis_server.url(), {}))
     link.connect()
     found = {}
     for name, facts in pairs(link.call("COMMAND", "DOCS")):
@@ -53,7 +53,7 @@ def pairs(reply):
 
 
 def is_newer(version):
-    return tuple(int(part) for part in version.split(".")[:2]) > OLDEST
+    return tuple(int(part) for part in version.split(".")[:2]) > MIN_VERSION
 
 
 def too_new(since, first, second):

@@ -13,10 +13,10 @@ from celeriac import Celeriac
 from celeriac.exceptions import BackendUnavailable, BrokerMisconfigured, BrokerRejected, BrokerUnavailable
 from celeriac.model.message import Ack, Record, Settlement
 from celeriac.stores.faults import StoreMisconfigured, StoreRejected, StoreUnavailable
-from celeriac.stores.redis_address import Address
-from celeriac.stores.redis_errors import ServerError, fault
-from celeriac.stores.redis_line import Line
-from celeriac.stores.redis_link import Link
+from celeriac.stores.redis_address import RedisAddress
+from celeriac.stores.redis_errors import ServerError, translate_error
+from celeriac.stores.redis_line import SharedRedisConnection
+from celeriac.stores.redis_link import RedisConnection
 from celeriac.wire.records import RecordHead, encode_state, encode_success
 from waiting import SCALE
 
@@ -123,7 +123,7 @@ def server(make_redis):
 
 @pytest.fixture
 def line(server):
-    made = Line(Address.parse(server.url(), {}))
+    made = SharedRedisConnection(RedisAddress.parse(server.url(), {}))
     yield made
     made.close()
 
@@ -171,7 +171,7 @@ def test_a_server_that_loads_its_data_is_unavailable_until_it_has(make_redis):
     with server.config.open("a") as config:
         config.write("key-load-delay 1000\nloading-process-events-interval-bytes 1024\n")
     server.start(wait=False)
-    line = Line(Address.parse(server.url(), {}))
+    line = SharedRedisConnection(RedisAddress.parse(server.url(), {}))
     said = []
 
     def get():
@@ -192,7 +192,7 @@ def test_a_server_with_too_many_clients_is_unavailable(server):
         client.config_set("maxclients", "1")
 
         with pytest.raises(StoreUnavailable, match="maxclients"):
-            Link(Address.parse(server.url(), {})).connect()
+            RedisConnection(RedisAddress.parse(server.url(), {})).connect()
 
 
 def test_a_password_that_was_changed_meanwhile_is_misconfigured(server, line):
@@ -207,7 +207,7 @@ def test_a_password_that_was_changed_meanwhile_is_misconfigured(server, line):
 
 def test_a_database_that_is_not_there_is_misconfigured(server):
     with pytest.raises(StoreMisconfigured, match="databases"):
-        Link(Address.parse(server.url(db=99), {})).connect()
+        RedisConnection(RedisAddress.parse(server.url(db=99), {})).connect()
 
 
 def test_a_key_of_another_kind_is_rejected(line):
@@ -224,12 +224,12 @@ def test_a_command_that_is_not_there_is_misconfigured(line):
 
 def test_a_cluster_with_a_hole_is_unavailable(make_redis):
     node = make_redis({"cluster-enabled": "yes", "cluster-require-full-coverage": "no"})
-    address = Address.parse(node.url(cluster="true"), {})
-    with pytest.raises(StoreUnavailable, match="not complete"):
-        Link(address).connect()
+    address = RedisAddress.parse(node.url(cluster="true"), {})
+    with pytest.raises(StoreUnavailable, match="incomplete"):
+        RedisConnection(address).connect()
     with node.client() as client:
         client.execute_command("CLUSTER", "ADDSLOTSRANGE", 0, 16383)
-        line = Line(address)
+        line = SharedRedisConnection(address)
         assert tried(lambda: line.call("SET", "{celeriac}:a", 1)) == b"OK"
         slot = client.execute_command("CLUSTER", "KEYSLOT", "{celeriac}:a")
         client.execute_command("CLUSTER", "DELSLOTS", slot)
@@ -266,7 +266,7 @@ def test_a_cluster_with_a_hole_is_unavailable(make_redis):
     ],
 )
 def test_a_reply_has_its_class_and_its_words_are_kept(text, kind):
-    said = fault(ServerError(text))
+    said = translate_error(ServerError(text))
 
     assert type(said) is kind
     assert text in str(said)
@@ -291,7 +291,7 @@ def test_a_replica_that_refuses_a_script_is_left_however_it_says_so(line):
     with pytest.raises(StoreUnavailable, match="READONLY"):
         line.call("EVAL", "return redis.error_reply(ARGV[1])", 0, said)
 
-    assert not line.link.is_open
+    assert not line.conn.is_open
 
 
 def tried_once_connected(line):

@@ -199,7 +199,7 @@ def test_a_queue_that_strangers_bind_under_the_name_of_another_key_gets_nothing(
 
 
 def test_bindings_that_cannot_be_written_keep_nobody_from_the_queue(app, serve, outside, caplog, monkeypatch):
-    monkeypatch.setattr(redis_strange, "_told", {})
+    monkeypatch.setattr(redis_strange, "_logged_at", {})
     outside.set("_kombu.binding.tasks", "x")
     broker, _ = serve()
     (told,) = [record for record in caplog.records if record.name == "celeriac.redis"]

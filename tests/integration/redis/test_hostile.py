@@ -14,9 +14,9 @@ from celeriac.model.joining import Part
 from celeriac.model.message import Ack, Bury, Claim, Message, Release, Settlement
 from celeriac.stores import redis_strange
 from celeriac.stores.faults import StoreRejected
-from celeriac.stores.redis_address import Address
-from celeriac.stores.redis_chord import RedisJoins
-from celeriac.stores.redis_line import Line
+from celeriac.stores.redis_address import RedisAddress
+from celeriac.stores.redis_chord import RedisChordStore
+from celeriac.stores.redis_line import SharedRedisConnection
 from celeriac.stores.redis_results import RecordLayout
 from celeriac.wire.envelope import encode_envelope
 
@@ -156,7 +156,7 @@ def test_what_follows_into_a_queue_that_is_no_list_is_refused_before_anything_is
 
 @pytest.mark.parametrize("name", ["other", "due:other"])
 def test_a_key_that_is_something_else_is_said_once_by_name(broker, client, caplog, monkeypatch, name):
-    monkeypatch.setattr(redis_strange, "_told", {})
+    monkeypatch.setattr(redis_strange, "_logged_at", {})
     name = OURS + name if ":" in name else name
     client.set(name, "x")
     broker.publish([message(f"m{number}") for number in range(3)])
@@ -169,7 +169,7 @@ def test_a_key_that_is_something_else_is_said_once_by_name(broker, client, caplo
 
 
 def test_a_queue_that_this_user_may_not_read_keeps_nobody_from_the_others(make_redis, caplog, monkeypatch):
-    monkeypatch.setattr(redis_strange, "_told", {})
+    monkeypatch.setattr(redis_strange, "_logged_at", {})
     rules = "on >secret ~q* ~celeriac:* ~unacked* ~_kombu* &* +@all"
     server = make_redis(users={"admin": "on >secret ~* &* +@all", "shop": rules})
     broker = RedisBroker(f"redis://shop:secret@127.0.0.1:{server.port}/0", {"lease_s": 30.0})
@@ -182,7 +182,7 @@ def test_a_queue_that_this_user_may_not_read_keeps_nobody_from_the_others(make_r
     assert got == ["m0", "m1", "m2"]
     told = {record.getMessage() for record in caplog.records if record.name == "celeriac.redis"}
     assert told
-    assert all("does not let us use the key 'other" in text for text in told), told
+    assert all("refused access to the key 'other" in text for text in told), told
 
 
 def test_what_follows_into_a_queue_that_is_no_list_is_refused_by_name(broker, client):
@@ -404,10 +404,10 @@ def test_a_part_of_a_chord_whose_keys_are_something_else_is_refused_and_changes_
             client.hset(base + key, "x", "y")
     before = {key: client.dump(key) for key in client.scan_iter()}
     layout = RecordLayout.of(redis_url, {})
-    line = Line(Address.parse(redis_url, {}))
+    line = SharedRedisConnection(RedisAddress.parse(redis_url, {}))
     try:
         with pytest.raises(StoreRejected):
-            RedisJoins(line, layout, True).join(Part("g", "i", 0, b"[]", None))
+            RedisChordStore(line, layout, True).join(Part("g", "i", 0, b"[]", None))
     finally:
         line.close()
     assert {key: client.dump(key) for key in client.scan_iter()} == before

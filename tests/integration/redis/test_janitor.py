@@ -10,12 +10,12 @@ from redis.exceptions import OutOfMemoryError
 
 from celeriac.model.message import Message
 from celeriac.stores import redis_janitor
-from celeriac.stores.redis_address import Address
-from celeriac.stores.redis_admin import Admin
-from celeriac.stores.redis_dead import DeadLetters
-from celeriac.stores.redis_janitor import Janitor
-from celeriac.stores.redis_keys import Keys, claim_tag
-from celeriac.stores.redis_line import Line
+from celeriac.stores.redis_address import RedisAddress
+from celeriac.stores.redis_admin import RedisAdmin
+from celeriac.stores.redis_dead import RedisDeadLetters
+from celeriac.stores.redis_janitor import RedisJanitor
+from celeriac.stores.redis_keys import RedisKeys, claim_tag
+from celeriac.stores.redis_line import SharedRedisConnection
 from celeriac.stores.redis_restore import Restorer
 from celeriac.wire.envelope import encode_envelope, step_of
 
@@ -29,12 +29,12 @@ class Store:
     def __init__(self, url, client):
         self.url = url
         self.client = client
-        self.keys = Keys()
-        self.line = Line(Address.parse(url, {}))
-        self.admin = Admin(self.line, self.keys)
+        self.keys = RedisKeys()
+        self.line = SharedRedisConnection(RedisAddress.parse(url, {}))
+        self.admin = RedisAdmin(self.line, self.keys)
 
     def janitor(self, holder="me", *, lease_s=30.0, visibility_s=3600.0, dead_expires_s=1000.0, line=None):
-        return Janitor(
+        return RedisJanitor(
             line or self.line,
             self.keys,
             holder,
@@ -56,7 +56,7 @@ class Store:
         number = self.client.incr(self.keys.count)
         member = b"%016x %d " % (number, step) + self.envelope(name, queue)
         self.client.zadd(self.keys.due(queue), {member: due_at})
-        self.client.zadd(f"{self.keys.ours}soonest", {queue: due_at}, lt=True)
+        self.client.zadd(f"{self.keys.own_prefix}soonest", {queue: due_at}, lt=True)
         self.client.sadd(self.keys.queues, queue)
 
     def ids(self, queue="q", step=0):
@@ -130,7 +130,7 @@ def test_whoever_sweeps_learns_whether_tasks_are_parked(store):
         assert first.saw_parked
         assert second.saw_parked
         if parked:
-            store.client.sadd(f"{store.keys.ours}parked-tasks", "t")
+            store.client.sadd(f"{store.keys.own_prefix}parked-tasks", "t")
         first.sweep()
         second.sweep()
         assert (first.saw_parked, second.saw_parked) == (parked, parked)
@@ -158,7 +158,7 @@ def test_a_janitor_that_died_is_replaced_when_its_term_is_over(store, eventually
 def test_who_is_not_the_janitor_asks_no_more_than_now_and_then(store, monkeypatch):
     monkeypatch.setattr(redis_janitor, "_ASK_AGAIN_S", 30.0)
     store.janitor("first").sweep()
-    line = Line(Address.parse(store.url, {}))
+    line = SharedRedisConnection(RedisAddress.parse(store.url, {}))
     second = store.janitor("second", line=line)
     second.sweep()
     trips = line.trips
@@ -309,7 +309,7 @@ def test_a_queue_that_was_purged_is_looked_at_no_more(store):
     store.set_aside("a", time.time() - 1)
     store.admin.purge("q")
     store.janitor().sweep()
-    assert not store.client.exists(f"{store.keys.ours}soonest")
+    assert not store.client.exists(f"{store.keys.own_prefix}soonest")
 
 
 def test_a_flood_of_due_messages_is_made_ready_in_batches(store, monkeypatch):
@@ -429,9 +429,9 @@ def test_letters_are_kept_for_their_time_and_no_longer(store):
     janitor = store.janitor(dead_expires_s=1000)
     janitor.sweep()
     assert len(store.admin.dead(None, 10)) == 1
-    letters = DeadLetters(store.line, store.keys)
-    assert letters.remove_over(1000) == 0
-    assert letters.remove_over(-1) == 1
+    letters = RedisDeadLetters(store.line, store.keys)
+    assert letters.remove_expired(1000) == 0
+    assert letters.remove_expired(-1) == 1
     assert not store.admin.dead(None, 10)
     assert not [key for key in store.client.scan_iter() if b"letters" in key and not key.endswith(b"letters:last")]
 

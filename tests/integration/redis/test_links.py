@@ -13,22 +13,22 @@ import time
 import pytest
 
 from celeriac.stores.faults import StoreMisconfigured, StoreRejected, StoreUnavailable
-from celeriac.stores.redis_address import Address
+from celeriac.stores.redis_address import RedisAddress
 from celeriac.stores.redis_errors import ServerError
-from celeriac.stores.redis_line import Line
-from celeriac.stores.redis_link import NOTHING, Link
-from celeriac.stores.redis_scripts import script_of
-from celeriac.stores.redis_wire import Wire, pack
+from celeriac.stores.redis_line import SharedRedisConnection
+from celeriac.stores.redis_link import NOTHING, RedisConnection
+from celeriac.stores.redis_scripts import register_script
+from celeriac.stores.redis_wire import RedisTransport, pack
 from forking import in_child
 from integration.worker.conftest import SCALE
 
-ECHO = script_of("echo", "return {KEYS[1], ARGV[1]}")
-COUNT = script_of("count", "return redis.call('INCRBY', KEYS[1], ARGV[1])")
+ECHO = register_script("echo", "return {KEYS[1], ARGV[1]}")
+COUNT = register_script("count", "return redis.call('INCRBY', KEYS[1], ARGV[1])")
 
 
 @pytest.fixture
 def link(redis_url):
-    made = Link(Address.parse(redis_url, {}), "test of links")
+    made = RedisConnection(RedisAddress.parse(redis_url, {}), "test of links")
     made.connect()
     yield made
     made.close()
@@ -36,7 +36,7 @@ def link(redis_url):
 
 @pytest.fixture
 def line(redis_url):
-    made = Line(Address.parse(redis_url, {}))
+    made = SharedRedisConnection(RedisAddress.parse(redis_url, {}))
     yield made
     made.close()
 
@@ -116,7 +116,7 @@ def test_the_descriptor_is_readable_when_something_came(link, redis_server):
 
 def test_a_server_that_does_not_answer_is_given_up_in_time_and_may_have_done_it(make_redis):
     server = make_redis()
-    link = Link(Address.parse(server.url(), {"socket_timeout": 0.2}))
+    link = RedisConnection(RedisAddress.parse(server.url(), {"socket_timeout": 0.2}))
     link.connect()
     server.freeze()
 
@@ -143,11 +143,11 @@ def test_an_answer_has_the_time_that_its_bytes_take():
 
         thread = threading.Thread(target=answer)
         thread.start()
-        wire = Wire()
-        wire.dial(server.getsockname(), 5, None)
+        wire = RedisTransport()
+        wire.open_socket(server.getsockname(), 5, None)
         (value,) = wire.exchange(pack([("GET", "value")]), 1, bound_s)
         thread.join()
-        wire.hang_up()
+        wire.disconnect()
     assert value == part * parts
 
 
@@ -156,7 +156,7 @@ def test_a_server_that_is_frozen_from_the_start_is_given_up_within_the_connect_t
     server.freeze()
 
     with pytest.raises(StoreUnavailable) as caught:
-        Link(Address.parse(server.url(), {"socket_connect_timeout": 0.2})).connect()
+        RedisConnection(RedisAddress.parse(server.url(), {"socket_connect_timeout": 0.2})).connect()
 
     assert not caught.value.maybe_done
 
@@ -175,7 +175,7 @@ def test_nobody_there_is_unavailable_and_names_the_place(make_redis):
     server.stop()
 
     with pytest.raises(StoreUnavailable, match=rf"127\.0\.0\.1:{server.port} cannot be reached"):
-        Link(Address.parse(server.url(), {})).connect()
+        RedisConnection(RedisAddress.parse(server.url(), {})).connect()
 
 
 def test_a_server_that_is_no_redis_is_misconfigured():
@@ -189,21 +189,21 @@ def test_a_server_that_is_no_redis_is_misconfigured():
 
         thread = threading.Thread(target=answer)
         thread.start()
-        with pytest.raises(StoreMisconfigured, match="no Redis server"):
-            Link(Address.parse(f"redis://127.0.0.1:{server.getsockname()[1]}", {})).connect()
+        with pytest.raises(StoreMisconfigured, match="not a Redis server"):
+            RedisConnection(RedisAddress.parse(f"redis://127.0.0.1:{server.getsockname()[1]}", {})).connect()
         thread.join()
 
 
 def test_garbage_behind_an_answer_ends_the_connection_and_says_so():
     with socket.create_server(("127.0.0.1", 0)) as server:
-        wire = Wire()
-        wire.dial(server.getsockname(), 5, None)
+        wire = RedisTransport()
+        wire.open_socket(server.getsockname(), 5, None)
         conn, _ = server.accept()
         with conn:
             conn.sendall(b":1\r\ngarbage\r\n")
-            assert wire.pull(5) == 1
-            with pytest.raises(StoreUnavailable, match="no protocol of Redis"):
-                wire.rest()
+            assert wire.read_reply(5) == 1
+            with pytest.raises(StoreUnavailable, match="invalid RESP reply"):
+                wire.read_buffered()
             assert not wire.is_open
 
 
@@ -247,7 +247,7 @@ def test_a_hook_that_fails_leaves_no_connection(line):
 
     with pytest.raises(StoreMisconfigured):
         line.call("PING")
-    assert not line.link.is_open
+    assert not line.conn.is_open
 
 
 def test_many_threads_share_a_line_and_each_gets_its_own_replies(line):
@@ -271,7 +271,7 @@ def test_many_threads_share_a_line_and_each_gets_its_own_replies(line):
 
 def test_after_a_restart_of_the_server_the_next_call_just_works(make_redis):
     server = make_redis({"appendonly": "yes"})
-    line = Line(Address.parse(server.url(), {}))
+    line = SharedRedisConnection(RedisAddress.parse(server.url(), {}))
     line.call("SET", "a", 1)
 
     server.restart()
@@ -284,7 +284,7 @@ def test_after_a_restart_of_the_server_the_next_call_just_works(make_redis):
 
 def test_what_was_sent_and_not_answered_is_not_sent_again(make_redis):
     server = make_redis()
-    line = Line(Address.parse(server.url(), {}))
+    line = SharedRedisConnection(RedisAddress.parse(server.url(), {}))
     line.call("PING")
     server.freeze()
 
@@ -299,7 +299,7 @@ def test_what_was_sent_and_not_answered_is_not_sent_again(make_redis):
 
 def test_a_server_that_is_down_is_told_first_time_and_every_time_and_then_it_is_back(make_redis):
     server = make_redis({"appendonly": "yes"})
-    line = Line(Address.parse(server.url(), {}))
+    line = SharedRedisConnection(RedisAddress.parse(server.url(), {}))
     line.call("SET", "a", 1)
     server.stop()
 
@@ -352,7 +352,7 @@ def test_scripts_that_a_server_forgot_are_run_all_the_same_and_once(line):
 
 def test_scripts_are_run_after_a_restart(make_redis):
     server = make_redis({"appendonly": "yes"})
-    line = Line(Address.parse(server.url(), {}))
+    line = SharedRedisConnection(RedisAddress.parse(server.url(), {}))
     line.eval(COUNT, ["n"], [1])
     server.restart(kill=True)
 
@@ -406,7 +406,7 @@ def test_links_are_not_inherited_by_programs_that_are_started(link):
 @pytest.fixture
 def far(proxy):
     """A line through the proxy."""
-    made = Line(Address.parse(f"redis://{proxy.host}:{proxy.port}/0", {}))
+    made = SharedRedisConnection(RedisAddress.parse(f"redis://{proxy.host}:{proxy.port}/0", {}))
     yield made
     made.close()
 
@@ -491,12 +491,12 @@ monkey.patch_all()
 import sys
 import gevent
 from celeriac.stores.faults import StoreUnavailable
-from celeriac.stores.redis_address import Address
-from celeriac.stores.redis_line import Line
-from celeriac.stores.redis_link import NOTHING, Link
+from celeriac.stores.redis_address import RedisAddress
+from celeriac.stores.redis_line import SharedRedisConnection
+from celeriac.stores.redis_link import NOTHING, RedisConnection
 
-address = Address.parse(sys.argv[1], {})
-line, blocked = Line(address), Link(address)
+address = RedisAddress.parse(sys.argv[1], {})
+line, blocked = SharedRedisConnection(address), RedisConnection(address)
 blocked.connect()
 blocked.send([("BLMOVE", "from", "to", "RIGHT", "LEFT", 20)])
 assert blocked.receive(0) is NOTHING

@@ -87,7 +87,7 @@ def test_other_names_are(broker, name):
 @pytest.mark.parametrize("step", ["", "\x06\x169"])
 def test_a_queue_under_whose_name_something_else_stands_is_refused(broker, client, step):
     client.set(f"busy{step}", "x")
-    with pytest.raises(BrokerRejected, match="holds something else"):
+    with pytest.raises(BrokerRejected, match="is not a list"):
         broker.check_queue("busy")
     client.delete(f"busy{step}")
     broker.check_queue("busy")

@@ -16,7 +16,7 @@ import pytest
 from celeriac.backends.sqlite import SqliteBackend
 from celeriac.brokers.sqlite import SqliteBroker
 from celeriac.model.message import Ack, Claim, Message, Record, Settlement
-from celeriac.stores.sqlite_bells import Bells, forget_lost_databases, runtime_dir
+from celeriac.stores.sqlite_bells import FifoWakeups, remove_orphaned_dirs, runtime_dir
 from integration.worker.conftest import SCALE
 
 Output = Callable[..., str]
@@ -72,7 +72,7 @@ def test_the_bells_of_a_database_that_is_gone_for_long_are_removed(
         os.mkfifo(folder / "q-1")
         if name != "young.db":
             os.utime(folder, (0, 0))
-    forget_lost_databases(str(folders["there.db"]))
+    remove_orphaned_dirs(str(folders["there.db"]))
     assert {name for name, folder in folders.items() if folder.exists()} == {"there.db", "young.db"}
     shutil.rmtree(base)
 
@@ -157,17 +157,17 @@ def test_who_takes_less_than_there_is_rings_on(broker: SqliteBroker, make: Calla
 
 
 def test_a_bell_whose_file_was_cleaned_away_is_found_again(tmp_path: Path, eventually: Eventually) -> None:
-    ringer, hearer = Bells(str(tmp_path), "x.db"), Bells(str(tmp_path), "x.db")
+    ringer, hearer = FifoWakeups(str(tmp_path), "x.db"), FifoWakeups(str(tmp_path), "x.db")
     first = hearer.listen(["b"])
     assert first is not None
-    ringer.ring("b")
+    ringer.notify("b")
     assert first.wait(5)
     (tmp_path / "b").unlink()
     second = hearer.listen(["b"])
     assert second is not None
 
     def heard() -> bool:
-        ringer.ring("b")
+        ringer.notify("b")
         return second.wait(0.01)
 
     eventually(heard, 10.0)
@@ -290,7 +290,7 @@ def test_threads_that_publish_at_once_share_transactions_and_get_their_own_error
     sizes = {f"m{number}": 200_000 if number == 5 and hasattr(os, "fork") else 10 for number in range(20)}
     threads = [threading.Thread(target=publish, args=pair) for pair in sizes.items()]
     # While the leader's place is taken, all others gather behind it.
-    with broker._store._leading:
+    with broker._store._leader_lock:
         for thread in threads:
             thread.start()
         while len(broker._store._waiting) < len(threads):

@@ -134,8 +134,8 @@ def test_the_death_of_one_holder_does_not_shorten_the_moment_another_has(
     (first,) = broker.take(["q"], 1, 0)
     (second,) = slow.take(["q"], 1, 0)
     write = broker._store.main.write
-    write(lambda conn: conn.execute("update node set boot_id='earlier' where id=?", (broker._holder.node,)).rowcount)
-    write(lambda conn: conn.execute("update node set lease_until=0 where id=?", (slow._holder.node,)).rowcount)
+    write(lambda conn: conn.execute("update node set boot_id='earlier' where id=?", (broker._owner.node,)).rowcount)
+    write(lambda conn: conn.execute("update node set lease_until=0 where id=?", (slow._owner.node,)).rowcount)
     assert make().sweep() == 1
     assert broker.settle([Settlement(first.receipt, Ack())]).stale == (first.receipt,)
     assert slow.settle([Settlement(second.receipt, Ack())]).stale == ()

@@ -44,9 +44,9 @@ def test_a_directory_in_place_of_the_file_is_refused(tmp_path: Path) -> None:
 
 def test_a_file_that_is_no_database_is_refused_and_left_alone(path: Path, url: str) -> None:
     path.write_bytes(b"these are no pages" * 1000)
-    with pytest.raises(BrokerMisconfigured, match="no SQLite database"):
+    with pytest.raises(BrokerMisconfigured, match="not a SQLite database"):
         SqliteBroker(url, {}).open()
-    with pytest.raises(BackendMisconfigured, match="no SQLite database"):
+    with pytest.raises(BackendMisconfigured, match="not a SQLite database"):
         SqliteBackend(url, {}).open()
     assert path.read_bytes() == b"these are no pages" * 1000
 
@@ -109,7 +109,7 @@ def test_a_process_that_stops_within_its_turn_at_the_gate_is_an_error_in_time(
         f"{path}-gate",
     )
     assert holder.stdout.readline() == "in\n"  # type: ignore[attr-defined]
-    with pytest.raises(BrokerUnavailable, match="busy"):
+    with pytest.raises(BrokerUnavailable, match="timed out waiting for other"):
         broker.publish([message("a")])
     holder.kill()  # type: ignore[attr-defined]
     holder.wait()  # type: ignore[attr-defined]
@@ -246,7 +246,7 @@ def test_durability_decides_what_a_commit_waits_for(
 ) -> None:
     broker = make(durability=durability)
     assert broker.facts.durability == durability
-    for link in (broker._store.main, broker._store.beat):
+    for link in (broker._store.main, broker._store.renewal):
         assert link.read(lambda conn: conn.execute("pragma synchronous").fetchone()) == (level,)
         assert link.read(lambda conn: conn.execute("pragma journal_mode").fetchone()) == ("wal",)
 
@@ -262,7 +262,7 @@ def test_a_sweep_without_its_directory_is_an_error_of_the_broker(tmp_path: Path)
     broker = SqliteBroker(f"sqlite:///{folder}/x.db", {})
     broker.open()
     shutil.rmtree(folder)
-    with pytest.raises(BrokerUnavailable, match="directory must be there"):
+    with pytest.raises(BrokerUnavailable, match="directory must exist"):
         broker.sweep()
     with pytest.raises(BrokerUnavailable):
         for _ in range(1000):

@@ -56,7 +56,7 @@ address = backend.address
 def look():
     assert ours() == set(), ours()
     assert backend.address != address
-    assert broker._store.main._conn is None and broker._store.beat._conn is None
+    assert broker._store.main._conn is None and broker._store.renewal._conn is None
 
 joined(in_child(look))
 say("ok")

@@ -7,7 +7,7 @@ import pytest
 from celeriac.model.errors import BrokerRejected, DecodeError, EncodeError
 from celeriac.wire.amqp import methods
 from celeriac.wire.amqp.errors import ProtocolError
-from celeriac.wire.amqp.frames import BODY_BYTES_MAX, Beat, Confirmed, Deliver, Method, Parser
+from celeriac.wire.amqp.frames import BODY_BYTES_MAX, HeartbeatFrame, PublisherConfirm, Deliver, Method, FrameParser
 from celeriac.wire.amqp.properties import Properties, decode_properties, encode_properties
 from celeriac.wire.amqp.publishing import publish_frames
 from celeriac.wire.amqp.replies import (
@@ -16,11 +16,11 @@ from celeriac.wire.amqp.replies import (
     Close,
     CountOk,
     DeclareOk,
-    Done,
+    EmptyReply,
     GetEmpty,
-    Secure,
-    Start,
-    Tune,
+    ConnectionSecure,
+    ConnectionStart,
+    ConnectionTune,
     read_method,
 )
 
@@ -39,12 +39,12 @@ def header(size, channel=1):
 
 
 def refused(*pieces, frame_max=FRAME_MAX, body_bytes_max=BODY_BYTES_MAX):
-    parser = Parser(frame_max, body_bytes_max)
+    parser = FrameParser(frame_max, body_bytes_max)
     with pytest.raises(ProtocolError) as caught:
         for piece in pieces:
             parser.feed(piece)
     with pytest.raises(ProtocolError):
-        parser.feed(methods.BEAT)
+        parser.feed(methods.HEARTBEAT_FRAME)
     assert isinstance(caught.value, DecodeError)
     return str(caught.value)
 
@@ -53,7 +53,7 @@ def test_a_large_body_over_many_frames_comes_as_one():
     body = bytes(range(256)) * 4000
     data = publish_frames(1, "", "q", NO_PROPERTIES, body, FRAME_MAX)
     first = len(methods.method_frame(1, 60, 40, bytes(2) + b"\x00\x01q\x01"))
-    parser, events = Parser(FRAME_MAX), []
+    parser, events = FrameParser(FRAME_MAX), []
     data = frame(1, DELIVERY) + data[first:]
     for at in range(0, len(data), 1000):
         events += parser.feed(data[at : at + 1000])
@@ -68,37 +68,37 @@ def test_what_channels_say_may_be_mixed_frame_by_frame():
         header(2, 2),
         header(3, 1),
         frame(3, b"ab", 1),
-        methods.BEAT,
+        methods.HEARTBEAT_FRAME,
         frame(3, b"xy", 2),
         frame(3, b"c", 1),
     ]
-    events = Parser(FRAME_MAX).feed(b"".join(parts))
+    events = FrameParser(FRAME_MAX).feed(b"".join(parts))
     assert [(event.channel, getattr(event, "body", None)) for event in events] == [(0, None), (2, b"xy"), (1, b"abc")]
 
 
 def test_a_heartbeat_is_an_event():
-    assert Parser().feed(methods.BEAT * 2) == [Beat(), Beat()]
+    assert FrameParser().feed(methods.HEARTBEAT_FRAME * 2) == [HeartbeatFrame(), HeartbeatFrame()]
 
 
 def test_confirms_say_which_and_whether():
     data = methods.basic_ack(3, 9, multiple=True) + methods.basic_nack(3, 10, requeue=False)
-    assert Parser().feed(data) == [Confirmed(3, 9, True, True), Confirmed(3, 10, False, False)]
+    assert FrameParser().feed(data) == [PublisherConfirm(3, 9, True, True), PublisherConfirm(3, 10, False, False)]
 
 
 @pytest.mark.parametrize(
     ("pieces", "words"),
     [
-        ((b"AMQP\x00\x00\x09\x01",), "another protocol"),
-        ((b"HTTP/1.1 400 Bad Request\r\n",), "no frame"),
-        ((b"\x15\x03\x03\x00\x02\x02\x28\x00",), "no frame"),
-        ((frame(4, b"x"),), "no frame"),
-        ((frame(1, b"", size=FRAME_MAX),), "were agreed on"),
-        ((frame(1, b"\x00\x3c\x00\x3c", end=b"\x00"),), "does not end"),
+        ((b"AMQP\x00\x00\x09\x01",), "a protocol other than"),
+        ((b"HTTP/1.1 400 Bad Request\r\n",), "not the start of an AMQP 0-9-1 frame"),
+        ((b"\x15\x03\x03\x00\x02\x02\x28\x00",), "not the start of an AMQP 0-9-1 frame"),
+        ((frame(4, b"x"),), "not the start of an AMQP 0-9-1 frame"),
+        ((frame(1, b"", size=FRAME_MAX),), "exceeds the negotiated maximum"),
+        ((frame(1, b"\x00\x3c\x00\x3c", end=b"\x00"),), "lacks its end marker"),
         ((frame(8, b"", 1),), "heartbeat"),
         ((frame(8, b"x", 0),), "heartbeat"),
         ((frame(1, b"\x00\x0a\x00"),), "a method of 3 bytes"),
-        ((frame(1, DELIVERY[:-3]),), "cut short|longer than"),
-        ((frame(1, DELIVERY + b"x"),), "follows the routing key"),
+        ((frame(1, DELIVERY[:-3]),), "truncated|longer than"),
+        ((frame(1, DELIVERY + b"x"),), "follow the routing key"),
         ((frame(1, b"\x00\x3c\x00\x50" + bytes(8)),), "a confirm"),
         ((frame(1, b"\x00\x3c\x00\x47" + bytes(11)),), "get-ok"),
         ((frame(1, b"\x00\x3c\x00\x32" + bytes(3)),), "method"),
@@ -108,10 +108,10 @@ def test_confirms_say_which_and_whether():
         ((frame(1, DELIVERY) + header(1) + header(1),), "without its method"),
         ((frame(1, DELIVERY) + frame(1, DELIVERY),), "in the middle of a message"),
         ((frame(1, DELIVERY), methods.channel_close(1)), "in the middle of a message"),
-        ((frame(1, DELIVERY) + header(2) + frame(3, b"abc"),), "brings more"),
-        ((frame(1, DELIVERY) + frame(2, bytes(14)),), "none of a message"),
-        ((frame(1, DELIVERY) + frame(2, bytes.fromhex("003c0000") + bytes(8)),), "none of a message"),
-        ((frame(1, DELIVERY) + header(BODY_BYTES_MAX + 1),), "at most"),
+        ((frame(1, DELIVERY) + header(2) + frame(3, b"abc"),), "exceeds that size"),
+        ((frame(1, DELIVERY) + frame(2, bytes(14)),), "not a valid message header"),
+        ((frame(1, DELIVERY) + frame(2, bytes.fromhex("003c0000") + bytes(8)),), "not a valid message header"),
+        ((frame(1, DELIVERY) + header(BODY_BYTES_MAX + 1),), "exceeds the limit"),
     ],
 )
 def test_what_breaks_the_protocol_is_refused_with_the_reason(pieces, words):
@@ -122,13 +122,13 @@ def test_what_breaks_the_protocol_is_refused_with_the_reason(pieces, words):
 
 def test_messages_of_all_channels_together_are_bounded():
     begun = [frame(1, DELIVERY, channel) + header(600, channel) + frame(3, bytes(500), channel) for channel in (1, 2)]
-    assert "at most 1000" in refused(*begun, body_bytes_max=1000)
+    assert "exceeds the limit of 1000" in refused(*begun, body_bytes_max=1000)
 
 
 def test_an_event_before_the_frame_that_is_not_here_yet_is_not_held_up():
-    parser = Parser()
-    assert parser.feed(methods.BEAT + b"\x08") == [Beat()]
-    assert parser.feed(methods.BEAT[1:]) == [Beat()]
+    parser = FrameParser()
+    assert parser.feed(methods.HEARTBEAT_FRAME + b"\x08") == [HeartbeatFrame()]
+    assert parser.feed(methods.HEARTBEAT_FRAME[1:]) == [HeartbeatFrame()]
 
 
 # ------------------------------------------------------------------------------------------------------ publishing
@@ -177,7 +177,7 @@ def test_numbers_that_do_not_fit_are_refused_by_their_field(field, value):
 
 
 def test_arguments_that_no_table_holds_are_refused_by_their_path():
-    with pytest.raises(EncodeError, match=r"arguments\['x-thing'\]: AMQP has no set"):
+    with pytest.raises(EncodeError, match=r"arguments\['x-thing'\]: AMQP cannot encode a value of type set"):
         methods.queue_declare(1, "q", arguments={"x-thing": {1}})
     with pytest.raises(EncodeError, match=r"arguments\['x'\]\['y'\]: .* 64 bits"):
         methods.queue_declare(1, "q", arguments={"x": {"y": 1 << 64}})
@@ -204,7 +204,7 @@ def test_a_content_header_that_is_not_what_it_says_is_refused(header):
 
 
 def said(class_id, method_id, args=b"", channel=1):
-    (event,) = Parser().feed(methods.method_frame(channel, class_id, method_id, args))
+    (event,) = FrameParser().feed(methods.method_frame(channel, class_id, method_id, args))
     assert isinstance(event, Method)
     return read_method(event)
 
@@ -212,9 +212,9 @@ def said(class_id, method_id, args=b"", channel=1):
 def test_what_a_server_says_is_a_value():
     count = (3).to_bytes(4, "big")
     long = (5).to_bytes(4, "big") + b"PLAIN"
-    assert said(10, 10, b"\x00\x09" + bytes(4) + long + long) == Start((0, 9), {}, ("PLAIN",), ("PLAIN",))
-    assert said(10, 20, long) == Secure(b"PLAIN")
-    assert said(10, 30, b"\x07\xff\x00\x02\x00\x00\x00\x3c") == Tune(2047, 131072, 60)
+    assert said(10, 10, b"\x00\x09" + bytes(4) + long + long) == ConnectionStart((0, 9), {}, ("PLAIN",), ("PLAIN",))
+    assert said(10, 20, long) == ConnectionSecure(b"PLAIN")
+    assert said(10, 30, b"\x07\xff\x00\x02\x00\x00\x00\x3c") == ConnectionTune(2047, 131072, 60)
     assert said(10, 50, b"\x01\x40\x02no\x00\x00\x00\x00") == Close(320, "no", 0, 0)
     assert said(10, 60, b"\x06memory") == Blocked("memory")
     assert said(20, 40, b"\x01\x94\x02no\x00\x32\x00\x0a") == Close(404, "no", 50, 10)
@@ -222,8 +222,8 @@ def test_what_a_server_says_is_a_value():
     assert said(50, 31, count) == said(50, 41, count) == CountOk(3)
     assert said(60, 30, b"\x01c\x01") == CancelledByServer("c", True)
     assert said(60, 72, b"\x00") == GetEmpty()
-    assert said(50, 21) == Done(50, 21)
-    assert said(99, 99, b"what is this") == Done(99, 99)
+    assert said(50, 21) == EmptyReply(50, 21)
+    assert said(99, 99, b"what is this") == EmptyReply(99, 99)
 
 
 @pytest.mark.parametrize(
@@ -244,11 +244,11 @@ def test_arguments_that_are_cut_short_are_refused(kind, args):
 
 def test_only_a_content_header_may_outgrow_a_frame_and_only_so_far():
     def feed(kind, size):
-        parser = Parser(FRAME_MAX)
+        parser = FrameParser(FRAME_MAX)
         parser.header_bytes_max = 2 * FRAME_MAX
         return parser.feed(frame(kind, b"", size=size))
 
     assert feed(2, 2 * FRAME_MAX) == []
     for kind, size in ((1, FRAME_MAX), (3, FRAME_MAX), (2, 2 * FRAME_MAX + 1)):
-        with pytest.raises(ProtocolError, match="were agreed on"):
+        with pytest.raises(ProtocolError, match="exceeds the negotiated maximum"):
             feed(kind, size)

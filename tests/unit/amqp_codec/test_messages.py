@@ -16,10 +16,10 @@ from celeriac.model.message import Message
 from celeriac.wire import protocol1, protocol2
 from celeriac.wire.amqp.fields import decode_table, encode_table
 from celeriac.wire.amqp.properties import Properties, decode_properties, encode_properties
-from celeriac.wire.amqp_marks import EXTRA, NO_MARKS, Marks, app_id_of, marks_in
-from celeriac.wire.amqp_messages import Death, amqp_priority, copy_properties, decode_message, encode_message
-from celeriac.wire.amqp_reading import quick_message
-from celeriac.wire.amqp_writing import quick_properties
+from celeriac.wire.amqp_marks import EXTRA_HEADER, NO_HISTORY, DeliveryHistory, format_app_id, parse_app_id
+from celeriac.wire.amqp_messages import DeathRecord, amqp_priority, copy_properties, decode_message, encode_message
+from celeriac.wire.amqp_reading import decode_message_fast
+from celeriac.wire.amqp_writing import encode_properties_fast
 from celeriac.wire.extended_json import encode_text
 from celeriac.wire.fields import UNREADABLE
 
@@ -130,15 +130,15 @@ def test_no_message_gets_a_time_to_live():
 def test_a_message_without_anything_of_ours_says_nothing_of_us():
     properties = sent(a_message())
     assert not properties.app_id
-    assert EXTRA not in properties.table()
+    assert EXTRA_HEADER not in properties.table()
 
 
 def test_the_callers_own_app_id_stays_where_we_have_nothing_to_say():
     message = a_message(properties=b'{"app_id":"billing"}')
     assert sent(message).app_id == "billing"
     assert again(message).message == message
-    assert marks_in(sent(message, Marks(1)).app_id) == (Marks(1), True)
-    assert again(message, Marks(1)).message == message
+    assert parse_app_id(sent(message, DeliveryHistory(1)).app_id) == (DeliveryHistory(1), True)
+    assert again(message, DeliveryHistory(1)).message == message
 
 
 def test_properties_that_amqp_cannot_hold_travel_beside_it():
@@ -150,7 +150,7 @@ def test_properties_that_amqp_cannot_hold_travel_beside_it():
 
 def test_headers_that_nobody_can_read_do_not_hinder_a_copy():
     header = header_of(b"\x20\x00\x00\x00\x00\x07\x01aF\xff\xff\xff\xff")
-    copy = decode_properties(header_of(copy_properties(header, Marks(1), {"x-celeriac-reason": "odd"})))[1]
+    copy = decode_properties(header_of(copy_properties(header, DeliveryHistory(1), {"x-celeriac-reason": "odd"})))[1]
     assert copy.table() == {"x-celeriac-reason": "odd"}
 
 
@@ -169,16 +169,16 @@ def test_whatever_is_read_can_be_written_again(entry):
 def test_an_app_id_that_looks_like_ours_is_not_taken_for_it():
     message = a_message(properties=b'{"app_id":"celeriac/1 5 5 -"}')
     arrival = again(message)
-    assert (arrival.message, arrival.marks) == (message, NO_MARKS)
+    assert (arrival.message, arrival.history) == (message, NO_HISTORY)
 
 
 def test_what_celery_makes_of_ours_loses_what_was_ours_alone():
-    properties = sent(a_message(eta_at=5.0), Marks(3, 2, True, "c"))
+    properties = sent(a_message(eta_at=5.0), DeliveryHistory(3, 2, True, "c"))
     retried = Properties(headers=properties.headers, correlation_id="i1")
     arrival = decode_message(header_of(encode_properties(retried)), b"", "q")
-    assert arrival.marks == NO_MARKS
+    assert arrival.history == NO_HISTORY
     assert arrival.message.eta_at is None
-    assert EXTRA.encode() not in arrival.message.headers
+    assert EXTRA_HEADER.encode() not in arrival.message.headers
 
 
 # ----------------------------------------------------------------------------------------------------------- headers
@@ -228,7 +228,7 @@ def test_headers_of_other_clients_with_every_type_are_read():
 def test_deaths_and_deliveries_are_told_apart_from_the_task():
     deaths = [{"queue": "hold", "reason": "expired", "count": 2, "exchange": ""}, "odd", {"queue": 5}]
     arrival = foreign({"task": "t", "id": "i", "x-death": deaths, "x-first-death-queue": "hold", "x-delivery-count": 4})
-    assert arrival.deaths == (Death("hold", "expired", 2), Death("5", "", 0))
+    assert arrival.deaths == (DeathRecord("hold", "expired", 2), DeathRecord("5", "", 0))
     assert arrival.delivery_count == 4
     assert json.loads(arrival.message.headers) == {"task": "t", "id": "i"}
 
@@ -283,14 +283,14 @@ def test_a_copy_leaves_out_what_would_do_harm_and_keeps_what_it_said():
         app_id="billing",
     )
     header = header_of(encode_properties(theirs))
-    marks = Marks(0, 1, True, "n:1", True)
-    ends = copy_properties(header, marks, {"x-celeriac-reason": "no"})
+    history = DeliveryHistory(0, 1, True, "n:1", True)
+    ends = copy_properties(header, history, {"x-celeriac-reason": "no"})
     copy = decode_properties(header_of(ends))[1]
     assert (copy.expiration, copy.user_id) == ("", "")
     assert (copy.delivery_mode, copy.priority, copy.message_id, copy.reply_to) == (1, 4, "m", "r")
-    assert copy.table().keys() == {"task", "id", "custom", EXTRA, "x-celeriac-reason"}
-    assert decode_message(header_of(ends), b"", "q") == (decode_message(header, b"", "q").message, marks, (), 0)
-    third = header_of(copy_properties(header_of(ends), NO_MARKS))
+    assert copy.table().keys() == {"task", "id", "custom", EXTRA_HEADER, "x-celeriac-reason"}
+    assert decode_message(header_of(ends), b"", "q") == (decode_message(header, b"", "q").message, history, (), 0)
+    third = header_of(copy_properties(header_of(ends), NO_HISTORY))
     assert decode_message(third, b"", "q").message == decode_message(header, b"", "q").message
 
 
@@ -315,18 +315,18 @@ def test_a_copy_leaves_out_what_would_do_harm_and_keeps_what_it_said():
 )
 def test_usual_messages_go_the_quick_way_on_both_kinds_of_queues(call):
     message = protocol2.encode_call(call)
-    properties = quick_properties(message, None, 2, "", 0)
+    properties = encode_properties_fast(message, None, 2, "", 0)
     assert properties is not None
-    found = quick_message(header_of(properties), message.body, "q")
+    found = decode_message_fast(header_of(properties), message.body, "q")
     assert found is not None
     assert json.loads(found[0].headers) == json.loads(message.headers)
     assert replace(found[0], headers=b"") == replace(message, headers=b"")
     _, read = decode_properties(header_of(properties))
     table = {**read.table(), "x-delivery-count": 2}
     ends = encode_properties(
-        replace(read, headers=encode_table(dict(sorted(table.items()))), app_id=app_id_of(Marks(1), False))
+        replace(read, headers=encode_table(dict(sorted(table.items()))), app_id=format_app_id(DeliveryHistory(1), False))
     )
-    quorum = quick_message(header_of(ends), message.body, "q")
+    quorum = decode_message_fast(header_of(ends), message.body, "q")
     assert quorum is not None
     assert json.loads(quorum[0].headers) == json.loads(message.headers)
-    assert quorum[1:] == (Marks(1), 2)
+    assert quorum[1:] == (DeliveryHistory(1), 2)

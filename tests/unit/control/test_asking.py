@@ -83,7 +83,7 @@ def node(bus: MemoryBroker) -> Iterator[Callable[..., Node]]:
 
 def ears(bus: MemoryBroker) -> int:
     """How many listen, to whatever."""
-    return len(bus._store.topics._ears)
+    return len(bus._store.topics._subscriptions)
 
 
 def test_the_answers_of_all_who_listen_come_at_once(bus: MemoryBroker, node: Callable[..., Node]):

@@ -61,7 +61,7 @@ def test_user_and_password_are_unquoted_and_never_shown():
     address = parse("amqp://al%40ice:s%2Fec%3Aret@box/v")
 
     assert (address.endpoints[0].user, address.endpoints[0].password) == ("al@ice", "s/ec:ret")
-    for shown in (repr(address), str(address), repr(address.endpoints), address.store_id, address.endpoints[0].where):
+    for shown in (repr(address), str(address), repr(address.endpoints), address.store_id, address.endpoints[0].peer):
         assert "s/ec:ret" not in shown
         assert "al@ice" not in shown
 

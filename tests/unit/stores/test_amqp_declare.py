@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from celeriac.stores.amqp_declare import corrected
+from celeriac.stores.amqp_declare import correct_declaration
 from celeriac.stores.amqp_steps import DeclareQueue
 
 OURS = DeclareQueue("q", arguments={"x-queue-type": "quorum", "x-max-priority": 5})
@@ -39,16 +39,16 @@ REFUSED = "PRECONDITION_FAILED - inequivalent arg '{0}' for queue 'q' in vhost '
     ids=str,
 )
 def test_an_argument_that_differs_is_learned(name, received, current, arguments):
-    assert corrected(OURS, REFUSED.format(name, received, current)) == OURS._replace(arguments=arguments)
+    assert correct_declaration(OURS, REFUSED.format(name, received, current)) == OURS._replace(arguments=arguments)
 
 
 @pytest.mark.parametrize("flag", ["durable", "auto_delete"])
 def test_a_flag_that_differs_is_learned(flag):
     ours = getattr(OURS, flag)
     said = REFUSED.format(flag, f"'{str(ours).lower()}'", f"'{str(not ours).lower()}'")
-    assert corrected(OURS, said) == OURS._replace(**{flag: not ours})
+    assert correct_declaration(OURS, said) == OURS._replace(**{flag: not ours})
 
 
 @pytest.mark.parametrize("reason", ["", "PRECONDITION_FAILED - something else", "inequivalent arg '' for exchange 'q'"])
 def test_a_reason_that_says_nothing_of_a_queue_teaches_nothing(reason):
-    assert corrected(OURS, reason) is None
+    assert correct_declaration(OURS, reason) is None

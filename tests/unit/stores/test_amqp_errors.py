@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from celeriac.stores.amqp_errors import ChannelRefused, copy_of, fault, lost
+from celeriac.stores.amqp_errors import ChannelRefused, copy_error, error_from_reply, connection_error
 from celeriac.stores.faults import StoreMisconfigured, StoreRejected, StoreUnavailable
 
 WHERE = "RabbitMQ at box:5672"
@@ -37,7 +37,7 @@ WHERE = "RabbitMQ at box:5672"
     ],
 )
 def test_a_reply_code_says_whose_turn_it_is(code: int, reason: str, kind: type[Exception]) -> None:
-    made = fault(code, reason, WHERE)
+    made = error_from_reply(code, reason, WHERE)
 
     assert isinstance(made, kind)
     assert WHERE in str(made)
@@ -45,17 +45,17 @@ def test_a_reply_code_says_whose_turn_it_is(code: int, reason: str, kind: type[E
 
 
 def test_a_refusal_carries_code_and_reason() -> None:
-    made = fault(404, "NOT_FOUND - no queue 'q'", WHERE)
+    made = error_from_reply(404, "NOT_FOUND - no queue 'q'", WHERE)
 
     assert isinstance(made, ChannelRefused)
     assert (made.code, made.reason) == (404, "NOT_FOUND - no queue 'q'")
 
 
 @pytest.mark.parametrize(
-    "known", [fault(404, "NOT_FOUND", WHERE), fault(403, "ACCESS_REFUSED", WHERE), lost("gone", maybe_done=True)]
+    "known", [error_from_reply(404, "NOT_FOUND", WHERE), error_from_reply(403, "ACCESS_REFUSED", WHERE), connection_error("gone", maybe_done=True)]
 )
 def test_each_thread_raises_a_fault_of_its_own(known: StoreUnavailable | StoreRejected | StoreMisconfigured) -> None:
-    copy = copy_of(known)
+    copy = copy_error(known)
 
     assert copy is not known
     assert (type(copy), str(copy)) == (type(known), str(known))

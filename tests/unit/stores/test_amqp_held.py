@@ -6,14 +6,14 @@ from collections import deque
 from typing import Any
 
 from celeriac.model.message import Message
-from celeriac.stores.amqp_held import Feed, Held, Subscription, Trace
-from celeriac.wire.amqp_marks import NO_MARKS
+from celeriac.stores.amqp_held import QueueFeed, UnackedDelivery, AmqpConsumer, Fingerprint
+from celeriac.wire.amqp_marks import NO_HISTORY
 
 
-def trace_of(headers: bytes) -> Trace:
-    sub = Subscription(Feed("q", deque()), "c1", 1, 0.0)
+def trace_of(headers: bytes) -> Fingerprint:
+    sub = AmqpConsumer(QueueFeed("q", deque()), "c1", 1, 0.0)
     lane: Any = None
-    return Held(1, 1, Message("a", "t", "q", headers, b"[]"), NO_MARKS, b"", lane, 1, sub, False, 0, 0.0).trace
+    return UnackedDelivery(1, 1, Message("a", "t", "q", headers, b"[]"), NO_HISTORY, b"", lane, 1, sub, False, 0, 0.0).fingerprint
 
 
 def test_what_was_run_is_known_again_when_the_server_has_sorted_its_headers() -> None:

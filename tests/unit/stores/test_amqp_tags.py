@@ -1,13 +1,13 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from celeriac.stores.amqp_tags import Tags
+from celeriac.stores.amqp_tags import DeliveryTags
 
 
 def acknowledged(tags, batches):
-    """What a server has left of deliveries 1 to n, told by what `Tags` says to send."""
+    """What a server has left of deliveries 1 to n, told by what `DeliveryTags` says to send."""
     left = set(tags)
-    line = Tags()
+    line = DeliveryTags()
     for batch in batches:
         top, alone = line.done(list(batch))
         if top:
@@ -20,13 +20,13 @@ def acknowledged(tags, batches):
 
 
 def test_what_is_done_from_the_beginning_on_is_one_acknowledgement():
-    line = Tags()
+    line = DeliveryTags()
     assert line.done([3, 1, 2]) == (3, [])
     assert line.done([4]) == (4, [])
 
 
 def test_what_is_done_beyond_one_that_is_not_is_acknowledged_alone():
-    line = Tags()
+    line = DeliveryTags()
     assert line.done([2, 3]) == (0, [2, 3])
     assert line.done([1]) == (1, [])
     assert line.low == 4
@@ -34,7 +34,7 @@ def test_what_is_done_beyond_one_that_is_not_is_acknowledged_alone():
 
 
 def test_what_was_given_back_is_not_acknowledged():
-    line = Tags()
+    line = DeliveryTags()
     assert line.done([1, 3]) == (1, [3])
     assert line.done([2]) == (2, [])
     assert line.low == 4

@@ -10,7 +10,7 @@ import pytest
 from celeriac.backends.memory import MemoryBackend
 from celeriac.backends.sqlite import SqliteBackend
 from celeriac.stores import sqlite_kv
-from celeriac.stores.sqlite_link import Link
+from celeriac.stores.sqlite_link import SqliteConnection
 from celeriac.stores.sqlite_schema import MIGRATIONS
 
 
@@ -93,7 +93,7 @@ def test_memory_keeps_no_keys_that_are_over():
 
 def test_a_file_of_the_release_before_is_given_its_table(tmp_path):
     path = tmp_path / "q.db"
-    old = Link(str(path), 5.0, durable=False, migrations=MIGRATIONS[:1])
+    old = SqliteConnection(str(path), 5.0, durable=False, migrations=MIGRATIONS[:1])
     old.read(lambda conn: conn.execute("select 1").fetchone())
     old.close()
     backend = SqliteBackend(f"sqlite:///{path}", {})

@@ -7,12 +7,12 @@ import ssl
 import pytest
 
 from celeriac.stores.faults import StoreMisconfigured
-from celeriac.stores.redis_address import CLUSTER_PREFIX, SCHEMES, Address, hash_tag, options_of
-from celeriac.stores.redis_cluster import SLOTS, slot_of
+from celeriac.stores.redis_address import CLUSTER_PREFIX, SCHEMES, RedisAddress, hash_tag, merge_url_options
+from celeriac.stores.redis_cluster import SLOTS, key_slot
 
 
 def parse(url, **options):
-    return Address.parse(url, options)
+    return RedisAddress.parse(url, options)
 
 
 @pytest.mark.parametrize(
@@ -48,8 +48,8 @@ def test_user_and_password_are_unquoted_and_never_shown():
 def test_the_address_counts_more_than_options_and_these_more_than_defaults():
     options = {"db": 4, "host": "other", "port": 1, "username": "u", "password": "p"}
 
-    told = Address.parse("redis://x:y@box:7000/5", options)
-    untold = Address.parse("redis://", options)
+    told = RedisAddress.parse("redis://x:y@box:7000/5", options)
+    untold = RedisAddress.parse("redis://", options)
 
     assert (told.endpoints, told.db, told.user, told.password) == ((("box", 7000),), 5, "x", "y")
     assert (untold.endpoints, untold.db, untold.user, untold.password) == ((("other", 1),), 4, "u", "p")
@@ -138,7 +138,7 @@ def test_a_cluster_keeps_all_keys_of_an_app_under_one_hash_tag():
 
     assert address.endpoints == (("one", 1), ("two", 2))
     assert address.prefix == CLUSTER_PREFIX
-    assert slot_of(address.prefix + "celery") == slot_of(address.prefix + "unacked")
+    assert key_slot(address.prefix + "celery") == key_slot(address.prefix + "unacked")
     assert parse("redis://one?cluster=true", global_keyprefix="{shop}:").prefix == "{shop}:"
 
 
@@ -149,37 +149,37 @@ def test_the_hash_tag_is_the_text_in_the_first_braces(key, tag):
 
 def test_slots_are_those_of_the_servers():
     # Values that a server gave to CLUSTER KEYSLOT.
-    assert [slot_of(key) for key in ("foo", "bar", "{foo}bar", "123456789")] == [12182, 5061, 12182, 12739]
+    assert [key_slot(key) for key in ("foo", "bar", "{foo}bar", "123456789")] == [12182, 5061, 12182, 12739]
     assert SLOTS == 16384
 
 
 @pytest.mark.parametrize(
     ("url", "options", "says"),
     [
-        ("redis://box/zero", {}, r"'zero' is no number of a database"),
+        ("redis://box/zero", {}, r"'zero' is not a database number"),
         ("redis://box:port/0", {}, r"no valid address"),
-        ("redis://box", {"db": "x"}, r"'x' is no number"),
+        ("redis://box", {"db": "x"}, r"'x' is not a database number"),
         ("redis://a;redis://b", {}, r"several servers"),
-        ("redis://a;rediss://b", {}, r"does not fit"),
-        ("http://box", {}, r"does not fit"),
+        ("redis://a;rediss://b", {}, r"unsupported or mixed with another scheme"),
+        ("http://box", {}, r"unsupported or mixed with another scheme"),
         ("sentinel://box", {}, r"master_name"),
         ("sentinel://box", {"master_name": "m", "sentinel_kwargs": 1}, r"sentinel_kwargs"),
-        ("redis+socket://", {}, r"names no socket"),
+        ("redis+socket://", {}, r"has no socket path"),
         ("redis://box/1?cluster=true", {}, r"database 0 only"),
         ("redis://box?cluster=perhaps", {}, r"cluster='perhaps'"),
-        ("redis://box?cluster=true", {"global_keyprefix": "shop:"}, r"write for example {shop}:"),
+        ("redis://box?cluster=true", {"global_keyprefix": "shop:"}, r"use for example {shop}:"),
         ("redis://box", {"socket_timeout": "long"}, r"socket_timeout='long'"),
         ("redis://box", {"credential_provider": "no.such.Thing"}, r"credential_provider='no.such.Thing'"),
         ("redis://box", {"credential_provider": object()}, r"get_credentials"),
-        ("redis://box", {"visibility_timout": 1}, r"visibility_timeout is meant"),
-        ("redis://box?ssl_cert_req=none", {}, r"ssl_cert_reqs is meant"),
+        ("redis://box", {"visibility_timout": 1}, r"did you mean visibility_timeout"),
+        ("redis://box?ssl_cert_req=none", {}, r"did you mean ssl_cert_reqs"),
         ("rediss://box?ssl_cert_reqs=maybe", {}, r"ssl_cert_reqs='maybe'"),
         ("", {}, r"is empty"),
     ],
 )
 def test_what_cannot_work_is_said_at_once_and_with_the_name_to_mend(url, options, says):
     with pytest.raises(StoreMisconfigured, match=says):
-        Address.parse(url, options)
+        RedisAddress.parse(url, options)
 
 
 def test_no_message_shows_a_password():
@@ -224,7 +224,7 @@ def test_options_behind_the_question_mark_count_more_than_those_of_settings():
     options = {"publish_replicas": 0, "visibility_timeout": 60, "sep": "/"}
     url = "sentinel://a;sentinel://b/1?publish_replicas=1&visibility_timeout=5&fanout_prefix=false&priority_steps=0,5"
 
-    told = options_of(url, options)
+    told = merge_url_options(url, options)
 
     assert told == {
         "publish_replicas": "1",
@@ -233,9 +233,9 @@ def test_options_behind_the_question_mark_count_more_than_those_of_settings():
         "fanout_prefix": False,
         "priority_steps": [0, 5],
     }
-    assert options_of("redis://box?fanout_prefix=x{db}", {})["fanout_prefix"] == "x{db}"
+    assert merge_url_options("redis://box?fanout_prefix=x{db}", {})["fanout_prefix"] == "x{db}"
 
 
 def test_what_all_of_an_app_must_agree_on_does_not_go_into_an_address():
     with pytest.raises(StoreMisconfigured, match="lease_s"):
-        options_of("redis://box?lease_s=1", {})
+        merge_url_options("redis://box?lease_s=1", {})

@@ -12,8 +12,8 @@ from hypothesis import strategies as st
 from celeriac.model.errors import BackendRejected
 from celeriac.model.message import Record
 from celeriac.stores import rpc_kept
-from celeriac.stores.rpc_kept import Kept
-from celeriac.stores.rpc_replies import fence, reply_in, reply_of
+from celeriac.stores.rpc_kept import ReplyCache
+from celeriac.stores.rpc_replies import fence, decode_reply, encode_reply
 from celeriac.wire.amqp.properties import Properties, decode_properties, encode_properties
 from celeriac.wire.records import RecordHead, decode_record, encode_failure, encode_state, encode_success
 from celeriac.wire.serializers import serializer_named
@@ -42,7 +42,7 @@ def sent(case: str, number: int) -> tuple[bytes, bytes, dict[str, object]]:
 @pytest.mark.parametrize(("case", "number"), CASES)
 def test_what_celerys_workers_sent_is_the_record_of_that_task(case: str, number: int) -> None:
     header, body, told = sent(case, number)
-    record = reply_in(header, body)
+    record = decode_reply(header, body)
     assert isinstance(record, Record)
     assert record.id == told["properties"]["correlation_id"]  # type: ignore[index]
     if isinstance(told["body"], dict) and "status" in told["body"]:
@@ -54,9 +54,9 @@ def test_what_celerys_workers_sent_is_the_record_of_that_task(case: str, number:
 @pytest.mark.parametrize(("case", "number"), CASES)
 def test_we_send_such_a_record_as_celerys_workers_do(case: str, number: int) -> None:
     header, body, _ = sent(case, number)
-    record = reply_in(header, body)
+    record = decode_reply(header, body)
     assert isinstance(record, Record)
-    properties, written = reply_of(record, persistent=False)
+    properties, written = encode_reply(record, persistent=False)
     assert written == body
     assert decode_properties(header_of(properties, body))[1] == decode_properties(header)[1]
 
@@ -78,25 +78,25 @@ def test_any_record_comes_back_as_it_was(
     if "\0" in state or "\0" in task_id:
         return
     record = Record(task_id, state, payload, content_type=content_type)
-    properties, body = reply_of(record, persistent)
-    assert reply_in(header_of(properties, body), body) == record
+    properties, body = encode_reply(record, persistent)
+    assert decode_reply(header_of(properties, body), body) == record
 
 
 @pytest.mark.parametrize("serializer", ["json", "pickle", "yaml", "msgpack"])
 def test_a_compressed_result_says_so_in_its_headers_as_celerys_messages_do(serializer: str) -> None:
     head = RecordHead("a", serializer=serializer_named(serializer), compression="zlib")
     record = encode_state(head, "SUCCESS", "x" * 1000, 1.0)
-    properties, body = reply_of(record, persistent=True)
+    properties, body = encode_reply(record, persistent=True)
     header = header_of(properties, body)
     assert decode_properties(header)[1].table() == {"compression": "application/x-gzip"}
     assert decode_properties(header)[1].delivery_mode == 2
-    back = reply_in(header, body)
+    back = decode_reply(header, body)
     assert isinstance(back, Record)
     assert decode_record(back, frozenset({serializer})).result == "x" * 1000
 
 
 def test_a_fence_is_told_from_results() -> None:
-    assert reply_in(header_of(fence(17), b""), b"") == 17
+    assert decode_reply(header_of(fence(17), b""), b"") == 17
 
 
 @pytest.mark.parametrize(
@@ -108,19 +108,19 @@ def test_a_fence_is_told_from_results() -> None:
     ],
 )
 def test_what_is_no_result_is_nothing(header: bytes, body: bytes) -> None:
-    assert reply_in(header, body) is None
+    assert decode_reply(header, body) is None
 
 
 def test_a_result_that_nobody_can_read_is_a_failure() -> None:
     properties = Properties(content_type="application/json", correlation_id="a")
-    record = reply_in(header_of(encode_properties(properties), b"nonsense"), b"nonsense")
+    record = decode_reply(header_of(encode_properties(properties), b"nonsense"), b"nonsense")
     assert isinstance(record, Record)
     assert (record.id, record.state) == ("a", "FAILURE")
 
 
 def test_an_id_that_is_too_long_is_refused() -> None:
     with pytest.raises(BackendRejected, match="correlation_id"):
-        reply_of(Record("x" * 256, "SUCCESS", b"1"), persistent=False)
+        encode_reply(Record("x" * 256, "SUCCESS", b"1"), persistent=False)
 
 
 # what is kept
@@ -131,7 +131,7 @@ def record(name: str, state: str = "SUCCESS", size: int = 10) -> Record:
 
 
 def test_the_last_record_is_kept_but_a_success_is_final() -> None:
-    kept = Kept(set(), None)
+    kept = ReplyCache(set(), None)
     assert kept.put(record("a", "STARTED"))
     assert kept.put(record("a", "SUCCESS"))
     assert not kept.put(record("a", "FAILURE"))
@@ -143,7 +143,7 @@ def test_the_last_record_is_kept_but_a_success_is_final() -> None:
 
 def test_of_too_many_the_oldest_is_dropped_and_whoever_asks_for_it_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(rpc_kept, "RECORDS_MAX", 3)
-    kept = Kept({"b"}, None)
+    kept = ReplyCache({"b"}, None)
     for name in "abcde":
         kept.put(record(name))
     assert len(kept) == 3
@@ -159,7 +159,7 @@ def test_of_too_many_the_oldest_is_dropped_and_whoever_asks_for_it_is_told(monke
 
 def test_of_too_much_the_oldest_is_dropped(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(rpc_kept, "BYTES_MAX", 10_000)
-    kept = Kept(set(), None)
+    kept = ReplyCache(set(), None)
     for name in "abc":
         kept.put(record(name, size=4000))
     assert [name for name in "abc" if (found := kept.get(name)) and found.state == "SUCCESS"] == ["b", "c"]
@@ -169,14 +169,14 @@ def test_of_too_much_the_oldest_is_dropped(monkeypatch: pytest.MonkeyPatch) -> N
 
 def test_what_is_waited_for_is_kept_even_if_there_is_no_room(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(rpc_kept, "RECORDS_MAX", 1)
-    kept = Kept({"a", "b"}, None)
+    kept = ReplyCache({"a", "b"}, None)
     kept.put(record("a"))
     kept.put(record("b"))
     assert [kept.get(name) for name in "ab"] == [record("a"), record("b")]
 
 
 def test_a_record_is_forgotten_when_results_do_not_matter_any_more() -> None:
-    kept = Kept(set(), 0.0)
+    kept = ReplyCache(set(), 0.0)
     kept.put(encode_success(RecordHead("a"), 1, 1.0))
     kept.put(encode_failure(RecordHead("b"), ValueError(), None, 1.0))
     assert kept.get("a") is None

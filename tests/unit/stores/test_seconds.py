@@ -4,11 +4,11 @@ import pytest
 
 from celeriac.stores.amqp_address import AmqpAddress
 from celeriac.stores.faults import StoreMisconfigured
-from celeriac.stores.redis_address import Address
+from celeriac.stores.redis_address import RedisAddress
 
 
 @pytest.mark.parametrize("endless", ["inf", "nan"])
-@pytest.mark.parametrize(("address", "url"), [(Address, "redis://h"), (AmqpAddress, "amqp://h")])
+@pytest.mark.parametrize(("address", "url"), [(RedisAddress, "redis://h"), (AmqpAddress, "amqp://h")])
 def test_an_endless_timeout_is_refused_by_name(address, url, endless):
-    with pytest.raises(StoreMisconfigured, match=r"timeout_s=.* is no bound"):
+    with pytest.raises(StoreMisconfigured, match=r"timeout_s=.* is not finite"):
         address.parse(url, {"timeout_s": endless})

@@ -37,35 +37,35 @@ def taken(broker: SqliteBroker, limit: int) -> list[str]:
 def test_while_urgent_tasks_keep_coming_who_has_waited_longest_has_his_turn(
     broker: SqliteBroker, monkeypatch: pytest.MonkeyPatch, limit: int
 ) -> None:
-    monkeypatch.setattr(sqlite_ages, "PATIENCE_S", 0.0)
+    monkeypatch.setattr(sqlite_ages, "STARVED_AFTER_S", 0.0)
     publish(broker, 1, "low", "first of all")
     publish(broker, 2, "normal")
     publish(broker, 1, "low", "last of all")
     got: list[str] = []
-    while len(got) < 6 * sqlite_ages.TURN_EACH:
+    while len(got) < 6 * sqlite_ages.CHECK_EVERY:
         publish(broker, limit, "high")
         got += taken(broker, limit)
     waited = [name for name in got if not name.startswith("high")]
     assert waited == ["first of all", "normal-0", "normal-1", "last of all"]
-    assert got.index("first of all") <= sqlite_ages.TURN_EACH + limit
+    assert got.index("first of all") <= sqlite_ages.CHECK_EVERY + limit
 
 
 def test_an_urgent_task_behind_many_others_is_the_next_one(
     broker: SqliteBroker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(sqlite_ages, "PATIENCE_S", 0.0)
+    monkeypatch.setattr(sqlite_ages, "STARVED_AFTER_S", 0.0)
     publish(broker, 2000, "low")
     for _ in range(5):
-        assert len(taken(broker, 2 * sqlite_ages.TURN_EACH)) == 2 * sqlite_ages.TURN_EACH
+        assert len(taken(broker, 2 * sqlite_ages.CHECK_EVERY)) == 2 * sqlite_ages.CHECK_EVERY
         publish(broker, 1, "high")
         assert taken(broker, 1) == ["high-0"]
 
 
 def test_a_burst_of_urgent_tasks_is_done_first(broker: SqliteBroker) -> None:
     publish(broker, 5, "low")
-    publish(broker, 5 * sqlite_ages.TURN_EACH, "high")
+    publish(broker, 5 * sqlite_ages.CHECK_EVERY, "high")
     began_at = time.monotonic()
-    got = [name for _ in range(5 * sqlite_ages.TURN_EACH) for name in taken(broker, 1)]
-    assert time.monotonic() - began_at < sqlite_ages.PATIENCE_S
+    got = [name for _ in range(5 * sqlite_ages.CHECK_EVERY) for name in taken(broker, 1)]
+    assert time.monotonic() - began_at < sqlite_ages.STARVED_AFTER_S
     assert {name.partition("-")[0] for name in got} == {"high"}
     assert taken(broker, 10) == [f"low-{n}" for n in range(5)]

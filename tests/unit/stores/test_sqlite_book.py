@@ -9,7 +9,7 @@ import pytest
 
 from celeriac.brokers.sqlite import SqliteBroker
 from celeriac.model.message import Ack, Message, Record, Release, Settlement
-from celeriac.stores.sqlite_book import SqliteBook
+from celeriac.stores.sqlite_book import SqliteAuditLog
 
 _MARK = "proof-1-"
 
@@ -31,8 +31,8 @@ def broker(tmp_path: Path) -> Iterator[SqliteBroker]:
 
 
 @pytest.fixture
-def book(broker: SqliteBroker, tmp_path: Path) -> Iterator[SqliteBook]:
-    book = SqliteBook(f"{tmp_path}/book.db", _MARK, len(_MARK) + 1)
+def book(broker: SqliteBroker, tmp_path: Path) -> Iterator[SqliteAuditLog]:
+    book = SqliteAuditLog(f"{tmp_path}/book.db", _MARK, len(_MARK) + 1)
     book.open()
     yield book
     book.close()
@@ -44,7 +44,7 @@ def _take(broker: SqliteBroker, count: int = 1):
     return deliveries
 
 
-def test_claims_and_their_ends_are_told_in_order(broker: SqliteBroker, book: SqliteBook):
+def test_claims_and_their_ends_are_told_in_order(broker: SqliteBroker, book: SqliteAuditLog):
     broker.publish([_message(f"{_MARK}a"), _message("another")])
     assert book.waiting() == 1
     first, other = _take(broker, 2)
@@ -58,7 +58,7 @@ def test_claims_and_their_ends_are_told_in_order(broker: SqliteBroker, book: Sql
     assert book.waiting() == 0
 
 
-def test_a_second_success_that_the_store_does_not_keep_is_told(broker: SqliteBroker, book: SqliteBook):
+def test_a_second_success_that_the_store_does_not_keep_is_told(broker: SqliteBroker, book: SqliteAuditLog):
     task_id = f"{_MARK}a"
     broker.publish([_message(task_id), _message(task_id)])
     for number, delivery in enumerate(_take(broker, 2)):
@@ -70,7 +70,7 @@ def test_a_second_success_that_the_store_does_not_keep_is_told(broker: SqliteBro
     assert book.completed() == 2
 
 
-def test_what_a_late_settlement_carried_is_not_told_for_it_was_not_committed(broker: SqliteBroker, book: SqliteBook):
+def test_what_a_late_settlement_carried_is_not_told_for_it_was_not_committed(broker: SqliteBroker, book: SqliteAuditLog):
     task_id = f"{_MARK}a"
     broker.publish([_message(task_id)])
     (late,) = _take(broker)
@@ -82,14 +82,14 @@ def test_what_a_late_settlement_carried_is_not_told_for_it_was_not_committed(bro
     assert [entry.payload for entry in book.records()] == [b"good"]
 
 
-def test_what_others_do_is_not_told(broker: SqliteBroker, book: SqliteBook):
+def test_what_others_do_is_not_told(broker: SqliteBroker, book: SqliteAuditLog):
     broker.publish([_message("another")])
     (delivery,) = _take(broker)
     broker.settle([Settlement(delivery.receipt, Ack(), records=(_success("another", b"1"),))])
     assert (book.claims(), book.records()) == ([], [])
 
 
-def test_erased_it_leaves_nothing_of_its_own_and_everything_of_others(broker: SqliteBroker, book: SqliteBook):
+def test_erased_it_leaves_nothing_of_its_own_and_everything_of_others(broker: SqliteBroker, book: SqliteAuditLog):
     broker.publish([_message(f"{_MARK}a"), _message(f"{_MARK}b"), _message("c")])
     _take(broker, 1)
     book.erase("other")
@@ -98,19 +98,19 @@ def test_erased_it_leaves_nothing_of_its_own_and_everything_of_others(broker: Sq
     assert len(broker.peek("q", 10)) == 2
 
 
-def test_one_that_an_earlier_proof_has_left_gives_way(broker: SqliteBroker, book: SqliteBook, tmp_path: Path):
-    newer = SqliteBook(f"{tmp_path}/book.db", "proof-2-", 9)
+def test_one_that_an_earlier_proof_has_left_gives_way(broker: SqliteBroker, book: SqliteAuditLog, tmp_path: Path):
+    newer = SqliteAuditLog(f"{tmp_path}/book.db", "proof-2-", 9)
     newer.open()
     broker.publish([_message(f"{_MARK}a"), _message("proof-2-a")])
     assert newer.waiting() == 1
     newer.close()
 
 
-def test_the_file_is_found_whole(book: SqliteBook):
+def test_the_file_is_found_whole(book: SqliteAuditLog):
     assert book.damage() == ""
 
 
 def test_a_mark_that_could_be_more_than_text_is_refused(tmp_path: Path):
     for mark in ("", "a'b-c", "A-B-C", "x*y-z"):
         with pytest.raises(ValueError, match="mark="):
-            SqliteBook(f"{tmp_path}/book.db", mark, 10)
+            SqliteAuditLog(f"{tmp_path}/book.db", mark, 10)

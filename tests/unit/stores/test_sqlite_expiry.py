@@ -14,7 +14,7 @@ import pytest
 from celeriac.model.message import Record
 from celeriac.stores import sqlite_expiry, sqlite_results
 from celeriac.stores.sqlite_expiry import expire_results
-from celeriac.stores.sqlite_link import Link
+from celeriac.stores.sqlite_link import SqliteConnection
 from celeriac.stores.sqlite_results import write_records
 from celeriac.stores.sqlite_schema import MIGRATIONS
 
@@ -26,7 +26,7 @@ class Store:
 
     def __init__(self, path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         self.now = time.time()
-        self.link = Link(str(path), 5.0, durable=False)
+        self.link = SqliteConnection(str(path), 5.0, durable=False)
         monkeypatch.setattr(sqlite_results.time, "time", lambda: self.now)
 
     def write(self, *ids: str, lifetime_s: float | None) -> None:
@@ -47,10 +47,10 @@ class Store:
 def store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Store]:
     monkeypatch.setattr(sqlite_expiry, "_STEP", 3)
     # Each sweep is a single step.
-    monkeypatch.setattr(sqlite_expiry, "_WALK_FOR_S", 0.0)
+    monkeypatch.setattr(sqlite_expiry, "_SCAN_FOR_S", 0.0)
     store = Store(tmp_path / "x.db", monkeypatch)
     yield store
-    store.link.close(for_good=True)
+    store.link.close(permanently=True)
 
 
 def test_what_is_over_goes_and_nothing_else(store: Store):
@@ -174,7 +174,7 @@ def test_whatever_happens_nobody_loses_a_result_and_what_is_over_goes(store: Sto
 
 def test_a_file_from_before_the_walk_keeps_its_results_and_loses_its_index(tmp_path: Path):
     path = tmp_path / "old.db"
-    before = Link(str(path), 5.0, durable=False, migrations=MIGRATIONS[:2])
+    before = SqliteConnection(str(path), 5.0, durable=False, migrations=MIGRATIONS[:2])
     now = time.time()
     before.write(
         lambda conn: conn.executemany(
@@ -182,12 +182,12 @@ def test_a_file_from_before_the_walk_keeps_its_results_and_loses_its_index(tmp_p
             [("a", "SUCCESS", b"1", "application/json", now + 99), ("b", "FAILURE", b"2", "x/y", now - 1)],
         )
     )
-    before.close(for_good=True)
-    link = Link(str(path), 5.0, durable=False)
+    before.close(permanently=True)
+    link = SqliteConnection(str(path), 5.0, durable=False)
     found = link.read(sqlite_results.read_records, ["a", "b"])
     assert found == [Record("a", "SUCCESS", b"1", content_type="application/json"), None]
     expire_results(link, time.time, until=0.0)
-    link.close(for_good=True)
+    link.close(permanently=True)
     with closing(sqlite3.connect(path)) as connection:
         assert connection.execute("select id from result").fetchall() == [("a",)]
         names = [row[0] for row in connection.execute("select name from sqlite_master where tbl_name='result'")]

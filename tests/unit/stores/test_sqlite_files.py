@@ -8,7 +8,7 @@ import pytest
 
 from celeriac.stores import sqlite_files
 from celeriac.stores.faults import StoreMisconfigured
-from celeriac.stores.sqlite_files import check_place, file_system_of, path_of
+from celeriac.stores.sqlite_files import check_location, file_system_of, database_path
 
 MOUNTS = """\
 22 1 254:0 / / rw,relatime shared:1 - ext4 /dev/vda rw
@@ -38,7 +38,7 @@ def test_the_file_system_is_that_of_the_innermost_topmost_mount(path: str, kind:
 def test_a_network_file_system_is_refused_by_name(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sqlite_files, "_NETWORK", frozenset({file_system_of(str(tmp_path), _own_mounts())}))
     with pytest.raises(StoreMisconfigured, match=r"network file system \(\w+\)"):
-        check_place(str(tmp_path / "x.db"))
+        check_location(str(tmp_path / "x.db"))
 
 
 def _own_mounts() -> str:
@@ -47,21 +47,21 @@ def _own_mounts() -> str:
 
 def test_a_local_place_is_fine(tmp_path: Path) -> None:
     assert file_system_of(str(tmp_path), _own_mounts()) not in {"", "nfs"}
-    check_place(str(tmp_path / "x.db"))
+    check_location(str(tmp_path / "x.db"))
 
 
 def test_three_slashes_are_relative_and_four_absolute(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    assert path_of("sqlite:///rel.db") == str(tmp_path.resolve() / "rel.db")
-    assert path_of("sqlite:////var/lib/x.db") == "/var/lib/x.db"
+    assert database_path("sqlite:///rel.db") == str(tmp_path.resolve() / "rel.db")
+    assert database_path("sqlite:////var/lib/x.db") == "/var/lib/x.db"
 
 
 @pytest.mark.parametrize("url", ["sqlite://", "sqlite", "sqlite:///", "sqlite:///:memory:"])
 def test_an_address_without_a_file_points_to_memory(url: str) -> None:
     with pytest.raises(StoreMisconfigured, match="memory://"):
-        path_of(url)
+        database_path(url)
 
 
 def test_two_slashes_are_taken_for_the_mistake_they_are() -> None:
     with pytest.raises(StoreMisconfigured, match="three slashes"):
-        path_of("sqlite://rel.db")
+        database_path("sqlite://rel.db")

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from celeriac.stores.faults import StoreMisconfigured
-from celeriac.stores.sqlite_link import Link
+from celeriac.stores.sqlite_link import SqliteConnection
 from celeriac.stores.sqlite_schema import MIGRATIONS, Migration
 
 
@@ -23,7 +23,7 @@ def add_and_break(conn: sqlite3.Connection) -> None:
 
 
 def versions(path: Path, migrations: tuple[Migration, ...]) -> str:
-    link = Link(str(path), 5.0, durable=False, migrations=migrations)
+    link = SqliteConnection(str(path), 5.0, durable=False, migrations=migrations)
     try:
         return str(link.read(lambda conn: conn.execute("select value from meta where name='schema'").fetchone()[0]))
     finally:

@@ -124,11 +124,11 @@ def test_sends_beside_others_that_are_broken_into_keep_nobody_from_sending(app):
 
 def test_a_wait_that_is_broken_into_at_any_line_leaves_nothing_behind(app):
     result = app.tasks["noop"].delay()
-    mailbox = app.watcher.backend()._store.mailbox
+    result_listener = app.watcher.backend()._store.result_listener
     line = 1
     while broken_at(line, lambda: result.get(timeout=0.001)):
         assert on_another_thread(lambda: app.watcher.wait("other", 0.0) is None)
-        assert (mailbox._wanted, mailbox._reading) == ({}, False)
+        assert (result_listener._wanted, result_listener._reading) == ({}, False)
         line += 1
     assert 40 < line < LINES_MAX
 

@@ -22,7 +22,7 @@ from celeriac.contrib.testing.waiting import DrivingBackend, DrivingWatcher, Pat
 from celeriac.current import standing
 from celeriac.model.clock import CallersClock
 from celeriac.model.message import DeadLetter, Message
-from celeriac.stores.memory import forget, named
+from celeriac.stores.memory import discard_memory_store, get_memory_store
 from celeriac.worker.holding import revive_known
 from celeriac.worker.sender import Sender
 from celeriac.worker.watcher import Watcher
@@ -74,7 +74,7 @@ class Sandbox:
         """All runs, in order."""
         self._worker = worker
         self._url = f"memory://sandbox-{next(_names)}"
-        self._store = named(self._url.partition("://")[2], self.clock)
+        self._store = get_memory_store(self._url.partition("://")[2], self.clock)
         self._store.on_messages = self._note
         self._crashes = Crashes()
         self._lock = threading.RLock()
@@ -117,7 +117,7 @@ class Sandbox:
         self._crashes.clear()
         if self._node is not None:
             self._node.close()
-        forget(self._store.name)
+        discard_memory_store(self._store.name)
         if unreached and error is None:
             raise AssertionError(f"no run has come to where it was to die: {', '.join(unreached)}")
 
@@ -296,7 +296,7 @@ class Sandbox:
         if self._node is node:
             self._node = None
             node.close()
-            self._store.end_lease(self._worker_broker().holder)
+            self._store.end_lease(self._worker_broker().owner)
             self._broker = None
 
     def _next_at(self) -> float | None:
@@ -325,7 +325,7 @@ class Sandbox:
                 broker,
                 app.watcher.backend(),
                 self.clock,
-                lambda: tuple(self._store.lines) if queues is None else queues,
+                lambda: tuple(self._store.queues_by_name) if queues is None else queues,
             )
             self._node = SandboxNode(config, tasks, ground, self._crashes, self.ran.append)
         return self._node

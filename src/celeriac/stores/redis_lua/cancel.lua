@@ -1,5 +1,5 @@
--- Mark tasks as cancelled. KEYS: the set of cancellations. ARGV: for how many seconds, then task ids. A longer time that
--- was given before stays.
+-- Mark tasks as cancelled. An existing cancellation that expires later is kept.
+-- KEYS: the cancellations. ARGV: the lifetime in seconds, then the task ids.
 local clock = redis.call('TIME')
 local until_at = string.format('%.6f', clock[1] + clock[2] / 1000000 + tonumber(ARGV[1]))
 for place = 2, #ARGV do

@@ -1,8 +1,8 @@
--- Remove cancellations that are over, but for those of letters, which may be revived.
--- KEYS: the cancellations, the letters by task id. ARGV: the moment before which they are over, for how many seconds
--- others are renewed, how many at most.
--- Returns how many were over.
-redis.call('ZREM', KEYS[1], '') -- a write that a full server lets pass, and so those after it
+-- Remove expired cancellations, but renew those of dead letters, which may still be revived.
+-- KEYS: the cancellations; the dead letters by task id.
+-- ARGV: the expiry cutoff time; the renewal in seconds; the maximum number to process.
+-- Returns the number of expired cancellations processed.
+redis.call('ZREM', KEYS[1], '') -- a server at maxmemory allows this write, and then all later ones
 local clock = redis.call('TIME')
 local until_at = string.format('%.6f', clock[1] + clock[2] / 1000000 + tonumber(ARGV[2]))
 local over = redis.call('ZRANGEBYSCORE', KEYS[1], '-inf', ARGV[1], 'LIMIT', 0, ARGV[3])

@@ -1,17 +1,17 @@
--- Look at a piece of a place where messages are, and renew the cancellations of those that were over.
--- KEYS: the cancellations, the place. ARGV: "registry", "due" or "list"; where to go on; how many messages; the moment
--- before which a cancellation is over; for how many seconds it is renewed.
--- Returns where to go on, "0" at the end, and how many messages were seen.
+-- Scan one chunk of a key that holds messages, and renew the expired cancellations of the messages found.
+-- KEYS: the cancellations; the key to scan.
+-- ARGV: "registry", "due" or "list"; the cursor; the chunk size; the expiry cutoff time; the renewal in seconds.
+-- Returns the next cursor ("0" at the end) and the number of messages seen.
 local kind, from, count = ARGV[1], ARGV[2], tonumber(ARGV[3])
 local over, keep = tonumber(ARGV[4]), tonumber(ARGV[5])
 local raws, on = {}, '0'
 if kind == 'list' then
-  -- From the end where messages come in: what is added there meanwhile only makes us see some twice.
+  -- Scan from the producers' end, so that concurrent pushes only cause some messages to be seen twice.
   raws = redis.pcall('LRANGE', KEYS[2], from, from + count - 1)
   on = #raws == count and string.format('%d', from + count) or '0'
 else
   local told = redis.pcall(kind == 'due' and 'ZSCAN' or 'HSCAN', KEYS[2], from, 'COUNT', count)
-  if told[2] then -- else it is something else, where no messages are
+  if told[2] then -- otherwise the key has the wrong type and holds no messages
     on = told[1]
     for place = kind == 'due' and 1 or 2, #told[2], 2 do
       raws[#raws + 1] = told[2][place]
@@ -33,7 +33,7 @@ for _, raw in ipairs(raws) do
     ask(id)
   end
 end
-redis.call('ZREM', KEYS[1], '') -- a write that a full server lets pass, and so those after it
+redis.call('ZREM', KEYS[1], '') -- a server at maxmemory allows this write, and then all later ones
 local clock = redis.call('TIME')
 local until_at = string.format('%.6f', clock[1] + clock[2] / 1000000 + keep)
 for _, id in ipairs(ids) do

@@ -1,6 +1,6 @@
--- One part more belongs to a chord: counted where Celery counts those, once for each task.
--- KEYS: extra (number), tasks by which it was enlarged (set, ours).
--- ARGV: id of the task, lifetime in seconds ('0': for ever), seconds for which the set is kept at least.
+-- Increase a chord's size by one in Celery's counter, once per task.
+-- KEYS: the extra count; the set of tasks already added (Celeriac's own key).
+-- ARGV: the task id; the lifetime in seconds ('0' for none); the minimum lifetime of the set in seconds.
 if redis.call('SADD', KEYS[2], ARGV[1]) == 1 then
   redis.call('INCRBY', KEYS[1], 1)
 end

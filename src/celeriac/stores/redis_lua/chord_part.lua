@@ -1,9 +1,9 @@
--- Count one ended part of a chord's header, in Celery's keys; whoever counts the last one takes all, once.
--- KEYS: parts (zset or list), extra (number), size (number), counted (set), claim, saved group, taken (ours).
--- ARGV: name of the part in `counted`, its entry, '1' if parts are ordered, its score, lifetime of all from now on in
--- seconds, if that is longer ('0': as it is), seconds for which what was taken is kept.
--- Returns {-1}: somebody else has all; {0}: some are missing; {1, entries, saved group or ''}: here are all. Whoever has
--- taken them gets them again, so that a run that is repeated after a crash goes on.
+-- Record one finished header task of a chord in Celery's keys. The task that completes the chord takes all results.
+-- KEYS: parts (zset or list), extra (number), size (number), counted (set), claim, saved group, taken (Celeriac's own).
+-- ARGV: the task's member in `counted`; its result entry; '1' if results are ordered; its score; the minimum lifetime
+-- of the keys in seconds ('0' leaves it unchanged); the lifetime of `taken` in seconds.
+-- Returns {-1} if another task took the results, {0} if some are missing, or {1, entries, saved group or ''}. The task
+-- that took the results gets them again, so that it can be rerun after a crash.
 local parts, extra, size, counted, claim, saved, taken = unpack(KEYS)
 
 local function kind_of(key)
@@ -42,7 +42,7 @@ if redis.call('SADD', counted, ARGV[1]) == 1 then
   end
 end
 if ARGV[5] ~= '0' then
-  -- Never less than whoever sent the chord has given it.
+  -- Never shorten the lifetime that the chord's sender set.
   local life = math.max(tonumber(ARGV[5]), redis.call('TTL', size))
   for at = 1, 4 do
     redis.call('EXPIRE', KEYS[at], life)

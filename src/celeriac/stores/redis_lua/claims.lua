@@ -1,8 +1,8 @@
--- Where the claims of all workers came from, Celery's too, from one place of the index to another.
--- KEYS: Celery's registry of claims and its index. ARGV: the places; how many values are wanted at most, and of which
--- kinds.
--- A kind is the name of a queue, or for what came over an exchange its name, a zero byte and the routing key.
--- Returns how many claims there were, how many kinds follow, kind and number for each; then the wanted values.
+-- Count the claims of all workers, including Celery's, by origin, within a range of the index.
+-- KEYS: Celery's claim registry; its index.
+-- ARGV: the first and last index; the maximum number of values to return; the kinds whose values are returned.
+-- A kind is a queue name or, for a message routed through an exchange, the exchange, a zero byte and the routing key.
+-- Returns the number of claims, the number of kinds, a kind and count for each, and then the requested values.
 local registry, index = KEYS[1], KEYS[2]
 local limit, wanted = tonumber(ARGV[3]), {}
 for place = 4, #ARGV do

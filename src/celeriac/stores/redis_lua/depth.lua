@@ -1,7 +1,7 @@
--- How much a queue holds, but for what its lists hold beyond their first messages and for what is claimed of it.
--- KEYS: the beginning of our side keys, the global prefix. ARGV: the queue, the separator before priorities, the steps.
--- Returns: what is due, what is due later, dead, parked, 1 if paused, what waiting connections were given and have not
--- claimed yet, then the length of the list of each step.
+-- Count the messages of a queue. Claims are not counted, and the lists are not inspected for delayed messages.
+-- KEYS: the prefix of Celeriac's own keys; the global prefix. ARGV: the queue; the priority separator; the steps.
+-- Returns the counts of due, not yet due, dead and parked messages, 1 if paused, the count of unclaimed messages in
+-- inboxes, and then the length of each step's list.
 --@include envelopes
 local own, prefix = KEYS[1], KEYS[2]
 local queue, sep = ARGV[1], ARGV[2]

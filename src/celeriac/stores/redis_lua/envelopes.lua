@@ -1,12 +1,12 @@
--- Envelopes as scripts see them. Ours begin with a marker (see celeriac.wire.envelope); all others are parsed only when
--- they may hold a moment before which they must not be delivered.
+-- Envelope helpers. Celeriac's envelopes begin with a marker (see celeriac.wire.envelope). Other envelopes are parsed
+-- only if they may contain an ETA.
 
 local FRESH = '{"celeriac": [1, null, 0, 0, 0], '
 
--- Counts beyond this are not believed: they would not fit where they are written.
+-- Counts are capped at this value, so that they fit the fields that they are written to.
 local COUNT_MAX = 2147483647
 
--- What the marker says: the moment it is due or false, deliveries, crashes, suspect. Of a foreign one: false, 0, 0, 0.
+-- Return the marker's due time (or false), deliveries, crashes and suspect flag. Without a marker: false, 0, 0, 0.
 local function read_marker(raw)
   if string.sub(raw, 1, 33) == FRESH then
     return false, 0, 0, 0
@@ -16,13 +16,13 @@ local function read_marker(raw)
     return false, 0, 0, 0
   end
   local at = tonumber(eta)
-  if not (at and at > -1e300 and at < 1e300) then -- nor what is no number to itself
+  if not (at and at > -1e300 and at < 1e300) then -- also rejects NaN
     at = false
   end
   return at, math.min(tonumber(deliveries), COUNT_MAX), math.min(tonumber(crashes), COUNT_MAX), math.min(tonumber(suspect), 1)
 end
 
--- The same envelope with these counts. What is no JSON object cannot carry any and stays as it is.
+-- Return the envelope with these counts. A value that is not a JSON object cannot carry them and is returned unchanged.
 local function with_marker(raw, eta, deliveries, crashes, suspect)
   local told = eta and string.format('%.6f', eta) or 'null'
   deliveries, crashes = math.min(deliveries, COUNT_MAX), math.min(crashes, COUNT_MAX)
@@ -36,13 +36,13 @@ local function with_marker(raw, eta, deliveries, crashes, suspect)
   return raw
 end
 
--- What could not be put on its list is tried again after so many seconds.
+-- Seconds before retrying a message that could not be pushed to its list.
 local LATER = 10
 
--- Keys that hold something else than their names say, or behind a line feed what else is wrong; for the log of who asked.
+-- Keys of the wrong type, or a key, a newline and another problem. The caller logs them.
 local strange = {}
 
--- Whether this error says that the key holds something else than it should.
+-- Return whether an error means that the key holds the wrong kind of value.
 local function is_misplaced(told)
   local text = told['err']
   return string.find(text, 'WRONGTYPE', 1, true)
@@ -50,7 +50,7 @@ local function is_misplaced(told)
     or string.find(text, 'would overflow', 1, true)
 end
 
--- Whether a reply is an error; the key is then one of those.
+-- Return whether a reply is an error, and if so, add the key to `strange`.
 local function is_strange(told, key)
   if type(told) == 'table' and told['err'] then
     strange[#strange + 1] = is_misplaced(told) and key or key .. '\n' .. told['err']
@@ -59,8 +59,8 @@ local function is_strange(told, key)
   return false
 end
 
--- Do this to a key of ours, where a message has no other place and nothing may fail: something else that stands there is
--- put aside, under a name that says so.
+-- Run a command on one of Celeriac's own keys when it must not fail, because the message has nowhere else to go. A
+-- value of the wrong type is first renamed to <key>:put-aside.
 local function surely(command, key, ...)
   local told = redis.pcall(command, key, ...)
   if not is_strange(told, key) then
@@ -73,7 +73,7 @@ local function surely(command, key, ...)
   return redis.call(command, key, ...)
 end
 
--- Days from 1970-01-01 of a date of the Gregorian calendar; years begin in March, so that leap days end them.
+-- Return the days from 1970-01-01 to a Gregorian date. Years are counted from March, so that leap days come last.
 local function days_of(year, month, day)
   if month <= 2 then
     year = year - 1
@@ -85,7 +85,7 @@ local function days_of(year, month, day)
   return era * 146097 + of_era * 365 + math.floor(of_era / 4) - math.floor(of_era / 100) + of_year - 719468
 end
 
--- POSIX seconds of an ISO 8601 text, which means UTC if it names no offset; false if it is none.
+-- Convert ISO 8601 text to POSIX seconds, assuming UTC if it has no offset. Return false if it is invalid.
 local function posix_of(text)
   local year, month, day, rest = string.match(text, '^(%d%d%d%d)-(%d%d)-(%d%d)(.*)$')
   if not year then
@@ -105,7 +105,7 @@ local function posix_of(text)
   return seconds
 end
 
--- The moment before which an envelope must not be delivered, or false.
+-- Return the time before which an envelope must not be delivered, or false.
 local function due_of(raw)
   if string.sub(raw, 1, 16) == '{"celeriac": [1,' then
     return (read_marker(raw))
@@ -123,7 +123,7 @@ local function due_of(raw)
   return type(eta) == 'string' and posix_of(eta)
 end
 
--- The id of the task, as every writer gives it beside the body; '' if there is none.
+-- Return the task id from the envelope's correlation_id, which every producer sets, or '' if it has none.
 local function id_of(raw)
   local id = string.match(raw, '"correlation_id": "([^"\\]*)"')
   if id then
@@ -135,7 +135,7 @@ local function id_of(raw)
   return type(found) == 'string' and found or ''
 end
 
--- The list of a queue and a step.
+-- Return the list key of a queue and priority step.
 local function list_key(prefix, sep, queue, step)
   if (tonumber(step) or 0) == 0 then
     return prefix .. queue
@@ -143,17 +143,17 @@ local function list_key(prefix, sep, queue, step)
   return prefix .. queue .. sep .. string.format('%d', step)
 end
 
--- How the value of a claim of ours in Celery's registry ends, behind the envelope.
+-- Return the text that follows the envelope in the value of a Celeriac claim in Celery's registry.
 local function value_end(queue)
   return ',"",' .. cjson.encode(queue) .. ']'
 end
 
--- The envelope in such a value.
+-- Extract the envelope from such a value.
 local function opened(value, queue)
   return string.sub(value, 2, -1 - #value_end(queue))
 end
 
--- Keep an envelope until a moment. Equals stay in the order they came in.
+-- Add an envelope to the queue's due set. Messages with the same due time keep their arrival order.
 local function put_due(own, queue, step, raw, at)
   local number = surely('INCR', own .. 'count')
   local member = string.format('%016x %d ', number, step) .. raw
@@ -163,12 +163,12 @@ local function put_due(own, queue, step, raw, at)
   surely('SADD', own .. 'queues', queue)
 end
 
--- Put a message in front of its list; false if the list is none, but something else under its name.
+-- Push a message to the front of its list. Return false if that fails, for example because the key is not a list.
 local function to_front(list, raw)
   return not is_strange(redis.pcall('RPUSH', list, raw), list)
 end
 
--- A step that somebody reads: what bears another number stands with the first ones.
+-- Return the step if it is configured, otherwise 0, so that the message goes to a list that is consumed.
 local function known_step(steps, step)
   for _, each in ipairs(steps) do
     if tonumber(each) == tonumber(step) then
@@ -178,8 +178,8 @@ local function known_step(steps, step)
   return 0
 end
 
--- Put what is due in front of its list, what was due first foremost; how many, and when the next one is due, or false.
--- What cannot be put there is tried again later; what has no form of ours goes there as it is, and is found to be no message.
+-- Move due messages to the front of their lists, earliest first. Return their number and the next due time or false.
+-- A message that cannot be pushed is retried later. A malformed member is pushed as it is, and fails to decode there.
 local function promote(prefix, own, sep, steps, queue, now, limit)
   local due = own .. 'due:' .. queue
   local first = redis.pcall('ZRANGE', due, 0, 0, 'WITHSCORES')
@@ -199,7 +199,7 @@ local function promote(prefix, own, sep, steps, queue, now, limit)
       redis.call('ZADD', due, string.format('%.6f', now + LATER), members[at])
     end
   end
-  -- Last, and never by their places: step.lua tells why.
+  -- Remove last, and never by rank. See the note on truncated append-only files in step.lua.
   if #members < limit then
     redis.call('ZREMRANGEBYSCORE', due, '-inf', at_most)
   else

@@ -1,12 +1,13 @@
--- Renew a holder's lease, and tell which of its claims are gone.
+-- Renew an owner's lease and report which of its claims are gone.
 --
--- ARGV[1] is msgpack: {holder, joins, lease, tags, renewed, keys, idle}; `renewed` are tags whose place in the index
--- grows old, `keys` all that the holder knows it holds, as text, or nil; `idle` the longer lease of one that knows of no
--- claim, or nil. It gets the short one while its last claim is younger than AGE: the answer to that may be unread.
--- The answer: 'lost', 'short' if the longer lease was not given, or the positions in `tags` that are gone.
+-- ARGV[1] is msgpack: {holder, joins, lease, tags, renewed, keys, idle}
+--   renewed     tags whose score in the index must be refreshed
+--   keys        all claim keys that the owner knows about, as strings, or nil
+--   idle        the longer lease for an owner that knows of no claims, or nil. It is refused while the last claim is
+--               younger than AGE, because the reply to that claim may still be unread.
+-- Returns 'lost', 'short' if the longer lease was refused, or the positions in `tags` that are gone.
 --
--- If `keys` are given, claims of this holder that it does not know of go back: those made some time ago, or their answer
--- might still be on its way.
+-- If `keys` is given, the owner's other claims are requeued. Recent ones are skipped, as their reply may be in transit.
 
 --@include envelopes
 --@include ringing
@@ -60,7 +61,7 @@ if keys then
     known[key] = true
   end
   local mine = 'celeriac:' .. holder .. ':'
-  -- Scores so far ahead are ours alone; what is known is renewed before it falls behind.
+  -- Only Celeriac's claims have scores this far ahead. Known claims are refreshed before they drop out of this range.
   for _, tag in ipairs(redis.call('ZRANGEBYSCORE', INDEX, now + ahead - 150, now + ahead - AGE)) do
     if string.sub(tag, 1, #mine) == mine then
       local key, step, queue = string.match(tag, '^(%d+):(%d+):(.*)$', #mine + 1)

@@ -1,5 +1,5 @@
--- Delete a key that still has the value we know. KEYS: the key. ARGV: the value; the database of the key and ours, unless
--- they are the same.
+-- Delete a key if it still has the expected value.
+-- KEYS: the key. ARGV: the value; optionally the key's database and the database to switch back to.
 if ARGV[2] then
   redis.call('SELECT', ARGV[2])
 end

@@ -1,5 +1,6 @@
--- Add to a number. KEYS: its key. ARGV: what to add, and the lifetime in milliseconds of a new one ('0': for ever).
--- Returns 1 and the sum as text, for a script's own numbers have 53 bits; or 0 and the value that is no such number.
+-- Increment an integer.
+-- KEYS: the key. ARGV: the increment; the lifetime of a new key in milliseconds ('0' for none).
+-- Returns 1 and the sum as text (Lua numbers have only 53 bits), or 0 and the value that could not be incremented.
 local old = redis.call('GET', KEYS[1])
 local sum = redis.pcall('INCRBY', KEYS[1], ARGV[1])
 if type(sum) == 'table' then

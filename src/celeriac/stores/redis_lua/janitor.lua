@@ -1,10 +1,10 @@
--- Look after the store, if nobody else does: make ready what is due, and say what else there is to do.
--- KEYS: the beginning of our side keys, the global prefix, Celery's index of claims. ARGV: the holder, for how many
--- milliseconds it is the janitor, the separator before priorities, after how many seconds Celery's claims are restored,
--- how many due messages are made ready at most; then the steps.
--- Returns 0, how many holders there are, and 1 if tasks are parked, if another one is the janitor. Else 1; the same two;
--- the number of Celery's claims to restore, of cancellations that are over, of reply lists that are over; then holders
--- whose lease is over, those whose inboxes are still looked at, and keys that hold something else than their names say, each a list.
+-- Become or stay the janitor if the role is free, promote due messages, and report the remaining maintenance work.
+-- KEYS: the prefix of Celeriac's own keys; the global prefix; Celery's claim index.
+-- ARGV: the janitor id; its term in milliseconds; the priority separator; the visibility timeout in seconds; the maximum
+-- number of messages to promote; the steps.
+-- If another process is the janitor, returns 0, the number of lease owners, and 1 if tasks are parked. Otherwise returns 1;
+-- the same two values; the numbers of overdue Celery claims, expired cancellations and expired reply lists; and three
+-- lists: owners with an expired lease, dead owners whose inboxes are still checked, and unusable keys.
 --@include envelopes
 --@include full
 --@include ringing
@@ -14,7 +14,7 @@ local parked = redis.call('EXISTS', own .. 'parked-tasks')
 local janitor = redis.pcall('GET', own .. 'janitor')
 if type(janitor) == 'string' and janitor ~= ARGV[1] then
   local left = redis.call('PTTL', own .. 'janitor')
-  if left >= 0 and left <= 60000 then -- else it is no janitor's: they are it for a moment only
+  if left >= 0 and left <= 60000 then -- terms are short, so any other value was not set by a janitor
     return {0, holders, parked}
   end
 end
@@ -26,7 +26,7 @@ local at = string.format('%.6f', now)
 local left = tonumber(ARGV[5])
 local steps = {unpack(ARGV, 6)}
 
--- What a look at a key tells; if it is something else, `nothing`: the others are looked after all the same.
+-- Return a command's reply, or `nothing` on error, so that one bad key does not stop the other checks.
 local function seen(nothing, command, key, ...)
   local told = redis.pcall(command, key, ...)
   return is_strange(told, key) and nothing or told

@@ -1,6 +1,6 @@
--- What stands on a list that is not due yet, among the messages from one place to another.
--- KEYS: the list. ARGV: the places; how many of the envelopes are wanted.
--- Returns how many they are, then those envelopes.
+-- Find the messages in a range of a list that are not due yet.
+-- KEYS: the list. ARGV: the first and last index; the maximum number of envelopes to return.
+-- Returns the number of such messages, and then their envelopes.
 --@include envelopes
 local clock = redis.call('TIME')
 local now = clock[1] + clock[2] / 1000000

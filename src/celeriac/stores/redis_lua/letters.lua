@@ -1,22 +1,22 @@
--- Dead and parked letters. Every key begins with `own`: the global prefix and "celeriac:1:".
---   letters            hash    number -> header, line feed, raw envelope; the header is a JSON array:
+-- Storage of dead and parked letters. Every key begins with `own`: the global prefix and "celeriac:1:".
+--   letters            hash    number -> header, newline, raw envelope; the header is a JSON array:
 --                              [queue, step, task id, task, reason, parked 0|1, deliveries, crashes]
---   letters:ids        hash    task id -> the number of its letter; '' if it has several
---   letters-of:<id>    set     the numbers of these
---   letters:last       string  the last number given; numbers have 16 digits, so that they sort as text
---   dead:<queue>       zset    number -> when it was buried
---   parked:<queue>     zset    the same for parked ones
---   parked-task:<task> zset   number -> when it was buried, of the parked letters of a task
---   parked-tasks       set     tasks that have such letters
---   queues             set     every queue that anything of ours was ever kept for
+--   letters:ids        hash    task id -> the number of its dead letter, or '' if it has several
+--   letters-of:<id>    set     the numbers of a task id that has several
+--   letters:last       string  the last number issued; numbers have 16 digits, so that they sort as text
+--   dead:<queue>       zset    number -> the time at which it was dead-lettered
+--   parked:<queue>     zset    the same for parked letters
+--   parked-task:<task> zset    the same for the parked letters of one task name
+--   parked-tasks       set     the task names that have parked letters
+--   queues             set     every queue for which Celeriac has stored anything
 
 --@include envelopes
 
--- Keep an envelope as a letter. `now` is the server's time in seconds; `parked` is true or false.
+-- Store an envelope as a dead letter. `now` is the server's time in seconds, and `parked` is a boolean.
 local function bury(own, now, queue, step, raw, id, task, reason, parked, deliveries, crashes)
   local last = surely('INCR', own .. 'letters:last')
   if last == 1 then
-    -- Perhaps not the first one: a number that no letter can have.
+    -- The counter may have been lost, so restart it from a number that no existing dead letter can have.
     last = math.floor(now * 1e6)
     redis.call('SET', own .. 'letters:last', string.format('%d', last))
   end
@@ -39,7 +39,7 @@ local function bury(own, now, queue, step, raw, id, task, reason, parked, delive
   surely('SADD', own .. 'queues', queue)
 end
 
--- The numbers of the letters of a task, at most so many.
+-- Return up to `limit` dead letter numbers of a task id.
 local function numbers_of(own, id, limit)
   local number = redis.call('HGET', own .. 'letters:ids', id)
   if not number then
@@ -48,7 +48,7 @@ local function numbers_of(own, id, limit)
   return number == '' and redis.call('SRANDMEMBER', own .. 'letters-of:' .. id, limit) or {number}
 end
 
--- The header of a letter, and where it ends; nil if it is none of ours.
+-- Return a dead letter's header and the offset at which it ends, or nil if it is malformed.
 local function header_of(letter)
   local cut = letter and string.find(letter, '\n', 1, true)
   local fine, header = pcall(cjson.decode, string.sub(letter or '', 1, (cut or 1) - 1))
@@ -58,7 +58,7 @@ local function header_of(letter)
   return nil
 end
 
--- Take a letter out of everything that names it; its header (a table) and its raw envelope, or nil if it is not there.
+-- Remove a dead letter from all keys. Return its header (a table) and raw envelope, or nil if it does not exist.
 local function dig_out(own, number)
   local letter = redis.call('HGET', own .. 'letters', number)
   local header, cut = header_of(letter)
@@ -82,7 +82,7 @@ local function dig_out(own, number)
   return header, string.sub(letter, cut + 1)
 end
 
--- Whether a letter waits for code that knows its task; nil if there is no such letter.
+-- Return whether a dead letter is parked, waiting for a worker that knows its task. Return nil if it does not exist.
 local function is_parked(own, number)
   local header = header_of(redis.call('HGET', own .. 'letters', number))
   return header and header[6] == 1

@@ -1,9 +1,9 @@
--- Take letters out: for good, or back on their queues, in front, with their crashes and their failure forgotten.
--- KEYS: the beginning of our side keys, the global prefix. ARGV: "drop", "revive", or "cancelled" (parked ones alone);
--- the separator before priorities; the beginning of the keys of results, or nothing; their database and ours, or
--- nothing where they are the same; how many task ids follow; these; then names of tasks whose parked letters are meant.
--- Of a task at most 256 letters. Returns how many letters were moved, and 1 if a task may have more; then key and value
--- of records that are compressed, so that it cannot be seen here whether they are failures.
+-- Delete dead letters, or requeue them at the front with their crash counts and failure records cleared.
+-- KEYS: the prefix of Celeriac's own keys; the global prefix.
+-- ARGV: "drop", "revive" or "cancelled" (parked letters only); the priority separator; the result key prefix or ''; the
+-- result database; the broker database; the number of task ids; the ids; the task names whose parked letters to include.
+-- Handles at most 256 dead letters per id or name. Returns the number moved; 1 if more may remain; and then the key and
+-- value of each compressed record, whose state the script cannot read.
 --@include letters
 --@include envelopes
 --@include full
@@ -33,7 +33,7 @@ for place = 7 + named, #ARGV do
     choose(number)
   end
 end
--- The oldest one is put in front last.
+-- Push the oldest last, so that it ends up at the front.
 table.sort(numbers, function(one, other) return one > other end)
 also_when_full(own)
 local moved, back, seen, unsure = 0, {}, {}, {}

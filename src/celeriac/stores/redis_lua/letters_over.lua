@@ -1,6 +1,6 @@
--- Delete letters that were buried before a moment, at most so many of each kind and queue.
--- KEYS: the beginning of our side keys. ARGV: for how many seconds letters are kept; how many at most.
--- Returns how many were deleted.
+-- Delete expired dead and parked letters.
+-- KEYS: the prefix of Celeriac's own keys. ARGV: the retention in seconds; the maximum number per kind and queue.
+-- Returns the number deleted.
 --@include letters
 local own = KEYS[1]
 local clock = redis.call('TIME')
@@ -11,7 +11,7 @@ for _, queue in ipairs(redis.call('SMEMBERS', own .. 'queues')) do
     local numbers = redis.pcall('ZRANGEBYSCORE', own .. kind .. queue, '-inf', before, 'LIMIT', 0, ARGV[2])
     for _, number in ipairs(numbers) do
       if not dig_out(own, number) then
-        -- It names a letter that is not there, or none of ours.
+        -- The entry refers to a missing or malformed dead letter.
         redis.call('ZREM', own .. kind .. queue, number)
         redis.call('HDEL', own .. 'letters', number)
       end

@@ -1,8 +1,7 @@
--- What workers of Celery's kind, or nobody that is known, have held for too long: take the lock under which it is put
--- back, and tell what there is.
--- KEYS: the beginning of our side keys, the lock, Celery's registry of claims, its index. ARGV: a token for the lock, for
--- how many milliseconds, after how many seconds, how many at most.
--- Returns 0 if somebody else has the lock; else 1, then tag and value of each.
+-- Take Celery's restore mutex and list the overdue claims of Celery workers and of unknown owners.
+-- KEYS: the prefix of Celeriac's own keys; the mutex; Celery's claim registry; its index.
+-- ARGV: the mutex token; its lifetime in milliseconds; the visibility timeout in seconds; the maximum number of claims.
+-- Returns 0 if the mutex is taken. Otherwise returns 1, and then the tag and value of each claim.
 --@include full
 local own, mutex, registry, index = KEYS[1], KEYS[2], KEYS[3], KEYS[4]
 local clock = redis.call('TIME')

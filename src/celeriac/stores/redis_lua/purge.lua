@@ -1,4 +1,4 @@
--- Delete what waits in a queue. KEYS: what waits for its time, and the lists. Returns how many messages there were.
+-- Delete the waiting messages of a queue. KEYS: its due set, then its lists. Returns the number of messages.
 local count = redis.call('ZCARD', KEYS[1])
 for place = 2, #KEYS do
   count = count + redis.call('LLEN', KEYS[place])

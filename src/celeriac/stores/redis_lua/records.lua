@@ -1,13 +1,12 @@
--- How a result record is stored: nothing replaces a SUCCESS, and whoever waits is told by the record itself.
--- A fragment for other scripts: it only defines functions.
+-- Functions that store result records, for inclusion in other scripts.
+-- A SUCCESS is never replaced, and each record is published to waiters on the channel named after its key.
 
--- Whether the record at a key is a SUCCESS: 1 yes, 0 no, 2 it is compressed and cannot be looked into here.
--- A record of any serializer says its state near its beginning, but for those that other software wrote in an order
--- of its own, and for YAML, which sorts by name.
+-- Return 1 if the record at a key is a SUCCESS, 0 if not, or 2 if it is compressed and cannot be read here.
+-- Every serializer puts the state near the start, except YAML, which sorts keys, and other software with its own order.
 local function success_at(key)
   local head = redis.pcall('GETRANGE', key, 0, 63)
   if type(head) ~= 'string' or head == '' then
-    return 0 -- no record: nothing, or something else that the new one replaces
+    return 0 -- the key is missing or has another type, which the new record replaces
   end
   local first = string.byte(head, 1)
   if first == 123 then -- {
@@ -34,7 +33,7 @@ local function success_at(key)
   return string.find(told, '\nstatus: SUCCESS\n', 1, true) and 1 or 0
 end
 
--- Store a record for so many milliseconds ('0': for ever), whatever stands there, and tell it to who waits.
+-- Store a record unconditionally for `ms` milliseconds ('0' for no expiry) and publish it.
 local function put_record(key, value, ms)
   if ms == '0' then
     redis.call('SET', key, value)
@@ -44,8 +43,8 @@ local function put_record(key, value, ms)
   redis.call('PUBLISH', key, value)
 end
 
--- The same, but nothing replaces a SUCCESS.
--- 1: done; 0: a SUCCESS stays; 2: nothing was done, since what stands there must be looked into first.
+-- Like put_record, but never replace a SUCCESS.
+-- Returns 1 if stored, 0 if a SUCCESS exists, or 2 if the caller must first inspect a compressed record.
 local function store_record(key, value, ms)
   local stored
   if ms == '0' then

@@ -1,7 +1,8 @@
--- Learn what became of a request whose answer was lost, and put back what it claimed: nobody has seen it. If it comes
--- only now, since it was held up on its way, it is not carried out any more.
+-- Find out the outcome of a request whose reply was lost, and requeue the messages that it claimed, which no worker has
+-- seen. The request is also fenced, so that it has no effect if it arrives late.
 --
--- ARGV: holder, slot, number; of a waiting connection also the step and the queue of its inbox, which is emptied. The answer: {1 if it was carried out, else 0; its stale positions, separated by blanks}
+-- ARGV: owner, slot, request number; for a blocked connection also the step and queue of its inbox, which is emptied.
+-- Returns {1 if the request ran, otherwise 0; its stale positions, separated by spaces}.
 
 --@include envelopes
 --@include full

@@ -1,7 +1,7 @@
--- Delete lists of replies whose asker is gone, and queues of single workers that are gone, with their bindings.
--- KEYS: the set of such lists; the beginning of our side keys. ARGV: how many at most; what is appended to a list for each
+-- Delete abandoned reply lists and per-worker queues, along with their bindings.
+-- KEYS: the `replies` set; the prefix of Celeriac's own keys. ARGV: the maximum number; the list suffix of each
 -- priority.
--- Returns how many there were.
+-- Returns the number of entries removed.
 local clock = redis.call('TIME')
 local over = redis.call('ZRANGEBYSCORE', KEYS[1], '-inf', clock[1], 'LIMIT', 0, ARGV[1])
 for _, member in ipairs(over) do

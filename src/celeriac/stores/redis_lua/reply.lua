@@ -1,8 +1,9 @@
--- Put a reply into each list that is bound to its key, and give the list an end; how many there are.
--- KEYS: bindings of the exchange. ARGV: what all keys begin with; the separator in bindings; the key; the list that it is
--- bound to, most likely; the reply; how many seconds the list stays.
--- Whatever is bound there: a reply goes into lists of replies, so named as the likely one, and into so many at most. Else who
--- can write a binding could give a queue an end, and all that waits in it.
+-- Push a reply to each list that is bound to its routing key, and set the list's expiry. Returns the number of lists.
+-- KEYS: the exchange's bindings.
+-- ARGV: the global prefix; the binding separator; the routing key; the most likely list; the reply; the expiry in
+-- seconds.
+-- Only lists with the same suffix as the likely one are used, and at most LISTS_MAX of them. Otherwise anyone who can
+-- write a binding could make a task queue expire with all its messages.
 local LISTS_MAX = 16
 local ending = string.sub(ARGV[4], #ARGV[3] + 1)
 local lists = {}

@@ -1,8 +1,8 @@
--- Put back one message that was held for too long, unless its holder has done with it meanwhile or took it anew.
--- KEYS: the beginning of our side keys, the lock, Celery's registry of claims, its index, then the lists that get it.
--- ARGV: our token of the lock, the tag, the value that was seen, after how many seconds, the envelope to put there; and
--- for a message that has no list: queue, step, task id, task, reason of the letter that it becomes.
--- Returns 1, or 0 if nothing was done.
+-- Restore one overdue message, unless it has been acknowledged or claimed again in the meantime.
+-- KEYS: the prefix of Celeriac's own keys; the mutex; Celery's claim registry; its index; the destination lists.
+-- ARGV: the mutex token; the tag; the expected value; the visibility timeout in seconds; the envelope to push. If there is
+-- no destination list, also the queue, step, task id, task name and reason of the dead letter that it becomes.
+-- Returns 1 if it was restored, otherwise 0.
 --@include letters
 --@include ringing
 local own, mutex, registry, index = KEYS[1], KEYS[2], KEYS[3], KEYS[4]
@@ -21,7 +21,7 @@ end
 for place = 5, #KEYS do
   local kind = redis.call('TYPE', KEYS[place])['ok']
   if kind ~= 'list' and kind ~= 'none' then
-    -- Something else has the name of its queue: it is tried again when it is overdue again.
+    -- The queue's key has the wrong type. Retry after another visibility timeout.
     redis.call('ZADD', index, now, tag)
     return 0
   end

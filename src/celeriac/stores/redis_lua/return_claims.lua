@@ -1,9 +1,9 @@
--- Put back what a holder has whose lease is over: first what its waiting connections were given, then its claims, the
--- oldest in front. What it had reported as running has one crash more.
--- KEYS: the beginning of our side keys, the global prefix, Celery's registry of claims and its index. ARGV: the holder,
--- the separator before priorities, how many claims at most, for how many seconds its inboxes are still looked at, the
--- pause before a run after the second crash; then the steps.
--- Returns how many messages came back, and 1 if there are more.
+-- Requeue the messages of an owner whose lease has expired: first its inboxes, then its claims, oldest at the front.
+-- Each claim that it had reported as running counts one more crash.
+-- KEYS: the prefix of Celeriac's own keys; the global prefix; Celery's claim registry; its index.
+-- ARGV: the owner; the priority separator; the maximum number of claims; the seconds for which its inboxes are still
+-- checked; the delay in seconds after a second crash; the steps.
+-- Returns the number of messages requeued, and 1 if more remain.
 --@include envelopes
 --@include full
 --@include ringing
@@ -43,7 +43,7 @@ for _, field in ipairs(redis.pcall('HKEYS', node)) do
   end
 end
 if not lease_end then
-  -- Its claims are back already.
+  -- Its claims have already been requeued.
   local until_at = redis.pcall('ZSCORE', own .. 'gone', holder)
   if type(until_at) ~= 'string' or tonumber(until_at) < now then
     redis.pcall('ZREM', own .. 'gone', holder)
@@ -58,11 +58,12 @@ for key in string.gmatch(type(told) == 'string' and told or '', '%d+') do
 end
 local begin = 'celeriac:' .. holder .. ':'
 local claims = {}
--- Claims of ours stand ahead of their time and are renewed, so that those of Celery's workers are passed over.
+-- Celeriac's claims have scores in the future and are refreshed, so this range skips the older claims of Celery
+-- workers.
 for _, tag in ipairs(redis.call('ZRANGEBYSCORE', index, string.format('%.6f', lease_end - 1000), '+inf')) do
   if string.sub(tag, 1, #begin) == begin then
     local key, step, queue = string.match(tag, '^(%d+):(%d+):(.*)$', #begin + 1)
-    if key then -- else it is nobody's claim, but is called so
+    if key then -- otherwise the tag only looks like a claim
       claims[#claims + 1] = {tonumber(key), key, known_step(steps, step), queue, tag}
     end
   end

@@ -1,8 +1,8 @@
--- Wake those who only look at a list now and then, since they wait for too many others.
+-- Wakeups for consumers that poll a list because they have too many lists to block on.
 
 local any_listed = nil
 
--- Something came into this list.
+-- Publish a wakeup for this list if a consumer polls it.
 local function ring(own, list)
   if any_listed == nil then
     any_listed = redis.call('EXISTS', own .. 'listed') == 1

@@ -1,22 +1,24 @@
--- One step of a holder: settle, record, publish what follows, and claim what comes next.
+-- One step of a lease owner: settle messages, store result records, publish follow-ups and claim the next messages.
 --
--- What stands before this text: PREFIX, SEP, STEPS, UNACKED, INDEX, RESULT_DB, BROKER_DB (see redis_step.py).
--- ARGV[1] is msgpack: {holder, joins (0: it holds something, 1: it holds nothing, 2: nobody knows it yet), lease, slot, number, tags, others, records, seen, queues, limit, inbox, base, watcher}
---   tags        every receipt that is settled
---   others      for each that is not merely acknowledged: {position in tags, verdict, step, queue, ...}, where
---               'R', after, deliveries, crashes; 'P', moment it is due;
---               'B', id, task, reason, parked 0 or 1, deliveries, crashes
---   records     how many of the other arguments are records: position in tags or 0, key, value, milliseconds, and again;
---               behind them what follows: position in tags or 0, list, envelope, and again
---   seen        number of a record -> SHA-1 of the compressed one that it may replace; or 0
---   inbox       {step, queue} of the waiting connection that asks, or nil
---   base        the last key that this holder knows of: a server may have lost its last moments
---   watcher     the name of this process as janitor
--- The answer: 'lost', or
---   {first key, stale positions, runs, envelopes, cancelled positions, unsure records, due, now, strange keys}
---   runs        {step, position in queues, count, ...} flat: whose the envelopes are
---   unsure      {place of a record, what stands there, ...} flat: if there are any, nothing was settled or claimed
---   due         {position in queues, moment as text, ...} flat
+-- celeriac.stores.redis_step prepends the constants PREFIX, SEP, STEPS, UNACKED, INDEX, RESULT_DB and BROKER_DB.
+-- ARGV[1] is msgpack: {holder, joins, lease, slot, number, tags, others, records, seen, queues, limit, inbox, base, watcher}
+--   holder      the name of the lease owner
+--   joins       0: it holds claims, 1: it holds none, 2: it is not registered yet
+--   tags        the tag of every claim to settle
+--   others      for each verdict other than an acknowledgement: {position in tags, verdict, step, queue, ...} with
+--               'R' (release), delay, deliveries, crashes; 'P' (park), due time;
+--               'B' (bury), id, task, reason, parked 0 or 1, deliveries, crashes
+--   records     how many of the remaining arguments describe records, four each: position in tags or 0, key, value,
+--               milliseconds. Follow-ups come after them, three each: position in tags or 0, list, envelope
+--   seen        record number -> SHA-1 of the compressed record that it may replace; or 0
+--   inbox       {step, queue} if the request comes from a blocked connection, or nil
+--   base        the last claim key that the owner knows, in case the server has lost its latest writes
+--   watcher     the janitor id of this process
+-- Returns 'lost', or
+--   {first key, stale positions, runs, envelopes, cancelled positions, unsure records, due, now, unusable keys}
+--   runs        flat {step, position in queues, count, ...}: the origin of the envelopes
+--   unsure      flat {record index, existing value, ...}: if there are any, nothing was settled or claimed
+--   due         flat {position in queues, due time as text, ...}
 
 --@include envelopes
 --@include letters
@@ -27,8 +29,8 @@
 local OWN = PREFIX .. 'celeriac:1:'
 local CHUNK = 500
 local KEEP_CANCELLED = 86400
--- So many messages are looked at in one step, though none may be due: the server does nothing else meanwhile. Whoever waits
--- at a list that still holds some is woken at once.
+-- The maximum number of messages examined per step, even if none is due, because a script blocks the server. A
+-- connection that blocks on a list with messages left wakes immediately.
 local LOOKED_MAX = 2000
 
 local request = cmsgpack.unpack(ARGV[1])
@@ -40,8 +42,8 @@ local NODE = OWN .. 'node:' .. holder
 local clock = redis.call('TIME')
 local now = tonumber(clock[1]) + tonumber(clock[2]) / 1e6
 
--- A script that fails in its middle stays half done. So keys of others that it will write to are touched first: where
--- something else stands under such a name, or this user may not go there, that is said now.
+-- A script that fails halfway is not rolled back. So the shared keys that it will write are probed first, and a wrong
+-- type or a missing permission is reported before anything changes.
 local function refusal(told, key, kind)
   if type(told) == 'table' and told['err'] then
     if string.find(told['err'], 'WRONGTYPE', 1, true) then
@@ -51,7 +53,7 @@ local function refusal(told, key, kind)
   end
 end
 local refused = refusal(redis.pcall('HLEN', UNACKED), UNACKED, 'hash')
-if limit > 0 then -- if nothing is claimed, it is the first that is written to
+if limit > 0 then -- without a claim, the index is the first key written anyway
   refused = refused or refusal(redis.pcall('ZADD', INDEX, 'XX', 0, ''), INDEX, 'sorted set')
 end
 local looked_at = nil
@@ -67,7 +69,7 @@ if refused then
   return refused
 end
 
--- So many arguments are passed on at most: the stack of Lua is small.
+-- Pass the arguments in chunks, because Lua's stack is small.
 local function in_chunks(call, key, items)
   for at = 1, #items, CHUNK do
     redis.call(call, key, unpack(items, at, math.min(at + CHUNK - 1, #items)))
@@ -78,7 +80,7 @@ end
 
 local box = inbox and OWN .. 'inbox:' .. holder .. ':' .. inbox[1] .. ':' .. inbox[2]
 
--- What came into the inbox goes back to where it was.
+-- Move the messages in the inbox back to their list.
 local function empty_inbox()
   local list = list_key(PREFIX, SEP, inbox[2], inbox[1])
   while type(redis.pcall('LMOVE', box, list, 'LEFT', 'RIGHT')) == 'string' do end
@@ -92,19 +94,19 @@ if not ends_at and joins < 2 then
 end
 local known = redis.call('HMGET', NODE, 'k', 'f' .. slot)
 if known[2] and number <= tonumber(known[2]) then
-  -- It was given up, and asked about, before it came here.
+  -- The request was abandoned and fenced by recover.lua before it arrived.
   if inbox then
     empty_inbox()
   end
   return {0, {}, {}, {}, {}, {}, {}, clock, {}}
 end
 if joins > 0 then
-  -- Who holds nothing need not be alive, and begins a lease with what it claims.
+  -- An owner without claims may have let its lease expire, so it starts a new one here.
   if not ends_at or tonumber(ends_at) < now + lease * 0.75 then
     redis.call('ZADD', OWN .. 'nodes', string.format('%.6f', now + lease), holder)
   end
 elseif tonumber(ends_at) < now then
-  -- Others may take back what it holds at any moment: it settles what it can, and goes on if it renews its lease.
+  -- The lease has expired, so its claims may be reclaimed at any time. It may settle, but must renew before it claims.
   limit = 0
 end
 
@@ -121,7 +123,7 @@ for at = 1, #tags, CHUNK do
   removed = removed + told
 end
 if removed < #tags then
-  -- Which are stale the hash still tells: the two are always changed together.
+  -- The hash still shows which tags are stale, because it always changes together with the index.
   for at = 1, #tags do
     if redis.call('HEXISTS', UNACKED, tags[at]) == 0 then
       gone[at] = true
@@ -130,11 +132,11 @@ if removed < #tags then
   end
 end
 
--- A whole number: a small set keeps scores as text, and reads fractions slowly.
+-- An integer, because a small sorted set stores scores as text and parses fractions slowly.
 local lead = string.format('%d', now + math.max(300, lease * 3))
 
--- Records come before the rest. No script can tell whether a compressed one that stands there is a SUCCESS, which nothing
--- replaces: then nothing is settled, and who asks looks into it and asks again.
+-- Records come first. A script cannot tell whether an existing compressed record is a SUCCESS, which must not be
+-- replaced. In that case nothing is settled, and the caller inspects the record and retries.
 local unsure = {}
 if last_record > 1 then
   if RESULT_DB ~= BROKER_DB then
@@ -146,7 +148,7 @@ if last_record > 1 then
       local old = redis.call('GET', key)
       if seen ~= 0 and seen[(at + 2) / 4] == redis.sha1hex(old) then
         put_record(key, value, ms)
-      elseif old ~= value then -- else it was stored by the try before
+      elseif old ~= value then -- otherwise the previous attempt stored it
         unsure[#unsure + 1] = (at - 2) / 4
         unsure[#unsure + 1] = old
       end
@@ -204,7 +206,7 @@ for at = last_record + 1, #ARGV, 3 do
   end
 end
 in_chunks('HDEL', UNACKED, tags)
--- If something fails all the same, no key is given twice: they are counted on before any is.
+-- Reserve the claim keys before using any, so that none is issued twice even if the script fails later.
 local first = math.max(tonumber(known[1] or 0), base)
 if slot == 0 then
   local last = string.format('%d', first + math.max(0, limit))
@@ -216,14 +218,14 @@ end
 local runs, envelopes, cancelled, due = {}, {}, {}, {}
 if limit <= 0 then
   if inbox then
-    -- Its lease is to be renewed first: it looks again in a moment.
+    -- The lease must be renewed first, so make the caller poll again shortly.
     empty_inbox()
     due = {-1, '0'}
   end
   return {0, stale, runs, envelopes, cancelled, unsure, due, clock, strange}
 end
 
--- Most often nothing is paused, cancelled or delayed, and one question tells it.
+-- Usually nothing is paused, cancelled or delayed, and one command confirms that.
 local rare = {OWN .. 'paused', OWN .. 'cancelled'}
 for at = 1, math.min(#queues, CHUNK) do
   rare[#rare + 1] = OWN .. 'due:' .. queues[at]
@@ -231,7 +233,7 @@ end
 local is_plain = #queues <= CHUNK and redis.pcall('EXISTS', unpack(rare)) == 0
 local paused, any_cancelled = false, false
 if not is_plain then
-  -- Whether there is such a key, of that kind.
+  -- Return whether the key exists with this type.
   local function is_there(key, kind)
     local told = redis.call('TYPE', key)['ok']
     if told ~= kind and told ~= 'none' then
@@ -245,14 +247,14 @@ if not is_plain then
 end
 local open, parked, looked = {}, false, 0
 
--- A server that dies while it writes its log may keep the beginning of a step there, and carry that out at a later start
--- (see "A log that was cut off" in docs/adr/0004): what is taken from a list by its place would be other messages then. So
--- they leave their lists last, when there is nothing left to be cut off. Before Redis 7 it takes long to look at the end of
--- a long list, and they are taken at once.
-local looks = rawget(redis, 'REDIS_VERSION_NUM') ~= nil -- older ones do not say it
+-- A server that dies while writing its append-only file may keep the first part of a step and replay it at a later
+-- start (see docs/adr/0004). A removal by position would then hit other messages. So messages are removed from their
+-- lists last, when nothing is left to truncate. Before Redis 7, reading the end of a long list is slow, so they are
+-- popped at once.
+local looks = rawget(redis, 'REDIS_VERSION_NUM') ~= nil -- older versions do not define it
 local taken, emptied = {}, {}
 
--- The next messages of a list, as many as there are up to so many; false if it is none.
+-- Return up to `wish` next messages of a list, or false if the key is not a list.
 local function next_of(list, wish)
   if not looks then
     local raws = redis.pcall('RPOP', list, wish)
@@ -276,7 +278,7 @@ local function next_of(list, wish)
   return raws
 end
 
--- Claim these envelopes of one list, or park those whose time has not come.
+-- Claim these envelopes from one list, and move those that are not due yet to the due set.
 local function claim(position, step, raws)
   local queue = queues[position]
   local base = 'celeriac:' .. holder .. ':'
@@ -309,7 +311,7 @@ local function claim(position, step, raws)
     end
   end
   if claimed > 0 then
-    -- The last one first: each then stands before those that are there, and a small set need not be gone through.
+    -- Insert in reverse, so that each member sorts before the existing ones and a small set need not be traversed.
     for index = claimed, 1, -1 do
       scores[#scores + 1] = lead
       scores[#scores + 1] = values[2 * index - 1]
@@ -324,7 +326,7 @@ end
 
 local brought = nil
 if inbox then
-  -- What the waiting connection was given comes first. If there is nothing, nobody was woken, and nothing is claimed.
+  -- The inbox is claimed first. If it is empty, the wait ended without a message and nothing is claimed.
   if paused and redis.call('SISMEMBER', OWN .. 'paused', inbox[2]) == 1 then
     empty_inbox()
     return {first, stale, runs, envelopes, cancelled, unsure, {-1, '0'}, clock, strange}
@@ -336,7 +338,7 @@ if inbox then
   redis.call('HSET', NODE, 'k', string.format('%d', first + limit + #brought))
 end
 
--- All that may fail comes before anything is claimed.
+-- Everything that can fail runs before anything is claimed.
 for position, queue in ipairs(queues) do
   if not (paused and redis.call('SISMEMBER', OWN .. 'paused', queue) == 1) then
     open[#open + 1] = position
@@ -358,7 +360,7 @@ if brought then
   claim(position, inbox[1], brought)
 end
 if limit > 0 then
-  -- Most often there is nothing more, and one question about all lists costs less than one about each.
+  -- Usually the lists are empty, and one EXISTS for all is cheaper than one read per list.
   local lists, filled = {}, 0
   for _, step in ipairs(STEPS) do
     for _, position in ipairs(open) do
@@ -380,7 +382,7 @@ if limit > 0 then
       local raws = next_of(list, wish)
       is_there = is_there or not raws or #raws > 0
       if not raws then
-        break -- what is no list has no messages
+        break -- the key is not a list
       end
       looked = looked + #raws
       claim(open[(at - 1) % #open + 1], STEPS[math.ceil(at / #open)], raws)
@@ -402,16 +404,16 @@ if limit > 0 then
       end
     end
   elseif #due > 0 and redis.pcall('GET', OWN .. 'janitor') ~= request[14] then
-    -- Who parked it wakes for it, and who looks after the others; nobody else, or all would.
+    -- Only the process that parked a message and the janitor wake up at its due time. Otherwise all workers would.
     due = {}
   end
 end
 if #envelopes > 0 then
-  -- Also by a connection that began to wait while something was held: the lease of an idle holder is long.
+  -- Shorten a long idle lease. This also applies to a connection that began to wait while claims were still held.
   if ends_at and tonumber(ends_at) > now + lease then
     redis.call('ZADD', OWN .. 'nodes', string.format('%.6f', now + lease), holder)
   end
-  -- `a`: when it claimed last. Who seems idle to itself may not have read this answer yet.
+  -- `a` is the time of the last claim. An owner that believes it is idle may not have read this reply yet.
   redis.call('HSET', NODE, 'c' .. slot, cmsgpack.pack({number, first, queues, runs}), 'a', clock[1])
 end
 if brought then

@@ -1,5 +1,7 @@
--- Replace exactly one value by another. KEYS: the key. ARGV: the old value behind a '=' ('': absent), the new one
--- likewise, and its lifetime in milliseconds ('0': for ever). Returns 1, or 0 if the value was another.
+-- Compare and set a value.
+-- KEYS: the key. ARGV: '=' followed by the old value ('' for absent); the new value in the same form; its lifetime in
+-- milliseconds ('0' for none).
+-- Returns 1, or 0 if the current value differs.
 local old = redis.call('GET', KEYS[1])
 if ARGV[1] == '' then
   if old then

@@ -1,5 +1,6 @@
--- Store a record in the place of one that was looked into. KEYS: its key. ARGV: the value that was seen, the new one,
--- and its lifetime in milliseconds ('0': for ever). Returns 1, or 0 if something else stands there by now.
+-- Replace a record that the caller has inspected, and publish the new one.
+-- KEYS: the key. ARGV: the inspected value; the new value; its lifetime in milliseconds ('0' for none).
+-- Returns 1, or 0 if the value has changed since.
 if redis.call('GET', KEYS[1]) ~= ARGV[1] then
   return 0
 end

@@ -1,6 +1,7 @@
 --@include records
--- Store result records. KEYS: those of the records. ARGV: for each, value and lifetime in milliseconds ('0': for ever).
--- Returns the positions, from 0, of those that `store_record` is unsure of.
+-- Store result records.
+-- KEYS: the record keys. ARGV: for each record, its value and its lifetime in milliseconds ('0' for none).
+-- Returns the zero-based positions of the records whose key holds a compressed value that the caller must inspect.
 local unsure = {}
 for place = 1, #KEYS do
   if store_record(KEYS[place], ARGV[2 * place - 1], ARGV[2 * place]) == 2 then

@@ -1,1 +1,1 @@
-"""AMQP 0-9-1 as bytes: frames, methods, properties and field tables, with no socket in sight."""
+"""An AMQP 0-9-1 codec without I/O: frames, methods, properties and field tables."""

@@ -1,4 +1,4 @@
-"""What a peer does that AMQP does not know."""
+"""The error for AMQP protocol violations."""
 
 from __future__ import annotations
 
@@ -6,4 +6,4 @@ from celeriac.model.errors import DecodeError
 
 
 class ProtocolError(DecodeError):
-    """What the peer sent is no AMQP 0-9-1, or breaks a limit that was agreed on. Its connection is of no more use."""
+    """The peer sent invalid AMQP 0-9-1 or exceeded a negotiated limit. The connection is no longer usable."""

@@ -1,4 +1,7 @@
-"""The methods that a client says, each as one whole frame. Lengths of names are checked: EncodeError names the field."""
+"""Encoders for the methods that a client sends. Each returns one complete frame.
+
+A name that is too long raises EncodeError, which names the field.
+"""
 
 from __future__ import annotations
 
@@ -7,12 +10,12 @@ from struct import Struct
 from typing import Any
 
 from celeriac.model.errors import EncodeError
-from celeriac.wire.amqp.fields import encode_table, short_text
+from celeriac.wire.amqp.fields import encode_short_string, encode_table
 
 PROTOCOL_HEADER = b"AMQP\x00\x00\x09\x01"
-"""What a client says first."""
-BEAT = b"\x08\x00\x00\x00\x00\x00\x00\xce"
-"""A heartbeat."""
+"""The first bytes that a client sends."""
+HEARTBEAT_FRAME = b"\x08\x00\x00\x00\x00\x00\x00\xce"
+"""A complete heartbeat frame."""
 
 _NO_TABLE = b"\x00\x00\x00\x00"
 _TICKET = b"\x00\x00"
@@ -28,12 +31,12 @@ _pair = Struct(">HH").pack
 
 
 def method_frame(channel: int, class_id: int, method_id: int, args: bytes = b"") -> bytes:
-    """A method frame."""
+    """Encode a method frame from already encoded arguments."""
     return _start(1, channel, len(args) + 4, class_id, method_id) + args + b"\xce"
 
 
 def _bits(*bits: bool) -> bytes:
-    return bytes((sum(1 << place for place, bit in enumerate(bits) if bit),))
+    return bytes((sum(1 << position for position, bit in enumerate(bits) if bit),))
 
 
 def _table(arguments: Mapping[str, Any] | None) -> bytes:
@@ -49,8 +52,8 @@ def _long(data: bytes) -> bytes:
     return _u32(len(data)) + data
 
 
-def _cut(text: str) -> str:
-    """Text for people, no longer than a short string may be."""
+def _truncate(text: str) -> str:
+    """Truncate human-readable text to the maximum size of a short string."""
     return text.encode()[:_TEXT_MAX].decode("utf-8", "ignore")
 
 
@@ -58,33 +61,38 @@ def _cut(text: str) -> str:
 
 
 def connection_start_ok(properties: Mapping[str, Any], mechanism: str, response: bytes, locale: str = "en_US") -> bytes:
-    """Who we are, and the first words of the login."""
-    args = _table(properties) + short_text("login_method", mechanism) + _long(response) + short_text("locale", locale)
+    """Encode connection.start-ok: the client's properties and its first authentication response."""
+    args = (
+        _table(properties)
+        + encode_short_string("login_method", mechanism)
+        + _long(response)
+        + encode_short_string("locale", locale)
+    )
     return method_frame(0, 10, 11, args)
 
 
 def connection_secure_ok(response: bytes) -> bytes:
-    """The next words of a login that takes several."""
+    """Encode connection.secure-ok: the next response of a multi-step authentication."""
     return method_frame(0, 10, 21, _long(response))
 
 
 def connection_tune_ok(channel_max: int, frame_max: int, heartbeat_s: int) -> bytes:
-    """What we agree on; a server refuses more channels than it offered, and 0 of them, too."""
+    """Encode connection.tune-ok. A server rejects a `channel_max` of 0 or one above its own offer."""
     return method_frame(0, 10, 31, _tune(channel_max, frame_max, heartbeat_s))
 
 
 def connection_open(vhost: str) -> bytes:
-    """Opens the connection to a virtual host."""
-    return method_frame(0, 10, 40, short_text("virtual host", vhost) + b"\x00\x00")
+    """Encode connection.open for a virtual host."""
+    return method_frame(0, 10, 40, encode_short_string("virtual host", vhost) + b"\x00\x00")
 
 
 def connection_close(code: int = 200, text: str = "") -> bytes:
-    """Ends the connection; the answer is connection.close-ok."""
-    return method_frame(0, 10, 50, _u16(code) + short_text("text", _cut(text)) + _pair(0, 0))
+    """Encode connection.close. The server replies with connection.close-ok."""
+    return method_frame(0, 10, 50, _u16(code) + encode_short_string("text", _truncate(text)) + _pair(0, 0))
 
 
 def connection_close_ok() -> bytes:
-    """The answer to a server that closes the connection."""
+    """Encode the reply to a server's connection.close."""
     return method_frame(0, 10, 51)
 
 
@@ -92,27 +100,27 @@ def connection_close_ok() -> bytes:
 
 
 def channel_open(channel: int) -> bytes:
-    """Opens a channel."""
+    """Encode channel.open."""
     return method_frame(channel, 20, 10, b"\x00")
 
 
 def channel_close(channel: int, code: int = 200, text: str = "") -> bytes:
-    """Ends a channel; what was not acked on it goes back."""
-    return method_frame(channel, 20, 40, _u16(code) + short_text("text", _cut(text)) + _pair(0, 0))
+    """Encode channel.close. The server requeues the channel's unacknowledged messages."""
+    return method_frame(channel, 20, 40, _u16(code) + encode_short_string("text", _truncate(text)) + _pair(0, 0))
 
 
 def channel_close_ok(channel: int) -> bytes:
-    """The answer to a server that closes a channel."""
+    """Encode the reply to a server's channel.close."""
     return method_frame(channel, 20, 41)
 
 
 def channel_flow_ok(channel: int, active: bool) -> bytes:
-    """The answer to a server that stops or starts the flow of a channel."""
+    """Encode the reply to a server's channel.flow, which pauses or resumes the channel."""
     return method_frame(channel, 20, 21, _bits(active))
 
 
 def confirm_select(channel: int, *, nowait: bool = False) -> bytes:
-    """From now on each message published on the channel is confirmed; they count from 1."""
+    """Encode confirm.select, which enables publisher confirms on the channel. Messages are numbered from 1."""
     return method_frame(channel, 85, 10, _bits(nowait))
 
 
@@ -129,15 +137,17 @@ def exchange_declare(
     nowait: bool = False,
     arguments: Mapping[str, Any] | None = None,
 ) -> bytes:
-    """Makes an exchange if there is none; one that is there must be the same."""
-    names = short_text("exchange", name) + short_text("exchange type", kind)
+    """Encode exchange.declare, which creates the exchange. An existing one must have the same settings."""
+    names = encode_short_string("exchange", name) + encode_short_string("exchange type", kind)
     bits = _bits(False, durable, auto_delete, False, nowait)
     return method_frame(channel, 40, 10, _TICKET + names + bits + _table(arguments))
 
 
 def exchange_inspect(channel: int, name: str) -> bytes:
-    """The passive declare: asks whether there is such an exchange; if not, the server closes the channel (404)."""
-    return method_frame(channel, 40, 10, _TICKET + short_text("exchange", name) + b"\x00" + _bits(True) + _NO_TABLE)
+    """Encode a passive exchange.declare. If the exchange does not exist, the server closes the channel (404)."""
+    return method_frame(
+        channel, 40, 10, _TICKET + encode_short_string("exchange", name) + b"\x00" + _bits(True) + _NO_TABLE
+    )
 
 
 def exchange_bind(
@@ -149,24 +159,24 @@ def exchange_bind(
     nowait: bool = False,
     arguments: Mapping[str, Any] | None = None,
 ) -> bytes:
-    """What comes to the source with such a key goes to the destination, too, which is an exchange."""
-    names = short_text("exchange", destination) + short_text("exchange", source)
-    key = short_text("routing_key", routing_key)
+    """Encode exchange.bind, which routes matching messages from the exchange `source` to the exchange `destination`."""
+    names = encode_short_string("exchange", destination) + encode_short_string("exchange", source)
+    key = encode_short_string("routing_key", routing_key)
     return method_frame(channel, 40, 30, _TICKET + names + key + _bits(nowait) + _table(arguments))
 
 
 def exchange_unbind(
     channel: int, destination: str, source: str, routing_key: str, *, arguments: Mapping[str, Any] | None = None
 ) -> bytes:
-    """Undoes `exchange_bind`."""
-    names = short_text("exchange", destination) + short_text("exchange", source)
-    key = short_text("routing_key", routing_key)
+    """Encode exchange.unbind, which undoes `exchange_bind`."""
+    names = encode_short_string("exchange", destination) + encode_short_string("exchange", source)
+    key = encode_short_string("routing_key", routing_key)
     return method_frame(channel, 40, 40, _TICKET + names + key + b"\x00" + _table(arguments))
 
 
 def exchange_delete(channel: int, name: str, *, if_unused: bool = False, nowait: bool = False) -> bytes:
-    """Deletes an exchange with its bindings; that there is none is no error."""
-    return method_frame(channel, 40, 20, _TICKET + short_text("exchange", name) + _bits(if_unused, nowait))
+    """Encode exchange.delete, which also deletes the bindings. A missing exchange is not an error."""
+    return method_frame(channel, 40, 20, _TICKET + encode_short_string("exchange", name) + _bits(if_unused, nowait))
 
 
 # -------------------------------------------------------------------------------------------------------- queues
@@ -182,15 +192,18 @@ def queue_declare(
     nowait: bool = False,
     arguments: Mapping[str, Any] | None = None,
 ) -> bytes:
-    """Makes a queue if there is none; one that is there must be the same, or the server closes the channel (406). A
-    queue without a name gets one from the server."""
+    """Encode queue.declare, which creates the queue.
+
+    If an existing queue has other settings, the server closes the channel (406). If `name` is empty, the server
+    generates one.
+    """
     bits = _bits(False, durable, exclusive, auto_delete, nowait)
-    return method_frame(channel, 50, 10, _TICKET + short_text("queue", name) + bits + _table(arguments))
+    return method_frame(channel, 50, 10, _TICKET + encode_short_string("queue", name) + bits + _table(arguments))
 
 
 def queue_inspect(channel: int, name: str) -> bytes:
-    """The passive declare: asks for the counts of a queue; if there is none, the server closes the channel (404)."""
-    return method_frame(channel, 50, 10, _TICKET + short_text("queue", name) + _bits(True) + _NO_TABLE)
+    """Encode a passive queue.declare to get a queue's counts. If it is missing, the server closes the channel (404)."""
+    return method_frame(channel, 50, 10, _TICKET + encode_short_string("queue", name) + _bits(True) + _NO_TABLE)
 
 
 def queue_bind(
@@ -202,37 +215,45 @@ def queue_bind(
     nowait: bool = False,
     arguments: Mapping[str, Any] | None = None,
 ) -> bytes:
-    """What comes to the exchange with such a key goes to the queue."""
-    names = short_text("queue", queue) + short_text("exchange", exchange) + short_text("routing_key", routing_key)
+    """Encode queue.bind, which routes matching messages from the exchange to the queue."""
+    names = (
+        encode_short_string("queue", queue)
+        + encode_short_string("exchange", exchange)
+        + encode_short_string("routing_key", routing_key)
+    )
     return method_frame(channel, 50, 20, _TICKET + names + _bits(nowait) + _table(arguments))
 
 
 def queue_unbind(
     channel: int, queue: str, exchange: str, routing_key: str, *, arguments: Mapping[str, Any] | None = None
 ) -> bytes:
-    """Undoes `queue_bind`."""
-    names = short_text("queue", queue) + short_text("exchange", exchange) + short_text("routing_key", routing_key)
+    """Encode queue.unbind, which undoes `queue_bind`."""
+    names = (
+        encode_short_string("queue", queue)
+        + encode_short_string("exchange", exchange)
+        + encode_short_string("routing_key", routing_key)
+    )
     return method_frame(channel, 50, 50, _TICKET + names + _table(arguments))
 
 
 def queue_purge(channel: int, name: str, *, nowait: bool = False) -> bytes:
-    """Deletes the messages that wait in a queue."""
-    return method_frame(channel, 50, 30, _TICKET + short_text("queue", name) + _bits(nowait))
+    """Encode queue.purge, which deletes the ready messages of a queue."""
+    return method_frame(channel, 50, 30, _TICKET + encode_short_string("queue", name) + _bits(nowait))
 
 
 def queue_delete(
     channel: int, name: str, *, if_unused: bool = False, if_empty: bool = False, nowait: bool = False
 ) -> bytes:
-    """Deletes a queue and its messages; that there is none is no error."""
+    """Encode queue.delete, which also deletes the messages. A missing queue is not an error."""
     bits = _bits(if_unused, if_empty, nowait)
-    return method_frame(channel, 50, 40, _TICKET + short_text("queue", name) + bits)
+    return method_frame(channel, 50, 40, _TICKET + encode_short_string("queue", name) + bits)
 
 
 # ------------------------------------------------------------------------------------------------------ messages
 
 
 def basic_qos(channel: int, prefetch: int) -> bytes:
-    """So many unacked messages at most for each consumer that subscribes from now on; 0 is no limit."""
+    """Encode basic.qos, which limits the unacknowledged messages of each later consumer. 0 means no limit."""
     return method_frame(channel, 60, 10, _qos(0, prefetch, 0))
 
 
@@ -246,37 +267,40 @@ def basic_consume(
     nowait: bool = False,
     arguments: Mapping[str, Any] | None = None,
 ) -> bytes:
-    """Subscribes."""
-    names = short_text("queue", queue) + short_text("consumer tag", tag)
+    """Encode basic.consume, which starts a consumer."""
+    names = encode_short_string("queue", queue) + encode_short_string("consumer tag", tag)
     bits = _bits(False, no_ack, exclusive, nowait)
     return method_frame(channel, 60, 20, _TICKET + names + bits + _table(arguments))
 
 
 def basic_cancel(channel: int, tag: str, *, nowait: bool = False) -> bytes:
-    """Ends a subscription; what is delivered before the answer counts."""
-    return method_frame(channel, 60, 30, short_text("consumer tag", tag) + _bits(nowait))
+    """Encode basic.cancel, which stops a consumer. Deliveries that arrive before the reply are still valid."""
+    return method_frame(channel, 60, 30, encode_short_string("consumer tag", tag) + _bits(nowait))
 
 
 def basic_cancel_ok(channel: int, tag: str) -> bytes:
-    """The answer to a server that cancels a consumer and asks for one."""
-    return method_frame(channel, 60, 31, short_text("consumer tag", tag))
+    """Encode the reply to a server's basic.cancel that asks for one."""
+    return method_frame(channel, 60, 31, encode_short_string("consumer tag", tag))
 
 
 def basic_get(channel: int, queue: str, *, no_ack: bool = False) -> bytes:
-    """Takes one message, if there is one."""
-    return method_frame(channel, 60, 70, _TICKET + short_text("queue", queue) + _bits(no_ack))
+    """Encode basic.get, which fetches one message if there is one."""
+    return method_frame(channel, 60, 70, _TICKET + encode_short_string("queue", queue) + _bits(no_ack))
 
 
 def basic_ack(channel: int, tag: int, multiple: bool = False) -> bytes:
-    """Done with this delivery, or with all up to it."""
+    """Encode basic.ack for this delivery, or with `multiple` for all up to it."""
     return _ack(1, channel, 13, 60, 80, tag, multiple, 0xCE)
 
 
 def basic_nack(channel: int, tag: int, multiple: bool = False, requeue: bool = True) -> bytes:
-    """Gives this delivery back, or all up to it; without `requeue` to the dead-letter exchange, or to nothing."""
+    """Encode basic.nack for this delivery, or with `multiple` for all up to it.
+
+    Without `requeue`, the messages go to the dead-letter exchange, or are discarded if there is none.
+    """
     return _ack(1, channel, 13, 60, 120, tag, multiple + 2 * requeue, 0xCE)
 
 
 def basic_reject(channel: int, tag: int, requeue: bool = True) -> bytes:
-    """Gives this delivery back."""
+    """Encode basic.reject for this delivery."""
     return _ack(1, channel, 13, 60, 90, tag, requeue, 0xCE)

@@ -1,4 +1,4 @@
-"""The properties of a message: what stands in its content header."""
+"""Encoding and decoding of the message properties in a content header."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from msgspec import Struct
 
 from celeriac.model.errors import EncodeError
 from celeriac.wire.amqp.errors import ProtocolError
-from celeriac.wire.amqp.fields import decode_table, short_text
+from celeriac.wire.amqp.fields import decode_table, encode_short_string
 
 _HEAD = layout.Struct(">HHQH")
 """Class, weight, body size, flags."""
 _CLASS_BASIC = 60
 _BYTE_MAX = 255
-_MOMENT_MAX = (1 << 64) - 1
+_TIMESTAMP_MAX = (1 << 64) - 1
 
 _CONTENT_TYPE = 1 << 15
 _CONTENT_ENCODING = 1 << 14
@@ -33,16 +33,16 @@ _USER_ID = 1 << 4
 _APP_ID = 1 << 3
 _CLUSTER_ID = 1 << 2
 _UNKNOWN = 0b11
-"""There are no properties behind these, and no second word of flags."""
+"""Flag bits that must be clear: there are no further properties and no second flags field."""
 
 
 class Properties(Struct, frozen=True, gc=False):
-    """What AMQP says of a message. An empty text, and None, stand for a property that is absent."""
+    """The AMQP properties of a message. An empty string or None means that the property is absent."""
 
     content_type: str = ""
     content_encoding: str = ""
     headers: bytes = b""
-    """The encoded field table with its length, as it came; b"" for none."""
+    """The encoded field table as received, including its length prefix, or b"" if absent."""
     delivery_mode: int | None = None
     priority: int | None = None
     correlation_id: str = ""
@@ -57,12 +57,12 @@ class Properties(Struct, frozen=True, gc=False):
     cluster_id: str = ""
 
     def table(self) -> dict[str, Any]:
-        """The headers. Raises ProtocolError."""
+        """Decode the headers. Raises ProtocolError."""
         if not self.headers:
             return {}
         table, end = decode_table(self.headers)
         if end != len(self.headers):
-            raise ProtocolError("something follows the header table")
+            raise ProtocolError("unexpected bytes follow the header table")
         return table
 
 
@@ -77,7 +77,7 @@ _TEXTS_AFTER = ((_TYPE, "type"), (_USER_ID, "user_id"), (_APP_ID, "app_id"), (_C
 
 
 def encode_properties(properties: Properties) -> bytes:
-    """Flags and values, as they end a content header. Raises EncodeError naming the property that does not fit."""
+    """Encode the flags and values that end a content header. Raises EncodeError, naming the invalid property."""
     flags = 0
     pieces = [b"", b""]
 
@@ -87,7 +87,7 @@ def encode_properties(properties: Properties) -> bytes:
             text = getattr(properties, name)
             if text:
                 flags |= flag
-                pieces.append(short_text(name, text))
+                pieces.append(encode_short_string(name, text))
 
     texts(_TEXTS_BEFORE)
     if properties.headers:
@@ -97,32 +97,33 @@ def encode_properties(properties: Properties) -> bytes:
         number = getattr(properties, name)
         if number is not None:
             flags |= flag
-            pieces.append(_number(name, number, _BYTE_MAX, 1))
+            pieces.append(_encode_number(name, number, _BYTE_MAX, 1))
     texts(_TEXTS_BETWEEN)
     if properties.timestamp is not None:
         flags |= _TIMESTAMP
-        pieces.append(_number("timestamp", properties.timestamp, _MOMENT_MAX, 8))
+        pieces.append(_encode_number("timestamp", properties.timestamp, _TIMESTAMP_MAX, 8))
     texts(_TEXTS_AFTER)
     pieces[0] = flags.to_bytes(2, "big")
     return b"".join(pieces)
 
 
-def _number(name: str, number: int, most: int, size_bytes: int) -> bytes:
+def _encode_number(name: str, number: int, most: int, size_bytes: int) -> bytes:
     if not 0 <= number <= most:
-        raise EncodeError(f"{name} is {number!r}; AMQP has room for 0 to {most}")
+        raise EncodeError(f"{name} is {number!r}; AMQP allows 0 to {most}")
     return int(number).to_bytes(size_bytes, "big")
 
 
 def decode_properties(header: bytes) -> tuple[int, Properties]:
-    """The body's size and the properties that a content header says; what is no UTF-8 in a text is left out.
+    """Decode a content header into the body size and the properties, dropping invalid UTF-8 from strings.
 
-    Raises ProtocolError.
+    Raises:
+        ProtocolError: The header is malformed.
     """
     try:
         kind, _, size, flags = _HEAD.unpack_from(header)
         if kind != _CLASS_BASIC or flags & _UNKNOWN:
-            raise ProtocolError("a content header is none of a message")
-        found, end = _values(header, flags)
+            raise ProtocolError("a content header is not a valid message header")
+        found, end = _decode_values(header, flags)
     except (IndexError, layout.error) as exc:
         raise ProtocolError(f"a content header cannot be read: {exc}") from None
     if end != len(header):
@@ -130,8 +131,8 @@ def decode_properties(header: bytes) -> tuple[int, Properties]:
     return size, Properties(**found)
 
 
-def _values(header: bytes, flags: int) -> tuple[Mapping[str, Any], int]:
-    """The values that these flags announce, and where they end."""
+def _decode_values(header: bytes, flags: int) -> tuple[Mapping[str, Any], int]:
+    """Decode the properties selected by `flags` and return them with their end offset."""
     at = _HEAD.size
     found: dict[str, Any] = {}
 

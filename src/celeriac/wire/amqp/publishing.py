@@ -1,4 +1,4 @@
-"""Messages on their way to a server: method, content header and body, as the bytes of one write."""
+"""Encoding of outgoing messages: the method, content header and body frames, joined for a single write."""
 
 from __future__ import annotations
 
@@ -6,15 +6,15 @@ from functools import lru_cache
 from struct import Struct
 
 from celeriac.model.errors import BrokerRejected
-from celeriac.wire.amqp.fields import short_text
+from celeriac.wire.amqp.fields import encode_short_string
 from celeriac.wire.amqp.frames import OVERHEAD
 from celeriac.wire.amqp.methods import method_frame
 
-_PLACES_MAX = 1000
-"""So many places are remembered; a process publishes to few."""
+_DESTINATIONS_MAX = 1000
+"""Maximum number of cached destinations. A process normally publishes to few."""
 _MANDATORY = b"\x01"
 _HEAD_BYTES = 12
-"""Of a content header before its flags."""
+"""Size of a content header up to its property flags."""
 
 _sized = Struct(">IHHQ").pack
 _frame = Struct(">BHI").pack
@@ -29,17 +29,19 @@ def publish_frames(
     frame_max: int,
     mandatory: bool = True,
 ) -> bytes:
-    """The frames of one message; `properties` are from `encode_properties` or `encode_message`.
+    """Return the frames that publish one message. `properties` comes from `encode_properties` or `encode_message`.
 
-    Raises EncodeError for a name that is too long, BrokerRejected for headers that no frame holds.
+    Raises:
+        EncodeError: The exchange name or routing key is too long.
+        BrokerRejected: The headers do not fit into one frame.
     """
-    begin, body_begin = _place(channel, exchange, routing_key, mandatory)
+    begin, body_begin = _frame_prefixes(channel, exchange, routing_key, mandatory)
     size = len(body)
     head = len(properties) + _HEAD_BYTES
     most = frame_max - OVERHEAD
     if head > most:
         raise BrokerRejected(
-            f"the headers take {head} bytes, and this connection's frames hold {most}; send less there"
+            f"the headers take {head} bytes, and this connection's frames hold {most}; use smaller headers"
         )
     if not size:
         return b"".join((begin, _sized(head, 60, 0, 0), properties, b"\xce"))
@@ -62,9 +64,9 @@ def publish_frames(
     return b"".join(pieces)
 
 
-@lru_cache(_PLACES_MAX)
-def _place(channel: int, exchange: str, routing_key: str, mandatory: bool) -> tuple[bytes, bytes]:
-    """What stands before the size of the content header, and between the header and the size of the body."""
-    names = short_text("exchange", exchange) + short_text("routing_key", routing_key)
+@lru_cache(_DESTINATIONS_MAX)
+def _frame_prefixes(channel: int, exchange: str, routing_key: str, mandatory: bool) -> tuple[bytes, bytes]:
+    """Return the bytes that precede the size field of the header frame, and those that precede that of the body frame."""
+    names = encode_short_string("exchange", exchange) + encode_short_string("routing_key", routing_key)
     method = method_frame(channel, 60, 40, b"\x00\x00" + names + (_MANDATORY if mandatory else b"\x00"))
     return method + b"\x02" + channel.to_bytes(2, "big"), b"\xce\x03" + channel.to_bytes(2, "big")

@@ -1,4 +1,4 @@
-"""What a server answers and says by itself: methods without content, as values."""
+"""Decoding of the methods without content that a server sends, both replies and notifications."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from celeriac.wire.amqp.fields import decode_table
 from celeriac.wire.amqp.frames import Method
 
 Kind = tuple[int, int]
-"""Class and method: what an answer is known by."""
+"""The (class id, method id) pair that identifies a method."""
 
 CONNECTION_START: Kind = (10, 10)
 CONNECTION_SECURE: Kind = (10, 20)
@@ -43,24 +43,24 @@ BASIC_GET_EMPTY: Kind = (60, 72)
 CONFIRM_SELECT_OK: Kind = (85, 11)
 
 
-class Start(NamedTuple):
-    """The server's greeting."""
+class ConnectionStart(NamedTuple):
+    """connection.start: the server's greeting."""
 
     version: tuple[int, int]
     properties: Mapping[str, Any]
     mechanisms: tuple[str, ...]
-    """How one may log in."""
+    """The supported authentication mechanisms."""
     locales: tuple[str, ...]
 
 
-class Secure(NamedTuple):
-    """The login takes another step."""
+class ConnectionSecure(NamedTuple):
+    """connection.secure: a further authentication challenge."""
 
     challenge: bytes
 
 
-class Tune(NamedTuple):
-    """What the server offers; 0 is no limit."""
+class ConnectionTune(NamedTuple):
+    """connection.tune: the limits that the server offers. 0 means no limit."""
 
     channel_max: int
     frame_max: int
@@ -73,32 +73,32 @@ class Close(NamedTuple):
     code: int
     text: str
     class_id: int
-    """Of the method that it dislikes, 0 if it is none."""
+    """Class of the method that caused the close, or 0 if no method did."""
     method_id: int
 
 
 class Blocked(NamedTuple):
-    """The server has an alarm and takes no messages from this connection."""
+    """connection.blocked: a resource alarm stops the server from accepting messages on this connection."""
 
     reason: str
 
 
 class Unblocked(NamedTuple):
-    """The alarm is over."""
+    """connection.unblocked: the resource alarm has cleared."""
 
 
 class Flow(NamedTuple):
-    """The channel is to stop publishing, or may go on."""
+    """channel.flow: the channel must pause publishing, or may resume."""
 
     active: bool
 
 
 class DeclareOk(NamedTuple):
-    """The queue is there."""
+    """queue.declare-ok: the queue exists."""
 
     queue: str
     messages: int
-    """Ready ones."""
+    """Number of ready messages."""
     consumers: int
 
 
@@ -106,43 +106,43 @@ class CountOk(NamedTuple):
     """A queue was purged or deleted."""
 
     messages: int
-    """That were in it."""
+    """Number of messages removed."""
 
 
 class ConsumeOk(NamedTuple):
-    """A subscription has begun."""
+    """basic.consume-ok: the consumer has started."""
 
     tag: str
 
 
 class CancelOk(NamedTuple):
-    """A subscription is over; no delivery follows."""
+    """basic.cancel-ok: the consumer has stopped, and no more deliveries follow."""
 
     tag: str
 
 
 class CancelledByServer(NamedTuple):
-    """The server ended a subscription: its queue is gone, or moves."""
+    """basic.cancel: the server stopped a consumer because its queue was deleted or is moving."""
 
     tag: str
     nowait: bool
 
 
 class GetEmpty(NamedTuple):
-    """The queue had no message."""
+    """basic.get-empty: the queue had no message."""
 
 
-class Done(NamedTuple):
-    """An answer that says nothing but that it was done."""
+class EmptyReply(NamedTuple):
+    """A reply without arguments of interest, or an unknown method."""
 
     class_id: int
     method_id: int
 
 
 Reply = Union[
-    Start,
-    Secure,
-    Tune,
+    ConnectionStart,
+    ConnectionSecure,
+    ConnectionTune,
     Close,
     Blocked,
     Unblocked,
@@ -153,7 +153,7 @@ Reply = Union[
     CancelOk,
     CancelledByServer,
     GetEmpty,
-    Done,
+    EmptyReply,
 ]
 
 _BIT = Struct(">B")
@@ -166,7 +166,7 @@ _VERSION = Struct(">BB")
 
 
 class _Reader:
-    """Reads one method's arguments. What is missing raises struct.error or IndexError."""
+    """A reader for the arguments of one method. Truncated input raises struct.error or IndexError."""
 
     __slots__ = ("_args", "_at")
 
@@ -175,37 +175,37 @@ class _Reader:
         self._at = 0
 
     def short(self) -> str:
-        """A short string; what is no UTF-8 is replaced."""
+        """Read a short string, replacing invalid UTF-8."""
         return self._take(1, self._args[self._at]).decode("utf-8", "replace")
 
     def long(self) -> bytes:
-        """A long string."""
+        """Read a long string."""
         return self._take(4, _COUNT.unpack_from(self._args, self._at)[0])
 
     def _take(self, length_bytes: int, size: int) -> bytes:
         start = self._at + length_bytes
         self._at = start + size
         if self._at > len(self._args):
-            raise ProtocolError("a text is longer than the method that holds it")
+            raise ProtocolError("a string is longer than the method that contains it")
         return self._args[start : self._at]
 
     def fixed(self, layout: Struct) -> tuple[Any, ...]:
-        """Numbers."""
+        """Read fixed-size numbers."""
         values = layout.unpack_from(self._args, self._at)
         self._at += layout.size
         return values
 
     def table(self) -> Mapping[str, Any]:
-        """A field table."""
+        """Read a field table."""
         table, self._at = decode_table(self._args, self._at)
         return table
 
 
-def _start(read: _Reader) -> Start:
+def _start(read: _Reader) -> ConnectionStart:
     major, minor = read.fixed(_VERSION)
     properties = read.table()
     mechanisms, locales = (tuple(read.long().decode("utf-8", "replace").split()) for _ in range(2))
-    return Start((major, minor), properties, mechanisms, locales)
+    return ConnectionStart((major, minor), properties, mechanisms, locales)
 
 
 def _close(read: _Reader) -> Close:
@@ -221,8 +221,8 @@ def _cancelled(read: _Reader) -> CancelledByServer:
 
 _READERS: Mapping[Kind, Callable[[_Reader], Reply]] = {
     CONNECTION_START: _start,
-    CONNECTION_SECURE: lambda read: Secure(read.long()),
-    CONNECTION_TUNE: lambda read: Tune(*read.fixed(_TUNE)),
+    CONNECTION_SECURE: lambda read: ConnectionSecure(read.long()),
+    CONNECTION_TUNE: lambda read: ConnectionTune(*read.fixed(_TUNE)),
     CONNECTION_CLOSE: _close,
     CONNECTION_BLOCKED: lambda read: Blocked(read.short()),
     CONNECTION_UNBLOCKED: lambda _: Unblocked(),
@@ -239,11 +239,11 @@ _READERS: Mapping[Kind, Callable[[_Reader], Reply]] = {
 
 
 def read_method(method: Method) -> Reply:
-    """What a method says; `Done` for those that say nothing more, and for unknown ones. Raises ProtocolError."""
+    """Parse a method's arguments. Unknown and argumentless methods give `EmptyReply`. Raises ProtocolError."""
     kind = (method.class_id, method.method_id)
     read = _READERS.get(kind)
     if read is None:
-        return Done(*kind)
+        return EmptyReply(*kind)
     try:
         return read(_Reader(method.args))
     except (error, IndexError) as exc:
