@@ -17,20 +17,21 @@ unexport PYTHONDONTWRITEBYTECODE
 VENV := .venv
 PY := $(VENV)/bin/python
 STAMP := $(VENV)/.installed
-# Two workers at most: the tests start processes of their own, and some measure promptness.
+# Test processes. Unit tests are bound by the processor; integration tests mostly wait for servers and workers.
 JOBS ?= 2
-# The long half mostly waits for servers, leases and workers.
-LONG_JOBS ?= $(shell expr 2 + $(JOBS))
+INTEGRATION_JOBS ?= $(shell expr 3 + $(JOBS))
 PYTEST := $(PY) -m pytest -q
-# The fast half, and the rest; `make test` runs both.
+# Stretches the leases, delays and time limits that tests use, which leaves room for a busy machine.
+export CELERIAC_TEST_SCALE ?= 2
 ON_MEMORY := tests/conformance/test_memory.py
-FAST := $(wildcard tests/arch tests/unit tests/property tests/golden tests/typing)
-# In this order: what takes longest begins first, so that all workers end at about the same time. No folder may contain
-# another one of them: pytest would leave that out, and its place in the order with it.
-FIRST := tests/interop/ tests/integration/amqp/ tests/integration/redis/ tests/conformance/
-LONG := $(wildcard $(FIRST) tests/integration/test_*.py) $(filter-out $(FIRST),$(wildcard tests/integration/[a-z]*/)) \
-	$(wildcard tests/simulation/ tests/shim/) --ignore $(ON_MEMORY)
-PARALLEL := -n $(JOBS) --dist loadfile
+UNIT := tests/arch tests/unit tests/property tests/golden tests/typing $(ON_MEMORY)
+# The slowest come first, so that all processes finish at about the same time. No folder may contain another one
+# of them: pytest would collect that one in the outer folder's order.
+FIRST := tests/integration/amqp/ tests/interop/ tests/conformance/ tests/integration/worker/ tests/integration/redis/
+INTEGRATION := $(FIRST) $(wildcard tests/integration/test_*.py) \
+	$(filter-out $(FIRST),$(wildcard tests/integration/[a-z]*/)) tests/simulation/ tests/shim/ --ignore $(ON_MEMORY)
+RUN_UNIT := $(PYTEST) -n $(JOBS) --dist loadfile -m 'not proof' $(UNIT)
+RUN_INTEGRATION := $(PYTEST) -n $(INTEGRATION_JOBS) --dist loadgroup --no-loadscope-reorder -m 'not proof' $(INTEGRATION)
 
 .PHONY: help
 help: ## this list
@@ -75,27 +76,35 @@ lint: $(STAMP) ## format, lint and types
 servers: ## install the servers that tests use, where that is possible; say what is left out without them
 	.ci/servers
 
-.PHONY: check
-check: lint ## the fast half, under two minutes: lint, architecture, units, properties, conformance on memory
-	$(PYTEST) $(PARALLEL) -m 'not proof and not slow' $(FAST) $(ON_MEMORY)
-
-.PHONY: test
-test: servers check ## everything: check, then conformance, simulation, integration, docs, and other interpreters
+.PHONY: peers
+peers: $(STAMP) ## install real Celery and the `import celery` shim, each in an environment of its own
 	@.ci/celery-venv
 	@.ci/shim-venv
-	@(.ci/interpreters --ends --ready >/dev/null 2>&1 &)  # meanwhile; what is missing is made, and told, at the end
-	$(PYTEST) -n $(LONG_JOBS) --dist loadfile --no-loadscope-reorder -m 'not proof' $(LONG)
-	$(PYTEST) $(PARALLEL) -m 'slow and not proof' $(FAST) $(ON_MEMORY) || [ $$? -eq 5 ]  # 5: there is none
-	.ci/interpreters --ends
+
+.PHONY: check
+check: lint ## lint, types and unit tests; needs no server
+	$(RUN_UNIT)
+
+.PHONY: integration
+integration: servers peers ## deterministic tests with real workers and servers
+	$(RUN_INTEGRATION)
+
+.PHONY: test
+test: check integration ## check and integration: what CI runs
 
 .PHONY: interpreters
-interpreters: $(STAMP) ## units, and conformance without servers, under every Python from 3.10 on that is found
+interpreters: $(STAMP) ## unit tests and a real worker under every other Python from 3.10 on
 	.ci/interpreters
 
+# Without a minimum wait, the time limits in ordinary tests judge promptness too.
 .PHONY: proof
-proof: $(STAMP) ## the full form of every long test; takes its time
+proof: export CELERIAC_TEST_MIN_WAIT_S = 0
+proof: export HYPOTHESIS_PROFILE = proof
+proof: servers peers ## random faults, clusters, soaks, promptness and other interpreters; takes hours
 	$(PYTEST) --timeout 3600 -m proof tests
-	HYPOTHESIS_PROFILE=proof $(PYTEST) $(PARALLEL) tests/property
+	$(RUN_UNIT) --timeout 3600
+	$(RUN_INTEGRATION) --timeout 3600 -n $(JOBS)
+	HYPOTHESIS_PROFILE=default .ci/interpreters
 
 .PHONY: bench
 bench: $(STAMP) ## figures, side by side with Celery on Redis in the same run (QUICK=1 for a short look)

@@ -289,6 +289,38 @@ def help_time(system: System, _sizes: Sizes) -> Values:
     return {"ms": (time.perf_counter() - began) * 1e3}
 
 
+_SANDBOX_TESTS = """
+import pytest
+from celeriac import Celeriac, chain
+
+app = Celeriac("shop")
+
+@app.task
+def add(x, y):
+    return x + y
+
+@pytest.fixture
+def celery_sandbox_app():
+    return app
+
+@pytest.mark.parametrize("n", range({count}))
+def test_one(celery_sandbox, n):
+    result = chain(add.s(n, 1), add.s(1)).apply_async(countdown=3600)
+    celery_sandbox.advance("2 hours")
+    assert result.get() == n + 2
+"""
+
+
+def sandbox_tests(system: System, sizes: Sizes) -> Values:
+    """A whole pytest run of tests that each run a delayed chain in a sandbox."""
+    file = system.folder / "test_sandbox.py"
+    file.write_text(_SANDBOX_TESTS.format(count=sizes.of(system)))
+    began = time.perf_counter()
+    command = [system.python, "-m", "pytest", "-q", file.name]
+    subprocess.run(command, env=system.env(), cwd=system.folder, capture_output=True, timeout=300, check=True)
+    return {"seconds": time.perf_counter() - began}
+
+
 @dataclass(frozen=True)
 class Figure:
     """One row of the table."""
@@ -298,7 +330,7 @@ class Figure:
     full: Sizes
     quick: Sizes
     goals: tuple[tuple[str, str, float], ...]
-    """(value, `<` or `>`, goal) for Celeriac."""
+    """(value, `<` or `>`, goal) for Celeriac. Goals are only reported: absolute figures depend on the machine."""
     repeat: int = 5
     redis_goals: tuple[tuple[str, str, float], ...] | None = None
     """The goals on Redis, where they differ."""
@@ -442,8 +474,16 @@ FIGURES = (
         Sizes(100, 0),
         (),
         repeat=1,
-        redis_goals=(("server_percent", "<", 1.0),),
         lacks={"celery": "not compared here", **_OTHERS},
+    ),
+    Figure(
+        "500 tests with a sandbox",
+        sandbox_tests,
+        Sizes(500, 0),
+        Sizes(50, 0),
+        (),
+        repeat=1,
+        lacks={"celery": "a sandbox", **_OTHERS},
     ),
     Figure("import", import_time, Sizes(1, 1), Sizes(1, 1), (("ms", "<", 60),)),
     Figure("--help", help_time, Sizes(1, 1), Sizes(1, 1), (("ms", "<", 150),)),

@@ -62,6 +62,22 @@ def pytest_configure(config: pytest.Config) -> None:
         config.option.timeout = float(config.getini("timeout")) * SCALE
 
 
+@pytest.hookimpl(tryfirst=True)
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Choose the tests that share a process under ``--dist loadgroup``, so that what is costly starts only once."""
+    for item in items:
+        item.add_marker(pytest.mark.xdist_group(_group_of(item)))
+
+
+def _group_of(item: pytest.Item) -> str:
+    params = item.callspec.params if hasattr(item, "callspec") else {}
+    if "world" in params:
+        return f"interop-{params['world']}"
+    if "rabbit_of_stages" in item.fixturenames or str(params.get("ledger")).startswith("rabbitmq"):
+        return "restartable-rabbitmq"
+    return f"{item.path.parent.name}-{item.path.stem}"
+
+
 @pytest.fixture(name="eventually")
 def wait_eventually() -> Callable[..., Any]:
     """Wait until a condition holds: `eventually(lambda: queue.empty(), within_s=5)`; fails when it never does."""

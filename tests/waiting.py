@@ -12,15 +12,25 @@ import pytest
 SCALE = float(os.environ.get("CELERIAC_TEST_SCALE", "1"))
 """Multiplies every bound on time; raise it on a slow or busy machine."""
 
+MIN_WAIT_S = float(os.environ.setdefault("CELERIAC_TEST_MIN_WAIT_S", "15"))
+"""No wait gives up sooner than this, so a busy machine changes no verdict. `make proof` sets it to 0 and runs the
+integration tests again, which then also judge promptness. The conformance suites read the same variable."""
+
 _LOOK_S = 0.005
 _LOOK_S_MAX = 0.25
 _REST = 4.0
 """Times what a look has taken: who asks without a pause takes the processor from those he waits for."""
 
 
+def limit_s(bound_s: float) -> float:
+    """Return the time limit for something that should take less than `bound_s`, which is already scaled."""
+    return max(bound_s, MIN_WAIT_S * SCALE)
+
+
 def eventually(condition: Callable[[], Any], within_s: float = 10.0, what: str = "") -> Any:
     """The first true value of `condition`; fails the test if there is none in time."""
-    ends_at = time.monotonic() + within_s * SCALE
+    within_s = limit_s(within_s * SCALE)
+    ends_at = time.monotonic() + within_s
     while True:
         asked_at = time.monotonic()
         value = condition()
@@ -28,5 +38,5 @@ def eventually(condition: Callable[[], Any], within_s: float = 10.0, what: str =
             return value
         now = time.monotonic()
         if now > ends_at:
-            pytest.fail(f"did not come true within {within_s * SCALE:g} s: {what or condition}")
+            pytest.fail(f"did not come true within {within_s:g} s: {what or condition}")
         time.sleep(min(max(_LOOK_S, _REST * (now - asked_at)), _LOOK_S_MAX))

@@ -1,5 +1,32 @@
+"""Puts the tests of the shipped suites into this project's tiers."""
+
+import os
 import sys
 from pathlib import Path
 
+import pytest
+
+from celeriac.testing.store_bench import StoreBench
+
+HERE = Path(__file__).parent
+
 # The package of a third party, as if it were installed.
-sys.path.insert(0, str(Path(__file__).parent / "third_party"))
+sys.path.insert(0, str(HERE / "third_party"))
+
+# Like all property tests, the model tests draw new examples only in `make proof`.
+StoreBench.same_histories = os.environ.get("HYPOTHESIS_PROFILE") != "proof"
+
+PROOF_TESTS = (
+    # These measure latency.
+    "test_half_of_all_pickups_take_no_more_than_a_message_and_no_poll",
+    "test_half_of_all_wake_ups_take_no_more_than_a_message_and_no_poll",
+    "test_a_backend_that_pushes_wakes_at_once",
+    # This one kills processes at arbitrary moments.
+    "test_deaths_of_busy_takers_lose_nothing",
+)
+"""The shipped suites cannot use our marks, which other projects do not register."""
+
+
+def pytest_itemcollected(item: pytest.Item) -> None:
+    if item.name in PROOF_TESTS:
+        item.add_marker(pytest.mark.proof)

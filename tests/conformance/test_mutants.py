@@ -11,7 +11,7 @@ from celeriac.brokers.sqlite import SqliteBroker
 from celeriac.testing.backend_suite import BackendSuite
 from celeriac.testing.broker_suite import BrokerSuite
 from celeriac.testing.bus_suite import BusSuite
-from celeriac.testing.clients import SCALE_VARIABLE
+from celeriac.testing.clients import MIN_WAIT_VARIABLE, SCALE_VARIABLE
 from celeriac.testing.faults import names_of_tests, run_test
 from celeriac.testing.kv_suite import KvSuite
 from conformance import mutants_backends, mutants_brokers, mutants_costs, mutants_others  # noqa: F401 - they plant more
@@ -53,6 +53,7 @@ CASES = [(mutant, test) for mutant in MUTANTS for test in mutant.CAUGHT_BY]
 @pytest.mark.proof
 @pytest.mark.parametrize(("mutant", "test"), CASES, ids=[f"{mutant.__name__}-{test}" for mutant, test in CASES])
 def test_a_planted_fault_is_caught(mutant, test, monkeypatch):
+    monkeypatch.delenv(MIN_WAIT_VARIABLE)
     monkeypatch.setenv(SCALE_VARIABLE, getattr(mutant, "SCALE", IMPATIENT))
     outcome = run_test(suite_for(mutant), test)
     assert outcome.kind == "failed", f"{mutant.__name__} is not caught by {test}: {outcome}"

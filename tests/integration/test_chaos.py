@@ -76,6 +76,7 @@ def chaos(tmp_path: Path) -> Chaos:
     return Chaos(tmp_path)
 
 
+@pytest.mark.proof
 @pytest.mark.parametrize(("pool", "tasks"), [("prefork", 300), ("mixed", 200)])
 def test_kills_lose_nothing_and_repeat_no_completion(chaos: Chaos, pool: str, tasks: int) -> None:
     code, report = chaos.prove("--tasks", str(tasks), "--seed", "1", "--pool", pool)
@@ -104,10 +105,12 @@ def _with_fault(chaos: Chaos, fault: str, *words: str, settings: tuple[str, ...]
     return report
 
 
+@pytest.mark.proof
 def test_a_worker_that_forgets_results_is_found_out(chaos: Chaos) -> None:
     assert _with_fault(chaos, "forgets_results")["lost"] > 5
 
 
+@pytest.mark.proof
 def test_a_worker_that_completes_tasks_twice_is_found_out(chaos: Chaos) -> None:
     # However many kills a task meets by chance, it is not given up.
     settings = ("task_crash_limit=100",)
@@ -117,6 +120,7 @@ def test_a_worker_that_completes_tasks_twice_is_found_out(chaos: Chaos) -> None:
     assert report["succeeded"] == report["sent"]
 
 
+@pytest.mark.proof
 def test_a_worker_that_does_not_acknowledge_what_it_has_done_is_found_out(chaos: Chaos) -> None:
     report = _with_fault(chaos, "forgets_acknowledgements", *_ALL_DONE)
     assert report["lost"] == 0
@@ -124,12 +128,14 @@ def test_a_worker_that_does_not_acknowledge_what_it_has_done_is_found_out(chaos:
     assert left or report["doubled"]
 
 
+@pytest.mark.proof
 def test_a_worker_that_does_not_take_back_what_the_dead_held_is_found_out(chaos: Chaos) -> None:
     report = _with_fault(chaos, "sweeps_nothing", "--seed", "1")
     assert report["lost"] > 0
     assert report["doubled"] == 0
 
 
+@pytest.mark.proof
 def test_a_recovery_slower_than_the_bound_fails(chaos: Chaos) -> None:
     code, report = chaos.prove("--tasks", "150", "--recovery-max", "1ms")
     assert code == 1
@@ -143,6 +149,7 @@ def test_a_proof_without_a_kill_that_hits_work_proves_nothing(chaos: Chaos) -> N
     assert any("nothing is proven" in problem for problem in report["problems"])
 
 
+@pytest.mark.proof
 def test_it_works_in_the_database_of_an_app_and_leaves_nothing_in_it(chaos: Chaos) -> None:
     (chaos.folder / "proj.py").write_text("from celeriac import Celeriac\napp = Celeriac('proj')\n")
     code, report = chaos.prove("--tasks", "100", globals_=("-A", "proj"))
@@ -246,6 +253,7 @@ def test_one_is_counted_as_one(chaos: Chaos) -> None:
     assert errors.startswith("1 task on 1 worker of 2 ")
 
 
+@pytest.mark.proof
 def test_a_worker_that_keeps_its_promises_passes_on_redis_and_leaves_nothing_of_the_proof(
     tmp_path: Path, make_redis: Callable[..., RedisServer]
 ):
@@ -259,6 +267,7 @@ def test_a_worker_that_keeps_its_promises_passes_on_redis_and_leaves_nothing_of_
         assert not [key for key in outsider.scan_iter("*") if b"chaos" in key]
 
 
+@pytest.mark.proof
 def test_broken_workers_are_found_out_on_redis(tmp_path: Path, make_redis: Callable[..., RedisServer]):
     url = make_redis().url()
 

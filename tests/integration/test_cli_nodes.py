@@ -17,6 +17,7 @@ from typing import Any
 import pytest
 
 from integration.worker.conftest import stop_between_writes
+from waiting import limit_s
 
 ROOT = Path(__file__).resolve().parents[2]
 SCALE = float(os.environ.get("CELERIAC_TEST_SCALE", "1"))
@@ -130,7 +131,7 @@ def test_no_nodes_is_an_error_of_its_own_and_leaves_no_database_behind(celeriac:
     began = time.monotonic()
     done = celeriac("inspect", "ping", "-t", "20")
     assert (done.returncode, done.stdout) == (69, "")
-    assert time.monotonic() - began < 15 * SCALE, "nobody listens, so nobody is waited for"
+    assert time.monotonic() - began < limit_s(15 * SCALE), "nobody listens, so nobody is waited for"
     assert celeriac("-b", "memory://", "status").returncode == 78
 
 

@@ -19,6 +19,7 @@ from celeriac.model.context import Place
 from celeriac.model.message import Settlement
 from celeriac.worker.env import Env, Seat
 from celeriac.worker.perform import perform
+from waiting import limit_s
 
 SOURCE = str(Path(__file__).resolve().parents[2] / "src")
 SCALE = float(os.environ.get("CELERIAC_TEST_SCALE", "1"))
@@ -190,7 +191,7 @@ def test_a_locked_store_is_an_error_within_the_callers_time(app, tmp_path):
     try:
         with pytest.raises(OperationalError):
             double.delay(2)
-        assert time.monotonic() - started < 20
+        assert time.monotonic() - started < limit_s(20)
     finally:
         other.execute("ROLLBACK")
         other.close()

@@ -8,6 +8,7 @@ import pytest
 
 from interop.stage import BOTH, OURS, REDIS, RPC, THEIRS, Client, Stage, eventually
 from interop.worlds import on
+from waiting import limit_s
 
 LIBRARIES = {"zstd": "compression.zstd" if sys.version_info >= (3, 14) else "backports.zstd", "brotli": "brotli"}
 
@@ -45,14 +46,14 @@ def test_a_task_retries_until_it_is_done(client: Client) -> None:
 
 def test_a_countdown_is_waited_for(client: Client) -> None:
     late_s = client.play("eta", seconds=1.5)
-    assert -0.1 < late_s < 10
+    assert -0.1 < late_s < limit_s(10)
 
 
 @on(REDIS, RPC)
 @pytest.mark.parametrize("hours_east", [0, 5.5, -8])
 def test_a_date_in_any_zone_is_waited_for(client: Client, hours_east: float) -> None:
     late_s = client.play("eta_as_date", seconds=1.5, hours_east=hours_east)
-    assert -0.1 < late_s < 10
+    assert -0.1 < late_s < limit_s(10)
 
 
 def test_an_expired_task_ends_as_revoked(client: Client) -> None:

@@ -11,6 +11,7 @@ import pytest
 
 from interop.stage import BOTH, OURS, REDIS, RPC, SCALE, THEIRS, Client, Place, Stage, Worker, eventually
 from interop.worlds import left, on
+from waiting import limit_s
 
 pytestmark = [pytest.mark.slow, pytest.mark.delays, on(REDIS, RPC)]
 
@@ -31,6 +32,7 @@ def _drained(stage: Stage, queue: str) -> None:
     eventually(lambda: not left(stage.place, queue), 20, "nothing is left")
 
 
+@pytest.mark.proof
 @on(REDIS, in_full=RPC)
 def test_a_mixed_fleet_drains_a_queue_while_workers_of_both_are_stopped_and_started(
     make_stage: Callable[..., Stage],
@@ -56,6 +58,7 @@ def test_a_mixed_fleet_drains_a_queue_while_workers_of_both_are_stopped_and_star
     assert {line.split()[1] for line in stage.notes("counted")} == {OURS, THEIRS}
 
 
+@pytest.mark.proof
 @on(BOTH, in_full=REDIS)
 def test_a_mixed_fleet_drains_a_queue_while_workers_of_ours_are_killed(
     make_stage: Callable[..., Stage],
@@ -153,6 +156,7 @@ def test_what_a_worker_of_celery_gave_back_is_run_by_ours(make_stage: Callable[.
     assert {line.split()[1] for line in stage.notes("counted")} == {OURS, THEIRS}
 
 
+@pytest.mark.proof
 def test_an_eta_that_ours_parked_is_run_on_time(make_stage: Callable[..., Stage]) -> None:
     stage, queue = make_stage(), "parked"
     stage.start(OURS, "-c", "1", name="parker", queues=queue).ready()
@@ -230,4 +234,4 @@ def test_a_date_is_kept_when_the_other_side_takes_over(
         # What ours has parked needs one of ours.
         stage.start(OURS, "-c", "1", name="one-of-ours", queues=f"{queue}-other").ready()
     ran_at = client.play("result", task_id=task_id)
-    assert -0.1 < ran_at - due_at < 10 * SCALE
+    assert -0.1 < ran_at - due_at < limit_s(10 * SCALE)

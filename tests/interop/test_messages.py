@@ -14,6 +14,7 @@ import redis
 from interop.stage import BOTH, OURS, REDIS, RPC, THEIRS, Client, Place, Stage, eventually
 from interop.worlds import on
 from servers.redis import RedisServer
+from waiting import limit_s
 
 pytestmark = [pytest.mark.slow, on(REDIS)]
 
@@ -43,7 +44,7 @@ def test_a_message_of_protocol_1_is_run(old_client: Client) -> None:
 
 @on(REDIS, RPC)
 def test_a_message_of_protocol_1_is_waited_for_retried_and_expires(old_client: Client) -> None:
-    assert -0.1 < old_client.play("eta", seconds=1.2) < 10
+    assert -0.1 < old_client.play("eta", seconds=1.2) < limit_s(10)
     assert old_client.call("flaky", 2) == 2
     assert old_client.play("ending", task="add", args=[1, 1], options={"expires": -5})["state"] == "REVOKED"
 

@@ -13,6 +13,7 @@ import pytest
 from interop.stage import OURS, RPC, SCALE, THEIRS, Client, Stage, eventually
 from interop.worlds import ALONE, World, left, on
 from servers.rabbit import Vhost
+from waiting import limit_s
 
 pytestmark = [pytest.mark.slow, pytest.mark.delays, on(RPC)]
 
@@ -144,7 +145,7 @@ def test_what_a_killed_worker_of_ours_held_is_run_by_celery(make_stage: Callable
 def test_a_date_of_a_quorum_queue_is_kept_by_the_server(quorum: tuple[Stage, Client, str]) -> None:
     _, client, runner = quorum
     assert client.call("who") == runner
-    assert -0.1 < client.play("eta", seconds=2.5) < 5 * SCALE
+    assert -0.1 < client.play("eta", seconds=2.5) < limit_s(5 * SCALE)
     assert client.call("about", countdown=1.2)["retries"] == 0
 
 
@@ -162,7 +163,7 @@ def test_dates_of_a_classic_queue_outlive_the_worker_of_ours_that_saw_them_and_a
     before.kill()
     stage.start(THEIRS, "-c", "1", name="after", queues="tasks").ready()
     for client, task_id in zip(clients, ids, strict=True):
-        assert -0.1 < client.play("result", task_id=task_id) - due_at < 10 * SCALE
+        assert -0.1 < client.play("result", task_id=task_id) - due_at < limit_s(10 * SCALE)
 
 
 def _delayed(stage: Stage) -> int:

@@ -19,6 +19,7 @@ import pytest
 
 from celeriac.exceptions import CeleriacError, WorkerLostError
 from integration.worker.conftest import SCALE, Worker, eventually, is_alive
+from waiting import limit_s
 
 from .stage import Background, Stage, noted
 
@@ -288,7 +289,7 @@ def a_full_disk_is_waited_out(stage: Stage, *, room_kib: int, tasks: int) -> Non
         began_at = time.monotonic()
         refusals: list[str] = []
         while len(refusals) < 3:
-            assert time.monotonic() - began_at < 20 * SCALE, "sending to a full disk is never refused"
+            assert time.monotonic() - began_at < limit_s(20 * SCALE), "sending to a full disk is never refused"
             try:
                 ids.append(jobs.large_trace.delay(0.0, 100_000).id)
             except CeleriacError as exc:

@@ -11,7 +11,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from servers.rabbit import RabbitServer, Vhost
+from servers.rabbit import Vhost
 from servers.redis import RedisServer
 from waiting import eventually
 
@@ -94,27 +94,3 @@ def idle_workers_say_next_to_nothing(vhost: Vhost, *, workers: int, watched_s: f
 
 def _received(vhost: Vhost) -> int:
     return sum(int(each.get("recv_cnt", 0)) for each in vhost.connections())
-
-
-def idle_workers_cost_next_to_nothing(
-    server: RabbitServer, *, workers: int, watched_s: float, share_max: float
-) -> None:
-    """The processor time of a RabbitMQ, above what it takes when nobody is there, is less than this share of a core."""
-
-    def share() -> float:
-        before_s = _cpu_s(server.pid)
-        threading.Event().wait(watched_s)
-        return (_cpu_s(server.pid) - before_s) / watched_s
-
-    alone = share()
-    with idle_workers(server.url(), workers, "--without-heartbeat"):
-        # Connections and their statistics are made one after the other.
-        threading.Event().wait(watched_s / 4)
-        beside = share()
-    print(f"{workers} idle workers: {beside:.2%} of a core, and {alone:.2%} without them")
-    assert beside - alone < share_max
-
-
-def _cpu_s(pid: int) -> float:
-    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")

@@ -24,6 +24,7 @@ from integration.worker.conftest import SCALE, Worker, children_of, eventually, 
 from servers.rabbit import RabbitServer
 from servers.redis import RedisServer
 from servers.vhosts import vhosts_of
+from waiting import limit_s
 
 from .ledgers import FINAL, Entry, Ledger, RedisLedger, SqliteLedger
 from .rabbit import RabbitLedger
@@ -148,7 +149,7 @@ class Stage:
     def await_final(self, ids: Iterable[str], within_s: float) -> None:
         """Wait until each of `ids` has a final record and no message is left."""
         wanted = set(ids)
-        deadline = time.monotonic() + within_s * SCALE
+        deadline = time.monotonic() + limit_s(within_s * SCALE)
         missing = wanted
         while True:
             if self.waiting() == 0:

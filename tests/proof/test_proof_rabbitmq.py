@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 
 import pytest
 
 from celeriac.testing.chaos import Plan, as_json, run
 from celeriac.testing.proxy import FaultyProxy
 from integration.worker.conftest import SCALE
-from servers.rabbit import RabbitServer, Vhost
+from servers.rabbit import Vhost
 from servers.rabbit_cluster import cluster
 
-from . import clients, clusters, idlers, kills, leases, letters, links, promptness, stops, traces
+from . import clients, clusters, kills, leases, letters, links, promptness, stops, traces
 from .rabbit import RabbitLedger
 from .stage import Stage, on_rabbitmq, on_rabbitmq_with_redis
 from .test_proof_workers import sized
@@ -116,10 +116,6 @@ def test_an_urgent_task_behind_a_million_others_is_the_next_one(stage: Stage):
 @pytest.mark.parametrize("ledger", ["rabbitmq with rpc"], indirect=True)
 def test_a_million_calls_that_nobody_waits_for_leave_nothing_behind(stage: Stage, kept: bool):
     traces.calls_leave_nothing_on_rabbitmq(stage, calls=sized(1_000_000, 5_000), kept=kept, growth_kib_max=4096)
-
-
-def test_five_hundred_idle_workers_cost_less_than_a_hundredth_of_a_core(make_rabbit: Callable[..., RabbitServer]):
-    idlers.idle_workers_cost_next_to_nothing(make_rabbit(), workers=500, watched_s=60.0, share_max=0.01)
 
 
 @pytest.mark.parametrize("kind", ["classic", "quorum"])

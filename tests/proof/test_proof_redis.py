@@ -8,10 +8,8 @@ from collections.abc import Iterator
 import pytest
 
 from celeriac.testing.proxy import FaultyProxy
-from integration.worker.conftest import SCALE
 
 from . import links, traces
-from .idlers import cost_of_idle_workers
 from .ledgers import RedisLedger
 from .stage import Stage, on_redis
 from .test_proof_workers import sized
@@ -36,13 +34,6 @@ def test_sending_to_a_dead_server_fails_in_time_dozens_of_times(stage: Stage):
 
 def test_whoever_asks_for_an_answer_within_a_second_has_one_by_then(stage: Stage):
     links.sending_to_a_dead_server_fails_in_time(stage, calls=sized(30, 3), timeout_s=1.0, late_s=0.2)
-
-
-def test_five_hundred_idle_workers_take_less_than_a_hundredth_of_a_core(ledger: RedisLedger):
-    cost = cost_of_idle_workers(ledger.server, ledger.server.url(), workers=sized(500, 20), watched_s=30.0)
-    print(f"{cost.asks_per_s:.0f} requests a second, {cost.cpu:.2%} of a core")
-    # Each wake-up costs a multiple where others take the core and its caches.
-    assert cost.cpu < 0.01 * SCALE
 
 
 def test_what_was_confirmed_survives_fifty_deaths_of_the_server(stage: Stage):

@@ -12,7 +12,7 @@ from celeriac.model.facts import BackendFacts
 from celeriac.model.message import Record
 from celeriac.model.ports import Backend, Reachable, Waiter
 from celeriac.testing.clients import Call, let_pass, scale
-from celeriac.testing.store_bench import LONG_WAIT_S, PROMPT_S, StoreBench
+from celeriac.testing.store_bench import LONG_WAIT_S, StoreBench, prompt_s
 
 _ON_ITS_WAY_S = 0.1
 """What wakes nobody has had the time to do so."""
@@ -87,5 +87,5 @@ class BackendBench(StoreBench):
 
     def assert_woken(self, call: Call[Sequence[Record]], *ids: str) -> None:
         """The blocked wait returns promptly, with these."""
-        got = sorted(each.id for each in call.result(PROMPT_S * scale()))
+        got = sorted(each.id for each in call.result(prompt_s()))
         assert got == sorted(ids), f"the waiter got {got}, not {sorted(ids)}"

@@ -11,8 +11,8 @@ from celeriac.model.errors import CeleriacError, OperationalError
 from celeriac.model.message import Record
 from celeriac.model.ports import Backend, Waiter
 from celeriac.testing.backend_bench import BackendBench
-from celeriac.testing.clients import let_pass, scale, wait_until
-from celeriac.testing.store_bench import PROMPT_S
+from celeriac.testing.clients import let_pass, wait_until
+from celeriac.testing.store_bench import prompt_s
 
 _SHORT_LIFE_S = 0.3
 
@@ -107,7 +107,7 @@ class Keeping(BackendBench):
         assert states == ["SUCCESS"] or time.monotonic() - began >= _SHORT_LIFE_S, "it expired early"
         let_pass(_SHORT_LIFE_S + 0.1)
         if self.facts.expires:
-            wait_until(lambda: self.states("short") == [None], PROMPT_S * scale(), "the record expires")
+            wait_until(lambda: self.states("short") == [None], prompt_s(), "the record expires")
         else:
             assert self.states("short") == ["SUCCESS"], "the facts deny that records expire"
         assert self.states("hour", "ever") == ["SUCCESS", "SUCCESS"]
@@ -115,7 +115,7 @@ class Keeping(BackendBench):
     def test_an_expired_success_can_be_written_anew(self) -> None:
         self.needs(self.facts.expires, "does not expire records")
         self.write("a", "SUCCESS", b"first", expires_s=0.05)
-        wait_until(lambda: self.states("a") == [None], PROMPT_S * scale(), "the record expires")
+        wait_until(lambda: self.states("a") == [None], prompt_s(), "the record expires")
         self.write("a", "STARTED", b"second")
         assert (self.states("a"), self.payload("a")) == (["STARTED"], b"second")
 
@@ -125,7 +125,7 @@ class Keeping(BackendBench):
         self.write("kept", "RETRY")
         self.write("short", "STARTED")
         self.write("short", "RETRY", expires_s=_SHORT_LIFE_S)
-        wait_until(lambda: self.states("short") == [None], PROMPT_S * scale() + _SHORT_LIFE_S, "the record expires")
+        wait_until(lambda: self.states("short") == [None], prompt_s() + _SHORT_LIFE_S, "the record expires")
         assert self.states("kept") == ["RETRY"]
 
     # ---------------------------------------------------------------- facts and life

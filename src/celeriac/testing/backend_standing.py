@@ -11,7 +11,7 @@ from celeriac.model.message import Record
 from celeriac.model.watch import Watch
 from celeriac.testing.backend_bench import BackendBench
 from celeriac.testing.clients import Call, let_pass, scale, wait_until
-from celeriac.testing.store_bench import LONG_WAIT_S, PROMPT_S, held_resources
+from celeriac.testing.store_bench import LONG_WAIT_S, PROMPT_S, held_resources, prompt_s
 
 _MANY = 1500
 """More than any adapter looks up at once."""
@@ -63,7 +63,7 @@ class Standing(BackendBench):
             let_pass(0.02)
         assert call.running, "the task has not ended"
         self.write("a", reply_to=waiter.address)
-        (found,) = call.result(PROMPT_S * scale())
+        (found,) = call.result(prompt_s())
         assert found.state == "SUCCESS"
 
     # a standing wait
@@ -87,14 +87,14 @@ class Standing(BackendBench):
         began = time.monotonic()
         assert not watch.wait(_SHORT_WAIT_S)
         took_s = time.monotonic() - began
-        assert _SHORT_WAIT_S * 0.8 <= took_s < _SHORT_WAIT_S + PROMPT_S * scale()
+        assert _SHORT_WAIT_S * 0.8 <= took_s < _SHORT_WAIT_S + prompt_s()
 
     def test_a_watch_is_woken_by_each_change_in_turn(self) -> None:
         watch = self.watch("a")
         for number, state in enumerate(("STARTED", "PROGRESS", "PROGRESS", "SUCCESS")):
             call = self.watching(watch)
             self.write("a", state, str(number).encode(), reply_to=self.waiter.address)
-            (found,) = call.result(PROMPT_S * scale())
+            (found,) = call.result(prompt_s())
             assert (found.state, found.payload) == (state, str(number).encode())
 
     def test_a_watch_is_woken_by_a_record_addressed_to_nobody_unless_only_addressees_are_told(self) -> None:
@@ -146,7 +146,7 @@ class Standing(BackendBench):
         large = bytes(range(256)) * 4000
         call = self.watching(self.watch("a"))
         self.write("a", payload=large, reply_to=self.waiter.address)
-        (found,) = call.result(PROMPT_S * scale())
+        (found,) = call.result(prompt_s())
         assert found.payload == large
 
     def test_several_watches_and_waits_are_all_told(self) -> None:
@@ -162,16 +162,16 @@ class Standing(BackendBench):
         watch.wake()
         began = time.monotonic()
         assert not watch.wait(LONG_WAIT_S)
-        assert time.monotonic() - began < PROMPT_S * scale()
+        assert time.monotonic() - began < prompt_s()
         call = self.watching(watch)
         watch.wake()
-        assert not call.result(PROMPT_S * scale())
+        assert not call.result(prompt_s())
 
     def test_a_closed_watch_ends_its_wait_and_closing_again_does_no_harm(self) -> None:
         watch = self.watch("never")
         call = self.watching(watch)
         watch.close()
-        assert not call.result(PROMPT_S * scale())
+        assert not call.result(prompt_s())
         watch.close()
 
     def test_a_watch_is_told_by_another_object_of_the_same_store(self) -> None:
@@ -199,7 +199,7 @@ class Standing(BackendBench):
             watch.close()
         wait_until(
             lambda: all(now <= then for now, then in zip(held_resources(), before, strict=True)),
-            PROMPT_S * scale(),
+            prompt_s(),
             lambda: f"descriptors and threads are released: {before} before, {held_resources()} after",
         )
 
@@ -207,8 +207,8 @@ class Standing(BackendBench):
         watch = self.watch("never")
         call = Call(lambda: watch.wait(0.5))
         call.settle_in()
-        Call(self.backend.close).result(PROMPT_S * scale())
+        Call(self.backend.close).result(prompt_s())
         try:
-            assert not call.result(0.5 + PROMPT_S * scale())
+            assert not call.result(0.5 + prompt_s())
         except OperationalError as exc:
             assert str(exc), "an error says what to do"  # noqa: PT017 - returning empty is just as good

@@ -12,7 +12,7 @@ from celeriac.model.message import Record
 from celeriac.model.ports import Waiter
 from celeriac.testing.backend_bench import BackendBench
 from celeriac.testing.clients import Call, let_pass, scale, wait_until
-from celeriac.testing.store_bench import LONG_WAIT_S, PROMPT_S
+from celeriac.testing.store_bench import LONG_WAIT_S, PROMPT_S, prompt_s
 
 _SHORT_WAIT_S = 0.25
 _AT_ONCE_S = 0.2
@@ -34,7 +34,7 @@ class Watching(BackendBench):
         began = time.monotonic()
         (found,) = self.waiter.wait(["a"], LONG_WAIT_S)
         assert (found.id, found.state, found.payload) == ("a", "SUCCESS", b"there")
-        assert time.monotonic() - began < PROMPT_S * scale()
+        assert time.monotonic() - began < prompt_s()
 
     def test_a_wait_returns_all_records_that_are_there_and_none_that_are_not(self) -> None:
         self.write("a")
@@ -48,7 +48,7 @@ class Watching(BackendBench):
         assert not self.waiter.wait(["never"], _SHORT_WAIT_S)
         took_s = time.monotonic() - began
         assert took_s >= _SHORT_WAIT_S * 0.8, f"it gave up after {took_s:.3f} s of {_SHORT_WAIT_S}"
-        assert took_s < _SHORT_WAIT_S + PROMPT_S * scale()
+        assert took_s < _SHORT_WAIT_S + prompt_s()
 
     def test_a_wait_of_no_time_looks_once(self) -> None:
         assert not self.waiter.wait(["a"], 0.0)
@@ -86,14 +86,14 @@ class Watching(BackendBench):
     def test_a_state_before_the_end_wakes_too(self) -> None:
         call = self.blocked_wait("a")
         self.write("a", "STARTED", reply_to=self.waiter.address)
-        (found,) = call.result(PROMPT_S * scale())
+        (found,) = call.result(prompt_s())
         assert found.state == "STARTED"
 
     def test_a_large_record_arrives_whole(self) -> None:
         large = bytes(range(256)) * 4000
         call = self.blocked_wait("a")
         self.write("a", payload=large, reply_to=self.waiter.address)
-        (found,) = call.result(PROMPT_S * scale())
+        (found,) = call.result(prompt_s())
         assert found.payload == large
 
     def test_several_waiters_of_one_record_are_all_woken(self) -> None:
@@ -113,7 +113,7 @@ class Watching(BackendBench):
         call = self.blocked_wait("a")
         self.write("a", "SUCCESS", b"first", reply_to=self.waiter.address)
         self.write("a", "FAILURE", b"later", reply_to=self.waiter.address)
-        (found,) = call.result(PROMPT_S * scale())
+        (found,) = call.result(prompt_s())
         assert (found.state, found.payload) == ("SUCCESS", b"first")
         assert self.payload("a") == b"first"
         (again,) = self.waiter.wait(["a"], PROMPT_S)
@@ -157,7 +157,7 @@ class Watching(BackendBench):
     def test_reading_and_writing_are_prompt_while_another_thread_waits(self) -> None:
         call = self.blocked_wait("a")
         for verb in (lambda: self.write("b"), lambda: self.states("b"), lambda: self.backend.forget(["b"])):
-            Call(verb).result(PROMPT_S * scale())
+            Call(verb).result(prompt_s())
         assert call.running, "nothing came for the waiter"
         self.write("a")
         self.assert_woken(call, "a")
@@ -166,9 +166,9 @@ class Watching(BackendBench):
         waiter = self.waiter
         call = Call(lambda: waiter.wait(["never"], 0.5))
         call.settle_in()
-        Call(self.backend.close).result(PROMPT_S * scale())
+        Call(self.backend.close).result(prompt_s())
         try:
-            assert not call.result(0.5 + PROMPT_S * scale())
+            assert not call.result(0.5 + prompt_s())
         except OperationalError as exc:
             assert str(exc), "an error says what to do"  # noqa: PT017 - returning empty is just as good
 

@@ -12,7 +12,7 @@ from celeriac.model.facts import BrokerFacts
 from celeriac.model.message import Ack, Delivery, Message, Receipt, Record, Settled, Settlement, Verdict
 from celeriac.model.ports import Backend, Broker, BrokerAdmin, Swept
 from celeriac.testing.clients import Call, let_pass, scale, wait_until
-from celeriac.testing.store_bench import LONG_LEASE_S, LONG_WAIT_S, NEVER_S, PROMPT_S, StoreBench
+from celeriac.testing.store_bench import LONG_LEASE_S, LONG_WAIT_S, NEVER_S, PROMPT_S, StoreBench, prompt_s
 
 __all__ = ["LONG_LEASE_S", "LONG_WAIT_S", "NEVER_S", "PROMPT_S", "SHORT_LEASE_S", "BrokerBench", "ids_of", "record"]
 
@@ -94,7 +94,7 @@ class BrokerBench(StoreBench):
 
         wait_until(
             enough,
-            PROMPT_S * scale(),
+            prompt_s(),
             lambda: f"{count} messages of {queue!r} are delivered; {len(got)} came: {ids_of(got)[:_SHOWN]}",
         )
         return got
@@ -155,7 +155,7 @@ class BrokerBench(StoreBench):
 
     def assert_woken(self, call: Call[Sequence[Delivery]], *ids: str) -> None:
         """The blocked take returns promptly, with these."""
-        got = call.result(PROMPT_S * scale())
+        got = call.result(prompt_s())
         assert ids_of(got) == list(ids), f"the taker that waited got {ids_of(got)}, not {list(ids)}"
 
 

@@ -15,7 +15,7 @@ from celeriac.model.errors import BrokerRejected
 from celeriac.model.message import Bury, Receipt, Release
 from celeriac.model.ports import BrokerAdmin, Naming, Noticed
 from celeriac.testing.broker_bench import LONG_WAIT_S, NEVER_S, PROMPT_S, BrokerBench, ids_of
-from celeriac.testing.clients import scale
+from celeriac.testing.store_bench import prompt_s
 
 _NUMBERS = 10
 
@@ -159,7 +159,7 @@ class Claims(BrokerBench):
         others = [self.open_broker() for _ in range(3)]
         self.publish(*(f"m{number}" for number in range(40)))
         got: list[str] = []
-        deadline = time.monotonic() + PROMPT_S * scale()
+        deadline = time.monotonic() + prompt_s()
         while len(got) < 40 and time.monotonic() < deadline:
             for broker in (self.broker, *others):
                 got.extend(ids_of(broker.take(["q"], 3, 0.0)))

@@ -10,8 +10,9 @@ from functools import partial
 
 from celeriac.model.errors import OperationalError
 from celeriac.model.message import Ack, Claim, Delivery, Release, Settlement
-from celeriac.testing.broker_bench import LONG_WAIT_S, PROMPT_S, BrokerBench, ids_of
+from celeriac.testing.broker_bench import LONG_WAIT_S, BrokerBench, ids_of
 from celeriac.testing.clients import Call, scale, wait_until
+from celeriac.testing.store_bench import prompt_s
 
 _PUBLISHERS = 3
 _TAKERS = 3
@@ -75,7 +76,7 @@ class Crowds(BrokerBench):
         ledger.complete.wait(_BOUND_S * scale())
         ledger.complete.set()
         for taker in takers:
-            taker.result(PROMPT_S * scale())
+            taker.result(prompt_s())
         ledger.check()
         self.assert_none(because="everything was acknowledged")
 
@@ -147,7 +148,7 @@ class Crowds(BrokerBench):
         self.broker.close()
         stop.set()
         for call in calls:
-            call.result(PROMPT_S * scale())
+            call.result(prompt_s())
         self.broker.close()
         if self.facts.durability == "none":
             return
@@ -158,7 +159,7 @@ class Crowds(BrokerBench):
             there.update(ids_of(self.broker.take(["kept"], 500, 0.0)))
             return set(confirmed) <= there
 
-        wait_until(nothing_lost, PROMPT_S * scale(), "all that was confirmed before the close is delivered")
+        wait_until(nothing_lost, prompt_s(), "all that was confirmed before the close is delivered")
 
     def _publish_until(self, stop: threading.Event, prefix: int, confirmed: list[str]) -> None:
         number = 0

@@ -15,6 +15,7 @@ from celeriac.model.ports import Nodes, Running
 from celeriac.pools.marks import RECORD_BYTES
 from celeriac.testing.broker_bench import LONG_LEASE_S, PROMPT_S, SHORT_LEASE_S, BrokerBench, ids_of
 from celeriac.testing.clients import Client, ever_longer, scale, wait_until
+from celeriac.testing.store_bench import prompt_s
 
 _RETURN_S = 2.0
 """What a dead holder had is back this long after its lease, at the latest."""
@@ -67,7 +68,7 @@ class Deaths(BrokerBench):
         client = self.client(LONG_LEASE_S).ready()
         self._claimed_by(client, "a", "b")
         client.kill()
-        assert len(self._returned(2, PROMPT_S * scale())) == 2
+        assert len(self._returned(2, prompt_s())) == 2
 
     def test_what_a_living_process_renews_stays_with_it(self) -> None:
         self.needs(self.facts.shared, "is not shared")
@@ -139,7 +140,7 @@ class Deaths(BrokerBench):
             client.call("mark", 0, held.receipt.key)
             client.kill()
             wait_until(self.sweep, _RETURN_S * scale(), "the sweep takes it back")
-        assert self.take(wait_s=PROMPT_S * scale())[0].crashes == 2
+        assert self.take(wait_s=prompt_s())[0].crashes == 2
 
     def test_the_death_of_a_holder_counts_only_what_it_said_was_running(self) -> None:
         self.needs(isinstance(self.broker, Running) and self.facts.shared, "is not told what runs")
@@ -166,7 +167,7 @@ class Deaths(BrokerBench):
             there.extend(ids_of(self.take(limit=500)))
             return set(confirmed) <= set(there)
 
-        wait_until(all_there, PROMPT_S * scale(), "all that was confirmed is delivered")
+        wait_until(all_there, prompt_s(), "all that was confirmed is delivered")
         there.extend(ids_of(self.take(limit=500)))
         assert len(there) == len(set(there)), "something was delivered twice"
         if self.facts.batch_is_atomic:

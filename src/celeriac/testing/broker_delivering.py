@@ -12,6 +12,7 @@ from celeriac.model.message import Message, Release, Settlement, Verdict
 from celeriac.model.ports import Broker
 from celeriac.testing.broker_bench import NEVER_S, PROMPT_S, BrokerBench, ids_of
 from celeriac.testing.clients import ever_longer, scale, wait_until
+from celeriac.testing.store_bench import prompt_s
 
 _FAR_TOO_MANY_ROUNDS = 50
 _ORDERS = {"place": ["a", "b", "c", "d"], "front": ["b", "a", "c", "d"], "last": ["c", "d", "a", "b"]}
@@ -228,7 +229,7 @@ class Delivering(BrokerBench):
                     self.settle(delivery.receipt)
                 continue
             assert ids_of(early) == ["now"]
-            got = self.take(wait_s=delay_s + PROMPT_S * scale())
+            got = self.take(wait_s=delay_s + prompt_s())
             assert time.time() >= due_at
             assert ids_of(got) == ["due"]
             break
@@ -245,7 +246,7 @@ class Delivering(BrokerBench):
         count = 600
         due_at = time.time() + 0.2
         self.broker.publish([self.message(f"m{number}", eta_at=due_at) for number in range(count)])
-        got = [*self.take(wait_s=0.2 + PROMPT_S * scale())]
+        got = [*self.take(wait_s=0.2 + prompt_s())]
         got += self.take_all(count - len(got))
         assert len(set(ids_of(got))) == count
 
@@ -277,7 +278,7 @@ class Delivering(BrokerBench):
         self.broker.close()
         self.broker.open()
         self.publish("b")
-        wait_until(lambda: "b" in ids_of(self.take()), PROMPT_S * scale(), "the reopened broker delivers")
+        wait_until(lambda: "b" in ids_of(self.take()), prompt_s(), "the reopened broker delivers")
 
     def test_closing_releases_descriptors_and_threads(self) -> None:
         def use(broker: Broker) -> None:

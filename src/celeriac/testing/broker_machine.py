@@ -12,9 +12,9 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 
 from celeriac.model.message import Ack, Bury, Claim, Message, Priority, Release, Settlement, Verdict
 from celeriac.model.ports import Broker, BrokerAdmin
-from celeriac.testing.broker_bench import NEVER_S, PROMPT_S, BrokerBench
+from celeriac.testing.broker_bench import NEVER_S, BrokerBench
 from celeriac.testing.broker_model import ReferenceBroker
-from celeriac.testing.clients import scale
+from celeriac.testing.store_bench import prompt_s
 
 _QUEUES = ("alpha", "beta")
 _VERDICTS: tuple[Verdict, ...] = (
@@ -67,7 +67,7 @@ class BrokerMachine(RuleBasedStateMachine):
             self._admin.pause(queue, False)
         self.model.paused.clear()
         while self.model.deliverable(_QUEUES):
-            deliveries = self.broker.take(_QUEUES, 50, PROMPT_S * scale())
+            deliveries = self.broker.take(_QUEUES, 50, prompt_s())
             self.model.delivered(_QUEUES, 50, deliveries)
         assert not self.broker.take(_QUEUES, 50, 0.0), "more came than was published"
 
@@ -110,7 +110,7 @@ class BrokerMachine(RuleBasedStateMachine):
     @rule(queues=_some_queues, limit=_a_limit)
     def take(self, queues: list[str], limit: int) -> None:
         """Whatever comes must be what the contract allows."""
-        wait_s = PROMPT_S * scale() if self.model.deliverable(queues) else 0.0
+        wait_s = prompt_s() if self.model.deliverable(queues) else 0.0
         self.model.delivered(queues, limit, self.broker.take(queues, limit, wait_s))
 
     @rule(queues=_some_queues, limit=_a_limit, picks=_picks, claim=st.booleans())

@@ -11,8 +11,9 @@ import pytest
 from celeriac.model.errors import BrokerRejected
 from celeriac.model.message import Ack, Bury, Claim, Delivery, Receipt, Release, Settlement, Verdict
 from celeriac.model.ports import BrokerAdmin
-from celeriac.testing.broker_bench import NEVER_S, PROMPT_S, SHORT_LEASE_S, BrokerBench, ids_of, record
+from celeriac.testing.broker_bench import NEVER_S, SHORT_LEASE_S, BrokerBench, ids_of, record
 from celeriac.testing.clients import ever_longer, let_pass, scale, wait_until
+from celeriac.testing.store_bench import prompt_s
 
 
 class Settling(BrokerBench):
@@ -50,7 +51,7 @@ class Settling(BrokerBench):
         receipt = self.take_one().receipt
         released_at = time.monotonic()
         self.settle(receipt, Release(after_s=0.3))
-        got = self.take(wait_s=0.3 + PROMPT_S * scale())
+        got = self.take(wait_s=0.3 + prompt_s())
         assert ids_of(got) == ["a"]
         assert time.monotonic() - released_at >= 0.29, "it came back early"
 
@@ -172,7 +173,7 @@ class Settling(BrokerBench):
         self.publish("a")
         began = time.monotonic()
         while not (held := other.take(["q"], 1, 0.05)):
-            assert time.monotonic() - began < PROMPT_S * scale(), "nothing came"
+            assert time.monotonic() - began < prompt_s(), "nothing came"
         other.close()
         self.sweep()
         got = self.take()
@@ -329,7 +330,7 @@ class Settling(BrokerBench):
     def test_then_take_returns_at_once_when_there_is_nothing(self) -> None:
         began = time.monotonic()
         assert not self.broker.settle([], Claim(("q",), 5)).deliveries
-        assert time.monotonic() - began < PROMPT_S * scale()
+        assert time.monotonic() - began < prompt_s()
 
     def test_then_take_honours_priority_delays_and_pauses(self) -> None:
         self.needs(self.facts.claims_in_settle, "does not claim in settle")

@@ -12,8 +12,9 @@ import pytest
 from celeriac.model.errors import OperationalError
 from celeriac.model.message import Bury, Release, Settlement
 from celeriac.model.ports import Pollable
-from celeriac.testing.broker_bench import LONG_WAIT_S, NEVER_S, PROMPT_S, BrokerBench, ids_of
+from celeriac.testing.broker_bench import LONG_WAIT_S, NEVER_S, BrokerBench, ids_of
 from celeriac.testing.clients import Call, scale, wait_until
+from celeriac.testing.store_bench import prompt_s
 
 _SHORT_WAIT_S = 0.25
 
@@ -24,20 +25,20 @@ class Waiting(BrokerBench):
     def test_a_take_that_looks_once_returns_at_once(self) -> None:
         began = time.monotonic()
         assert not self.take(wait_s=0.0)
-        assert time.monotonic() - began < PROMPT_S * scale()
+        assert time.monotonic() - began < prompt_s()
 
     def test_a_take_of_nothing_returns_empty_after_about_its_wait(self) -> None:
         began = time.monotonic()
         assert not self.take(wait_s=_SHORT_WAIT_S)
         took_s = time.monotonic() - began
         assert took_s >= _SHORT_WAIT_S * 0.8, f"it gave up after {took_s:.3f} s of {_SHORT_WAIT_S}"
-        assert took_s < _SHORT_WAIT_S + PROMPT_S * scale()
+        assert took_s < _SHORT_WAIT_S + prompt_s()
 
     def test_a_take_returns_one_message_without_waiting_for_its_limit(self) -> None:
         self.publish("a")
         began = time.monotonic()
         assert ids_of(self.take(limit=10, wait_s=LONG_WAIT_S)) == ["a"]
-        assert time.monotonic() - began < PROMPT_S * scale()
+        assert time.monotonic() - began < prompt_s()
 
     def test_a_waiting_taker_is_woken_by_a_publish(self) -> None:
         call = self.blocked_take()
@@ -78,7 +79,7 @@ class Waiting(BrokerBench):
         due_at = time.time() + 0.2
         self.publish("later", eta_at=time.time() + NEVER_S)
         self.publish("sooner", eta_at=due_at)
-        assert ids_of(call.result(0.2 + PROMPT_S * scale())) == ["sooner"]
+        assert ids_of(call.result(0.2 + prompt_s())) == ["sooner"]
         assert time.time() >= due_at
 
     def test_a_waiting_taker_is_woken_when_its_queue_is_resumed(self) -> None:
@@ -102,7 +103,7 @@ class Waiting(BrokerBench):
     def test_each_of_several_waiting_takers_is_woken_when_there_is_enough_for_all(self) -> None:
         calls = [self.blocked_take() for _ in range(4)]
         self.publish("a", "b", "c", "d")
-        got = [one for call in calls for one in ids_of(call.result(PROMPT_S * scale()))]
+        got = [one for call in calls for one in ids_of(call.result(prompt_s()))]
         assert sorted(got) == ["a", "b", "c", "d"]
 
     def test_a_taker_of_one_queue_does_not_keep_takers_of_another_asleep(self) -> None:
@@ -134,13 +135,13 @@ class Waiting(BrokerBench):
         call = self.blocked_take()
         self.broker.close()
         try:
-            assert not call.result(PROMPT_S * scale())
+            assert not call.result(prompt_s())
         except OperationalError as exc:
             assert str(exc), "an error says what to do"  # noqa: PT017 - returning empty is just as good
 
     def _is_prompt_during_a_take(self, verb: Callable[[], object]) -> None:
         call = self.blocked_take("empty")
-        Call(verb).result(PROMPT_S * scale())
+        Call(verb).result(prompt_s())
         assert call.running, "nothing came for the taker that waits"
         self.publish("end", queue="empty")
         self.assert_woken(call, "end")
@@ -154,7 +155,7 @@ class Waiting(BrokerBench):
         assert bell is not None
         assert not _readable(bell, 0.0)
         self.publish("a")
-        assert _readable(bell, PROMPT_S * scale())
+        assert _readable(bell, prompt_s())
         assert broker.heard(), "no other listener could have been faster"
         self.take_one()
         assert not broker.heard(), "nothing was published since"
@@ -167,7 +168,7 @@ class Waiting(BrokerBench):
         self.needs(bell is not None, "has no bell here")
         assert bell is not None
         other.publish([self.message("a")])
-        assert _readable(bell, PROMPT_S * scale())
+        assert _readable(bell, prompt_s())
 
     def test_a_listener_hears_a_release_a_delayed_publish_and_a_resumed_queue(self) -> None:
         broker, admin = self._pollable(), self.admin
@@ -194,7 +195,7 @@ class Waiting(BrokerBench):
         for name, step in steps:
             broker.heard()
             step()
-            assert _readable(bell, PROMPT_S * scale()), f"{name} rings no bell"
+            assert _readable(bell, prompt_s()), f"{name} rings no bell"
 
     def test_changed_sees_each_change_by_others_once(self) -> None:
         broker = self._pollable()
@@ -203,7 +204,7 @@ class Waiting(BrokerBench):
         self.needs(self.facts.shared, "no other process can change it")
         client = self.client().ready()
         client.call("publish", [self.message("a")])
-        wait_until(broker.changed, PROMPT_S * scale(), "the change of another process is seen")
+        wait_until(broker.changed, prompt_s(), "the change of another process is seen")
 
     def test_next_due_at_is_that_of_the_next_delayed_message(self) -> None:
         broker = self._pollable()

@@ -7,7 +7,7 @@ from typing import ClassVar, cast
 
 from celeriac.model.ports import Bus, Subscription
 from celeriac.testing.clients import Call, scale, wait_until
-from celeriac.testing.store_bench import LONG_WAIT_S, PROMPT_S, StoreBench
+from celeriac.testing.store_bench import LONG_WAIT_S, StoreBench, prompt_s
 
 Pair = tuple[str, bytes]
 """Topic and data."""
@@ -38,7 +38,7 @@ class BusBench(StoreBench):
             got.extend(ear.receive(0.05))
             return len(got) >= count
 
-        wait_until(enough, PROMPT_S * scale(), lambda: f"{count} messages are heard; {len(got)} came")
+        wait_until(enough, prompt_s(), lambda: f"{count} messages are heard; {len(got)} came")
         assert len(got) == count, f"heard {got}"
         return got
 

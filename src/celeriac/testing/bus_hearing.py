@@ -11,7 +11,7 @@ from celeriac.model.errors import OperationalError
 from celeriac.model.ports import Bus
 from celeriac.testing.bus_bench import BusBench
 from celeriac.testing.clients import Call, scale
-from celeriac.testing.store_bench import LONG_WAIT_S, PROMPT_S
+from celeriac.testing.store_bench import LONG_WAIT_S, prompt_s
 
 _SHORT_WAIT_S = 0.25
 _THREADS = 3
@@ -131,23 +131,23 @@ class Hearing(BusBench):
         assert not ear.receive(_SHORT_WAIT_S)
         took_s = time.monotonic() - began
         assert took_s >= _SHORT_WAIT_S * 0.8, f"it gave up after {took_s:.3f} s of {_SHORT_WAIT_S}"
-        assert took_s < _SHORT_WAIT_S + PROMPT_S * scale()
+        assert took_s < _SHORT_WAIT_S + prompt_s()
         assert not ear.receive(0.0)
 
     def test_who_waits_is_woken_by_a_message(self) -> None:
         ear = self.subscribe("t")
         call = self.blocked(ear)
         self.bus.publish_topic("t", b"1")
-        assert list(call.result(PROMPT_S * scale())) == [("t", b"1")]
+        assert list(call.result(prompt_s())) == [("t", b"1")]
 
     def test_publishing_and_subscribing_are_prompt_while_another_thread_waits(self) -> None:
         ear = self.subscribe("t")
         call = self.blocked(ear)
-        Call(partial(self.bus.publish_topic, "other", b"1")).result(PROMPT_S * scale())
-        Call(partial(self.subscribe, "other")).result(PROMPT_S * scale())
+        Call(partial(self.bus.publish_topic, "other", b"1")).result(prompt_s())
+        Call(partial(self.subscribe, "other")).result(prompt_s())
         assert call.running, "nothing was published to its topic"
         self.bus.publish_topic("t", b"2")
-        assert list(call.result(PROMPT_S * scale())) == [("t", b"2")]
+        assert list(call.result(prompt_s())) == [("t", b"2")]
 
     def test_a_closed_subscription_hears_nothing_and_disturbs_nobody(self) -> None:
         closed, ear = self.subscribe("t"), self.subscribe("t")
@@ -165,7 +165,7 @@ class Hearing(BusBench):
         call = self.blocked(ear)
         ear.close()
         try:
-            assert not call.result(PROMPT_S * scale())
+            assert not call.result(prompt_s())
         except OperationalError as exc:
             assert str(exc), "an error says what to do"  # noqa: PT017 - hearing nothing is just as good
 
@@ -189,7 +189,7 @@ class Hearing(BusBench):
         other = cast("Bus", self.open_adapter(self.adapter, self.url))
         call = self.blocked(ear)
         other.publish_topic("t", b"1")
-        assert list(call.result(PROMPT_S * scale())) == [("t", b"1")]
+        assert list(call.result(prompt_s())) == [("t", b"1")]
 
     def test_messages_of_many_threads_are_all_heard_each_thread_in_its_order(self) -> None:
         ears = [self.subscribe("t"), self.subscribe("t", "u")]
@@ -209,10 +209,10 @@ class Hearing(BusBench):
         call = self.blocked(ear)
         client.call("publish_topic", "t", b"1")
         if self.shared:
-            assert list(call.result(PROMPT_S * scale())) == [("t", b"1")]
+            assert list(call.result(prompt_s())) == [("t", b"1")]
             return
         self.bus.publish_topic("t", b"end")
-        assert list(call.result(PROMPT_S * scale())) == [("t", b"end")], "the suite says the bus is not shared"
+        assert list(call.result(prompt_s())) == [("t", b"end")], "the suite says the bus is not shared"
 
     def test_the_death_of_a_publisher_disturbs_nobody(self) -> None:
         self.needs(self.shared, "is not shared")

@@ -27,6 +27,10 @@ T = TypeVar("T")
 SCALE_VARIABLE = "CELERIAC_TEST_SCALE"
 """How many times slower than a quiet machine this one is; every bound of a suite is multiplied by it."""
 
+MIN_WAIT_VARIABLE = "CELERIAC_TEST_MIN_WAIT_S"
+"""Seconds that any wait in a suite may take at least. With a large value the suites check only that things happen;
+with the default, 0, they also check that they happen promptly."""
+
 _START_BOUND_S = 20.0
 """A new interpreter on a loaded machine may take seconds to import."""
 _END_BOUND_S = 5.0
@@ -39,8 +43,14 @@ def scale() -> float:
     return float(os.environ.get(SCALE_VARIABLE, "1"))
 
 
+def wait_limit_s(bound_s: float) -> float:
+    """Return `bound_s`, raised to ``CELERIAC_TEST_MIN_WAIT_S`` times the scale."""
+    return max(bound_s, float(os.environ.get(MIN_WAIT_VARIABLE, "0")) * scale())
+
+
 def wait_until(condition: Callable[[], T], bound_s: float, what: str | Callable[[], str]) -> T:
     """Look until `condition` gives something true, and return it. Raises AssertionError at the bound."""
+    bound_s = wait_limit_s(bound_s)
     deadline = time.monotonic() + bound_s
     while True:
         value = condition()
@@ -94,6 +104,7 @@ class Call(Generic[T]):
 
     def result(self, bound_s: float) -> T:
         """What the function returned or raised. Raises AssertionError if it still runs at the bound."""
+        bound_s = wait_limit_s(bound_s)
         self._thread.join(bound_s)
         if self._thread.is_alive():
             raise AssertionError(f"the call is still running after {bound_s:.1f} s")

@@ -16,7 +16,7 @@ from celeriac.model.ports import KvAtomic
 from celeriac.testing.clients import Call, ever_longer, scale, wait_until
 from celeriac.testing.kv_bench import KvBench
 from celeriac.testing.kv_loops import add_on, lock_on, swap_on, win_on
-from celeriac.testing.store_bench import LONG_WAIT_S, PROMPT_S
+from celeriac.testing.store_bench import LONG_WAIT_S, PROMPT_S, prompt_s
 
 _SHORT_LIFE_S = 0.3
 _THREADS = 4
@@ -30,7 +30,7 @@ class Changing(KvBench):
 
     def until_absent(self, key: str, life_s: float = _SHORT_LIFE_S) -> None:
         """Wait for the end of a short lifetime."""
-        wait_until(lambda: self.value(key) is None, life_s + PROMPT_S * scale(), f"the lifetime of {key} is over")
+        wait_until(lambda: self.value(key) is None, life_s + prompt_s(), f"the lifetime of {key} is over")
 
     # ---------------------------------------------------------------- add_if_absent
 

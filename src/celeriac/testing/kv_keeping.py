@@ -11,9 +11,9 @@ from typing import Any
 import pytest
 
 from celeriac.model.errors import BackendRejected, OperationalError
-from celeriac.testing.clients import let_pass, scale, wait_until
+from celeriac.testing.clients import let_pass, wait_until
 from celeriac.testing.kv_bench import KvBench
-from celeriac.testing.store_bench import PROMPT_S
+from celeriac.testing.store_bench import prompt_s
 
 SHORT_LIFE_S = 0.3
 _HOUR_S = 3600.0
@@ -96,7 +96,7 @@ class Keeping(KvBench):
 
     def until_absent(self, key: str, life_s: float = SHORT_LIFE_S) -> None:
         """Wait for the end of a short lifetime."""
-        wait_until(lambda: self.value(key) is None, life_s + PROMPT_S * scale(), f"the lifetime of {key} is over")
+        wait_until(lambda: self.value(key) is None, life_s + prompt_s(), f"the lifetime of {key} is over")
 
     # ---------------------------------------------------------------- scanning
 

@@ -17,7 +17,7 @@ from typing import Any, ClassVar
 import pytest
 
 from celeriac.testing.client_program import Site
-from celeriac.testing.clients import Client, adapter_path, scale, wait_until
+from celeriac.testing.clients import Client, adapter_path, scale, wait_limit_s, wait_until
 
 LONG_LEASE_S = 30.0
 """No lease ends by itself within a test that does not want it to."""
@@ -29,6 +29,11 @@ LONG_WAIT_S = 20.0
 NEVER_S = 3600.0
 """A delay that is not over within any test."""
 _ROUNDS = 6
+
+
+def prompt_s() -> float:
+    """Return the seconds within which something counts as prompt in this run."""
+    return wait_limit_s(PROMPT_S * scale())
 
 
 class StoreBench:
@@ -109,7 +114,7 @@ class StoreBench:
         # Threads may need a moment to end.
         wait_until(
             lambda: all(now <= then for now, then in zip(held_resources(), before, strict=True)),
-            PROMPT_S * scale(),
+            prompt_s(),
             lambda: f"descriptors and threads are released: {before} before, {held_resources()} after {_ROUNDS} rounds",
         )
 

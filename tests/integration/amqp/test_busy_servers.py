@@ -56,6 +56,7 @@ def heard(broker: AmqpBroker, count: int, eventually: Eventually, queues: Sequen
     return got
 
 
+@pytest.mark.proof
 def test_a_question_that_stays_open_does_not_end_the_connection_of_a_server_that_lives(
     rabbit_of_stages: RabbitServer, vhost: Vhost
 ) -> None:
@@ -97,6 +98,7 @@ def test_a_hold_queue_that_nobody_leads_is_replaced(
     assert not vhost.look("q")
 
 
+@pytest.mark.proof
 def test_a_task_queue_that_nobody_leads_keeps_none_from_the_others(
     rabbit_of_stages: RabbitServer, vhost: Vhost, opened: Callable[..., AmqpBroker], eventually: Eventually
 ) -> None:

@@ -10,6 +10,8 @@ import sys
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from integration.worker.conftest import SCALE
 from servers.rabbit import Vhost
 
@@ -34,6 +36,7 @@ def prove(folder: Path, url: str, *words: str) -> tuple[int, dict[str, Any]]:
     return done.returncode, report
 
 
+@pytest.mark.proof
 def test_a_worker_that_keeps_its_promises_passes_and_leaves_nothing_of_the_proof(
     tmp_path: Path, rabbit_url: str, rabbit_vhost: Vhost
 ):
@@ -44,6 +47,7 @@ def test_a_worker_that_keeps_its_promises_passes_and_leaves_nothing_of_the_proof
     assert {name for name in rabbit_vhost.names() if "chaos" in name and not name.startswith("celeriac.hold.")} == set()
 
 
+@pytest.mark.proof
 def test_a_worker_that_forgets_results_is_found_out(tmp_path: Path, rabbit_url: str):
     command = shlex.join([sys.executable, str(_BROKEN), "forgets_results_on_rabbitmq"])
     words = ("--tasks", "150", "--patience", "3s", "--worker-command", command)

@@ -16,6 +16,7 @@ from servers.rabbit_cluster import cluster
 __all__ = ["empty_stage", "folder", "jobs", "ledger"]
 
 
+@pytest.mark.proof
 @pytest.mark.timeout(600)
 def test_work_goes_on_without_the_server_that_all_were_connected_to(stage: Stage) -> None:
     with cluster(stage.folder) as members:

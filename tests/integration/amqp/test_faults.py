@@ -125,6 +125,7 @@ ALARMS: dict[str, Callable[[RabbitServer], AbstractContextManager[None]]] = {
 }
 
 
+@pytest.mark.proof
 @on_rabbitmq_with_redis
 @pytest.mark.parametrize("alarm", sorted(ALARMS))
 def test_under_an_alarm_what_is_there_is_worked_off_and_senders_are_told_in_time(stage: Stage, alarm: str):

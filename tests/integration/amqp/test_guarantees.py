@@ -22,16 +22,19 @@ def proxy(ledger: RabbitLedger) -> Iterator[FaultyProxy]:
         yield made
 
 
+@pytest.mark.proof
 @on_rabbitmq
 def test_faults_of_every_kind_of_link_and_server_lose_nothing_and_work_is_taken_up(stage: Stage, proxy: FaultyProxy):
     links.faults_of_the_link_lose_nothing(stage, proxy, faults=20, longest_s=3.0, seed=21)
 
 
+@pytest.mark.proof
 @on_rabbitmq_with_rpc
 def test_sending_to_a_dead_server_fails_in_time_every_time(stage: Stage):
     links.sending_to_a_dead_server_fails_in_time(stage, calls=3, timeout_s=1.0)
 
 
+@pytest.mark.proof
 @on_rabbitmq_with_redis
 def test_what_was_confirmed_survives_the_death_of_the_server_in_mid_burst(stage: Stage):
     links.what_was_confirmed_survives_the_death_of_the_server(stage, rounds=2, seed=22)
@@ -42,6 +45,7 @@ def test_a_cut_between_the_end_of_a_task_and_its_acknowledgement_counts_once(sta
     links.a_cut_between_the_end_of_a_task_and_its_acknowledgement_counts_once(stage, proxy, rounds=4)
 
 
+@pytest.mark.proof
 @on_rabbitmq
 def test_every_wait_ends_while_connections_are_dropped_at_random(stage: Stage, proxy: FaultyProxy):
     links.every_wait_ends(stage, proxy, waits=200, threads=8, seed=23)

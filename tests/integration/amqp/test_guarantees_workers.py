@@ -13,17 +13,20 @@ from proof.stage import Stage, empty_stage, ledger, on_rabbitmq, on_rabbitmq_wit
 __all__ = ["empty_stage", "folder", "jobs", "ledger"]
 
 
+@pytest.mark.proof
 @on_rabbitmq
 def test_random_kills_lose_nothing(stage: Stage):
     kills.random_kills_lose_nothing(stage, tasks=300, kills=6, run_s=0.03, seed=24)
 
 
+@pytest.mark.proof
 @on_rabbitmq_with_redis
 @pytest.mark.parametrize("victim", ["tree", "node"])
 def test_unstarted_tasks_of_a_dead_worker_start_elsewhere(stage: Stage, victim: str):
     kills.unstarted_tasks_of_the_dead_start_elsewhere(stage, tasks=30, within_s=10, victim=victim)
 
 
+@pytest.mark.proof
 @on_rabbitmq_with_redis
 def test_future_tasks_survive_rolling_kills_and_fire_once(stage: Stage):
     kills.future_tasks_fire_once(stage, tasks=60, kills=3, due_in_s=8)
@@ -34,11 +37,13 @@ def test_long_tasks_run_once(stage: Stage):
     leases.long_tasks_run_once(stage, lease_s=1, task_s=4)
 
 
+@pytest.mark.proof
 @on_rabbitmq_with_redis
 def test_a_storm_of_stops_loses_and_repeats_nothing(stage: Stage):
     stops.stop_storm_repeats_nothing(stage, tasks=300, stops=5, run_s=0.02, seed=26)
 
 
+@pytest.mark.proof
 @on_rabbitmq_with_redis
 def test_what_was_confirmed_is_stored_whenever_the_client_dies(stage: Stage):
     clients.confirmed_is_stored(stage, clients=5, chance=random.Random(27))
@@ -54,11 +59,13 @@ def test_tasks_cancelled_without_workers_never_run(stage: Stage):
     letters.cancelled_tasks_never_run(stage, tasks=5, workers=3)
 
 
+@pytest.mark.proof
 @on_rabbitmq_with_redis
 def test_an_urgent_task_behind_thousands_of_others_is_the_next_one(stage: Stage):
     promptness.an_urgent_task_is_the_next_one(stage, others=3000)
 
 
+@pytest.mark.proof
 @on_rabbitmq_with_rpc
 def test_no_task_waits_while_a_slot_is_free(stage: Stage):
     promptness.nobody_waits_while_a_slot_is_free(stage, rounds=3, seed=28)

@@ -28,6 +28,7 @@ from celeriac.wire.amqp.fields import encode_table
 from celeriac.wire.amqp.methods import method_frame
 from celeriac.wire.amqp.properties import Properties, encode_properties
 from servers.rabbit import PATIENT, Vhost
+from waiting import limit_s
 
 BOUND_S = 10.0
 TYPED = (OperationalError, ImproperlyConfigured)
@@ -163,7 +164,7 @@ def test_a_server_that_says_something_wrong_is_waited_out(lie: str) -> None:
                 with suppress(*TYPED):
                     broker.open()
                     work()
-                assert time.monotonic() - began_at < BOUND_S * scale()
+                assert time.monotonic() - began_at < limit_s(BOUND_S * scale())
         broker.close()
 
 
@@ -235,6 +236,7 @@ def spoiling(port: int, chance: random.Random, each_bytes: int) -> Iterator[tupl
         thread.join(10.0)
 
 
+@pytest.mark.proof
 @pytest.mark.parametrize("seed", range(3))
 def test_a_wire_that_changes_bytes_raises_what_is_waited_out_and_work_goes_on_when_it_is_mended(
     rabbit_vhost: Vhost, seed: int

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import pytest
+
 from proof import idlers
 from servers.rabbit import Vhost
 
 
+@pytest.mark.proof
 def test_an_idle_worker_says_something_to_its_server_each_few_seconds_and_no_more(rabbit_vhost: Vhost) -> None:
     idlers.idle_workers_say_next_to_nothing(rabbit_vhost, workers=20, watched_s=8.0, each_max_per_s=0.5)

@@ -118,6 +118,7 @@ def test_what_is_held_when_the_node_leaves_is_delivered_to_others(
     assert [each.message.id for each in taken(opened(), 1)] == ["of-q"]
 
 
+@pytest.mark.proof
 @pytest.mark.parametrize("are_late", [False, True], ids=["they come", "they are late"])
 def test_who_leaves_while_copies_are_on_their_way_leaves_one_of_each(
     opened: Callable[[], AmqpBroker], monkeypatch: pytest.MonkeyPatch, are_late: bool

@@ -55,6 +55,7 @@ def test_the_first_task_of_a_queue_survives(server: RabbitServer, opened: Opened
     assert taken(opened()).message.id == "a"
 
 
+@pytest.mark.proof
 def test_the_first_task_survives_of_a_user_who_may_declare_nothing_but_its_queue(
     server: RabbitServer, vhost: Vhost, open_broker: Opened, opened: Opened
 ) -> None:
@@ -66,6 +67,7 @@ def test_the_first_task_survives_of_a_user_who_may_declare_nothing_but_its_queue
     assert taken(opened()).message.id == "a"
 
 
+@pytest.mark.proof
 def test_the_first_task_of_a_hold_queue_survives(server: RabbitServer, opened: Opened) -> None:
     node = opened()
     node.publish([MESSAGE])
@@ -77,6 +79,7 @@ def test_the_first_task_of_a_hold_queue_survives(server: RabbitServer, opened: O
     eventually(lambda: taken(other).crashes == 1, 30)
 
 
+@pytest.mark.proof
 def test_the_first_dead_letter_survives(server: RabbitServer, opened: Opened) -> None:
     node = opened()
     node.publish([MESSAGE])
@@ -86,6 +89,7 @@ def test_the_first_dead_letter_survives(server: RabbitServer, opened: Opened) ->
     eventually(lambda: [each.message.id for each in other.dead("q", 10)] == ["a"], 15)
 
 
+@pytest.mark.proof
 def test_delays_work_after_a_kill_that_followed_the_first_one(server: RabbitServer, opened: Opened) -> None:
     client = opened()
     client.publish([Message("a", "t", "q", b"{}", b"[]", eta_at=time.time() + 1.9)])
@@ -93,6 +97,7 @@ def test_delays_work_after_a_kill_that_followed_the_first_one(server: RabbitServ
     assert taken(opened()).message.id == "a"
 
 
+@pytest.mark.proof
 def test_nothing_is_left_of_what_makes_the_server_write(vhost: Vhost, opened: Opened) -> None:
     opened().publish([MESSAGE])
     assert vhost.names() == {"q"}

@@ -17,6 +17,7 @@ from celeriac.testing.clients import Client, Site, adapter_path, scale, wait_unt
 from celeriac.testing.proxy import FaultyProxy
 from celeriac.wire.amqp import methods, replies
 from servers.rabbit import PATIENT
+from waiting import limit_s
 
 pytestmark = [pytest.mark.delays, pytest.mark.usefixtures("slow_holds")]
 
@@ -282,7 +283,7 @@ def test_each_of_many_that_somebody_died_with_follows_at_once_when_the_one_befor
     for _ in range(20):
         (got,) = heard(broker, 1)
         broker.settle([Settlement(got.receipt, Ack())])
-    assert time.monotonic() - began < BOUND_S * scale()
+    assert time.monotonic() - began < limit_s(BOUND_S * scale())
 
 
 def test_what_is_settled_while_its_copy_is_under_way_leaves_no_copy(opened):
@@ -435,7 +436,7 @@ def test_what_has_come_is_taken_without_a_word_from_the_server(rabbit_vhost, rab
         proxy.stall("to_client")
         began = time.monotonic()
         assert [each.message.id for each in broker.take(["q"], 5, 0.0)] == ["a"]
-        assert time.monotonic() - began < BOUND_S
+        assert time.monotonic() - began < limit_s(BOUND_S)
         proxy.heal()
         assert [each.message.id for each in heard(broker, 1)] == ["b"]
         broker.close()

@@ -502,6 +502,7 @@ def test_an_alarm_stops_publishing_and_nothing_else_and_is_named(
     vhost.drop()
 
 
+@pytest.mark.proof
 def test_what_was_confirmed_is_there_whatever_happened_to_the_connection(
     proxied: AmqpPublisher, proxy: FaultyProxy, rabbit_vhost: Vhost
 ) -> None:

@@ -101,6 +101,7 @@ def test_a_task_of_a_minute_outlasts_a_patience_of_six_seconds_and_runs_once(sta
     eventually(lambda: stage.waiting() == 0)
 
 
+@pytest.mark.proof
 @on_both_kinds
 def test_the_task_of_a_killed_node_runs_again_within_seconds(stage: Stage) -> None:
     first = stage.start("-c", "1")

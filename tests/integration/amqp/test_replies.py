@@ -30,7 +30,7 @@ from celeriac.wire.records import RecordHead, encode_success
 from celeriac.worker.env import Env, Seat
 from celeriac.worker.perform import perform
 from servers.rabbit import PATIENT, Vhost
-from waiting import SCALE
+from waiting import SCALE, limit_s
 
 WAIT_S = 20.0 * SCALE
 SHORT_S = 2.0 * SCALE
@@ -272,7 +272,7 @@ def test_a_look_at_a_server_that_does_not_answer_is_told_within_the_bound(
     began = time.monotonic()
     with pytest.raises(BackendUnavailable, match="did not answer"):
         proxied.read(["a"])
-    assert time.monotonic() - began < WAIT_S
+    assert time.monotonic() - began < limit_s(WAIT_S)
     proxy.heal()
     writer.write([success("a", proxied.address)])
     assert [record.id for record in proxied.wait(["a"], WAIT_S)] == ["a"]

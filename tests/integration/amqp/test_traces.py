@@ -11,13 +11,10 @@ from proof.stage import Stage, empty_stage, ledger
 __all__ = ["empty_stage", "folder", "jobs", "ledger"]
 
 
+@pytest.mark.proof
 @pytest.mark.parametrize(
     ("ledger", "kept"),
-    [
-        pytest.param("rabbitmq with rpc", False, marks=pytest.mark.proof),
-        ("rabbitmq with rpc", True),
-        pytest.param("rabbitmq", True, marks=pytest.mark.proof),
-    ],
+    [("rabbitmq with rpc", False), ("rabbitmq with rpc", True), ("rabbitmq", True)],
     indirect=["ledger"],
     ids=["ignored", "kept by nobody", "kept on Redis"],
 )

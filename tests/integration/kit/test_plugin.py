@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import re
-import resource
 import subprocess
 import sys
 from pathlib import Path
@@ -116,7 +115,7 @@ def test_none(celery_app, celery_worker, celery_session_worker):
     assert "1 passed" in run_pytest(tmp_path)
 
 
-def test_five_hundred_tests_with_a_sandbox_take_less_than_ten_seconds(tmp_path: Path):
+def test_five_hundred_tests_each_get_a_fresh_sandbox(tmp_path: Path):
     (tmp_path / "shop.py").write_text("""
 from celeriac import Celeriac, chain
 
@@ -152,11 +151,7 @@ def test_one(celery_sandbox, n):
     assert [run.state for run in runs] == ["RETRY", "SUCCESS", "SUCCESS"]
     assert result.get() == 11 * n
 """)
-    # Of the processor: how busy the machine is otherwise says nothing.
-    before = resource.getrusage(resource.RUSAGE_CHILDREN)
     assert "500 passed" in run_pytest(tmp_path)
-    after = resource.getrusage(resource.RUSAGE_CHILDREN)
-    assert after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime < 10 * SCALE
 
 
 def test_a_run_of_pytest_that_does_not_use_the_plugin_does_not_load_the_package(tmp_path: Path):

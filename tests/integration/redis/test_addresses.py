@@ -214,6 +214,7 @@ def test_tls_to_a_server_without_it_is_told(redis_server, redis_url):
 # ---------------------------------------------------------------- Sentinel
 
 
+@pytest.mark.proof
 def test_sentinels_lead_to_the_master_and_after_a_failover_to_the_new_one(sentinels):
     app = app_at(sentinels.url())
     line = Line(Address.parse(sentinels.url(), {}))
@@ -232,6 +233,7 @@ def test_sentinels_lead_to_the_master_and_after_a_failover_to_the_new_one(sentin
     line.close()
 
 
+@pytest.mark.proof
 def test_when_the_master_dies_the_next_one_is_found(sentinels):
     line = Line(Address.parse(sentinels.url(), {}))
     line.call("SET", "kept", 1)
@@ -260,6 +262,7 @@ def test_a_master_that_no_sentinel_knows_is_misconfigured(sentinels):
         Link(Address.parse(url, {})).connect()
 
 
+@pytest.mark.proof
 def test_a_sentinel_that_sees_too_few_others_is_not_believed(sentinels):
     with pytest.raises(StoreUnavailable, match="min_other_sentinels is 3"):
         Link(Address.parse(sentinels.url(), {"min_other_sentinels": 3})).connect()
@@ -301,6 +304,7 @@ def tried(work, times=50):
     return work()
 
 
+@pytest.mark.proof
 def test_no_confirmed_task_is_lost_when_the_master_dies_and_replicas_are_waited_for(sentinels, eventually):
     app = app_at(sentinels.url(), broker_transport_options={"publish_replicas": 1}, task_publish_retry=False)
     confirmed, refused = [], []

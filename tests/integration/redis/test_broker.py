@@ -25,6 +25,7 @@ from celeriac.stores.redis_step import Batch
 from celeriac.testing.clients import ever_longer, scale, wait_until
 from celeriac.testing.proxy import FaultyProxy
 from celeriac.wire.records import RecordHead, encode_state, encode_success
+from waiting import limit_s
 
 SOON_S = 5.0 * scale()
 QUIET_S = 0.3
@@ -163,7 +164,7 @@ class TestClaims:
         assert ends_at <= time.time() + 0.5
         began = time.monotonic()
         assert ids(take(other, 1)) == ["a"]
-        assert time.monotonic() - began < 0.5 + 2 * scale()
+        assert time.monotonic() - began < limit_s(0.5 + 2 * scale())
 
     def test_who_has_just_claimed_gets_no_long_lease_whatever_it_knows_of_that_itself(self, make, outside):
         """The answer to a claim may be unread when the lease is renewed."""
@@ -432,7 +433,7 @@ class TestWaiting:
         for _ in range(50):
             taker.listen(["q"])
             taker.listen(())
-        assert time.monotonic() - began < 50 * 0.1 * scale()
+        assert time.monotonic() - began < limit_s(50 * 0.1 * scale())
         taker.publish([message("a")])
         assert ids(take(taker, 1)) == ["a"]
 
@@ -637,7 +638,7 @@ class TestKeeper:
         began = time.monotonic()
         with pytest.raises(BrokerUnavailable):
             broker.sweep()
-        assert time.monotonic() - began < 10 * scale()
+        assert time.monotonic() - began < limit_s(10 * scale())
         proxy.heal()
 
 

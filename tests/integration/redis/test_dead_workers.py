@@ -82,6 +82,7 @@ def test_what_a_killed_worker_reported_as_running_counts_a_crash_and_the_rest_do
     assert got == {"ran": (1, True), "waited": (0, True)}
 
 
+@pytest.mark.proof
 def test_the_death_of_the_janitor_itself_is_noticed_as_soon(opened, client, eventually):
     worker = client()
     worker.call("sweep")

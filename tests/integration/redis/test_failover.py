@@ -149,6 +149,7 @@ def back(master: RedisServer, fault: Callable[[RedisServer], None], new: RedisSe
     master.start()
 
 
+@pytest.mark.proof
 @pytest.mark.parametrize("fault", [killed, frozen])
 def test_work_goes_on_with_the_next_master_and_only_what_it_never_heard_of_is_missing(
     at: Callable[[str], Site], sentinels: SentinelTrio, fault: Callable[[RedisServer], None]
@@ -183,6 +184,7 @@ def test_work_goes_on_with_the_next_master_and_only_what_it_never_heard_of_is_mi
     print(f"{fault.__name__}: {len(missing)} of {len(site.confirmed)} missing")
 
 
+@pytest.mark.proof
 @pytest.mark.parametrize("fault", [killed, frozen])
 def test_nothing_that_a_replica_confirmed_is_lost_with_its_master(
     at: Callable[[str], Site], sentinels: SentinelTrio, fault: Callable[[RedisServer], None]
@@ -209,6 +211,7 @@ def test_nothing_that_a_replica_confirmed_is_lost_with_its_master(
     assert {name: state for name, state in states.items() if state != "SUCCESS"} == {}
 
 
+@pytest.mark.proof
 @pytest.mark.parametrize("fault", [killed, frozen])
 def test_idle_workers_and_clients_follow_too(
     at: Callable[[str], Site], sentinels: SentinelTrio, fault: Callable[[RedisServer], None]
@@ -228,6 +231,7 @@ def test_idle_workers_and_clients_follow_too(
     assert answered - named < RESUME_S * SCALE
 
 
+@pytest.mark.proof
 def test_a_failover_on_demand_is_followed(at: Callable[[str], Site], sentinels: SentinelTrio):
     site = at(sentinels.url())
     site.start()

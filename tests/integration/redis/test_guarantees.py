@@ -25,22 +25,35 @@ def proxy(ledger: RedisLedger) -> Iterator[FaultyProxy]:
         yield made
 
 
+@pytest.mark.proof
 def test_faults_of_every_kind_of_link_and_server_lose_nothing_and_work_is_taken_up(stage: Stage, proxy: FaultyProxy):
     links.faults_of_the_link_lose_nothing(stage, proxy, faults=20, longest_s=3.0, seed=21)
 
 
+@pytest.mark.proof
 def test_sending_to_a_dead_server_fails_in_time_every_time(stage: Stage):
     links.sending_to_a_dead_server_fails_in_time(stage, calls=3, timeout_s=1.0)
 
 
+@pytest.mark.proof
 def test_what_was_confirmed_survives_the_death_of_the_server_in_mid_burst(stage: Stage):
     links.what_was_confirmed_survives_the_death_of_the_server(stage, rounds=3, seed=22)
+
+
+def test_confirmed_tasks_run_once_after_their_server_was_killed(stage: Stage, ledger: RedisLedger):
+    ids = [stage.jobs.trace.delay().id for _ in range(20)]
+    ledger.server.kill()
+    ledger.server.start()
+    stage.start("-c", "1")
+    stage.await_final(ids, 20)
+    assert {task_id: len(runs) for task_id, runs in stage.runs().items()} == dict.fromkeys(ids, 1)
 
 
 def test_a_cut_between_the_end_of_a_task_and_its_acknowledgement_counts_once(stage: Stage, proxy: FaultyProxy):
     links.a_cut_between_the_end_of_a_task_and_its_acknowledgement_counts_once(stage, proxy, rounds=4)
 
 
+@pytest.mark.proof
 def test_every_wait_ends_while_connections_are_dropped_at_random(stage: Stage, proxy: FaultyProxy):
     links.every_wait_ends(stage, proxy, waits=300, threads=8, seed=23)
 
@@ -49,10 +62,12 @@ def test_a_task_that_takes_its_whole_worker_down_is_given_up_after_three_times(s
     links.a_node_that_dies_with_its_task_again_and_again_is_given_up(stage, lease_s=1.5)
 
 
+@pytest.mark.proof
 @pytest.mark.parametrize("kept", [False, True], ids=["ignored", "kept"])
 def test_calls_that_nobody_waits_for_leave_nothing_behind(stage: Stage, kept: bool):
     traces.calls_that_nobody_waits_for_leave_nothing(stage, calls=10_000, kept=kept, growth_kib_max=2048)
 
 
+@pytest.mark.proof
 def test_programs_that_are_killed_while_they_ask_leave_nothing_behind(stage: Stage):
     traces.askers_that_die_leave_nothing(stage, askers=12, within_s=30, chance=random.Random(24))

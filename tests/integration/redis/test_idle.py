@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from proof.idlers import cost_of_idle_workers
 from servers.redis import RedisServer
 
@@ -12,6 +14,7 @@ _ASKS_OF_ALL_S = 8.0
 """One of them looks after the others, and now and then one asks whether it should."""
 
 
+@pytest.mark.proof
 def test_an_idle_worker_asks_its_server_less_than_once_a_second(redis_server: RedisServer, redis_url: str):
     cost = cost_of_idle_workers(redis_server, redis_url, workers=_WORKERS, watched_s=8.0)
     assert cost.asks_per_s < _WORKERS * _ASKS_PER_WORKER_S + _ASKS_OF_ALL_S

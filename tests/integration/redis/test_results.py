@@ -19,6 +19,7 @@ from celeriac.stores import redis_ear
 from celeriac.testing.proxy import FaultyProxy
 from celeriac.wire.records import RecordHead, encode_state, encode_success
 from celeriac.wire.serializers import serializer_named
+from waiting import limit_s
 
 SCALE = float(os.environ.get("CELERIAC_TEST_SCALE", "1"))
 KEY = "celery-task-meta-"
@@ -381,7 +382,7 @@ def test_reading_and_writing_through_a_dead_network_end_in_time_with_our_own_err
         began = time.monotonic()
         with pytest.raises(BackendUnavailable):
             verb()
-        assert time.monotonic() - began < 10 * SCALE
+        assert time.monotonic() - began < limit_s(10 * SCALE)
     proxy.heal()
     assert [record.state for record in backend.read(["a"])] == ["SUCCESS"]
 
@@ -392,4 +393,4 @@ def test_a_short_wait_is_short_while_the_network_is_dead(proxied):
     proxy.reset()
     began = time.monotonic()
     assert not backend.wait(["never"], 0.2, True)
-    assert time.monotonic() - began < 8 * SCALE
+    assert time.monotonic() - began < limit_s(8 * SCALE)

@@ -175,6 +175,7 @@ def test_a_bell_whose_file_was_cleaned_away_is_found_again(tmp_path: Path, event
         one.close()
 
 
+@pytest.mark.proof
 def test_a_result_reaches_a_waiter_of_another_process_far_sooner_than_a_look(
     backend: SqliteBackend, broker: SqliteBroker, program: Callable[..., object]
 ) -> None:

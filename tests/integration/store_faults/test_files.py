@@ -22,6 +22,7 @@ from celeriac.model.errors import (
 )
 from celeriac.model.message import Ack, Message, Record, Settlement
 from integration.worker.conftest import SCALE
+from waiting import limit_s
 
 Output = Callable[..., str]
 
@@ -87,7 +88,7 @@ def test_a_database_locked_by_another_program_is_an_error_in_time(
             broker.publish([message("a")])
         with pytest.raises(BackendUnavailable, match="locked by another program"):
             backend.write([Record("a", "SUCCESS", b"1")])
-        assert time.monotonic() - began_at < 4 * SCALE
+        assert time.monotonic() - began_at < limit_s(4 * SCALE)
     finally:
         other.execute("rollback")
         other.close()

@@ -19,6 +19,7 @@ import pytest
 from celeriac.canvas import group, signature
 from celeriac.controlling import Control
 from celeriac.exceptions import SoftTimeLimitExceeded, TaskRevokedError, TimeLimitExceeded
+from waiting import limit_s
 
 from .conftest import SCALE, Stage, Worker, children_of, eventually, is_alive, lines, name_of, stop_between_writes
 
@@ -90,7 +91,7 @@ def test_every_node_answers_every_question_in_celerys_shape(jobs: ModuleType, pa
     assert sorted(stats["w1@h"]["pool"]["processes"]) == sorted(pair[0].children)
     assert stats["w1@h"]["broker"]["transport"] == "sqlite"
     assert stats["w1@h"]["active"] + stats["w2@h"]["active"] == 3
-    assert time.monotonic() - began < LONG_S, "nobody was waited for in vain"
+    assert time.monotonic() - began < limit_s(LONG_S), "nobody was waited for in vain"
 
     control.revoke([result.id for result in running], terminate=True)
     assert waiting.get(timeout=10 * SCALE) == 10
@@ -159,13 +160,13 @@ def test_a_worker_that_stands_still_delays_nobody_beyond_the_timeout(pair: Pair,
         def answers() -> list[dict[str, Any]]:
             began = time.monotonic()
             found = control.ping(timeout=1.0)
-            assert time.monotonic() - began < 1.0 + SOON_S
+            assert time.monotonic() - began < limit_s(1.0 + SOON_S)
             return found
 
         assert eventually(answers) == [{"w2@h": {"ok": "pong"}}]
         began = time.monotonic()
         assert control.ping(destination=["w2@h"], timeout=LONG_S) == [{"w2@h": {"ok": "pong"}}]
-        assert time.monotonic() - began < SOON_S
+        assert time.monotonic() - began < limit_s(SOON_S)
     finally:
         os.kill(node, signal.SIGCONT)
     eventually(lambda: nodes_there(control) == ["w1@h", "w2@h"])
@@ -376,7 +377,7 @@ def test_a_killed_worker_is_not_waited_for(pair: Pair, control: Control) -> None
     eventually(lambda: not any(is_alive(pid) or len(threads_of(pid)) > 1 for pid in tree))
     began = time.monotonic()
     assert control.ping(timeout=LONG_S) == [{"w2@h": {"ok": "pong"}}]
-    assert time.monotonic() - began < SOON_S
+    assert time.monotonic() - began < limit_s(SOON_S)
 
 
 def test_a_node_that_died_has_a_successor_that_answers(start: Start, control: Control) -> None:

@@ -15,6 +15,7 @@ from types import ModuleType
 import pytest
 
 from celeriac.exceptions import WorkerLostError
+from waiting import limit_s
 
 from .conftest import SCALE, Worker, eventually, is_alive, lines, stop_between_writes
 
@@ -84,7 +85,7 @@ def test_killing_everything_loses_nothing(jobs: ModuleType, start: Start, folder
     start("-c", "4")
     for result in results:
         result.get(timeout=20)
-    assert time.monotonic() - started < 10 * SCALE
+    assert time.monotonic() - started < limit_s(10 * SCALE)
 
 
 def test_only_the_running_task_of_a_killed_tree_counts_a_crash(jobs: ModuleType, start: Start, folder: Path) -> None:

@@ -11,11 +11,16 @@ from contextlib import closing
 from pathlib import Path
 from types import ModuleType
 
+import pytest
+
+from waiting import limit_s
+
 from .conftest import SCALE, Worker, eventually, is_alive, lines
 
 Start = Callable[..., Worker]
 
 
+@pytest.mark.proof
 def test_short_tasks_do_not_wait_behind_a_long_one(jobs: ModuleType, start: Start, folder: Path) -> None:
     """1,000 no-ops queued behind one long sleep on two slots are done at once."""
     start("-c", "2")
@@ -110,7 +115,7 @@ def test_repeated_signals_do_not_postpone_the_end_of_a_stuck_node(jobs: ModuleTy
     while worker.process.poll() is None:
         worker.process.send_signal(signal.SIGTERM)
         time.sleep(0.5)
-        assert time.monotonic() - began < 15 * SCALE
+        assert time.monotonic() - began < limit_s(15 * SCALE)
     assert worker.process.returncode != 0
 
 

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import pytest
+
 from proof import crowds
 from proof.stage import Stage, empty_stage, ledger
 
 __all__ = ["empty_stage", "ledger"]
 
 
+@pytest.mark.proof
 def test_two_thousand_waits_of_a_second_are_done_by_one_worker_at_once(stage: Stage) -> None:
     crowds.many_waits_at_once(stage, tasks=2_000, wait_s=1.0, within_s=4)

@@ -10,6 +10,7 @@ from proof.stage import Stage, empty_stage, ledger, on_all_stores
 __all__ = ["empty_stage", "ledger"]
 
 
+@pytest.mark.proof
 @on_all_stores
 def test_random_kills_lose_nothing_and_record_nothing_twice(stage: Stage) -> None:
     kills.random_kills_lose_nothing(stage, tasks=500, kills=10, run_s=0.03, seed=7)
@@ -26,6 +27,7 @@ def test_future_tasks_survive_rolling_kills_and_fire_once(stage: Stage) -> None:
     kills.future_tasks_fire_once(stage, tasks=500, kills=5, due_in_s=4)
 
 
+@pytest.mark.proof
 @on_all_stores
 def test_no_child_idles_while_work_waits(stage: Stage) -> None:
     kills.no_child_idles_while_work_waits(stage, tasks=20_000, kills=5, import_s=0.5, idle_max_s=10, seed=5)

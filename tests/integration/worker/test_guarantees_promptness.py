@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import pytest
+
 from proof import promptness, weights
 from proof.stage import Stage, empty_stage, ledger, on_all_stores
 
 __all__ = ["empty_stage", "ledger"]
 
 
+@pytest.mark.proof
 @on_all_stores
 def test_no_task_waits_while_a_slot_is_free(stage: Stage) -> None:
     promptness.nobody_waits_while_a_slot_is_free(stage, rounds=6, seed=8)

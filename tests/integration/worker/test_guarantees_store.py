@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from proof import letters, weights
 from proof.stage import Stage, empty_stage, ledger, on_all_stores
 
@@ -18,6 +20,7 @@ def test_tasks_cancelled_without_workers_never_run(stage: Stage) -> None:
     letters.cancelled_tasks_never_run(stage, tasks=5, workers=10)
 
 
+@pytest.mark.proof
 @on_all_stores
 def test_tasks_due_next_week_weigh_nothing(stage: Stage) -> None:
     weights.future_tasks_weigh_nothing(stage, tasks=20_000, watched_s=1.5, growth_kib_max=4096)

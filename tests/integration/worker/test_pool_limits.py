@@ -16,6 +16,7 @@ from msgspec import Struct
 
 from celeriac import AsyncResult
 from celeriac.exceptions import SoftTimeLimitExceeded, TaskRevokedError, TimeLimitExceeded
+from waiting import limit_s
 
 from .conftest import SCALE, Stage, eventually, lines, staged
 
@@ -164,4 +165,4 @@ def test_a_neighbour_that_outlasts_the_end_of_its_process_runs_again_unblamed(pl
         ends_as(TaskRevokedError, long, "REVOKED")
         return
     assert long.get(timeout=30 * SCALE) == "second"
-    assert time.monotonic() - before < 30 * SCALE
+    assert time.monotonic() - before < limit_s(30 * SCALE)

@@ -21,6 +21,7 @@ from .conftest import SCALE, Worker, eventually
 Start = Callable[..., Worker]
 
 
+@pytest.mark.proof
 def test_a_stop_is_not_slept_through_between_two_nodes(start: Start) -> None:
     worker = start("-c", "1")
 

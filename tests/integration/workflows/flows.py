@@ -48,6 +48,15 @@ def step(path: list[int], number: int, seconds: float = 0.0) -> list[int]:
 
 
 @app.task
+def gated(value: Any, gate: str) -> Any:
+    """Return `value` once the file `gate` exists."""
+    note(f"{gate}.begun", os.getpid())
+    while not Path(gate).exists():
+        time.sleep(0.01)
+    return value
+
+
+@app.task
 def fail(*args: Any) -> None:
     raise ValueError(*args)
 

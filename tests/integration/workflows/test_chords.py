@@ -34,6 +34,7 @@ def test_a_part_that_is_killed_again_and_again_or_revoked_fails_the_chord(flows,
             result.get(timeout=WAIT_S)
 
 
+@pytest.mark.proof
 @pytest.mark.slow
 @pytest.mark.timeout(240)
 @on_stores

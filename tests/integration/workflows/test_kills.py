@@ -11,7 +11,8 @@ from contextlib import suppress
 import pytest
 
 from celeriac.canvas import group
-from integration.worker.conftest import children_of, eventually, lines, stop_well
+from integration.worker.conftest import SCALE, children_of, eventually, lines, stop_well
+from integration.workflows.conftest import on_stores
 
 CHAINS = 80
 STEPS = 5
@@ -21,6 +22,22 @@ IN_FLIGHT_MAX = 64
 """Of one child: steps that had run and whose ends were not committed yet when it was killed."""
 
 
+@on_stores
+def test_a_workflow_whose_worker_is_killed_in_one_step_repeats_only_that_step(flows, start, folder):
+    worker = start("-c", "1")
+    workflow = flows.step.s([0], 1) | group(flows.step.s(2), flows.gated.s("gate") | flows.step.s(3)) | flows.keep.s()
+    result = workflow.delay()
+    eventually(lambda: lines(folder / "gate.begun"))
+    eventually(result.parent.results[0].ready)
+    worker.kill_all()
+    (folder / "gate").touch()
+    start("-c", "1")
+    assert result.get(timeout=30 * SCALE) == [[[0, 1, 2], [0, 1, 3]]]
+    assert [line.split()[1] for line in lines(folder / "steps")] == ["1", "2", "3"]
+    assert (len(lines(folder / "gate.begun")), len(lines(folder / "kept"))) == (2, 1)
+
+
+@pytest.mark.proof
 @pytest.mark.slow
 def test_chains_whose_workers_are_killed_complete_with_each_step_once(flows, start, folder):
     workers = [start("-c", "2"), start("-c", "2")]

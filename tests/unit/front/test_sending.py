@@ -20,6 +20,7 @@ from celeriac.exceptions import (
 )
 from celeriac.settled import settle_by_name
 from celeriac.wire.protocol2 import decode_request
+from waiting import limit_s
 
 
 @pytest.fixture
@@ -460,7 +461,7 @@ def test_retries_of_a_send_end_with_the_connection_timeout(app, add):
     with pytest.raises(BrokerUnavailable):
         add.apply_async((1,), retry_policy={"max_retries": None, "interval_step": 0.1, "interval_max": 0.1})
     assert 2 <= broker.tried <= 10
-    assert time.monotonic() - started < 10
+    assert time.monotonic() - started < limit_s(10)
 
 
 def test_an_unknown_task_is_no_task_of_the_app(app):

@@ -199,6 +199,7 @@ def _fire(hosting, seed: int, body: str, break_ins: int, within_s: float) -> Non
     assert hosting.ended(*after) == after
 
 
+@pytest.mark.proof
 @pytest.mark.parametrize("body", ["short", "store"])
 def test_break_ins_near_the_end_hit_only_the_job_they_name(host, many, body):
     _fire(host(many), 7, body, 150, 20)
@@ -211,6 +212,7 @@ def test_a_thousand_break_ins_hit_only_the_job_they_name(host, many, body, seed)
     _fire(host(many), seed, body, 1000, 40)
 
 
+@pytest.mark.proof
 def test_break_ins_at_the_end_of_coroutines_in_one_process_hit_no_other(host):
     hosting = host(Mode("prefork", "async", 1))
     rng = random.Random(3)
