@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import ClassVar
 
-from celeriac.model.instead import SaysInstead
+from celeriac.model.instead import MissingAttributeHints
 
 _LATER = {
     "Beat": "schedules",
@@ -28,7 +28,7 @@ _INSTEAD = {
 }
 
 
-class LacksSome(SaysInstead):
+class LacksSome(MissingAttributeHints):
     """An app that knows what it lacks."""
 
     instead: ClassVar[Mapping[str, str]] = {

@@ -31,7 +31,7 @@ from celeriac.current import (
 from celeriac.decorating import MakesTasks
 from celeriac.large_bodies import lightener, make_blobs
 from celeriac.loading import Discovery, make_router, read_default_module, zone_of
-from celeriac.model.clock import CallersClock, SystemClock
+from celeriac.model.clock import AppClock, SystemClock
 from celeriac.model.errors import ImproperlyConfigured
 from celeriac.model.large import BLOB
 from celeriac.model.logical_clock import LogicalClock
@@ -53,7 +53,7 @@ from celeriac.settings_source import read_source, resolve
 from celeriac.starting import Starts
 from celeriac.stores_of import make_backend, make_broker
 from celeriac.task import Task as BaseTask
-from celeriac.wire.records import Meta, decode_record
+from celeriac.wire.records import ResultMeta, decode_record
 from celeriac.worker.sender import Sender
 from celeriac.worker.watcher import Watcher
 
@@ -115,7 +115,7 @@ class Celeriac(MakesTasks, SignsByName, SignsMessages, Starts, Connects, LacksSo
         self._accepted: tuple[int, frozenset[str]] = (-1, frozenset())
         self.settled_names: dict[str, Any] = {}  # see `settled.settle_by_name`
         self.clock = LogicalClock()
-        self.times: CallersClock = SystemClock()
+        self.times: AppClock = SystemClock()
         """What time it is for its calls."""
         self.sender = Sender(self._make_open_broker)
         self.watcher = Watcher(self.make_backend)
@@ -277,7 +277,7 @@ class Celeriac(MakesTasks, SignsByName, SignsMessages, Starts, Connects, LacksSo
             self._backend = kind(self)
         return self._backend
 
-    def decode_result(self, record: Record) -> Meta:
+    def decode_result(self, record: Record) -> ResultMeta:
         """The meaning of a record, within `result_accept_content`."""
         if record.content_type == BLOB:
             record = self.conf.derived(make_blobs).record_back(record)

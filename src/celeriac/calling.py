@@ -14,7 +14,7 @@ from uuid import UUID
 from celeriac.call_options import aapply_async_signature, apply_async_signature, signed_as
 from celeriac.core.prepare import prepare
 from celeriac.model.call import Call
-from celeriac.model.clock import CallersClock
+from celeriac.model.clock import AppClock
 from celeriac.model.context import get_current_run, get_worker_run
 from celeriac.model.errors import EncodeError
 from celeriac.model.ids import as_text, new_id
@@ -24,7 +24,7 @@ from celeriac.on_loops import notice, notice_send, run_beside
 from celeriac.result import AsyncResult, ResultBase
 from celeriac.settled import Settled, retries_of, settle_by_name
 from celeriac.task_base import BoundTask
-from celeriac.wire.plain_call import PlainForm
+from celeriac.wire.plain_call import MessageTemplate
 from celeriac.wire.protocol2 import encode_call
 from celeriac.worker.sender import PublishRetries
 
@@ -179,7 +179,7 @@ def make_call(
 
 
 def _placed_in_task(
-    plain: PlainForm, args: Sequence[Any], kwargs: Mapping[str, Any], options: Mapping[str, Any]
+    plain: MessageTemplate, args: Sequence[Any], kwargs: Mapping[str, Any], options: Mapping[str, Any]
 ) -> Message | None:
     """The message of a plain call that is sent from within a task."""
     run = get_worker_run()
@@ -197,7 +197,7 @@ def _encoded(
     kwargs: Mapping[str, Any],
     options: Mapping[str, Any],
     task: BoundTask | None,
-    times: CallersClock,
+    times: AppClock,
 ) -> tuple[Call, Message]:
     """Any call and its message, also one that is sent from within a task."""
     defaults, parent, serializer = settled.send, None, settled.serializer

@@ -16,7 +16,7 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, ClassVar, cast
 
 from celeriac.model.errors import BrokerUnavailable
-from celeriac.model.instead import SaysInstead
+from celeriac.model.instead import MissingAttributeHints
 from celeriac.model.urls import mask_url
 from celeriac.stores_of import broker_url, make_broker
 
@@ -28,7 +28,7 @@ _RETRIES_MAX = 100
 """So often a broker that is away is tried where nobody says: no program waits for ever."""
 
 
-class Connection(SaysInstead):
+class Connection(MissingAttributeHints):
     """A connection to the broker of its own, made when it is asked for. As a context manager it is closed at the end.
 
     :param broker: a new, closed one

@@ -6,7 +6,7 @@ import re
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from celeriac.control.asking import Answers, Voice, ask, tell
+from celeriac.control.asking import ControlReplies, ControlChannel, request_replies, send_request
 from celeriac.control.words import Reply, Request
 from celeriac.model.ids import one_or_many
 from celeriac.model.ports import BrokerAdmin, Bus
@@ -53,11 +53,11 @@ class Control:
         callback: Callable[[dict[str, Any]], object] | None = None,
         pattern: str | None = None,
         matcher: Matcher | None = None,
-    ) -> Answers:
+    ) -> ControlReplies:
         """Say a command and gather what comes back; see `broadcast`. Returns as soon as all who can answer have."""
         request = self._request(command, arguments, destination, pattern, matcher)
         on_reply = None if callback is None else (lambda reply: callback(_as_dict(reply)))
-        return ask(self._voice(), request, timeout, limit, on_reply)
+        return request_replies(self._voice(), request, timeout, limit, on_reply)
 
     def broadcast(
         self,
@@ -86,7 +86,7 @@ class Control:
         if reply:
             answers = self.ask(command, given, destination, timeout, limit, callback, pattern, matcher)
             return [_as_dict(one) for one in answers.replies]
-        tell(self._voice(), self._request(command, given, destination, pattern, matcher))
+        send_request(self._voice(), self._request(command, given, destination, pattern, matcher))
         return None
 
     def ping(
@@ -242,7 +242,7 @@ class Control:
 
     discard_all = purge
 
-    def _voice(self) -> Voice:
+    def _voice(self) -> ControlChannel:
         broker: object = self.app.sender.broker()
         if not isinstance(broker, Bus):
             raise NotImplementedError("this broker carries no broadcast, so nodes cannot be asked")
@@ -264,7 +264,7 @@ class Control:
         if not callable(matcher):
             return Request(command, arguments or {}, pattern=pattern, matcher=_known(pattern, matcher or "glob"))
         # A function is not for nodes to compute: ask who is there, and choose.
-        there = [reply.node for reply in ask(self._voice(), Request("ping"), TIMEOUT_S).replies]
+        there = [reply.node for reply in request_replies(self._voice(), Request("ping"), TIMEOUT_S).replies]
         return Request(command, arguments or {}, tuple(name for name in there if matcher(name, pattern)))
 
 

@@ -19,7 +19,7 @@ from celeriac.core.prepare import prepare
 from celeriac.model import states
 from celeriac.model.call import RequestFields
 from celeriac.model.clock import SystemClock
-from celeriac.model.context import LINKS, Place, Run, amended, context_of, get_worker_run
+from celeriac.model.context import LINKS, RunEnvironment, Run, amend_fields, context_of, get_worker_run
 from celeriac.model.errors import EncodeError, Replaced
 from celeriac.model.ids import new_id
 from celeriac.model.joining import Header, Part, Whole
@@ -28,7 +28,7 @@ from celeriac.model.run import Outcome, ResultPolicy
 from celeriac.result import EagerResult
 from celeriac.settled import Settled
 from celeriac.wire.protocol2 import decode_request, encode_call
-from celeriac.wire.records import Meta, RecordHead, decode_record, encode_failure, encode_success
+from celeriac.wire.records import ResultMeta, RecordHead, decode_record, encode_failure, encode_success
 from celeriac.wire.serializers import serializer_named
 from celeriac.worker.advance import Workflow, read_workflow
 from celeriac.worker.coroutines import CoroutineRunner
@@ -76,7 +76,7 @@ def run_eagerly(
 
 def run_all_eagerly(
     app: Celeriac, messages: Sequence[Message], headers: Sequence[Header], throw: bool | None
-) -> Mapping[str, Meta]:
+) -> Mapping[str, ResultMeta]:
     """Run what these messages ask for, and all that follows, in order; what came of each, by id. `headers` are of the
     chords that begin with them. Raises as `run_eagerly`."""
     session = _Session(app)
@@ -117,14 +117,14 @@ class _Session:
 
     def __init__(self, app: Celeriac) -> None:
         self.app = app
-        self.metas: dict[str, Meta] = {}
+        self.metas: dict[str, ResultMeta] = {}
         self.error: BaseException | None = None
         """What the first task that failed has raised."""
         conf = app.conf
         self.tasks = app.tasks
         self.clock = _CLOCK
         self.counter = _Counter()
-        self.place = Place(hostname=app.sender.origin)
+        self.place = RunEnvironment(hostname=app.sender.origin)
         self.accept = frozenset(conf["accept_content"])
         self.serializer = serializer_named(conf["result_serializer"])
         self.results = ResultPolicy(
@@ -178,7 +178,7 @@ class _Session:
             sealed = self._sealed(outcome)
             try:
                 if not LINKS.isdisjoint(vars(context)):
-                    workflow = read_workflow(self, self.tasks, run, amended(fields, context))
+                    workflow = read_workflow(self, self.tasks, run, amend_fields(fields, context))
                 if workflow is not None and sealed.state == states.SUCCESS:
                     workflow.succeed(sealed.value)
             except Exception as error:  # noqa: BLE001 - what follows cannot be sent: the task has failed
@@ -233,8 +233,8 @@ def _store(task: Task[Any, Any], settled: Settled, fields: RequestFields, outcom
         task.app.watcher.backend().write([encode_failure(head, outcome.error, outcome.traceback, time.time())])
 
 
-def _meta(task: Task[Any, Any], fields: RequestFields, run: Run, outcome: Outcome) -> Meta:
-    return Meta(
+def _meta(task: Task[Any, Any], fields: RequestFields, run: Run, outcome: Outcome) -> ResultMeta:
+    return ResultMeta(
         task_id=fields.id,
         status=outcome.state,
         result=outcome.error if outcome.error is not None else outcome.value,

@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NoReturn
 
-from celeriac.core.prepare import prepare_again
-from celeriac.model.context import amended, get_current_run
+from celeriac.core.prepare import prepare_retry
+from celeriac.model.context import amend_fields, get_current_run
 from celeriac.model.errors import EncodeError, Reject, Retry
 from celeriac.wire.saferepr import saferepr
 from celeriac.wire.serializers import by_content_type
@@ -36,9 +36,9 @@ def collect_retry(
         run = run.parent
     if run is None or fields is None:
         raise RuntimeError(f"{task.name}: retry() needs a run that a worker or apply() began")
-    fields = amended(fields, request)
+    fields = amend_fields(fields, request)
     try:
-        call = prepare_again(
+        call = prepare_retry(
             fields,
             task.app.router(),
             by_content_type(fields.content_type).name,

@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING
 
-from celeriac.control.asking import Voice, tell
+from celeriac.control.asking import ControlChannel, send_request
 from celeriac.control.words import CONTROL_NAME, Request
 from celeriac.model import states
 from celeriac.model.errors import TaskRevokedError
@@ -27,10 +27,10 @@ _IDS_PER_WORD = 5000
 """So many ids are told at once: a word has a largest size, and an id is a text of any length up to about 200."""
 
 
-def voice_of(app: Celeriac, bus: Bus) -> Voice:
+def voice_of(app: Celeriac, bus: Bus) -> ControlChannel:
     """How this app speaks to nodes over that bus."""
     name = app.conf["control_exchange"] or CONTROL_NAME
-    return Voice(bus, app.clock, str(name), frozenset(app.conf["accept_content"]))
+    return ControlChannel(bus, app.clock, str(name), frozenset(app.conf["accept_content"]))
 
 
 def revoke_tasks(app: Celeriac, task_id: str | Sequence[str], terminate: bool, signal: str | None) -> None:
@@ -44,7 +44,7 @@ def revoke_tasks(app: Celeriac, task_id: str | Sequence[str], terminate: bool, s
     def spread() -> None:
         if isinstance(broker, Bus):
             for request in revoke_requests(app, ids, terminate, signal):
-                tell(voice_of(app, broker), request)
+                send_request(voice_of(app, broker), request)
 
     revoke_marked(app, ids, signal, spread)
 

@@ -10,14 +10,14 @@ from typing import TYPE_CHECKING, Any
 from msgspec import Struct, structs
 
 from celeriac.annotated import Models
-from celeriac.core.options import check_options, drop_rivals
+from celeriac.core.options import check_options, drop_conflicting
 from celeriac.core.prepare import SendDefaults, prepare
 from celeriac.model.errors import EncodeError, NoEffectWarning
 from celeriac.model.policy import TaskPolicy
 from celeriac.model.ports import Serializer
 from celeriac.pool_options import check_task_pool
 from celeriac.task_options import TaskOptions
-from celeriac.wire.plain_call import PlainForm, plain_form
+from celeriac.wire.plain_call import MessageTemplate, make_template
 from celeriac.wire.serializers import serializer_named
 from celeriac.worker.sender import NO_RETRIES, PublishRetries, publish_retries
 
@@ -70,7 +70,7 @@ class Settled(Struct, frozen=True):
     retries: PublishRetries
     serializer: Serializer
     """That of a call without options."""
-    plain: PlainForm | None = None
+    plain: MessageTemplate | None = None
     """Makes messages of calls without options, if they differ in nothing but their arguments."""
     models: Models | None = None
     """Makes plain data of arguments, if the task's annotations name models."""
@@ -181,11 +181,11 @@ def _is_overridden(owner: object, method: str) -> bool:
     return sum(method in vars(cls) for cls in type(owner).__mro__) > 1
 
 
-def _plain_form(send: SendDefaults) -> PlainForm | None:
+def _plain_form(send: SendDefaults) -> MessageTemplate | None:
     if not send.router.is_static:
         return None
     try:
-        return plain_form(prepare(send, (), {}, {}, None, 0.0, lambda: ""))
+        return make_template(prepare(send, (), {}, {}, None, 0.0, lambda: ""))
     except (TypeError, ValueError, EncodeError):
         return None  # each call meets what is wrong, and says so
 
@@ -203,7 +203,7 @@ def _settle_send(app: Celeriac, name: str, task: Task[Any, Any] | None) -> SendD
     router = app.router()
     if router.is_static:
         options.update(router.route(name))
-    drop_rivals(options, own)
+    drop_conflicting(options, own)
     options.update(own)
     address = router.address_of(options)
     return SendDefaults(

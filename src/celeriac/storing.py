@@ -11,7 +11,7 @@ from celeriac.model.context import Context, get_current_run
 from celeriac.model.message import Record
 from celeriac.model.ports import Backend
 from celeriac.model.shield import shielded
-from celeriac.wire.records import Extended, RecordHead, encode_failure, encode_state
+from celeriac.wire.records import ExtendedFields, RecordHead, encode_failure, encode_state
 from celeriac.wire.serializers import serializer_named
 
 if TYPE_CHECKING:
@@ -73,7 +73,7 @@ def head_of(app: Celeriac, task_id: str, request: Context | None) -> RecordHead:
     extended = None
     if request is not None and conf["result_extended"]:
         queue = (request.delivery_info or {}).get("routing_key")
-        extended = Extended(
+        extended = ExtendedFields(
             str(request.task), request.args or (), request.kwargs or {}, request.hostname, request.retries, queue
         )
     return RecordHead(

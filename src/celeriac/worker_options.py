@@ -17,7 +17,7 @@ from celeriac.model.policy import EnginePolicy
 from celeriac.model.run import ResultPolicy
 from celeriac.pool_options import ChosenPools
 from celeriac.settings import Settings
-from celeriac.wire.compression import compression_named
+from celeriac.wire.compression import get_compression
 from celeriac.worker.config import EventOptions, WorkerConfig
 
 _SHOWN_MAX = 80
@@ -137,7 +137,7 @@ def _compression(method: str | None) -> str | None:
     """Known now: a worker that finds out at the end of a task has lost its result."""
     if method:
         try:
-            compression_named(method)
+            get_compression(method)
         except EncodeError as exc:
             raise ImproperlyConfigured(f"setting result_compression: {exc}") from None
     return method or None

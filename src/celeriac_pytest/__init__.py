@@ -1,7 +1,7 @@
-"""The pytest plugin ``celery``: fixtures for programs that use Celeriac.
+"""The ``celery`` pytest plugin: fixtures for applications that use Celeriac.
 
-It lies beside the package, and imports that only when a test asks for one of these fixtures: pytest loads plugins of all
-that is installed, at each start.
+pytest loads every installed plugin at startup. This module is therefore outside the `celeriac` package and imports it
+only when a test requests one of the fixtures.
 """
 
 from __future__ import annotations
@@ -20,58 +20,58 @@ if TYPE_CHECKING:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Make the marker known."""
+    """Register the ``celery`` marker."""
     config.addinivalue_line("markers", "celery(**settings): settings of the app that the fixture celery_app makes")
 
 
-# ---------------------------------------------------------------- to be overridden
+# ---------------------------------------------------------------- fixtures to override
 
 
 @pytest.fixture(scope="session")
 def celery_config() -> Mapping[str, Any]:
-    """Override it: settings of the apps of tests."""
+    """Return the settings of the test apps. Override this fixture to change them."""
     return {}
 
 
 @pytest.fixture(scope="session")
 def celery_parameters() -> Mapping[str, Any]:
-    """Override it: further arguments of `Celeriac` for the apps of tests."""
+    """Return additional `Celeriac` arguments for the test apps. Override this fixture to set them."""
     return {}
 
 
 @pytest.fixture(scope="session")
 def celery_worker_parameters() -> Mapping[str, Any]:
-    """Override it: arguments of `start_worker`, such as ``{"queues": ("high", "low")}``."""
+    """Return arguments for `start_worker`. Override this fixture, e.g. with ``{"queues": ("high", "low")}``."""
     return {}
 
 
 @pytest.fixture(scope="session")
 def celery_includes() -> Sequence[str]:
-    """Override it: modules with tasks that a worker of a test imports."""
+    """Return the task modules that a test worker imports. Override this fixture to list them."""
     return ()
 
 
 @pytest.fixture(scope="session")
 def celery_enable_logging() -> bool:
-    """Override it to return True: workers log at the level they are given."""
+    """Return whether test workers apply their log level. Override this fixture to return True."""
     return False
 
 
 @pytest.fixture(scope="session")
 def celery_worker_pool() -> str:
-    """Override it: the pool that a worker of a test is said to have. Its tasks run on threads of the test's process."""
+    """Return the test worker's pool name, for compatibility with Celery. Tasks always run on threads of the test."""
     return "solo"
 
 
 @pytest.fixture(scope="session")
 def use_celery_app_trap() -> bool:
-    """Override it to return True: what uses the current app fails, since an app should be passed on."""
+    """Return whether using the current app raises an error. Override this fixture to return True."""
     return False
 
 
 @pytest.fixture(scope="session")
 def celery_class_tasks() -> Sequence[type]:
-    """Override it: classes of tasks to be registered in the apps of tests."""
+    """Return the task classes to register for `celery_session_worker`. Override this fixture to list them."""
     return []
 
 
@@ -99,7 +99,7 @@ def celery_session_app(
     celery_enable_logging: bool,
     use_celery_app_trap: bool,
 ) -> Iterator[Celeriac]:
-    """One app for all tests that ask for it."""
+    """Provide one app for the whole test session."""
     with _app(celery_config, celery_parameters, celery_enable_logging, use_celery_app_trap) as app:
         yield app
 
@@ -112,7 +112,10 @@ def celery_app(
     celery_enable_logging: bool,
     use_celery_app_trap: bool,
 ) -> Iterator[Celeriac]:
-    """An app for this test, with the settings of ``@pytest.mark.celery(...)``; the current one, but with the trap."""
+    """Provide an app for one test, with the settings of ``@pytest.mark.celery(...)``.
+
+    It is the current app, unless `use_celery_app_trap` is true.
+    """
     config = dict(celery_config)
     for marker in reversed(list(request.node.iter_markers("celery"))):
         config.update(marker.kwargs)
@@ -122,7 +125,7 @@ def celery_app(
 
 @pytest.fixture
 def depends_on_current_app(celery_app: Celeriac) -> None:
-    """For tests of code that uses the current app: it is that of the test, even with the trap."""
+    """Make `celery_app` the current app, even if `use_celery_app_trap` is true."""
     celery_app.set_current()
 
 
@@ -139,7 +142,7 @@ def _prepare(app: Celeriac, includes: Sequence[str], class_tasks: Sequence[type]
 
 
 def _worker(app: Celeriac, pool: str, parameters: Mapping[str, Any]) -> AbstractContextManager[EmbeddedWorker | None]:
-    """None with the variable NO_WORKER, for suites whose workers are started outside."""
+    """Return a context manager for a worker. It yields None if ``NO_WORKER`` is set, for external workers."""
     from celeriac.contrib.testing.worker import start_worker
 
     return nullcontext() if os.environ.get("NO_WORKER") else start_worker(app, pool=pool, **parameters)
@@ -153,7 +156,7 @@ def celery_session_worker(
     celery_worker_pool: str,
     celery_worker_parameters: Mapping[str, Any],
 ) -> Iterator[EmbeddedWorker | None]:
-    """A worker of `celery_session_app` for all tests that ask for it."""
+    """Provide one worker of `celery_session_app` for the whole test session."""
     _prepare(celery_session_app, celery_includes, celery_class_tasks)
     with _worker(celery_session_app, celery_worker_pool, celery_worker_parameters) as worker:
         yield worker
@@ -166,7 +169,7 @@ def celery_worker(
     celery_worker_pool: str,
     celery_worker_parameters: Mapping[str, Any],
 ) -> Iterator[EmbeddedWorker | None]:
-    """A worker of `celery_app` for this test, on threads of its process."""
+    """Provide a worker of `celery_app` for one test, running on threads of the test process."""
     _prepare(celery_app, celery_includes, ())
     with _worker(celery_app, celery_worker_pool, celery_worker_parameters) as worker:
         yield worker
@@ -177,14 +180,14 @@ def celery_worker(
 
 @pytest.fixture
 def celery_sandbox_app(request: pytest.FixtureRequest) -> Celeriac:
-    """Override it to return your own app: the one that `celery_sandbox` runs. Else it is `celery_app`."""
+    """Return the app that `celery_sandbox` runs, by default `celery_app`. Override this fixture to use your own."""
     app: Celeriac = request.getfixturevalue("celery_app")
     return app
 
 
 @pytest.fixture
 def celery_sandbox(celery_sandbox_app: Celeriac, celery_includes: Sequence[str]) -> Iterator[Sandbox]:
-    """The app in a sandbox: its tasks run in this test, when and as the test says."""
+    """Provide a `Sandbox`, in which the test controls when tasks run."""
     from celeriac.contrib.testing.sandbox import Sandbox
 
     with ExitStack() as stack:

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from celeriac.testing.store_bench import StoreBench
+from celeriac.testing.store_bench import StoreTestBase
 
 HERE = Path(__file__).parent
 
@@ -14,7 +14,7 @@ HERE = Path(__file__).parent
 sys.path.insert(0, str(HERE / "third_party"))
 
 # Like all property tests, the model tests draw new examples only in `make proof`.
-StoreBench.same_histories = os.environ.get("HYPOTHESIS_PROFILE") != "proof"
+StoreTestBase.same_histories = os.environ.get("HYPOTHESIS_PROFILE") != "proof"
 
 PROOF_TESTS = (
     # These measure latency.

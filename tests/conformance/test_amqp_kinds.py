@@ -3,22 +3,22 @@
 import pytest
 
 from celeriac.brokers.amqp import AmqpBroker
-from celeriac.testing.broker_claims import Claims
-from celeriac.testing.broker_deaths import Deaths
-from celeriac.testing.broker_delivering import Delivering
-from celeriac.testing.broker_settling import Settling
-from celeriac.testing.broker_tools import Tools
+from celeriac.testing.broker_claims import BrokerFactTests
+from celeriac.testing.broker_deaths import BrokerCrashTests
+from celeriac.testing.broker_delivering import BrokerDeliveryTests
+from celeriac.testing.broker_settling import BrokerSettlementTests
+from celeriac.testing.broker_tools import BrokerAdminTests
 from conformance.rabbit import OnRabbit
 
 pytestmark = pytest.mark.filterwarnings("ignore:queue .* has no priorities")
 
 
-class TestQuorumQueues(OnRabbit, Delivering, Settling, Tools, Deaths):
+class TestQuorumQueues(OnRabbit, BrokerDeliveryTests, BrokerSettlementTests, BrokerAdminTests, BrokerCrashTests):
     adapter = AmqpBroker
     options = {"amqp_relay_running_s": 0.0, "amqp_hold_ttl_s": 1.0, "queue_type": "quorum"}  # noqa: RUF012 - read alone
 
 
-class TestPriorityQueues(OnRabbit, Delivering, Claims):
+class TestPriorityQueues(OnRabbit, BrokerDeliveryTests, BrokerFactTests):
     adapter = AmqpBroker
     options = {"queue_max_priority": 9}  # noqa: RUF012 - read alone
     unset_stands = "last"

@@ -7,7 +7,7 @@ import pytest
 
 from celeriac.backends.sqlite import SqliteBackend
 from celeriac.brokers.amqp import AmqpBroker
-from celeriac.testing.broker_tools import Tools
+from celeriac.testing.broker_tools import BrokerAdminTests
 from conformance.rabbit import OnRabbit
 
 pytestmark = pytest.mark.filterwarnings("ignore:queue .* has no priorities")
@@ -21,7 +21,7 @@ class BrokerWithState(AmqpBroker):
         super().__init__(url, {**others, "state": SqliteBackend(f"sqlite:///{options['state_file']}", {})})
 
 
-class WithState(OnRabbit, Tools):
+class WithState(OnRabbit, BrokerAdminTests):
     adapter = BrokerWithState
 
     def options_for(self, url: str) -> Mapping[str, object]:

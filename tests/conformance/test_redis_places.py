@@ -15,17 +15,17 @@ import pytest
 from celeriac.backends.redis import RedisBackend
 from celeriac.brokers.redis import RedisBroker
 from celeriac.model.message import Bury, Message, Settlement
-from celeriac.testing.backend_keeping import Keeping as BackendKeeping
-from celeriac.testing.backend_standing import Standing
+from celeriac.testing.backend_keeping import BackendStorageTests as BackendKeeping
+from celeriac.testing.backend_standing import BackendWatchTests
 from celeriac.testing.backend_suite import BackendSuite
-from celeriac.testing.backend_waiting import Watching
+from celeriac.testing.backend_waiting import BackendWaitTests
 from celeriac.testing.broker_bench import record
-from celeriac.testing.broker_deaths import Deaths
-from celeriac.testing.broker_suite import BrokerSuite, Examples
-from celeriac.testing.bus_hearing import Hearing
+from celeriac.testing.broker_deaths import BrokerCrashTests
+from celeriac.testing.broker_suite import BrokerSuite, BrokerContractTests
+from celeriac.testing.bus_hearing import BusDeliveryTests
 from celeriac.testing.bus_suite import BusSuite
-from celeriac.testing.kv_atomic import Changing
-from celeriac.testing.kv_keeping import Keeping as KvKeeping
+from celeriac.testing.kv_atomic import KvAtomicTests
+from celeriac.testing.kv_keeping import KvStorageTests as KvKeeping
 from celeriac.testing.kv_suite import KvSuite
 from conformance.probes import RedisBrokerProbe, RedisResultsProbe
 from conformance.test_redis_bus import LinksProbe
@@ -73,11 +73,11 @@ class _Bus:
         return LinksProbe(self.monkeypatch)
 
 
-class _BackendExamples(_Backend, BackendKeeping, Watching, Standing):
+class _BackendExamples(_Backend, BackendKeeping, BackendWaitTests, BackendWatchTests):
     pass
 
 
-class _KvExamples(_Backend, KvKeeping, Changing):
+class _KvExamples(_Backend, KvKeeping, KvAtomicTests):
     pass
 
 
@@ -134,7 +134,7 @@ class _Socket:
 
 
 @pytest.mark.proof
-class TestBrokerBehindSocket(_Socket, _Broker, Examples):
+class TestBrokerBehindSocket(_Socket, _Broker, BrokerContractTests):
     pass
 
 
@@ -151,7 +151,7 @@ class TestKvBehindSocket(_Socket, _KvExamples):
 
 
 @pytest.mark.proof
-class TestBusBehindSocket(_Socket, _Bus, Hearing):
+class TestBusBehindSocket(_Socket, _Bus, BusDeliveryTests):
     pass
 
 
@@ -179,7 +179,7 @@ class _Tls:
 
 
 @pytest.mark.proof
-class TestBrokerBehindTls(_Tls, _Broker, Examples):
+class TestBrokerBehindTls(_Tls, _Broker, BrokerContractTests):
     pass
 
 
@@ -196,7 +196,7 @@ class TestKvBehindTls(_Tls, _KvExamples):
 
 
 @pytest.mark.proof
-class TestBusBehindTls(_Tls, _Bus, Hearing):
+class TestBusBehindTls(_Tls, _Bus, BusDeliveryTests):
     pass
 
 
@@ -223,7 +223,7 @@ class _User:
 
 
 @pytest.mark.proof
-class TestBrokerOfUser(_User, _Broker, Examples):
+class TestBrokerOfUser(_User, _Broker, BrokerContractTests):
     pass
 
 
@@ -238,7 +238,7 @@ class TestKvOfUser(_User, _KvExamples):
 
 
 @pytest.mark.proof
-class TestBusOfUser(_User, _Bus, Hearing):
+class TestBusOfUser(_User, _Bus, BusDeliveryTests):
     # The suite uses patterns that no app does; those are compared to the letter.
     more = "allchannels"
 
@@ -302,7 +302,7 @@ def contents(client):
 
 
 @pytest.mark.proof
-class TestBrokerBesideAnotherApp(_Beside, _Broker, Examples):
+class TestBrokerBesideAnotherApp(_Beside, _Broker, BrokerContractTests):
     pass
 
 
@@ -317,7 +317,7 @@ class TestKvBesideAnotherApp(_Beside, _KvExamples):
 
 
 @pytest.mark.proof
-class TestBusBesideAnotherApp(_Beside, _Bus, Hearing):
+class TestBusBesideAnotherApp(_Beside, _Bus, BusDeliveryTests):
     pass
 
 
@@ -333,7 +333,7 @@ class OtherBackend(RedisBackend):
 
 
 @pytest.mark.proof
-class TestBrokerWithResultsInAnotherDatabase(_Broker, Examples, Deaths):
+class TestBrokerWithResultsInAnotherDatabase(_Broker, BrokerContractTests, BrokerCrashTests):
     backend_adapter = OtherBackend
 
     @pytest.fixture(autouse=True, scope="class")
@@ -360,7 +360,7 @@ class TestBrokerWithResultsInAnotherDatabase(_Broker, Examples, Deaths):
 
 
 @pytest.mark.proof
-class TestBrokerWithResultsOnAnotherServer(_Broker, Examples):
+class TestBrokerWithResultsOnAnotherServer(_Broker, BrokerContractTests):
     backend_adapter = None
 
     @pytest.fixture(autouse=True, scope="class")

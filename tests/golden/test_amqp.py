@@ -21,7 +21,7 @@ from celeriac.wire.amqp_messages import copy_properties, decode_message, encode_
 from celeriac.wire.amqp_reading import decode_message_fast
 from celeriac.wire.amqp_writing import encode_properties_fast
 from celeriac.wire.fields import UNREADABLE
-from celeriac.wire.letters import decode_letter
+from celeriac.wire.letters import decode_broadcast_envelope
 from golden import vector
 
 ACCEPT = frozenset({"json", "yaml", "msgpack", "pickle"})
@@ -175,7 +175,7 @@ def test_most_captured_messages_are_read_and_written_the_quick_way():
 def test_a_captured_letter_is_heard_as_it_was_meant_and_said_again_to_the_byte(name, raw, told):
     header, body = bytes_of(raw)
     heard = decode_broadcast(Deliver(1, "c", 1, False, raw["exchange"], raw["routing_key"], header, body))
-    letter = decode_letter(heard)
+    letter = decode_broadcast_envelope(heard)
     assert letter.body == told["body"]
     assert letter.headers == (told["properties"].get("headers") or {})
     assert (letter.exchange, letter.routing_key) == (raw["exchange"], raw["routing_key"])

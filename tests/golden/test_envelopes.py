@@ -9,9 +9,9 @@ import pytest
 
 from celeriac.model.iso import parse_iso
 from celeriac.wire import protocol2
-from celeriac.wire.envelope import MARK, decode_envelope, encode_envelope, step_of
+from celeriac.wire.envelope import MARK, decode_envelope, encode_envelope, priority_step
 from celeriac.wire.fields import UNREADABLE
-from celeriac.wire.letters import decode_letter, encode_letter
+from celeriac.wire.letters import decode_broadcast_envelope, encode_broadcast_envelope
 from celeriac.wire.times import aware
 from golden import vector
 
@@ -167,7 +167,7 @@ def test_a_priority_stands_in_the_list_in_which_celery_puts_it(name):
     for raw in described["raw"]["messages"]:
         queue, _, step = raw["key"].partition(options.get("sep", SEP))
         priority = decode_envelope(vector.raw_bytes(raw["value"]), queue).message.priority
-        assert step_of(priority, options.get("priority_steps", STEPS)) == int(step or 0)
+        assert priority_step(priority, options.get("priority_steps", STEPS)) == int(step or 0)
 
 
 # ---------------------------------------------------------------- what stops a worker of Celery
@@ -211,10 +211,10 @@ def letters():
 
 @pytest.mark.parametrize("raw", [*letters()])
 def test_a_captured_letter_is_read_and_written_byte_for_byte(raw):
-    letter, told = decode_letter(raw), json.loads(raw)
+    letter, told = decode_broadcast_envelope(raw), json.loads(raw)
     assert (letter.body, dict(letter.headers)) == (json.loads(base64.b64decode(told["body"])), told["headers"])
     sent = told["properties"]
-    again = encode_letter(
+    again = encode_broadcast_envelope(
         letter.body,
         letter.headers,
         exchange=letter.exchange,

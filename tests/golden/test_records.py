@@ -76,7 +76,7 @@ def test_the_same_record_is_written_byte_for_byte(name):
 def write(meta, done_at):
     extended = None
     if meta.name is not None:
-        extended = records.Extended(
+        extended = records.ExtendedFields(
             meta.name,
             meta.args,
             meta.kwargs,

@@ -17,8 +17,8 @@ from typing import Any
 
 import pytest
 
-from celeriac.testing.chaos import Plan, Progress, run
-from celeriac.testing.chaos_cast import Cast, Scene
+from celeriac.testing.chaos import ChaosPlan, ChaosProgress, run
+from celeriac.testing.chaos_cast import ChaosCluster, ChaosWorkerConfig
 from integration.worker.conftest import SCALE, eventually
 from servers.redis import RedisServer
 
@@ -194,17 +194,17 @@ def test_who_is_interrupted_while_he_starts_workers_leaves_none(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     started: list[subprocess.Popen[bytes]] = []
-    start = Cast._start
+    start = ChaosCluster._start
 
-    def interrupted(cast: Cast) -> subprocess.Popen[bytes]:
+    def interrupted(cast: ChaosCluster) -> subprocess.Popen[bytes]:
         if started:
             raise KeyboardInterrupt
         started.append(start(cast))
         return started[0]
 
-    monkeypatch.setattr(Cast, "_start", interrupted)
+    monkeypatch.setattr(ChaosCluster, "_start", interrupted)
     with pytest.raises(KeyboardInterrupt):
-        Cast(Scene("", "q", str(tmp_path), (), (sys.executable, "-c", "import time; time.sleep(60)")), 2)
+        ChaosCluster(ChaosWorkerConfig("", "q", str(tmp_path), (), (sys.executable, "-c", "import time; time.sleep(60)")), 2)
     assert started[0].returncode == -signal.SIGKILL
 
 
@@ -240,8 +240,8 @@ def test_ending_it_leaves_no_process_and_by_request_no_file(chaos: Chaos, signum
     assert process.returncode == 130
     assert chaos.folders() == []
     begun, ended = errors.splitlines()
-    assert begun.startswith("20,000 tasks on 2 workers of 2 (prefork)")
-    assert ended.startswith("Broken off after ")
+    assert begun.startswith("20,000 tasks on 2 workers (prefork, -c 2)")
+    assert ended.startswith("Interrupted after ")
 
 
 def test_one_is_counted_as_one(chaos: Chaos) -> None:
@@ -250,7 +250,7 @@ def test_one_is_counted_as_one(chaos: Chaos) -> None:
         _, errors = process.communicate(timeout=30 * SCALE)
     finally:
         process.kill()
-    assert errors.startswith("1 task on 1 worker of 2 ")
+    assert errors.startswith("1 task on 1 worker (prefork, -c 2)")
 
 
 @pytest.mark.proof
@@ -283,8 +283,8 @@ def test_broken_workers_are_found_out_on_redis(tmp_path: Path, make_redis: Calla
 
 
 def test_with_a_backlog_no_more_is_sent_than_there_is_room_for() -> None:
-    seen: list[Progress] = []
-    outcome = run(Plan(tasks=200, workers=1, task_s=0.001, kill_each_s=3600, backlog=50), seen.append)
+    seen: list[ChaosProgress] = []
+    outcome = run(ChaosPlan(tasks=200, workers=1, task_s=0.001, kill_each_s=3600, backlog=50), seen.append)
     shutil.rmtree(outcome.folder)  # kept, since nothing is proven without a kill
     assert outcome.report.succeeded == 200
     assert max(each.sent - each.done for each in seen) <= 50

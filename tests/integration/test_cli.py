@@ -283,7 +283,7 @@ def test_ids_by_the_thousand_pass_through_a_pipe(celeriac: Program, folder: Path
     assert done.stdout == "Revived 3,000 dead letters.\n"
     missing = celeriac("-A", "proj", "queues", "drop", "-f", *ids.split()[:2])
     assert missing.returncode == 1
-    assert "2 ids are no dead letter's" in missing.stderr
+    assert "No dead letter found for 2 ids" in missing.stderr
 
 
 def test_a_worker_purges_first_when_told_so(celeriac: Program, worker: Any, eventually: Any, folder: Path):
@@ -339,7 +339,7 @@ def test_a_terminal_gets_colours_unless_they_are_unwanted_and_is_asked_before_ha
     assert "\x1b[" not in on_a_terminal(folder, "-C", "workr")[1]
     code, text = on_a_terminal(folder, "-A", "proj", "purge", answer="n\n")
     assert code == 1
-    assert "Delete 1 message from celery for good?" in text
+    assert "Permanently delete 1 message from celery?" in text
     code, text = on_a_terminal(folder, "-A", "proj", "purge", answer="y\n")
     assert code == 0
     assert "Deleted 1 message" in text

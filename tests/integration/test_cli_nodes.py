@@ -139,7 +139,7 @@ def test_two_nodes_are_shown_asked_and_told(celeriac: Program, node: Node, folde
     first, second = node("w1@h"), node("w2@h", "-Q", "other")
     shown = celeriac("status")
     assert shown.returncode == 0
-    assert shown.stdout.splitlines()[0].split() == ["node", "pid", "up", "pool", "running", "held", "done", "queues"]
+    assert shown.stdout.splitlines()[0].split() == ["node", "pid", "up", "pool", "running", "reserved", "done", "queues"]
     assert [line.split()[0] for line in shown.stdout.splitlines()[1:3]] == ["w1@h", "w2@h"]
     assert "2 nodes online." in shown.stdout
     nodes = data(celeriac("status", "--json"))
@@ -152,7 +152,7 @@ def test_two_nodes_are_shown_asked_and_told(celeriac: Program, node: Node, folde
     assert celeriac("inspect", "ping").stdout == "w1@h: pong\nw2@h: pong\n"
     assert data(celeriac("inspect", "ping", "-j", "-d", "w2@h")) == {"w2@h": {"ok": "pong"}}
     assert data(celeriac("inspect", "-j", "-d", "w2@h", "ping")) == {"w2@h": {"ok": "pong"}}
-    assert celeriac("inspect", "active").stdout == "No task runs.\n"
+    assert celeriac("inspect", "active").stdout == "No tasks are running.\n"
     task_id = celeriac("call", "proj.sleep", "-a", "[60]").stdout.strip()
     eventually((folder / "slept").exists, within_s=20, what="the task runs")
     assert task_id in celeriac("inspect", "active").stdout
@@ -310,5 +310,5 @@ def test_a_shell_on_a_terminal_greets_and_ends_with_ctrl_d(folder: Path):
     finally:
         os.close(terminal)
     assert os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == 0, text
-    assert "At hand: app" in text
+    assert "Preloaded: app" in text
     assert "\n42\r\n" in text

@@ -15,7 +15,7 @@ import pytest
 
 from celeriac import Celeriac
 from celeriac.exceptions import BrokerMisconfigured, OperationalError
-from celeriac.model.context import Place
+from celeriac.model.context import RunEnvironment
 from celeriac.model.message import Settlement
 from celeriac.worker.env import Env, Seat
 from celeriac.worker.perform import perform
@@ -27,7 +27,7 @@ SCALE = float(os.environ.get("CELERIAC_TEST_SCALE", "1"))
 
 def work(app: Celeriac, count: int) -> None:
     """Run `count` tasks in this thread, as a worker would."""
-    seat = Seat(Env(Place("celery@test"), app.worker_config().results))
+    seat = Seat(Env(RunEnvironment("celery@test"), app.worker_config().results))
     broker = app.make_broker()
     broker.open()
     ends_at = time.monotonic() + 30

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from celeriac.testing.chaos import Plan, as_json, run
+from celeriac.testing.chaos import ChaosPlan, as_json, run
 from integration.worker.conftest import SCALE
 
 from .test_proof_workers import sized
@@ -20,7 +20,7 @@ pytestmark = [pytest.mark.proof, pytest.mark.timeout(3600)]
 def test_a_kill_each_second_loses_and_repeats_nothing(
     store: str, pool: str, tasks: int, workers: int, request: pytest.FixtureRequest
 ) -> None:
-    plan = Plan(
+    plan = ChaosPlan(
         url="" if store == "sqlite" else request.getfixturevalue("redis_url"),
         tasks=sized(tasks, 2_000),
         workers=workers,

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from celeriac.testing.chaos import Plan, as_json, run
+from celeriac.testing.chaos import ChaosPlan, as_json, run
 from celeriac.testing.proxy import FaultyProxy
 from integration.worker.conftest import SCALE
 from servers.rabbit import Vhost
@@ -123,7 +123,7 @@ def test_a_million_calls_that_nobody_waits_for_leave_nothing_behind(stage: Stage
     ("pool", "tasks", "workers"), [("prefork", 50_000, 8), ("threads", 10_000, 4), ("mixed", 10_000, 4)]
 )
 def test_a_kill_each_second_loses_nothing(rabbit_vhost: Vhost, kind: str, pool: str, tasks: int, workers: int):
-    plan = Plan(
+    plan = ChaosPlan(
         url=rabbit_vhost.url(),
         tasks=sized(tasks, 2_000),
         workers=workers,

@@ -27,7 +27,7 @@ from celeriac.wire.amqp_messages import (
 from celeriac.wire.amqp_reading import decode_message_fast
 from celeriac.wire.amqp_writing import encode_properties_fast
 from celeriac.wire.fields import UNREADABLE
-from celeriac.wire.letters import decode_letter, encode_letter
+from celeriac.wire.letters import decode_broadcast_envelope, encode_broadcast_envelope
 from property.test_amqp_codec import outcome_of as read_properties
 from property.test_envelope import messages
 from property.test_wire import SAFE, any_texts, calls, outcome_of, plain, texts
@@ -401,9 +401,9 @@ def test_what_is_no_letter_comes_back_to_the_byte(data):
 
 @given(plain, st.dictionaries(shorts, plain, max_size=4), st.booleans())
 def test_a_letter_says_the_same_when_it_is_heard(body, headers, persistent):
-    data = tried(lambda: encode_letter(body, headers, exchange="e", routing_key="k", persistent=persistent))
+    data = tried(lambda: encode_broadcast_envelope(body, headers, exchange="e", routing_key="k", persistent=persistent))
     assume(data is not None)
-    said, found = decode_letter(data), decode_letter(heard(data))
+    said, found = decode_broadcast_envelope(data), decode_broadcast_envelope(heard(data))
     assert found == said
 
 

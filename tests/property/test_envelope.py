@@ -11,10 +11,10 @@ from msgspec.structs import replace
 
 from celeriac.model.message import Message
 from celeriac.wire import protocol1, protocol2
-from celeriac.wire.envelope import MARK, decode_envelope, encode_envelope, step_of
+from celeriac.wire.envelope import MARK, decode_envelope, encode_envelope, priority_step
 from celeriac.wire.envelope_parts import RESERVED
 from celeriac.wire.fields import UNREADABLE, encode_mapping
-from celeriac.wire.letters import decode_letter, encode_letter
+from celeriac.wire.letters import decode_broadcast_envelope, encode_broadcast_envelope
 from celeriac.wire.serializers import JSON
 from property.test_wire import SAFE, any_texts, calls, keys, outcome_of, plain, texts, values
 
@@ -95,12 +95,12 @@ def check(raw):
     assert (found.exchange + found.routing_key).encode() is not None
     assert found.attempts >= 0
     assert found.crashes >= 0
-    assert step_of(message.priority, (0, 3, 6, 9)) in {0, 3, 6, 9}
+    assert priority_step(message.priority, (0, 3, 6, 9)) in {0, 3, 6, 9}
     for read in (protocol2.decode_head, protocol2.decode_request):
         outcome_of(read, message, SAFE)
     again = decode_envelope(encode_envelope(message, tag="t"), "q").message
     assert replace(again, properties=b"") == replace(message, properties=b"")
-    outcome_of(decode_letter, raw)
+    outcome_of(decode_broadcast_envelope, raw)
 
 
 odd = plain | st.sampled_from(
@@ -165,12 +165,12 @@ letter_bodies = values.filter(lambda body: not isinstance(body, bytes))  # bytes
 
 @given(letter_bodies, st.dictionaries(keys, values, max_size=3), texts, texts, tags, st.booleans())
 def test_a_letter_comes_back_as_it_was(body, told, exchange, key, tag, persistent):
-    raw = encode_letter(body, told, exchange=exchange, routing_key=key, tag=tag, persistent=persistent)
-    assert decode_letter(raw) == (body, told, exchange, key)
+    raw = encode_broadcast_envelope(body, told, exchange=exchange, routing_key=key, tag=tag, persistent=persistent)
+    assert decode_broadcast_envelope(raw) == (body, told, exchange, key)
     assert json.loads(raw)["properties"]["delivery_mode"] == (2 if persistent else 1)
 
 
 @given(values)
 def test_a_letter_takes_json_text_as_it_is(body):
-    raw = encode_letter(JSON.dumps(body), {}, exchange="x", tag="t")
-    assert decode_letter(raw).body == body
+    raw = encode_broadcast_envelope(JSON.dumps(body), {}, exchange="x", tag="t")
+    assert decode_broadcast_envelope(raw).body == body

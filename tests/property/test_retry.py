@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from celeriac.core.retry import (
-    Again,
+    RetryLater,
     Attempt,
     Backoff,
     GiveUp,
@@ -76,24 +76,24 @@ def test_back_off_wins_over_a_countdown(retries, chance):
 @given(st.integers(0, 50), st.integers(0, 50))
 def test_a_limit_of_n_allows_n_retries(retries, limit):
     decided = decide_retry(Attempt("t", "id", retries, limit))
-    assert isinstance(decided, Again if retries < limit else GiveUp)
+    assert isinstance(decided, RetryLater if retries < limit else GiveUp)
 
 
 @given(counts)
 def test_no_limit_means_again_and_again(retries):
-    assert decide_retry(Attempt("t", "id", retries, None)) == Again(180)
+    assert decide_retry(Attempt("t", "id", retries, None)) == RetryLater(180)
 
 
 @given(st.floats(0, 1e9), st.floats(0, 1e9))
 def test_a_countdown_wins_over_the_default(countdown_s, default_s):
     again = decide_retry(Attempt("t", "id", 0, 3), countdown_s=countdown_s, default_delay_s=default_s)
-    assert again == Again(countdown_s)
+    assert again == RetryLater(countdown_s)
 
 
 def test_an_eta_wins_over_a_countdown():
     eta = datetime(2030, 1, 1, tzinfo=timezone.utc)
     again = decide_retry(Attempt("t", "id", 0, 3), countdown_s=5, eta=eta)
-    assert isinstance(again, Again)
+    assert isinstance(again, RetryLater)
     assert again.when == eta
 
 

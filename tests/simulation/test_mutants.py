@@ -21,20 +21,20 @@ from celeriac.core.engine import (
     step,
     waits,
 )
-from celeriac.core.engine.effects import Interrupt, Job, Run, Take
+from celeriac.core.engine.effects import InterruptJob, Job, RunJobs, RequestMessages
 from celeriac.core.engine.events import (
-    Cancelled,
+    TasksCancelled,
     Confirmed,
     Delivered,
-    Died,
-    Finished,
+    ChildDied,
+    JobFinished,
     LeaseLost,
-    Resize,
-    Resumes,
-    Started,
-    Stop,
+    ResizeRequested,
+    JobResumed,
+    JobStarted,
+    StopRequested,
 )
-from celeriac.core.engine.state import State
+from celeriac.core.engine.state import EngineState
 from celeriac.model.message import Release
 from celeriac.testing.simulator import simulate
 from celeriac.testing.simulator_plan import MIXED_FROM
@@ -71,10 +71,10 @@ def never_recalls(patch):
 def counts_a_crash_for_what_never_began(patch):
     def everything(original, state, event, now, out):
         child = state.children.get(event.child)
-        held = tuple(child.flights) if child is not None else ()
+        held = tuple(child.in_flight) if child is not None else ()
         original(state, msgspec.structs.replace(event, running=held), now, out)
 
-    handle(patch, Died, everything)
+    handle(patch, ChildDied, everything)
 
 
 def forgets_what_it_should_hand_back(patch):
@@ -85,9 +85,9 @@ def forgets_what_it_should_hand_back(patch):
 def runs_at_most_once_before_it_is_confirmed(patch):
     def at_once(original, state, child, flight, out):
         original(state, child, flight, out)
-        out.effects.append(Run(child.id, (Job(flight.seq, flight.arrival),)))
+        out.effects.append(RunJobs(child.id, (Job(flight.seq, flight.arrival),)))
 
-    wrap(patch, dispatch, "_ask_first", at_once)
+    wrap(patch, dispatch, "_request_confirmation", at_once)
 
 
 def runs_what_was_confirmed_as_stale(patch):
@@ -112,7 +112,7 @@ def acknowledges_what_it_should_bury(patch):
             if not item.final and item.records and getattr(item.verdict, "reason", ""):
                 out.items[place] = msgspec.structs.replace(item, verdict=settling.ACK)
 
-    handle(patch, Finished, lenient)
+    handle(patch, JobFinished, lenient)
 
 
 def asks_for_more_while_it_stops(patch):
@@ -123,7 +123,7 @@ def asks_for_more_while_it_stops(patch):
         finally:
             state.stopping = stopping
 
-    wrap(patch, step, "hunger", greedy)
+    wrap(patch, step, "request_messages", greedy)
 
 
 def asks_for_more_than_there_is_room_for(patch):
@@ -131,37 +131,37 @@ def asks_for_more_than_there_is_room_for(patch):
         original(state, now, out)
         if out.take is not None and out.take.limit:
             state.asked = 128
-            out.take = Take(128)
+            out.take = RequestMessages(128)
 
-    wrap(patch, step, "hunger", greedy)
+    wrap(patch, step, "request_messages", greedy)
 
 
 def asks_only_when_everything_is_idle(patch):
     def lazy(original, state, now, out):
-        if all(not child.flights for child in state.children.values()):
+        if all(not child.in_flight for child in state.children.values()):
             original(state, now, out)
 
-    wrap(patch, step, "hunger", lazy)
+    wrap(patch, step, "request_messages", lazy)
 
 
 def loses_what_children_give_back(patch):
-    patch.setattr(running, "take_back", nothing)
+    patch.setattr(running, "requeue_jobs", nothing)
 
 
 def loses_what_a_dead_child_had_not_begun(patch):
-    patch.setattr(dying, "take_back", nothing)
+    patch.setattr(dying, "requeue_jobs", nothing)
 
 
 def runs_what_came_back_twice(patch):
-    def twice(original, state, out, now, flights):
-        flights = list(flights)
-        original(state, out, now, flights)
-        again = [msgspec.structs.replace(flight, seq=state.take_seq()) for flight in flights if not flight.lost]
+    def twice(original, state, out, now, in_flight):
+        in_flight = list(in_flight)
+        original(state, out, now, in_flight)
+        again = [msgspec.structs.replace(flight, seq=state.take_seq()) for flight in in_flight if not flight.lost]
         for flight in again:
-            state.line_of(flight).append(flight)
+            state.backlog_of(flight).append(flight)
 
-    wrap(patch, running, "take_back", twice)
-    wrap(patch, dying, "take_back", twice)
+    wrap(patch, running, "requeue_jobs", twice)
+    wrap(patch, dying, "requeue_jobs", twice)
 
 
 def sits_on_what_found_no_slot(patch):
@@ -180,16 +180,16 @@ def replaces_children_while_it_stops(patch):
         finally:
             state.stopping = stopping
 
-    handle(patch, Died, eager)
+    handle(patch, ChildDied, eager)
 
 
 def tells_the_soft_limit_twice(patch):
     def twice(original, state, now, out):
         before = len(out.effects)
         original(state, now, out)
-        out.effects.extend(e for e in out.effects[before:] if isinstance(e, Interrupt) and e.how == "soft")
+        out.effects.extend(e for e in out.effects[before:] if isinstance(e, InterruptJob) and e.how == "soft")
 
-    wrap(patch, step, "ring", twice)
+    wrap(patch, step, "fire_alarms", twice)
 
 
 def never_enforces_the_soft_limit(patch):
@@ -197,7 +197,7 @@ def never_enforces_the_soft_limit(patch):
 
 
 def never_enforces_the_hard_limit(patch):
-    patch.setattr(running, "over_hard_limit", nothing)
+    patch.setattr(running, "enforce_hard_limit", nothing)
 
 
 def never_kills_what_does_not_obey(patch):
@@ -217,7 +217,7 @@ def never_ends(patch):
 
 
 def ignores_the_grace(patch):
-    handle(patch, Stop, lambda original, state, event, now, out: original(state, Stop(None), now, out))
+    handle(patch, StopRequested, lambda original, state, event, now, out: original(state, StopRequested(None), now, out))
 
 
 def settles_what_it_has_lost(patch):
@@ -236,17 +236,17 @@ def runs_what_was_cancelled_while_it_waited(patch):
 
 
 def does_not_hear_of_cancellations(patch):
-    handle(patch, Cancelled, nothing)
+    handle(patch, TasksCancelled, nothing)
 
 
 def revokes_what_nobody_cancelled(patch):
     def confused(original, state, event, now, out):
         original(state, event, now, out)
         for child in state.children.values():
-            for flight in child.flights.values():
+            for flight in child.in_flight.values():
                 flight.cancel = ""
 
-    handle(patch, Started, confused)
+    handle(patch, JobStarted, confused)
 
 
 def never_concludes(patch):
@@ -278,7 +278,7 @@ def forgets_how_to_wake(patch):
 
 
 def lets_a_full_pool_block_the_others(patch):
-    patch.setattr(hunger, "bound", lambda state, now, total, least, surplus, hungry: min(total, least))
+    patch.setattr(hunger, "limit_request", lambda state, now, total, least, surplus, has_demand: min(total, least))
 
 
 def lets_a_full_pool_be_asked_for_ever(patch):
@@ -286,7 +286,7 @@ def lets_a_full_pool_be_asked_for_ever(patch):
         state.aside, state.aside_at = state.policy.aside_max / 2, now.monotonic
         return state.aside
 
-    patch.setattr(aside, "refill", endless)
+    patch.setattr(aside, "refill_budget", endless)
     patch.setattr(aside, "_REST_S", 0.0)
 
 
@@ -295,14 +295,14 @@ def forgets_when_the_budget_is_there_again(patch):
         state.aside_at = now.monotonic
         return original(state, now, *args, **kwargs)
 
-    wrap(patch, hunger, "bound", once)
+    wrap(patch, hunger, "limit_request", once)
 
 
 def never_asks_again_for_the_others_once_that_brought_nothing(patch):
-    def gives_up(original, state, now, total, least, surplus, hungry):
-        return min(total, least) if state.rest_at > -inf else original(state, now, total, least, surplus, hungry=hungry)
+    def gives_up(original, state, now, total, least, surplus, has_demand):
+        return min(total, least) if state.rest_at > -inf else original(state, now, total, least, surplus, has_demand=has_demand)
 
-    wrap(patch, hunger, "bound", gives_up)
+    wrap(patch, hunger, "limit_request", gives_up)
 
 
 def puts_off_what_finds_no_room(patch):
@@ -315,28 +315,28 @@ def puts_off_what_finds_no_room(patch):
 
 
 def never_starts_a_pool_on_demand(patch):
-    patch.setattr(step, "awaken", nothing)
+    patch.setattr(step, "start_dormant_pool", nothing)
 
 
 def runs_everything_in_the_default_pool(patch):
-    patch.setattr(State, "pool_of", lambda state, task: state.home)
+    patch.setattr(EngineState, "pool_of", lambda state, task: state.default_pool)
 
 
 def replaces_children_in_the_default_pool(patch):
     def elsewhere(original, state, event, now, out):
         before = len(state.spawns)
         original(state, event, now, out)
-        state.spawns[before:] = [start._replace(pool=state.home) for start in state.spawns[before:]]
+        state.spawns[before:] = [start._replace(pool=state.default_pool) for start in state.spawns[before:]]
 
-    handle(patch, Died, elsewhere)
+    handle(patch, ChildDied, elsewhere)
 
 
 def resizes_the_default_pool_alone(patch):
-    handle(patch, Resize, lambda original, state, event, now, out: original(state, Resize(event.children), now, out))
+    handle(patch, ResizeRequested, lambda original, state, event, now, out: original(state, ResizeRequested(event.children), now, out))
 
 
 def lets_tasks_that_wait_keep_their_child(patch):
-    patch.setattr(waits, "staff", nothing)
+    patch.setattr(waits, "adjust_children", nothing)
 
 
 def lets_tasks_that_wait_keep_their_slot(patch):
@@ -344,7 +344,7 @@ def lets_tasks_that_wait_keep_their_slot(patch):
 
 
 def never_hears_that_they_go_on(patch):
-    handle(patch, Resumes, nothing)
+    handle(patch, JobResumed, nothing)
 
 
 def keeps_who_stood_in(patch):
@@ -352,8 +352,8 @@ def keeps_who_stood_in(patch):
 
 
 def gives_work_to_who_stood_in(patch):
-    patch.setattr(running, "relieve", nothing)
-    wrap(patch, waits, "staff", lambda original, state, pool, *args: original(state, pool, *args) or fold(pool))
+    patch.setattr(running, "swap_with_spare", nothing)
+    wrap(patch, waits, "adjust_children", lambda original, state, pool, *args: original(state, pool, *args) or fold(pool))
 
     def fold(pool):
         pool.hosts.extend(pool.spares)
@@ -361,11 +361,11 @@ def gives_work_to_who_stood_in(patch):
 
 
 def runs_suspects_among_others(patch):
-    patch.setattr(State, "is_suspect", lambda state, flight, pool: False)
+    patch.setattr(EngineState, "is_suspect", lambda state, flight, pool: False)
 
 
 def never_runs_suspects(patch):
-    patch.setattr(step, "fill_alone", nothing)
+    patch.setattr(step, "dispatch_suspects", nothing)
 
 
 def reckons_with_suspects_that_wait(patch):
@@ -377,7 +377,7 @@ def reckons_with_suspects_that_wait(patch):
         for child, number in before:
             child.waits = number
 
-    wrap(patch, step, "fill_alone", none_waits)
+    wrap(patch, step, "dispatch_suspects", none_waits)
 
 
 def blames_nobody_for_a_crash(patch):
@@ -390,7 +390,7 @@ def lets_a_run_that_was_ended_say_how_it_ended(patch):
 
 def tells_nobody_of_the_end_of_what_is_linked(patch):
     for module in (settling, dying):
-        patch.setattr(module, "is_owed", lambda flight: False)
+        patch.setattr(module, "needs_failure_path", lambda flight: False)
 
 
 def concludes_no_linked_message_that_never_ran(patch):

@@ -4,31 +4,31 @@ from __future__ import annotations
 
 from msgspec import structs
 
-from celeriac.testing.chaos_judge import Claim, Completion, Evidence, Final, Kill, Recovery, judge, recoveries
-from celeriac.testing.chaos_tasks import Run
+from celeriac.testing.chaos_judge import ClaimInterval, Completion, Evidence, FinalResult, ProcessKill, Recovery, judge, recoveries
+from celeriac.testing.chaos_tasks import ChaosTaskRun
 
 _MAIN, _CHILD, _SIBLING, _OTHER_MAIN, _OTHER_CHILD = 10, 11, 12, 20, 21
 _NODE, _OTHER_NODE, _UNKNOWN_NODE = 1, 2, 3
 
 
-def _run(task_id: str, name: str, pid: int, begun_at: float, ended_at: float | None) -> Run:
-    return Run(task_id, name, _MAIN if pid in {_CHILD, _SIBLING} else _OTHER_MAIN, pid, begun_at, ended_at)
+def _run(task_id: str, name: str, pid: int, begun_at: float, ended_at: float | None) -> ChaosTaskRun:
+    return ChaosTaskRun(task_id, name, _MAIN if pid in {_CHILD, _SIBLING} else _OTHER_MAIN, pid, begun_at, ended_at)
 
 
 # Task a: killed with its child at 5, done by the other worker. Task b: done there in peace.
 _GOOD = Evidence(
     ids=["a", "b"],
-    finals={"a": Final("SUCCESS", "a2"), "b": Final("SUCCESS", "b1")},
+    finals={"a": FinalResult("SUCCESS", "a2"), "b": FinalResult("SUCCESS", "b1")},
     runs=[
         _run("a", "a1", _CHILD, 4.0, None),
         _run("a", "a2", _OTHER_CHILD, 5.5, 6.0),
         _run("b", "b1", _OTHER_CHILD, 4.0, 5.2),
     ],
-    kills=[Kill(5.0, "child", _CHILD, _MAIN)],
+    kills=[ProcessKill(5.0, "child", _CHILD, _MAIN)],
     claims=[
-        Claim("a", _NODE, 3.9, 5.1),
-        Claim("a", _OTHER_NODE, 5.4, 6.1),
-        Claim("b", _OTHER_NODE, 3.9, 5.3),
+        ClaimInterval("a", _NODE, 3.9, 5.1),
+        ClaimInterval("a", _OTHER_NODE, 5.4, 6.1),
+        ClaimInterval("b", _OTHER_NODE, 3.9, 5.3),
     ],
     completions=[Completion("a", "SUCCESS", 6.1), Completion("b", "SUCCESS", 5.3)],
     duration_s=7.0,
@@ -51,8 +51,8 @@ def test_what_went_well_passes_with_its_figures():
 
 
 def test_a_task_without_a_final_state_is_lost():
-    assert _judged(finals={"b": Final("SUCCESS", "b1")}) == ["lost"]
-    assert "lost" in _judged(finals={**_GOOD.finals, "a": Final("RETRY")})
+    assert _judged(finals={"b": FinalResult("SUCCESS", "b1")}) == ["lost"]
+    assert "lost" in _judged(finals={**_GOOD.finals, "a": FinalResult("RETRY")})
 
 
 def test_a_task_that_never_left_a_trace_is_lost():
@@ -60,7 +60,7 @@ def test_a_task_that_never_left_a_trace_is_lost():
 
 
 def test_given_up_is_lost_unless_it_was_begun_three_times():
-    failed = {**_GOOD.finals, "a": Final("FAILURE")}
+    failed = {**_GOOD.finals, "a": FinalResult("FAILURE")}
     assert _judged(finals=failed) == ["lost"]
     thrice = [*_GOOD.runs, _run("a", "a3", _OTHER_CHILD, 5.6, None)]
     assert _judged(finals=failed, runs=thrice) == []
@@ -74,14 +74,14 @@ def test_two_final_records_are_a_completion_too_many_whatever_they_say():
 
 
 def test_a_result_that_no_run_has_returned_is_not_believed():
-    assert _judged(finals={**_GOOD.finals, "b": Final("SUCCESS", "a2")}) == ["a result that no run has returned"]
+    assert _judged(finals={**_GOOD.finals, "b": FinalResult("SUCCESS", "a2")}) == ["a result that no run has returned"]
     begun = [run for run in _GOOD.runs if run.id != "b"] + [_run("b", "b1", _OTHER_CHILD, 4.0, None)]
     assert _judged(runs=begun) == ["a result that no run has returned"]
 
 
 def test_a_book_that_has_not_seen_a_result_is_not_believed():
     blind = [one for one in _GOOD.completions if one.id != "b"]
-    assert _judged(completions=blind) == ["a result whose record the book has not seen"]
+    assert _judged(completions=blind) == ["a result whose record is missing from the audit log"]
 
 
 def test_messages_that_are_left_and_problems_beside_fail():
@@ -91,7 +91,7 @@ def test_messages_that_are_left_and_problems_beside_fail():
 
 def test_without_a_kill_that_hits_work_nothing_is_proven():
     assert _judged(kills=[]) == ["nothing is proven"]
-    assert _judged(kills=[Kill(9.0, "main", _MAIN, _MAIN)]) == ["nothing is proven"]
+    assert _judged(kills=[ProcessKill(9.0, "main", _MAIN, _MAIN)]) == ["nothing is proven"]
 
 
 def test_recovery_at_the_bound_fails():
@@ -111,7 +111,7 @@ def _took(evidence: Evidence) -> list[tuple[int, float]]:
 
 
 def test_a_kill_counts_the_longest_gap_of_all_that_the_worker_had():
-    held = Claim("c", _NODE, 4.5, 5.1)
+    held = ClaimInterval("c", _NODE, 4.5, 5.1)
     late = structs.replace(
         _GOOD,
         ids=["a", "b", "c"],
@@ -126,7 +126,7 @@ def test_what_the_other_worker_held_does_not_count():
     late = structs.replace(
         _GOOD,
         runs=[*_GOOD.runs, _run("c", "c1", _OTHER_CHILD, 8.0, 8.1)],
-        claims=[*_GOOD.claims, Claim("c", _OTHER_NODE, 4.5, 8.2)],
+        claims=[*_GOOD.claims, ClaimInterval("c", _OTHER_NODE, 4.5, 8.2)],
     )
     assert _took(late) == [(1, 0.5)]
 
@@ -135,7 +135,7 @@ def test_what_a_node_of_nobody_knows_whom_held_counts():
     late = structs.replace(
         _GOOD,
         runs=[*_GOOD.runs, _run("c", "c1", _OTHER_CHILD, 8.0, 8.1)],
-        claims=[*_GOOD.claims, Claim("c", _UNKNOWN_NODE, 4.5, 5.1), Claim("c", _OTHER_NODE, 7.9, 8.2)],
+        claims=[*_GOOD.claims, ClaimInterval("c", _UNKNOWN_NODE, 4.5, 5.1), ClaimInterval("c", _OTHER_NODE, 7.9, 8.2)],
     )
     assert _took(late) == [(2, 3.0)]
 
@@ -144,21 +144,21 @@ def test_a_task_in_a_living_sibling_goes_on_while_one_in_a_child_of_a_dead_node_
     sibling = structs.replace(
         _GOOD,
         runs=[*_GOOD.runs, _run("c", "c1", _SIBLING, 4.0, 9.0)],
-        claims=[*_GOOD.claims, Claim("c", _NODE, 3.9, 9.1)],
+        claims=[*_GOOD.claims, ClaimInterval("c", _NODE, 3.9, 9.1)],
         completions=[*_GOOD.completions, Completion("c", "SUCCESS", 9.1)],
     )
     assert _took(sibling) == [(1, 0.5)]
-    node_died = structs.replace(sibling, kills=[Kill(5.0, "node", 99, _MAIN)])
+    node_died = structs.replace(sibling, kills=[ProcessKill(5.0, "node", 99, _MAIN)])
     assert _took(node_died) == [(2, 4.1)]
 
 
 def test_what_was_done_before_the_kill_does_not_count():
-    done = structs.replace(_GOOD, kills=[Kill(5.35, "main", _OTHER_MAIN, _OTHER_MAIN)])
+    done = structs.replace(_GOOD, kills=[ProcessKill(5.35, "main", _OTHER_MAIN, _OTHER_MAIN)])
     assert [one.tasks for one in recoveries(done)] == []
 
 
 def test_percentiles_are_values_that_occurred_the_p99_of_few_the_worst():
-    kills = [Kill(4.5 + number / 100, "child", _CHILD, _MAIN) for number in range(3)]
+    kills = [ProcessKill(4.5 + number / 100, "child", _CHILD, _MAIN) for number in range(3)]
     report = judge(structs.replace(_GOOD, kills=kills), 10.0)
     gaps = sorted(one.took_s for one in recoveries(structs.replace(_GOOD, kills=kills)))
     assert isinstance(recoveries(_GOOD)[0], Recovery)

@@ -13,10 +13,10 @@ from celeriac.wire import extended_json, registry
 
 def install() -> None:
     """From now on kombu is asked. Twice is once."""
-    if _take_serializer not in registry.OTHERS:
-        registry.OTHERS.append(_take_serializer)
-        compressions.OTHERS.append(_take_compression)
-        extended_json.OTHERS.append(_take_type)
+    if _take_serializer not in registry.LOOKUP_HOOKS:
+        registry.LOOKUP_HOOKS.append(_take_serializer)
+        compressions.LOOKUP_HOOKS.append(_take_compression)
+        extended_json.LOOKUP_HOOKS.append(_take_type)
 
 
 def _take_serializer(wanted: str) -> None:

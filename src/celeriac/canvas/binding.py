@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from celeriac.core.workflow.start import NewId
 from celeriac.model.canvas import Leaf, Node, parts_of
-from celeriac.model.plans import Binder
+from celeriac.model.plans import PlanBuilder
 from celeriac.model.ports import Serializer
 from celeriac.settings import Settings
 from celeriac.settled import settle_by_name
@@ -38,7 +38,7 @@ def stores_plans(app: Celeriac) -> bool:
     return app.conf.derived(form_of) == "stored" and app.watcher.keeps_keys()
 
 
-def make_binder(app: Celeriac, new_id: NewId) -> Binder | None:
+def make_binder(app: Celeriac, new_id: NewId) -> PlanBuilder | None:
     """What makes plans of what follows, if it is stored."""
     if not stores_plans(app):
         return None

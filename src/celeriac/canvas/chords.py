@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, TypeVar, overload
 from celeriac.canvas.as_mapping import as_node
 from celeriac.canvas.composed import app_of, group, parts_given
 from celeriac.canvas.signature import Signature
-from celeriac.model.canvas import Chain, Chord, Group, Node, applied, is_empty
+from celeriac.model.canvas import Chain, Chord, Group, Node, apply_partial, is_empty
 from celeriac.result import AsyncResult
 
 if TYPE_CHECKING:
@@ -40,7 +40,7 @@ class chord(Signature[R], node=Chord):  # noqa: N801 - Celery's public name
         parts = parts_given((header,))
         own = body if isinstance(body, Signature) else None
         self._app: Celeriac | None = options.pop("app", None) or app_of((*parts, own))
-        self.node = applied(Chord(header_of(parts), Chain() if body is None else as_node(body)), options=options)
+        self.node = apply_partial(Chord(header_of(parts), Chain() if body is None else as_node(body)), options=options)
 
     @property
     def tasks(self) -> tuple[Signature[Any], ...]:

@@ -15,7 +15,7 @@ from celeriac.canvas.as_mapping import as_node
 from celeriac.canvas.sending import aapply_node, apply_node, send_node
 from celeriac.canvas.signature import Signature
 from celeriac.core.workflow.build import chain_of
-from celeriac.model.canvas import Chain, Group, Node, applied
+from celeriac.model.canvas import Chain, Group, Node, apply_partial
 from celeriac.result import AsyncResult, GroupResult
 
 if TYPE_CHECKING:
@@ -59,7 +59,7 @@ class chain(Signature[R], node=Chain):  # noqa: N801 - Celery's public name
     def __init__(self: Any, *tasks: Any, **options: Any) -> None:  # type: ignore[misc] # it is of every self type
         parts = parts_given(tasks)
         self._app: Celeriac | None = options.pop("app", None) or app_of(parts)
-        self.node = applied(chain_of(as_node(part) for part in parts), options=options)
+        self.node = apply_partial(chain_of(as_node(part) for part in parts), options=options)
 
     @property
     def tasks(self) -> tuple[Signature[Any], ...]:
@@ -109,7 +109,7 @@ class group(Signature[list[R]], node=Group):  # noqa: N801 - Celery's public nam
     def __init__(self: Any, *tasks: Any, **options: Any) -> None:  # type: ignore[misc] # it is of every self type
         parts = parts_given(tasks)
         self._app: Celeriac | None = options.pop("app", None) or app_of(parts)
-        self.node = applied(Group(tuple(as_node(part) for part in parts)), options=options)
+        self.node = apply_partial(Group(tuple(as_node(part) for part in parts)), options=options)
 
     @property
     def tasks(self) -> tuple[Signature[Any], ...]:
@@ -167,7 +167,7 @@ class group(Signature[list[R]], node=Group):  # noqa: N801 - Celery's public nam
             raise ValueError(f"skew(start={start}, stop={stop}, step={step}) never gets from one member to the next")
         last = inf if stop is None else (stop - start) // step
         delays = (start + step * min(index, last) for index in count())
-        members = tuple(applied(member, options={"countdown": next(delays)}) for member in self._members())
+        members = tuple(apply_partial(member, options={"countdown": next(delays)}) for member in self._members())
         self.become(replace(self.node, members=members))
         return self
 

@@ -8,13 +8,13 @@ from typing import TYPE_CHECKING, Any
 from celeriac.core.workflow.start import Handle
 from celeriac.model import states
 from celeriac.result import AsyncResult, EagerResult, GroupResult
-from celeriac.wire.records import Meta
+from celeriac.wire.records import ResultMeta
 
 if TYPE_CHECKING:
     from celeriac.app import Celeriac
 
 
-def result_of(handle: Handle | None, app: Celeriac, known: Mapping[str, Meta] | None = None) -> Any:
+def result_of(handle: Handle | None, app: Celeriac, known: Mapping[str, ResultMeta] | None = None) -> Any:
     """The AsyncResult or GroupResult of a workflow, with its parents; None for an empty chain. `known` is what came of
     one that was run in place."""
     line: list[Handle] = []
@@ -24,7 +24,7 @@ def result_of(handle: Handle | None, app: Celeriac, known: Mapping[str, Meta] | 
     result: Any = None
     for step in reversed(line):
         if step.members is None and known is not None:
-            meta = known.get(step.id) or Meta(task_id=step.id, status=states.PENDING)
+            meta = known.get(step.id) or ResultMeta(task_id=step.id, status=states.PENDING)
             eager: EagerResult[Any] = EagerResult.of(meta, step.task, app, known)
             eager.parent, result = result, eager
         elif step.members is None:

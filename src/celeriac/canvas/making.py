@@ -15,7 +15,7 @@ from celeriac.canvas.signature import Signature
 from celeriac.model.canvas import Leaf
 from celeriac.model.joining import Header, Part, Whole
 from celeriac.model.message import Message
-from celeriac.model.plans import Binder, Plans
+from celeriac.model.plans import PlanBuilder, Plans
 
 if TYPE_CHECKING:
     from celeriac.app import Celeriac
@@ -169,7 +169,7 @@ class Signs(Generic[P, R]):
         plans: Plans = self.app.watcher.plans
         return plans
 
-    def binder(self: Any, new_id: Callable[[], str]) -> Binder | None:
+    def binder(self: Any, new_id: Callable[[], str]) -> PlanBuilder | None:
         """What makes plans of what follows; None if all of it travels in messages."""
         return make_binder(self.app, new_id)
 

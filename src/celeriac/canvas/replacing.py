@@ -11,10 +11,10 @@ from celeriac.canvas.as_mapping import as_node
 from celeriac.canvas.binding import make_binder
 from celeriac.canvas.sending import sorted_starts
 from celeriac.canvas.signature import Signature
-from celeriac.core.workflow.replacing import Standing, replacement
+from celeriac.core.workflow.replacing import ReplacedTask, replacement
 from celeriac.core.workflow.start import as_part, freeze, options_of, part_ids
 from celeriac.model.call import RequestFields
-from celeriac.model.context import amended
+from celeriac.model.context import amend_fields
 from celeriac.model.derived_ids import DerivedIds
 from celeriac.model.errors import ImproperlyConfigured, Replaced
 from celeriac.wire.signatures import node_of
@@ -37,7 +37,7 @@ def replace_task(task: Task[Any, Any], sig: Any) -> Any:
         return Signature.of(node, task.app).apply(throw=True).get()
     ids = DerivedIds(fields.id, f"REPLACED {fields.replaced_task_nesting}")
     binder = make_binder(task.app, DerivedIds(fields.id, f"REPLACED {fields.replaced_task_nesting} PLAN"))
-    sends, headers = sorted_starts(task.app, replacement(node, _standing(amended(fields, request)), ids, binder))
+    sends, headers = sorted_starts(task.app, replacement(node, _standing(amend_fields(fields, request)), ids, binder))
     if headers and not request.is_eager and not task.app.watcher.can_join():
         task.app.watcher.joins()  # says what is missing
     messages = [
@@ -50,9 +50,9 @@ def replace_task(task: Task[Any, Any], sig: Any) -> Any:
     raise Replaced(messages, headers)
 
 
-def _standing(fields: RequestFields) -> Standing:
+def _standing(fields: RequestFields) -> ReplacedTask:
     place = {"group_id": fields.group, "group_index": fields.group_index, "chord": fields.chord}
-    return Standing(
+    return ReplacedTask(
         fields.id,
         fields.replaced_task_nesting,
         tuple(node_of(signature) for signature in fields.callbacks or ()),

@@ -16,8 +16,8 @@ from msgspec.structs import replace
 from celeriac.calling import make_message
 from celeriac.canvas.binding import make_binder, require_store, stores_plans
 from celeriac.canvas.handles import result_of
-from celeriac.core.prepare import check_apart
-from celeriac.core.workflow.start import Join, Send, Start, freeze, handle_of, options_of, starts
+from celeriac.core.prepare import check_deferred_options
+from celeriac.core.workflow.start import BeginChord, SendCall, StartAction, freeze, handle_of, options_of, starts
 from celeriac.model.canvas import (
     E_NESTED,
     Chain,
@@ -25,12 +25,12 @@ from celeriac.model.canvas import (
     Group,
     Leaf,
     Node,
-    applied,
-    errlinked,
+    apply_partial,
+    add_error_link,
     is_empty,
-    linked,
-    listed,
-    merged,
+    add_link,
+    as_signatures,
+    merge_node_options,
     parts_of,
 )
 from celeriac.model.context import get_worker_run
@@ -38,9 +38,9 @@ from celeriac.model.derived_ids import DerivedIds
 from celeriac.model.errors import CeleriacWarning, EncodeError
 from celeriac.model.ids import new_id
 from celeriac.model.joining import Header
-from celeriac.model.plans import Page
+from celeriac.model.plans import PlanPage
 from celeriac.on_loops import frames_of_ours, notice, notice_send, run_beside
-from celeriac.wire.compression import compression_named
+from celeriac.wire.compression import get_compression
 from celeriac.wire.serializers import serializer_named
 from celeriac.wire.signatures import node_of
 from celeriac.worker.joining import header_of
@@ -65,7 +65,7 @@ def send_node(
     if isinstance(node, Leaf):
         leaf = with_links(node, options)
         assert isinstance(leaf, Leaf)
-        return send_leaf(app, Send(leaf), args, kwargs, without(options, "link", "link_error"))
+        return send_leaf(app, SendCall(leaf), args, kwargs, without(options, "link", "link_error"))
     if app.conf["task_always_eager"]:
         return apply_node(node, app, args, kwargs, options)
     if notice.is_on:
@@ -81,8 +81,8 @@ class _Ready(Struct, frozen=True):
     """What begins a workflow."""
 
     result: Any
-    sends: Sequence[Send]
-    pages: Mapping[str, Page]
+    sends: Sequence[SendCall]
+    pages: Mapping[str, PlanPage]
     headers: Sequence[Header]
     is_chain: bool
 
@@ -120,12 +120,12 @@ def _made_ready(
     return _Ready(result_of(handle, app), sends, pages, headers, isinstance(node, Chain))
 
 
-def sorted_starts(app: Celeriac, begun: Iterable[Start]) -> tuple[list[Send], list[Header]]:
+def sorted_starts(app: Celeriac, begun: Iterable[StartAction]) -> tuple[list[SendCall], list[Header]]:
     """What is to be sent, and what the result store must know of the chords that begin."""
-    sends: list[Send] = []
-    joins: list[Join] = []
+    sends: list[SendCall] = []
+    joins: list[BeginChord] = []
     for start in begun:
-        if isinstance(start, Send):
+        if isinstance(start, SendCall):
             sends.append(start)
         else:
             joins.append(start)
@@ -164,9 +164,9 @@ def apply_node(
     throw = options.get("throw")
     options = without(options, "throw")
     if isinstance(node, Leaf):
-        leaf = applied(node, tuple(args), kwargs, options)
+        leaf = apply_partial(node, tuple(args), kwargs, options)
         assert isinstance(leaf, Leaf)
-        return app.tasks[leaf.task].apply(leaf.args, dict(leaf.kwargs), throw=throw, **options_of(Send(leaf)))
+        return app.tasks[leaf.task].apply(leaf.args, dict(leaf.kwargs), throw=throw, **options_of(SendCall(leaf)))
     frozen, _ = frozen_for(node, app, options)
     handle = handle_of(frozen)
     if handle is None:
@@ -193,10 +193,10 @@ def frozen_for(node: Node, app: Celeriac, options: Mapping[str, Any]) -> tuple[N
 
 def with_links(node: Node, options: Mapping[str, Any]) -> Node:
     """The node with the callbacks of one send."""
-    for callback in listed(options.get("link")):
-        node = linked(node, node_of(callback))
-    for errback in listed(options.get("link_error")):
-        node = errlinked(node, node_of(errback))
+    for callback in as_signatures(options.get("link")):
+        node = add_link(node, node_of(callback))
+    for errback in as_signatures(options.get("link_error")):
+        node = add_error_link(node, node_of(errback))
     return node
 
 
@@ -235,12 +235,12 @@ def check(node: Node, priority_max: int, *, is_told: bool) -> bool:
     """
     options = node.options
     if options:
-        check_apart(options, time.time(), priority_max)
+        check_deferred_options(options, time.time(), priority_max)
         serializer, compression = options.get("serializer"), options.get("compression")
         if serializer is not None:
             serializer_named(serializer)
         if compression:
-            compression_named(compression)
+            get_compression(compression)
     if is_told and isinstance(node, Chain):
         long_chains.look(node)
     parts = (*node.links, *node.errlinks) if isinstance(node, Leaf) else parts_of(node)
@@ -249,10 +249,10 @@ def check(node: Node, priority_max: int, *, is_told: bool) -> bool:
 
 
 def send_leaf(
-    app: Celeriac, send: Send, args: Sequence[Any], kwargs: Mapping[str, Any], options: Mapping[str, Any]
+    app: Celeriac, send: SendCall, args: Sequence[Any], kwargs: Mapping[str, Any], options: Mapping[str, Any]
 ) -> Any:
     """Send one call, by its task if this process knows it."""
-    leaf, chosen = send.leaf, merged(options_of(send), options)
+    leaf, chosen = send.leaf, merge_node_options(options_of(send), options)
     if not leaf.immutable:
         args, kwargs = (*args, *leaf.args), {**leaf.kwargs, **kwargs}
     else:

@@ -16,10 +16,10 @@ from msgspec.structs import replace
 from celeriac.canvas.as_mapping import NodeMapping, as_node
 from celeriac.canvas.handles import result_of
 from celeriac.canvas.sending import aapply_node, apply_node, send_node
-from celeriac.core.workflow.build import chained
+from celeriac.core.workflow.build import concatenate
 from celeriac.core.workflow.start import NewId, freeze, handle_of
 from celeriac.current import get_current_app
-from celeriac.model.canvas import Leaf, Node, applied, errlinked, has_chord, linked, listed, parts_of, set_immutable
+from celeriac.model.canvas import Leaf, Node, apply_partial, add_error_link, has_chord, add_link, as_signatures, parts_of, set_immutable
 from celeriac.model.ids import new_id
 from celeriac.result import AsyncResult
 from celeriac.wire.signatures import KEYS
@@ -153,7 +153,7 @@ class Signature(NodeMapping, Generic[R_co]):
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         """Run the task here and now, as a plain function."""
-        node = applied(self._leaf(), args, kwargs)
+        node = apply_partial(self._leaf(), args, kwargs)
         assert isinstance(node, Leaf)
         return self.type(*node.args, **node.kwargs)
 
@@ -201,7 +201,7 @@ class Signature(NodeMapping, Generic[R_co]):
 
     def clone(self: S, args: Sequence[Any] | None = None, kwargs: Mapping[str, Any] | None = None, **options: Any) -> S:
         """Another one, with these arguments in front, these keyword arguments and options over its own."""
-        return self._like(_with_options(applied(self.node, tuple(args or ()), kwargs), options))
+        return self._like(_with_options(apply_partial(self.node, tuple(args or ()), kwargs), options))
 
     partial = clone
 
@@ -225,7 +225,7 @@ class Signature(NodeMapping, Generic[R_co]):
         if not isinstance(other, Mapping):
             return NotImplemented
         app = self._app if self._app is not None else getattr(other, "_app", None)
-        return Signature.of(chained(self.node, as_node(other)), app)
+        return Signature.of(concatenate(self.node, as_node(other)), app)
 
     def __ior__(self, other: Any) -> Any:  # type: ignore[misc]
         """``a |= b`` is ``a = a | b``: what `a` was before stays as it is."""
@@ -251,7 +251,7 @@ class Signature(NodeMapping, Generic[R_co]):
 
         A chain runs it after its last task, a chord after its body, a group after its first member, without the result.
         """
-        self.become(linked(self.node, as_node(callback)))
+        self.become(add_link(self.node, as_node(callback)))
         return callback
 
     def link_error(self, errback: C) -> C:
@@ -264,7 +264,7 @@ class Signature(NodeMapping, Generic[R_co]):
     def on_error(self: S, errback: Mapping[str, Any]) -> S:
         """Like `link_error`; returns this signature."""
         on_headers = has_chord(self.node) and bool(self.app.conf["task_allow_error_cb_on_chord_header"])
-        self.become(errlinked(self.node, as_node(errback), on_headers=on_headers))
+        self.become(add_error_link(self.node, as_node(errback), on_headers=on_headers))
         return self
 
     def stamp(self: S, visitor: StampingVisitor | None = None, append_stamps: bool = False, **headers: Any) -> S:
@@ -301,7 +301,7 @@ class Signature(NodeMapping, Generic[R_co]):
             "group_index": group_index,
         }
         make: NewId = new_id
-        node = applied(self.node, options={name: value for name, value in place.items() if value is not None})
+        node = apply_partial(self.node, options={name: value for name, value in place.items() if value is not None})
         self.become(freeze(node, make, _id))
         return cast("AsyncResult[R_co]", result_of(handle_of(self.node), self.app))
 
@@ -351,17 +351,17 @@ def _with_options(node: Node, options: Mapping[str, Any], *, anew: bool = False)
         return node
     own = dict(options)
     callbacks, errbacks = own.pop("link", None), own.pop("link_error", None)
-    node = applied(node, options=own)
+    node = apply_partial(node, options=own)
     if anew and isinstance(node, Leaf):
         node = replace(
             node,
             links=node.links if callbacks is None else (),
             errlinks=node.errlinks if errbacks is None else (),
         )
-    for callback in listed(callbacks):
-        node = linked(node, as_node(callback))
-    for errback in listed(errbacks):
-        node = errlinked(node, as_node(errback))
+    for callback in as_signatures(callbacks):
+        node = add_link(node, as_node(callback))
+    for errback in as_signatures(errbacks):
+        node = add_error_link(node, as_node(errback))
     return node
 
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
-from celeriac.model.canvas import Chain, Chord, Group, Leaf, Node, listed, parts_of
+from celeriac.model.canvas import Chain, Chord, Group, Leaf, Node, as_signatures, parts_of
 
 if TYPE_CHECKING:
     from celeriac.canvas.signature import Signature
@@ -147,7 +147,7 @@ def _names(headers: Mapping[str, Any]) -> list[str]:
 def _joined(old: Mapping[str, Any], new: Mapping[str, Any], append: bool) -> Headers:
     joined = dict(old)
     for name, value in new.items():
-        joined[name] = [*listed(old[name]), *listed(value)] if append and name in old else value
+        joined[name] = [*as_signatures(old[name]), *as_signatures(value)] if append and name in old else value
     return joined
 
 

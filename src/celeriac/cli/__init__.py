@@ -1,6 +1,6 @@
-"""The command line: ``celeriac -A proj worker``, and the same as ``python -m celeriac``.
+"""The command-line interface: ``celeriac -A proj worker`` or ``python -m celeriac``.
 
-Nothing is imported before it is needed: ``--help`` loads no app, and no verb loads what another one prints with.
+Imports are lazy: ``--help`` loads no app, and a command never loads the dependencies of another command.
 """
 
 from __future__ import annotations
@@ -14,12 +14,14 @@ PROGRAM = "celeriac"
 def main(argv: Sequence[str] | None = None, *, prog_name: str = PROGRAM, app: Any = None) -> int:
     """Run the command line and return its exit code.
 
-    `argv` are the words after the program's name (default: the process's own). `app` stands in for ``-A``: that is
-    how a program starts its own worker.
+    Args:
+        argv: The arguments after the program name. Defaults to ``sys.argv[1:]``.
+        prog_name: The program name shown in usage and error messages.
+        app: An app to use instead of ``-A``, for programs that start their own worker.
     """
     from celeriac.cli.streams import open_missing_streams
 
-    # Before anything opens a file or a socket, which would get the number of a missing stream.
+    # This must come first: a file or socket opened earlier would get the descriptor of a missing stream.
     open_missing_streams()
     from celeriac.cli.program import run
 

@@ -1,4 +1,4 @@
-"""The broker, opened for a tool."""
+"""Administrative access to the broker for CLI commands."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from celeriac.cli.banner import database_file
-from celeriac.cli.failure import EXIT_CONFIG, EXIT_UNAVAILABLE, Failure
+from celeriac.cli.failure import EXIT_CONFIG, EXIT_UNAVAILABLE, CommandError
 from celeriac.model.ports import BrokerAdmin
 from celeriac.stores_of import broker_url
 
@@ -17,19 +17,23 @@ if TYPE_CHECKING:
 
 
 @contextmanager
-def opened_admin(app: Celeriac) -> Iterator[BrokerAdmin]:
-    """The app's broker, open, as what tools need. Raises Failure if it cannot serve them."""
+def open_admin(app: Celeriac) -> Iterator[BrokerAdmin]:
+    """Open the app's broker and yield its admin interface.
+
+    Raises:
+        CommandError: The broker is in-process only or has no admin interface.
+    """
     broker = app.make_broker()
     if not broker.facts.shared:
-        raise Failure(
-            f"The broker {broker.facts.name} lives inside one process: another program sees nothing of it.",
-            "Use one that processes share, such as sqlite:///celeriac.db.",
+        raise CommandError(
+            f"The broker {broker.facts.name} works only inside one process, so this command cannot reach it.",
+            "Use a broker that processes can share, such as sqlite:///celeriac.db.",
             EXIT_CONFIG,
         )
     admin: object = broker
     if not isinstance(admin, BrokerAdmin):
-        raise Failure(
-            f"The broker {broker.facts.name} cannot be asked about its queues.",
+        raise CommandError(
+            f"The broker {broker.facts.name} does not support queue administration.",
             "Use the tools that come with that broker.",
             EXIT_UNAVAILABLE,
         )
@@ -40,10 +44,11 @@ def opened_admin(app: Celeriac) -> Iterator[BrokerAdmin]:
         broker.close()
 
 
-def missing_file(app: Celeriac) -> str | None:
-    """The database that is not there yet, if the broker is a file. Looking at it would make it.
+def missing_database(app: Celeriac) -> str | None:
+    """Return the path of the broker's SQLite file if it does not exist yet, else None.
 
-    A folder that is not there is an error, and the broker's to tell.
+    Commands check this first because opening the broker would create the file. A missing parent directory gives None,
+    so that the broker reports the error.
     """
     file = database_file(broker_url(app.conf))
     if file is None or Path(file).exists() or not Path(file).parent.is_dir():
@@ -52,6 +57,6 @@ def missing_file(app: Celeriac) -> str | None:
 
 
 def configured_queues(app: Celeriac, chosen: Sequence[str] | None, excluded: Sequence[str] | None) -> tuple[str, ...]:
-    """The queues that a worker of this app would take from."""
+    """Return the queues that a worker of this app would consume from."""
     options = {name: value for name, value in (("queues", chosen), ("exclude_queues", excluded)) if value}
     return tuple(app.worker_config(**options).queues)

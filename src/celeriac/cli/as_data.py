@@ -1,4 +1,4 @@
-"""Queues, messages and dead letters as plain data, for ``--json``."""
+"""Conversion of queue depths, messages and dead letters to plain data for ``--json``."""
 
 from __future__ import annotations
 
@@ -6,17 +6,17 @@ import json
 from datetime import datetime
 from typing import Any
 
-from celeriac.cli.letters import arguments
+from celeriac.cli.letters import format_arguments
 from celeriac.model.message import DeadLetter, Depth, Waiting
 
 
 def dump(value: Any) -> str:
-    """JSON for a pipe: one document, readable too."""
+    """Format a value as one indented JSON document."""
     return json.dumps(value, ensure_ascii=False, indent=2)
 
 
-def of_depth(depth: Depth) -> dict[str, Any]:
-    """Counts of one queue."""
+def depth_to_dict(depth: Depth) -> dict[str, Any]:
+    """Return the message counts of a queue as a dict."""
     return {
         "queue": depth.queue,
         "ready": depth.ready,
@@ -28,33 +28,33 @@ def of_depth(depth: Depth) -> dict[str, Any]:
     }
 
 
-def of_waiting(one: Waiting) -> dict[str, Any]:
-    """One message of a queue."""
+def message_to_dict(one: Waiting) -> dict[str, Any]:
+    """Return a queued message as a dict."""
     return {
         "id": one.message.id,
         "task": one.message.task,
-        "arguments": arguments(one.message),
+        "arguments": format_arguments(one.message),
         "state": "running" if one.state == "claimed" else one.state,
-        "due": _moment(one.due_at),
+        "due": _format_time(one.due_at),
         "priority": one.message.priority,
         "attempt": one.attempt,
         "crashes": one.crashes,
     }
 
 
-def of_letter(letter: DeadLetter) -> dict[str, Any]:
-    """One dead letter."""
+def dead_letter_to_dict(dead_letter: DeadLetter) -> dict[str, Any]:
+    """Return a dead letter as a dict."""
     return {
-        "id": letter.message.id,
-        "task": letter.message.task,
-        "arguments": arguments(letter.message),
-        "queue": letter.message.queue,
-        "reason": letter.reason,
-        "buried": _moment(letter.buried_at),
-        "crashes": letter.crashes,
-        "parked": letter.parked,
+        "id": dead_letter.message.id,
+        "task": dead_letter.message.task,
+        "arguments": format_arguments(dead_letter.message),
+        "queue": dead_letter.message.queue,
+        "reason": dead_letter.reason,
+        "buried": _format_time(dead_letter.buried_at),
+        "crashes": dead_letter.crashes,
+        "parked": dead_letter.parked,
     }
 
 
-def _moment(at: float | None) -> str | None:
+def _format_time(at: float | None) -> str | None:
     return None if at is None else datetime.fromtimestamp(at).astimezone().isoformat(timespec="seconds")

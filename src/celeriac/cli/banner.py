@@ -1,4 +1,4 @@
-"""What a worker prints when it is ready: who it is, what it runs, where its messages lie. Composed, not printed."""
+"""The worker's startup banner. This module formats the text; the worker prints it when it is ready."""
 
 from __future__ import annotations
 
@@ -17,46 +17,46 @@ WIDTH = 80
 _LABEL = 13
 _INDENT = " " * 3
 
-DURABILITY_IN_WORDS: dict[Durability, str] = {
-    "none": "nothing outlives this process",
-    "process": "survives kill -9; a power cut may cost the newest tasks",
+DURABILITY_DESCRIPTIONS: dict[Durability, str] = {
+    "none": "messages are lost when this process exits",
+    "process": "survives kill -9; a power cut may lose the newest tasks",
     "power": "survives kill -9 and a power cut",
     "replicas": "survives the loss of a machine",
 }
 
 
-class Look(Struct, frozen=True):
-    """How to write: with colours or without."""
+class BannerStyle(Struct, frozen=True):
+    """ANSI styling that can be turned off."""
 
     color: bool
 
     def bold(self, text: str) -> str:
-        """The text, bold where there is colour."""
+        """Return the text in bold if colour is enabled."""
         return f"\x1b[1m{text}\x1b[0m" if self.color else text
 
     def green(self, text: str) -> str:
-        """The text, green where there is colour."""
+        """Return the text in green if colour is enabled."""
         return f"\x1b[32m{text}\x1b[0m" if self.color else text
 
     def dim(self, text: str) -> str:
-        """The text, faint where there is colour."""
+        """Return the text dimmed if colour is enabled."""
         return f"\x1b[2m{text}\x1b[0m" if self.color else text
 
 
 class BannerFacts(Struct, frozen=True):
-    """What the banner says beside the worker's own options."""
+    """The values shown in the banner in addition to the worker's configuration."""
 
     version: str
     app: str
     broker: str
-    """Address; its password is hidden here."""
+    """The broker URL. The banner masks its password."""
     durability: Durability | None
-    """None if it is not known."""
+    """The broker's durability level, or None if unknown."""
     backend: str | None
-    """Address; None: results are disabled; the broker's: they lie beside the messages."""
+    """The result backend URL: None if results are disabled, the broker URL if they are stored in the broker."""
     tasks: Sequence[str]
     database: str | None = None
-    """The file that messages lie in, if they lie in one."""
+    """The path of the broker's database file, if it has one."""
     database_is_new: bool = False
     purged: int | None = None
 
@@ -65,16 +65,16 @@ class _Row(Struct, frozen=True):
     label: str
     text: str
     is_aside: bool = False
-    """Written faintly: a remark on the row above."""
+    """Whether the row is a dimmed remark on the row above."""
 
 
-def compose(config: WorkerConfig, facts: BannerFacts, look: Look) -> str:
-    """The banner as text of at most 80 columns, but for an address or name that is longer by itself."""
-    title = f"{look.green('●')} {look.bold(f'celeriac {facts.version}')}  {config.hostname}"
+def format_banner(config: WorkerConfig, facts: BannerFacts, style: BannerStyle) -> str:
+    """Format the banner, wrapped at 80 columns. Longer URLs and names are not split."""
+    title = f"{style.green('●')} {style.bold(f'celeriac {facts.version}')}  {config.hostname}"
     lines = ["", f" {title}", ""]
     for row in _rows(config, facts):
-        lines += _lines(row, look)
-    ready = f"{_INDENT}{look.green('ready')} for tasks; Ctrl-C lets those that run finish, then ends the worker"
+        lines += _lines(row, style)
+    ready = f"{_INDENT}{style.green('ready')} for tasks; Ctrl-C stops the worker after running tasks finish"
     return "\n".join([*lines, "", ready, ""])
 
 
@@ -82,11 +82,13 @@ def _rows(config: WorkerConfig, facts: BannerFacts) -> Iterable[_Row]:
     yield _Row("app", facts.app)
     yield _Row("broker", mask_url(facts.broker))
     if facts.durability == "process" and not facts.database:
-        yield _Row("", "survives kill -9 of ours; what a server keeps when it dies is its own setting", is_aside=True)
+        yield _Row(
+            "", "survives kill -9 of a worker; surviving a server crash depends on the server's settings", is_aside=True
+        )
     elif facts.durability is not None:
-        yield _Row("", DURABILITY_IN_WORDS[facts.durability], is_aside=True)
+        yield _Row("", DURABILITY_DESCRIPTIONS[facts.durability], is_aside=True)
         if facts.durability == "process":
-            yield _Row("", "(broker_durability='power' keeps those too)", is_aside=True)
+            yield _Row("", "(broker_durability='power' prevents that)", is_aside=True)
     if facts.database:
         yield _Row("database", f"{facts.database} (new)" if facts.database_is_new else facts.database)
     yield _Row("results", _results(facts))
@@ -96,17 +98,17 @@ def _rows(config: WorkerConfig, facts: BannerFacts) -> Iterable[_Row]:
         yield _Row("purged", f"{facts.purged:,} message{'' if facts.purged == 1 else 's'}")
     yield _Row("tasks", _tasks(config.loglevel, facts.tasks))
     if config.events.task_events:
-        yield _Row("events", "of each task: celeriac events shows them")
+        yield _Row("events", "task events on (view with celeriac events)")
     yield _Row("log", _log(config))
 
 
-def _lines(row: _Row, look: Look) -> list[str]:
-    # An address is left whole: half of one cannot be copied.
+def _lines(row: _Row, style: BannerStyle) -> list[str]:
+    # Do not split URLs, so that they can be copied.
     wrapped = textwrap.wrap(
         row.text, WIDTH - len(_INDENT) - _LABEL, break_long_words=False, break_on_hyphens=False
     ) or [""]
-    texts = [look.dim(text) if row.is_aside else text for text in wrapped]
-    heads = [look.dim(f"{row.label:<{_LABEL}}") if row.label else " " * _LABEL, *[" " * _LABEL] * (len(texts) - 1)]
+    texts = [style.dim(text) if row.is_aside else text for text in wrapped]
+    heads = [style.dim(f"{row.label:<{_LABEL}}") if row.label else " " * _LABEL, *[" " * _LABEL] * (len(texts) - 1)]
     return [f"{_INDENT}{head}{text}" for head, text in zip(heads, texts, strict=True)]
 
 
@@ -122,13 +124,13 @@ def _results(facts: BannerFacts) -> str:
     if facts.backend is None:
         return "disabled"
     if facts.backend == facts.broker:
-        return "beside the messages, in one commit with them"
+        return "in the broker, committed with the acknowledgement"
     return mask_url(facts.backend)
 
 
 def _tasks(loglevel: str, names: Sequence[str]) -> str:
     if not names:
-        return "none: every message will be parked until a worker knows its task"
+        return "none: every message will be parked until a worker registers its task"
     if loglevel in {"DEBUG", "INFO"}:
         return ", ".join(names)
     return f"{len(names)}"
@@ -141,8 +143,8 @@ def _log(config: WorkerConfig) -> str:
 
 
 def database_file(address: str) -> str | None:
-    """Where the file of a SQLite address is, as an absolute path; None for other addresses."""
+    """Return the absolute path of the file in a SQLite URL, or None for any other URL."""
     url = parse_url(address)
     if url.scheme != "sqlite" or not url.path:
         return None
-    return os.path.abspath(url.path)  # noqa: PTH100 - no symbolic link is followed: this is how it was named
+    return os.path.abspath(url.path)  # noqa: PTH100 - no symbolic link is resolved, so the path is shown as given

@@ -1,4 +1,4 @@
-"""``celeriac chaos``: the shipped proof that nothing is lost when processes are killed."""
+"""The ``celeriac chaos`` command, which checks that no task is lost when processes are killed."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from celeriac.cli.failure import EXIT_FAILED, EXIT_USAGE, Failure
+from celeriac.cli.failure import EXIT_FAILED, EXIT_USAGE, CommandError
 from celeriac.cli.invocation import Invocation, load_app, notice
-from celeriac.cli.verb import Errand, Verb
+from celeriac.cli.verb import CliCommand, DeferredRun
 from celeriac.stores_of import broker_url
-from celeriac.testing.chaos import BOOKED, Outcome, Plan, Progress, as_json, run
+from celeriac.testing.chaos import SUPPORTED_SCHEMES, ChaosOutcome, ChaosPlan, ChaosProgress, as_json, run
 from celeriac.testing.chaos_cast import COMMAND, ChaosError
 from celeriac.testing.chaos_tasks import TASKS_OF_POOL
 
@@ -29,47 +29,48 @@ if TYPE_CHECKING:
 
     _ParamType = click.ParamType[Any]
 else:
-    # Only newer releases of click have a type of values there.
+    # ParamType is generic only in newer releases of click.
     _ParamType = click.ParamType
 
 _EPILOG = """
 \b
 Examples:
-  celeriac chaos                                     50,000 tasks, 8 workers, a kill each second
+  celeriac chaos                                     50,000 tasks, 8 workers, one kill per second
   celeriac chaos --tasks 2000 --workers 2 --kill-each 300ms
-  celeriac -A proj chaos --tasks 5000                in the database of proj, on a queue of its own
+  celeriac -A proj chaos --tasks 5000                use the broker of proj, with a separate queue
 
-Tasks are sent to a queue of its own while one process after the other is killed with SIGKILL:
-children, nodes, main processes. Without -A or -b it works in a temporary folder.
-
-\b
-lost             accepted, and without a final state at the end
-completed twice  more than one final record was committed for a task; on RabbitMQ, whose results are
-                 sent before the message is acknowledged, a kill in between does that
-begun again      runs more than one: what a kill interrupts is run again
-recovery         from a kill until all that the process had is at work again or done
+Sends tasks to a separate queue while killing child, node and main processes with SIGKILL.
+Without -A or -b, the test uses a SQLite file in a temporary directory.
 
 \b
-Exit code: 0 nothing was lost, nothing wrongly completed twice, recovery p99 below --recovery-max; else 1.
+lost             tasks that were accepted but never reached a final state
+completed twice  tasks with more than one final result; on RabbitMQ, a kill between sending
+                 the result and acknowledging the message causes this
+restarted        extra runs of tasks that a kill interrupted
+recovery         time from a kill until all of that process's tasks are running again or done
+
+\b
+Exit code: 0 if no task was lost or wrongly completed twice and recovery p99 is below
+--recovery-max; otherwise 1.
 """
 _DURATION = re.compile(r"(\d+(?:\.\d+)?)\s*(ms|s|m|)")
 _UNITS_S = {"ms": 0.001, "s": 1.0, "m": 60.0, "": 1.0}
-_SHOW_EACH_S = 0.2
+_REFRESH_INTERVAL_S = 0.2
 
 
 class _Duration(_ParamType):
-    """A span of time above nothing: 300ms, 1s, 2m, 1.5."""
+    """A positive duration, such as 300ms, 1s, 2m or 1.5."""
 
     name = "duration"
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
-        """Seconds."""
+        """Return the duration in seconds."""
         if isinstance(value, float):
             return value
         match = _DURATION.fullmatch(str(value).strip())
         seconds = float(match[1]) * _UNITS_S[match[2]] if match else 0.0
         if not seconds:
-            text = f"{value!r} is no time. Write 300ms, 1s, 2m, or a number of seconds."
+            text = f"{value!r} is not a valid duration. Use 300ms, 1s, 2m, or a number of seconds."
             raise click.BadParameter(text, ctx=ctx, param=param)
         return seconds
 
@@ -78,11 +79,11 @@ _DURATION_TYPE = _Duration()
 _COUNT = click.IntRange(min=1)
 
 
-@click.command(cls=Verb, epilog=_EPILOG)
-@click.option("--tasks", type=_COUNT, default=50_000, show_default=True, metavar="N", help="How many tasks.")
-@click.option("--workers", type=_COUNT, default=8, show_default=True, metavar="N", help="How many workers.")
+@click.command(cls=CliCommand, epilog=_EPILOG)
+@click.option("--tasks", type=_COUNT, default=50_000, show_default=True, metavar="N", help="Number of tasks.")
+@click.option("--workers", type=_COUNT, default=8, show_default=True, metavar="N", help="Number of workers.")
 @click.option(
-    "-c", "--concurrency", type=_COUNT, default=2, show_default=True, metavar="N", help="Tasks at once per worker."
+    "-c", "--concurrency", type=_COUNT, default=2, show_default=True, metavar="N", help="Concurrent tasks per worker."
 )
 @click.option(
     "-P",
@@ -90,7 +91,7 @@ _COUNT = click.IntRange(min=1)
     type=click.Choice(sorted(TASKS_OF_POOL)),
     default="prefork",
     show_default=True,
-    help="What runs the tasks; mixed: coroutines and others in one worker.",
+    help="Worker pool; mixed runs async and sync tasks in one worker.",
 )
 @click.option(
     "--kill-each",
@@ -99,7 +100,7 @@ _COUNT = click.IntRange(min=1)
     default="1s",
     show_default=True,
     metavar="TIME",
-    help="Kill a process about so often.",
+    help="Average time between kills.",
 )
 @click.option(
     "--task-time",
@@ -108,10 +109,10 @@ _COUNT = click.IntRange(min=1)
     default="10ms",
     show_default=True,
     metavar="TIME",
-    help="How long a task takes on average.",
+    help="Average duration of a task.",
 )
 @click.option(
-    "--backlog", type=_COUNT, metavar="N", help="Keep at most so many tasks waiting. [default: send all at once]"
+    "--backlog", type=_COUNT, metavar="N", help="Maximum number of waiting tasks. [default: send all at once]"
 )
 @click.option(
     "--recovery-max",
@@ -120,7 +121,7 @@ _COUNT = click.IntRange(min=1)
     default="10s",
     show_default=True,
     metavar="TIME",
-    help="Bound on the recovery's p99.",
+    help="Maximum allowed p99 recovery time.",
 )
 @click.option(
     "--patience",
@@ -129,59 +130,61 @@ _COUNT = click.IntRange(min=1)
     default="60s",
     show_default=True,
     metavar="TIME",
-    help="Without any completion for so long, what is not done is lost.",
+    help="Count unfinished tasks as lost if none completes for this long.",
 )
-@click.option("--seed", type=int, metavar="N", help="The same seed kills in the same order. [default: a new one]")
-@click.option("--keep", is_flag=True, help="Keep logs, notes and database; after a failure they are kept anyway.")
-@click.option("--worker-command", metavar="WORDS", hidden=True, help="What starts a worker, in place of celeriac.")
+@click.option("--seed", type=int, metavar="N", help="Random seed for the order of kills. [default: random]")
+@click.option("--keep", is_flag=True, help="Keep the logs and database. They are always kept after a failure.")
+@click.option("--worker-command", metavar="COMMAND", hidden=True, help="Command to run instead of celeriac.")
 @click.option("--json", "wants_json", is_flag=True, help="Print the report as a JSON object.")
 @click.pass_context
 def chaos(
-    ctx: click.Context, /, wants_json: bool, worker_command: str | None, seed: int | None, **words: Any
-) -> Errand:
-    """Prove that nothing is lost: run tasks while processes are killed at random."""
+    ctx: click.Context, /, wants_json: bool, worker_command: str | None, seed: int | None, **params: Any
+) -> DeferredRun:
+    """Check that no task is lost while worker processes are killed at random."""
     invocation: Invocation = ctx.obj
-    plan = Plan(
-        url=_address(ctx, invocation),
+    plan = ChaosPlan(
+        url=_selected_broker_url(ctx, invocation),
         seed=secrets.randbelow(1_000_000) if seed is None else seed,
         command=tuple(shlex.split(worker_command)) if worker_command else COMMAND,
-        **words,
+        **params,
     )
-    return Errand(lambda: _run(invocation, plan, wants_json))
+    return DeferredRun(lambda: _run(invocation, plan, wants_json))
 
 
-def _address(ctx: click.Context, invocation: Invocation) -> str:
-    """The database that -A or -b names on the command line; empty without. What the environment says is for the user's
-    programs, and nobody wants a proof there by accident."""
-    said = click.core.ParameterSource.COMMANDLINE
+def _selected_broker_url(ctx: click.Context, invocation: Invocation) -> str:
+    """Return the broker URL selected by -A or -b on the command line, or an empty string.
+
+    Environment variables alone never select a broker, so that the test does not run against a real one by accident.
+    """
+    command_line = click.core.ParameterSource.COMMANDLINE
     root = ctx.find_root()
     url = ""
-    if root.get_parameter_source("broker") is said or root.get_parameter_source("app") is said:
+    if root.get_parameter_source("broker") is command_line or root.get_parameter_source("app") is command_line:
         url = broker_url(load_app(invocation).conf)
-        if url.partition(":")[0] not in BOOKED:
-            raise Failure(
-                f"chaos cannot see in {url.partition(':')[0]} whether a completion was recorded twice.",
-                "Give the address of a SQLite file, of Redis or of RabbitMQ with -b, or leave out -A: then it makes a file.",
+        if url.partition(":")[0] not in SUPPORTED_SCHEMES:
+            raise CommandError(
+                f"chaos cannot detect duplicate completions on {url.partition(':')[0]}.",
+                "Pass a SQLite, Redis or RabbitMQ URL with -b, or omit -A to use a temporary SQLite file.",
                 EXIT_USAGE,
             )
     for name in [name for name in os.environ if name.startswith("CELERY_")]:
-        # It would outrank the proof's own settings, in its workers, too.
+        # The variable would override the test's own settings, in its workers too.
         del os.environ[name]
     return url
 
 
-def _run(invocation: Invocation, plan: Plan, wants_json: bool) -> int:
-    # As at Ctrl-C: processes and files are gone before it ends.
+def _run(invocation: Invocation, plan: ChaosPlan, wants_json: bool) -> int:
+    # Treat SIGTERM like Ctrl-C, so that processes and files are cleaned up before exiting.
     before = signal.signal(signal.SIGTERM, _interrupt)
     begun_at = time.monotonic()
     try:
         with _progress(invocation, plan, wants_json) as watch:
             outcome = run(plan, watch)
     except ChaosError as exc:
-        raise Failure(str(exc), "Correct that, and try again.") from exc
+        raise CommandError(str(exc), "Fix the problem and try again.") from exc
     except KeyboardInterrupt:
-        after = f"Broken off after {time.monotonic() - begun_at:.1f} s"
-        notice(invocation, f"{after}: nothing is proven. Its processes and its files are gone.")
+        after = f"Interrupted after {time.monotonic() - begun_at:.1f} s"
+        notice(invocation, f"{after}: the test is incomplete. Its processes and files were removed.")
         raise
     finally:
         signal.signal(signal.SIGTERM, before)
@@ -197,12 +200,12 @@ def _interrupt(_signum: int, _frame: FrameType | None) -> None:
 
 
 @contextmanager
-def _progress(invocation: Invocation, plan: Plan, wants_json: bool) -> Iterator[Callable[[Progress], object]]:
-    """Shows how far it is, on standard error, where that is a terminal."""
+def _progress(invocation: Invocation, plan: ChaosPlan, wants_json: bool) -> Iterator[Callable[[ChaosProgress], object]]:
+    """Show a progress bar on standard error if it is a terminal."""
     if not invocation.quiet and not wants_json:
         click.echo(
-            f"{_counted(plan.tasks, 'task')} on {_counted(plan.workers, 'worker')} of {plan.concurrency} ({plan.pool}), "
-            f"a kill each {plan.kill_each_s:g} s, seed {plan.seed}",
+            f"{_pluralize(plan.tasks, 'task')} on {_pluralize(plan.workers, 'worker')} ({plan.pool}, -c {plan.concurrency}), "
+            f"one kill every {plan.kill_each_s:g} s, seed {plan.seed}",
             err=True,
         )
     if invocation.quiet or not sys.stderr.isatty():
@@ -216,16 +219,16 @@ def _progress(invocation: Invocation, plan: Plan, wants_json: bool) -> Iterator[
     with Bar(*columns, console=_console(invocation, error=True), transient=True) as bar:
         row = bar.add_task("", total=plan.tasks, kills=0)
 
-        def watch(progress: Progress) -> None:
+        def watch(progress: ChaosProgress) -> None:
             nonlocal shown_at
-            if time.monotonic() - shown_at >= _SHOW_EACH_S:
+            if time.monotonic() - shown_at >= _REFRESH_INTERVAL_S:
                 shown_at = time.monotonic()
                 bar.update(row, completed=min(progress.done, plan.tasks), kills=progress.kills)
 
         yield watch
 
 
-def _counted(count: int, what: str) -> str:
+def _pluralize(count: int, what: str) -> str:
     return f"{count:,} {what}{'' if count == 1 else 's'}"
 
 
@@ -235,8 +238,8 @@ def _console(invocation: Invocation, *, error: bool = False) -> Console:
     return Console(stderr=error, highlight=False, color_system=None if invocation.color is False else "auto")
 
 
-def _show(invocation: Invocation, plan: Plan, outcome: Outcome) -> None:
-    """The report as lines for people."""
+def _show(invocation: Invocation, plan: ChaosPlan, outcome: ChaosOutcome) -> None:
+    """Print the report as a table."""
     from rich.table import Table
     from rich.text import Text
 
@@ -247,12 +250,12 @@ def _show(invocation: Invocation, plan: Plan, outcome: Outcome) -> None:
     table.add_column(style="dim")
     kills = ", ".join(f"{count} {kind}" for kind, count in sorted(report.kills.items())) or "none"
     rows = (
-        ("tasks sent", f"{report.sent:,}", f"{report.sent / max(report.duration_s, 0.001):,.0f} a second"),
+        ("tasks sent", f"{report.sent:,}", f"{report.sent / max(report.duration_s, 0.001):,.0f} per second"),
         ("lost", f"{report.lost:,}", ""),
-        ("completed twice", f"{report.doubled:,}", "may be: killed before it was acknowledged" * report.may_repeat),
-        ("begun again", f"{report.runs_more:,}", f"runs more than one, of {report.repeated:,} tasks"),
+        ("completed twice", f"{report.doubled:,}", "allowed: killed before the acknowledgement" * report.may_repeat),
+        ("restarted", f"{report.runs_more:,}", f"extra runs of {report.repeated:,} tasks"),
         ("given up", f"{report.given_up:,}", "killed three times: dead letters"),
-        ("kills", f"{sum(report.kills.values()):,}", f"{kills}; {report.kills_felt} hit work"),
+        ("kills", f"{sum(report.kills.values()):,}", f"{kills}; {report.kills_felt} interrupted tasks"),
         ("recovery p50", _seconds(report.recovery_p50_s), ""),
         ("recovery p99", _seconds(report.recovery_p99_s), f"worst {_seconds(report.recovery_worst_s)}"),
         ("duration", _seconds(report.duration_s), f"seed {plan.seed}"),
@@ -265,7 +268,7 @@ def _show(invocation: Invocation, plan: Plan, outcome: Outcome) -> None:
     for problem in report.problems:
         console.print(Text(problem, style="red"))
     if outcome.folder:
-        notice(invocation, f"Logs, notes and database are kept in {outcome.folder}")
+        notice(invocation, f"Logs and database are kept in {outcome.folder}")
     console.print(Text("PASSED", style="bold green") if report.passed else Text("FAILED", style="bold red"))
 
 

@@ -1,4 +1,4 @@
-"""Asking before what cannot be undone."""
+"""Confirmation prompts for irreversible actions."""
 
 from __future__ import annotations
 
@@ -6,11 +6,18 @@ import sys
 
 import click
 
-from celeriac.cli.failure import EXIT_USAGE, Failure
+from celeriac.cli.failure import EXIT_USAGE, CommandError
 
 
 def confirm(question: str, flag: str) -> None:
-    """Ask on a terminal; elsewhere refuse, naming the flag that stands for yes. Raises Failure, click.Abort."""
+    """Ask for confirmation on the terminal.
+
+    Raises:
+        CommandError: Standard input is not a terminal. The hint names `flag`, which skips the prompt.
+        click.Abort: The user declined.
+    """
     if not sys.stdin.isatty():
-        raise Failure(f"{question} There is nobody to ask.", f"Say yes with {flag}.", EXIT_USAGE)
+        raise CommandError(
+            f"{question} Cannot ask for confirmation without a terminal.", f"Confirm with {flag}.", EXIT_USAGE
+        )
     click.confirm(question, abort=True)

@@ -1,4 +1,4 @@
-"""``celeriac control``: tell nodes what to do."""
+"""The ``celeriac control`` command, which sends remote control commands to workers."""
 
 from __future__ import annotations
 
@@ -6,84 +6,87 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from celeriac.cli.failure import EXIT_CONFIG, EXIT_USAGE, Failure
+from celeriac.cli.failure import EXIT_CONFIG, EXIT_USAGE, CommandError
 from celeriac.cli.invocation import Invocation, load_app
 from celeriac.cli.remote import (
-    Asking,
-    Heard,
-    asked,
+    NodeReplies,
+    RemoteOptions,
+    broadcast_command,
     check_reachable,
     error_of,
     print_json,
     remote_group,
-    tell_missing,
+    warn_missing_replies,
 )
 from celeriac.control.commands import Command
 
 if TYPE_CHECKING:
     from celeriac.app import Celeriac
 
-_DOC = "Tell nodes what to do."
+_DOC = "Send remote control commands to workers."
 
 _EPILOG = """
 \b
 Examples:
-  celeriac -A proj control revoke ID ID              these must not run
-  celeriac -A proj control revoke ID --terminate     nor go on running
-  celeriac -A proj control add_consumer mail         take from this queue, too
-  celeriac -A proj control time_limit proj.add 5 10  soft and hard limit, in seconds
-  celeriac -A proj control shutdown -d w1@box        end one worker; its tasks may finish
-  celeriac -A proj control shutdown                  end all workers
+  celeriac -A proj control revoke ID ID              prevent these tasks from running
+  celeriac -A proj control revoke ID --terminate     also stop the task if it is running
+  celeriac -A proj control add_consumer mail         also consume from this queue
+  celeriac -A proj control time_limit proj.add 5 10  set the soft and hard limits, in seconds
+  celeriac -A proj control shutdown -d w1@box        stop one worker after its tasks finish
+  celeriac -A proj control shutdown                  stop all workers
 
 \b
-Exit code: 0 done, 1 a node could not, 69 no nodes replied. What is revoked stays so, also where no node replied.
+Exit code: 0 success, 1 a node reported an error, 69 no nodes replied.
+A revocation is stored and applies even if no node replied.
 """
 
 
-def _run(invocation: Invocation, command: Command, arguments: dict[str, Any], asking: Asking) -> int:
+def _run(invocation: Invocation, command: Command, arguments: dict[str, Any], remote: RemoteOptions) -> int:
     app = load_app(invocation)
     if command.name in {"revoke", "terminate"}:
-        heard = _revoke(app, command, arguments, asking)
+        received = _revoke(app, command, arguments, remote)
     else:
-        heard = asked(app, command.name, arguments, asking)
-    if asking.wants_json:
-        print_json(heard)
+        received = broadcast_command(app, command.name, arguments, remote)
+    if remote.wants_json:
+        print_json(received)
     else:
-        for node, answer in heard.answers.items():
+        for node, answer in received.answers.items():
             error = error_of(answer)
-            said = click.style(f"error: {error}", fg="red") if error else _said(answer)
-            click.echo(f"{click.style(node, bold=True)}: {said}")
-    tell_missing(invocation, heard, asking)
-    return heard.exit_code
+            text = click.style(f"error: {error}", fg="red") if error else _reply_text(answer)
+            click.echo(f"{click.style(node, bold=True)}: {text}")
+    warn_missing_replies(invocation, received, remote)
+    return received.exit_code
 
 
 control = remote_group("control", _DOC, _EPILOG, _run)
 
 
-def _said(answer: Any) -> Any:
-    """What a node that could do it has answered; some commands are answered with nothing."""
+def _reply_text(answer: Any) -> Any:
+    """Return the text of a successful reply, or "done" if the reply is empty."""
     found = answer.get("ok", answer) if isinstance(answer, dict) else answer
     return "done" if found is None else found
 
 
-def _revoke(app: Celeriac, command: Command, arguments: dict[str, Any], asking: Asking) -> Heard:
-    """It is marked in the store too, so it holds whether a node replies or not."""
+def _revoke(app: Celeriac, command: Command, arguments: dict[str, Any], remote: RemoteOptions) -> NodeReplies:
+    """Revoke tasks. The revocation is also stored, so it applies even if no node replies."""
     terminate = command.name == "terminate" or arguments.get("terminate", False)
     try:
-        check_reachable(app, asking)
+        check_reachable(app, remote)
         replies = app.control.revoke(
             arguments["task_id"],
-            asking.destination,
+            remote.destination,
             terminate,
             arguments.get("signal", "SIGTERM"),
             reply=True,
-            timeout=asking.timeout_s,
+            timeout=remote.timeout_s,
         )
     except ValueError as exc:
-        raise Failure(f"{exc}.", "Correct --signal.", EXIT_USAGE) from exc
+        raise CommandError(f"{exc}.", "Correct --signal.", EXIT_USAGE) from exc
     except NotImplementedError as exc:
-        raise Failure(f"{exc}.", "Use a broker that does, such as sqlite:///celeriac.db.", EXIT_CONFIG) from exc
-    if not replies and not asking.wants_json:
-        click.echo("Marked as revoked. No nodes replied; those that start later know of it.", err=True)
+        raise CommandError(
+            f"{exc}.", "Use a broker that supports remote control, such as sqlite:///celeriac.db.", EXIT_CONFIG
+        ) from exc
+    if not replies and not remote.wants_json:
+        click.echo("Marked as revoked. No nodes replied; workers that start later will see the revocation.", err=True)
     found = {node: answer for reply in replies or () for node, answer in reply.items()}
-    return Heard(dict(sorted(found.items())), len(replies or ()), None)
+    return NodeReplies(dict(sorted(found.items())), len(replies or ()), None)

@@ -1,4 +1,4 @@
-"""``celeriac events``: watch what workers tell, as lines, as a table that lives, or through a camera."""
+"""The ``celeriac events`` command, which shows events as lines or a live table, or passes them to a camera."""
 
 from __future__ import annotations
 
@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from celeriac.cli.failure import EXIT_USAGE, Failure
-from celeriac.cli.find_app import here_first
+from celeriac.cli.failure import EXIT_USAGE, CommandError
+from celeriac.cli.find_app import cwd_in_path
 from celeriac.cli.invocation import Invocation, load_app
-from celeriac.cli.verb import Errand, Verb
+from celeriac.cli.verb import CliCommand, DeferredRun
 from celeriac.events.words import Event
 from celeriac.wire.serializers import JSON
 
@@ -21,23 +21,23 @@ if TYPE_CHECKING:
 _EPILOG = """
 \b
 Examples:
-  celeriac -A proj events                         a table of workers and latest tasks
-  celeriac -A proj events --dump                  a line per event
-  celeriac -A proj events --dump --json           a JSON object per event
-  celeriac -A proj events --only task.failed -d   the failures alone
+  celeriac -A proj events                         live table of workers and recent tasks
+  celeriac -A proj events --dump                  one line per event
+  celeriac -A proj events --dump --json           one JSON object per event
+  celeriac -A proj events --only task.failed -d   only failures
   celeriac -A proj events --camera proj.Camera -F 10
 
-Workers tell of themselves always, and of tasks if they were started with -E, or are told
-to: celeriac control enable_events. Ctrl-C ends it.
+Workers always send worker events. They send task events when started with -E, or after
+`celeriac control enable_events`. Press Ctrl-C to exit.
 """
 
 
-@click.command(cls=Verb, epilog=_EPILOG)
-@click.option("-d", "--dump", is_flag=True, help="A line per event.")
-@click.option("--json", "as_json", is_flag=True, help="With --dump: a JSON object per line.")
-@click.option("--only", metavar="KEY", default="#", help="Of these alone: task.#, worker.online, ... [default: all]")
+@click.command(cls=CliCommand, epilog=_EPILOG)
+@click.option("-d", "--dump", is_flag=True, help="Print one line per event.")
+@click.option("--json", "as_json", is_flag=True, help="With --dump: print one JSON object per line.")
+@click.option("--only", metavar="KEY", default="#", help="Only these events: task.#, worker.online, ... [default: all]")
 @click.option(
-    "-c", "--camera", metavar="CLASS", help="Take pictures with this class, a celeriac.events.snapshot.Polaroid."
+    "-c", "--camera", metavar="CLASS", help="Take snapshots with this celeriac.events.snapshot.Polaroid class."
 )
 @click.option(
     "-F",
@@ -46,26 +46,26 @@ to: celeriac control enable_events. Ctrl-C ends it.
     type=click.FloatRange(min=0, min_open=True),
     default=1.0,
     metavar="SECONDS",
-    help="Between pictures, or changes of the table. [default: 1]",
+    help="Interval between snapshots or table updates. [default: 1]",
 )
-@click.option("-r", "--maxrate", metavar="RATE", help="At most so many pictures: 10/m")
+@click.option("-r", "--maxrate", metavar="RATE", help="Maximum snapshot rate, such as 10/m.")
 @click.option("-l", "--loglevel", hidden=True)
 @click.pass_obj
-def events(invocation: Invocation, /, **words: Any) -> Errand:
-    """Watch what workers tell of themselves and of their tasks."""
+def events(invocation: Invocation, /, **params: Any) -> DeferredRun:
+    """Monitor worker and task events."""
     app = load_app(invocation)
-    return Errand(lambda: _watch(invocation, app, words))
+    return DeferredRun(lambda: _watch(invocation, app, params))
 
 
-def _watch(invocation: Invocation, app: Celeriac, words: dict[str, Any]) -> int:
-    app.events.bus()  # what is wrong with the broker is told now, and not waited out
+def _watch(invocation: Invocation, app: Celeriac, params: dict[str, Any]) -> int:
+    app.events.bus()  # report a misconfigured broker now instead of retrying
     try:
-        if words["camera"]:
-            _film(app, words)
-        elif words["dump"] or words["as_json"]:
-            _dump(app, words["only"], as_json=words["as_json"])
+        if params["camera"]:
+            _run_camera(app, params)
+        elif params["dump"] or params["as_json"]:
+            _dump(app, params["only"], as_json=params["as_json"])
         else:
-            _show(invocation, app, words)
+            _show(invocation, app, params)
     except KeyboardInterrupt:
         return 0
     finally:
@@ -78,41 +78,45 @@ def _dump(app: Celeriac, only: str, *, as_json: bool) -> None:
 
     dumper = Dumper()
 
-    def tell(event: Event) -> None:
+    def print_update(event: Event) -> None:
         line = JSON.dumps(event).decode() if as_json else dumper.line(event)
         click.echo(line)
-        # Through a pipe as well, at once.
+        # Show each event immediately, also through a pipe.
         sys.stdout.flush()
 
-    app.events.Receiver(handlers={"*": tell}, routing_key=only).capture()
+    app.events.Receiver(handlers={"*": print_update}, routing_key=only).capture()
 
 
-def _film(app: Celeriac, words: dict[str, Any]) -> None:
-    make = _camera_class(words["camera"])
+def _run_camera(app: Celeriac, params: dict[str, Any]) -> None:
+    make = _camera_class(params["camera"])
     state = app.events.State()
     try:
-        camera = make(state, freq=words["freq"], maxrate=words["maxrate"])
+        camera = make(state, freq=params["freq"], maxrate=params["maxrate"])
     except ValueError as exc:
-        raise Failure(f"--maxrate: {exc}.", "Give a number per second, or such as 10/m.", EXIT_USAGE) from exc
+        raise CommandError(
+            f"--maxrate: {exc}.", "Use a number per second, or a rate such as 10/m.", EXIT_USAGE
+        ) from exc
     with camera:
-        app.events.Receiver(handlers={"*": state.event}, routing_key=words["only"]).capture()
+        app.events.Receiver(handlers={"*": state.event}, routing_key=params["only"]).capture()
 
 
 def _camera_class(path: str) -> Any:
     module, _, name = path.replace(":", ".").rpartition(".")
     try:
-        with here_first():
+        with cwd_in_path():
             return getattr(importlib.import_module(module), name)
     except (ImportError, AttributeError, ValueError) as exc:
-        raise Failure(f"--camera {path}: {exc}.", "Name a class, such as proj.monitor.Camera.", EXIT_USAGE) from exc
+        raise CommandError(
+            f"--camera {path}: {exc}.", "Name a class, such as proj.monitor.Camera.", EXIT_USAGE
+        ) from exc
 
 
-def _show(invocation: Invocation, app: Celeriac, words: dict[str, Any]) -> None:
+def _show(invocation: Invocation, app: Celeriac, params: dict[str, Any]) -> None:
     if not sys.stdout.isatty():
-        raise Failure("A table that lives needs a terminal.", "Use --dump: a line per event.", EXIT_USAGE)
+        raise CommandError("The live table needs a terminal.", "Use --dump to print one line per event.", EXIT_USAGE)
     from celeriac.cli.show_events import live
 
     state = app.events.State()
-    receiver = app.events.Receiver(handlers={"*": state.event}, routing_key=words["only"])
-    with live(invocation, state, words["freq"]):
+    receiver = app.events.Receiver(handlers={"*": state.event}, routing_key=params["only"])
+    with live(invocation, state, params["freq"]):
         receiver.capture()

@@ -1,4 +1,4 @@
-"""Settings after ``--``: ``celeriac -A proj worker -- worker.prefetch_multiplier=8``."""
+"""Parsing of settings given after ``--``, as in ``celeriac -A proj worker -- worker.prefetch_multiplier=8``."""
 
 from __future__ import annotations
 
@@ -40,36 +40,39 @@ _TYPES: dict[str, Callable[[str], Any]] = {
 }
 
 
-def read_settings(words: Iterable[str], group: str = "worker") -> dict[str, Any]:
-    """``key=value`` words as settings. Raises click.UsageError naming the word that is none.
+def read_settings(arguments: Iterable[str], group: str = "worker") -> dict[str, Any]:
+    """Parse ``key=value`` arguments into settings.
 
-    Dots in a key are underscores; a key that begins with a dot stands in `group`. A value is read as JSON where it
-    is JSON (8, true, null, ["a"]), else it is text; ``(str)8`` says the type.
+    Dots in a key become underscores, and a key that starts with a dot is prefixed with `group`. A value is parsed as
+    JSON if possible (8, true, null, ["a"]) and is a string otherwise. A prefix sets the type explicitly: ``(str)8``.
+
+    Raises:
+        click.UsageError: An argument is not a valid setting.
     """
     found: dict[str, Any] = {}
-    for word in words:
-        key, equals, value = word.partition("=")
+    for argument in arguments:
+        key, equals, value = argument.partition("=")
         if not equals or not key.strip("."):
             raise click.UsageError(
-                f"{word!r} is no setting. After `--` write settings as name=value: -- worker.prefetch_multiplier=8"
+                f"{argument!r} is not a setting. After `--`, write settings as name=value: -- worker.prefetch_multiplier=8"
             )
         name = key.strip().lower().replace(".", "_")
         if name.startswith("_"):
             name = f"{group}{name}"
-        found[name] = _value(word, value)
+        found[name] = _value(argument, value)
     return found
 
 
-def _value(word: str, text: str) -> Any:
+def _value(argument: str, text: str) -> Any:
     typed = _TYPED.fullmatch(text)
     if typed:
         kind = typed["type"]
         if kind not in _TYPES:
-            raise click.UsageError(f"{word!r}: there is no type {kind!r}; write one of {', '.join(_TYPES)}.")
+            raise click.UsageError(f"{argument!r}: unknown type {kind!r}; use one of {', '.join(_TYPES)}.")
         try:
             return _TYPES[kind](typed["value"])
         except (ValueError, TypeError) as exc:
-            raise click.UsageError(f"{word!r}: {typed['value']!r} is no {kind} ({exc}).") from exc
+            raise click.UsageError(f"{argument!r}: {typed['value']!r} is not a valid {kind} ({exc}).") from exc
     if text in {"True", "False", "None"}:
         return {"True": True, "False": False, "None": None}[text]
     try:

@@ -1,4 +1,4 @@
-"""How a command ends when it cannot do what was asked: one line what, one line what to do next, an exit code."""
+"""CLI errors and exit codes. An error is shown as one line with the cause and one with the next step."""
 
 from __future__ import annotations
 
@@ -21,28 +21,29 @@ from celeriac.model.errors import (
     UnknownOption,
 )
 
-# Exit codes; above 2 they are those of sysexits.h, which init systems know.
+# Exit codes above 2 follow sysexits.h, which init systems understand.
 EXIT_FAILED = 1
-"""It was done, and the answer is no: the task failed, an id was not found."""
+"""The command ran, but its outcome is negative: the task failed, or an id was not found."""
 EXIT_USAGE = 2
 EXIT_DATA = 65
-"""A value that was given cannot be sent or read."""
+"""A given value cannot be sent or read."""
 EXIT_UNAVAILABLE = 69
 EXIT_SOFTWARE = 70
-"""The app's own code failed while it was imported."""
+"""The app's own code raised an exception on import."""
 EXIT_NOT_YET = 75
-"""There is no answer yet; the same command may succeed later."""
+"""The result is not ready; the same command may succeed later."""
 EXIT_CONFIG = 78
 EXIT_INTERRUPTED = 130
 
 
-class Failure(Exception):
-    """Ends the command.
+class CommandError(Exception):
+    """An error that ends a command.
 
-    :param message: what is wrong, in one line
-    :param hint: what to do next, in one line
-    :param exit_code: see the constants of this module
-    :param details: more lines, shown first (the traceback of the user's module)
+    Args:
+        message: The cause, in one line.
+        hint: The next step, in one line.
+        exit_code: One of the ``EXIT_*`` constants.
+        details: Text shown before the message, such as the traceback of the user's module.
     """
 
     def __init__(self, message: str, hint: str = "", exit_code: int = EXIT_FAILED, details: str = "") -> None:
@@ -53,7 +54,7 @@ class Failure(Exception):
         self.details = details
 
     def show(self) -> None:
-        """Print it to standard error."""
+        """Print the error to standard error."""
         color = False if os.environ.get("NO_COLOR") else None
         if self.details:
             click.echo(self.details.rstrip("\n"), err=True, color=color)
@@ -62,29 +63,29 @@ class Failure(Exception):
             click.echo(f"{click.style('Next:', fg='yellow')}  {self.hint}", err=True, color=color)
 
 
-_NEXT: tuple[tuple[type[CeleriacError], int, str], ...] = (
-    (BrokerUnavailable, EXIT_UNAVAILABLE, "See that the broker runs and can be reached, then try again."),
-    (BackendUnavailable, EXIT_UNAVAILABLE, "See that the result backend runs and can be reached, then try again."),
-    (BrokerMisconfigured, EXIT_CONFIG, "Correct the broker's address: -b, broker_url, or CELERY_BROKER_URL."),
+_HINTS: tuple[tuple[type[CeleriacError], int, str], ...] = (
+    (BrokerUnavailable, EXIT_UNAVAILABLE, "Check that the broker is running and reachable, then try again."),
+    (BackendUnavailable, EXIT_UNAVAILABLE, "Check that the result backend is running and reachable, then try again."),
+    (BrokerMisconfigured, EXIT_CONFIG, "Correct the broker URL: -b, broker_url, or CELERY_BROKER_URL."),
     (
         BackendMisconfigured,
         EXIT_CONFIG,
-        "Correct the backend's address: --result-backend, result_backend, or CELERY_RESULT_BACKEND.",
+        "Correct the result backend URL: --result-backend, result_backend, or CELERY_RESULT_BACKEND.",
     ),
-    (ImproperlyConfigured, EXIT_CONFIG, "Correct the setting; `celeriac -A APP report` prints all that are set."),
-    (BrokerRejected, EXIT_DATA, "Change what is sent; trying again will not help."),
-    (BackendRejected, EXIT_DATA, "Change what is asked for; trying again will not help."),
-    (OperationalError, EXIT_UNAVAILABLE, "Try again; `celeriac -A APP report` shows what can be reached."),
-    (EncodeError, EXIT_DATA, "Send values that the serializer takes, or choose another one with --serializer."),
-    (NotRegistered, EXIT_USAGE, "`celeriac -A APP report` lists the tasks that the app knows."),
+    (ImproperlyConfigured, EXIT_CONFIG, "Correct the setting; `celeriac -A APP report` prints the current settings."),
+    (BrokerRejected, EXIT_DATA, "Change the message; retrying will not help."),
+    (BackendRejected, EXIT_DATA, "Change the request; retrying will not help."),
+    (OperationalError, EXIT_UNAVAILABLE, "Try again; `celeriac -A APP report` shows which servers are reachable."),
+    (EncodeError, EXIT_DATA, "Send values that the serializer supports, or choose another one with --serializer."),
+    (NotRegistered, EXIT_USAGE, "`celeriac -A APP report` lists the registered tasks."),
     (UnknownOption, EXIT_USAGE, "Correct the name of the option."),
 )
 
 
-def explain(error: CeleriacError) -> Failure:
-    """What to print for an error of the package: its own text, and the next step for its kind."""
+def to_command_error(error: CeleriacError) -> CommandError:
+    """Convert a Celeriac exception to a CLI error with the hint and exit code for its type."""
     text = " ".join(str(error).split()) or type(error).__name__
-    for kind, exit_code, hint in _NEXT:
+    for kind, exit_code, hint in _HINTS:
         if isinstance(error, kind):
-            return Failure(text, hint, exit_code)
-    return Failure(f"{type(error).__name__}: {text}")
+            return CommandError(text, hint, exit_code)
+    return CommandError(f"{type(error).__name__}: {text}")

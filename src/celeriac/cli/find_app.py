@@ -1,7 +1,8 @@
-"""What ``-A`` means: from a name to the app. Knows nothing of the command line, so that children may use it too.
+"""Resolution of the ``-A`` option to an app. Independent of click, so that child processes can use it.
 
-The order of looking is Celery's: ``module:attribute``; else the last part as an attribute of the module before it,
-else the whole as a module; in a module its ``app``, its ``celery``, its sub-module ``celery``, its first app.
+The lookup order is Celery's: ``module:attribute``; then the last component as an attribute of its parent module; then
+the whole name as a module. A module is searched for ``app``, ``celery``, a submodule ``celery``, and finally its first
+app instance.
 """
 
 from __future__ import annotations
@@ -21,15 +22,16 @@ from celeriac.model.errors import ImproperlyConfigured
 _NAMES = ("app", "celery")
 _MISSING = object()
 _LISTED_MAX = 8
-"""How many names of a module an error lists: more would hide what it says."""
+"""Maximum number of a module's attributes listed in an error, to keep the error readable."""
 
 
 class AppNotFound(ImproperlyConfigured):
-    """There is no app under that name.
+    """No app was found under the given name.
 
-    :param message: what was looked for and what is there
-    :param hint: what to write instead
-    :param details: the traceback, if a module of the user failed
+    Args:
+        message: A description of the failed lookup.
+        hint: The suggested fix.
+        details: The traceback, if the user's module raised an exception.
     """
 
     def __init__(self, message: str, hint: str, details: str = "") -> None:
@@ -40,8 +42,8 @@ class AppNotFound(ImproperlyConfigured):
 
 
 @contextmanager
-def here_first() -> Iterator[None]:
-    """For a while, import from the working directory before anything else."""
+def cwd_in_path() -> Iterator[None]:
+    """Temporarily put the working directory at the front of `sys.path`, unless it is already on it."""
     here = os.getcwd()  # noqa: PTH109 - sys.path holds text
     if here in sys.path:
         yield
@@ -55,23 +57,27 @@ def here_first() -> Iterator[None]:
 
 
 def find_app(path: str) -> Celeriac:
-    """The app that `path` names. Raises AppNotFound; what a module of the user raises is in its details."""
+    """Import and return the app that `path` names.
+
+    Raises:
+        AppNotFound: There is no such app. If the user's module raised, `details` holds the traceback.
+    """
     path = path.strip()
     _check_form(path)
-    with here_first():
+    with cwd_in_path():
         if ":" in path:
             module_name, _, attribute = path.partition(":")
-            return _named(_load(module_name), attribute)
+            return _app_at_attribute(_load(module_name), attribute)
         found = _attribute_or_module(path)
-        return _in_module(found) if isinstance(found, ModuleType) else _checked(found)
+        return _in_module(found) if isinstance(found, ModuleType) else _require_app(found)
 
 
 def _check_form(path: str) -> None:
     if path.endswith(".py") or os.sep in path:
         module = path.removesuffix(".py").strip("./").replace(os.sep, ".")
-        raise AppNotFound("this is the name of a file", f"Write the name of the module: -A {module}")
+        raise AppNotFound("this is a file name, not a module name", f"Use the module name: -A {module}")
     if not all(path.partition(":")[0].split(".")):
-        raise AppNotFound("this is no name of a module", "Write the module that holds your app: -A proj")
+        raise AppNotFound("this is not a valid module name", "Name the module that contains your app: -A proj")
 
 
 def _attribute_or_module(path: str) -> Any:
@@ -83,55 +89,55 @@ def _attribute_or_module(path: str) -> Any:
 
 
 def _load(name: str) -> ModuleType:
-    """Import a module; say whether it is missing itself, or failed."""
+    """Import a module, distinguishing a missing module from one that raises on import."""
     try:
         return importlib.import_module(name)
     except ModuleNotFoundError as exc:
         if exc.name is None or not _is_part_of(exc.name, name):
-            raise _failed(name, exc) from exc
-        raise _missing(exc.name, name) from exc
+            raise _import_failed_error(name, exc) from exc
+        raise _missing_module_error(exc.name, name) from exc
     except (Exception, SystemExit) as exc:
-        raise _failed(name, exc) from exc
+        raise _import_failed_error(name, exc) from exc
 
 
 def _is_part_of(part: str, name: str) -> bool:
     return name == part or name.startswith(f"{part}.")
 
 
-def _missing(part: str, name: str) -> AppNotFound:
+def _missing_module_error(part: str, name: str) -> AppNotFound:
     parent, _, last = part.rpartition(".")
     if not parent:
         return AppNotFound(
-            f"there is no module {part!r} in {os.getcwd()} nor elsewhere on Python's path",  # noqa: PTH109
-            "Change to the project's directory, or give it with --workdir.",
+            f"there is no module {part!r} in {os.getcwd()} or elsewhere on the Python path",  # noqa: PTH109
+            "Change to the project's directory, or pass it with --workdir.",
         )
     module = sys.modules.get(parent)
-    what = f"module {parent!r} has no attribute and no sub-module {last!r}"
+    what = f"module {parent!r} has no attribute or submodule {last!r}"
     if module is None:
-        return AppNotFound(f"there is no module {name!r}", "See that the name is right.")
+        return AppNotFound(f"there is no module {name!r}", "Check the name.")
     return AppNotFound(f"{what}; it has {_listing(module)}", _advice(module, parent))
 
 
-def _failed(name: str, exc: BaseException) -> AppNotFound:
+def _import_failed_error(name: str, exc: BaseException) -> AppNotFound:
     if isinstance(exc, ModuleNotFoundError):
         package = (exc.name or "").partition(".")[0]
-        why = f"it imports {exc.name!r}, which is not there"
+        why = f"it imports {exc.name!r}, which was not found"
         hint = f"Install {package!r} in this environment ({sys.prefix}), or correct the import."
         if package == __name__.partition(".")[0]:
-            hint = "This version has no such part yet: leave it out. The guide, Coming from Celery, says what helps."
+            hint = "This version does not have that module yet. Remove the import; see the guide Coming from Celery."
     else:
-        why = f"its import raised {type(exc).__name__}: {exc}"
+        why = f"importing it raised {type(exc).__name__}: {exc}"
         hint = "Correct the module; the traceback above shows the line."
-    return AppNotFound(f"module {name!r} is there, but {why}", hint, users_traceback(exc))
+    return AppNotFound(f"module {name!r} was found, but {why}", hint, user_traceback(exc))
 
 
-def users_traceback(exc: BaseException) -> str:
-    """The traceback as text, without the frames that led to the user's own first line."""
-    return "".join(traceback.format_exception(type(exc), exc, _users_part(exc.__traceback__)))
+def user_traceback(exc: BaseException) -> str:
+    """Format a traceback, starting at the first frame of the user's code."""
+    return "".join(traceback.format_exception(type(exc), exc, _skip_import_frames(exc.__traceback__)))
 
 
-def _users_part(tb: TracebackType | None) -> TracebackType | None:
-    """The traceback without the frames of importing at its top: the user's own lines are left."""
+def _skip_import_frames(tb: TracebackType | None) -> TracebackType | None:
+    """Skip the import machinery's frames at the top of a traceback."""
     first = tb
     while tb is not None:
         file = tb.tb_frame.f_code.co_filename
@@ -141,8 +147,8 @@ def _users_part(tb: TracebackType | None) -> TracebackType | None:
     return first
 
 
-def _named(module: ModuleType, attribute: str) -> Celeriac:
-    """``module:attribute``; dots in the attribute go on."""
+def _app_at_attribute(module: ModuleType, attribute: str) -> Celeriac:
+    """Resolve ``module:attribute``, where the attribute may be dotted."""
     if not attribute:
         return _in_module(module)
     found: Any = module
@@ -153,10 +159,10 @@ def _named(module: ModuleType, attribute: str) -> Celeriac:
                 f"module {module.__name__!r} has no attribute {attribute!r}; it has {_listing(module)}",
                 _advice(module, module.__name__),
             )
-    return _in_module(found) if isinstance(found, ModuleType) else _checked(found)
+    return _in_module(found) if isinstance(found, ModuleType) else _require_app(found)
 
 
-def _checked(found: Any) -> Celeriac:
+def _require_app(found: Any) -> Celeriac:
     if isinstance(found, Celeriac):
         return found
     kind = type(found)
@@ -168,7 +174,7 @@ def _checked(found: Any) -> Celeriac:
     hint = "Name the app itself, as in -A proj:app"
     if callable(found):
         hint = "Call it in the module and name the result, as in: app = make_app()"
-    raise AppNotFound(f"this is {kind.__module__}.{kind.__qualname__}, no Celeriac app", hint)
+    raise AppNotFound(f"this is {kind.__module__}.{kind.__qualname__}, not a Celeriac app", hint)
 
 
 def _in_module(module: ModuleType) -> Celeriac:
@@ -177,33 +183,33 @@ def _in_module(module: ModuleType) -> Celeriac:
         if isinstance(found, Celeriac):
             return found
     if hasattr(module, "__path__"):
-        below = _celery_below(module)
+        below = _app_in_celery_submodule(module)
         if below is not None:
             return below
     for value in tuple(vars(module).values()):
-        # Its true type: a stand-in such as `current_app` claims to be an app, and would make one up.
+        # Check the real type: a proxy such as `current_app` passes isinstance and would create an app.
         if issubclass(type(value), Celeriac):
             assert isinstance(value, Celeriac)
             return value
     for name in _NAMES:
         if type(getattr(module, name, None)).__module__.partition(".")[0] == "celery":
-            return _checked(getattr(module, name))
+            return _require_app(getattr(module, name))
     raise AppNotFound(
-        f"module {module.__name__!r} holds no Celeriac app; it has {_listing(module)}",
+        f"module {module.__name__!r} contains no Celeriac app; it has {_listing(module)}",
         f"Write `app = Celeriac({module.__name__!r})` in it, or name the app's module and attribute: -A module:name",
     )
 
 
-def _celery_below(module: ModuleType) -> Celeriac | None:
+def _app_in_celery_submodule(module: ModuleType) -> Celeriac | None:
     name = f"{module.__name__}.celery"
     try:
         below = importlib.import_module(name)
     except ModuleNotFoundError as exc:
         if exc.name is not None and _is_part_of(exc.name, name):
             return None
-        raise _failed(name, exc) from exc
+        raise _import_failed_error(name, exc) from exc
     except (Exception, SystemExit) as exc:
-        raise _failed(name, exc) from exc
+        raise _import_failed_error(name, exc) from exc
     return _in_module(below)
 
 
@@ -218,5 +224,5 @@ def _listing(module: ModuleType) -> str:
 def _advice(module: ModuleType, name: str) -> str:
     apps = [key for key, value in vars(module).items() if issubclass(type(value), Celeriac)]
     if apps:
-        return f"Write -A {name}:{apps[0]}"
-    return "See that the name is right: -A module, -A module:attribute or -A package.module"
+        return f"Use -A {name}:{apps[0]}"
+    return "Check the name: -A module, -A module:attribute or -A package.module"

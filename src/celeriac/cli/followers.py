@@ -1,43 +1,51 @@
-"""The tasks behind a dead letter in its chain: they were told its failure, and a revival takes that back."""
+"""Cleanup of the failures that a dead letter propagated to the later tasks of its chain."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
-from celeriac.cli.letters import portions
+from celeriac.cli.letters import batches
 from celeriac.model.errors import DecodeError
 from celeriac.model.message import DeadLetter, Message
 from celeriac.model.states import FAILURE
 from celeriac.wire.protocol2 import decode_head, decode_request
-from celeriac.wire.signatures import ids_named
+from celeriac.wire.signatures import iter_task_ids
 
 if TYPE_CHECKING:
     from celeriac.app import Celeriac
 
 
-def forget_failures(app: Celeriac, letters: Sequence[DeadLetter]) -> None:
-    """Delete the failures of the tasks behind these letters, so that they are PENDING again like the letters' own.
+def forget_failures(app: Celeriac, dead_letters: Sequence[DeadLetter]) -> None:
+    """Delete the failure results of the tasks chained after these dead letters, making them PENDING again.
 
-    To be called before the letters are revived: until then none of those tasks can have run, and what is recorded of
-    them is nothing but the failure of the letter. Raises BackendUnavailable.
+    Call this before reviving the dead letters. Until then none of those tasks can have run, so any failure stored for
+    them is the propagated one.
+
+    Raises:
+        BackendUnavailable: The result backend cannot be reached.
     """
     accept = frozenset(app.conf["accept_content"])
-    behind = [task_id for letter in letters if not letter.parked for task_id in _ids_behind(letter.message, accept)]
+    behind = [
+        task_id
+        for dead_letter in dead_letters
+        if not dead_letter.parked
+        for task_id in _chained_ids(dead_letter.message, accept)
+    ]
     if not behind:
         return
     if not app.watcher.keeps_results():
         return
     backend = app.watcher.backend()
-    for ids in portions(behind):
+    for ids in batches(behind):
         records = backend.read(ids)
         failed = [record.id for record in records if record is not None and record.state == FAILURE]
         if failed:
             backend.forget(failed)
 
 
-def _ids_behind(message: Message, accept: frozenset[str]) -> Iterator[str]:
-    """The ids of the tasks behind that of a message; none if it cannot be read, for then it fails again."""
+def _chained_ids(message: Message, accept: frozenset[str]) -> Iterator[str]:
+    """Yield the ids of the tasks chained after a message. An unreadable one yields none: it will fail again."""
     try:
         if not decode_head(message, accept).linked:
             return
@@ -45,6 +53,6 @@ def _ids_behind(message: Message, accept: frozenset[str]) -> Iterator[str]:
     except DecodeError:
         return
     for signature in chain or ():
-        for task_id, _ in ids_named(signature):
+        for task_id, _ in iter_task_ids(signature):
             if task_id != message.id:
                 yield task_id

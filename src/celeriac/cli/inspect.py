@@ -1,4 +1,4 @@
-"""``celeriac inspect``: ask nodes what they do."""
+"""The ``celeriac inspect`` command, which queries the state of workers."""
 
 from __future__ import annotations
 
@@ -9,63 +9,75 @@ from typing import Any
 import click
 
 from celeriac.cli.invocation import Invocation, load_app
-from celeriac.cli.remote import Asking, Heard, asked, error_of, print_json, remote_group, tell_missing
+from celeriac.cli.remote import (
+    NodeReplies,
+    RemoteOptions,
+    broadcast_command,
+    error_of,
+    print_json,
+    remote_group,
+    warn_missing_replies,
+)
 from celeriac.control.commands import Command
 
-_DOC = "Ask nodes what they do. Nothing is changed."
+_DOC = "Query the state of workers without changing it."
 
 _EPILOG = """
 \b
 Examples:
-  celeriac -A proj inspect ping                  who is there
-  celeriac -A proj inspect active                what runs, since when, in which process
+  celeriac -A proj inspect ping                  check which nodes are online
+  celeriac -A proj inspect active                list running tasks, with age and process id
   celeriac -A proj inspect stats -d w1@box --json
-  celeriac -A proj inspect query_task ID         who has this task
+  celeriac -A proj inspect query_task ID         find the node that has this task
   celeriac -A proj inspect registered rate_limit
 
 \b
-Exit code: 0 all who replied could answer, 1 one could not, 69 no nodes replied.
+Exit code: 0 success, 1 a node reported an error, 69 no nodes replied.
 """
 
-_TASKS = {"active": "No task runs.", "reserved": "No task is reserved.", "scheduled": "No task waits for its time."}
-"""Commands whose answers are lists of tasks, and what is said when there are none."""
+_TASKS = {
+    "active": "No tasks are running.",
+    "reserved": "No tasks are reserved.",
+    "scheduled": "No tasks are scheduled.",
+}
+"""Commands that return task lists, with the text shown when the list is empty."""
 
 
-def _run(invocation: Invocation, command: Command, arguments: dict[str, Any], asking: Asking) -> int:
+def _run(invocation: Invocation, command: Command, arguments: dict[str, Any], remote: RemoteOptions) -> int:
     app = load_app(invocation)
-    if command.name in _TASKS and not asking.wants_json:
+    if command.name in _TASKS and not remote.wants_json:
         arguments = {**arguments, "safe": True}
-    heard = asked(app, command.name, arguments, asking)
-    if asking.wants_json:
-        print_json(heard)
+    received = broadcast_command(app, command.name, arguments, remote)
+    if remote.wants_json:
+        print_json(received)
     else:
-        _show(invocation, command, heard)
-    tell_missing(invocation, heard, asking)
-    return heard.exit_code
+        _show(invocation, command, received)
+    warn_missing_replies(invocation, received, remote)
+    return received.exit_code
 
 
 inspect = remote_group("inspect", _DOC, _EPILOG, _run)
 
 
-def _show(invocation: Invocation, command: Command, heard: Heard) -> None:
-    failed = {node: error for node, answer in heard.answers.items() if (error := error_of(answer))}
+def _show(invocation: Invocation, command: Command, received: NodeReplies) -> None:
+    failed = {node: error for node, answer in received.answers.items() if (error := error_of(answer))}
     for node, error in failed.items():
         click.echo(f"{node}: {click.style('error', fg='red')}: {error}", err=True)
-    answers = {node: answer for node, answer in heard.answers.items() if node not in failed}
+    answers = {node: answer for node, answer in received.answers.items() if node not in failed}
     if command.name in _TASKS:
         _show_tasks(invocation, command, answers)
         return
     if command.name == "query_task":
-        answers = {node: _held(answer) for node, answer in answers.items()}
+        answers = {node: _summarize_tasks(answer) for node, answer in answers.items()}
     elif command.name == "active_queues":
         answers = {node: [queue.get("name") for queue in answer] for node, answer in answers.items()}
     for node, answer in answers.items():
-        said = answer.get("ok") if isinstance(answer, dict) and set(answer) == {"ok"} else None
-        if said is not None and "\n" not in str(said):
-            click.echo(f"{click.style(node, bold=True)}: {said}")
+        text = answer.get("ok") if isinstance(answer, dict) and set(answer) == {"ok"} else None
+        if text is not None and "\n" not in str(text):
+            click.echo(f"{click.style(node, bold=True)}: {text}")
             continue
         click.echo(f"{click.style(node, bold=True)}:")
-        for line in _lines(answer if said is None else str(said)):
+        for line in _lines(answer if text is None else str(text)):
             click.echo(f"  {line}")
 
 
@@ -73,24 +85,24 @@ def _show_tasks(invocation: Invocation, command: Command, answers: dict[str, Any
     if not any(answers.values()):
         click.echo(_TASKS[command.name])
         return
-    from celeriac.cli.show import page
+    from celeriac.cli.show import make_display
     from celeriac.cli.show_nodes import show_scheduled, show_tasks
 
-    to = page(invocation, time.time())
+    display = make_display(invocation, time.time())
     if command.name == "scheduled":
-        # Nodes of one queue show the same ones.
+        # Nodes that consume from the same queue report the same tasks.
         unique = {entry["request"]["id"]: entry for entries in answers.values() for entry in entries}
-        show_scheduled(to, sorted(unique.values(), key=lambda entry: str(entry["eta"])))
+        show_scheduled(display, sorted(unique.values(), key=lambda entry: str(entry["eta"])))
     else:
-        show_tasks(to, [task for tasks in answers.values() for task in tasks], command.name == "active")
+        show_tasks(display, [task for tasks in answers.values() for task in tasks], command.name == "active")
 
 
-def _held(answer: dict[str, Any]) -> Any:
-    return {task_id: f"{state} {info.get('name')}" for task_id, (state, info) in answer.items()} or "none of them"
+def _summarize_tasks(answer: dict[str, Any]) -> Any:
+    return {task_id: f"{state} {info.get('name')}" for task_id, (state, info) in answer.items()} or "no matching tasks"
 
 
 def _lines(value: Any) -> Iterator[str]:
-    """Nested data for people: a line per value, indented."""
+    """Format nested data as indented lines, one per value."""
     if isinstance(value, dict):
         for name, item in value.items():
             if isinstance(item, (dict, list)) and item:

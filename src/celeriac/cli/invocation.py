@@ -1,4 +1,4 @@
-"""What stands before the verb, and the app that it names."""
+"""The global CLI options, and loading of the app that they select."""
 
 from __future__ import annotations
 
@@ -10,28 +10,28 @@ from typing import TYPE_CHECKING, Any
 import click
 from msgspec import Struct
 
-from celeriac.cli.failure import EXIT_SOFTWARE, EXIT_USAGE, Failure
+from celeriac.cli.failure import EXIT_SOFTWARE, EXIT_USAGE, CommandError
 
 if TYPE_CHECKING:
     from celeriac.app import Celeriac
 
 
 class Invocation(Struct, frozen=True):
-    """The words before the verb. `app_source` is the option or variable that named the app."""
+    """The global options. `app_source` is the option or environment variable that selected the app."""
 
     app_path: str = ""
     app_source: str = "-A"
     config: str = ""
-    """Module with settings."""
+    """The name of a settings module."""
     quiet: bool = False
     color: bool | None = None
-    """False: never; None: on a terminal."""
+    """False to disable colour; None to use it on a terminal."""
     app: Any = None
-    """An app handed in by a program that runs the command line itself."""
+    """The app passed in by a program that runs the CLI itself."""
 
 
 def load_app(invocation: Invocation) -> Celeriac:
-    """The app of ``-A``, made current; without one the default app, with a word about it on standard error."""
+    """Load the app given by ``-A`` and make it current. Without ``-A``, use the default app and print a notice."""
     if invocation.app is not None:
         app: Celeriac = invocation.app
         return app
@@ -43,28 +43,28 @@ def load_app(invocation: Invocation) -> Celeriac:
         app = find_app(invocation.app_path)
     except AppNotFound as exc:
         message = f"{invocation.app_source} {invocation.app_path}: {exc.message}"
-        raise Failure(message, exc.hint, EXIT_SOFTWARE if exc.details else EXIT_USAGE, exc.details) from exc
+        raise CommandError(message, exc.hint, EXIT_SOFTWARE if exc.details else EXIT_USAGE, exc.details) from exc
     app.set_current()
     _read_settings(app, invocation.config)
     return app
 
 
 def _read_settings(app: Celeriac, config: str = "") -> None:
-    """Have the app's configuration read now: what is wrong with it is told before anything else is done."""
-    from celeriac.cli.find_app import here_first, users_traceback
+    """Load the app's configuration now, so that errors are reported before the command does anything."""
+    from celeriac.cli.find_app import cwd_in_path, user_traceback
     from celeriac.settings_source import read_source, resolve
 
     try:
-        with here_first():
+        with cwd_in_path():
             if config:
                 app.add_defaults(read_source(resolve(config)))
             len(app.conf)
     except ImportError as exc:
-        raise Failure(
+        raise CommandError(
             f"The app's configuration could not be imported: {exc}",
-            "Correct what is given to config_from_object, or --config.",
+            "Check the value passed to config_from_object or --config.",
             EXIT_SOFTWARE,
-            users_traceback(exc),
+            user_traceback(exc),
         ) from exc
 
 
@@ -75,24 +75,24 @@ def _default_app(invocation: Invocation) -> Celeriac:
     _read_settings(app)
     if not invocation.quiet and not os.environ.get("CELERY_BROKER_URL"):
         where = Path.cwd()
-        click.echo(f"No -A given: using an app of its own, whose database is celeriac.db in {where}.", err=True)
+        click.echo(f"No -A given: using the default app, with the database celeriac.db in {where}.", err=True)
     return app
 
 
 def notice(invocation: Invocation, text: str) -> None:
-    """A line on standard error that is no error; not with ``-q``."""
+    """Print a notice to standard error, unless ``-q`` was given."""
     if not invocation.quiet:
         click.echo(click.style(text, fg="yellow"), err=True)
 
 
-def again(words: str) -> str:
-    """A command to copy: this program and app, with other words behind them."""
+def suggest_command(arguments: str) -> str:
+    """Return a command line that the user can copy: this program, its ``-A`` option, and the given arguments."""
     ctx = click.get_current_context(silent=True)
     if ctx is None:
-        return f"celeriac {words}"
+        return f"celeriac {arguments}"
     root = ctx.find_root()
     invocation = root.obj
     parts = [root.command_path]
     if isinstance(invocation, Invocation) and invocation.app_path and invocation.app_source == "-A":
         parts += ["-A", shlex.quote(invocation.app_path)]
-    return " ".join([*parts, words])
+    return " ".join([*parts, arguments])

@@ -1,4 +1,4 @@
-"""Dead letters: choosing among them, and handling thousands in bounded portions."""
+"""Filtering of dead letters, and processing of large numbers of them in batches."""
 
 from __future__ import annotations
 
@@ -8,21 +8,21 @@ from typing import TYPE_CHECKING
 import msgspec
 from msgspec import Struct
 
-from celeriac.cli.admin import opened_admin
+from celeriac.cli.admin import open_admin
 from celeriac.model.message import DeadLetter, Message
 from celeriac.model.ports import BrokerAdmin
 
 if TYPE_CHECKING:
     from celeriac.app import Celeriac
 
-LETTERS_MAX = 1_000_000
-"""So many letters are looked at at most: what a terminal and the memory of a tool can bear."""
-PORTION = 500
-"""So many ids in one step, so that no transaction holds up the workers for long."""
+DEAD_LETTERS_MAX = 1_000_000
+"""Maximum number of dead letters read at once, to bound memory use and output."""
+BATCH_SIZE = 500
+"""Number of ids per batch, so that no transaction blocks the workers for long."""
 
 
-class Selection(Struct, frozen=True):
-    """Which dead letters. Empty fields choose all."""
+class DeadLetterFilter(Struct, frozen=True):
+    """A filter for dead letters. Unset fields match everything."""
 
     queue: str | None = None
     task: str | None = None
@@ -30,21 +30,21 @@ class Selection(Struct, frozen=True):
 
     @property
     def is_everything(self) -> bool:
-        """True if nothing narrows it."""
+        """Whether no filter is set."""
         return self.queue is None and self.task is None and self.search is None
 
-    def takes(self, letter: DeadLetter) -> bool:
-        """True if the letter is one of those; the text is searched for in ids, names, reasons and arguments."""
-        if self.queue is not None and letter.message.queue != self.queue:
+    def matches(self, dead_letter: DeadLetter) -> bool:
+        """Return whether a dead letter matches. `search` covers the id, task name, reason and arguments."""
+        if self.queue is not None and dead_letter.message.queue != self.queue:
             return False
-        if self.task is not None and letter.message.task != self.task:
+        if self.task is not None and dead_letter.message.task != self.task:
             return False
-        return self.search is None or self.search.lower() in _text(letter)
+        return self.search is None or self.search.lower() in _text(dead_letter)
 
 
-def _text(letter: DeadLetter) -> str:
-    message = letter.message
-    return "\n".join((message.id, message.task, letter.reason, arguments(message))).lower()
+def _text(dead_letter: DeadLetter) -> str:
+    message = dead_letter.message
+    return "\n".join((message.id, message.task, dead_letter.reason, format_arguments(message))).lower()
 
 
 class _Reprs(Struct, frozen=True):
@@ -52,8 +52,8 @@ class _Reprs(Struct, frozen=True):
     kwargsrepr: str | None = None
 
 
-def arguments(message: Message) -> str:
-    """The arguments as the sender described them, ``(2, 3)``; nothing if it did not."""
+def format_arguments(message: Message) -> str:
+    """Return the sender's repr of the task arguments, such as ``(2, 3)``, or an empty string."""
     try:
         reprs = msgspec.json.decode(message.headers, type=_Reprs)
     except msgspec.MsgspecError:
@@ -64,30 +64,35 @@ def arguments(message: Message) -> str:
     return f"{args} {kwargs}" if args not in {"", "()", "[]"} else kwargs
 
 
-def chosen(broker: BrokerAdmin, selection: Selection, limit: int = LETTERS_MAX) -> list[DeadLetter]:
-    """The letters of the selection, newest first, at most `limit`."""
-    # Without a filter of ours the broker need not hand over more than is shown.
+def select_dead_letters(
+    broker: BrokerAdmin, selection: DeadLetterFilter, limit: int = DEAD_LETTERS_MAX
+) -> list[DeadLetter]:
+    """Return up to `limit` matching dead letters, newest first."""
+    # Without a client-side filter, fetch only as many as will be shown.
     narrows = selection.task is not None or selection.search is not None
-    letters = broker.dead(selection.queue, LETTERS_MAX if narrows else limit)
-    return [letter for letter in letters if selection.takes(letter)][:limit]
+    dead_letters = broker.dead(selection.queue, DEAD_LETTERS_MAX if narrows else limit)
+    return [dead_letter for dead_letter in dead_letters if selection.matches(dead_letter)][:limit]
 
 
-def find_letter(app: Celeriac, task_id: str) -> DeadLetter | None:
-    """The dead letter of one task, if there is one and the broker can be asked."""
+def find_dead_letter(app: Celeriac, task_id: str) -> DeadLetter | None:
+    """Return a task's dead letter, or None if it has none or the broker cannot be queried."""
     broker = app.make_broker()
     if not (broker.facts.shared and isinstance(broker, BrokerAdmin)):
         return None
-    with opened_admin(app) as admin:
-        return next((letter for letter in admin.dead(None, LETTERS_MAX) if letter.message.id == task_id), None)
+    with open_admin(app) as admin:
+        return next(
+            (dead_letter for dead_letter in admin.dead(None, DEAD_LETTERS_MAX) if dead_letter.message.id == task_id),
+            None,
+        )
 
 
-def portions(ids: Sequence[str]) -> Iterator[Sequence[str]]:
-    """The ids in steps of bounded size."""
-    for start in range(0, len(ids), PORTION):
-        yield ids[start : start + PORTION]
+def batches(ids: Sequence[str]) -> Iterator[Sequence[str]]:
+    """Split ids into batches."""
+    for start in range(0, len(ids), BATCH_SIZE):
+        yield ids[start : start + BATCH_SIZE]
 
 
-def in_portions(act: Callable[[Sequence[str]], int], ids: Iterable[str]) -> int:
-    """Do it to all ids, each once; return the sum of what it says."""
+def apply_in_batches(act: Callable[[Sequence[str]], int], ids: Iterable[str]) -> int:
+    """Call `act` on the distinct ids in batches and return the sum of its results."""
     unique = list(dict.fromkeys(ids))
-    return sum(act(part) for part in portions(unique))
+    return sum(act(part) for part in batches(unique))

@@ -1,29 +1,30 @@
-"""Names of nodes, with parts to fill in: ``-n w1@%h``."""
+"""Expansion of node name templates such as ``-n w1@%h``."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 
 DEFAULT_NAME = "celery"
-"""The part before the @ when none is given: Celery's, so that tools find our nodes among its own."""
+"""The default for the part before the @. It matches Celery's, so that Celery tools find these nodes."""
 
 
 def node_name(template: str | None, host: str) -> str:
-    """The node's name. ``%h`` is the whole host name, ``%n`` its first part, ``%d`` the rest, ``%%`` a percent sign.
+    """Expand a node name template.
 
-    Without an @ the host is added: ``-n w1`` is ``w1@host``.
+    ``%h`` is the full host name, ``%n`` its first component, ``%d`` its domain and ``%%`` a percent sign. The host is
+    appended to a name without an @: ``-n w1`` gives ``w1@host``.
     """
     if not template:
         return f"{DEFAULT_NAME}@{host}"
     first, _, domain = host.partition(".")
-    text = _filled(template, {"h": host, "n": first, "d": domain})
+    text = _expand(template, {"h": host, "n": first, "d": domain})
     if "@" not in text:
         return f"{text}@{host}"
     return f"{DEFAULT_NAME}{text}" if text.startswith("@") else text
 
 
-def _filled(template: str, values: Mapping[str, str]) -> str:
-    """Every %x that is known replaced in one pass, so that what was filled in is not read again."""
+def _expand(template: str, values: Mapping[str, str]) -> str:
+    """Replace the known %x placeholders in one pass, so that substituted text is not expanded again."""
     parts: list[str] = []
     rest = template
     while rest:

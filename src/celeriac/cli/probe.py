@@ -1,6 +1,6 @@
-"""What a worker must know of its broker before it starts, asked in a process of its own.
+"""A check of the broker that runs in a subprocess before the worker starts.
 
-So the worker's main process never loads a driver, and every process it forks is free of one but the node.
+Using a subprocess keeps the driver out of the worker's main process, and so out of every forked process but the node.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 import msgspec
 from msgspec import Struct
 
-from celeriac.cli.failure import EXIT_UNAVAILABLE, Failure, explain
+from celeriac.cli.failure import EXIT_UNAVAILABLE, CommandError, to_command_error
 from celeriac.model.errors import BackendUnavailable, BrokerUnavailable, CeleriacError
 from celeriac.model.facts import Durability
 from celeriac.model.ports import BrokerAdmin
@@ -25,34 +25,35 @@ if TYPE_CHECKING:
     from celeriac.app import Celeriac
 
 _WAIT_MAX_S = 60.0
-"""Longer than any connect timeout that makes sense, and than deleting a few million messages."""
+"""Long enough for any reasonable connect timeout, and for purging a few million messages."""
 _BLOCK = 65536
 
 
-class Answer(Struct, frozen=True):
-    """What the broker is, and what was done to it."""
+class ProbeResult(Struct, frozen=True):
+    """The broker's properties, and the number of purged messages."""
 
     durability: Durability
     shared: bool
     purged: int | None = None
 
 
-class _Refusal(Struct, frozen=True):
+class _ProbeError(Struct, frozen=True):
     message: str
     hint: str
     exit_code: int
 
 
 class _Reply(Struct, frozen=True):
-    answer: Answer | None = None
-    refusal: _Refusal | None = None
+    answer: ProbeResult | None = None
+    error: _ProbeError | None = None
 
 
 class Probe:
-    """A question that is being answered meanwhile.
+    """A broker check that starts in the background on construction.
 
-    :param app: whose broker
-    :param purge: queues to empty first; None: only ask for facts
+    Args:
+        app: The app whose broker is checked.
+        purge: Queues to purge first, or None to only read the broker's facts.
     """
 
     def __init__(self, app: Celeriac, purge: Sequence[str] | None = None) -> None:
@@ -61,47 +62,54 @@ class Probe:
         self._pid = 0
         self._reader = -1
         self._signal = 0
-        """What ended the process, if it was a signal, and not ours."""
+        """The signal that killed the subprocess, or 0. The probe's own kill does not count."""
         self._begin()
 
     def _begin(self) -> None:
         self._pid = 0
         if threading.active_count() > 1:
-            # The app's import has started threads, and a forked child could hang on their locks.
+            # Importing the app started threads, and a forked child could deadlock on their locks.
             return
         self._reader, writer = os.pipe()
         self._pid = os.fork()
         if self._pid == 0:
             os.close(self._reader)
-            _reply_and_end(self._app, self._purge, writer)
+            _reply_and_exit(self._app, self._purge, writer)
         os.close(writer)
 
-    def answer(self) -> Answer:
-        """Wait for it, once. Raises Failure.
+    def answer(self) -> ProbeResult:
+        """Wait for the result. Call this only once.
 
-        If the process is killed that asks, it is the machine's trouble and not the broker's: another one asks, once.
-        What the first one has purged by then is not counted.
+        If a signal kills the subprocess, the broker is not at fault, so the check is retried once. Messages purged by
+        the first attempt are not counted.
+
+        Raises:
+            CommandError: The check failed or timed out.
         """
         reply = self._reply()
         if reply is None and self._signal:
             self._begin()
             reply = self._reply()
         if reply is None and self._signal:
-            hint = "See what kills processes here: too little memory, maybe. `celeriac report` asks again."
-            raise Failure(f"What asks the broker was killed twice, by signal {self._signal}.", hint, EXIT_UNAVAILABLE)
+            hint = "Check whether the machine is out of memory. `celeriac report` checks the broker again."
+            raise CommandError(
+                f"The process that checks the broker was killed twice, by signal {self._signal}.",
+                hint,
+                EXIT_UNAVAILABLE,
+            )
         if reply is None:
-            hint = "See that it runs; `celeriac report` asks again."
-            raise Failure("The broker did not answer.", hint, EXIT_UNAVAILABLE)
+            hint = "Check that the broker is running. `celeriac report` checks it again."
+            raise CommandError("The broker did not answer.", hint, EXIT_UNAVAILABLE)
         if reply.answer is None:
-            refusal = reply.refusal
-            assert refusal is not None
-            raise Failure(refusal.message, refusal.hint, refusal.exit_code)
+            error = reply.error
+            assert error is not None
+            raise CommandError(error.message, error.hint, error.exit_code)
         return reply.answer
 
     def _reply(self) -> _Reply | None:
-        """What the process says; None if it dies before it has said it, or takes too long."""
+        """Return the subprocess's reply, or None if it died or timed out first."""
         if not self._pid:
-            return _Reply(_ask_here(self._app, self._purge))
+            return _Reply(_probe_in_process(self._app, self._purge))
         data = None
         try:
             data = _read(self._reader)
@@ -114,7 +122,7 @@ class Probe:
             return None
 
     def end(self) -> int:
-        """Leave no process behind; how it ended. Idempotent."""
+        """Kill and reap the subprocess and return its wait status. Idempotent."""
         if self._reader < 0:
             return 0
         os.close(self._reader)
@@ -125,8 +133,8 @@ class Probe:
         return status
 
 
-def _ask_here(app: Celeriac, purge: Sequence[str] | None) -> Answer:
-    """Open both stores once, so that what only a person can mend is told before a worker is there to fail of it."""
+def _probe_in_process(app: Celeriac, purge: Sequence[str] | None) -> ProbeResult:
+    """Open the broker and the backend once, to report configuration errors before the worker starts."""
     broker = app.make_broker()
     facts = broker.facts
     purged = None
@@ -134,39 +142,39 @@ def _ask_here(app: Celeriac, purge: Sequence[str] | None) -> Answer:
         broker.open()
         if purge is not None:
             purged = _purge(broker, purge)
-        _look_at_results(app)
+        _check_backend(app)
     except (BrokerUnavailable, BackendUnavailable):
-        # The worker waits for them; only a purge cannot.
+        # The worker waits for unavailable servers, but a purge cannot.
         if purge is not None and purged is None:
             raise
     finally:
         broker.close()
-    return Answer(facts.durability, facts.shared, purged)
+    return ProbeResult(facts.durability, facts.shared, purged)
 
 
 def _purge(broker: object, queues: Sequence[str]) -> int:
     if not isinstance(broker, BrokerAdmin):
-        raise Failure("This broker cannot be purged from here.", "Start the worker without --purge.")
+        raise CommandError("This broker does not support purging.", "Start the worker without --purge.")
     return sum(broker.purge(queue) for queue in queues)
 
 
-def _look_at_results(app: Celeriac) -> None:
+def _check_backend(app: Celeriac) -> None:
     backend = app.make_backend()
     if backend is not None:
         backend.open()
         backend.close()
 
 
-def _reply_and_end(app: Celeriac, purge: Sequence[str] | None, writer: int) -> None:
-    """The forked child: answer and leave without running anything of the parent's."""
+def _reply_and_exit(app: Celeriac, purge: Sequence[str] | None, writer: int) -> None:
+    """Write the reply in the forked child, then exit without running the parent's cleanup."""
     try:
         try:
-            reply = _Reply(_ask_here(app, purge))
-        except Failure as exc:
-            reply = _Reply(refusal=_Refusal(exc.message, exc.hint, exc.exit_code))
+            reply = _Reply(_probe_in_process(app, purge))
+        except CommandError as exc:
+            reply = _Reply(error=_ProbeError(exc.message, exc.hint, exc.exit_code))
         except CeleriacError as exc:
-            failure = explain(exc)
-            reply = _Reply(refusal=_Refusal(failure.message, failure.hint, failure.exit_code))
+            failure = to_command_error(exc)
+            reply = _Reply(error=_ProbeError(failure.message, failure.hint, failure.exit_code))
         with open(writer, "wb") as pipe:
             pipe.write(msgspec.json.encode(reply))
     finally:
@@ -174,7 +182,7 @@ def _reply_and_end(app: Celeriac, purge: Sequence[str] | None, writer: int) -> N
 
 
 def _read(reader: int) -> bytes | None:
-    """All that comes until the other end closes, or None when it takes too long."""
+    """Read until end of file. Return None on a timeout."""
     parts: list[bytes] = []
     while True:
         ready, _, _ = select.select([reader], [], [], _WAIT_MAX_S)

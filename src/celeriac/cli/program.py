@@ -1,4 +1,4 @@
-"""The program: the options before the verb, and verbs that are loaded when they are called."""
+"""The top-level ``celeriac`` command: global options and lazily imported subcommands."""
 
 from __future__ import annotations
 
@@ -14,36 +14,36 @@ from typing import Any, TextIO
 import click
 
 from celeriac import __version__
-from celeriac.cli.failure import EXIT_FAILED, EXIT_INTERRUPTED, EXIT_USAGE, Failure, explain
+from celeriac.cli.failure import EXIT_FAILED, EXIT_INTERRUPTED, EXIT_USAGE, CommandError, to_command_error
 from celeriac.cli.invocation import Invocation
-from celeriac.cli.verb import Errand, GlobalsAfterVerb, check_verb
+from celeriac.cli.verb import DeferredRun, GlobalOptionHint, check_command
 from celeriac.model.errors import CeleriacError, CeleriacWarning, NoEffectWarning
 from celeriac.worker.config import RESTARTED
 
-VERBS: dict[str, str] = {
-    "worker": "Run tasks from the queues until told to stop.",
-    "call": "Send one task, and print its id or its result.",
-    "result": "Print what became of a task.",
-    "status": "Show the nodes that are online.",
-    "inspect": "Ask nodes what they do: ping, active, stats, ...",
-    "control": "Tell nodes what to do: revoke, shutdown.",
-    "events": "Watch what workers tell of themselves and of their tasks.",
-    "queues": "Show queues and dead letters; pause, resume, revive, drop.",
-    "purge": "Delete the messages that wait in the queues.",
-    "chaos": "Prove that nothing is lost: run tasks while processes are killed.",
-    "shell": "Start Python with the app and its tasks at hand.",
-    "report": "Print what a bug report needs: versions, settings, queues.",
-    "upgrade": "Say what becomes of settings that were written for Celery.",
+COMMANDS: dict[str, str] = {
+    "worker": "Start a worker that runs tasks from the queues.",
+    "call": "Send a task and print its id or result.",
+    "result": "Print the result of a task.",
+    "status": "List the nodes that are online.",
+    "inspect": "Query workers: ping, active, stats, ...",
+    "control": "Remote control: revoke, shutdown, ...",
+    "events": "Monitor worker and task events.",
+    "queues": "Show and manage queues and dead letters.",
+    "purge": "Delete waiting messages from the queues.",
+    "chaos": "Check that no task is lost while processes are killed.",
+    "shell": "Start a Python shell with the app and its tasks loaded.",
+    "report": "Print versions, settings and queues for a bug report.",
+    "upgrade": "Check Celery settings for compatibility.",
 }
-"""Each verb is the command of that name in the module of that name; its line in ``--help`` is here, unloaded."""
+"""Help line for each command, kept here so that ``--help`` imports none. Each is defined in the module of its name."""
 
 _HIDDEN = ("worker-child",)
-"""Verbs that are not for people."""
+"""Internal commands, omitted from ``--help``."""
 
-_TELL_NO_EFFECT = ("worker", "report")
-"""Verbs that tell which settings change nothing: who looks at queues all day need not read it each time."""
+_WARN_NO_EFFECT = ("worker", "report")
+"""Commands that warn about settings without effect. Frequently used commands do not repeat the warnings."""
 
-_LATER: dict[str, str] = {
+_UNSUPPORTED: dict[str, str] = {
     "amqp": "",
     "beat": "",
     "graph": "",
@@ -52,31 +52,31 @@ _LATER: dict[str, str] = {
     "migrate": "",
     "multi": "Start workers one by one, or under systemd or supervisord.",
 }
-"""Verbs of Celery that are still to come, with what helps until then."""
+"""Celery commands that are not supported yet, with a workaround if there is one."""
 
 _EXAMPLES = """
 \b
 Examples:
-  celeriac -A proj worker -l info         run tasks, and tell about each
+  celeriac -A proj worker -l info         run tasks and log each one
   celeriac -A proj call proj.add -a '[2, 3]' --wait 5
-  celeriac -A proj status                 which workers are there, and what they are at
-  celeriac -A proj queues                 what waits, what is delayed, what is dead
-  celeriac -A proj queues dead            why tasks were given up
-  celeriac -A proj queues revive ID       try one of them again
+  celeriac -A proj status                 list the workers that are online
+  celeriac -A proj queues                 count the messages in each queue
+  celeriac -A proj queues dead            list dead letters with their reasons
+  celeriac -A proj queues revive ID       requeue a dead letter
 
-Every option can come from the environment: CELERY_APP=proj, CELERY_WORKER_CONCURRENCY=4.
-Options shown here stand before the verb, a verb's own after it: celeriac VERB --help.
+Every option can be set in the environment: CELERY_APP=proj, CELERY_WORKER_CONCURRENCY=4.
+Global options go before the command. For a command's own options, see celeriac COMMAND --help.
 """
 
 
-class _Verbs(GlobalsAfterVerb, click.Group):
-    """Knows its verbs by name, and imports one when it is called."""
+class _LazyGroup(GlobalOptionHint, click.Group):
+    """A command group that imports a command only when it is invoked."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
-        return list(VERBS)
+        return list(COMMANDS)
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
-        if cmd_name not in {*VERBS, *_HIDDEN}:
+        if cmd_name not in {*COMMANDS, *_HIDDEN}:
             return None
         name = cmd_name.replace("-", "_")
         command: click.Command = getattr(importlib.import_module(f"celeriac.cli.{name}"), name)
@@ -86,17 +86,17 @@ class _Verbs(GlobalsAfterVerb, click.Group):
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
         name = args[0]
-        if name in _LATER:
-            hint = _LATER[name] or f"The verbs that work: {', '.join(VERBS)}."
-            raise Failure(f"`celeriac {name}` is not there yet.", hint, EXIT_USAGE)
+        if name in _UNSUPPORTED:
+            hint = _UNSUPPORTED[name] or f"Available commands: {', '.join(COMMANDS)}."
+            raise CommandError(f"`celeriac {name}` is not supported yet.", hint, EXIT_USAGE)
         if name not in _HIDDEN:
-            check_verb(name, VERBS)
+            check_command(name, COMMANDS)
         return super().resolve_command(ctx, args)
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        """The table of verbs, without importing any."""
-        with formatter.section("Verbs"):
-            formatter.write_dl(list(VERBS.items()))
+        """Write the list of commands without importing them."""
+        with formatter.section("Commands"):
+            formatter.write_dl(list(COMMANDS.items()))
 
 
 def _show_version(ctx: click.Context, _param: click.Parameter, value: bool) -> None:
@@ -105,18 +105,18 @@ def _show_version(ctx: click.Context, _param: click.Parameter, value: bool) -> N
         ctx.exit()
 
 
-def _paint_nothing(ctx: click.Context, _param: click.Parameter, value: bool) -> None:
+def _disable_color(ctx: click.Context, _param: click.Parameter, value: bool) -> None:
     if value or os.environ.get("NO_COLOR"):
         ctx.color = False
-        # For what is printed after parsing, and by processes we start.
+        # For output printed after parsing, and for subprocesses.
         os.environ["NO_COLOR"] = "1"
 
 
 @click.group(
-    cls=_Verbs,
+    cls=_LazyGroup,
     context_settings={"auto_envvar_prefix": "CELERY", "help_option_names": ["-h", "--help"], "max_content_width": 100},
     epilog=_EXAMPLES,
-    subcommand_metavar="VERB ...",
+    subcommand_metavar="COMMAND ...",
     invoke_without_command=True,
 )
 @click.option(
@@ -124,28 +124,28 @@ def _paint_nothing(ctx: click.Context, _param: click.Parameter, value: bool) -> 
     "--app",
     metavar="NAME",
     envvar=["CELERY_APP", "APP"],
-    help="The app: a module (proj), or a module and a name (proj.tasks:app).",
+    help="App to use: a module (proj) or module:attribute (proj.tasks:app).",
 )
 @click.option(
     "-b",
     "--broker",
     metavar="URL",
     envvar=["CELERY_BROKER", "CELERY_BROKER_URL", "BROKER_URL"],
-    help="Address of the broker, in place of the app's: sqlite:///file.db",
+    help="Broker URL, overriding the app's: sqlite:///file.db",
 )
 @click.option(
     "--result-backend",
     metavar="URL",
     envvar=["CELERY_RESULT_BACKEND", "RESULT_BACKEND"],
-    help="Address of the result backend, in place of the app's.",
+    help="Result backend URL, overriding the app's.",
 )
 @click.option(
     "--config",
     metavar="MODULE",
     envvar=["CELERY_CONFIG", "CELERY_CONFIG_MODULE", "CONFIG_MODULE"],
-    help="Module with settings, for those that the app does not set.",
+    help="Settings module; the app's own settings take precedence.",
 )
-@click.option("--workdir", metavar="FOLDER", help="Change to this folder first.")
+@click.option("--workdir", metavar="DIR", help="Change to this directory first.")
 @click.option(
     "-C",
     "--no-color",
@@ -153,38 +153,38 @@ def _paint_nothing(ctx: click.Context, _param: click.Parameter, value: bool) -> 
     envvar=["CELERY_NO_COLOR"],
     expose_value=False,
     is_eager=True,
-    callback=_paint_nothing,
-    help="No colours, on a terminal neither.",
+    callback=_disable_color,
+    help="Disable coloured output.",
 )
-@click.option("-q", "--quiet", is_flag=True, help="No banner and no notices.")
+@click.option("-q", "--quiet", is_flag=True, help="Hide the banner and notices.")
 @click.option("--loader", hidden=True)
 @click.option("--skip-checks", is_flag=True, hidden=True)
 @click.option(
     "--version", is_flag=True, expose_value=False, is_eager=True, callback=_show_version, help="Print the version."
 )
 @click.pass_context
-def program(ctx: click.Context, /, **words: Any) -> None:
-    """Send tasks, run them, and look after their queues.
+def program(ctx: click.Context, /, **params: Any) -> None:
+    """Send tasks, run workers and manage queues.
 
-    An app is a Python module with `app = Celeriac("name")` in it; -A says which.
+    Use -A to select the app: a Python module that contains `app = Celeriac("name")`.
     """
-    if words["workdir"]:
-        # A worker that has started itself anew is there already.
-        _change_to("." if os.environ.get(RESTARTED) else words["workdir"])
-    _export(words)
+    if params["workdir"]:
+        # A worker that has restarted itself is already in that directory.
+        _change_to("." if os.environ.get(RESTARTED) else params["workdir"])
+    _export(params)
     # NO_COLOR counts when it is set to anything at all (no-color.org).
     color = False if os.environ.get("NO_COLOR") else None
     handed_in = ctx.obj
     ctx.obj = Invocation(
-        app_path=words["app"] or "",
-        config=words["config"] or "",
+        app_path=params["app"] or "",
+        config=params["config"] or "",
         app_source=_source(ctx),
-        quiet=words["quiet"],
+        quiet=params["quiet"],
         color=color,
         app=handed_in,
     )
-    if ctx.invoked_subcommand not in _TELL_NO_EFFECT:
-        # Undone by `_notices`.
+    if ctx.invoked_subcommand not in _WARN_NO_EFFECT:
+        # Reset when `_notices` exits.
         warnings.simplefilter("ignore", NoEffectWarning)
     if ctx.invoked_subcommand is None:
         click.echo(ctx.get_help())
@@ -194,26 +194,26 @@ def _change_to(folder: str) -> None:
     try:
         os.chdir(folder)
     except OSError as exc:
-        raise Failure(
+        raise CommandError(
             f"--workdir {folder}: {exc.strerror or exc}.",
-            "Name a folder that exists and that you may enter.",
+            "Use a directory that exists and is accessible.",
             EXIT_USAGE,
         ) from exc
     here = str(Path.cwd())
-    # `python -m` put the folder we came from first; imports are to come from the new one.
+    # `python -m` put the previous directory first on the path; imports must come from the new one.
     if sys.path and sys.path[0] not in {"", here}:
         sys.path.insert(0, here)
 
 
-def _export(words: dict[str, Any]) -> None:
-    """Pass addresses on as environment: it outranks the app's own settings, and processes we start see it too."""
-    for word, variable in (
+def _export(params: dict[str, Any]) -> None:
+    """Export options as environment variables, which override the app's settings and reach subprocesses."""
+    for param, variable in (
         ("broker", "CELERY_BROKER_URL"),
         ("result_backend", "CELERY_RESULT_BACKEND"),
         ("config", "CELERY_CONFIG_MODULE"),
     ):
-        if words[word]:
-            os.environ[variable] = words[word]
+        if params[param]:
+            os.environ[variable] = params[param]
 
 
 def _source(ctx: click.Context) -> str:
@@ -223,15 +223,15 @@ def _source(ctx: click.Context) -> str:
 
 
 def run(argv: Sequence[str] | None, *, prog_name: str, app: Any = None) -> int:
-    """Parse, do, and answer with the exit code. What a verb leaves to be done runs after parsing is over."""
+    """Run the CLI and return its exit code. A `DeferredRun` returned by a command runs after click has finished."""
     try:
         with _notices():
             answer = program.main(
                 args=None if argv is None else list(argv), prog_name=prog_name, standalone_mode=False, obj=app
             )
-            if isinstance(answer, Errand):
+            if isinstance(answer, DeferredRun):
                 answer = answer.run()
-        # Here, and not when the interpreter ends: a reader that has gone is no error to shout about.
+        # Flush now instead of at interpreter exit, so that a closed pipe is handled quietly below.
         sys.stdout.flush()
     except click.exceptions.Abort as exc:
         click.echo("Stopped.", err=True)
@@ -239,16 +239,16 @@ def run(argv: Sequence[str] | None, *, prog_name: str, app: Any = None) -> int:
     except KeyboardInterrupt:
         return EXIT_INTERRUPTED
     except BrokenPipeError:
-        _leave_the_pipe()
+        _discard_stdout()
         return EXIT_FAILED
     except click.ClickException as exc:
         exc.show()
         return exc.exit_code
-    except Failure as exc:
+    except CommandError as exc:
         exc.show()
         return exc.exit_code
     except CeleriacError as exc:
-        failure = explain(exc)
+        failure = to_command_error(exc)
         failure.show()
         return failure.exit_code
     return answer if isinstance(answer, int) else 0
@@ -256,7 +256,7 @@ def run(argv: Sequence[str] | None, *, prog_name: str, app: Any = None) -> int:
 
 @contextmanager
 def _notices() -> Iterator[None]:
-    """Print our own warnings as a line for people, without the place in the code; others as Python does."""
+    """Print Celeriac's warnings as one line without a source location. Other warnings are unchanged."""
     usual = warnings.showwarning
 
     def show(
@@ -277,6 +277,6 @@ def _notices() -> Iterator[None]:
         yield
 
 
-def _leave_the_pipe() -> None:
-    """The reader (such as `head`) has gone; keep the interpreter from writing to it once more at its end."""
+def _discard_stdout() -> None:
+    """Redirect stdout after its reader (such as `head`) has exited, so that the final flush does not fail."""
     os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())

@@ -1,4 +1,4 @@
-"""``celeriac purge``: delete what waits."""
+"""The ``celeriac purge`` command, which deletes waiting messages."""
 
 from __future__ import annotations
 
@@ -7,42 +7,42 @@ from typing import Any
 import click
 
 from celeriac.cli import fields
-from celeriac.cli.admin import configured_queues, opened_admin
+from celeriac.cli.admin import configured_queues, open_admin
 from celeriac.cli.confirm import confirm
 from celeriac.cli.invocation import Invocation, load_app
-from celeriac.cli.verb import Verb
+from celeriac.cli.verb import CliCommand
 
 _EPILOG = """
 \b
 Examples:
-  celeriac -A proj purge            asks first
-  celeriac -A proj purge -f         does not ask
+  celeriac -A proj purge            ask for confirmation
+  celeriac -A proj purge -f         skip the confirmation
   celeriac -A proj purge -Q mail
 
-Running tasks and dead letters stay (see `celeriac queues drop`).
+Running tasks and dead letters are not deleted (see `celeriac queues drop`).
 """
 
 
-@click.command(cls=Verb, epilog=_EPILOG)
-@click.option("-f", "--force", is_flag=True, help="Do not ask.")
+@click.command(cls=CliCommand, epilog=_EPILOG)
+@click.option("-f", "--force", is_flag=True, help="Do not ask for confirmation.")
 @click.option(
-    "-Q", "--queues", type=fields.NAMES, metavar="A,B", help="These queues. [default: all that the app names]"
+    "-Q", "--queues", type=fields.NAMES, metavar="A,B", help="Queues to purge. [default: all configured queues]"
 )
-@click.option("-X", "--exclude-queues", type=fields.NAMES, metavar="A,B", help="All but these.")
+@click.option("-X", "--exclude-queues", type=fields.NAMES, metavar="A,B", help="Queues to skip.")
 @click.pass_obj
-def purge(invocation: Invocation, /, **words: Any) -> int:
-    """Delete the messages that wait in the queues, ready and delayed. There is no undo."""
+def purge(invocation: Invocation, /, **params: Any) -> int:
+    """Delete all ready and delayed messages from the queues. This cannot be undone."""
     app = load_app(invocation)
-    names = configured_queues(app, words["queues"], words["exclude_queues"])
-    with opened_admin(app) as broker:
+    names = configured_queues(app, params["queues"], params["exclude_queues"])
+    with open_admin(app) as broker:
         depths = broker.depth()
         waiting = {depth.queue: depth.ready + depth.delayed for depth in depths}
         total = sum(waiting.get(name, 0) for name in names)
-        if not words["force"]:
-            confirm(f"Delete {_messages(total)} from {', '.join(names)} for good?", "-f")
+        if not params["force"]:
+            confirm(f"Permanently delete {_messages(total)} from {', '.join(names)}?", "-f")
         count = sum(broker.purge(name) for name in names)
     click.echo(f"Deleted {_messages(count)} from {', '.join(names)}.")
-    _tell_others({name: number for name, number in waiting.items() if number and name not in names}, words)
+    _report_skipped({name: number for name, number in waiting.items() if number and name not in names}, params)
     return 0
 
 
@@ -50,7 +50,9 @@ def _messages(count: int) -> str:
     return f"{count:,} message{'' if count == 1 else 's'}"
 
 
-def _tell_others(others: dict[str, int], words: dict[str, Any]) -> None:
-    """Queues that the app does not name are left alone, and that should not go unnoticed."""
-    if others and not words["queues"] and not words["exclude_queues"]:
-        click.echo(f"Left alone, as the app does not name them: {', '.join(others)}. Name them with -Q.", err=True)
+def _report_skipped(others: dict[str, int], params: dict[str, Any]) -> None:
+    """Report non-empty queues that were skipped because the app does not configure them."""
+    if others and not params["queues"] and not params["exclude_queues"]:
+        click.echo(
+            f"Skipped queues that the app does not configure: {', '.join(others)}. Purge them with -Q.", err=True
+        )

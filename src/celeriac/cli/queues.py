@@ -1,4 +1,4 @@
-"""``celeriac queues``: what waits and why, and what to do about it."""
+"""The ``celeriac queues`` command, which inspects and manages queues and dead letters."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from celeriac.cli import as_data, fields
-from celeriac.cli.admin import missing_file, opened_admin
+from celeriac.cli.admin import missing_database, open_admin
 from celeriac.cli.confirm import confirm
-from celeriac.cli.failure import EXIT_FAILED, EXIT_USAGE, Failure
+from celeriac.cli.failure import EXIT_FAILED, EXIT_USAGE, CommandError
 from celeriac.cli.followers import forget_failures
-from celeriac.cli.invocation import Invocation, again, load_app
-from celeriac.cli.letters import LETTERS_MAX, Selection, chosen, in_portions
-from celeriac.cli.verb import GlobalsAfterVerb, Verb, check_verb
+from celeriac.cli.invocation import Invocation, load_app, suggest_command
+from celeriac.cli.letters import DEAD_LETTERS_MAX, DeadLetterFilter, apply_in_batches, select_dead_letters
+from celeriac.cli.verb import CliCommand, GlobalOptionHint, check_command
 from celeriac.model.message import Depth
 from celeriac.model.ports import BrokerAdmin
 
@@ -24,70 +24,70 @@ if TYPE_CHECKING:
     from celeriac.app import Celeriac
 
 _SHOWN = 20
-"""How many messages or letters are shown unless more are asked for: about a screen."""
+"""Default number of messages or dead letters listed: about one screen."""
 
 _EPILOG = """
 \b
 Examples:
-  celeriac -A proj queues                      how many wait, run, are dead
-  celeriac -A proj queues peek celery          the next messages
+  celeriac -A proj queues                      count the messages in each queue
+  celeriac -A proj queues peek celery          show the next messages
   celeriac -A proj queues dead --search Timeout
   celeriac -A proj queues revive ID ID
   celeriac -A proj queues revive --task proj.mail
   celeriac -A proj queues dead --ids -n 0 | celeriac -A proj queues drop -f -
-  celeriac -A proj queues pause mail           workers leave it alone, until:
+  celeriac -A proj queues pause mail           stop consuming until it is resumed
   celeriac -A proj queues resume mail
 
 \b
-ready    waits for a worker
+ready    waiting for a worker
 delayed  not due yet
-running  a worker has it
-dead     given up, with the reason; revive tries it again
-parked   no worker knew the task's name; runs when one does
-paused   nothing is taken from the queue
+running  claimed by a worker
+dead     given up; `dead` shows the reason, `revive` requeues it
+parked   the task is not registered; runs when a worker registers it
+paused   workers do not consume from the queue
 """
 
 
-class _Queues(GlobalsAfterVerb, click.Group):
-    """A verb that does something by itself, with verbs of its own."""
+class _Queues(GlobalOptionHint, click.Group):
+    """A command that runs on its own and also has subcommands."""
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
-        check_verb(args[0], self.commands)
+        check_command(args[0], self.commands)
         return super().resolve_command(ctx, args)
 
 
-@click.group(cls=_Queues, invoke_without_command=True, epilog=_EPILOG, subcommand_metavar="[VERB] ...")
-@click.option("-Q", "--queues", "names", type=fields.NAMES, metavar="A,B", help="Only these.")
+@click.group(cls=_Queues, invoke_without_command=True, epilog=_EPILOG, subcommand_metavar="[COMMAND] ...")
+@click.option("-Q", "--queues", "names", type=fields.NAMES, metavar="A,B", help="Show only these queues.")
 @click.option("--json", "wants_json", is_flag=True, help="Print JSON.")
 @click.pass_context
 def queues(ctx: click.Context, /, names: Sequence[str] | None, wants_json: bool) -> int | None:
-    """Show queues and dead letters; pause, resume, revive, drop."""
+    """Show and manage queues and dead letters."""
     if ctx.invoked_subcommand is not None:
         return None
     invocation: Invocation = ctx.obj
     app = load_app(invocation)
-    if _has_nothing(app, wants_json):
+    if _report_missing_database(app, wants_json):
         return 0
-    with opened_admin(app) as broker:
+    with open_admin(app) as broker:
         depths = broker.depth(names or ())
     if wants_json:
-        click.echo(as_data.dump([as_data.of_depth(depth) for depth in depths]))
+        click.echo(as_data.dump([as_data.depth_to_dict(depth) for depth in depths]))
         return 0
     if not depths:
         click.echo("There are no queues yet: nothing was sent, or it was sent to another broker.")
         return 0
-    from celeriac.cli.show import page, show_depths
+    from celeriac.cli.show import make_display, show_depths
 
-    show_depths(page(invocation, time.time()), depths)
-    _advise(invocation, depths)
+    show_depths(make_display(invocation, time.time()), depths)
+    _print_hints(invocation, depths)
     return 0
 
 
-def _has_nothing(app: Celeriac, wants_json: bool) -> bool:
-    """True, and said, if there is nothing to look at; looking would leave an empty database behind."""
-    file = missing_file(app)
+def _report_missing_database(app: Celeriac, wants_json: bool) -> bool:
+    """Print a notice and return True if the database does not exist. Opening it would create an empty one."""
+    file = missing_database(app)
     if file is None:
         return False
     click.echo(f"There is no database {file} yet: nothing was ever sent to it.", err=True)
@@ -96,13 +96,13 @@ def _has_nothing(app: Celeriac, wants_json: bool) -> bool:
     return True
 
 
-def _advise(invocation: Invocation, depths: Sequence[Depth]) -> None:
+def _print_hints(invocation: Invocation, depths: Sequence[Depth]) -> None:
     if invocation.quiet or not sys.stdout.isatty():
         return
     if any(depth.dead or depth.parked for depth in depths):
-        click.echo(f"\nWhy dead or parked: {again('queues dead')}")
+        click.echo(f"\nTo see why tasks are dead or parked: {suggest_command('queues dead')}")
     if any(depth.paused for depth in depths):
-        click.echo(f"\nTo let a paused queue run: {again('queues resume QUEUE')}")
+        click.echo(f"\nTo resume a paused queue: {suggest_command('queues resume QUEUE')}")
 
 
 _LIMIT = click.option(
@@ -112,173 +112,186 @@ _LIMIT = click.option(
     type=click.IntRange(min=0),
     default=_SHOWN,
     show_default=True,
-    help="How many at most; 0 for all.",
+    help="Maximum number to show; 0 for all.",
 )
 _AS_JSON = click.option("--json", "wants_json", is_flag=True, help="Print JSON.")
 
 
-@queues.command(cls=Verb)
+@queues.command(cls=CliCommand)
 @click.argument("queue")
 @_LIMIT
 @_AS_JSON
 @click.pass_obj
 def peek(invocation: Invocation, /, queue: str, limit: int, wants_json: bool) -> int:
-    """Show the next messages of QUEUE, in the order of delivery. Nothing is taken."""
+    """Show the next messages in QUEUE, in delivery order, without consuming them."""
     app = load_app(invocation)
-    if _has_nothing(app, wants_json):
+    if _report_missing_database(app, wants_json):
         return 0
-    with opened_admin(app) as broker:
+    with open_admin(app) as broker:
         _check_known(broker, queue)
-        waiting = broker.peek(queue, limit or LETTERS_MAX)
+        waiting = broker.peek(queue, limit or DEAD_LETTERS_MAX)
     if wants_json:
-        click.echo(as_data.dump([as_data.of_waiting(one) for one in waiting]))
+        click.echo(as_data.dump([as_data.message_to_dict(one) for one in waiting]))
         return 0
     if not waiting:
         click.echo(f"The queue {queue} is empty.")
         return 0
-    from celeriac.cli.show import page, show_waiting
+    from celeriac.cli.show import make_display, show_waiting
 
-    show_waiting(page(invocation, time.time()), waiting)
+    show_waiting(make_display(invocation, time.time()), waiting)
     return 0
 
 
-@queues.command(cls=Verb)
+@queues.command(cls=CliCommand)
 @click.argument("queue", required=False)
-@click.option("--task", metavar="NAME", help="Only this task's.")
-@click.option("--search", metavar="TEXT", help="Only with this text in id, task, arguments or reason.")
+@click.option("--task", metavar="NAME", help="Show only this task.")
+@click.option("--search", metavar="TEXT", help="Filter by text in the id, task, arguments or reason.")
 @_LIMIT
-@click.option("--ids", "wants_ids", is_flag=True, help="Print the ids alone, for `revive -` and `drop -`.")
+@click.option("--ids", "wants_ids", is_flag=True, help="Print only the ids, for `revive -` and `drop -`.")
 @_AS_JSON
 @click.pass_obj
-def dead(invocation: Invocation, /, **words: Any) -> int:
-    """Show dead and parked letters, newest first, with the reason."""
-    limit = words["limit"] or LETTERS_MAX
-    selection = Selection(words["queue"], words["task"], words["search"])
+def dead(invocation: Invocation, /, **params: Any) -> int:
+    """List dead letters and parked messages with their reasons, newest first."""
+    limit = params["limit"] or DEAD_LETTERS_MAX
+    selection = DeadLetterFilter(params["queue"], params["task"], params["search"])
     app = load_app(invocation)
-    if _has_nothing(app, words["wants_json"]):
+    if _report_missing_database(app, params["wants_json"]):
         return 0
-    with opened_admin(app) as broker:
-        # One more than is shown tells whether there are more.
-        letters = chosen(broker, selection, min(limit + 1, LETTERS_MAX))
-        total = sum(depth.dead + depth.parked for depth in broker.depth()) if len(letters) > limit else len(letters)
-    shown = letters[:limit]
-    if words["wants_json"]:
-        click.echo(as_data.dump([as_data.of_letter(letter) for letter in shown]))
+    with open_admin(app) as broker:
+        # Fetch one extra to find out whether there are more.
+        dead_letters = select_dead_letters(broker, selection, min(limit + 1, DEAD_LETTERS_MAX))
+        total = (
+            sum(depth.dead + depth.parked for depth in broker.depth())
+            if len(dead_letters) > limit
+            else len(dead_letters)
+        )
+    shown = dead_letters[:limit]
+    if params["wants_json"]:
+        click.echo(as_data.dump([as_data.dead_letter_to_dict(dead_letter) for dead_letter in shown]))
         return 0
-    if words["wants_ids"]:
-        for letter in shown:
-            click.echo(letter.message.id)
+    if params["wants_ids"]:
+        for dead_letter in shown:
+            click.echo(dead_letter.message.id)
         return 0
     if not shown:
-        click.echo("No dead letters." if selection.is_everything else "No dead letters like that.")
+        click.echo("No dead letters." if selection.is_everything else "No matching dead letters.")
         return 0
-    from celeriac.cli.show import page, show_letters
+    from celeriac.cli.show import make_display, show_dead_letters
 
-    show_letters(page(invocation, time.time()), shown)
-    if len(letters) > limit:
+    show_dead_letters(make_display(invocation, time.time()), shown)
+    if len(dead_letters) > limit:
         count = f"of {total:,} " if selection.is_everything else ""
-        click.echo(f"Shown: the newest {limit} {count}(-n 0 shows all).", err=True)
+        click.echo(f"Showing the newest {limit} {count}(-n 0 shows all).", err=True)
     return 0
 
 
-def _selecting(command: Any) -> Any:
-    """The ways to say which letters."""
+def _selection_options(command: Any) -> Any:
+    """Add the options that select dead letters."""
     for option in (
-        click.option("--search", metavar="TEXT", help="Those with this text in id, task, arguments or reason."),
-        click.option("--task", metavar="NAME", help="Those of this task."),
-        click.option("--queue", metavar="QUEUE", help="Those of this queue."),
-        click.option("--all", "everything", is_flag=True, help="All of them."),
+        click.option("--search", metavar="TEXT", help="Select by text in the id, task, arguments or reason."),
+        click.option("--task", metavar="NAME", help="Select by task name."),
+        click.option("--queue", metavar="QUEUE", help="Select by queue."),
+        click.option("--all", "everything", is_flag=True, help="Select all dead letters."),
         click.argument("ids", nargs=-1, metavar="[ID]... | -"),
     ):
         command = option(command)
     return command
 
 
-@queues.command(cls=Verb)
-@_selecting
+@queues.command(cls=CliCommand)
+@_selection_options
 @click.pass_obj
-def revive(invocation: Invocation, /, **words: Any) -> int:
-    """Put dead letters back on their queues, their crashes forgotten. Ids can come from standard input with -."""
+def revive(invocation: Invocation, /, **params: Any) -> int:
+    """Requeue dead letters and reset their crash counts. Use - to read ids from standard input."""
     app = load_app(invocation)
-    with opened_admin(app) as broker:
-        ids, by_id = _ids(broker, words)
+    with open_admin(app) as broker:
+        ids, by_id = _ids(broker, params)
         wanted = frozenset(ids)
-        # With the letters' own failures, those go that they have brought upon the tasks behind them.
-        forget_failures(app, [letter for letter in broker.dead(None, LETTERS_MAX) if letter.message.id in wanted])
-        count = in_portions(broker.revive, ids)
-    return _tell("Revived", count, ids, by_id)
+        # Also clear the failures that were propagated to later tasks in their chains.
+        forget_failures(
+            app,
+            [dead_letter for dead_letter in broker.dead(None, DEAD_LETTERS_MAX) if dead_letter.message.id in wanted],
+        )
+        count = apply_in_batches(broker.revive, ids)
+    return _report_count("Revived", count, ids, by_id)
 
 
-@queues.command(cls=Verb)
-@_selecting
-@click.option("-f", "--force", is_flag=True, help="Do not ask.")
+@queues.command(cls=CliCommand)
+@_selection_options
+@click.option("-f", "--force", is_flag=True, help="Do not ask for confirmation.")
 @click.pass_obj
-def drop(invocation: Invocation, /, **words: Any) -> int:
-    """Delete dead letters for good. Ids can come from standard input with -."""
-    with opened_admin(load_app(invocation)) as broker:
-        ids, by_id = _ids(broker, words)
-        if not by_id and ids and not words["force"]:
-            confirm(f"Delete {_letters(len(ids))} for good?", "-f")
-        count = in_portions(broker.drop, ids)
-    return _tell("Dropped", count, ids, by_id)
+def drop(invocation: Invocation, /, **params: Any) -> int:
+    """Delete dead letters permanently. Use - to read ids from standard input."""
+    with open_admin(load_app(invocation)) as broker:
+        ids, by_id = _ids(broker, params)
+        if not by_id and ids and not params["force"]:
+            confirm(f"Permanently delete {_format_count(len(ids))}?", "-f")
+        count = apply_in_batches(broker.drop, ids)
+    return _report_count("Dropped", count, ids, by_id)
 
 
-def _ids(broker: BrokerAdmin, words: dict[str, Any]) -> tuple[list[str], bool]:
-    """The ids that are meant, and whether they were given one by one."""
+def _ids(broker: BrokerAdmin, params: dict[str, Any]) -> tuple[list[str], bool]:
+    """Return the selected ids, and whether they were given explicitly."""
     given_ids: list[str] = []
-    for word in words["ids"]:
-        if word == "-":
+    for argument in params["ids"]:
+        if argument == "-":
             given_ids.extend(sys.stdin.read().split())
         else:
-            given_ids.append(word)
-    selection = Selection(words["queue"], words["task"], words["search"])
-    by_rule = words["everything"] or not selection.is_everything
-    if words["ids"] and by_rule:
-        raise Failure("Ids and a rule were given.", "Give either ids, or --all, --queue, --task, --search.", EXIT_USAGE)
-    if words["ids"]:
+            given_ids.append(argument)
+    selection = DeadLetterFilter(params["queue"], params["task"], params["search"])
+    by_rule = params["everything"] or not selection.is_everything
+    if params["ids"] and by_rule:
+        raise CommandError(
+            "Ids and filters cannot be combined.", "Pass either ids, or --all, --queue, --task, --search.", EXIT_USAGE
+        )
+    if params["ids"]:
         return list(dict.fromkeys(given_ids)), True
     if not by_rule:
-        raise Failure(
-            "Which dead letters?",
-            "Give ids (`queues dead` shows them), or --all, --queue QUEUE, --task NAME, --search TEXT.",
+        raise CommandError(
+            "No dead letters were selected.",
+            "Pass ids (`queues dead` lists them), or --all, --queue QUEUE, --task NAME, --search TEXT.",
             EXIT_USAGE,
         )
-    return [letter.message.id for letter in chosen(broker, selection)], False
+    return [dead_letter.message.id for dead_letter in select_dead_letters(broker, selection)], False
 
 
-def _tell(done: str, count: int, ids: Sequence[str], by_id: bool) -> int:
-    click.echo(f"{done} {_letters(count)}.")
+def _report_count(done: str, count: int, ids: Sequence[str], by_id: bool) -> int:
+    click.echo(f"{done} {_format_count(count)}.")
     missing = len(ids) - count
     if missing > 0 and by_id:
-        what = "1 id is" if missing == 1 else f"{missing:,} ids are"
-        raise Failure(f"{what} no dead letter's.", f"`{again('queues dead')}` shows those there are.", EXIT_FAILED)
+        what = "1 id" if missing == 1 else f"{missing:,} ids"
+        raise CommandError(
+            f"No dead letter found for {what}.",
+            f"`{suggest_command('queues dead')}` lists the dead letters.",
+            EXIT_FAILED,
+        )
     return 0
 
 
-def _letters(count: int) -> str:
+def _format_count(count: int) -> str:
     return f"{count:,} dead letter{'' if count == 1 else 's'}"
 
 
-@queues.command(cls=Verb)
+@queues.command(cls=CliCommand)
 @click.argument("names", nargs=-1, required=True, metavar="QUEUE...")
 @click.pass_obj
 def pause(invocation: Invocation, /, names: Sequence[str]) -> int:
-    """Stop deliveries from QUEUE, for all workers, until it is resumed. Running tasks go on."""
+    """Stop all workers consuming from QUEUE until it is resumed. Running tasks continue."""
     return _set_paused(invocation, names, lambda broker, name: broker.pause(name, True), "Paused")
 
 
-@queues.command(cls=Verb)
+@queues.command(cls=CliCommand)
 @click.argument("names", nargs=-1, required=True, metavar="QUEUE...")
 @click.pass_obj
 def resume(invocation: Invocation, /, names: Sequence[str]) -> int:
-    """Let workers take from QUEUE again."""
+    """Let workers consume from QUEUE again."""
     return _set_paused(invocation, names, lambda broker, name: broker.pause(name, False), "Resumed")
 
 
 def _set_paused(
     invocation: Invocation, names: Sequence[str], act: Callable[[BrokerAdmin, str], None], done: str
 ) -> int:
-    with opened_admin(load_app(invocation)) as broker:
+    with open_admin(load_app(invocation)) as broker:
         for name in names:
             _check_known(broker, name)
             act(broker, name)
@@ -287,8 +300,8 @@ def _set_paused(
 
 
 def _check_known(broker: BrokerAdmin, queue: str) -> None:
-    """A queue that nobody has used is most likely a typo; say so, but do as asked."""
+    """Warn about a queue that has never been used, which is probably a typo. The command still runs."""
     known = [depth.queue for depth in broker.depth()]
     if queue not in known:
-        there = f" There are: {', '.join(known)}." if known else ""
+        there = f" Known queues: {', '.join(known)}." if known else ""
         click.echo(f"Nothing was ever sent to a queue {queue!r}.{there}", err=True)

@@ -1,4 +1,4 @@
-"""``celeriac report``: what a bug report needs, without secrets."""
+"""The ``celeriac report`` command, which prints diagnostics for bug reports."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ import click
 import msgspec
 
 from celeriac import __version__
-from celeriac.cli.admin import missing_file, opened_admin
+from celeriac.cli.admin import missing_database, open_admin
 from celeriac.cli.banner import database_file
-from celeriac.cli.failure import EXIT_UNAVAILABLE, Failure
+from celeriac.cli.failure import EXIT_UNAVAILABLE, CommandError
 from celeriac.cli.invocation import Invocation, load_app
-from celeriac.cli.verb import Verb
+from celeriac.cli.verb import CliCommand
 from celeriac.model.errors import CeleriacError
 from celeriac.model.urls import mask_url
 from celeriac.stores_of import broker_url
@@ -27,13 +27,13 @@ if TYPE_CHECKING:
 
 _PACKAGES = ("msgspec", "click", "rich")
 _TASKS_MAX = 200
-"""A report is read by people."""
+"""Maximum number of task names listed, to keep the report readable."""
 
 
-@click.command(cls=Verb)
+@click.command(cls=CliCommand)
 @click.pass_obj
 def report(invocation: Invocation) -> int:
-    """Print what a bug report needs: versions, settings, queues. Passwords and keys are left out."""
+    """Print versions, settings and queues for a bug report. Passwords and keys are hidden."""
     app = load_app(invocation)
     failed = False
     for title, lines in (
@@ -48,7 +48,7 @@ def report(invocation: Invocation) -> int:
         try:
             for line in lines:
                 click.echo(f"  {line}")
-        except (CeleriacError, Failure) as exc:
+        except (CeleriacError, CommandError) as exc:
             failed = True
             click.echo(f"  not available: {exc}")
     return EXIT_UNAVAILABLE if failed else 0
@@ -67,7 +67,7 @@ def _app(invocation: Invocation, app: Celeriac) -> Iterator[str]:
     try:
         names = sorted(name for name in app.load_tasks() if not name.startswith(("celery.", "celeriac.")))
     except Exception as exc:  # noqa: BLE001 - see below
-        # A report that cannot be made because of the bug would be of no use.
+        # The report must work even when the bug being reported breaks the import.
         yield f"tasks: importing them raised {type(exc).__name__}: {exc}"
         return
     shown = ", ".join(names[:_TASKS_MAX])
@@ -76,7 +76,7 @@ def _app(invocation: Invocation, app: Celeriac) -> Iterator[str]:
 
 def _settings(app: Celeriac) -> Iterator[str]:
     text = app.conf.humanize(with_defaults=False, censored=True)
-    yield from text.splitlines() or ("all as by default",)
+    yield from text.splitlines() or ("all defaults",)
 
 
 def _facts(facts: Any) -> Iterator[str]:
@@ -102,10 +102,10 @@ def _backend(app: Celeriac) -> Iterator[str]:
 
 
 def _queues(app: Celeriac) -> Iterator[str]:
-    if missing_file(app):
-        yield "the database is not there yet"
+    if missing_database(app):
+        yield "the database does not exist yet"
         return
-    with opened_admin(app) as broker:
+    with open_admin(app) as broker:
         depths = broker.depth()
     for depth in depths:
         counts = ", ".join(

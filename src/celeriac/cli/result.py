@@ -1,4 +1,4 @@
-"""``celeriac result``: what became of a task."""
+"""The ``celeriac result`` command, which prints a task's result."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from typing import Any
 
 import click
 
-from celeriac.cli.answer import Answer, as_json, look, show, state_line
-from celeriac.cli.failure import EXIT_CONFIG, Failure
-from celeriac.cli.invocation import Invocation, again, load_app
-from celeriac.cli.letters import find_letter
-from celeriac.cli.verb import Verb
+from celeriac.cli.answer import ResultSnapshot, as_json, format_state, print_result, read_result
+from celeriac.cli.failure import EXIT_CONFIG, CommandError
+from celeriac.cli.invocation import Invocation, load_app, suggest_command
+from celeriac.cli.letters import find_dead_letter
+from celeriac.cli.verb import CliCommand
 from celeriac.model.errors import TimeoutError as ResultTimeoutError
 from celeriac.model.states import PENDING, READY_STATES
 
@@ -22,76 +22,78 @@ Examples:
   celeriac -A proj result ID
   celeriac -A proj result ID --wait 30
   celeriac -A proj result ID --traceback
-  celeriac -A proj result ID --follow                each state as it comes, until the end
-  celeriac -A proj result ID --follow --json         a line of JSON for each
+  celeriac -A proj result ID --follow                print each state until the task finishes
+  celeriac -A proj result ID --follow --json         print one line of JSON per state
 
 \b
-Exit code: 0 success, 1 the task failed, 75 there is no result (yet), 130 stopped with Ctrl-C (the task goes on).
+Exit code: 0 success, 1 the task failed, 75 there is no result (yet), 130 stopped with Ctrl-C (the task continues).
 """
 
 
-@click.command(cls=Verb, epilog=_EPILOG)
+@click.command(cls=CliCommand, epilog=_EPILOG)
 @click.argument("task_id", metavar="ID")
 @click.option("-t", "--task", hidden=True, help="Name of the task; not needed.")
-@click.option("--traceback", is_flag=True, help="Print the traceback of a task that failed.")
-@click.option("--wait", "wait_s", type=click.FloatRange(min=0), metavar="SECONDS", help="Wait so long for it.")
-@click.option("-f", "--follow", is_flag=True, help="Tell each state and progress as it comes, until the end.")
-@click.option("--json", "wants_json", is_flag=True, help="Print the answer as a JSON object.")
+@click.option("--traceback", is_flag=True, help="Print the traceback if the task failed.")
+@click.option(
+    "--wait", "wait_s", type=click.FloatRange(min=0), metavar="SECONDS", help="Wait this long for the result."
+)
+@click.option("-f", "--follow", is_flag=True, help="Print each state and progress update until the task finishes.")
+@click.option("--json", "wants_json", is_flag=True, help="Print the result as a JSON object.")
 @click.pass_obj
-def result(invocation: Invocation, /, **words: Any) -> int:
-    """Print what the task ID returned, or why it failed."""
+def result(invocation: Invocation, /, **params: Any) -> int:
+    """Print the return value or the error of the task ID."""
     app = load_app(invocation)
-    _check_kept(app)
-    handle = app.AsyncResult(words["task_id"])
-    wait_s = words["wait_s"]
-    answer = _follow(handle, wait_s, words["wants_json"]) if words["follow"] else look(handle, wait_s)
-    if words["wants_json"]:
+    _require_stored_results(app)
+    handle = app.AsyncResult(params["task_id"])
+    wait_s = params["wait_s"]
+    answer = _follow(handle, wait_s, params["wants_json"]) if params["follow"] else read_result(handle, wait_s)
+    if params["wants_json"]:
         click.echo(as_json(answer))
         return answer.exit_code
-    show(answer, words["traceback"])
-    _tell_why(app, answer)
+    print_result(answer, params["traceback"])
+    _explain_dead_letter(app, answer)
     return answer.exit_code
 
 
-def _check_kept(app: Any) -> None:
-    """Raise Failure where no other program than the sender sees a result."""
+def _require_stored_results(app: Any) -> None:
+    """Raise `CommandError` if the backend delivers results only to the sending process."""
     facts = app.watcher.facts()
     if facts is not None and facts.addressed:
-        raise Failure(
-            f"With result_backend={facts.name}:// a result goes to the process that sent the task, and to no other.",
-            "Set result_backend to one that stores results, such as redis://localhost:6379/0.",
+        raise CommandError(
+            f"With result_backend={facts.name}:// a result is delivered only to the process that sent the task.",
+            "Set result_backend to a backend that stores results, such as redis://localhost:6379/0.",
             EXIT_CONFIG,
         )
 
 
-def _follow(handle: Any, wait_s: float | None, wants_json: bool) -> Answer:
-    """Tell each state on the way; what is known at the end, or after `wait_s`."""
+def _follow(handle: Any, wait_s: float | None, wants_json: bool) -> ResultSnapshot:
+    """Print each state change, and return the result when the task finishes or `wait_s` has passed."""
 
-    def tell(state: str, value: Any, traceback: str | None) -> None:
+    def print_update(state: str, value: Any, traceback: str | None) -> None:
         if state in READY_STATES:
-            return  # told by the caller, as without --follow
+            return  # printed by the caller, as without --follow
         if wants_json:
-            click.echo(as_json(Answer(handle.id, state, value, traceback, None)))
+            click.echo(as_json(ResultSnapshot(handle.id, state, value, traceback, None)))
         else:
-            click.echo(f"{time.strftime('%H:%M:%S')}  {state_line(state, value)}", err=True)
+            click.echo(f"{time.strftime('%H:%M:%S')}  {format_state(state, value)}", err=True)
 
     def on_message(meta: dict[str, Any]) -> None:
-        tell(meta["status"], meta["result"], meta.get("traceback"))
+        print_update(meta["status"], meta["result"], meta.get("traceback"))
 
     if handle.state == PENDING:
-        tell(PENDING, None, None)
+        print_update(PENDING, None, None)
     with suppress(ResultTimeoutError):
         handle.get(timeout=wait_s, propagate=False, on_message=on_message)
-    return look(handle)
+    return read_result(handle)
 
 
-def _tell_why(app: Any, answer: Answer) -> None:
-    """A task without a result may lie among the dead letters: then that is the reason."""
+def _explain_dead_letter(app: Any, answer: ResultSnapshot) -> None:
+    """If a PENDING task is a dead letter, print the reason."""
     if answer.state != PENDING:
         return
-    letter = find_letter(app, answer.id)
-    if letter is None:
+    dead_letter = find_dead_letter(app, answer.id)
+    if dead_letter is None:
         return
-    state = "parked" if letter.parked else "a dead letter"
-    click.echo(f"It is {state} in the queue {letter.message.queue}: {letter.reason}", err=True)
-    click.echo(f"Try it again with: {again(f'queues revive {answer.id}')}", err=True)
+    state = "parked" if dead_letter.parked else "a dead letter"
+    click.echo(f"The task is {state} in the queue {dead_letter.message.queue}: {dead_letter.reason}", err=True)
+    click.echo(f"Requeue it with: {suggest_command(f'queues revive {answer.id}')}", err=True)

@@ -1,4 +1,4 @@
-"""``celeriac shell``: Python with the app at hand."""
+"""The ``celeriac shell`` command, an interactive interpreter with the app preloaded."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from celeriac.cli.failure import EXIT_USAGE, Failure
+from celeriac.cli.failure import EXIT_USAGE, CommandError
 from celeriac.cli.invocation import Invocation, load_app
-from celeriac.cli.verb import Verb
+from celeriac.cli.verb import CliCommand
 
 if TYPE_CHECKING:
     from celeriac.app import Celeriac
@@ -25,29 +25,29 @@ Examples:
   echo 'print(sorted(app.tasks))' | celeriac -A proj shell --python
 
 \b
-At hand: app (also as celery), the tasks by the last part of their names, AsyncResult, and what workflows are built
-of: chain, chord, group, signature, chunks, xmap, xstarmap, as far as this version has them.
+Preloaded names: app (also as celery), each task by the last part of its name, AsyncResult,
+and the canvas primitives chain, chord, group, signature, chunks, xmap and xstarmap.
 """
 
 _CANVAS = ("chain", "chord", "chunks", "group", "signature", "subtask", "xmap", "xstarmap")
 _PACKAGES = {"ipython": "IPython", "bpython": "bpython"}
-"""What must be installed for each kind of shell that Python does not bring."""
+"""The package required by each optional shell."""
 
 
-@click.command(cls=Verb, epilog=_EPILOG)
-@click.option("-P", "--python", "kind", flag_value="python", help="Plain Python.")
-@click.option("-I", "--ipython", "kind", flag_value="ipython", help="IPython.")
-@click.option("-B", "--bpython", "kind", flag_value="bpython", help="bpython.")
-@click.option("-T", "--without-tasks", is_flag=True, help="Do not put the tasks at hand.")
+@click.command(cls=CliCommand, epilog=_EPILOG)
+@click.option("-P", "--python", "kind", flag_value="python", help="Use plain Python.")
+@click.option("-I", "--ipython", "kind", flag_value="ipython", help="Use IPython.")
+@click.option("-B", "--bpython", "kind", flag_value="bpython", help="Use bpython.")
+@click.option("-T", "--without-tasks", is_flag=True, help="Do not preload the tasks.")
 @click.pass_obj
 def shell(invocation: Invocation, /, kind: str | None, without_tasks: bool) -> int:
-    """Start Python with the app and its tasks at hand: IPython or bpython if they are installed, else plain Python."""
+    """Start a Python shell with the app and its tasks loaded. Uses IPython or bpython if installed."""
     app = load_app(invocation)
     if kind is None:
         kind = _best()
     elif kind in _PACKAGES and importlib.util.find_spec(_PACKAGES[kind]) is None:
         hint = f"Install it in this environment ({sys.prefix}), or use --python."
-        raise Failure(f"{_PACKAGES[kind]} is not installed.", hint, EXIT_USAGE)
+        raise CommandError(f"{_PACKAGES[kind]} is not installed.", hint, EXIT_USAGE)
     names = namespace(app, with_tasks=not without_tasks)
     banner = "" if invocation.quiet else _banner(app, names)
     _SHELLS[kind](names, banner)
@@ -55,7 +55,7 @@ def shell(invocation: Invocation, /, kind: str | None, without_tasks: bool) -> i
 
 
 def _best() -> str:
-    """What is installed; a pipe gets plain Python."""
+    """Choose the best installed shell. Piped input always gets plain Python."""
     if sys.stdin.isatty():
         for kind, package in _PACKAGES.items():
             if importlib.util.find_spec(package) is not None:
@@ -64,7 +64,7 @@ def _best() -> str:
 
 
 def namespace(app: Celeriac, with_tasks: bool = True) -> dict[str, Any]:
-    """What is at hand in the shell. Tasks of the same last name: the first one, by full name, has it."""
+    """Build the shell's namespace. If tasks share a short name, the first by full name gets it."""
     names: dict[str, Any] = {}
     if with_tasks:
         tasks: Mapping[str, Any] = app.load_tasks()
@@ -81,12 +81,12 @@ def namespace(app: Celeriac, with_tasks: bool = True) -> dict[str, Any]:
     for name in package.__all__:
         if not name.startswith("_"):
             names.setdefault(name, getattr(package, name))
-    # Last: a task of one of these names must not hide it.
+    # Added last, so that a task with one of these names cannot shadow the app.
     return {**names, "app": app, "celery": app}
 
 
 def _canvas() -> Any:
-    """The module of workflows, where this version has it."""
+    """Return the canvas module, or None if it is not available."""
     if importlib.util.find_spec("celeriac.canvas") is None:
         return None
     return importlib.import_module("celeriac.canvas")
@@ -94,7 +94,7 @@ def _canvas() -> Any:
 
 def _banner(app: Celeriac, names: Iterable[str]) -> str:
     canvas = ", ".join(name for name in _CANVAS if name in set(names))
-    return f"Python {sys.version.split()[0]}, {app!r}\nAt hand: app, its tasks, AsyncResult{f', {canvas}' if canvas else ''}"
+    return f"Python {sys.version.split()[0]}, {app!r}\nPreloaded: app, its tasks, AsyncResult{f', {canvas}' if canvas else ''}"
 
 
 def _python(names: dict[str, Any], banner: str) -> None:
@@ -103,13 +103,13 @@ def _python(names: dict[str, Any], banner: str) -> None:
     if sys.stdin.isatty():
         _complete(names)
     else:
-        # Words from a pipe: nothing but what they print.
+        # With piped input, show no banner or prompts.
         banner, sys.ps1, sys.ps2 = "", "", ""
     code.interact(banner=banner, local=names, exitmsg="")
 
 
 def _complete(names: dict[str, Any]) -> None:
-    """The tab key completes names, where Python was built with it."""
+    """Enable tab completion if readline is available."""
     try:
         readline: Any = importlib.import_module("readline")
     except ImportError:

@@ -1,4 +1,4 @@
-"""Tables and ages for people. The only module that loads `rich`, and only verbs that print tables load it."""
+"""Table and duration formatting. This module imports `rich`, so only commands that print tables import it."""
 
 from __future__ import annotations
 
@@ -12,37 +12,37 @@ from rich.table import Table
 from rich.text import Text
 
 from celeriac.cli.invocation import Invocation
-from celeriac.cli.letters import arguments
+from celeriac.cli.letters import format_arguments
 from celeriac.model.message import DeadLetter, Depth, Message, Waiting
 
 _MINUTE_S = 60
 _HOUR_S = 3600
 _DAY_S = 86400
 _ARGUMENTS_MAX = 80
-"""So many characters of the arguments are shown; ``--json`` has them all."""
+"""Maximum length of displayed arguments; ``--json`` shows them in full."""
 _NAME_MAX = 60
-"""Longer names of queues are shortened; ``--json`` has them whole."""
+"""Maximum length of displayed queue names; ``--json`` shows them in full."""
 _PIPE_WIDTH = 160
-"""Width of tables that go into a pipe or a file, where nobody can widen the window."""
+"""Table width when the output is a pipe or a file."""
 
 
-class Page(Struct, frozen=True):
-    """Where output goes, and the moment that ages count from."""
+class Display(Struct, frozen=True):
+    """An output console, and the POSIX time that ages are relative to."""
 
     console: Console
     now: float
 
 
-def page(invocation: Invocation, now: float) -> Page:
-    """Standard output, with colours where it is a terminal and nobody objects."""
+def make_display(invocation: Invocation, now: float) -> Display:
+    """Create the display for standard output, with colour on a terminal unless it is disabled."""
     width = None if sys.stdout.isatty() else _PIPE_WIDTH
     color_system: Literal["auto"] | None = None if invocation.color is False else "auto"
     console = Console(color_system=color_system, highlight=False, width=width)
-    return Page(console, now)
+    return Display(console, now)
 
 
 def table(*columns: tuple[str, bool]) -> Table:
-    """Columns by title; True aligns numbers to the right."""
+    """Create a table from ``(title, is_number)`` pairs. Number columns are right-aligned."""
     made = Table(box=None, pad_edge=False, header_style="bold")
     for title, is_number in columns:
         made.add_column(title, justify="right" if is_number else "left", no_wrap=is_number, overflow="fold")
@@ -50,12 +50,12 @@ def table(*columns: tuple[str, bool]) -> Table:
 
 
 def count(number: int, style: str = "") -> Text:
-    """A number; a dash for none."""
+    """Format a count, showing zero as a dash."""
     return Text(f"{number:,}", style=style) if number else Text("-", style="dim")
 
 
-def show_depths(to: Page, depths: Sequence[Depth]) -> None:
-    """A line per queue, and what to do about what is not well."""
+def show_depths(display: Display, depths: Sequence[Depth]) -> None:
+    """Print the message counts, one row per queue."""
     rows = table(
         ("queue", False),
         ("ready", True),
@@ -67,7 +67,7 @@ def show_depths(to: Page, depths: Sequence[Depth]) -> None:
     )
     for depth in depths:
         rows.add_row(
-            Text(short(depth.queue)),
+            Text(shorten(depth.queue)),
             count(depth.ready),
             count(depth.delayed),
             count(depth.claimed),
@@ -75,32 +75,32 @@ def show_depths(to: Page, depths: Sequence[Depth]) -> None:
             count(depth.parked, "yellow"),
             Text("paused", style="yellow") if depth.paused else "",
         )
-    to.console.print(rows)
+    display.console.print(rows)
 
 
-def short(name: str) -> str:
-    """A name that fits a column."""
+def shorten(name: str) -> str:
+    """Shorten a name to fit a column."""
     return name if len(name) <= _NAME_MAX else f"{name[: _NAME_MAX - 3]}..."
 
 
-def show_waiting(to: Page, waiting: Sequence[Waiting]) -> None:
-    """Messages in the order in which they will be delivered."""
+def show_waiting(display: Display, waiting: Sequence[Waiting]) -> None:
+    """Print queued messages in delivery order."""
     rows = table(("id", False), ("task", False), ("state", False), ("prio", True), ("tries", True))
     for one in waiting:
         message = one.message
         rows.add_row(
             Text(message.id, no_wrap=True),
             Text(_call(message)),
-            Text(_state(one, to.now)),
+            Text(_state(one, display.now)),
             Text("-" if message.priority is None else str(message.priority)),
             count(one.attempt),
         )
-    to.console.print(rows)
+    display.console.print(rows)
 
 
 def _call(message: Message) -> str:
-    """The task with its arguments, shortened: a screen is for many."""
-    text = arguments(message)
+    """Format a task name with its truncated arguments."""
+    text = format_arguments(message)
     if len(text) > _ARGUMENTS_MAX:
         text = f"{text[:_ARGUMENTS_MAX]}..."
     return f"{message.task}{text}"
@@ -108,30 +108,30 @@ def _call(message: Message) -> str:
 
 def _state(one: Waiting, now: float) -> str:
     if one.state == "delayed" and one.due_at is not None:
-        return f"due in {span(one.due_at - now)}" if one.due_at > now else "due"
+        return f"due in {format_duration(one.due_at - now)}" if one.due_at > now else "due"
     return {"ready": "ready", "delayed": "delayed", "claimed": "running"}[one.state]
 
 
-def show_letters(to: Page, letters: Iterable[DeadLetter]) -> None:
-    """Two lines per letter: what it is, and why it lies here."""
-    for letter in letters:
-        message = letter.message
+def show_dead_letters(display: Display, dead_letters: Iterable[DeadLetter]) -> None:
+    """Print two lines per dead letter: the task, then the reason."""
+    for dead_letter in dead_letters:
+        message = dead_letter.message
         head = Text()
         head.append(message.id, style="bold")
         head.append(f"  {_call(message)}")
-        tail = [short(message.queue), f"{span(to.now - letter.buried_at)} ago"]
-        if letter.crashes:
-            tail.append(f"{letter.crashes} crash{'' if letter.crashes == 1 else 'es'}")
+        tail = [shorten(message.queue), f"{format_duration(display.now - dead_letter.buried_at)} ago"]
+        if dead_letter.crashes:
+            tail.append(f"{dead_letter.crashes} crash{'' if dead_letter.crashes == 1 else 'es'}")
         head.append(f"  {', '.join(tail)}", style="dim")
-        to.console.print(head, soft_wrap=True)
+        display.console.print(head, soft_wrap=True)
         why = Text("    ")
-        why.append("parked: " if letter.parked else "", style="yellow")
-        why.append(letter.reason, style="yellow" if letter.parked else "red")
-        to.console.print(why, soft_wrap=True)
+        why.append("parked: " if dead_letter.parked else "", style="yellow")
+        why.append(dead_letter.reason, style="yellow" if dead_letter.parked else "red")
+        display.console.print(why, soft_wrap=True)
 
 
-def span(seconds: float) -> str:
-    """A duration in words of one unit: 45 s, 12 min, 3 h, 5 days."""
+def format_duration(seconds: float) -> str:
+    """Format a duration in a single unit: 45 s, 12 min, 3 h, 5 days."""
     if seconds < 1:
         return "1 s"
     if seconds < _MINUTE_S:

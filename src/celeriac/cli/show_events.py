@@ -1,4 +1,4 @@
-"""The table of ``celeriac events``. Loads `rich`."""
+"""The live table of ``celeriac events``. This module imports `rich`."""
 
 from __future__ import annotations
 
@@ -12,20 +12,20 @@ from rich.table import Table
 from rich.text import Text
 
 from celeriac.cli.invocation import Invocation
-from celeriac.cli.show import count, page, short, span, table
+from celeriac.cli.show import count, format_duration, make_display, shorten, table
 from celeriac.events.dumper import one_line
 from celeriac.events.state import State, Task
 from celeriac.model.states import FAILURE, RETRY, REVOKED, STARTED, SUCCESS
 
 _STYLES = {SUCCESS: "green", STARTED: "cyan", FAILURE: "red", RETRY: "yellow", REVOKED: "magenta"}
 _AROUND = 6
-"""Lines of a screen that are not tasks or workers."""
+"""Number of screen lines not available for task and worker rows."""
 
 
 @contextmanager
 def live(invocation: Invocation, state: State, freq_s: float) -> Iterator[None]:
-    """Show workers and latest tasks until the block ends; drawn anew every `freq_s` seconds, on a thread of its own."""
-    console = page(invocation, time.time()).console
+    """Show workers and recent tasks until the block exits. A thread redraws them every `freq_s` seconds."""
+    console = make_display(invocation, time.time()).console
 
     def draw() -> Group:
         rows_max = max(1, console.height - len(state.workers) - _AROUND)
@@ -36,23 +36,25 @@ def live(invocation: Invocation, state: State, freq_s: float) -> Iterator[None]:
 
 
 def _sum(state: State) -> str:
-    return f"\n{state.event_count:,} events of {state.task_count:,} tasks. Ctrl-C ends."
+    return f"\n{state.event_count:,} events, {state.task_count:,} tasks. Press Ctrl-C to exit."
 
 
 def _workers(state: State) -> Table:
-    rows = table(("node", False), ("state", False), ("running", True), ("done", True), ("load", False), ("heard", True))
+    rows = table(
+        ("node", False), ("state", False), ("running", True), ("done", True), ("load", False), ("last seen", True)
+    )
     now = time.time()
     for worker in sorted(state.freeze_while(lambda: list(state.workers.values())), key=lambda one: one.hostname):
         style = "green" if worker.alive else "red"
         load = " ".join(f"{load:.2f}" for load in worker.loadavg or ())
-        heard = f"{span(max(0.0, now - worker.heartbeats[-1]))} ago" if worker.heartbeats else "-"
+        last_seen = f"{format_duration(max(0.0, now - worker.heartbeats[-1]))} ago" if worker.heartbeats else "-"
         rows.add_row(
-            Text(short(worker.hostname)),
+            Text(shorten(worker.hostname)),
             Text(worker.status_string.lower(), style=style),
             count(worker.active or 0),
             count(worker.processed or 0),
             Text(load),
-            Text(heard),
+            Text(last_seen),
         )
     return rows
 
@@ -61,10 +63,10 @@ def _tasks(state: State, rows_max: int) -> Table:
     rows = table(("task", False), ("id", False), ("state", False), ("node", False), ("result", False))
     for _, task in state.tasks_by_time(limit=rows_max):
         rows.add_row(
-            Text(short(task.name or "?"), overflow="ellipsis", no_wrap=True),
+            Text(shorten(task.name or "?"), overflow="ellipsis", no_wrap=True),
             Text(str(task.uuid), no_wrap=True),
             Text(task.state.lower(), style=_STYLES.get(task.state, "")),
-            Text(short(task.worker.hostname) if task.worker is not None else "-", no_wrap=True),
+            Text(shorten(task.worker.hostname) if task.worker is not None else "-", no_wrap=True),
             Text(_outcome(task), overflow="ellipsis", no_wrap=True),
         )
     return rows

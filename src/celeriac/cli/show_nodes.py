@@ -1,4 +1,4 @@
-"""Tables of nodes and their tasks. Loads `rich`, so only verbs that print tables load it."""
+"""Tables of nodes and their tasks. This module imports `rich`, so only commands that print tables import it."""
 
 from __future__ import annotations
 
@@ -8,21 +8,21 @@ from typing import Any
 
 from rich.text import Text
 
-from celeriac.cli.show import Page, count, short, span, table
+from celeriac.cli.show import Display, count, format_duration, shorten, table
 
 _CALL_MAX = 80
-"""So many characters of a call are shown; ``--json`` has it whole."""
+"""Maximum length of displayed arguments; ``--json`` shows them in full."""
 
 
-def show_nodes(to: Page, nodes: Mapping[str, Mapping[str, Any]]) -> None:
-    """A line per node."""
+def show_nodes(display: Display, nodes: Mapping[str, Mapping[str, Any]]) -> None:
+    """Print one row per node."""
     rows = table(
         ("node", False),
         ("pid", True),
         ("up", True),
         ("pool", False),
         ("running", True),
-        ("held", True),
+        ("reserved", True),
         ("done", True),
         ("queues", False),
     )
@@ -33,14 +33,14 @@ def show_nodes(to: Page, nodes: Mapping[str, Mapping[str, Any]]) -> None:
         rows.add_row(
             Text(name, style="bold"),
             Text(str(node["pid"])),
-            Text(span(node["uptime_s"] or 0)),
+            Text(format_duration(node["uptime_s"] or 0)),
             Text(_pools(node)),
             count(node["active"] or 0),
             count(node["reserved"] or 0),
             count(node["done"]),
-            Text(", ".join(short(queue) for queue in node["queues"] or ())),
+            Text(", ".join(shorten(queue) for queue in node["queues"] or ())),
         )
-    to.console.print(rows)
+    display.console.print(rows)
 
 
 def _pools(node: Mapping[str, Any]) -> str:
@@ -48,32 +48,32 @@ def _pools(node: Mapping[str, Any]) -> str:
     return " + ".join(f"{pool['name']} {pool['children'] * pool['slots']}" for pool in pools)
 
 
-def show_tasks(to: Page, tasks: Iterable[Mapping[str, Any]], running: bool) -> None:
-    """A line per task; those that run with their age and process."""
-    rows = table(("node", False), ("id", False), ("task", False), ("queue", False), *_since(running))
+def show_tasks(display: Display, tasks: Iterable[Mapping[str, Any]], running: bool) -> None:
+    """Print one row per task, with its age and process id if `running`."""
+    rows = table(("node", False), ("id", False), ("task", False), ("queue", False), *_running_columns(running))
     for task in tasks:
         begun = task.get("time_start")
-        age = [Text(span(to.now - begun) if begun else "-"), Text(str(task.get("worker_pid") or "-"))]
+        age = [Text(format_duration(display.now - begun) if begun else "-"), Text(str(task.get("worker_pid") or "-"))]
         queue = str((task.get("delivery_info") or {}).get("routing_key", ""))
-        cells = [Text(str(task["hostname"])), Text(str(task["id"]), no_wrap=True), _call(task), Text(short(queue))]
+        cells = [Text(str(task["hostname"])), Text(str(task["id"]), no_wrap=True), _call(task), Text(shorten(queue))]
         rows.add_row(*cells, *(age if running else ()))
-    to.console.print(rows)
+    display.console.print(rows)
 
 
-def _since(running: bool) -> tuple[tuple[str, bool], ...]:
-    return (("since", True), ("pid", True)) if running else ()
+def _running_columns(running: bool) -> tuple[tuple[str, bool], ...]:
+    return (("age", True), ("pid", True)) if running else ()
 
 
-def show_scheduled(to: Page, entries: Iterable[Mapping[str, Any]]) -> None:
-    """A line per delayed task, the next one first."""
+def show_scheduled(display: Display, entries: Iterable[Mapping[str, Any]]) -> None:
+    """Print one row per delayed task, in the given order."""
     rows = table(("due", True), ("id", False), ("task", False), ("queue", False))
     for entry in entries:
         task = entry["request"]
-        due_s = datetime.fromisoformat(str(entry["eta"])).timestamp() - to.now
+        due_s = datetime.fromisoformat(str(entry["eta"])).timestamp() - display.now
         queue = str((task.get("delivery_info") or {}).get("routing_key", ""))
-        when = f"in {span(due_s)}" if due_s > 0 else "now"
-        rows.add_row(Text(when), Text(str(task["id"]), no_wrap=True), _call(task), Text(short(queue)))
-    to.console.print(rows)
+        when = f"in {format_duration(due_s)}" if due_s > 0 else "now"
+        rows.add_row(Text(when), Text(str(task["id"]), no_wrap=True), _call(task), Text(shorten(queue)))
+    display.console.print(rows)
 
 
 def _call(task: Mapping[str, Any]) -> Text:

@@ -1,4 +1,4 @@
-"""``celeriac status``: the nodes that are there."""
+"""The ``celeriac status`` command, which lists the nodes that are online."""
 
 from __future__ import annotations
 
@@ -8,8 +8,15 @@ from typing import Any
 import click
 
 from celeriac.cli.invocation import Invocation, load_app
-from celeriac.cli.remote import Heard, asked, asking_of, asking_options, print_json, tell_missing
-from celeriac.cli.verb import Verb
+from celeriac.cli.remote import (
+    NodeReplies,
+    broadcast_command,
+    merge_remote_options,
+    print_json,
+    remote_options,
+    warn_missing_replies,
+)
+from celeriac.cli.verb import CliCommand
 
 _EPILOG = """
 \b
@@ -19,41 +26,43 @@ Examples:
   celeriac -A proj status -d w1@box -t 5
 
 \b
-pool     the kind of pool, and how many tasks it runs at a time
-running  tasks that run now
-held     reserved for its next free slots
-done     finished since the node began
+pool      pool type and concurrency
+running   tasks that are running now
+reserved  tasks prefetched for the next free slots
+done      tasks finished since the node started
 
 \b
 Exit code: 0, or 69 if no nodes replied.
 """
 
 
-@click.command(cls=Verb, epilog=_EPILOG)
-@asking_options
+@click.command(cls=CliCommand, epilog=_EPILOG)
+@remote_options
 @click.pass_obj
-def status(invocation: Invocation, /, **words: Any) -> int:
-    """Show the nodes that are online, and what they are at."""
-    asking = asking_of(words)
+def status(invocation: Invocation, /, **params: Any) -> int:
+    """List the nodes that are online, with their pools and task counts."""
+    remote = merge_remote_options(params)
     app = load_app(invocation)
-    heard = asked(app, "stats", {}, asking)
-    nodes = Heard({node: _node(stats) for node, stats in heard.answers.items()}, heard.replies, heard.listeners)
-    if asking.wants_json:
+    received = broadcast_command(app, "stats", {}, remote)
+    nodes = NodeReplies(
+        {node: _node(stats) for node, stats in received.answers.items()}, received.replies, received.listeners
+    )
+    if remote.wants_json:
         print_json(nodes)
     else:
-        from celeriac.cli.show import page
+        from celeriac.cli.show import make_display
         from celeriac.cli.show_nodes import show_nodes
 
-        show_nodes(page(invocation, time.time()), nodes.answers)
+        show_nodes(make_display(invocation, time.time()), nodes.answers)
         if not invocation.quiet:
             count = len(nodes.answers)
             click.echo(f"\n{count} node{'' if count == 1 else 's'} online.")
-    tell_missing(invocation, nodes, asking)
+    warn_missing_replies(invocation, nodes, remote)
     return nodes.exit_code
 
 
 def _node(stats: Any) -> dict[str, Any]:
-    """Of the numbers of a node, those that tell how it is. Keys stay as they are."""
+    """Summarize a node's stats. The keys are part of the ``--json`` output and must stay stable."""
     if not isinstance(stats, dict) or "pid" not in stats:
         return {"error": str(stats.get("error", stats)) if isinstance(stats, dict) else str(stats)}
     pool = stats.get("pool") or {}
@@ -72,6 +81,6 @@ def _node(stats: Any) -> dict[str, Any]:
 
 
 def _pool_name(implementation: str) -> str:
-    """``prefork`` of ``celeriac:prefork``, and of what Celery says: ``celery.concurrency.prefork:TaskPool``."""
+    """Extract ``prefork`` from ``celeriac:prefork`` or from Celery's ``celery.concurrency.prefork:TaskPool``."""
     place, _, name = implementation.rpartition(":")
     return place.rpartition(".")[2] if name == "TaskPool" else name

@@ -1,4 +1,4 @@
-"""Standard streams that are missing: some service managers start programs with 0, 1 or 2 closed."""
+"""Replacement of missing standard streams. Some service managers start programs with descriptor 0, 1 or 2 closed."""
 
 from __future__ import annotations
 
@@ -9,17 +9,17 @@ _STREAMS = (("stdin", "r"), ("stdout", "w"), ("stderr", "w"))
 
 
 def open_missing_streams() -> None:
-    """Open the null device on each of 0, 1 and 2 that is closed.
+    """Open the null device on each of the descriptors 0, 1 and 2 that is closed.
 
-    Otherwise the next file or socket gets that number, and is written to by whoever prints.
+    Otherwise the next file or socket would get that descriptor and receive printed output.
     """
     for descriptor, (name, mode) in enumerate(_STREAMS):
         try:
             os.fstat(descriptor)
         except OSError:
-            # The lowest free number is this one: those below it are open by now.
+            # os.open returns the lowest free descriptor, which is this one: the lower ones are open by now.
             os.set_inheritable(os.open(os.devnull, os.O_RDWR), True)
         if getattr(sys, name) is None:
-            stream = open(descriptor, mode, encoding="utf-8", closefd=False)  # noqa: SIM115 - for the process's whole life
+            stream = open(descriptor, mode, encoding="utf-8", closefd=False)  # noqa: SIM115 - stays open until exit
             setattr(sys, name, stream)
             setattr(sys, f"__{name}__", stream)

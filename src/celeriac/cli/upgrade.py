@@ -1,4 +1,4 @@
-"""``celeriac upgrade``: what becomes of a configuration that was written for Celery."""
+"""The ``celeriac upgrade`` command, which checks a Celery configuration for compatibility."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from celeriac.cli.as_data import dump
-from celeriac.cli.failure import EXIT_FAILED, EXIT_SOFTWARE, EXIT_USAGE, Failure
+from celeriac.cli.failure import EXIT_FAILED, EXIT_SOFTWARE, EXIT_USAGE, CommandError
 from celeriac.cli.invocation import Invocation, load_app
-from celeriac.cli.verb import GlobalsAfterVerb, Verb, check_verb
+from celeriac.cli.verb import CliCommand, GlobalOptionHint, check_command
 
 if TYPE_CHECKING:
     from celeriac.settings_review import Finding, Review, Verdict
@@ -25,65 +25,65 @@ Examples:
   celeriac upgrade settings celeryconfig.py          a file
   celeriac upgrade settings proj.celeryconfig        a module
   celeriac upgrade settings proj.config:Production   a class or a dict in it
-  celeriac upgrade settings mysite/settings.py       Django's: names with CELERY_ in front
-  celeriac -A proj upgrade settings                  what an app has, wherever it is from
+  celeriac upgrade settings mysite/settings.py       Django settings with the CELERY_ prefix
+  celeriac -A proj upgrade settings                  the effective settings of an app
 
 \b
-The answer has up to six parts:
-  refused          no app runs with these; what to write instead stands behind them
-  no effect yet    they belong to a part that is still to come
-  no meaning here  leave them or delete them; what stands in their place is said
-  in effect        all is well; old names go on to work
-  your own         names that are no settings: the app's conf has them
-  not set          and different from Celery: how to have it as there
+The report has up to six sections:
+  rejected         the app will not start with these; a replacement is shown
+  no effect yet    these belong to features that are not implemented yet
+  not needed       keep or delete these; the report shows what replaces them
+  in effect        these work, including under their old names
+  your own         custom names, which remain available in app.conf
+  not set          defaults that differ from Celery's, and how to restore them
 
 \b
-Exit codes: 0 the configuration can move as it is, 1 something is refused or has no effect yet,
+Exit codes: 0 the configuration works unchanged, 1 a setting is rejected or has no effect yet,
 2 there is no such file or module, 70 it raised an error.
 """
 
 _TITLES: tuple[tuple[Verdict, str], ...] = (
-    ("refused", "Refused: no app runs with"),
+    ("refused", "Rejected: the app will not start with these"),
     ("later", "No effect yet"),
-    ("moot", "No meaning here: may stay or go"),
+    ("moot", "Not needed: keep or delete"),
     ("used", "In effect"),
 )
 _OWN_MAX = 12
-"""So many names of the program's own are listed: settings of Django have hundreds."""
+"""Maximum number of custom names listed; Django settings have hundreds."""
 
 
-class _Upgrade(GlobalsAfterVerb, click.Group):
-    """Says what its verbs are."""
+class _Upgrade(GlobalOptionHint, click.Group):
+    """A command group that suggests the closest subcommand for an unknown name."""
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
-        check_verb(args[0], self.commands)
+        check_command(args[0], self.commands)
         return super().resolve_command(ctx, args)
 
 
 @click.group(cls=_Upgrade, epilog="Example: celeriac upgrade settings celeryconfig.py")
 def upgrade() -> None:
-    """Look at what was written for Celery."""
+    """Check a Celery project for compatibility."""
 
 
-@upgrade.command(cls=Verb, epilog=_EPILOG)
+@upgrade.command(cls=CliCommand, epilog=_EPILOG)
 @click.argument("source", required=False)
 @click.option(
     "--namespace",
     metavar="NAME",
-    help="Only names that begin with NAME_, as for config_from_object. [default: found out; '' for none]",
+    help="Read only names that begin with NAME_, as in config_from_object. [default: detected; '' for none]",
 )
 @click.option("--json", "wants_json", is_flag=True, help="Print JSON.")
 @click.pass_obj
 def settings(invocation: Invocation, /, source: str | None, namespace: str | None, wants_json: bool) -> int:
-    """Say what becomes of Celery's settings in SOURCE: a file, a module, or a class or dict in one. Nothing is changed."""
+    """Check the Celery settings in SOURCE: a file, a module, or a class or dict in one. Nothing is modified."""
     from celeriac.settings_review import namespace_in, review
 
     if source is None:
         if not invocation.app_path:
-            raise Failure(
-                "There is nothing to look at.",
+            raise CommandError(
+                "No settings to check were given.",
                 "Name a file or module, or an app: -A proj upgrade settings.",
                 EXIT_USAGE,
             )
@@ -100,53 +100,53 @@ def settings(invocation: Invocation, /, source: str | None, namespace: str | Non
 
 
 def _read(source: str) -> Any:
-    """The module, class or mapping that `source` names. Raises Failure."""
-    from celeriac.cli.find_app import here_first, users_traceback
+    """Load the module, class or mapping that `source` names, or raise `CommandError`."""
+    from celeriac.cli.find_app import cwd_in_path, user_traceback
     from celeriac.settings_source import resolve
 
     path, _, attribute = source.partition(":")
     try:
-        with here_first():
+        with cwd_in_path():
             if not path.endswith(".py"):
                 return resolve(source)
             module = _run_file(Path(path))
             return getattr(module, attribute) if attribute else module
     except FileNotFoundError as exc:
-        raise Failure(f"There is no file {path}.", "Name a file that exists, or a module.", EXIT_USAGE) from exc
+        raise CommandError(f"There is no file {path}.", "Name a file that exists, or a module.", EXIT_USAGE) from exc
     except ModuleNotFoundError as exc:
         if exc.name is not None and path.startswith(exc.name):
-            hint = "Change to the project's folder, or name the file: celeriac upgrade settings path/to/settings.py"
-            raise Failure(f"There is no module {path!r} here.", hint, EXIT_USAGE) from exc
+            hint = "Change to the project's directory, or name the file: celeriac upgrade settings path/to/settings.py"
+            raise CommandError(f"There is no module {path!r} here.", hint, EXIT_USAGE) from exc
         hint = "Run this in the environment of the project, where its imports work."
-        raise Failure(f"{source} imports {exc.name!r}, which is not there.", hint, EXIT_SOFTWARE) from exc
+        raise CommandError(f"{source} imports {exc.name!r}, which was not found.", hint, EXIT_SOFTWARE) from exc
     except AttributeError as exc:
         if attribute and f"no attribute {attribute!r}" in str(exc):
-            raise Failure(f"{path} has no {attribute!r}.", "See that the name is right.", EXIT_USAGE) from exc
-        raise _raised(source, exc, users_traceback(exc)) from exc
+            raise CommandError(f"{path} has no {attribute!r}.", "Check the name.", EXIT_USAGE) from exc
+        raise _source_error(source, exc, user_traceback(exc)) from exc
     except Exception as exc:
-        raise _raised(source, exc, users_traceback(exc)) from exc
+        raise _source_error(source, exc, user_traceback(exc)) from exc
 
 
-def _raised(source: str, error: Exception, traceback: str) -> Failure:
+def _source_error(source: str, error: Exception, traceback: str) -> CommandError:
     what = f"{source} raised {type(error).__name__}: {error}"
-    return Failure(what, "Correct it; the traceback above shows the line.", EXIT_SOFTWARE, traceback)
+    return CommandError(what, "Correct the module; the traceback above shows the line.", EXIT_SOFTWARE, traceback)
 
 
 def _run_file(path: Path) -> Any:
-    """The module in a file, whatever its name; what lies beside it can be imported by it. Raises FileNotFoundError."""
+    """Execute a file as a module, with its directory on the import path. May raise `FileNotFoundError`."""
     if not path.is_file():
         raise FileNotFoundError(path)
     spec = importlib.util.spec_from_file_location(path.stem, path)
     assert spec is not None
     assert spec.loader is not None
     module = importlib.util.module_from_spec(spec)
-    with _beside(path):
+    with _parent_in_path(path):
         spec.loader.exec_module(module)
     return module
 
 
 @contextmanager
-def _beside(path: Path) -> Iterator[None]:
+def _parent_in_path(path: Path) -> Iterator[None]:
     folder = str(path.resolve().parent)
     sys.path.append(folder)
     try:
@@ -156,16 +156,16 @@ def _beside(path: Path) -> Iterator[None]:
 
 
 def _show(answer: Review, source: str) -> None:
-    """It for people: what needs a hand comes first."""
+    """Print the review, starting with the settings that need attention."""
     own = answer.of("own")
     click.echo(f"{source}: {_count(len(answer.findings) - len(own), 'setting')}")
     if answer.trouble:
-        click.echo(f"\n{click.style('Refused as a whole', bold=True)}: {answer.trouble}")
+        click.echo(f"\n{click.style('Configuration rejected', bold=True)}: {answer.trouble}")
     for verdict, title in _TITLES:
         found = answer.of(verdict)
         if found:
             click.echo(f"\n{click.style(title, bold=True)} ({len(found)})")
-            _lines([(one.written, _words(one)) for one in found])
+            _lines([(one.written, _describe(one)) for one in found])
     if own:
         names = ", ".join(one.written for one in own[:_OWN_MAX])
         more = f", and {len(own) - _OWN_MAX} more" if len(own) > _OWN_MAX else ""
@@ -176,7 +176,7 @@ def _show(answer: Review, source: str) -> None:
             [
                 (
                     one.name,
-                    f"{one.celery}; here {one.here}{f'. As in Celery: {one.as_celery}' if one.as_celery else ''}",
+                    f"{one.celery}; here {one.here}{f'. To match Celery: {one.as_celery}' if one.as_celery else ''}",
                 )
                 for one in answer.differences
             ]
@@ -186,14 +186,14 @@ def _show(answer: Review, source: str) -> None:
 
 def _summary(answer: Review) -> str:
     if answer.can_move:
-        return "This configuration can move as it is."
+        return "This configuration works unchanged."
     refused = bool(answer.trouble or answer.of("refused"))
     if refused:
-        return "Correct what is refused; the rest can move."
-    return "It can move, but what has no effect yet is missing: see the guide, Coming from Celery."
+        return "Correct the rejected settings; the rest can stay as they are."
+    return "This configuration loads, but some settings have no effect yet. See the guide Coming from Celery."
 
 
-def _words(one: Finding) -> str:
+def _describe(one: Finding) -> str:
     if one.verdict != "used" or one.written == one.name:
         return one.words
     return f"{one.name}: {one.words}"

@@ -1,4 +1,4 @@
-"""What all verbs have in common."""
+"""Base classes and helpers shared by all CLI commands."""
 
 from __future__ import annotations
 
@@ -9,19 +9,19 @@ from typing import Any
 import click
 from msgspec import Struct
 
-from celeriac.cli.failure import EXIT_USAGE, Failure
+from celeriac.cli.failure import EXIT_USAGE, CommandError
 
 DID_YOU_MEAN_CUTOFF = 0.6
-"""How alike two words must be for one to be offered for the other (1 is equal)."""
+"""Minimum similarity for suggesting a name (1 means identical)."""
 
-_BEFORE_THE_VERB = {
+_GLOBAL_OPTIONS = {
     "-A": "-A proj",
     "--app": "--app proj",
     "-b": "-b URL",
     "--broker": "--broker URL",
     "--result-backend": "--result-backend URL",
     "--config": "--config MODULE",
-    "--workdir": "--workdir FOLDER",
+    "--workdir": "--workdir DIR",
     "-C": "-C",
     "--no-color": "--no-color",
     "-q": "-q",
@@ -30,48 +30,49 @@ _BEFORE_THE_VERB = {
 }
 
 
-class Errand(Struct, frozen=True):
-    """What is left to do when the words have been read, outside of the parser: run a worker for days."""
+class DeferredRun(Struct, frozen=True):
+    """Long-running work, such as a worker, that a command returns to have it run after click has finished."""
 
     run: Callable[[], int]
 
 
-class GlobalsAfterVerb(click.Command):
-    """Explains an option that stands behind the verb and belongs before it."""
+class GlobalOptionHint(click.Command):
+    """A command that explains the mistake when a global option is given after the command name."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """As the parser does it, with that one error replaced."""
+        """Parse the arguments, replacing click's error for a misplaced global option."""
         try:
             return super().parse_args(ctx, args)
         except click.NoSuchOption as exc:
-            form = _BEFORE_THE_VERB.get(exc.option_name)
+            form = _GLOBAL_OPTIONS.get(exc.option_name)
             if form is None or ctx.parent is None:
                 raise
-            root, verb = ctx.find_root().command_path, ctx.command_path.partition(" ")[2]
+            root, command = ctx.find_root().command_path, ctx.command_path.partition(" ")[2]
             raise click.UsageError(
-                f"{exc.option_name} belongs before the verb: {root} {form} {_verb_only(verb, root)} ...", ctx
+                f"{exc.option_name} must come before the command: {root} {form} {_strip_program_name(command, root)} ...",
+                ctx,
             ) from exc
 
 
-def _verb_only(verb: str, root: str) -> str:
-    """`python -m celeriac worker` has its program's name in three words."""
-    return verb.removeprefix(root.partition(" ")[2]).strip()
+def _strip_program_name(command: str, root: str) -> str:
+    """Remove the rest of a multi-word program name, as in ``python -m celeriac worker``."""
+    return command.removeprefix(root.partition(" ")[2]).strip()
 
 
-def check_verb(name: str, known: Iterable[str]) -> None:
-    """Raise Failure, with the nearest name, if there is no such verb. Options pass."""
+def check_command(name: str, known: Iterable[str]) -> None:
+    """Raise `CommandError`, suggesting the closest name, if a command is unknown. Options are ignored."""
     names = list(known)
     if name in names or name.startswith("-"):
         return
     near = difflib.get_close_matches(name, names, n=1, cutoff=DID_YOU_MEAN_CUTOFF)
-    hint = f"Did you mean `{near[0]}`?" if near else f"The verbs are {', '.join(names)}."
-    raise Failure(f"There is no verb {name!r}.", hint, EXIT_USAGE)
+    hint = f"Did you mean `{near[0]}`?" if near else f"Available commands: {', '.join(names)}."
+    raise CommandError(f"Unknown command {name!r}.", hint, EXIT_USAGE)
 
 
-class Verb(GlobalsAfterVerb):
-    """A command of the program."""
+class CliCommand(GlobalOptionHint):
+    """The class of every CLI command that has no subcommands."""
 
 
-def given(options: dict[str, Any]) -> dict[str, Any]:
-    """Those options that were said."""
+def without_none(options: dict[str, Any]) -> dict[str, Any]:
+    """Return the options whose value is not None."""
     return {name: value for name, value in options.items() if value is not None}

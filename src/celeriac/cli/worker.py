@@ -1,4 +1,4 @@
-"""``celeriac worker``: from the words of the command line to a running worker."""
+"""The ``celeriac worker`` command, which builds the worker configuration and starts the worker."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ from msgspec import structs
 
 from celeriac import __version__
 from celeriac.cli import fields
-from celeriac.cli.banner import BannerFacts, Look, compose, database_file
+from celeriac.cli.banner import BannerFacts, BannerStyle, database_file, format_banner
 from celeriac.cli.extra_settings import read_settings
-from celeriac.cli.failure import EXIT_CONFIG, EXIT_SOFTWARE, Failure
-from celeriac.cli.find_app import here_first, users_traceback
+from celeriac.cli.failure import EXIT_CONFIG, EXIT_SOFTWARE, CommandError
+from celeriac.cli.find_app import cwd_in_path, user_traceback
 from celeriac.cli.invocation import Invocation, load_app, notice
 from celeriac.cli.node_name import node_name
 from celeriac.cli.probe import Probe
-from celeriac.cli.verb import Errand, Verb, given
+from celeriac.cli.verb import CliCommand, DeferredRun, without_none
 from celeriac.cli.worker_child import apply_extras
 from celeriac.model.errors import CeleriacError
 from celeriac.stores_of import backend_url, broker_url
@@ -36,47 +36,47 @@ if TYPE_CHECKING:
 _EPILOG = """
 \b
 Examples:
-  celeriac -A proj worker                     a process per core
-  celeriac -A proj worker -c 4 -l info        four, and a line per task
+  celeriac -A proj worker                     one process per core
+  celeriac -A proj worker -c 4 -l info        four processes, and log each task
   celeriac -A proj worker -P threads -c 50    fifty threads in one process
   celeriac -A proj worker -Q mail,celery      only these queues
   celeriac -A proj worker -n w1@%h            a second worker on one machine
   celeriac -A proj worker -- worker.prefetch_multiplier=1 task_crash_limit=5
 
-To stop it: TERM or Ctrl-C once lets running tasks finish (see --grace) and hands
-everything else back; the signal again hastens it. A kill -9 loses nothing either.
+On SIGTERM or Ctrl-C, the worker lets running tasks finish (see --grace) and requeues the
+rest. Repeat the signal to stop sooner. No task is lost, even after kill -9.
 """
 
-_WITHOUT_MEANING = {
-    "without_gossip": ("--without-gossip", "workers do not gossip unless --gossip says so"),
-    "without_mingle": ("--without-mingle", "workers do not ask each other at their start unless --mingle says so"),
-    "optimization": ("-O", "a task goes to a process that is free, always"),
-    "statedb": ("-S", "revoked tasks are remembered by the broker"),
-    "disable_prefetch": ("--disable-prefetch", "what waits behind a long task goes to a free process by itself"),
+_IGNORED_OPTIONS = {
+    "without_gossip": ("--without-gossip", "gossip is off unless --gossip is given"),
+    "without_mingle": ("--without-mingle", "mingle is off unless --mingle is given"),
+    "optimization": ("-O", "tasks always go to a free process"),
+    "statedb": ("-S", "the broker stores revoked tasks"),
+    "disable_prefetch": ("--disable-prefetch", "tasks waiting behind a long task move to a free process automatically"),
 }
-"""Options of Celery that are taken and do nothing, with the reason that is shown."""
+"""Celery options that are accepted but have no effect, with the reason shown to the user."""
 
-_NOT_YET = {
-    "detach": ("-D", "Run it under systemd, supervisord or nohup; then it needs no --detach."),
+_UNSUPPORTED_OPTIONS = {
+    "detach": ("-D", "Run the worker under systemd, supervisord or nohup instead of using --detach."),
     "beat": ("-B", "Start the worker without it; periodic tasks come in a later version."),
-    "autoscale": ("--autoscale", "Give the largest number with -c: an idle process costs next to nothing."),
-    "pidfile": ("--pidfile", "A service manager knows the process it started."),
-    "uid": ("--uid", "Start it as that user."),
-    "gid": ("--gid", "Start it as that group."),
-    "umask": ("--umask", "Set it before the start."),
+    "autoscale": ("--autoscale", "Pass the maximum with -c; idle processes use few resources."),
+    "pidfile": ("--pidfile", "Use a service manager, which tracks the process itself."),
+    "uid": ("--uid", "Start the worker as that user."),
+    "gid": ("--gid", "Start the worker with that group."),
+    "umask": ("--umask", "Set the umask before starting the worker."),
     "schedule_filename": ("-s", "Periodic tasks come in a later version."),
     "scheduler": ("--scheduler", "Periodic tasks come in a later version."),
     "executable": ("--executable", "Start the worker with that Python."),
 }
-"""Options of Celery whose silence would do harm: refused, with what to do in their place."""
+"""Celery options that are rejected because ignoring them would be harmful, with an alternative."""
 
 
 _COUNT = click.IntRange(min=1)
 _SECONDS = click.FloatRange(min=0, min_open=True)
 
 
-def _silent(command: Any) -> Any:
-    """Add the options that are known and do nothing."""
+def _celery_options(command: Any) -> Any:
+    """Add the hidden Celery options that are ignored or rejected."""
     for names, is_flag in (
         (("--without-gossip",), True),
         (("--without-mingle",), True),
@@ -98,42 +98,53 @@ def _silent(command: Any) -> Any:
     return command
 
 
-@click.command(cls=Verb, epilog=_EPILOG)
-@click.option("-n", "--hostname", metavar="NAME", help="Name of this node; %h host, %n its first part, %d its domain.")
-@click.option("-c", "--concurrency", type=_COUNT, metavar="N", help="How many tasks at once. [default: one per core]")
+@click.command(cls=CliCommand, epilog=_EPILOG)
+@click.option(
+    "-n", "--hostname", metavar="NAME", help="Node name; %h is the host name, %n its first part, %d its domain."
+)
+@click.option(
+    "-c", "--concurrency", type=_COUNT, metavar="N", help="Number of concurrent tasks. [default: one per core]"
+)
 @click.option(
     "-P",
     "--pool",
     type=fields.POOL_NAMES,
     metavar="A,B",
-    help="prefork, threads, asyncio or solo; of several, the first is the default. [default: prefork, and what tasks need]",
+    help="prefork, threads, asyncio or solo. With several, the first is the default. [default: prefork, plus any that tasks need]",
 )
-@click.option("--async-slots", type=_COUNT, metavar="N", help="How many coroutines at once. [default: 1000]")
-@click.option("-Q", "--queues", type=fields.NAMES, metavar="A,B", help="Take from these queues only.")
-@click.option("-X", "--exclude-queues", type=fields.NAMES, metavar="A,B", help="Take from all but these.")
-@click.option("-I", "--include", type=fields.NAMES, metavar="M,N", help="Import these modules too.")
+@click.option("--async-slots", type=_COUNT, metavar="N", help="Number of concurrent coroutines. [default: 1000]")
+@click.option("-Q", "--queues", type=fields.NAMES, metavar="A,B", help="Consume only from these queues.")
+@click.option("-X", "--exclude-queues", type=fields.NAMES, metavar="A,B", help="Do not consume from these queues.")
+@click.option("-I", "--include", type=fields.NAMES, metavar="M,N", help="Additional modules to import.")
 @click.option(
-    "-l", "--loglevel", type=fields.LEVEL, default="WARNING", metavar="LEVEL", help="debug, info, warning ..."
+    "-l",
+    "--loglevel",
+    type=fields.LEVEL,
+    default="WARNING",
+    metavar="LEVEL",
+    help="Log level: debug, info, warning, ...",
 )
-@click.option("-f", "--logfile", metavar="FILE", help="Write the log there; %n in it is the node's name, %i the child.")
-@click.option("--log-json", is_flag=True, default=None, help="A JSON object per line of the log.")
-@click.option("--time-limit", type=_SECONDS, metavar="SECONDS", help="A task that runs longer is killed.")
+@click.option("-f", "--logfile", metavar="FILE", help="Log file; %n is the node name, %i the child index.")
+@click.option("--log-json", is_flag=True, default=None, help="Log one JSON object per line.")
+@click.option("--time-limit", type=_SECONDS, metavar="SECONDS", help="Kill tasks that run longer than this.")
 @click.option(
-    "--soft-time-limit", type=_SECONDS, metavar="SECONDS", help="One that runs longer gets SoftTimeLimitExceeded."
+    "--soft-time-limit", type=_SECONDS, metavar="SECONDS", help="Raise SoftTimeLimitExceeded in tasks that run longer."
 )
-@click.option("--max-tasks-per-child", type=_COUNT, metavar="N", help="Replace a process after so many tasks.")
-@click.option("--max-memory-per-child", type=_COUNT, metavar="KIB", help="Replace a process that has grown so large.")
+@click.option("--max-tasks-per-child", type=_COUNT, metavar="N", help="Replace a process after this many tasks.")
+@click.option(
+    "--max-memory-per-child", type=_COUNT, metavar="KIB", help="Replace a process that uses more memory than this."
+)
 @click.option(
     "--prefetch-multiplier",
     type=click.IntRange(min=0),
     metavar="N",
-    help="Reserve exactly N tasks per process. [default: as many as finish soon]",
+    help="Reserve exactly N tasks per process. [default: adapts to task duration]",
 )
 @click.option(
     "--grace",
     type=click.FloatRange(min=0),
     metavar="SECONDS",
-    help="How long a stop lets running tasks go on. [default: 25]",
+    help="Time that running tasks get to finish on shutdown. [default: 25]",
 )
 @click.option(
     "-E",
@@ -141,66 +152,68 @@ def _silent(command: Any) -> Any:
     "--events",
     is_flag=True,
     default=None,
-    help="Tell who listens what becomes of each task: celeriac events.",
+    help="Send task events, for monitors such as `celeriac events`.",
 )
-@click.option("--without-heartbeat", is_flag=True, default=None, help="Do not tell that this worker is there.")
-@click.option("--heartbeat-interval", type=_SECONDS, metavar="SECONDS", help="How often it tells. [default: 2]")
-@click.option("--gossip", is_flag=True, default=None, help="Listen to what other workers tell.")
-@click.option("--mingle", is_flag=True, default=None, help="Ask the others at the start which tasks are revoked.")
-@click.option("--purge", "--discard", is_flag=True, help="Delete what waits in the queues first.")
-@_silent
+@click.option("--without-heartbeat", is_flag=True, default=None, help="Do not send heartbeat events.")
+@click.option("--heartbeat-interval", type=_SECONDS, metavar="SECONDS", help="Time between heartbeats. [default: 2]")
+@click.option("--gossip", is_flag=True, default=None, help="Subscribe to events from other workers.")
+@click.option("--mingle", is_flag=True, default=None, help="Fetch revoked tasks from other workers at startup.")
+@click.option("--purge", "--discard", is_flag=True, help="Delete all waiting messages before starting.")
+@_celery_options
 @click.argument("settings", nargs=-1, type=click.UNPROCESSED, metavar="[-- SETTING=VALUE ...]")
 @click.pass_obj
-def worker(invocation: Invocation, /, **words: Any) -> Errand:
-    """Run tasks from the queues until told to stop."""
-    # From here on, until the worker has handlers of its own.
-    signal.signal(signal.SIGTERM, _end_before_the_start)
-    _answer_for_silent(invocation, words)
-    extra = read_settings(words["settings"])
+def worker(invocation: Invocation, /, **params: Any) -> DeferredRun:
+    """Start a worker that runs tasks from the queues."""
+    # This handler applies until the worker installs its own.
+    signal.signal(signal.SIGTERM, _exit_during_startup)
+    _check_celery_options(invocation, params)
+    extra = read_settings(params["settings"])
     app = load_app(invocation)
-    apply_extras(app, extra, words["include"] or ())
-    return Errand(lambda: _run(invocation, app, words))
+    apply_extras(app, extra, params["include"] or ())
+    return DeferredRun(lambda: _run(invocation, app, params))
 
 
-def _end_before_the_start(_signum: int, _frame: FrameType | None) -> None:
-    """Told to stop while the app is still being imported: nothing was taken, so all is well.
+def _exit_during_startup(_signum: int, _frame: FrameType | None) -> None:
+    """Exit successfully on SIGTERM during startup, when no message has been claimed yet.
 
-    At once and without an exception, which the user's modules might catch.
+    This raises no exception, because the user's modules might catch it.
     """
     os._exit(0)
 
 
-def _answer_for_silent(invocation: Invocation, words: dict[str, Any]) -> None:
-    for word, (option, hint) in _NOT_YET.items():
-        if words[word] is not None:
-            raise Failure(f"{option} is not there yet.", hint, 2)
-    for word, (option, why) in _WITHOUT_MEANING.items():
-        if words[word] is not None:
+def _check_celery_options(invocation: Invocation, params: dict[str, Any]) -> None:
+    for param, (option, hint) in _UNSUPPORTED_OPTIONS.items():
+        if params[param] is not None:
+            raise CommandError(f"{option} is not supported yet.", hint, 2)
+    for param, (option, why) in _IGNORED_OPTIONS.items():
+        if params[param] is not None:
             notice(invocation, f"{option} has no effect: {why}.")
 
 
-def without_effect(config: WorkerConfig, concurrency: int | None, async_slots: int | None) -> Iterator[tuple[str, str]]:
-    """Which of these options do nothing for the pools of this worker, each with the reason."""
+def ineffective_options(
+    config: WorkerConfig, concurrency: int | None, async_slots: int | None
+) -> Iterator[tuple[str, str]]:
+    """Yield ``(option, reason)`` for each of these options that has no effect on this worker's pools."""
     names = [pool.name for pool in config.policy.pools]
     if config.is_solo and concurrency is not None and concurrency > 1:
         yield "-c", "solo runs one task at a time; for more, use -P prefork or -P threads"
     if names == ["asyncio"] and concurrency is not None and async_slots is not None:
-        yield "-c", "--async-slots says how many coroutines run at once, and there is no other pool"
+        yield "-c", "--async-slots sets how many coroutines run at once, and there is no other pool"
     if async_slots is not None and "asyncio" not in names and not config.adds_pools:
         how = "" if config.is_solo else f"; add it with -P {','.join(names)},asyncio"
         yield "--async-slots", f"this worker has no asyncio pool{how}"
 
 
-def _run(invocation: Invocation, app: Celeriac, words: dict[str, Any]) -> int:
-    # For the worker's whole life, not only while the app is looked for: modules that are named in settings, and
-    # imports inside tasks, are found as with `python -m celeriac`.
-    with here_first():
-        config = _config(invocation, app, words)
-        for option, why in without_effect(config, words["concurrency"], words["async_slots"]):
+def _run(invocation: Invocation, app: Celeriac, params: dict[str, Any]) -> int:
+    # Keep the directory on the path for the worker's lifetime, so that modules named in settings and imports inside
+    # tasks resolve as with `python -m celeriac`.
+    with cwd_in_path():
+        config = _config(invocation, app, params)
+        for option, why in ineffective_options(config, params["concurrency"], params["async_slots"]):
             notice(invocation, f"{option} has no effect: {why}.")
-        # What waits when a worker starts itself anew is not what was there when a person started it.
+        # --purge applies only to the first start, not when the worker restarts itself.
         restarted = os.environ.pop(RESTARTED, "")
-        purge = config.queues if words["purge"] and not restarted else None
+        purge = config.queues if params["purge"] and not restarted else None
         if invocation.quiet and purge is None:
             _tasks(app)
         else:
@@ -211,26 +224,28 @@ def _run(invocation: Invocation, app: Celeriac, words: dict[str, Any]) -> int:
 
 
 def _banner(invocation: Invocation, app: Celeriac, config: WorkerConfig, purge: Sequence[str] | None) -> str:
-    """The text, after asking the broker what it is; empties the queues of `purge`."""
+    """Probe the broker, purge the queues in `purge`, and return the banner text."""
     address = broker_url(app.conf)
     database = database_file(address)
-    # Looked at before the probe, which makes it.
+    # Check before the probe, which creates the file.
     is_new = database is not None and not Path(database).exists()
     probe = Probe(app, purge)
     try:
-        # What takes longest is done while the other process asks.
+        # Do the slow imports while the probe runs.
         importlib.import_module("celeriac.worker.main")
         tasks = _tasks(app)
         answer = probe.answer()
     finally:
         probe.end()
     if not answer.shared and config.is_solo:
-        notice(invocation, "The broker lives in one process: no other program can send to this worker.")
+        notice(
+            invocation, "The broker works only inside one process, so no other program can send tasks to this worker."
+        )
     elif not answer.shared:
-        raise Failure(UNREACHABLE, UNREACHABLE_HINT, EXIT_CONFIG)
+        raise CommandError(UNREACHABLE, UNREACHABLE_HINT, EXIT_CONFIG)
     facts = BannerFacts(
         version=__version__,
-        app=_app_in_words(invocation, app),
+        app=_describe_app(invocation, app),
         broker=address,
         durability=answer.durability,
         backend=_backend_address(app),
@@ -240,22 +255,22 @@ def _banner(invocation: Invocation, app: Celeriac, config: WorkerConfig, purge: 
         purged=answer.purged,
     )
     config = with_pools_of(config, (task.policy for task in app.tasks.values()))
-    return compose(config, facts, Look(_is_colored(invocation)))
+    return format_banner(config, facts, BannerStyle(_is_colored(invocation)))
 
 
-def _config(invocation: Invocation, app: Celeriac, words: dict[str, Any]) -> WorkerConfig:
-    hostname = node_name(words["hostname"], socket.gethostname())
-    options = given(
+def _config(invocation: Invocation, app: Celeriac, params: dict[str, Any]) -> WorkerConfig:
+    hostname = node_name(params["hostname"], socket.gethostname())
+    options = without_none(
         {
             "hostname": hostname,
-            "loglevel": words["loglevel"],
-            "logfile": words["logfile"],
-            **{name: words[name] for name in _PASSED_ON},
+            "loglevel": params["loglevel"],
+            "logfile": params["logfile"],
+            **{name: params[name] for name in _FORWARDED_OPTIONS},
         }
     )
-    own = given({"grace_s": words["grace"], "log_json": words["log_json"], "log_color": invocation.color})
+    own = without_none({"grace_s": params["grace"], "log_json": params["log_json"], "log_color": invocation.color})
     if invocation.app is not None:
-        # A child started anew could not find an app that was handed in.
+        # A child started with exec could not import an app that was passed in as an object.
         own["start"] = "fork"
     config = app.worker_config(**options)
     return structs.replace(
@@ -267,7 +282,7 @@ def _config(invocation: Invocation, app: Celeriac, words: dict[str, Any]) -> Wor
     )
 
 
-_PASSED_ON = (
+_FORWARDED_OPTIONS = (
     "concurrency",
     "pool",
     "async_slots",
@@ -287,22 +302,22 @@ _PASSED_ON = (
 
 
 def _tasks(app: Celeriac) -> list[str]:
-    """Names of the user's tasks, after importing all that the app names."""
+    """Import the app's task modules and return the names of the user's tasks."""
     try:
         registry = app.load_tasks()
     except CeleriacError:
         raise
     except Exception as exc:
-        raise Failure(
-            f"A module of tasks could not be imported: {type(exc).__name__}: {exc}",
-            "Correct the module, or take it out of `imports` and `include`.",
+        raise CommandError(
+            f"A task module could not be imported: {type(exc).__name__}: {exc}",
+            "Correct the module, or remove it from `imports` and `include`.",
             EXIT_SOFTWARE,
-            users_traceback(exc),
+            user_traceback(exc),
         ) from exc
     return sorted(name for name in registry if not name.startswith(("celery.", "celeriac.")))
 
 
-def _app_in_words(invocation: Invocation, app: Celeriac) -> str:
+def _describe_app(invocation: Invocation, app: Celeriac) -> str:
     name = str(app.main or "default")
     return f"{name} ({invocation.app_path})" if invocation.app_path not in {"", name} else name
 

@@ -1,4 +1,4 @@
-"""``celeriac worker-child``: a child that its worker starts anew instead of forking it. Not for people."""
+"""The internal ``celeriac worker-child`` command, which runs a child started with exec instead of fork."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ import click
 import msgspec
 from msgspec import Struct
 
-from celeriac.cli.find_app import here_first
+from celeriac.cli.find_app import cwd_in_path
 from celeriac.cli.invocation import Invocation, load_app
-from celeriac.cli.verb import Errand, Verb
+from celeriac.cli.verb import CliCommand, DeferredRun
 
 if TYPE_CHECKING:
     from celeriac.app import Celeriac
@@ -26,7 +26,7 @@ class _Extras(Struct, frozen=True):
 
 
 def apply_extras(app: Celeriac, settings: dict[str, Any], include: Sequence[str]) -> None:
-    """Settings and modules of the worker's command line, for this process and those it starts."""
+    """Apply the settings and modules from the worker's command line, and export them to subprocesses."""
     for name, value in settings.items():
         app.conf[name] = value
     if include:
@@ -35,10 +35,10 @@ def apply_extras(app: Celeriac, settings: dict[str, Any], include: Sequence[str]
         os.environ[_VARIABLE] = msgspec.json.encode(_Extras(settings, list(include))).decode()
 
 
-@click.command("worker-child", cls=Verb, hidden=True)
+@click.command("worker-child", cls=CliCommand, hidden=True)
 @click.pass_obj
-def worker_child(invocation: Invocation) -> Errand:
-    """Be one child of a worker."""
+def worker_child(invocation: Invocation) -> DeferredRun:
+    """Run one child process of a worker."""
     app = load_app(invocation)
     text = os.environ.get(_VARIABLE)
     if text:
@@ -48,7 +48,7 @@ def worker_child(invocation: Invocation) -> Errand:
     def run() -> int:
         from celeriac.worker.exec_child import run_exec_child
 
-        with here_first():
+        with cwd_in_path():
             return run_exec_child(app)
 
-    return Errand(run)
+    return DeferredRun(run)

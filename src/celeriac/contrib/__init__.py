@@ -1,1 +1,1 @@
-"""Integrations: what belongs to one framework or tool."""
+"""Integrations with other frameworks and tools."""

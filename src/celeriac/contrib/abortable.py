@@ -1,4 +1,4 @@
-"""Tasks that can be asked to stop, and look now and then whether they have been.
+"""Abortable tasks: tasks that periodically check whether they have been asked to stop.
 
     @app.task(bind=True, base=AbortableTask)
     def export(self, ids):
@@ -10,11 +10,11 @@
     result = export.delay(ids)
     result.abort()
 
-It needs a result backend that keeps results. A task that is to be ended whether it looks or not is revoked with
+This needs a result backend that stores results. To stop a task that does not cooperate, revoke it with
 ``terminate=True``.
 """
 
-# An app and its tasks know each other's types; at run time the imports go one way.
+# The app and its tasks refer to each other's types; at run time the imports go one way.
 # pyright: reportImportCycles=false
 
 from __future__ import annotations
@@ -33,49 +33,56 @@ R = TypeVar("R")
 R_co = TypeVar("R_co", covariant=True)
 
 ABORTED = "ABORTED"
-"""The state of a task that was asked to stop and has not ended."""
+"""The state of an unfinished task that was asked to stop."""
 
 __all__ = ["ABORTED", "AbortableAsyncResult", "AbortableTask"]
 
 
 class AbortableAsyncResult(AsyncResult[R_co]):
-    """The result of a task that can be asked to stop."""
+    """The result of an abortable task."""
 
     __slots__ = ()
 
     def is_aborted(self) -> bool:
-        """True if it was asked to stop and has not ended."""
+        """Return whether the task was asked to stop and has not finished."""
         return self.state == ABORTED
 
     def abort(self) -> None:
-        """Ask the task to stop. Whether and when it does is its own business; one that has ended stays as it ended.
+        """Ask the task to stop. The task decides whether and when it does. A finished task keeps its state.
 
-        Raises NotImplementedError where results are not kept, for the task could not know.
+        Raises:
+            NotImplementedError: The result backend does not store results, so the task could not see the request.
         """
         app = self.app
-        require_kept(app)
+        require_stored_results(app)
         if not self.ready():
             app.backend.store_result(self.id, None, ABORTED)
 
 
 class AbortableTask(Task[P, R], Generic[P, R]):
-    """Base of tasks that look whether they were asked to stop."""
+    """Base class for tasks that check whether they were asked to stop."""
 
     abstract = True
 
     def is_aborted(self, **kwargs: Any) -> bool:
-        """True if somebody has asked the task to stop; of another task of this name with ``task_id=``.
+        """Return whether the task was asked to stop.
 
-        It asks the result backend: in a tight loop, not each time around.
+        Each call queries the result backend, so avoid calling it on every iteration of a tight loop.
+
+        Args:
+            **kwargs: ``task_id`` selects another run of this task. The default is the current request.
+
+        Raises:
+            NotImplementedError: The result backend does not store results.
         """
         task_id = kwargs.get("task_id", self.request.id)
         if task_id is None:
             return False
-        require_kept(self.app)
+        require_stored_results(self.app)
         return self.AsyncResult(task_id).is_aborted()
 
     def AsyncResult(self, task_id: str, **kwargs: Any) -> AbortableAsyncResult[R]:  # noqa: N802 - Celery's public name
-        """The handle of a result of this task."""
+        """Return the `AbortableAsyncResult` for `task_id`."""
         return AbortableAsyncResult(task_id, app=self.app, task_name=self.name, **kwargs)
 
     if not TYPE_CHECKING:
@@ -83,23 +90,23 @@ class AbortableTask(Task[P, R], Generic[P, R]):
         def apply_async(
             self, args: Sequence[Any] | None = None, kwargs: Mapping[str, Any] | None = None, *more: Any, **options: Any
         ) -> Any:
-            """As of any task; what it returns can be aborted."""
+            """Send the task, as `Task.apply_async` does, and return an `AbortableAsyncResult`."""
             sent = super().apply_async(args, kwargs, *more, **options)
-            if type(sent) is not AsyncResult:  # it has run in place
+            if type(sent) is not AsyncResult:  # the task ran eagerly
                 return sent
             return self.AsyncResult(sent.id, parent=sent.parent, ignored=sent.ignored)
 
     else:
 
         def delay(self, *args: P.args, **kwargs: P.kwargs) -> AbortableAsyncResult[R]:
-            """As of any task; what it returns can be aborted."""
+            """Send the task, as `Task.delay` does, and return an `AbortableAsyncResult`."""
             raise NotImplementedError
 
 
-def require_kept(app: Celeriac) -> None:
-    """Raise NotImplementedError if the app's results are not kept where its workers can look."""
+def require_stored_results(app: Celeriac) -> None:
+    """Raise NotImplementedError if the app's workers cannot read results from its backend."""
     if app.watcher.backend().facts.addressed:
         raise NotImplementedError(
-            "abortable tasks need a result backend that keeps results: with rpc:// a worker cannot read them; set "
+            "abortable tasks need a result backend that stores results: with rpc:// a worker cannot read them; set "
             "result_backend, for instance to redis://"
         )

@@ -1,6 +1,6 @@
-"""The pytest plugin, by the name that Celery's users know: ``pytest_plugins = ("celeriac.contrib.pytest",)``.
+"""The pytest plugin under its Celery-style name: ``pytest_plugins = ("celeriac.contrib.pytest",)``.
 
-Where Celeriac is installed pytest loads it by itself, from `celeriac_pytest`; to name it is allowed, not necessary.
+Listing it is optional: when Celeriac is installed, pytest loads the plugin automatically from `celeriac_pytest`.
 """
 
 from __future__ import annotations

@@ -1,1 +1,1 @@
-"""Remote control: what nodes can be asked and told, declared once, and how it travels."""
+"""Remote control: the declarations of commands, their message format, and the client side of requests."""

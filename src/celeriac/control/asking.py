@@ -1,4 +1,4 @@
-"""Asking nodes over a `Bus`: say the request, and gather replies until all have come or time is up."""
+"""Sending of control requests over a `Bus`, and collection of the replies."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from celeriac.control.words import (
     CONTROL_NAME,
-    Malformed,
+    MalformedMessage,
     Reply,
     Request,
     control_topic,
@@ -25,62 +25,77 @@ from celeriac.model.logical_clock import LogicalClock
 from celeriac.model.ports import Bus
 from celeriac.wire.serializers import ACCEPT_DEFAULT
 
-UNHEARD_LIFE_S = 10.0
-"""How long a request that wants no reply may be obeyed: a node that stood still for longer has missed it."""
+NO_REPLY_TTL_S = 10.0
+"""How long a request without a reply stays valid. A node that is stalled for longer ignores it."""
 _RECEIVE_S = 1.0
-"""Longest single wait for replies."""
+"""The longest single wait for replies."""
 
 
-class Answers(Struct, frozen=True):
-    """What came back."""
+class ControlReplies(Struct, frozen=True):
+    """The replies to one request."""
 
     replies: tuple[Reply, ...]
     listeners: int | None
-    """How many nodes heard the request; None if the broker cannot tell."""
+    """The number of nodes that received the request, or None if the broker cannot count them."""
 
 
-class Voice(Struct, frozen=True):
-    """How one program speaks to the nodes."""
+class ControlChannel(Struct, frozen=True):
+    """The bus and the settings with which a process exchanges control messages."""
 
     bus: Bus
     clock: LogicalClock
     name: str = CONTROL_NAME
-    """What the topics begin with."""
+    """The prefix of the control topics."""
     accept: Collection[str] = ACCEPT_DEFAULT
-    """In which serializers replies may be; requests are written in one of them."""
+    """The serializers accepted for replies. Requests are encoded with one of them."""
 
 
-def tell(voice: Voice, request: Request) -> int | None:
-    """Say a request that wants no reply; how many nodes hear it, None if the broker cannot tell.
+def send_request(channel: ControlChannel, request: Request) -> int | None:
+    """Broadcast a request without waiting for replies.
 
-    Raises BrokerUnavailable, and EncodeError if an argument is no JSON.
+    Returns:
+        The number of nodes that received it, or None if the broker cannot count them.
+
+    Raises:
+        BrokerUnavailable: The broker cannot be reached.
+        EncodeError: An argument cannot be serialized.
     """
-    topic = control_topic(voice.name)
-    said = replace(request, expires_at=time.time() + UNHEARD_LIFE_S, clock=voice.clock.forward())
-    return voice.bus.publish_topic(topic, encode_request(said, topic, voice.accept))
+    topic = control_topic(channel.name)
+    stamped = replace(request, expires_at=time.time() + NO_REPLY_TTL_S, clock=channel.clock.forward())
+    return channel.bus.publish_topic(topic, encode_request(stamped, topic, channel.accept))
 
 
-def ask(
-    voice: Voice,
+def request_replies(
+    channel: ControlChannel,
     request: Request,
     timeout_s: float,
     limit: int | None = None,
     on_reply: Callable[[Reply], object] | None = None,
-) -> Answers:
-    """Say a request and gather replies: all that can come, at most `limit`, for `timeout_s` at the longest.
+) -> ControlReplies:
+    """Broadcast a request and collect the replies.
 
-    It returns early when every node that listens, or everyone named in `destination`, has answered. Raises what
-    `tell` raises.
+    Returns early once every listening node, or every node in `request.destination`, has replied.
+
+    Args:
+        channel: The bus and settings to use.
+        request: The command and its destination.
+        timeout_s: The maximum number of seconds to wait.
+        limit: The maximum number of replies, or None for all.
+        on_reply: Called with each reply as it arrives.
+
+    Raises:
+        BrokerUnavailable: The broker cannot be reached.
+        EncodeError: An argument cannot be serialized.
     """
-    bus, ticket, topic = voice.bus, str(uuid.uuid4()), control_topic(voice.name)
-    reply_to = reply_topic(str(uuid.uuid4()), voice.name)
+    bus, ticket, topic = channel.bus, str(uuid.uuid4()), control_topic(channel.name)
+    reply_to = reply_topic(str(uuid.uuid4()), channel.name)
     deadline = time.monotonic() + timeout_s
     expires_at = time.time() + timeout_s
-    said = replace(request, ticket=ticket, reply_to=reply_to, expires_at=expires_at, clock=voice.clock.forward())
-    word = encode_request(said, topic, voice.accept)
+    stamped = replace(request, ticket=ticket, reply_to=reply_to, expires_at=expires_at, clock=channel.clock.forward())
+    encoded = encode_request(stamped, topic, channel.accept)
     subscription = bus.subscribe([reply_to])
     try:
-        listeners = bus.publish_topic(topic, word)
+        listeners = bus.publish_topic(topic, encoded)
         enough = [count for count in (limit, listeners) if count is not None]
         if request.destination is not None:
             enough.append(len(set(request.destination)))
@@ -91,16 +106,16 @@ def ask(
             if left_s <= 0:
                 break
             for _, data in subscription.receive(min(left_s, _RECEIVE_S)):
-                # Whoever writes nonsense here is no node.
-                with suppress(Malformed):
-                    reply = decode_reply(data, voice.accept)
+                # A malformed reply did not come from a node.
+                with suppress(MalformedMessage):
+                    reply = decode_reply(data, channel.accept)
                     if reply.ticket == ticket:
-                        voice.clock.adjust(reply.clock)
+                        channel.clock.adjust(reply.clock)
                         replies.append(reply)
                         if on_reply is not None:
                             on_reply(reply)
-        return Answers(tuple(replies if limit is None else replies[:limit]), listeners)
+        return ControlReplies(tuple(replies if limit is None else replies[:limit]), listeners)
     finally:
-        # What cannot be deleted now expires.
+        # A subscription that cannot be deleted now expires by itself.
         with suppress(OperationalError):
             subscription.close()

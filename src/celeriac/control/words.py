@@ -1,7 +1,7 @@
-"""Requests and replies as values, and as the words in which they travel over a `Bus`: Celery's, on every broker.
+"""Control requests and replies, and their encoding as broadcast messages in Celery's format on every broker.
 
-A request is said to all nodes, who see by its address whether it concerns them. A reply goes to the topic that the request
-names. Only this module and `control.asking` know the format.
+A request is broadcast to all nodes, and each node checks whether it is addressed. A reply goes to the topic that the
+request names. Only this module and `celeriac.control.asking` depend on the format.
 """
 
 from __future__ import annotations
@@ -15,61 +15,65 @@ import msgspec
 from msgspec import Struct
 
 from celeriac.model.errors import ContentDisallowed, DecodeError
-from celeriac.wire.letters import Letter, decode_letter, encode_letter
+from celeriac.wire.letters import BroadcastMessage, decode_broadcast_envelope, encode_broadcast_envelope
 from celeriac.wire.patterns import matches
-from celeriac.wire.serializers import ACCEPT_DEFAULT, spoken
+from celeriac.wire.serializers import ACCEPT_DEFAULT, preferred_serializer
 
 CONTROL_NAME = "celery"
-"""What the topics of requests and replies begin with where no setting says otherwise."""
-WORD_BYTES_MAX = 1 << 20
-"""Longer words are not read: reading one keeps all threads of a node waiting."""
+"""The default prefix of request and reply topics."""
+REQUEST_BYTES_MAX = 1 << 20
+"""Larger requests are refused, because decoding one would block all threads of a node."""
 PATTERN_CHARS_MAX = 255
 _TOPIC_CHARS_MAX = 255
 _LATE_S = 2.0
-"""How much later than its end a request is still obeyed: clocks of machines differ."""
+"""How long after its expiry a request is still accepted, to allow for clock skew."""
 _TIME_MAX = 1e18
 _MATCHERS = ("glob", "pcre")
 _REPLY_TOPIC = re.compile(r"reply\.[^/\x00-\x1f]+\.pidbox/[^/\x00-\x1f]+")
 
 
 def control_topic(name: str = CONTROL_NAME) -> str:
-    """The topic that every node listens to."""
+    """Return the topic that every node subscribes to."""
     return f"{name}.pidbox"
 
 
 def reply_topic(key: str, name: str = CONTROL_NAME) -> str:
-    """The topic of replies to whoever chose this key. A node never says anything to topics of another form."""
+    """Return the reply topic for a requester's key. Nodes reply only to topics of this form."""
     return f"reply.{name}.pidbox/{key}"
 
 
 CONTROL_TOPIC = control_topic()
 
 
-class Malformed(ValueError):
-    """A word that cannot be read. The text says why."""
+class MalformedMessage(ValueError):
+    """A control message cannot be decoded. The text gives the reason."""
 
 
 class Request(Struct, frozen=True, omit_defaults=True):
-    """A command with its arguments, and for whom it is."""
+    """A command with its arguments and its destination."""
 
     command: str
     arguments: Mapping[str, Any] = {}
     destination: tuple[str, ...] | None = None
-    """Names of nodes; None: all of them, or those that match `pattern`."""
+    """The names of the addressed nodes. None addresses all nodes, or those that match `pattern`."""
     pattern: str | None = None
     matcher: str | None = None
-    """What the pattern is: `glob` (with ``*`` and ``?`` in it, also if not said), or `pcre` (a regular expression)."""
+    """The syntax of `pattern`: `glob` (the default, with ``*`` and ``?``) or `pcre` (a regular expression)."""
     ticket: str = ""
-    """Tells the replies to this request from others."""
+    """The id that matches replies to this request."""
     reply_to: str = ""
-    """The topic that replies go to; "" if none are wanted."""
+    """The topic for replies, or "" if none are wanted."""
     expires_at: float | None = None
-    """After this time (wall clock) nobody obeys or answers it any more."""
+    """The time in POSIX seconds after which nodes ignore the request."""
     clock: int = 0
     """The sender's logical clock."""
 
     def concerns(self, node: str) -> bool:
-        """True if the node of this name is meant. Raises Malformed if that could take too long to find out."""
+        """Return whether the request addresses the node with this name.
+
+        Raises:
+            MalformedMessage: The pattern could take too long to match.
+        """
         if self.destination is not None:
             return node in self.destination
         if self.pattern is None:
@@ -78,16 +82,16 @@ class Request(Struct, frozen=True, omit_defaults=True):
             try:
                 return matches(self.pattern, node)
             except ValueError as exc:
-                raise Malformed(f"its pattern cannot be used: {exc}") from exc
+                raise MalformedMessage(f"its pattern cannot be used: {exc}") from exc
         return fnmatchcase(node, self.pattern)
 
     def is_late(self, wall: float) -> bool:
-        """True if it has expired: who wanted it has gone."""
+        """Return whether the request has expired at POSIX time `wall`."""
         return self.expires_at is not None and wall > self.expires_at + _LATE_S
 
 
 class Reply(Struct, frozen=True):
-    """What one node answers."""
+    """One node's reply to a request."""
 
     ticket: str
     node: str
@@ -102,7 +106,7 @@ class _Address(Struct):
 
 
 class _Body(Struct):
-    """Of a request."""
+    """The body of a request message."""
 
     method: str
     arguments: dict[str, Any] | None = None
@@ -114,7 +118,11 @@ class _Body(Struct):
 
 
 def encode_request(request: Request, topic: str = CONTROL_TOPIC, accept: Collection[str] = ACCEPT_DEFAULT) -> bytes:
-    """As a word for those who read `accept`. Raises EncodeError if an argument cannot be written so."""
+    """Encode a request with one of the serializers in `accept`.
+
+    Raises:
+        EncodeError: An argument cannot be serialized.
+    """
     body: dict[str, Any] = {
         "method": request.command,
         "arguments": request.arguments,
@@ -127,21 +135,27 @@ def encode_request(request: Request, topic: str = CONTROL_TOPIC, accept: Collect
         body["ticket"] = request.ticket
         body["reply_to"] = {"exchange": exchange, "routing_key": key}
     headers = {"clock": request.clock, "expires": request.expires_at or 0}
-    return encode_letter(body, headers, exchange=topic, persistent=True, serializer=spoken(accept))
+    return encode_broadcast_envelope(
+        body, headers, exchange=topic, persistent=True, serializer=preferred_serializer(accept)
+    )
 
 
 def decode_request(data: bytes, accept: Collection[str] = ACCEPT_DEFAULT) -> Request:
-    """Read a word, in whatever serializer of `accept`. Raises Malformed."""
-    letter = _opened(data, accept)
+    """Decode a request that uses one of the serializers in `accept`.
+
+    Raises:
+        MalformedMessage: The data is not a valid request.
+    """
+    message = _decode(data, accept)
     try:
-        body = msgspec.convert(letter.body, _Body)
+        body = msgspec.convert(message.body, _Body)
     except (msgspec.MsgspecError, RecursionError) as exc:
-        raise Malformed(str(exc)) from exc
-    expires, clock = letter.headers.get("expires"), letter.headers.get("clock")
+        raise MalformedMessage(str(exc)) from exc
+    expires, clock = message.headers.get("expires"), message.headers.get("clock")
     if expires is not None and (isinstance(expires, bool) or not isinstance(expires, (int, float))):
-        raise Malformed("its header 'expires' is no number")
+        raise MalformedMessage("its header 'expires' is not a number")
     if expires is not None and not -_TIME_MAX < expires < _TIME_MAX:
-        raise Malformed("its header 'expires' is no moment")
+        raise MalformedMessage("its header 'expires' is not a valid time")
     matcher = None if body.pattern is None else body.matcher or "glob"
     if body.pattern is not None:
         _check_pattern(body.pattern, matcher)
@@ -149,7 +163,7 @@ def decode_request(data: bytes, accept: Collection[str] = ACCEPT_DEFAULT) -> Req
     if body.reply_to is not None:
         reply_to = f"{body.reply_to.exchange}/{body.reply_to.routing_key}"
         if len(reply_to) > _TOPIC_CHARS_MAX or _REPLY_TOPIC.fullmatch(reply_to) is None:
-            raise Malformed(f"reply_to {reply_to[:80]!r} is no address of replies")
+            raise MalformedMessage(f"reply_to {reply_to[:80]!r} is not a reply topic")
     return Request(
         body.method,
         body.arguments or {},
@@ -165,44 +179,54 @@ def decode_request(data: bytes, accept: Collection[str] = ACCEPT_DEFAULT) -> Req
 
 def _check_pattern(pattern: str, matcher: str | None) -> None:
     if len(pattern) > PATTERN_CHARS_MAX:
-        raise Malformed(f"its pattern has more than {PATTERN_CHARS_MAX} characters")
+        raise MalformedMessage(f"its pattern has more than {PATTERN_CHARS_MAX} characters")
     if matcher not in _MATCHERS:
-        raise Malformed(f"its matcher {str(matcher)[:80]!r} is unknown; known are {', '.join(_MATCHERS)}")
+        raise MalformedMessage(f"its matcher {str(matcher)[:80]!r} is unknown; known are {', '.join(_MATCHERS)}")
     if matcher == "pcre":
         try:
             re.compile(pattern)
         except (re.error, RecursionError, OverflowError) as exc:
-            raise Malformed(f"its pattern is no regular expression: {exc}") from exc
+            raise MalformedMessage(f"its pattern is not a regular expression: {exc}") from exc
 
 
 def encode_reply(reply: Reply, reply_to: str, accept: Collection[str] = ACCEPT_DEFAULT) -> bytes:
-    """As a word for that topic, whose listeners read `accept`. Raises TypeError, ValueError if the answer cannot be written."""
+    """Encode a reply for the topic `reply_to` with one of the serializers in `accept`.
+
+    Raises:
+        TypeError, ValueError: The answer cannot be serialized.
+    """
     exchange, _, key = reply_to.partition("/")
-    # Twice, since only the first encoder shows as text what JSON has no form for, and refuses what is no text.
+    # Encode twice, because only this encoder converts unsupported values to text and refuses invalid text.
     body = msgspec.json.decode(msgspec.json.encode({reply.node: reply.answer}, enc_hook=_as_text))
     headers = {"ticket": reply.ticket, "clock": reply.clock}
-    return encode_letter(body, headers, exchange=exchange, routing_key=key, serializer=spoken(accept))
+    return encode_broadcast_envelope(
+        body, headers, exchange=exchange, routing_key=key, serializer=preferred_serializer(accept)
+    )
 
 
 def decode_reply(data: bytes, accept: Collection[str] = ACCEPT_DEFAULT) -> Reply:
-    """Raises Malformed."""
-    letter = _opened(data, accept, bytes_max=None)
-    body, ticket, clock = letter.body, letter.headers.get("ticket"), letter.headers.get("clock")
+    """Decode a reply that uses one of the serializers in `accept`.
+
+    Raises:
+        MalformedMessage: The data is not a valid reply.
+    """
+    message = _decode(data, accept, bytes_max=None)
+    body, ticket, clock = message.body, message.headers.get("ticket"), message.headers.get("clock")
     if not isinstance(body, dict) or len(body) != 1 or not isinstance(ticket, str):
-        raise Malformed("it is no reply: an object with one node and its answer, and the header 'ticket'")
+        raise MalformedMessage("it is not a reply: expected an object with one node name and the header 'ticket'")
     ((node, answer),) = body.items()
     return Reply(ticket, str(node), answer, clock if isinstance(clock, int) else 0)
 
 
-def _opened(data: bytes, accept: Collection[str], bytes_max: int | None = WORD_BYTES_MAX) -> Letter:
+def _decode(data: bytes, accept: Collection[str], bytes_max: int | None = REQUEST_BYTES_MAX) -> BroadcastMessage:
     if bytes_max is not None and len(data) > bytes_max:
-        raise Malformed(f"it has {len(data):,} bytes, more than {bytes_max:,}")
+        raise MalformedMessage(f"it has {len(data):,} bytes, more than {bytes_max:,}")
     try:
-        return decode_letter(data, accept)
+        return decode_broadcast_envelope(data, accept)
     except (DecodeError, ContentDisallowed) as exc:
-        raise Malformed(str(exc)) from exc
+        raise MalformedMessage(str(exc)) from exc
 
 
 def _as_text(value: Any) -> str:
-    """What JSON has no form for (a class, a function, a path) is shown as Python does."""
+    """Return the repr of a value that JSON cannot represent, such as a class, a function or a path."""
     return value if isinstance(value, str) else repr(value)

@@ -1,1 +1,1 @@
-"""Decisions: pure functions of values. No I/O, no threads, no clock, no chance but what is passed in."""
+"""Pure decision logic. It does no I/O and starts no threads; time and randomness are passed in."""

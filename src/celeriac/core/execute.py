@@ -1,10 +1,10 @@
-"""Run one task: its hooks and its body, in one order, whoever asks (a worker's child, or the caller eagerly).
+"""Execution of one task's body and hooks, in the same order in a worker child and in eager mode.
 
-Order: `before_start`, body, `seal` (the caller encodes the result, and may turn a success into a failure),
-then `on_success`, `on_failure` or `on_retry`, then `after_return` for SUCCESS and FAILURE.
+The order is `before_start`, the body, `seal` (the caller encodes the result and may turn a success into a failure),
+then `on_success`, `on_failure` or `on_retry`, and finally `after_return` for SUCCESS and FAILURE.
 
-Only MemoryError, SystemExit and KeyboardInterrupt leave `execute`: the process is not fit to go on, or was told
-to end. Everything else that a body raises, whatever its base, is an outcome.
+Only MemoryError, SystemExit and KeyboardInterrupt propagate from `execute`, because they mean that the process cannot
+or should not continue. Any other exception from the body, whatever its base class, becomes an outcome.
 """
 
 from __future__ import annotations
@@ -22,16 +22,16 @@ from celeriac.model.ports import Clock
 from celeriac.model.run import ExceptionInfo, Outcome
 
 TRACEBACK_CHARS_MAX = 65_536
-"""Longer tracebacks lose their middle: an exception's text may be of any size."""
+"""Longer tracebacks are cut in the middle, because an exception's text can be of any size."""
 
 _PACKAGE = __name__.partition(".")[0]
 
 _LINKS_MAX = 100
-"""So many causes and contexts of an exception are released; chains are rarely longer than ten."""
+"""The maximum number of chained exceptions to release. Chains are rarely longer than ten."""
 
 _ENDS_PROCESS = (MemoryError, SystemExit, KeyboardInterrupt)
 
-_BREAK_INS = (SoftTimeLimitExceeded, TimeLimitExceeded, Terminated)
+_INTERRUPTIONS = (SoftTimeLimitExceeded, TimeLimitExceeded, Terminated)
 
 _GROUPS: tuple[type[BaseException], ...] = tuple(
     value for name, value in vars(builtins).items() if name == "BaseExceptionGroup"
@@ -39,7 +39,7 @@ _GROUPS: tuple[type[BaseException], ...] = tuple(
 """Exception groups, where the interpreter has them (3.11 and newer)."""
 
 HookFailed = Callable[[str, BaseException], None]
-"""Told the hook's name and what it raised; the outcome stands."""
+"""A callback that receives a failed hook's name and exception. The task's outcome does not change."""
 
 
 def execute(
@@ -52,13 +52,23 @@ def execute(
     run_coroutine: Callable[[Coroutine[Any, Any, Any]], Any] | None = None,
     hook_failed: HookFailed | None = None,
 ) -> Outcome:
-    """Run the task of `run` and return what became of it.
+    """Run the task of `run` with its hooks.
 
-    `seal` is given the outcome of the body before the hooks see it and returns the one that counts. A coroutine
-    that the body returns is handed to `run_coroutine`. The outcome holds the live exception; a worker calls
-    `release` when it is done with it, so that no frame of the body outlives the run.
+    Args:
+        run: The run, which is the current run during the call.
+        args: The task's positional arguments.
+        kwargs: The task's keyword arguments.
+        clock: The clock that measures the runtime.
+        seal: Receives the body's outcome before the hooks do, and returns the final outcome.
+        run_coroutine: Runs a coroutine that the body returns.
+        hook_failed: Called when a hook raises.
 
-    Raises MemoryError, SystemExit and KeyboardInterrupt if the body does.
+    Returns:
+        The outcome, which holds the live exception. A worker passes that to `release` afterwards, so that no frame of
+            the body outlives the run.
+
+    Raises:
+        MemoryError, SystemExit, KeyboardInterrupt: The body raised it.
     """
     task = run.task
     task_id = run.context.id or ""
@@ -69,7 +79,7 @@ def execute(
         started = clock.monotonic()
         try:
             try:
-                # A time limit may break in while this is set, and nowhere else; so it always lands in here.
+                # A time limit may interrupt only while this is set, so its exception is always caught below.
                 run.in_body = True
                 if run.broken_by is not None:
                     raise run.broken_by
@@ -86,7 +96,7 @@ def execute(
             raise
         except BaseException as error:  # noqa: BLE001 - whatever a body raises is what became of it
             if run.guard is not None:
-                # Another thread may have broken in on the way out.
+                # Another thread may have interrupted the finally block.
                 run.in_body = False
                 run.guard.close()
             outcome = raised_outcome(error, clock.monotonic() - started)
@@ -111,10 +121,10 @@ async def execute_async(
     hook_failed: HookFailed,
     translate: Callable[[BaseException], BaseException],
 ) -> Outcome:
-    """`execute` for a coroutine task on the running loop; nothing but its body is awaited.
+    """Run a coroutine task on the running loop, like `execute`. Only the body is awaited.
 
-    `translate` is given what the body raised and says what it stands for. The calling `asyncio.Task` must be this
-    run's own: the current run is a context variable.
+    `translate` maps an exception from the body to the one to record. Each run needs its own `asyncio.Task`, because the
+    current run is a context variable.
     """
     task = run.task
     task_id = run.context.id or ""
@@ -146,7 +156,7 @@ async def execute_async(
 
 
 def raised_outcome(error: BaseException, runtime_s: float = 0.0) -> Outcome:
-    """The outcome of a body that raised `error`."""
+    """Return the outcome of a body that raised `error`."""
     cause: BaseException = error
     if isinstance(error, Retry):
         state = states.RETRY
@@ -172,7 +182,7 @@ def call_hooks(
     kwargs: Mapping[str, Any],
     hook_failed: HookFailed | None = None,
 ) -> None:
-    """Call the hooks that follow the end of a run, in order. What they raise is reported and changes nothing."""
+    """Call the hooks that follow a run, in order. Their exceptions go to `hook_failed` and change nothing."""
     task, state, error = run.task, outcome.state, outcome.error
     task_id = run.context.id or ""
     own = task.own_hooks
@@ -185,7 +195,7 @@ def call_hooks(
         if "on_failure" in own:
             _call("on_failure", hook_failed, task.on_failure, error, task_id, args, kwargs, outcome.einfo)
         if "after_return" in own:
-            # No einfo here, also for failures: what Celery's tasks are used to.
+            # Celery passes no einfo here, even for failures.
             _call("after_return", hook_failed, task.after_return, state, error, task_id, args, kwargs, None)
     elif state == states.RETRY and "on_retry" in own:
         _call("on_retry", hook_failed, task.on_retry, error, task_id, args, kwargs, outcome.einfo)
@@ -202,10 +212,10 @@ def _call(name: str, hook_failed: HookFailed | None, hook: Callable[..., None], 
 
 
 def traceback_text(error: BaseException) -> str:
-    """The traceback as text, without our own frames, bounded; never raises an Exception."""
+    """Format a traceback without Celeriac's own frames and with a bounded length. Never raises an Exception."""
     try:
-        if isinstance(error, _BREAK_INS):
-            _cut_break_in(error.__traceback__)
+        if isinstance(error, _INTERRUPTIONS):
+            _cut_handler_frames(error.__traceback__)
         lines = traceback.format_exception(type(error), error, _users_part(error.__traceback__))
         text = "".join(lines)
     except Exception as failed:  # noqa: BLE001 - a __str__ or a source file may do anything
@@ -217,14 +227,14 @@ def traceback_text(error: BaseException) -> str:
 
 
 def _users_part(tb: TracebackType | None) -> TracebackType | None:
-    """The traceback from the first frame that is not this package's; the last frame if all are."""
+    """Return the traceback from the first frame outside this package, or the last frame if there is none."""
     while tb is not None and tb.tb_next is not None and _is_ours(tb):
         tb = tb.tb_next
     return tb
 
 
-def _cut_break_in(tb: TracebackType | None) -> None:
-    """Let the traceback end where the task was broken into, without the frames of the signal handler."""
+def _cut_handler_frames(tb: TracebackType | None) -> None:
+    """End the traceback where the task was interrupted, dropping the signal handler's frames."""
     last_of_users: TracebackType | None = None
     while tb is not None:
         if not _is_ours(tb):
@@ -239,8 +249,10 @@ def _is_ours(tb: TracebackType) -> bool:
 
 
 def release(error: BaseException | None) -> None:
-    """Let go of the frames that an exception, its causes and its contexts hold, so that what the body had in
-    its variables is freed at once, without waiting for the garbage collector."""
+    """Clear the frames held by an exception and its causes and contexts.
+
+    This frees the body's local variables immediately instead of at the next garbage collection.
+    """
     seen: set[int] = set()
     waiting = [error]
     while waiting and len(seen) < _LINKS_MAX:
@@ -249,7 +261,7 @@ def release(error: BaseException | None) -> None:
             continue
         seen.add(id(link))
         traceback.clear_frames(link.__traceback__)
-        # Not by assignment: a class may forbid that (a frozen dataclass does).
+        # A class may forbid assignment to __traceback__, as a frozen dataclass does.
         BaseException.with_traceback(link, None)
         waiting += (link.__cause__, link.__context__)
         waiting += getattr(link, "exceptions", ()) if isinstance(link, _GROUPS) else ()

@@ -1,5 +1,4 @@
-"""Options of calls and tasks: which there are, what their values may be, and which known name an unknown one was most
-likely meant to be. Pure."""
+"""The known call and task options, validation of their values, and detection of misspelled names."""
 
 from __future__ import annotations
 
@@ -8,7 +7,7 @@ from datetime import datetime, timedelta
 from functools import lru_cache
 from typing import Any
 
-from celeriac.model.canvas import NODES, listed
+from celeriac.model.canvas import NODES, as_signatures
 from celeriac.model.errors import UnknownOption
 from celeriac.model.iso import parse_iso
 from celeriac.model.message import PRIORITY_MAX
@@ -64,7 +63,7 @@ CALL_OPTIONS: frozenset[str] = frozenset(
         "declare",
     }
 )
-"""What `apply_async` knows. Every other name becomes a property of the message."""
+"""The options of `apply_async`. Any other name becomes a message property."""
 
 TASK_OPTIONS: frozenset[str] = frozenset(
     {
@@ -119,24 +118,24 @@ TASK_OPTIONS: frozenset[str] = frozenset(
         "typing",
     }
 )
-"""What the task decorator knows. Every other name becomes an attribute of the task."""
+"""The options of the task decorator. Any other name becomes an attribute of the task."""
 
 
 _COUNTDOWN_S_MIN = -(2**31)
-"""Below the 32-bit minimum a countdown is a bug of the caller, as Celery has it."""
+"""As in Celery, a countdown below the 32-bit minimum is treated as a bug in the caller."""
 
 _CLEARABLE = frozenset({"expires"})
-"""Options for which an explicit None is an answer; elsewhere None means "not said"."""
+"""Options that an explicit None clears. For all others, None means "not given"."""
 
 _PROPERTIES = frozenset({"delivery_mode", "mandatory", "immediate", "user_id", "message_id", "correlation_id"})
-"""Call options that travel as properties of the message, for brokers that know them."""
+"""Call options that are sent as message properties, for brokers that support them."""
 
 
 def merge_options(base: Mapping[str, Any], options: Mapping[str, Any]) -> dict[str, Any]:
-    """`options` over `base`; names and values checked."""
+    """Return `base` updated with `options`, validating the names and values of `options`."""
     chosen = dict(base)
     stamped = options.get("stamped_headers") or ()
-    drop_rivals(chosen, options)
+    drop_conflicting(chosen, options)
     for name, value in options.items():
         if name not in CALL_OPTIONS and name not in stamped:
             check_name(name, CALL_OPTIONS, "call option")
@@ -154,8 +153,8 @@ def merge_options(base: Mapping[str, Any], options: Mapping[str, Any]) -> dict[s
     return chosen
 
 
-def drop_rivals(chosen: dict[str, Any], later: Mapping[str, Any]) -> None:
-    """Take out of `chosen` what says otherwise where a message goes, if `later` says it: the later address is whole."""
+def drop_conflicting(chosen: dict[str, Any], later: Mapping[str, Any]) -> None:
+    """Remove the routing options from `chosen` that conflict with a destination in `later`."""
     if later.get("queue") is None:
         if later.get("routing_key") is not None or later.get("exchange") is not None:
             chosen.pop("queue", None)
@@ -164,16 +163,16 @@ def drop_rivals(chosen: dict[str, Any], later: Mapping[str, Any]) -> None:
             chosen.pop(name, None)
 
 
-def over(routed: Mapping[str, Any], options: Mapping[str, Any]) -> dict[str, Any]:
-    """The options of a call over those of its route."""
+def override_route(routed: Mapping[str, Any], options: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the options of a route, overridden by those of the call."""
     chosen = dict(routed)
-    drop_rivals(chosen, options)
+    drop_conflicting(chosen, options)
     chosen.update(options)
     return chosen
 
 
 def check_options(options: Mapping[str, Any]) -> None:
-    """Check values of call options that come from elsewhere than a call. Raises like `prepare`."""
+    """Validate call option values that come from settings, routes or tasks. Raises the same errors as `prepare`."""
     for name, value in options.items():
         check = _CHECKS.get(name)
         if check is not None and value is not None:
@@ -181,7 +180,7 @@ def check_options(options: Mapping[str, Any]) -> None:
 
 
 def check_name(name: str, known: frozenset[str], what: str) -> None:
-    """Raise UnknownOption if `name` is not in `known` but so close to one of them that it must be a typo."""
+    """Raise `UnknownOption` if `name` is not in `known` but is close enough to a known name to be a typo."""
     if name not in known:
         meant = _nearest_of(name, known)
         if meant is not None:
@@ -189,7 +188,7 @@ def check_name(name: str, known: frozenset[str], what: str) -> None:
 
 
 def properties_of(chosen: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Those of the settled options that are properties of the message."""
+    """Return those of the resolved options that are message properties."""
     stamped = chosen.get("stamped_headers") or ()
     return {
         name: delivery_mode_of(value) if name == "delivery_mode" else value
@@ -198,9 +197,12 @@ def properties_of(chosen: Mapping[str, Any]) -> Mapping[str, Any]:
     }
 
 
-def properties_again(properties: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Those of a message's properties that one sent in its place has too. What other libraries name like an option of
-    a call (a queue, say) would be taken for one."""
+def carried_properties(properties: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return the message properties that carry over to a retry or replacement.
+
+    Properties that other libraries name like a call option, such as ``queue``, are dropped so that they are not
+    mistaken for one.
+    """
     return {name: value for name, value in properties.items() if name in _CARRIED or name not in _KNOWN}
 
 
@@ -209,46 +211,46 @@ _MODES = {"transient": TRANSIENT, "persistent": 2}
 
 
 def delivery_mode_of(value: int | str | None) -> int:
-    """1 for a message that need not outlive a restart of the broker, else 2."""
+    """Return 1 for a transient message, which need not survive a broker restart, and 2 for a persistent one."""
     return _MODES.get(value, 2) if isinstance(value, str) else value or 2
 
 
 _KNOWN = CALL_OPTIONS | {"retries"}
 _CARRIED = _PROPERTIES | {"argsrepr", "kwargsrepr"}
-"""Celery also puts texts that stand for secret arguments there."""
+"""Celery also puts the texts that mask secret arguments in the properties."""
 
 
 def nearest(name: str, known: Iterable[str]) -> str | None:
-    """The known name that `name` is most likely a typo of, or None when it is close to none.
+    """Return the known name that `name` is most likely a typo of, or None.
 
-    Close is: one slip (a letter too much, missing, wrong, or two exchanged) in names of four to seven letters, two in
-    longer ones. Shorter names are never taken for typos.
+    Names of four to seven characters may differ by one edit (an insertion, deletion, substitution or transposition),
+    and longer names by two. Shorter names are never treated as typos.
     """
     best: str | None = None
     best_slips = 3
     letters = set(name)
     for candidate in known:
-        allowed = _slips_allowed(min(len(name), len(candidate)))
-        # Each slip changes the set of letters by two at most, so most candidates need no closer look.
+        allowed = _edits_allowed(min(len(name), len(candidate)))
+        # An edit changes the set of characters by at most two, which rules out most candidates cheaply.
         if not allowed or abs(len(name) - len(candidate)) > allowed or len(letters ^ set(candidate)) > 2 * allowed:
             continue
-        slips = _slips(name, candidate)
+        slips = _edit_distance(name, candidate)
         if slips <= allowed and slips < best_slips:
             best, best_slips = candidate, slips
     return best
 
 
-@lru_cache(maxsize=1024)  # names that programs use over and over; bounded, for names may be made up
+@lru_cache(maxsize=1024)  # programs repeat the same names; bounded because names can be arbitrary
 def _nearest_of(name: str, known: frozenset[str]) -> str | None:
     return nearest(name, known)
 
 
-def _slips_allowed(length: int) -> int:
+def _edits_allowed(length: int) -> int:
     return 0 if length < 4 else 1 if length < 8 else 2
 
 
-def _slips(one: str, other: str) -> int:
-    """Edit distance that counts two exchanged neighbours as one slip."""
+def _edit_distance(one: str, other: str) -> int:
+    """Return the edit distance, counting a transposition of neighbours as one edit."""
     before: list[int] = []
     row = list(range(len(other) + 1))
     for i, a in enumerate(one, 1):
@@ -277,7 +279,7 @@ def _check_countdown(name: str, value: Any) -> None:
 
 
 def _is_moment(value: Any) -> bool:
-    """Also as ISO 8601 text: options that have been JSON have their moments so."""
+    """Return whether the value is a datetime, or an ISO 8601 string as in options that went through JSON."""
     if not isinstance(value, str):
         return isinstance(value, datetime)
     try:
@@ -298,15 +300,15 @@ def _check_expires(name: str, value: Any) -> None:
 
 
 def check_priority(name: str, value: Any, most: int = PRIORITY_MAX) -> None:
-    """Raise TypeError or ValueError for what is no priority on a broker whose numbers go up to `most`."""
+    """Raise TypeError or ValueError unless `value` is a priority name or a number from 0 to `most`."""
     if isinstance(value, str):
         if value not in {"low", "normal", "high"}:
-            raise ValueError(f"{name}={value!r} is none of 'low', 'normal', 'high'")
+            raise ValueError(f"{name}={value!r} is not one of 'low', 'normal', 'high'")
     elif not isinstance(value, int) or isinstance(value, bool):
         raise TypeError(f"{name}={value!r} is neither a whole number from 0 to 9 nor 'low', 'normal' or 'high'")
     elif not 0 <= value <= most:
         raise ValueError(
-            f"{name}={value} is out of 0 to {most}; names mean the same on every broker: low, normal, high"
+            f"{name}={value} is outside the range 0 to {most}; names mean the same on every broker: low, normal, high"
         )
 
 
@@ -317,7 +319,7 @@ def _check_text(name: str, value: Any) -> None:
 
 
 def require_text(name: str, value: str) -> None:
-    """Refuse text that no store can keep: half of a surrogate pair. Raises ValueError naming the option."""
+    """Raise ValueError, naming the option, if the text has a lone surrogate and therefore cannot be stored."""
     if not value.isascii():
         try:
             value.encode()
@@ -327,13 +329,13 @@ def require_text(name: str, value: str) -> None:
 
 def _check_delivery_mode(name: str, value: Any) -> None:
     if isinstance(value, bool) or value not in (1, 2, *_MODES):
-        raise ValueError(f"{name}={value!r} is none of 1, 2, 'transient' and 'persistent'")
+        raise ValueError(f"{name}={value!r} is not one of 1, 2, 'transient' and 'persistent'")
 
 
 def _check_exchange(name: str, value: Any) -> None:
     given = value if isinstance(value, str) else getattr(value, "name", None)
     if not isinstance(given, str):
-        raise TypeError(f"{name}={value!r} is no exchange; give an Exchange or its name")
+        raise TypeError(f"{name}={value!r} is not an exchange; give an Exchange or its name")
 
 
 def _check_mapping(name: str, value: Any) -> None:
@@ -349,10 +351,10 @@ def _check_limit(name: str, value: Any) -> None:
 
 
 def _check_links(name: str, value: Any) -> None:
-    for signature in listed(value):
+    for signature in as_signatures(value):
         is_signature = isinstance(signature, Mapping) and isinstance(signature.get("task"), str)
         if not is_signature and not isinstance(signature, NODES):
-            raise TypeError(f"{name}={signature!r} is no signature; give one, as task.s() makes it, or a list of them")
+            raise TypeError(f"{name}={signature!r} is not a signature; give task.s(...) or a list of signatures")
 
 
 def _check_count(name: str, value: Any) -> None:

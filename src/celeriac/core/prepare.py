@@ -1,4 +1,4 @@
-"""The whole send path, but for encoding and publishing: from what a caller said to a `Call`. Pure."""
+"""Construction of a `Call` from the caller's arguments and options: the send path up to encoding."""
 
 from __future__ import annotations
 
@@ -14,60 +14,62 @@ from msgspec import Struct, structs
 from celeriac.core.options import (
     CALL_OPTIONS,
     TRANSIENT,
+    carried_properties,
     check_priority,
     merge_options,
-    over,
-    properties_again,
+    override_route,
     properties_of,
 )
-from celeriac.core.route import Address, Router, queue_name
+from celeriac.core.route import Destination, Router, queue_name
 from celeriac.model.call import Call, RequestFields
-from celeriac.model.canvas import listed
+from celeriac.model.canvas import as_signatures
 from celeriac.model.context import Context
 from celeriac.model.errors import CeleriacWarning
 from celeriac.model.iso import parse_iso
 
 _NONE: Mapping[str, Any] = {}
 _ADDRESS = frozenset({"queue", "exchange", "routing_key"})
-"""Options that say where a call goes."""
+"""The options that determine a call's destination."""
 
 
 class SendDefaults(Struct, frozen=True):
-    """What is the same for every call of one task from one process."""
+    """The values that all calls of one task from one process share."""
 
     task: str
     options: Mapping[str, Any]
-    """Call options of the settings, the static route and the task, in this order of growing weight."""
+    """Call options from the settings, the static route and the task, in increasing precedence."""
     router: Router
     queue: str
-    """Where a call without options goes."""
+    """The queue of a call without options."""
     zone: tzinfo | None = timezone.utc
-    """Zone of times without one; None is the machine's own."""
+    """The time zone of naive datetimes. None means the system's zone."""
     inherit_priority: bool = False
     origin: str = ""
     reply_to: str = ""
     body_bytes_max: int | None = None
     exchange: str = ""
-    """Where a call without options is published; empty: straight to `queue`."""
+    """The exchange of a call without options. If empty, the call goes directly to `queue`."""
     routing_key: str = ""
     is_transient: bool = False
     own: Mapping[str, Any] = {}
-    """Those of `options` that the task itself says."""
+    """The subset of `options` that the task itself sets."""
 
     @property
-    def address(self) -> Address:
-        """Where a call without options goes."""
-        return Address(self.queue, self.exchange, self.routing_key, self.is_transient)
+    def address(self) -> Destination:
+        """The destination of a call without options."""
+        return Destination(self.queue, self.exchange, self.routing_key, self.is_transient)
 
     def routed(
         self, args: Sequence[Any], kwargs: Mapping[str, Any], options: Mapping[str, Any], task: object
     ) -> Mapping[str, Any]:
-        """The options of a call, with what routers say that look at each call: less than the task does. Raises what they
-        raise."""
+        """Return the call's options merged with those from dynamic routers.
+
+        The task's own options take precedence over a router's. Exceptions from routers propagate.
+        """
         if self.router.is_static:
             return options
-        said = over(self.own, options)
-        return over(self.router.route(self.task, args, kwargs, said, task), said)
+        explicit = override_route(self.own, options)
+        return override_route(self.router.route(self.task, args, kwargs, explicit, task), explicit)
 
 
 def prepare(
@@ -79,9 +81,22 @@ def prepare(
     now: float,
     new_id: Callable[[], str],
 ) -> Call:
-    """The call that these options mean, at POSIX time `now`, sent from within `parent` or from outside any task.
+    """Resolve and validate the options of a call.
 
-    Raises UnknownOption for a typo, TypeError and ValueError naming a wrong option, QueueNotFound, NotImplementedError.
+    Args:
+        defaults: The task's send defaults.
+        args: The task's positional arguments.
+        kwargs: The task's keyword arguments.
+        options: The caller's options.
+        parent: The request of the calling task, or None outside a task.
+        now: The current time in POSIX seconds.
+        new_id: Generates the task id if the options have none.
+
+    Raises:
+        UnknownOption: An option name is misspelled.
+        TypeError, ValueError: An option has an invalid value.
+        QueueNotFound: The queue is undeclared and may not be created.
+        NotImplementedError: The broker does not support the exchange.
     """
     chosen = merge_options(defaults.options, options) if options else defaults.options
     get = chosen.get
@@ -102,7 +117,7 @@ def prepare(
         kwargs=kwargs,
         eta=_eta(get("countdown"), get("eta"), now, defaults.zone),
         expires=_expires(get("expires"), now, defaults.zone),
-        priority=int(priority) if isinstance(priority, int) else priority,  # of an IntEnum
+        priority=int(priority) if isinstance(priority, int) else priority,  # unwrap an IntEnum
         serializer=get("serializer", "json"),
         compression=get("compression"),
         retries=get("retries", 0),
@@ -137,8 +152,8 @@ def _properties(chosen: Mapping[str, Any], is_transient: bool) -> Mapping[str, A
     return {**properties, "delivery_mode": TRANSIENT} if is_transient else properties
 
 
-def check_apart(options: Mapping[str, Any], now: float, priority_max: int) -> None:
-    """Raise what `prepare` will for options of a call that somebody sends later, but for what that one's settings say."""
+def check_deferred_options(options: Mapping[str, Any], now: float, priority_max: int) -> None:
+    """Validate the options of a call that is sent later, as `prepare` will, except for the sender's settings."""
     merged = merge_options({}, options)
     countdown, expires, queue = merged.get("countdown"), merged.get("expires"), merged.get("queue")
     check_priority("priority", merged.get("priority", 0), priority_max)
@@ -153,7 +168,7 @@ def check_apart(options: Mapping[str, Any], now: float, priority_max: int) -> No
 
 
 class _Links(Struct, frozen=True, gc=False):
-    """What a call says about its workflow."""
+    """The workflow options of a call."""
 
     callbacks: Sequence[Any] | None = None
     errbacks: Sequence[Any] | None = None
@@ -170,8 +185,8 @@ _OF_WORKFLOWS = frozenset({"link", "link_error", "chain", "chord", "stamped_head
 def _links(chosen: Mapping[str, Any]) -> _Links:
     stamped = chosen.get("stamped_headers")
     return _Links(
-        listed(chosen.get("link")) or None,
-        listed(chosen.get("link_error")) or None,
+        as_signatures(chosen.get("link")) or None,
+        as_signatures(chosen.get("link_error")) or None,
         chosen.get("chain"),
         chosen.get("chord"),
         None if stamped is None else list(stamped),
@@ -203,7 +218,7 @@ def _expires(expires: float | datetime | timedelta | str | None, now: float, zon
 
 
 def _zoned(moment: datetime | str, zone: tzinfo | None) -> datetime:
-    if isinstance(moment, str):  # from a signature that has been JSON
+    if isinstance(moment, str):  # from a signature that went through JSON
         moment = parse_iso(moment)
     return (moment.replace(tzinfo=zone) if moment.tzinfo is None else moment).astimezone(timezone.utc)
 
@@ -215,7 +230,7 @@ def _after(now: float, seconds: float, name: str) -> datetime:
         raise ValueError(f"{name}={seconds!r} seconds lies beyond the year 9999") from None
 
 
-def prepare_again(
+def prepare_retry(
     fields: RequestFields,
     router: Router,
     serializer: str,
@@ -224,9 +239,10 @@ def prepare_again(
     kwargs: Mapping[str, Any],
     now: float,
 ) -> Call:
-    """The call that repeats the one of `fields`: same id and place in its workflow, one retry more.
+    """Return the retry of the call in `fields`: the same id and workflow position, with `retries` increased by one.
 
-    `options` (with `countdown` or `eta`) win over what the first call said. Raises like `prepare`.
+    `options`, which include `countdown` or `eta`, override those of the original call. Raises the same errors as
+    `prepare`.
     """
     kept = {
         "task_id": fields.id,
@@ -242,19 +258,19 @@ def prepare_again(
         "group_id": fields.group,
         "group_index": fields.group_index,
         "shadow": fields.shadow,
-        # The caller's words for the same arguments: they may be there to hide them.
+        # Keep the caller's reprs for unchanged arguments, because they may mask secrets.
         "argsrepr": (fields.argsrepr or None) if args is fields.args else None,
         "kwargsrepr": (fields.kwargsrepr or None) if kwargs is fields.kwargs else None,
         "ignore_result": fields.ignore_result,
         "replaced_task_nesting": fields.replaced_task_nesting,
         "headers": {name: value for name, value in fields.headers.items() if not name.startswith("x-")},
-        **properties_again(fields.properties),
+        **carried_properties(fields.properties),
     }
     kept = {name: value for name, value in kept.items() if value is not None}
     defaults = SendDefaults(fields.task, kept, router, fields.queue, origin=fields.origin, reply_to=fields.reply_to)
     call = prepare(defaults, args, kwargs, options, None, now, lambda: fields.id)
     if _ADDRESS.isdisjoint(options):
-        # Where it came from, and nowhere else: an exchange would hand it to others, too.
+        # Send it only to the original queue, because an exchange could route it to other queues too.
         call = structs.replace(call, queue=fields.queue, exchange="", routing_key="")
     return structs.replace(
         call,
@@ -270,11 +286,12 @@ def prepare_again(
 
 
 class ArgumentCheck:
-    """The signature of one task's function.
+    """A check of call arguments against the signature of a task's function.
 
-    :param function: what the worker will call
-    :param name: the task's name, for errors
-    :param skip_first: True if the first parameter is the task itself
+    Args:
+        function: The function that the worker will call.
+        name: The task name, for error messages.
+        skip_first: Whether the first parameter is the bound task.
     """
 
     def __init__(self, function: Callable[..., Any], name: str, skip_first: bool = False) -> None:
@@ -293,7 +310,7 @@ class ArgumentCheck:
             self._is_plain = self._required >= 0 and not only and not code.co_posonlyargcount
 
     def __call__(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
-        """Return if the function can be called so. Raises TypeError that names the task and what is wrong."""
+        """Raise TypeError, naming the task and the problem, if the function does not accept these arguments."""
         if self._is_plain:
             given = len(args)
             if not kwargs:

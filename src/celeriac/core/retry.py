@@ -1,4 +1,4 @@
-"""When a task runs again: back-off, and whether there is another try. Pure; chance is passed in."""
+"""Retry decisions: the backoff delay and whether another attempt is allowed. Randomness is passed in."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from msgspec import Struct
 from celeriac.model.errors import Ignore, MaxRetriesExceededError, Retry
 
 _DOUBLINGS_MAX = 64
-"""More doublings than this exceed every delay that makes sense, and make integers without end."""
+"""More doublings would exceed any sensible delay and create huge integers."""
 
 
 class Backoff(Struct, frozen=True, gc=False):
-    """How long automatic retries wait. Celery's option names with `retry_` in front.
+    """The delay settings of automatic retries, from Celery's ``retry_*`` options.
 
-    `factor` None: no back-off, then `countdown_s` and, without it, `default_delay_s` hold.
+    If `factor` is None there is no backoff, and the delay is `countdown_s` or else `default_delay_s`.
     """
 
     factor: float | None = None
@@ -26,31 +26,34 @@ class Backoff(Struct, frozen=True, gc=False):
     default_delay_s: float = 180
 
 
-class Again(Struct, frozen=True, gc=False):
-    """Run again after `delay_s`, or at `eta`."""
+class RetryLater(Struct, frozen=True, gc=False):
+    """The decision to retry after `delay_s` seconds or at `eta`."""
 
     delay_s: float | None
     eta: datetime | None = None
 
     @property
     def when(self) -> datetime | float | None:
-        """The moment or the delay, as `Retry.when` holds it."""
+        """The time or the delay, in the form of `Retry.when`."""
         return self.eta if self.eta is not None else self.delay_s
 
 
 class GiveUp(Struct, frozen=True):
-    """There is no other try: raise `error` (``from cause``)."""
+    """The decision not to retry. The caller raises `error` from `cause`."""
 
     error: BaseException
     cause: BaseException | None = None
 
 
 def backoff_s(factor: float, retries: int, delay_max_s: float = 600, chance: float | None = None) -> int:
-    """Whole seconds to wait before retry number `retries` (0 is the first).
+    """Return the exponential backoff delay in whole seconds.
 
-    Doubles with every retry, up to `delay_max_s`; a fraction of `factor` is cut off, and a factor under 1
-    counts as 1. With `chance` (a random number from 0 up to, not including, 1) the delay is spread evenly over
-    0 to that value, both included.
+    Args:
+        factor: The first delay. It is rounded down, and values below 1 count as 1.
+        retries: The number of earlier retries. Each one doubles the delay.
+        delay_max_s: The upper bound of the delay.
+        chance: A random number in [0, 1), which spreads the result evenly from 0 to the delay inclusive. None disables
+            jitter.
     """
     base = int(max(1, factor))
     delay_s = max(0, int(min(delay_max_s, base << min(max(retries, 0), _DOUBLINGS_MAX))))
@@ -60,7 +63,7 @@ def backoff_s(factor: float, retries: int, delay_max_s: float = 600, chance: flo
 
 
 def automatic_delay_s(backoff: Backoff, retries: int, chance: float) -> float:
-    """How long an automatic retry waits. `chance` is a random number in [0, 1)."""
+    """Return the delay in seconds before an automatic retry. `chance` is a random number in [0, 1)."""
     if backoff.factor is not None:
         return backoff_s(backoff.factor, retries, backoff.delay_max_s, chance if backoff.jitter else None)
     return backoff.default_delay_s if backoff.countdown_s is None else backoff.countdown_s
@@ -71,19 +74,22 @@ def retries_automatically(
     on: tuple[type[BaseException], ...],
     never_on: tuple[type[BaseException], ...] = (),
 ) -> bool:
-    """True if `error` leads to an automatic retry: `on` and their subclasses do, `never_on` do not, and what a
-    task raises to say that it retries already, or wants to be ignored, never does. A Reject may."""
+    """Return whether `error` is an instance of `on` and not of `never_on`, and so triggers an automatic retry.
+
+    `Retry` and `Ignore` never trigger one, but `Reject` can.
+    """
     if isinstance(error, (Ignore, Retry, *never_on)):
         return False
     return isinstance(error, on)
 
 
 class Attempt(Struct, frozen=True):
-    """The run that asks for a retry.
+    """The run that requests a retry.
 
-    :param retries: how often it was retried before
-    :param max_retries: how many retries there may be; None: without limit
-    :param current: the exception that is being handled where `retry` was called, if any
+    Attributes:
+        retries: The number of earlier retries.
+        max_retries: The retry limit, or None for no limit.
+        current: The exception that was being handled when `retry` was called, if any.
     """
 
     name: str
@@ -102,17 +108,17 @@ def decide_retry(
     countdown_s: float | None = None,
     eta: datetime | None = None,
     default_delay_s: float = 180,
-) -> Union[Again, GiveUp]:
-    """Whether and when `attempt` is followed by another. `error` is the `exc` that the caller gave.
+) -> Union[RetryLater, GiveUp]:
+    """Decide whether and when to retry. `error` is the `exc` argument of `Task.retry`.
 
-    `eta` wins over `countdown_s`, which wins over the default; ``countdown_s=0`` is at once. A limit of n
-    allows n retries, so n + 1 runs.
+    `eta` takes precedence over `countdown_s`, and that over the default. ``countdown_s=0`` retries immediately. A limit
+    of n allows n retries, or n + 1 runs.
     """
     limit = attempt.max_retries
     if limit is None or attempt.retries < limit:
         if eta is not None:
-            return Again(None, eta)
-        return Again(default_delay_s if countdown_s is None else countdown_s)
+            return RetryLater(None, eta)
+        return RetryLater(default_delay_s if countdown_s is None else countdown_s)
     if error is not None:
         return GiveUp(error, attempt.current if attempt.current is not error else None)
     text = (

@@ -1,4 +1,4 @@
-"""Which queue a call goes to: routers are tried in order, the first that answers wins."""
+"""Routing of calls to queues and exchanges. Routers are tried in order, and the first match wins."""
 
 from __future__ import annotations
 
@@ -13,44 +13,49 @@ from celeriac.model.entities import queue_of as as_queue
 from celeriac.model.errors import ImproperlyConfigured, QueueNotFound
 
 RouterFunction = Callable[..., Any]
-"""``route(name, args, kwargs, options, task=None, **kw)``: a queue name, options, or None for "not mine"."""
+"""``route(name, args, kwargs, options, task=None, **kw)``, returning a queue name, options, or None for no match."""
 
 
 def queue_name(value: Any, where: str) -> str:
-    """The name of a queue given as text or as an object with a `name`. Raises TypeError or ValueError naming `where`."""
+    """Return the name of a queue that is given as a string or as an object with a `name`.
+
+    Raises:
+        TypeError, ValueError: The value is not a valid queue name. The message starts with `where`.
+    """
     name = value if isinstance(value, str) else getattr(value, "name", None)
     if not isinstance(name, str) or not name:
-        raise TypeError(f"{where}: {value!r} is no queue; give its name")
+        raise TypeError(f"{where}: {value!r} is not a queue; give its name")
     require_text(where, name)
-    return str.__str__(name)  # a member of an enumeration would go into the names of keys as "Queues.MAIL"
+    return str.__str__(name)  # an enum member would otherwise appear in key names as "Queues.MAIL"
 
 
-class Address(NamedTuple):
-    """Where a call goes."""
+class Destination(NamedTuple):
+    """The destination of a call."""
 
     queue: str
-    """On an exchange that no queue was named with, only a label."""
+    """The queue name. It is only a label if the call names an exchange and no queue."""
     exchange: str = ""
-    """Empty: straight to the queue."""
+    """If empty, the call goes directly to the queue."""
     routing_key: str = ""
     is_transient: bool = False
-    """True if the message need not outlive a restart of the broker."""
+    """Whether the message may be lost when the broker restarts."""
 
 
 class Router:
-    """The routing settings of one app, settled.
+    """The resolved routing settings of an app.
 
-    :param routes: `task_routes` with dotted names already resolved: a mapping, a function, or a list of those
-    :param queues: `task_queues`
-    :param default_queue: where everything else goes
-    :param create_missing: False refuses queues that `queues` does not name
-    :param entities: the queues and exchanges of the same settings
-    :param has_exchanges: False if the broker has none, so that a message can go straight to a queue alone
-    :param delivery_mode: `task_default_delivery_mode`
+    Args:
+        routes: `task_routes` with dotted names already imported: a mapping, a function, or a list of those.
+        queues: The `task_queues` setting.
+        default_queue: The queue of calls that match no route.
+        create_missing: If False, queues that are not in `queues` are refused.
+        entities: The queues and exchanges from the same settings.
+        has_exchanges: Whether the broker supports exchanges. If not, messages can only go directly to a queue.
+        delivery_mode: The `task_default_delivery_mode` setting.
     """
 
     priority_max = 9
-    """The largest number that the broker takes for a priority."""
+    """The highest priority number that the broker accepts."""
 
     def __init__(
         self,
@@ -71,7 +76,7 @@ class Router:
         self.queues: tuple[str, ...] = tuple(dict.fromkeys(self._keys.values())) or (default_queue,)
         self._routers: list[RouterFunction | _Table] = [_router(item) for item in _as_list(routes)]
         self.is_static = all(isinstance(router, _Table) for router in self._routers)
-        """True if routes depend on nothing but the task's name."""
+        """Whether routes depend only on the task name."""
 
     def route(
         self,
@@ -81,7 +86,7 @@ class Router:
         options: Mapping[str, Any] | None = None,
         task: Any = None,
     ) -> Mapping[str, Any]:
-        """The call options that the first answering router gives for this call; empty when none answers."""
+        """Return the call options from the first matching router, or an empty mapping if none matches."""
         for router in self._routers:
             answer = (
                 router.look_up(name)
@@ -93,12 +98,17 @@ class Router:
         return {}
 
     def queue_of(self, options: Mapping[str, Any]) -> str:
-        """The queue that settled call options mean. Raises as `address_of`."""
+        """Return the queue for resolved call options. Raises the same errors as `address_of`."""
         return self.address_of(options).queue
 
-    def address_of(self, options: Mapping[str, Any]) -> Address:
-        """Where settled call options lead. Raises QueueNotFound, TypeError, ValueError; NotImplementedError for an
-        exchange that the broker cannot have."""
+    def address_of(self, options: Mapping[str, Any]) -> Destination:
+        """Return the destination for resolved call options.
+
+        Raises:
+            QueueNotFound: The queue is undeclared and may not be created.
+            TypeError, ValueError: The queue or the exchange is invalid.
+            NotImplementedError: The broker does not support the exchange.
+        """
         exchange, queue, key = options.get("exchange"), options.get("queue"), options.get("routing_key")
         if exchange:
             try:
@@ -117,11 +127,11 @@ class Router:
                 return self._to_exchange(default, None, key, options)
             if name is not None or exchange:
                 return self._to_queue(self._known(name or str(key)), None, options)
-            # A key that no queue has, alone, says nothing: as with Celery it is for the default queue.
+            # As in Celery, a routing key that matches no queue and has no exchange goes to the default queue.
         return self._to_queue(self._known(self.default_queue, is_named=False), None, options)
 
     def name_of(self, queue: str) -> str:
-        """The name of a queue that is given by name or alias."""
+        """Return the name of a queue that is given by name or alias."""
         return self._entities.queue(queue).name if self._entities.knows(queue) else queue
 
     def _known(self, value: Any, is_named: bool = True) -> Queue:
@@ -142,32 +152,34 @@ class Router:
     def _declares(self, name: str) -> bool:
         return name in self.queues or (self._entities.knows(name) and self._entities.queue(name).name in self.queues)
 
-    def _to_queue(self, queue: Queue, key: Any, options: Mapping[str, Any]) -> Address:
+    def _to_queue(self, queue: Queue, key: Any, options: Mapping[str, Any]) -> Destination:
         exchange = queue.main_exchange
         is_transient = self._transient(exchange, options)
         if exchange.type == "direct" or not exchange.name:
-            return Address(queue.name, is_transient=is_transient)
+            return Destination(queue.name, is_transient=is_transient)
         if not self._has_exchanges:
             if exchange.type == "fanout":
                 self._require_direct(exchange)
-            return Address(queue.name, is_transient=is_transient)
+            return Destination(queue.name, is_transient=is_transient)
         bound = next((each[1] for each in queue.all_bindings), "")
-        return Address(queue.alias or queue.name, exchange.name, str(key or queue.routing_key or bound), is_transient)
+        return Destination(
+            queue.alias or queue.name, exchange.name, str(key or queue.routing_key or bound), is_transient
+        )
 
-    def _to_exchange(self, exchange: Exchange, queue: Any, key: Any, options: Mapping[str, Any]) -> Address:
+    def _to_exchange(self, exchange: Exchange, queue: Any, key: Any, options: Mapping[str, Any]) -> Destination:
         is_transient = self._transient(exchange, options)
         named = None if queue is None else self._known(queue)
         key = str(key or (named.routing_key if named is not None else self._entities.default_routing_key))
         if exchange.type == "direct":
             bound = self._entities.bound(exchange.name, key)
             if bound is not None:
-                return Address(bound.name, is_transient=is_transient)
+                return Destination(bound.name, is_transient=is_transient)
         label = key if named is None else named.name
-        return Address(label or exchange.name, exchange.name, key, is_transient)
+        return Destination(label or exchange.name, exchange.name, key, is_transient)
 
     def _exchange(self, value: Any, kind: Any) -> Exchange:
         if isinstance(value, str) and kind is None:
-            # Nobody says what it is like, so nobody but its owner can declare it.
+            # The type is not given, so the exchange is not registered: only its owner can declare it.
             return self._entities.exchange(value) or Exchange(value)
         exchange = exchange_of(value, None if kind is None else str(kind))
         if exchange.name:
@@ -175,9 +187,9 @@ class Router:
         return exchange
 
     def _transient(self, exchange: Exchange, options: Mapping[str, Any]) -> bool:
-        said = options.get("delivery_mode")
-        said = exchange.delivery_mode if said is None else said
-        return self._is_transient if said is None else delivery_mode_of(said) == TRANSIENT
+        mode = options.get("delivery_mode")
+        mode = exchange.delivery_mode if mode is None else mode
+        return self._is_transient if mode is None else delivery_mode_of(mode) == TRANSIENT
 
     def _require_direct(self, exchange: Exchange) -> None:
         if exchange.type != "direct":
@@ -188,7 +200,7 @@ class Router:
 
 
 class _Table:
-    """Routes by name: exact names first, then patterns in order."""
+    """A routing table that matches exact task names first and then patterns in order."""
 
     def __init__(self, pairs: Iterable[tuple[Any, Any]]) -> None:
         self._exact: dict[str, Any] = {}
@@ -202,14 +214,14 @@ class _Table:
                 self._exact.setdefault(name, answer)
 
     def look_up(self, name: str) -> Any:
-        """The answer for this task name, or None."""
+        """Return the route for this task name, or None."""
         if name in self._exact:
             return self._exact[name]
         return next((answer for pattern, answer in self._patterns if pattern.match(name)), None)
 
 
 def _is_pair(item: Any) -> bool:
-    """Whether it is a name or pattern with its answer."""
+    """Return whether the item is a (name or pattern, route) pair."""
     return isinstance(item, tuple) and len(item) == 2 and isinstance(item[0], (str, re.Pattern))
 
 
@@ -231,7 +243,7 @@ def _router(item: Any) -> RouterFunction | _Table:
         return lambda name, args, kwargs, *_, **__: route_for_task(name, args, kwargs)
     if callable(item):
         return item  # type: ignore[no-any-return]
-    raise ImproperlyConfigured(f"setting task_routes: {item!r} is no router; give a mapping or a function")
+    raise ImproperlyConfigured(f"setting task_routes: {item!r} is not a router; give a mapping or a function")
 
 
 def _as_options(answer: Any, name: str) -> Mapping[str, Any]:
@@ -241,7 +253,7 @@ def _as_options(answer: Any, name: str) -> Mapping[str, Any]:
 
 
 def _queues_by_key(queues: Any) -> dict[str, str]:
-    """Routing key to queue name, for every queue of `task_queues`."""
+    """Return a mapping from routing key to queue name for every queue in `task_queues`."""
     found: dict[str, str] = {}
     items = queues.items() if isinstance(queues, Mapping) else [(None, queue) for queue in queues or ()]
     for given, value in items:

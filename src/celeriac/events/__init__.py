@@ -1,1 +1,1 @@
-"""Events: what workers and tasks tell to who listens, how it travels, and what can be known from it."""
+"""Worker and task events: sending, receiving, and the cluster state that is derived from them."""

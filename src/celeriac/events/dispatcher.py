@@ -1,4 +1,4 @@
-"""Saying events from anywhere: a client, a task, a program of one's own."""
+"""Sending of events from a client, a task or any other program."""
 
 from __future__ import annotations
 
@@ -18,45 +18,54 @@ log = logging.getLogger("celeriac.events")
 
 BUFFER_LIMIT = 24
 OFFLINE_MAX = 10_000
-"""So many events are kept while the broker is away; then the oldest are dropped."""
+"""The number of events that are buffered while the broker is unavailable. Beyond it, the oldest are dropped."""
 
 
-class Surroundings(Protocol):
-    """What telling needs from an app."""
+class DispatcherApp(Protocol):
+    """The parts of an app that a `Dispatcher` needs."""
 
     def bus(self) -> Bus:
-        """Where events are said, opened. Raises BrokerUnavailable, NotImplementedError."""
+        """Return the open event bus.
+
+        Raises:
+            BrokerUnavailable: The broker cannot be reached.
+            NotImplementedError: The broker does not support broadcasts.
+        """
         ...
 
     @property
     def clock(self) -> LogicalClock:
-        """This process's."""
+        """The logical clock of this process."""
         ...
 
     @property
     def exchange(self) -> str:
-        """Under which name events are said."""
+        """The name of the event exchange."""
         ...
 
     @property
     def origin(self) -> str:
-        """The name of this process among those that tell."""
+        """The default hostname in this process's events."""
         ...
 
 
 class Dispatcher:
-    """Says events in the name of `hostname`. Any thread.
+    """A thread-safe sender of events.
 
-    :param hostname: default: this process
-    :param enabled: False: says nothing until `enable`
-    :param buffer_while_offline: what cannot be said now is said when the broker is back; False: it raises
-    :param groups: only events whose type begins so (``worker``); empty: all
-    :param buffer_group: events of these are gathered until there are `buffer_limit`, or `flush` is called
+    Args:
+        app: The app whose bus and clock are used.
+        hostname: The sender's name in the events. Defaults to the name of this process.
+        enabled: If False, `send` does nothing until `enable` is called.
+        buffer_while_offline: Buffer events while the broker is unavailable and send them later. If False, raise
+            instead.
+        groups: Send only events of these groups, such as ``worker``. Empty means all.
+        buffer_group: The groups whose events are batched until `buffer_limit` is reached or `flush` is called.
+        buffer_limit: The size of a batch.
     """
 
     def __init__(
         self,
-        app: Surroundings,
+        app: DispatcherApp,
         hostname: str | None = None,
         *,
         enabled: bool = True,
@@ -72,12 +81,12 @@ class Dispatcher:
         self.buffer_group = frozenset(buffer_group or ())
         self.buffer_limit = buffer_limit
         self.on_send_buffered: Callable[[], object] | None = None
-        """Called when an event was gathered."""
+        """Called when an event is added to a batch that is not yet full."""
         self.on_enabled: set[Callable[[], object]] = set()
         self.on_disabled: set[Callable[[], object]] = set()
         self.enabled = enabled
         self.dropped = 0
-        """How many events are lost that could not be said in time."""
+        """The number of events that were lost because the offline buffer overflowed."""
         self._origin = origin_of(self.hostname)
         self._gathered: list[Event] = []
         self._offline: deque[Event] = deque(maxlen=OFFLINE_MAX)
@@ -85,13 +94,20 @@ class Dispatcher:
 
     @property
     def clock(self) -> LogicalClock:
-        """This process's logical clock."""
+        """The logical clock of this process."""
         return self._app.clock
 
     def send(self, type: str, blind: bool = False, **fields: Any) -> None:  # noqa: A002 - Celery's name
-        """Say an event of this type, such as ``task-progress``, if enabled. With `blind` the logical clock stays.
+        """Send an event if the dispatcher is enabled.
 
-        Raises EncodeError for a field that cannot be written; and, without `buffer_while_offline`, BrokerUnavailable.
+        Args:
+            type: The event type, such as ``task-progress``.
+            blind: Do not advance the logical clock.
+            **fields: The event's fields.
+
+        Raises:
+            EncodeError: A field cannot be serialized.
+            BrokerUnavailable: The broker cannot be reached and `buffer_while_offline` is False.
         """
         if not self.enabled or (self.groups and type.partition("-")[0] not in self.groups):
             return
@@ -99,7 +115,7 @@ class Dispatcher:
             fields.pop(name, None)
         event = self._event(type, fields, blind=blind)
         if type.partition("-")[0] not in self.buffer_group:
-            self._say(event)
+            self._publish_events(event)
             return
         with self._lock:
             self._gathered.append(event)
@@ -110,34 +126,34 @@ class Dispatcher:
             self.on_send_buffered()
 
     def publish(self, type: str, fields: dict[str, Any], producer: Any = None, blind: bool = False) -> None:  # noqa: A002 - Celery's signature
-        """`send` for fields that are at hand as a dict, whether enabled or not."""
-        self._say(self._event(type, fields, blind=blind))
+        """Send an event with its fields given as a dict, even if the dispatcher is disabled."""
+        self._publish_events(self._event(type, fields, blind=blind))
 
     def flush(self, errors: bool = True, groups: bool = True) -> None:
-        """Say what was gathered (`groups`) and what could not be said before (`errors`)."""
+        """Send the batched events (`groups`) and those that were buffered while offline (`errors`)."""
         if errors:
-            self._say_again()
+            self._flush_offline()
         if groups:
             with self._lock:
                 gathered, self._gathered = self._gathered, []
             if gathered:
-                self._say(gathered)
+                self._publish_events(gathered)
 
     def enable(self) -> None:
-        """Say events from now on."""
+        """Start sending events."""
         self.enabled = True
-        for told in self.on_enabled:
-            told()
+        for callback in self.on_enabled:
+            callback()
 
     def disable(self) -> None:
-        """Say no events any more."""
+        """Stop sending events."""
         if self.enabled:
             self.enabled = False
-            for told in self.on_disabled:
-                told()
+            for callback in self.on_disabled:
+                callback()
 
     def close(self) -> None:
-        """Say what was gathered. Idempotent."""
+        """Send the batched events. Idempotent."""
         self.flush(errors=False)
 
     def __enter__(self) -> Dispatcher:  # noqa: PYI034 - typing has Self from 3.11 only
@@ -150,12 +166,12 @@ class Dispatcher:
         clock = self._app.clock
         return self._origin.event(kind, time.time(), clock.value if blind else clock.forward(), fields)
 
-    def _say(self, events: Event | list[Event]) -> None:
-        topic, letter = encode_events(events, self._app.exchange)
+    def _publish_events(self, events: Event | list[Event]) -> None:
+        topic, data = encode_events(events, self._app.exchange)
         try:
             if self._offline:
-                self._say_again()
-            self._app.bus().publish_topic(topic, letter)
+                self._flush_offline()
+            self._app.bus().publish_topic(topic, data)
         except OperationalError:
             if not self.buffer_while_offline:
                 raise
@@ -164,12 +180,14 @@ class Dispatcher:
     def _keep(self, events: list[Event]) -> None:
         with self._lock:
             if not self._offline:
-                log.warning("events cannot be sent now; they are kept for a while", extra={"action": "events_kept"})
+                log.warning(
+                    "cannot send events; buffering them until the broker is back", extra={"action": "events_kept"}
+                )
             self.dropped += max(0, len(self._offline) + len(events) - OFFLINE_MAX)
             self._offline.extend(events)
 
-    def _say_again(self) -> None:
-        """What could not be said before. Raises BrokerUnavailable."""
+    def _flush_offline(self) -> None:
+        """Send the events that were buffered while offline. Raises `BrokerUnavailable` if that fails."""
         while True:
             with self._lock:
                 event = self._offline.popleft() if self._offline else None
@@ -184,4 +202,4 @@ class Dispatcher:
 
 
 _ABOUT_SENDING = ("retry", "retry_policy", "utcoffset", "Event")
-"""Options of Celery's `send` that say how to send, and are no fields."""
+"""Arguments of Celery's `send` that control the sending and are not event fields."""

@@ -1,4 +1,4 @@
-"""Events as lines for people."""
+"""Formatting of events as human-readable lines."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Any
 
 from celeriac.events.words import Event
 
-_IN_WORDS = {
+_LABELS = {
     "worker-online": "started",
     "worker-offline": "shutdown",
     "worker-heartbeat": "heartbeat",
@@ -19,22 +19,22 @@ _NOT_SHOWN = frozenset(
 
 
 class Dumper:
-    """Makes a line of each event; remembers for a while what tasks are called, which few events say."""
+    """A formatter of events. It remembers recent task names, because few events include them."""
 
     def __init__(self) -> None:
         self._names: dict[str, str] = {}
 
     def line(self, event: Event) -> str:
-        """One line, without its end."""
+        """Return an event as one line, without a newline."""
         try:
             moment = f"{datetime.fromtimestamp(event['timestamp']).astimezone():%Y-%m-%d %H:%M:%S.%f}"
-        except (OverflowError, OSError, ValueError):  # a time of somebody else's making
+        except (OverflowError, OSError, ValueError):  # the sender's timestamp is out of range
             moment = str(event["timestamp"])
         head = f"{one_line(event['hostname'])} [{moment}]"
         kind: str = event["type"]
         if kind.startswith("task-") and "uuid" in event:
             return f"{head} {one_line(kind[5:])}: {self._task(event)}{_further(event)}"
-        return f"{head} {one_line(_IN_WORDS.get(kind, kind))}{_further(event)}"
+        return f"{head} {one_line(_LABELS.get(kind, kind))}{_further(event)}"
 
     def _task(self, event: Event) -> str:
         uuid = str(event["uuid"])
@@ -58,7 +58,7 @@ def _further(event: Event) -> str:
 
 
 def one_line(value: Any) -> str:
-    """What a terminal shows on one line and obeys in nothing. A traceback has many, of which the last says most."""
+    """Return a value's last line with control characters escaped. In a traceback, that line says the most."""
     text = str(value).strip()
     line = text.splitlines()[-1] if text else "''"
     return line if line.isprintable() else line.encode("unicode_escape").decode("ascii")

@@ -1,4 +1,4 @@
-"""Listening to events: `Receiver` calls a function for each."""
+"""Receiving of events. `Receiver` calls a handler for each one."""
 
 from __future__ import annotations
 
@@ -19,49 +19,58 @@ log = logging.getLogger("celeriac.events")
 
 Handler = Callable[[Event], object]
 
-_LOOK_S = 1.0
-"""How soon `should_stop` is seen."""
+_POLL_S = 1.0
+"""The interval at which `should_stop` is checked."""
 _PAUSE_FIRST_S = 0.1
 _PAUSE_MAX_S = 5.0
 
 
-class Surroundings(Protocol):
-    """What listening needs from an app."""
+class ReceiverApp(Protocol):
+    """The parts of an app that a `Receiver` needs."""
 
     def bus(self) -> Bus:
-        """Where events are said, opened. Raises BrokerUnavailable, NotImplementedError."""
+        """Return the open event bus.
+
+        Raises:
+            BrokerUnavailable: The broker cannot be reached.
+            NotImplementedError: The broker does not support broadcasts.
+        """
         ...
 
     @property
     def clock(self) -> LogicalClock:
-        """This process's."""
+        """The logical clock of this process."""
         ...
 
     @property
     def exchange(self) -> str:
-        """Under which name events are said."""
+        """The name of the event exchange."""
         ...
 
     @property
     def accept(self) -> Collection[str]:
-        """Content types that are read."""
+        """The accepted content types."""
         ...
 
     def ask_for_heartbeats(self) -> None:
-        """Have all workers say at once that they are there. Raises BrokerUnavailable."""
+        """Ask all workers to send a heartbeat now. Raises `BrokerUnavailable` if the broker cannot be reached."""
         ...
 
 
 class Receiver:
-    """Calls a handler for each event: that of its type, else that of ``*``.
+    """A consumer of events that calls the handler for each event's type, or else the handler for ``*``.
 
-    :param channel: taken for Celery's sake, without meaning here
-    :param handlers: type -> function of the event
-    :param routing_key: which events: ``#`` all, ``task.#`` those of tasks
-    :param accept: content types that are read; default: the setting `accept_content`
+    Args:
+        channel: Accepted for compatibility with Celery and ignored.
+        handlers: A mapping from event type to a function that takes the event.
+        routing_key: The events to receive, such as ``#`` for all or ``task.#`` for task events.
+        node_id: The id of this receiver. Random by default.
+        app: The app whose bus is used. `app.events.Receiver` sets it.
+        queue_prefix: Accepted for compatibility with Celery and ignored.
+        accept: The accepted content types. Defaults to the `accept_content` setting.
     """
 
-    app: Surroundings | None = None
+    app: ReceiverApp | None = None
 
     def __init__(
         self,
@@ -69,7 +78,7 @@ class Receiver:
         handlers: Mapping[str, Handler] | None = None,
         routing_key: str = EVERYTHING,
         node_id: str | None = None,
-        app: Surroundings | None = None,
+        app: ReceiverApp | None = None,
         queue_prefix: str | None = None,
         accept: Collection[str] | None = None,
     ) -> None:
@@ -83,22 +92,27 @@ class Receiver:
         self._app = app
         self.accept = app.accept if accept is None else {*accept}
         self.should_stop = False
-        """Set it, from any thread, to end `capture` within a second; `stop` does so at once."""
+        """Set this from any thread to end `capture` within a second. `stop` ends it immediately."""
         self.connection_errors: tuple[type[BaseException], ...] = (CeleriacError, OSError)
         self._subscription: Subscription | None = None
 
     @property
     def is_listening(self) -> bool:
-        """True while nothing that is said is missed."""
+        """Whether the receiver is subscribed, so that it misses no events."""
         return self._subscription is not None
 
     # capturing
 
     def capture(self, limit: int | None = None, timeout: float | None = None, wakeup: bool = True) -> None:
-        """Handle events as they come, `limit` at most; for ever if neither that nor `timeout` is given.
+        """Handle events as they arrive, reconnecting after broker errors. Exceptions from handlers propagate.
 
-        With `wakeup` all workers are asked first to say that they are there. What goes wrong with the broker is waited
-        out. Raises TimeoutError when nothing has come for `timeout` seconds, and what a handler raises.
+        Args:
+            limit: The number of events after which to return, or None for no limit.
+            timeout: The number of seconds without an event after which to give up, or None to wait forever.
+            wakeup: First ask all workers to send a heartbeat.
+
+        Raises:
+            TimeoutError: No event arrived for `timeout` seconds.
         """
         for _ in self.itercapture(limit, timeout, wakeup):
             pass
@@ -106,14 +120,14 @@ class Receiver:
     def itercapture(
         self, limit: int | None = None, timeout: float | None = None, wakeup: bool = True
     ) -> Iterator[Event]:
-        """`capture`, piece by piece: each event once it was handled."""
+        """Handle events like `capture`, and yield each one after its handler has run."""
         count = 0
-        heard_at = time.monotonic()
+        last_event_at = time.monotonic()
         pause_s = _PAUSE_FIRST_S
         asked = not wakeup
         try:
             while not self.should_stop and (limit is None or count < limit):
-                left_s = _LOOK_S if timeout is None else min(_LOOK_S, heard_at + timeout - time.monotonic())
+                left_s = _POLL_S if timeout is None else min(_POLL_S, last_event_at + timeout - time.monotonic())
                 if left_s <= 0:
                     raise TimeoutError(f"no event for {timeout} s")
                 try:
@@ -121,7 +135,7 @@ class Receiver:
                     if not asked:
                         self.wakeup_workers()
                         asked = True
-                    words = subscription.receive(left_s)
+                    messages = subscription.receive(left_s)
                 except self.connection_errors as exc:
                     log.warning("cannot listen to events, trying again: %s", exc, extra={"action": "events_unheard"})
                     self.close()
@@ -129,8 +143,8 @@ class Receiver:
                     pause_s = min(pause_s * 2, _PAUSE_MAX_S)
                     continue
                 pause_s = _PAUSE_FIRST_S
-                for event in self._events(words):
-                    heard_at = time.monotonic()
+                for event in self._events(messages):
+                    last_event_at = time.monotonic()
                     count += 1
                     yield event
                     if limit is not None and count >= limit:
@@ -143,8 +157,8 @@ class Receiver:
             self._subscription = self._app.bus().subscribe(topics_for(self.routing_key, self._app.exchange))
         return self._subscription
 
-    def _events(self, words: Collection[tuple[str, bytes]]) -> Iterator[Event]:
-        for _, data in words:
+    def _events(self, messages: Collection[tuple[str, bytes]]) -> Iterator[Event]:
+        for _, data in messages:
             try:
                 events = decode_events(data, self.accept)
             except DecodeError as exc:
@@ -156,19 +170,23 @@ class Receiver:
                     yield event
 
     def stop(self) -> None:
-        """End `capture` at once. Any thread."""
+        """End `capture` immediately. May be called from any thread."""
         self.should_stop = True
         self.close()
 
     def close(self) -> None:
-        """Stop listening; `capture` begins anew. Idempotent."""
+        """Unsubscribe. `capture` subscribes again if it continues. Idempotent."""
         subscription, self._subscription = self._subscription, None
         if subscription is not None:
-            with suppress(*self.connection_errors):  # what cannot be told to the broker now ends there by itself
+            with suppress(*self.connection_errors):  # a subscription that cannot be closed now expires by itself
                 subscription.close()
 
     def wakeup_workers(self, channel: Any = None) -> None:
-        """Ask all workers to say that they are there. Raises BrokerUnavailable."""
+        """Ask all workers to send a heartbeat.
+
+        Raises:
+            BrokerUnavailable: The broker cannot be reached.
+        """
         self._app.ask_for_heartbeats()
 
     # one event
@@ -179,14 +197,15 @@ class Receiver:
         localize: bool = True,
         now: float | None = None,
     ) -> tuple[str, Event]:
-        """(type, event) with what the receiver adds: ``local_received``, and a clock where the sender's says nothing.
+        """Add ``local_received`` to an event, update the logical clock, and return (type, event).
 
-        Timestamps are POSIX seconds, the same wherever the sender is: `localize` has nothing to change.
+        A ``task-sent`` event gets the receiver's clock value. `localize` has no effect, because timestamps are POSIX
+        seconds in every time zone.
         """
         kind: str = body["type"]
         clock = self._app.clock
         if kind == "task-sent":
-            # Clients count for themselves alone: it was sent before whatever is heard from now on.
+            # Client clocks are not synchronized, so order the event before all that are received from now on.
             body["clock"] = max(1, clock.value)
         else:
             clock.adjust(body["clock"])
@@ -195,7 +214,7 @@ class Receiver:
         return kind, body
 
     def process(self, type: str, event: Event) -> None:  # noqa: A002 - Celery's name
-        """Call the handler of this event, if it has one."""
+        """Call the handler for this event, if there is one."""
         handler = self.handlers.get(type) or self.handlers.get("*")
         if handler is not None:
             handler(event)

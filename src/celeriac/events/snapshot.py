@@ -1,4 +1,4 @@
-"""Cameras: pictures of the state of a cluster, taken at regular intervals, such as for a database."""
+"""Cameras, which take periodic snapshots of the cluster state, for example to store them in a database."""
 
 from __future__ import annotations
 
@@ -17,11 +17,14 @@ _UNITS = {"s": 1.0, "m": 60.0, "h": 3600.0}
 
 
 class Polaroid:
-    """Calls `on_shutter` with the state every `freq` seconds. Make a class of your own from it.
+    """Base class of cameras. It calls `on_shutter` with the state at a fixed interval.
 
-    :param maxrate: at most so many pictures: a number per second, or text such as ``10/m``
-    :param cleanup_freq: seconds between calls of `on_cleanup`
-    :param clear_after: what has ended is forgotten after each picture
+    Args:
+        state: The cluster state to take snapshots of.
+        freq: Seconds between snapshots.
+        maxrate: The maximum snapshot rate, as a number per second or a string such as ``10/m``.
+        cleanup_freq: Seconds between calls of `on_cleanup`.
+        clear_after: Call `State.clear` after each snapshot, which removes finished tasks.
     """
 
     clear_after = False
@@ -45,35 +48,35 @@ class Polaroid:
         self._thread: threading.Thread | None = None
 
     def on_shutter(self, state: State) -> None:
-        """A picture: nothing changes while this looks."""
+        """Override this to process a snapshot. The state does not change during the call."""
 
     def on_cleanup(self) -> None:
-        """Time to delete old pictures."""
+        """Override this to delete old snapshots."""
 
     def install(self) -> None:
-        """Take pictures from now on, on a thread of their own."""
+        """Start taking snapshots in a background thread."""
         self._thread = threading.Thread(target=self._run, name="camera", daemon=True)
         self._thread.start()
 
     def cancel(self) -> None:
-        """Take no more. Idempotent."""
+        """Stop taking snapshots. Idempotent."""
         self._stopping.set()
         if self._thread is not None and self._thread is not threading.current_thread():
             self._thread.join()
 
     def shutter(self) -> None:
-        """Take a picture now, unless that were too many."""
+        """Take a snapshot now, unless that would exceed `maxrate`."""
         now = time.monotonic()
         if now - self._taken_at >= self._between_s:
             self._taken_at = now
             self.capture()
 
     def capture(self) -> Any:
-        """Take a picture now."""
+        """Take a snapshot now."""
         return self.state.freeze_while(self.on_shutter, self.state, clear_after=self.clear_after)
 
     def cleanup(self) -> None:
-        """Have old pictures deleted now."""
+        """Call `on_cleanup` now."""
         self.on_cleanup()
 
     def _run(self) -> None:
@@ -86,11 +89,11 @@ class Polaroid:
 
     @staticmethod
     def _try(action: Callable[[], None]) -> None:
-        """One picture that fails is no reason to take no other."""
+        """Call `action` and log its exceptions, so that one failed snapshot does not stop the camera."""
         try:
             action()
         except Exception:
-            log.exception("the camera failed; it goes on", extra={"action": "camera_failed"})
+            log.exception("the event camera raised an exception; it keeps running", extra={"action": "camera_failed"})
 
     def __enter__(self) -> Polaroid:  # noqa: PYI034 - typing has Self from 3.11 only
         self.install()
@@ -101,11 +104,11 @@ class Polaroid:
 
 
 def _seconds_between(maxrate: float | str | None) -> float:
-    """Raises ValueError for what says no rate."""
+    """Return the minimum number of seconds between snapshots. Raises ValueError for an invalid rate."""
     if not maxrate:
         return 0.0
     count, _, unit = str(maxrate).partition("/")
     try:
         return _UNITS[unit or "s"] / float(count)
     except (KeyError, ValueError, ZeroDivisionError):
-        raise ValueError(f"maxrate is {maxrate!r}; it is a number per second, or such as '10/m'") from None
+        raise ValueError(f"maxrate is {maxrate!r}; give a number per second, or a rate such as '10/m'") from None

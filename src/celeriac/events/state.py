@@ -1,4 +1,4 @@
-"""What can be known of a cluster from its events: workers and tasks, as many as are worth keeping."""
+"""The state of a cluster's workers and tasks, derived from their events and bounded in size."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ __all__ = ["State", "Task", "Worker"]
 log = logging.getLogger("celeriac.events")
 
 DRIFT_MAX_S = 16.0
-"""Clocks that differ by more are worth a warning: what is shown in the order of time is not."""
-_ABOUT_THE_WORD = frozenset({"type", "hostname", "timestamp", "utcoffset", "pid", "clock", "local_received"})
-_HOSTS_TOLD_MAX = 10_000
+"""A larger clock difference is logged as a warning, because it makes ordering by time unreliable."""
+_ENVELOPE_FIELDS = frozenset({"type", "hostname", "timestamp", "utcoffset", "pid", "clock", "local_received"})
+_DRIFTING_HOSTS_MAX = 10_000
 
 R = TypeVar("R")
 K = TypeVar("K")
@@ -27,12 +27,14 @@ V = TypeVar("V")
 
 
 class State:
-    """Workers and tasks by the events that `event` was given. Any thread.
+    """A thread-safe view of workers and tasks, built from the events that are passed to `event`.
 
-    :param callback: called with this object and each event that was taken in
-    :param max_workers_in_memory: those of which nothing was heard for longest are forgotten beyond it
-    :param on_node_join: called with a worker when it comes, and when it comes back
-    :param on_node_leave: called with a worker when it says that it goes
+    Args:
+        callback: Called with this object and each event after the event is applied.
+        max_workers_in_memory: The number of workers to keep. The least recently seen are evicted.
+        max_tasks_in_memory: The number of tasks to keep. The least recently seen are evicted.
+        on_node_join: Called with a worker when it appears or comes back.
+        on_node_leave: Called with a worker when it announces that it goes offline.
     """
 
     def __init__(
@@ -52,17 +54,21 @@ class State:
         self.tasks: OrderedDict[str, Task] = OrderedDict()
         self.event_count = 0
         self.task_count = 0
-        """How many tasks were seen, those included that are forgotten."""
+        """The number of tasks seen, including evicted ones."""
         self._lock = threading.RLock()
         self._drifting: set[str] = set()
         self._orphans: dict[str, set[str]] = {}
-        """Ids of parents that no event has told of yet -> their children."""
+        """The ids of child tasks, keyed by the id of a parent that no event has mentioned yet."""
 
-    # taking in
+    # applying events
 
     def event(self, event: Mapping[str, Any]) -> tuple[tuple[Worker | Task | None, bool], str] | None:
-        """Take in one event, as `Receiver` hands it out. Returns ((what it is about, whether that is new), what it says);
-        None if it is about neither workers nor tasks."""
+        """Apply one event from a `Receiver`.
+
+        Returns:
+            ``((subject, is_new), kind)``, where `subject` is the worker or task and `kind` is the part of the event
+                type after the hyphen. None if it is neither a worker event nor a task event.
+        """
         with self._lock:
             seen = self._event(event)
         if self.event_callback is not None:
@@ -77,8 +83,8 @@ class State:
         name = str(event.get("hostname") or "")
         timestamp = float(event.get("timestamp") or 0.0)
         received_at = float(event.get("local_received") or timestamp)
-        self._look_for_drift(name, received_at, timestamp, group, kind)
-        fields = {key: value for key, value in event.items() if key not in _ABOUT_THE_WORD}
+        self._check_drift(name, received_at, timestamp, group, kind)
+        fields = {key: value for key, value in event.items() if key not in _ENVELOPE_FIELDS}
         clock = event.get("clock") or 0
         if group == "worker":
             return self._worker_event(kind, name, received_at, {**fields, "pid": event.get("pid"), "clock": clock})
@@ -114,7 +120,7 @@ class State:
             worker, is_worker_new = self.get_or_create_worker(name)
             task.worker = worker
             if is_worker_new:
-                # Its tasks are heard of, so it is there; a heartbeat of its own tells how long that holds.
+                # A task event shows that the worker is alive. Its own heartbeats will set the interval.
                 worker.event("heartbeat", received_at, {"pid": event.get("pid"), "clock": clock})
                 if self.on_node_join is not None:
                     self.on_node_join(worker)
@@ -124,7 +130,7 @@ class State:
         return (task, is_new), kind
 
     def _relate(self, task: Task) -> None:
-        """Tie it to the tasks that it came from and that came from it, as far as these are known."""
+        """Link a task to its root, parent and children, as far as they are known."""
         if task.root is None and task.root_id is not None:
             task.root = self.tasks.get(task.root_id)
         if task.parent is None and task.parent_id is not None:
@@ -140,12 +146,12 @@ class State:
                     child.parent = task
                     task.children.add(child)
 
-    def _look_for_drift(self, name: str, received_at: float, timestamp: float, group: str, kind: str) -> None:
+    def _check_drift(self, name: str, received_at: float, timestamp: float, group: str, kind: str) -> None:
         drift_s = abs(received_at - timestamp)
-        # What a client says of a sending has often waited; a worker's own words come at once.
+        # A client's task-sent events are often delayed, whereas a worker's events arrive promptly.
         if drift_s <= DRIFT_MAX_S or (group, kind) == ("task", "sent") or name in self._drifting:
             return
-        if len(self._drifting) < _HOSTS_TOLD_MAX:
+        if len(self._drifting) < _DRIFTING_HOSTS_MAX:
             self._drifting.add(name)
         log.warning(
             "the clock of %s differs from ours by %.0f seconds, or its events come late",
@@ -155,7 +161,7 @@ class State:
         )
 
     def get_or_create_worker(self, hostname: str, **fields: Any) -> tuple[Worker, bool]:
-        """The worker of this name, and whether it was not known before."""
+        """Return the worker with this name, and whether it was created."""
         with self._lock:
             worker = self.workers.get(hostname)
             if worker is not None:
@@ -167,7 +173,7 @@ class State:
             return worker, True
 
     def get_or_create_task(self, uuid: str) -> tuple[Task, bool]:
-        """The task of this id, and whether it was not known before."""
+        """Return the task with this id, and whether it was created."""
         with self._lock:
             task = self.tasks.get(uuid)
             if task is not None:
@@ -180,7 +186,7 @@ class State:
             return task, True
 
     def _forget(self, task: Task) -> None:
-        """Nothing that stays may keep it alive, or a long workflow would never be forgotten."""
+        """Unlink an evicted task, because the references would keep a whole long workflow in memory."""
         if task.parent is not None:
             task.parent.children.discard(task)
         for child in task.children:
@@ -190,20 +196,20 @@ class State:
         task.root = task.parent = None
         task.children = set()
 
-    # looking
+    # queries
 
     def alive_workers(self) -> Iterator[Worker]:
-        """Those whose heartbeats come."""
+        """Iterate over the workers whose heartbeat has not expired."""
         with self._lock:
             return iter([worker for worker in self.workers.values() if worker.alive])
 
     def itertasks(self, limit: int | None = None) -> Iterator[tuple[str, Task]]:
-        """(id, task), the one first of which nothing was heard for longest."""
+        """Iterate over (id, task) pairs, least recently seen first."""
         with self._lock:
             return islice(iter(list(self.tasks.items())), limit)
 
     def tasks_by_time(self, limit: int | None = None, reverse: bool = True) -> Iterator[tuple[str, Task]]:
-        """(id, task) in the order of their events: by the logical clock, then time, then who told. Newest first."""
+        """Iterate over (id, task) pairs by logical clock, timestamp and origin, newest first by default."""
         with self._lock:
             ordered = sorted(self.tasks.items(), key=_order, reverse=reverse)
         return islice(iter(ordered), limit)
@@ -211,26 +217,26 @@ class State:
     tasks_by_timestamp = tasks_by_time
 
     def tasks_by_type(self, name: str, limit: int | None = None, reverse: bool = True) -> Iterator[tuple[str, Task]]:
-        """(id, task) of the tasks of this name, newest first."""
-        return _those(self.tasks_by_time(reverse=reverse), lambda task: task.name == name, limit)
+        """Iterate over the (id, task) pairs with this task name, newest first by default."""
+        return _filter_tasks(self.tasks_by_time(reverse=reverse), lambda task: task.name == name, limit)
 
     def tasks_by_worker(
         self, hostname: str, limit: int | None = None, reverse: bool = True
     ) -> Iterator[tuple[str, Task]]:
-        """(id, task) of the tasks that this worker told of, newest first."""
+        """Iterate over the (id, task) pairs that this worker reported, newest first by default."""
 
         def is_its(task: Task) -> bool:
             return task.worker is not None and task.worker.hostname == hostname
 
-        return _those(self.tasks_by_time(reverse=reverse), is_its, limit)
+        return _filter_tasks(self.tasks_by_time(reverse=reverse), is_its, limit)
 
     def task_types(self) -> list[str]:
-        """The names of all tasks that are known, sorted."""
+        """Return the sorted names of all known tasks."""
         with self._lock:
             return sorted({task.name for task in self.tasks.values() if task.name})
 
     def freeze_while(self, fun: Callable[..., R], *args: Any, **kwargs: Any) -> R:
-        """What `fun` returns; meanwhile nothing changes. With ``clear_after=True`` what has ended is forgotten then."""
+        """Call `fun` while the state is locked, and return its result. ``clear_after=True`` then calls `clear`."""
         clear_after = kwargs.pop("clear_after", False)
         with self._lock:
             try:
@@ -239,10 +245,10 @@ class State:
                 if clear_after:
                     self.clear()
 
-    # forgetting
+    # clearing
 
     def clear_tasks(self, ready: bool = True) -> None:
-        """Forget the tasks that have ended, or with ``ready=False`` all of them."""
+        """Remove finished tasks, or all tasks if ``ready=False``."""
         with self._lock:
             for uuid, task in list(self.tasks.items()):
                 if not ready or task.ready:
@@ -250,7 +256,7 @@ class State:
                     self._forget(task)
 
     def clear(self, ready: bool = True) -> None:
-        """Forget all workers, what has ended, and the counts."""
+        """Remove all workers, remove tasks as `clear_tasks` does, and reset the counters."""
         with self._lock:
             self.clear_tasks(ready)
             self.workers.clear()
@@ -265,7 +271,7 @@ def _order(item: tuple[str, Task]) -> tuple[int, float, str]:
     return task.clock, task.timestamp or 0.0, task.origin or ""
 
 
-def _those(
+def _filter_tasks(
     tasks: Iterable[tuple[str, Task]], wanted: Callable[[Task], bool], limit: int | None
 ) -> Iterator[tuple[str, Task]]:
     return islice(((uuid, task) for uuid, task in tasks if wanted(task)), limit)

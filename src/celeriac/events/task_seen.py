@@ -1,4 +1,4 @@
-"""A task, as its events tell of it."""
+"""The state of a task, derived from its events."""
 
 from __future__ import annotations
 
@@ -31,9 +31,9 @@ STATE_OF = {
     "revoked": REVOKED,
     "rejected": REJECTED,
 }
-"""What the word behind ``task-`` says of the state; any other word says a state of that name, in capitals."""
-_WHAT_IT_IS = ("name", "args", "kwargs", "parent_id", "root_id", "retries", "eta", "expires")
-"""What a late word of its coming may still tell: what does not change."""
+"""The state for each ``task-`` event suffix. Any other suffix, in upper case, is itself the state."""
+_CONSTANT_FIELDS = ("name", "args", "kwargs", "parent_id", "root_id", "retries", "eta", "expires")
+"""The fields that never change, so a late ``task-received`` event may still set them."""
 
 _FIELDS: dict[str, Any] = {
     "uuid": None,
@@ -71,18 +71,18 @@ _FIELDS: dict[str, Any] = {
 
 
 _OWN = frozenset({"as_dict", "children", "event", "id", "info", "origin", "parent", "ready", "root", "uuid", "worker"})
-"""Names that no event may overwrite; private ones neither."""
+"""Attributes that events may not overwrite. Private attributes are protected too."""
 
 
 class Task:
-    """One task. Besides these it has an attribute for each further field that its events carry."""
+    """A task as its events describe it. Additional event fields become attributes."""
 
     uuid: str | None
     name: str | None
-    """None until an event says it."""
+    """The task name, or None until an event includes it."""
     state: str
     sent: float | bool
-    """When it was sent, as those below: POSIX seconds, False if no event has told."""
+    """When the task was sent, in POSIX seconds, or False without such an event. The same holds for the next fields."""
     received: float | bool
     started: float | bool
     rejected: float | bool
@@ -97,32 +97,32 @@ class Task:
     retries: int
     worker: Worker | None
     client: str | None
-    """Who sent it."""
+    """The hostname of the sender."""
     result: str | None
     exception: str | None
     traceback: str | None
     runtime: float | None
     timestamp: float | None
-    """Of the event that its state comes from."""
+    """The timestamp of the event that set the current state."""
     exchange: str | None
     routing_key: str | None
     root_id: str | None
     parent_id: str | None
     root: Task | None
-    """The task that began the workflow it is in, if known."""
+    """The first task of the workflow, if known."""
     parent: Task | None
     clock: int
     children: set[Task]
-    """Those that name it as their parent."""
+    """The tasks that name this task as their parent."""
 
     def __init__(self, uuid: str | None = None, **fields: Any) -> None:
         self.__dict__.update(_FIELDS, children=set(), uuid=uuid)
         self.__dict__.update(fields)
 
     def event(self, kind: str, timestamp: float, fields: Mapping[str, Any]) -> None:
-        """Take in one event of it; `kind` is what is behind ``task-``.
+        """Apply one event. `kind` is the part of the event type after ``task-``.
 
-        Events may come in another order than they happened in: what is told late changes no state that came after.
+        Events may arrive out of order, and a late event does not overwrite a later state.
         """
         state = STATE_OF.get(kind) or kind.upper()
         known = self.__dict__
@@ -131,35 +131,35 @@ class Task:
             known[kind] = timestamp
         is_late = RETRY not in (state, self.state) and precedence(state) > precedence(self.state)
         if is_late and state == RECEIVED:
-            known.update({name: fields[name] for name in _WHAT_IT_IS if name in fields})
+            known.update({name: fields[name] for name in _CONSTANT_FIELDS if name in fields})
         elif is_late:
-            # What it says first of all is still news, but nothing that is known is taken back.
+            # A late event may add fields but not overwrite known ones.
             known.update({name: value for name, value in fields.items() if known.get(name) is None})
         else:
             known.update(fields, state=state, timestamp=timestamp)
 
     @property
     def ready(self) -> bool:
-        """True when it has ended."""
+        """Whether the task has finished."""
         return self.state in READY_STATES
 
     @property
     def id(self) -> str | None:
-        """Its id, by the other name."""
+        """An alias of `uuid`."""
         return self.uuid
 
     @property
     def origin(self) -> str | None:
-        """Who tells of it: its worker, else who sent it."""
+        """The id of the task's worker or, if there is none, the hostname of its sender."""
         return self.client if self.worker is None else self.worker.id
 
     def info(self, fields: Sequence[str] | None = None, extra: Sequence[str] = ()) -> dict[str, Any]:
-        """What there is to know: these fields, by default those that make sense on a page about it."""
+        """Return the values of `fields` and `extra` that are not None. The default fields suit a detail page."""
         names = _SHOWN if fields is None else fields
         return {name: value for name in (*names, *extra) if (value := getattr(self, name, None)) is not None}
 
     def as_dict(self) -> dict[str, Any]:
-        """All its known fields, other tasks and the worker by their names."""
+        """Return all fields, with related tasks as ids and the worker as its hostname."""
         return dict(self._plain())
 
     def _plain(self) -> Iterator[tuple[str, Any]]:

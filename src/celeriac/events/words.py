@@ -1,6 +1,6 @@
-"""An event on its way: a mapping with Celery's fields, alone or in a list, in a letter on the bus.
+"""The wire format of events: a mapping with Celery's fields, or a list of them, in a broadcast message.
 
-Its topic is ``celeryev/<type>``, with dots for hyphens; lists have the type ``task.multi``.
+The topic is ``celeryev/<type>``, with dots in place of hyphens. Lists have the type ``task.multi``.
 """
 
 from __future__ import annotations
@@ -14,21 +14,21 @@ import msgspec
 from msgspec import Struct
 
 from celeriac.model.errors import DecodeError
-from celeriac.wire.letters import decode_letter, encode_letter
+from celeriac.wire.letters import decode_broadcast_envelope, encode_broadcast_envelope
 from celeriac.wire.serializers import ACCEPT_DEFAULT, JSON
 
 EXCHANGE = "celeryev"
 EVERYTHING = "#"
-"""The routing key of those who want all events."""
+"""The routing key that matches all events."""
 MULTI = "task.multi"
-"""That of lists."""
-WORD_BYTES_MAX = 16 << 20
-"""Longer letters are not read: reading one keeps all threads of the process waiting."""
+"""The routing key of event lists."""
+EVENT_BYTES_MAX = 16 << 20
+"""Larger messages are refused, because decoding one would block all threads of the process."""
 _EVENTS_MAX = 10_000
-"""Of one letter."""
+"""The maximum number of events in one message."""
 
 _NUMBER_MAX = 1e18
-"""Larger ones are nobody's, and whole ones among them no floats."""
+"""Larger numbers are implausible, and very large integers cannot be converted to floats."""
 _NUMBERS = frozenset({"active", "clock", "freq", "pid", "processed", "retries", "runtime", "timestamp", "utcoffset"})
 _TEXTS = frozenset({"client", "exchange", "name", "parent_id", "root_id", "routing_key"})
 
@@ -36,13 +36,13 @@ Event = dict[str, Any]
 
 
 class Origin(Struct, frozen=True):
-    """Who tells."""
+    """The sender of events."""
 
     hostname: str
     pid: int
 
     def event(self, kind: str, at: float, clock: int, fields: Mapping[str, Any]) -> Event:
-        """The event of this type, that happened `at` (POSIX seconds)."""
+        """Return an event of type `kind` that happened at `at` (POSIX seconds)."""
         return {
             "hostname": self.hostname,
             "utcoffset": utcoffset_h(at),
@@ -55,64 +55,73 @@ class Origin(Struct, frozen=True):
 
 
 def origin_of(hostname: str) -> Origin:
-    """This process, under this name."""
+    """Return the origin for this process under the given hostname."""
     return Origin(hostname, os.getpid())
 
 
 def utcoffset_h(at: float) -> float:
-    """Hours by which this machine's clocks on the wall are behind UTC: New York has 5.0 in winter."""
+    """Return the hours by which local time is behind UTC. New York has 5.0 in winter."""
     try:
         return -time.localtime(at).tm_gmtoff / 3600.0
-    except (OverflowError, OSError, ValueError):  # a time of somebody else's making
+    except (OverflowError, OSError, ValueError):  # the timestamp is out of range
         return 0.0
 
 
 def topic_of(routing_key: str, exchange: str = EXCHANGE) -> str:
-    """The topic that events of this routing key go to."""
+    """Return the topic for events with this routing key."""
     return f"{exchange}/{routing_key}"
 
 
 def routing_key_of(kind: str) -> str:
-    """``task.failed`` of ``task-failed``."""
+    """Return the routing key of an event type, such as ``task.failed`` for ``task-failed``."""
     return kind.replace("-", ".")
 
 
 def encode_events(
     events: Event | Sequence[Event], exchange: str = EXCHANGE, *, plain: bool = False
 ) -> tuple[str, bytes]:
-    """(topic, letter) of an event, or of a list of them. `plain` promises that their fields are numbers, texts and None.
+    """Encode an event or a list of events as (topic, data).
 
-    Raises EncodeError naming what cannot be written.
+    With `plain`, the caller guarantees that all fields are numbers, strings or None.
+
+    Raises:
+        EncodeError: A field cannot be serialized.
     """
     if isinstance(events, dict):
         hostname, key = events["hostname"], routing_key_of(str(events["type"]))
     else:
         hostname, key = events[0]["hostname"], MULTI
     data = _plain_json(events) if plain else JSON.dumps(events)
-    return topic_of(key, exchange), encode_letter(data, {"hostname": hostname}, exchange=exchange, routing_key=key)
+    return topic_of(key, exchange), encode_broadcast_envelope(
+        data, {"hostname": hostname}, exchange=exchange, routing_key=key
+    )
 
 
 def _plain_json(events: Event | Sequence[Event]) -> bytes:
     try:
         return msgspec.json.encode(events)
-    except ValueError:  # half of a surrogate pair
+    except ValueError:  # a lone surrogate
         return JSON.dumps(events)
 
 
 def decode_events(data: bytes, accept: Collection[str] = ACCEPT_DEFAULT) -> list[Event]:
-    """The events in a letter. Raises DecodeError for what holds none."""
-    if len(data) > WORD_BYTES_MAX:
-        raise DecodeError(f"a letter of {len(data):,} bytes is no event: at most {WORD_BYTES_MAX:,} are read")
-    body: Any = decode_letter(data, accept).body
+    """Return the valid events in a broadcast message.
+
+    Raises:
+        DecodeError: The message cannot be decoded or is too large.
+    """
+    if len(data) > EVENT_BYTES_MAX:
+        raise DecodeError(f"an event message of {len(data):,} bytes is too large: at most {EVENT_BYTES_MAX:,} are read")
+    body: Any = decode_broadcast_envelope(data, accept).body
     items: list[Any] = list(body) if isinstance(body, (list, tuple)) else [body]
     if len(items) > _EVENTS_MAX:
-        raise DecodeError(f"a letter with {len(items):,} events; at most {_EVENTS_MAX:,} are read")
+        raise DecodeError(f"an event message with {len(items):,} events; at most {_EVENTS_MAX:,} are read")
     events = [_checked(item) for item in items]
     return [event for event in events if event is not None]
 
 
 def _checked(item: Any) -> Event | None:
-    """An event whose common fields have the types that readers rely on; None if it is none."""
+    """Return the item as an event whose common fields have the expected types, or None if it is not an event."""
     if not isinstance(item, dict):
         return None
     event: Event = {str(name): value for name, value in item.items() if _fits(str(name), value)}
@@ -127,7 +136,7 @@ def _checked(item: Any) -> Event | None:
 
 
 def _fits(name: str, value: Any) -> bool:
-    """Whether a field has a type that readers can use; the others are left out."""
+    """Return whether a field has a usable type. Other fields are dropped."""
     if name in _NUMBERS:
         return value is None or _is_number(value)
     return name not in _TEXTS or value is None or isinstance(value, str)
@@ -138,7 +147,7 @@ def _is_number(value: Any) -> bool:
 
 
 def matches(pattern: str, routing_key: str) -> bool:
-    """True if a routing key is meant by a pattern in which ``*`` stands for one word and ``#`` for any number."""
+    """Return whether a routing key matches a pattern, in which ``*`` is one word and ``#`` any number of words."""
     return _matches(pattern.split("."), routing_key.split("."))
 
 
@@ -152,7 +161,9 @@ def _matches(pattern: Sequence[str], words: Sequence[str]) -> bool:
 
 
 def topics_for(routing_key: str, exchange: str = EXCHANGE) -> list[str]:
-    """What to subscribe to for events of this routing key. It may bring others too: those of tasks come in lists of many
-    types."""
+    """Return the topics to subscribe to for a routing key.
+
+    They may deliver other events too, because task events arrive in lists of mixed types.
+    """
     group = routing_key.split(".", maxsplit=1)[0]
     return [topic_of("*" if group in {EVERYTHING, "*"} else f"{group}.*", exchange)]

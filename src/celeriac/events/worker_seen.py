@@ -1,4 +1,4 @@
-"""A worker, as its events tell of it."""
+"""The state of a worker, derived from its events."""
 
 from __future__ import annotations
 
@@ -7,26 +7,26 @@ from collections.abc import Mapping
 from typing import Any
 
 LATE_FREQS = 2
-"""So many intervals without a heartbeat, and it is taken for gone."""
+"""The number of heartbeat intervals after which a silent worker is considered offline."""
 HEARTBEATS_MAX = 4
 FREQ_S = 60.0
-"""How often a worker that does not say it is taken to speak."""
+"""The heartbeat interval that is assumed for a worker that reports none."""
 _OWN = frozenset({"alive", "event", "heartbeat_expires", "heartbeats", "hostname", "id", "status_string", "update"})
-"""Names of this class that no event may overwrite; private ones neither."""
+"""Attributes that events may not overwrite. Private attributes are protected too."""
 
 
 class Worker:
-    """One node. Besides these it has an attribute for each further field that its events carry."""
+    """A worker node as its events describe it. Additional event fields become attributes."""
 
     hostname: str
     pid: int | None
     freq: float
-    """Seconds between its heartbeats, as it says."""
+    """The heartbeat interval in seconds that the worker reports."""
     heartbeats: list[float]
-    """When the last few came, on the clock of who listens; oldest first."""
+    """The arrival times of the last few heartbeats on the receiver's clock, oldest first."""
     clock: int
     active: int | None
-    """How many tasks it runs."""
+    """The number of running tasks."""
     processed: int | None
     loadavg: list[float] | None
     sw_ident: str | None
@@ -45,7 +45,7 @@ class Worker:
         self.update(fields)
 
     def event(self, kind: str, received_at: float, fields: Mapping[str, Any]) -> None:
-        """Take in one event of it, heard at `received_at`; `kind` is what is behind ``worker-``."""
+        """Apply one event that arrived at `received_at`. `kind` is the part of the event type after ``worker-``."""
         self.update(fields)
         if kind == "offline":
             self.heartbeats.clear()
@@ -54,19 +54,19 @@ class Worker:
             del self.heartbeats[:-HEARTBEATS_MAX]
 
     def update(self, fields: Mapping[str, Any]) -> None:
-        """Take these over."""
+        """Set attributes from event fields, skipping protected names."""
         self.__dict__.update(
             {name: value for name, value in fields.items() if name not in _OWN and not name.startswith("_")}
         )
 
     @property
     def heartbeat_expires(self) -> float:
-        """When it is taken for gone if nothing more is heard of it; 0 if nothing was."""
+        """When the worker is considered offline without another heartbeat, or 0 if none has arrived."""
         return self.heartbeats[-1] + LATE_FREQS * float(self.freq or FREQ_S) if self.heartbeats else 0.0
 
     @property
     def alive(self) -> bool:
-        """True while its heartbeats come."""
+        """Whether the last heartbeat has not expired."""
         return time.time() < self.heartbeat_expires
 
     @property
@@ -76,7 +76,7 @@ class Worker:
 
     @property
     def id(self) -> str:
-        """Its name with its process."""
+        """The hostname and the process id, joined by a dot."""
         return f"{self.hostname}.{self.pid}"
 
     def __repr__(self) -> str:

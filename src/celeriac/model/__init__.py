@@ -1,1 +1,1 @@
-"""Vocabulary: frozen values, ports, facts, clocks, ids and urls. Imports nothing else of ours."""
+"""Immutable values, ports, facts, clocks, ids and URLs. This package imports nothing else from Celeriac."""

@@ -1,7 +1,6 @@
-"""One call of a task, before it is encoded and after it was decoded.
+"""A task call before encoding (`Call`) and after decoding (`RequestFields`).
 
-`Call` is what a sender means; `RequestFields` is what a worker read. Both are plain data: `wire`
-turns a `Call` into a `Message`, and a `Message` into `RequestFields`.
+Both are plain data. `celeriac.wire` turns a `Call` into a `Message`, and a `Message` into `RequestFields`.
 """
 
 from __future__ import annotations
@@ -19,14 +18,14 @@ Signature = Mapping[str, Any]
 """A signature in its wire form: ``task, args, kwargs, options, subtask_type, immutable``."""
 
 Linked = Union[Signature, Node]
-"""What follows a call: encoding it brings nodes into their wire form."""
+"""A callback or chain step. Encoding converts a node to its wire form."""
 
 
 class Call(Struct, frozen=True, gc=False, kw_only=True):
-    """Everything that one send says. Only `id`, `task` and `queue` are required.
+    """A task call that is ready to be encoded. Only `id`, `task` and `queue` are required.
 
-    Times without a zone are read as UTC. The caller does not change `args`, `kwargs` and the other
-    containers while the call is alive.
+    Naive datetimes are read as UTC. The caller must not change `args`, `kwargs` or the other containers while the call
+    is in use.
     """
 
     id: str
@@ -39,18 +38,18 @@ class Call(Struct, frozen=True, gc=False, kw_only=True):
     priority: Priority = None
     serializer: str = "json"
     compression: str | None = None
-    """Name or MIME type; None sends the body as it is."""
+    """The compression's name or MIME type, or None for no compression."""
     retries: int = 0
     time_limit_s: float | None = None
     soft_time_limit_s: float | None = None
     root_id: str | None = None
-    """First task of the workflow; None means this task itself."""
+    """The id of the workflow's first task. None means this task."""
     parent_id: str | None = None
     group: str | None = None
     group_index: int | None = None
     shadow: str | None = None
     argsrepr: str | None = None
-    """Text for logs; None lets the encoder make it from `args`."""
+    """The text that logs show for `args`. With None, the encoder generates it."""
     kwargsrepr: str | None = None
     origin: str = ""
     ignore_result: bool | None = None
@@ -58,22 +57,22 @@ class Call(Struct, frozen=True, gc=False, kw_only=True):
     stamped_headers: Sequence[str] | None = None
     stamps: Mapping[str, Any] = field(default_factory=dict[str, Any])
     headers: Mapping[str, Any] = field(default_factory=dict[str, Any])
-    """The caller's own headers; they travel beside ours and cannot replace `task`, `id` and `compression`."""
+    """Custom headers. They are sent with the protocol's headers and cannot replace `task`, `id` or `compression`."""
     reply_to: str = ""
     callbacks: Sequence[Linked] | None = None
     errbacks: Sequence[Linked] | None = None
     chain: Sequence[Linked] | None = None
-    """What follows, in reverse order: the next task is the last item."""
+    """The remaining chain steps in reverse order: the next task is the last item."""
     chord: Linked | None = None
     properties: Mapping[str, Any] = field(default_factory=dict[str, Any])
-    """Further message properties the caller gave."""
+    """Additional message properties from the caller."""
     exchange: str = ""
-    """Where it is published; empty: straight to `queue`."""
+    """The exchange to publish to. If empty, the message goes directly to `queue`."""
     routing_key: str = ""
 
 
 class RequestFields(Struct, frozen=True, gc=False, kw_only=True):
-    """All that a message says about the run it asks for. Times have a zone (UTC where none was sent)."""
+    """The decoded contents of a task message. Datetimes are aware (UTC if the message named no zone)."""
 
     id: str
     task: str
@@ -86,7 +85,7 @@ class RequestFields(Struct, frozen=True, gc=False, kw_only=True):
     content_type: str = "application/json"
     content_encoding: str = "utf-8"
     compression: str | None = None
-    """As the header had it: a MIME type, rarely a name."""
+    """The value of the compression header: usually a MIME type, rarely a name."""
     retries: int = 0
     time_limit_s: float | None = None
     soft_time_limit_s: float | None = None
@@ -103,7 +102,7 @@ class RequestFields(Struct, frozen=True, gc=False, kw_only=True):
     stamped_headers: Sequence[str] | None = None
     stamps: Mapping[str, Any] = field(default_factory=dict[str, Any])
     headers: Mapping[str, Any] = field(default_factory=dict[str, Any])
-    """Headers that are not ours: those that the caller gave."""
+    """The caller's custom headers, without those of the protocol."""
     reply_to: str = ""
     callbacks: Sequence[Signature] | None = None
     errbacks: Sequence[Signature] | None = None
@@ -111,11 +110,11 @@ class RequestFields(Struct, frozen=True, gc=False, kw_only=True):
     chord: Signature | None = None
     properties: Mapping[str, Any] = field(default_factory=dict[str, Any])
     lang: str = ""
-    """Language of the sender's library, as it says."""
+    """The language that the producer's library declares."""
     protocol: int = 2
-    """Version of the message format it came in: 1 or 2."""
+    """The version of the message protocol: 1 or 2."""
 
     @property
     def is_linked(self) -> bool:
-        """True if something follows the task of this message."""
+        """Whether the message has callbacks, error callbacks, a chain or a chord."""
         return bool(self.callbacks or self.errbacks or self.chain or self.chord)

@@ -1,6 +1,6 @@
-"""A workflow as data: what runs, with what, and what follows. Frozen values; building one never changes another.
+"""Workflows as immutable trees of nodes.
 
-`wire.signatures` has their form in messages; `core.workflow` decides what they mean. The front's `Signature` holds one.
+A `Signature` wraps one node. `celeriac.wire.signatures` encodes nodes, and `celeriac.core.workflow` interprets them.
 """
 
 from __future__ import annotations
@@ -18,104 +18,110 @@ E_NESTED = (
 
 
 class Leaf(Struct, frozen=True):
-    """One call of one task, maybe with arguments missing in front: those that an earlier result fills."""
+    """One call of one task. An earlier task's result may be prepended to its arguments."""
 
     task: str
     args: tuple[Any, ...] = ()
     kwargs: Mapping[str, Any] = field(default_factory=dict[str, Any])
     options: Mapping[str, Any] = field(default_factory=dict[str, Any])
-    """Call options, `task_id` among them once the workflow is frozen; never `link` and `link_error`."""
+    """Call options. They include `task_id` once the workflow is frozen, and never `link` or `link_error`."""
     immutable: bool = False
-    """True: earlier results and later arguments are ignored."""
+    """Whether earlier results and arguments that are added later are ignored."""
     links: tuple[Node, ...] = ()
-    """What runs when it has succeeded, with its result in front."""
+    """Success callbacks, which receive the result as their first argument."""
     errlinks: tuple[Node, ...] = ()
-    """What runs when it has failed."""
+    """Error callbacks."""
 
 
 class Chain(Struct, frozen=True):
-    """Steps, one after the other; each gets the result of the one before. Steps are no chains themselves, and what ends
-    in a group is the last one: a group that something follows is a chord."""
+    """Steps that run in sequence, each receiving the result of the previous one.
+
+    A step is never a chain itself. Only the last step may end in a group, because a group with a successor is a chord.
+    """
 
     steps: tuple[Node, ...] = ()
     options: Mapping[str, Any] = field(default_factory=dict[str, Any])
-    """For the first step; `task_id` is the last one's."""
+    """Options for the first step, except `task_id`, which belongs to the last."""
     immutable: bool = False
 
 
 class Group(Struct, frozen=True):
-    """Members that run side by side."""
+    """Members that run in parallel."""
 
     members: tuple[Node, ...] = ()
     options: Mapping[str, Any] = field(default_factory=dict[str, Any])
-    """For every member; `task_id` is the group's own id."""
+    """Options for every member, except `task_id`, which is the id of the group."""
     immutable: bool = False
 
 
 class Chord(Struct, frozen=True):
-    """A header, whose members run side by side, and a body, which runs once when all of them have ended, with the list of
-    their results. Without a body it is its header."""
+    """A header group and a body that runs once, with the list of results, after all members have finished.
+
+    A chord without a body is equivalent to its header.
+    """
 
     header: Group
-    """Its `task_id` is the id under which its parts are counted."""
+    """The header group. Its `task_id` is the id under which the header results are counted."""
     body: Node = Chain()
     options: Mapping[str, Any] = field(default_factory=dict[str, Any])
-    """For every member of the header, and, but for when they begin, for the body; `task_id` is the body's."""
+    """Options for every header member and, except for the start time, for the body. `task_id` belongs to the body."""
     immutable: bool = False
 
 
 Node = Union[Leaf, Chain, Group, Chord]
 NODES = (Leaf, Chain, Group, Chord)
-"""The same, to ask what something is."""
+"""The node classes, for `isinstance`."""
 
 _KEPT = frozenset({"group_id"})
-"""Options that a node keeps once it has them: later ones do not replace them."""
-_RIVALS = {
+"""Options that later values do not override once a node has them."""
+_CONFLICTS = {
     "eta": {"countdown"},
     "countdown": {"eta"},
     "queue": {"exchange", "exchange_type", "routing_key"},
     "exchange": {"queue"},
     "routing_key": {"queue"},
 }
-"""Options that answer the same question: the later answer holds."""
+"""For each option, the earlier options that it replaces because they control the same thing."""
 
 
-def merged(options: Mapping[str, Any], later: Mapping[str, Any]) -> Mapping[str, Any]:
-    """`later` over `options`; the group that a node is in, and its stamps, are kept."""
+def merge_node_options(options: Mapping[str, Any], later: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return `options` updated with `later`, keeping the node's group id and stamps."""
     if not later:
         return options
     kept = _KEPT.union(options.get("stamped_headers") or ())
-    said = [_RIVALS[name] for name, value in later.items() if name in _RIVALS and value is not None]
-    rivals: set[str] = set().union(*said)
+    explicit = [_CONFLICTS[name] for name, value in later.items() if name in _CONFLICTS and value is not None]
+    rivals: set[str] = set().union(*explicit)
     chosen = {name: value for name, value in options.items() if name not in rivals}
     chosen.update((name, value) for name, value in later.items() if name not in kept or name not in options)
     return chosen
 
 
-def applied(
+def apply_partial(
     node: Node,
     args: Sequence[Any] = (),
     kwargs: Mapping[str, Any] | None = None,
     options: Mapping[str, Any] | None = None,
 ) -> Node:
-    """The node with `args` in front of its own, and `kwargs` and `options` over its own. An immutable one takes
-    options alone. A chain's arguments are those of its first step, a group's those of every member, a chord's those of
-    its header."""
+    """Return the node with `args` prepended and with `kwargs` and `options` overriding its own.
+
+    An immutable node takes only the options. A chain passes arguments to its first step, a group to every member, and a
+    chord to its header.
+    """
     if options:
-        node = replace(node, options=merged(node.options, options))
+        node = replace(node, options=merge_node_options(node.options, options))
     if node.immutable or not (args or kwargs):
         return node
     if isinstance(node, Leaf):
         return replace(node, args=(*args, *node.args), kwargs={**node.kwargs, **kwargs} if kwargs else node.kwargs)
     if isinstance(node, Chain):
-        return replace(node, steps=(*(applied(step, args, kwargs) for step in node.steps[:1]), *node.steps[1:]))
+        return replace(node, steps=(*(apply_partial(step, args, kwargs) for step in node.steps[:1]), *node.steps[1:]))
     if isinstance(node, Chord):
-        return replace(node, header=applied(node.header, args, kwargs))
-    return replace(node, members=tuple(applied(member, args, kwargs) for member in node.members))
+        return replace(node, header=apply_partial(node.header, args, kwargs))
+    return replace(node, members=tuple(apply_partial(member, args, kwargs) for member in node.members))
 
 
 def set_immutable(node: Node, immutable: bool) -> Node:
-    """The node with the flag set; in a group, and in the header of a chord, also on every member."""
+    """Return the node with `immutable` set, also on every member of a group or chord header."""
     if isinstance(node, Group):
         members = tuple(set_immutable(member, immutable) for member in node.members)
         return replace(node, immutable=immutable, members=members)
@@ -124,32 +130,38 @@ def set_immutable(node: Node, immutable: bool) -> Node:
     return replace(node, immutable=immutable)
 
 
-def linked(node: Node, callback: Node) -> Node:
-    """The node with one more success callback; one that it has already is not added again.
+def add_link(node: Node, callback: Node) -> Node:
+    """Return the node with a success callback added, unless it already has that callback.
 
-    A chain passes it to its last step, a chord to its body, a group to its first member, as an immutable one: it is told
-    that this member is done, not with what. Raises ValueError for an empty chain or group.
+    A chain passes the callback to its last step and a chord to its body. A group passes it to its first member and
+    makes it immutable, so the callback does not receive that member's result.
+
+    Raises:
+        ValueError: The node is an empty chain or group.
     """
     if isinstance(node, Leaf):
         return node if callback in node.links else replace(node, links=(*node.links, callback))
     _require_parts(node)
     if isinstance(node, Chord):
         if is_empty(node.body):
-            return replace(node, header=linked(node.header, callback))
-        return replace(node, body=linked(node.body, callback))
+            return replace(node, header=add_link(node.header, callback))
+        return replace(node, body=add_link(node.body, callback))
     if isinstance(node, Chain):
         at = max(index for index, step in enumerate(node.steps) if not is_empty(step))
-        return replace(node, steps=_exchanged(node.steps, at, linked(node.steps[at], callback)))
+        return replace(node, steps=_exchanged(node.steps, at, add_link(node.steps[at], callback)))
     at = min(index for index, member in enumerate(node.members) if not is_empty(member))
-    first = linked(node.members[at], set_immutable(callback, True))
+    first = add_link(node.members[at], set_immutable(callback, True))
     return replace(node, members=_exchanged(node.members, at, first))
 
 
-def errlinked(node: Node, errback: Node, *, on_headers: bool = False) -> Node:
-    """The node with one more error callback, in a chain on every step, in a group on every member, in a chord on the
-    body, which fails when a part of the header has; with `on_headers` on those, too.
+def add_error_link(node: Node, errback: Node, *, on_headers: bool = False) -> Node:
+    """Return the node with an error callback added.
 
-    Raises ValueError for an empty chain or group.
+    A chain adds it to every step and a group to every member. A chord adds it to the body, which fails when a header
+    task fails, and with `on_headers` also to the header tasks.
+
+    Raises:
+        ValueError: The node is an empty chain or group.
     """
     if isinstance(node, Leaf):
         return node if errback in node.errlinks else replace(node, errlinks=(*node.errlinks, errback))
@@ -158,16 +170,22 @@ def errlinked(node: Node, errback: Node, *, on_headers: bool = False) -> Node:
         if on_headers or is_empty(node.body):
             node = replace(
                 node,
-                header=node.header if is_empty(node.header) else errlinked(node.header, errback, on_headers=on_headers),
+                header=node.header
+                if is_empty(node.header)
+                else add_error_link(node.header, errback, on_headers=on_headers),
             )
-        return node if is_empty(node.body) else replace(node, body=errlinked(node.body, errback, on_headers=on_headers))
+        return (
+            node
+            if is_empty(node.body)
+            else replace(node, body=add_error_link(node.body, errback, on_headers=on_headers))
+        )
     parts = node.steps if isinstance(node, Chain) else node.members
-    parts = tuple(part if is_empty(part) else errlinked(part, errback, on_headers=on_headers) for part in parts)
+    parts = tuple(part if is_empty(part) else add_error_link(part, errback, on_headers=on_headers) for part in parts)
     return replace(node, steps=parts) if isinstance(node, Chain) else replace(node, members=parts)
 
 
 def parts_of(node: Node) -> tuple[Node, ...]:
-    """What a node is made of; its callbacks are not."""
+    """Return the direct children of a node, not including its callbacks."""
     if isinstance(node, Leaf):
         return ()
     if isinstance(node, Chord):
@@ -176,7 +194,7 @@ def parts_of(node: Node) -> tuple[Node, ...]:
 
 
 def with_part(node: Node, at: int, part: Node) -> Node:
-    """The node with another part in that place of `parts_of`."""
+    """Return the node with the child at index `at` of `parts_of` replaced by `part`."""
     if isinstance(node, Chain):
         return replace(node, steps=_exchanged(node.steps, at, part))
     if isinstance(node, Chord):
@@ -186,7 +204,7 @@ def with_part(node: Node, at: int, part: Node) -> Node:
 
 
 def with_tasks(node: Node, change: Callable[[Leaf], Leaf]) -> Node:
-    """The node with each of its tasks changed; its callbacks are not."""
+    """Return the node with `change` applied to each task, but not to callbacks."""
     if isinstance(node, Leaf):
         return change(node)
     if isinstance(node, Chain):
@@ -201,12 +219,12 @@ def _members_changed(group: Group, change: Callable[[Leaf], Leaf]) -> Group:
 
 
 def is_empty(node: Node) -> bool:
-    """True if there is no task in it."""
+    """Return whether the node contains no task."""
     return not isinstance(node, Leaf) and all(is_empty(part) for part in parts_of(node))
 
 
 def has_chord(node: Node) -> bool:
-    """True if there is a chord in it."""
+    """Return whether the node is or contains a chord."""
     return isinstance(node, Chord) or any(map(has_chord, parts_of(node)))
 
 
@@ -220,8 +238,8 @@ def _exchanged(parts: tuple[Node, ...], at: int, part: Node) -> tuple[Node, ...]
     return (*parts[:at], part, *parts[at + 1 :])
 
 
-def listed(value: Any) -> tuple[Any, ...]:
-    """The signatures of an option that is nothing, one signature or several."""
+def as_signatures(value: Any) -> tuple[Any, ...]:
+    """Normalize an option that is None, one signature or a list of signatures to a tuple."""
     if value is None:
         return ()
     return tuple(value) if isinstance(value, (list, tuple)) else (value,)

@@ -1,4 +1,4 @@
-"""Clocks."""
+"""The system clock, a manual clock for tests, and the protocol of an app's clock."""
 
 from __future__ import annotations
 
@@ -7,56 +7,56 @@ from collections.abc import Mapping
 from typing import Any, Protocol
 
 
-class CallersClock(Protocol):
-    """The clock of an app, by which its calls are made and its results awaited."""
+class AppClock(Protocol):
+    """The clock that an app uses to send calls and to wait for results."""
 
     def wall(self) -> float:
-        """POSIX seconds."""
+        """Return the time in POSIX seconds."""
         ...
 
     def monotonic(self) -> float:
-        """Seconds that never go back."""
+        """Return the monotonic time in seconds."""
         ...
 
     def placed(self, options: Mapping[str, Any]) -> Mapping[str, Any]:
-        """Options of a call, their points in time as this clock has them: callers read the machine's."""
+        """Return call options with their datetimes converted from the system clock, which callers use, to this one."""
         ...
 
 
 class SystemClock:
-    """The machine's clocks."""
+    """The operating system's clocks."""
 
     wall = staticmethod(time.time)
-    """POSIX seconds; may jump."""
+    """Return the time in POSIX seconds. It may jump."""
     monotonic = staticmethod(time.monotonic)
-    """Seconds since some start; never goes back."""
+    """Return the monotonic time in seconds."""
 
     @staticmethod
     def placed(options: Mapping[str, Any]) -> Mapping[str, Any]:
-        """The same: it is the clock that callers read."""
+        """Return the options unchanged, because callers use this clock too."""
         return options
 
 
 class ManualClock:
-    """A clock that moves when told to; both hands start at the given values."""
+    """A clock that moves only through `advance` and `jump`."""
 
     def __init__(self, wall: float = 1_700_000_000.0, monotonic: float = 1000.0) -> None:
         self._wall = wall
         self._monotonic = monotonic
 
     def wall(self) -> float:
-        """POSIX seconds."""
+        """Return the time in POSIX seconds."""
         return self._wall
 
     def monotonic(self) -> float:
-        """Seconds."""
+        """Return the monotonic time in seconds."""
         return self._monotonic
 
     def advance(self, seconds: float) -> None:
-        """Move both hands forward."""
+        """Move the wall clock and the monotonic clock forward."""
         self._wall += seconds
         self._monotonic += seconds
 
     def jump(self, seconds: float) -> None:
-        """Move the wall clock alone, as an operator or NTP does."""
+        """Move only the wall clock, as an operator or NTP would."""
         self._wall += seconds

@@ -1,8 +1,7 @@
-"""The running task: what it can read about its run (`Context`), and which run the current code is in (`Run`).
+"""The request of a running task (`Context`) and the tracking of the current run (`Run`).
 
-A context variable holds the innermost run; runs link to the one they were called from. So threads, greenlets
-and coroutines each see their own run, and a task called as a plain function inside another one has a context
-of its own.
+A context variable holds the innermost run, and each run links to the run that called it. Threads, greenlets and
+coroutines therefore each see their own run, and a task that another task calls as a plain function has its own context.
 """
 
 from __future__ import annotations
@@ -23,23 +22,24 @@ from celeriac.model.run import Runnable
 from celeriac.model.shield import Guard
 
 
-class Place(Struct, frozen=True):
-    """Where runs take place: what is the same for all of them in one process."""
+class RunEnvironment(Struct, frozen=True):
+    """The values that all runs in one process share."""
 
     hostname: str = ""
-    """Node name, such as ``celery@machine``."""
+    """The node name, such as ``celery@machine``."""
     loglevel: int = 30
     logfile: str | None = None
     time_limit_s: float | None = None
-    """The worker's own limits, for tasks that have none."""
+    """The worker's hard time limit, used for tasks that set none. The same holds for the soft limit."""
     soft_time_limit_s: float | None = None
 
 
 class Context:
-    """`task.request`: the call that is being run, with Celery's attribute names.
+    """The current call of a task (`task.request`), with Celery's attribute names.
 
-    Headers that the caller gave are attributes too, unless a name of ours hides them. It is the run's own
-    copy: changing it changes nothing that was sent, but what follows from this run (see `amended`).
+    Custom headers are available as attributes unless a built-in attribute has the same name. The context is private to
+    the run. Changing it does not alter the message that was sent, but does affect the messages that follow from the run
+    (see `amend_fields`).
     """
 
     id: str | None
@@ -48,31 +48,31 @@ class Context:
     kwargs: Mapping[str, Any] | None
     origin: str | None
     retries: int
-    """How often this task was retried before this run."""
+    """The number of retries before this run."""
     is_eager: bool
     eta: str | None
-    """ISO 8601, as `expires`."""
+    """The ETA as an ISO 8601 string. `expires` has the same format."""
     expires: str | None
     hostname: str | None
     delivery_info: Mapping[str, Any] | None
-    """`exchange`, `routing_key`, `priority` and `redelivered` of the message."""
+    """The message's `exchange`, `routing_key`, `priority` and `redelivered`."""
     reply_to: str | None
     correlation_id: str | None
     called_directly: bool
-    """True if the task was called as a plain function."""
+    """Whether the task was called as a plain function."""
     timelimit: Sequence[float | None] | None
-    """Hard and soft limit of the message, in this order."""
+    """The message's time limits in seconds, as ``[hard, soft]``."""
     time_limit: float | None
-    """The hard limit that holds: the message's, else the task's, else the worker's."""
+    """The effective hard limit in seconds: the message's, else the task's, else the worker's."""
     soft_time_limit: float | None
     callbacks: Sequence[Signature] | None
     errbacks: Sequence[Signature] | None
     chain: Sequence[Signature] | None
-    """What follows, in reverse order: the next task is the last item."""
+    """The remaining chain steps in reverse order: the next task is the last item."""
     chord: Signature | None
     utc: bool
     headers: Mapping[str, Any] | None
-    """Headers that the caller gave."""
+    """The caller's custom headers."""
     root_id: str | None
     parent_id: str | None
     group: str | None
@@ -89,34 +89,34 @@ class Context:
     kwargsrepr: str | None
     lang: str | None
     children: list[Any]
-    """Results of the tasks that this run has sent."""
+    """The results of the tasks that this run has sent."""
     fields: RequestFields | None
-    """All that the message said, typed; None if there was no message."""
+    """The decoded message, or None if there was no message."""
 
     def __init__(self, *mappings: Mapping[str, Any], **values: Any) -> None:
         self.update(*mappings, **values)
 
     @property
     def taskset(self) -> str | None:
-        """`group`, by its oldest name."""
+        """An old alias of `group`."""
         return self.group
 
     def get(self, key: str, default: Any = None) -> Any:
-        """The attribute `key`, or `default`."""
+        """Return the attribute `key`, or `default` if there is none."""
         return getattr(self, key, default)
 
     def update(self, *mappings: Mapping[str, Any], **values: Any) -> None:
-        """Set attributes."""
+        """Set attributes from mappings and keyword arguments."""
         for mapping in mappings:
             self.__dict__.update(mapping)
         self.__dict__.update(values)
 
     def clear(self) -> None:
-        """Set all attributes back to what a plain function call has."""
+        """Reset all attributes to the values of a plain function call."""
         self.__dict__.clear()
 
     def __getattr__(self, name: str) -> Any:
-        # Reached for what was not set. Most runs read little of their request, so it is made when asked for.
+        # Most runs read few attributes of their request, so each one is computed on first access.
         own = self.__dict__
         if name in _WITHOUT_MESSAGE:
             source: _Source | None = own.get("_source")
@@ -183,34 +183,36 @@ _WITHOUT_MESSAGE: Mapping[str, Any] = {
 
 
 class _Source(Struct, frozen=True):
-    """What a context is made from when there was a message."""
+    """The inputs from which the context of a message is computed."""
 
     fields: RequestFields
     policy: TaskPolicy
-    place: Place
+    place: RunEnvironment
     redelivered: bool
 
 
-def context_of(fields: RequestFields, policy: TaskPolicy, place: Place, redelivered: bool = False) -> Context:
-    """The context of a run that a message asked for."""
+def context_of(fields: RequestFields, policy: TaskPolicy, place: RunEnvironment, redelivered: bool = False) -> Context:
+    """Return the context for running the task of a message."""
     context = Context.__new__(Context)
     own = context.__dict__
     own["_source"] = _Source(fields, policy, place, redelivered)
-    # Read in every run: cheaper set than made on demand.
+    # Every run reads these, so setting them is cheaper than computing them on demand.
     own["id"] = fields.id
     own["called_directly"] = False
     return context
 
 
 LINKS = frozenset({"chain", "callbacks", "errbacks"})
-"""What a run may change of what follows it. They are in `vars` of a context once they were read or set."""
+"""The workflow attributes that a run may change. They appear in `vars(context)` once they are read or set."""
 _AMENDED = LINKS | {"args", "kwargs", "headers", "retries"}
 _EMPTY: Mapping[str, Any] = {"args": (), "kwargs": {}, "headers": {}, "retries": 0}
 
 
-def amended(fields: RequestFields, context: Context) -> RequestFields:
-    """The message as its task has left it, with ``self.request.chain = None``, say: what follows goes by that, and so do a
-    repetition and a replacement."""
+def amend_fields(fields: RequestFields, context: Context) -> RequestFields:
+    """Return `fields` with the changes that the task made to its request, such as ``self.request.chain = None``.
+
+    Callbacks, retries and replacements use the amended fields.
+    """
     own = vars(context)
     return replace(
         fields, **{name: _EMPTY.get(name) if own[name] is None else own[name] for name in _AMENDED & own.keys()}
@@ -260,7 +262,7 @@ _FROM_MESSAGE: Mapping[str, Callable[[_Source], Any]] = {
     "called_directly": lambda _: False,
     "utc": lambda _: True,
     "children": lambda _: [],
-    # Copies: where a task spoils its own, those who wait behind it can still be told.
+    # Copied, so that the waiting steps can still be notified if the task corrupts its own lists.
     "chain": lambda source: source.fields.chain and list(source.fields.chain),
     "callbacks": lambda source: source.fields.callbacks and list(source.fields.callbacks),
     "errbacks": lambda source: source.fields.errbacks and list(source.fields.errbacks),
@@ -276,17 +278,17 @@ _FROM_MESSAGE: Mapping[str, Callable[[_Source], Any]] = {
     "loglevel": lambda source: source.place.loglevel,
     "logfile": lambda source: source.place.logfile,
 }
-"""How to make what the fields of a message do not hold under the same name."""
+"""Factories for the attributes that are not a field of `RequestFields` with the same name."""
 
 
-class Started(Struct):
-    """STARTED, which another process was asked to write."""
+class DeferredStart(Struct):
+    """A STARTED record that another process was asked to write."""
 
     record: Record
     write: Callable[[Record], None]
-    """Asks that process to write one more, behind it."""
+    """Asks that process to write another record after it."""
     is_followed: bool = False
-    """A state of the task's own went that way, so all later ones must."""
+    """Whether a custom state was written through `write`. All later states must then go the same way."""
 
 
 class Run(Struct, eq=False):
@@ -294,52 +296,55 @@ class Run(Struct, eq=False):
 
     task: Runnable
     context: Context
-    """Its `task.request`."""
+    """The run's `task.request`."""
     collects: bool = False
-    """True in a worker: what the task wants sent with its end (retries) is collected here and committed with the end
-    of the run. False: the front sends or runs it by itself."""
+    """True in a worker, where retries are collected in `retry_calls` and committed with the end of the run. If False,
+    the app sends or runs them itself.
+    """
     retry_calls: list[Call] = field(default_factory=list[Call])
     parent: Run | None = None
-    """The run that this one was called from."""
+    """The run that called this one."""
     in_body: bool = False
-    """True while the user's code runs: only then may a time limit break in."""
+    """True while user code runs, which is the only time that a time limit may interrupt."""
     broken_by: BaseException | None = None
-    """What wanted to break in before the body began: it is raised as the body's first deed."""
+    """An interruption that arrived before the body began. It is raised when the body starts."""
     is_copy: bool = False
-    """Its body has forked, and this is the copy: what becomes of the run is the original's business."""
+    """True in a process that the body forked. Only the original process reports the outcome."""
     ended_by: BaseException | None = None
-    """A hard limit or a termination that has broken in: whatever the body makes of it, only a success stands."""
+    """The hard limit or termination that interrupted the run. It overrides every outcome except success."""
     guard: Guard | None = None
-    """That of the thread, where another thread may break in."""
+    """The thread's guard, if another thread may interrupt the run."""
     waiting: Callable[[], AbstractContextManager[None]] | None = None
-    """To be entered around a wait for the result of another task: the slot is free for others meanwhile. It may be
-    entered again inside, and in several coroutines or threads of one run at once. None outside of a worker."""
-    started: Started | None = None
-    """None once it is known to be written."""
+    """A context manager to enter while waiting for another task's result. It frees the slot for other tasks.
+
+    It is reentrant, and several coroutines or threads of one run may enter it at once. None outside a worker.
+    """
+    started: DeferredStart | None = None
+    """The pending STARTED record, or None once it is known to be written."""
 
 
 _current: ContextVar[Run | None] = ContextVar("celeriac_run", default=None)
 
 get_current_run: Callable[[], Run | None] = _current.get
-"""The innermost run that the calling code is in, or None."""
+"""Return the innermost run of the calling code, or None."""
 
 
 set_current_run: Callable[[Run | None], Token[Run | None]] = _current.set
-"""Make this the current run, whose `parent` is set already; undo it with `leave_run`."""
+"""Make a run whose `parent` is already set the current run. Undo with `leave_run`."""
 
 
 def enter_run(run: Run) -> Token[Run | None]:
-    """`run` is the current one from now on; undo it with `leave_run`."""
+    """Set the parent of `run` and make it the current run. Undo with `leave_run`."""
     run.parent = _current.get()
     return _current.set(run)
 
 
 leave_run: Callable[[Token[Run | None]], None] = _current.reset
-"""Go back to the run before."""
+"""Restore the previous run."""
 
 
 def get_worker_run() -> Run | None:
-    """The innermost run that was asked for by a message (or eagerly), skipping plain function calls."""
+    """Return the innermost run that came from a message or an eager call, skipping plain function calls."""
     run = _current.get()
     while run is not None and run.context.called_directly:
         run = run.parent
@@ -347,7 +352,7 @@ def get_worker_run() -> Run | None:
 
 
 def context_for(task: object) -> Context:
-    """`task.request`: the context of the innermost run of `task`; outside of any, that of a plain call."""
+    """Return the context of the innermost run of `task`, or that of a plain call if the task is not running."""
     run = _current.get()
     while run is not None:
         if run.task is task:

@@ -1,4 +1,4 @@
-"""Ids of the tasks of one workflow: they count up, so that the first and the last name all between them. Pure."""
+"""Deterministic ids for the tasks of a workflow. They are sequential, so a first and a last id identify a range."""
 
 from __future__ import annotations
 
@@ -9,11 +9,14 @@ _BLOCK = 16**_COUNT_DIGITS
 
 
 class DerivedIds:
-    """Ids that depend on nothing but the task they follow from: when its run is repeated after a crash, the same ids
-    are published again, and known as such. Their order is that of the task's own id.
+    """A generator of ids that depend only on the preceding task.
 
-    :param task_id: the task that has ended, or any new id
-    :param end: how it ended: one run may fail, and the next succeed
+    A run that is repeated after a crash publishes the same ids, so duplicates are recognized. The ids sort like the id
+    of the preceding task.
+
+    Args:
+        task_id: The id of the finished task, or any new id.
+        end: How the task ended, because one run may fail and the next succeed.
     """
 
     def __init__(self, task_id: str, end: str) -> None:
@@ -23,7 +26,7 @@ class DerivedIds:
         self._begin = ""
 
     def __call__(self) -> str:
-        """The next id, as the text of a UUID of version 8, which leaves its content to us."""
+        """Return the next id as a version 8 UUID string, whose content is application-defined."""
         block, low = divmod(self._count, _BLOCK)
         if low == 0:
             self._begin = self._block(block)
@@ -31,8 +34,8 @@ class DerivedIds:
         return f"{self._begin}{low:05x}"
 
     def _block(self, number: int) -> str:
-        """What a million ids begin with."""
-        from hashlib import blake2b  # takes as long to load as a tenth of this package, and few programs need it
+        """Return the common prefix of a block of about a million ids."""
+        from hashlib import blake2b  # slow to import (a tenth of this package) and rarely needed
 
         text = f"{self._task_id}/{self._end}/{number}"
         digest = blake2b(text.encode("utf-8", "surrogatepass"), digest_size=12).hexdigest()
@@ -43,18 +46,18 @@ class DerivedIds:
 
 
 def is_derived(task_id: str) -> bool:
-    """True for an id as `DerivedIds` makes them."""
+    """Return whether an id has the format that `DerivedIds` generates."""
     return len(task_id) == 36 and task_id[14] == "8" and task_id.count("-") == 4
 
 
-def are_counted(first: str, last: str) -> bool:
-    """True if two of these ids were counted up one from the other."""
+def in_same_block(first: str, last: str) -> bool:
+    """Return whether two derived ids belong to the same sequential block."""
     return is_derived(last) and first[:-_COUNT_DIGITS] == last[:-_COUNT_DIGITS]
 
 
 def ids_between(first: str, last: str) -> Iterator[str]:
-    """`first`, `last`, and those that were drawn between them, as far as these two can tell."""
-    if not are_counted(first, last):
+    """Yield the ids from `first` to `last` inclusive, or only these two if they are not in the same block."""
+    if not in_same_block(first, last):
         yield from dict.fromkeys((first, last))
         return
     try:

@@ -1,4 +1,4 @@
-"""Queues, exchanges and bindings: what an app declares on brokers that have them, and what an unnamed one is like."""
+"""Queues, exchanges and bindings that an app declares, and the defaults for undeclared ones."""
 
 from __future__ import annotations
 
@@ -12,84 +12,88 @@ from celeriac.model.errors import ImproperlyConfigured
 from celeriac.model.ids import new_id
 
 NAME_BYTES_MAX = 255
-"""Of the name of a queue or exchange, and of a routing key, encoded."""
+"""The maximum encoded length of a queue name, an exchange name or a routing key."""
 DIRECT = ".dq2"
-"""What the queue of one worker alone ends in, behind the worker's name."""
+"""The suffix that follows the worker name in the name of a worker's direct queue."""
 
 _BROADCAST_EXPIRES_S = 600.0
-"""Longer than a restart of the server takes, shorter than what is broadcast fills anything."""
+"""Long enough to survive a server restart, and short enough that unread broadcasts do not pile up."""
 
 _NOTHING: Mapping[str, Any] = {}
 
 
 class Exchange(Struct, frozen=True):
-    """Where messages are published: by its type, it puts copies into the queues that are bound to it.
+    """An exchange, which copies published messages to its bound queues according to its type.
 
-    Raises ImproperlyConfigured for a name that cannot be one.
+    Raises:
+        ImproperlyConfigured: The name or the type is invalid.
     """
 
     name: str = ""
-    """Empty: the default exchange, which has every queue bound by its name."""
+    """An empty name means the default exchange, to which every queue is bound by its name."""
     type: str = "direct"
-    """direct, topic, fanout, headers, or what a plug-in of the server adds."""
+    """One of direct, topic, fanout and headers, or a type that a server plugin adds."""
     durable: bool = True
     auto_delete: bool = False
     delivery_mode: int | str | None = None
-    """1 or "transient", 2 or "persistent", for messages that say nothing; None: as the settings say."""
+    """The default for messages: 1 or "transient", 2 or "persistent". None uses the app's setting."""
     arguments: Mapping[str, Any] = _NOTHING
     no_declare: bool = False
-    """True: it is there already, and is not declared."""
+    """If True, the exchange must already exist and is not declared."""
 
     def __post_init__(self) -> None:
         _check_name("exchange", self.name)
         if not self.type or not isinstance(self.type, str):
-            raise ImproperlyConfigured(f"exchange {self.name!r}: {self.type!r} is no type; give direct, topic, fanout")
+            raise ImproperlyConfigured(
+                f"exchange {self.name!r}: {self.type!r} is not an exchange type; use direct, topic or fanout"
+            )
 
     @property
     def is_declared(self) -> bool:
-        """True if it is declared by who uses it; the server's own exchanges are not."""
+        """Whether clients declare the exchange. The server's built-in exchanges are never declared."""
         return bool(self.name) and not self.no_declare and not self.name.startswith("amq.")
 
 
 class Binding(Struct, frozen=True):
-    """One of several ways into a queue."""
+    """A binding of a queue to an exchange."""
 
     exchange: Exchange | str | None = None
     routing_key: str = ""
     arguments: Mapping[str, Any] = _NOTHING
-    """What a headers exchange matches."""
+    """The headers that a headers exchange matches."""
 
 
 class Queue(Struct, frozen=True):
-    """A queue, and how messages get into it. Without an exchange or a routing key it has those of the settings.
+    """A queue and its bindings. The exchange and the routing key default to those in the settings.
 
-    Raises ImproperlyConfigured naming what is wrong.
+    Raises:
+        ImproperlyConfigured: A name or a limit is invalid.
     """
 
     name: str = ""
     exchange: Exchange | str | Sequence[Binding] | None = None
-    """Its exchange, or the list of its bindings."""
+    """The queue's exchange, or a list of its bindings."""
     routing_key: str = ""
     bindings: Sequence[Binding] = ()
     durable: bool = True
     exclusive: bool = False
     auto_delete: bool = False
     alias: str | None = None
-    """A second name, for routes and calls."""
+    """An alternative name for use in routes and calls."""
     queue_arguments: Mapping[str, Any] | None = None
     binding_arguments: Mapping[str, Any] | None = None
     consumer_arguments: Mapping[str, Any] | None = None
     expires: float | None = None
-    """Seconds without a consumer after which the server deletes it."""
+    """Seconds without a consumer after which the server deletes the queue."""
     message_ttl: float | None = None
-    """Seconds after which the server drops a message that waits in it."""
+    """Seconds after which the server drops a waiting message."""
     max_length: int | None = None
     max_length_bytes: int | None = None
     max_priority: int | None = None
     no_declare: bool = False
-    """True: it is there already, and is not declared."""
+    """If True, the queue must already exist and is not declared."""
     is_broadcast: bool = False
-    """True if every process has one of its own: see `Broadcast`."""
+    """Whether each process has its own copy of the queue. See `Broadcast`."""
 
     def __post_init__(self) -> None:
         if not self.name:
@@ -99,11 +103,11 @@ class Queue(Struct, frozen=True):
         for field in ("expires", "message_ttl", "max_length", "max_length_bytes", "max_priority"):
             value = getattr(self, field)
             if value is not None and (not isinstance(value, (int, float)) or isinstance(value, bool) or value < 0):
-                raise ImproperlyConfigured(f"queue {self.name}: {field}={value!r} is not a number from 0")
+                raise ImproperlyConfigured(f"queue {self.name}: {field}={value!r} is not a number of 0 or more")
 
     @property
     def arguments(self) -> dict[str, Any]:
-        """What it is declared with: `queue_arguments`, and the limits that have fields of their own."""
+        """The arguments of the declaration: `queue_arguments` plus the limits that have their own fields."""
         found = dict(self.queue_arguments or _NOTHING)
         for name, value, factor in (
             ("x-expires", self.expires, 1000),
@@ -118,12 +122,12 @@ class Queue(Struct, frozen=True):
 
     @property
     def kind(self) -> str:
-        """classic, quorum or stream, as it is to be declared."""
+        """The queue type to declare: classic, quorum or stream."""
         return str((self.queue_arguments or _NOTHING).get("x-queue-type", "classic"))
 
     @property
     def main_exchange(self) -> Exchange:
-        """The exchange that a call to this queue is published to: its own, else that of its first binding."""
+        """The exchange that calls to this queue are published to: its own, else that of its first binding."""
         exchange = self.exchange
         if isinstance(exchange, (list, tuple)):
             exchange = exchange[0].exchange if exchange else None
@@ -133,7 +137,7 @@ class Queue(Struct, frozen=True):
 
     @property
     def all_bindings(self) -> list[tuple[Exchange, str, Mapping[str, Any]]]:
-        """(exchange, routing key, arguments) of every way in but the default exchange."""
+        """All bindings as (exchange, routing key, arguments), except that to the default exchange."""
         listed = list(self.exchange) if isinstance(self.exchange, (list, tuple)) else []
         found = [
             (_exchange(each.exchange), each.routing_key, each.arguments or _NOTHING)
@@ -153,9 +157,17 @@ def Broadcast(  # noqa: N802 - Celery's public name
     alias: str | None = None,
     **options: Any,
 ) -> Queue:
-    """A queue for `task_queues` of which every worker has one of its own: each gets a copy of what is sent to `name`.
+    """Return a queue for `task_queues` that gives every worker its own copy of each message sent to `name`.
 
-    With `auto_delete` it goes some minutes after its worker, so that one that was cut off for a moment misses nothing.
+    Args:
+        name: The name of the fanout exchange, and the default alias.
+        queue: The queue name. A unique one is generated by default.
+        unique: Append a unique id to `queue`.
+        auto_delete: Delete the queue some minutes after its worker has gone. The delay means that a briefly
+            disconnected worker misses nothing.
+        exchange: The exchange to use instead of a fanout exchange called `name`.
+        alias: The name to use in routes and calls.
+        **options: Further arguments for `Queue`.
     """
     if auto_delete:
         options.setdefault("expires", _BROADCAST_EXPIRES_S)
@@ -170,14 +182,16 @@ def Broadcast(  # noqa: N802 - Celery's public name
 
 
 class Entities:
-    """The queues and exchanges of one app, settled, and what others are made like. Safe in threads.
+    """An app's queues and exchanges with defaults applied, and the defaults for undeclared ones. Thread-safe.
 
-    :param queues: with exchange and routing key filled in
-    :param default_exchange: of those that name none
-    :param missing_kind: classic or quorum, for queues that nobody declared
-    :param missing_exchange_type: of the exchange that such a queue gets, under its own name
-    :param max_priority: x-max-priority of all that say nothing; None: none
-    :param delay_kind: of the queues that messages with an ETA wait in
+    Args:
+        queues: The declared queues. A missing exchange or routing key is filled in.
+        default_exchange: The exchange of queues that name none.
+        default_routing_key: The routing key of queues that name none.
+        missing_kind: The type of undeclared queues, classic or quorum.
+        missing_exchange_type: The type of the exchange that an undeclared queue gets under its own name.
+        max_priority: The x-max-priority of classic queues that set none, or None for no priorities.
+        delay_kind: The type of the queues that hold messages with an ETA.
     """
 
     def __init__(
@@ -203,7 +217,7 @@ class Entities:
             self.add(queue)
 
     def add(self, queue: Queue) -> Queue:
-        """Know a queue, by its name and its alias; return it settled."""
+        """Register a queue under its name and alias, and return it with defaults applied."""
         settled = self._settled(queue)
         self._queues[settled.name] = settled
         if settled.alias:
@@ -213,11 +227,11 @@ class Entities:
         return settled
 
     def add_exchange(self, exchange: Exchange) -> None:
-        """Know an exchange that calls name without a queue."""
+        """Register an exchange that calls use without a queue."""
         self._exchanges.setdefault(exchange.name, exchange)
 
     def bind(self, name: str, exchange: Exchange, routing_key: str) -> Queue:
-        """Know one more binding of a queue; return it. One that nobody declared has no other."""
+        """Add a binding to a queue and return the queue. An undeclared queue gets only this binding."""
         if name not in self._queues:
             made = self.queue(name)
             return self.add(replace(made, exchange=exchange, routing_key=routing_key))
@@ -229,7 +243,7 @@ class Entities:
         return self.add(replace(known, exchange=None, bindings=(*present, added)))
 
     def queue(self, name: str) -> Queue:
-        """The queue of this name or alias; one that nobody declared is like all such."""
+        """Return the queue with this name or alias, creating it from the defaults if it is undeclared."""
         found = self._queues.get(name)
         if found is not None:
             return found
@@ -239,26 +253,26 @@ class Entities:
         return self.add(Queue(name, Exchange(name, self._missing_type), routing_key=name, queue_arguments=arguments))
 
     def names(self) -> list[str]:
-        """The names of all queues that were declared or used, but for those of single workers."""
+        """Return the names of all declared or used queues, except broadcast queues."""
         return sorted({queue.name for queue in list(self._queues.values()) if not queue.is_broadcast})
 
     def knows(self, name: str) -> bool:
-        """True if a queue of this name was declared, or used already."""
+        """Return whether a queue with this name has been declared or used."""
         return name in self._queues
 
     def exchange(self, name: str) -> Exchange | None:
-        """The exchange of this name, if anything said of what type it is."""
+        """Return the exchange with this name, or None if its type is unknown."""
         return self._exchanges.get(name)
 
     def bound(self, exchange: str, routing_key: str) -> Queue | None:
-        """The queue that is bound to this exchange by exactly this key."""
+        """Return the queue that is bound to the exchange with exactly this routing key, or None."""
         for queue in list(self._queues.values()):
             if any(each.name == exchange and key == routing_key for each, key, _ in queue.all_bindings):
                 return queue
         return None
 
     def bound_to(self, exchange: str) -> list[tuple[Exchange, str, Queue]]:
-        """(exchange, routing key, queue) of everything that is bound to the exchange of this name."""
+        """Return all bindings of the named exchange as (exchange, routing key, queue)."""
         queues = {queue.name: queue for queue in list(self._queues.values())}
         return [
             (each, key, queue)
@@ -284,8 +298,11 @@ class Entities:
 
 
 def queue_of(value: Any, name: str | None = None) -> Queue:
-    """A queue given as a name, as ours, as an object of another library with the same attributes, or as a mapping of
-    options. Raises ImproperlyConfigured."""
+    """Convert a name, a mapping of options or another library's queue object to a `Queue`.
+
+    Raises:
+        ImproperlyConfigured: The value does not describe a valid queue.
+    """
     if isinstance(value, Queue):
         return value
     if isinstance(value, str):
@@ -293,7 +310,7 @@ def queue_of(value: Any, name: str | None = None) -> Queue:
     if isinstance(value, Mapping):
         return _from_mapping(str(name or value.get("name") or ""), value)
     if not isinstance(getattr(value, "name", None), str):
-        raise ImproperlyConfigured(f"setting task_queues: {value!r} is no queue; give a Queue or its name")
+        raise ImproperlyConfigured(f"setting task_queues: {value!r} is not a queue; give a Queue or its name")
     fields = {field: getattr(value, field, None) for field in _COPIED}
     given = {field: one for field, one in fields.items() if one is not None}
     bindings = [
@@ -304,7 +321,7 @@ def queue_of(value: Any, name: str | None = None) -> Queue:
         value.name,
         exchange_of(value.exchange) if getattr(value, "exchange", None) else None,
         bindings=tuple(bindings),
-        # A queue for all has an exchange for all, and a name that nobody chose.
+        # Another library's broadcast queue already has a fanout exchange and a generated name.
         is_broadcast=type(value).__name__ == "Broadcast",
         **given,
     )
@@ -317,13 +334,17 @@ _COPIED = (
 
 
 def exchange_of(value: Any, kind: str | None = None) -> Exchange:
-    """An exchange given as a name, as ours, or as an object of another library. Raises ImproperlyConfigured."""
+    """Convert a name or another library's exchange object to an `Exchange`.
+
+    Raises:
+        ImproperlyConfigured: The value does not describe a valid exchange.
+    """
     if isinstance(value, Exchange):
         return value
     if isinstance(value, str):
         return Exchange(value, kind or "direct")
     if not isinstance(getattr(value, "name", None), str):
-        raise ImproperlyConfigured(f"{value!r} is no exchange; give an Exchange or its name")
+        raise ImproperlyConfigured(f"{value!r} is not an exchange; give an Exchange or its name")
     return Exchange(
         value.name,
         getattr(value, "type", None) or kind or "direct",

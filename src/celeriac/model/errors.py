@@ -1,7 +1,7 @@
-"""The whole exception tree. Names and meanings are Celery's where it has one.
+"""All exceptions and warnings. Names and meanings are Celery's where Celery has them.
 
-Three leaves per boundary say who must act: ``...Unavailable`` (try again), ``...Rejected`` (this will
-never work), ``...Misconfigured`` (fix the configuration).
+Brokers and backends each have three errors: ``...Unavailable`` (try again), ``...Rejected`` (retrying cannot help) and
+``...Misconfigured`` (fix the configuration).
 """
 
 from __future__ import annotations
@@ -16,38 +16,38 @@ if TYPE_CHECKING:
 
 
 class CeleriacError(Exception):
-    """Base of every error of this package."""
+    """Base class of Celeriac's errors."""
 
 
 CeleryError = CeleriacError
 
 
 class CeleriacWarning(UserWarning):
-    """Base of every warning of this package."""
+    """Base class of Celeriac's warnings."""
 
 
 class AlwaysEagerIgnored(CeleriacWarning):
-    """`send_task` does not run eagerly: it has no code to run."""
+    """`send_task` ignores eager mode, because it does not have the task's code."""
 
 
 class DuplicateTaskNameWarning(CeleriacWarning):
-    """Two functions are tasks of one name, and only the first is ever called."""
+    """Two functions are registered under one task name. Only the first is ever called."""
 
 
 class NoEffectWarning(CeleriacWarning):
-    """A setting or option is known and accepted, and changes nothing here. The message says what is in its place."""
+    """A setting or option is accepted but has no effect. The message names the alternative."""
 
 
 class BlockingCallWarning(CeleriacWarning):
-    """A call that blocks was made on an event loop, which has a call of its own for it. Shown in development only."""
+    """A blocking call that has an async equivalent was made on an event loop. Shown only in development."""
 
 
 class ImproperlyConfigured(CeleriacError):
-    """A setting, address or option is wrong. The message names it and the fix."""
+    """A setting, URL or option is invalid. The message names it and the fix."""
 
 
 class UnknownOption(CeleriacError, TypeError):
-    """An option whose name is close to a known one: most likely a typo. Nothing was sent."""
+    """An option name looks like a misspelling of a known one. Nothing was sent."""
 
 
 class NotRegistered(CeleriacError, KeyError):
@@ -69,7 +69,7 @@ class EncodeError(CeleriacError):
 
 
 class DecodeError(CeleriacError):
-    """Bytes are not what their content type says."""
+    """Data cannot be decoded according to its content type."""
 
 
 class ContentDisallowed(DecodeError):
@@ -77,22 +77,24 @@ class ContentDisallowed(DecodeError):
 
 
 class OperationalError(CeleriacError):
-    """A server could not be reached or did not do what it was asked to."""
+    """A server could not be reached or did not carry out a request."""
 
 
 class BrokerUnavailable(OperationalError):
-    """The broker cannot be used now; trying again later may work."""
+    """The broker is unavailable. Retrying later may succeed."""
 
     maybe_sent = False
-    """True if some of what was to be published may have been stored, and the broker cannot be asked: published again, it
-    might run twice. Whoever calls decides that; nothing here does it by itself."""
+    """True if some messages may have been stored and the broker cannot confirm it.
+
+    Publishing again might run those tasks twice, so the caller decides. Celeriac never does it automatically.
+    """
 
 
 class BrokerRejected(OperationalError):
-    """The broker refuses this; trying again will not help."""
+    """The broker refused the request. Retrying will not help."""
 
     refused: Sequence[int] | None = None
-    """Of several messages the places of those that were refused, if it is known that the others are stored."""
+    """The indexes of the refused messages in a batch, if the others are known to be stored."""
 
 
 class BrokerMisconfigured(ImproperlyConfigured):
@@ -100,15 +102,15 @@ class BrokerMisconfigured(ImproperlyConfigured):
 
 
 class BackendError(CeleriacError):
-    """Base of the errors of result backends."""
+    """Base class of result backend errors."""
 
 
 class BackendUnavailable(BackendError, OperationalError):
-    """The backend cannot be used now; trying again later may work."""
+    """The result backend is unavailable. Retrying later may succeed."""
 
 
 class BackendRejected(BackendError, OperationalError):
-    """The backend refuses this; trying again will not help."""
+    """The result backend refused the request. Retrying will not help."""
 
 
 class BackendMisconfigured(BackendError, ImproperlyConfigured):
@@ -116,23 +118,24 @@ class BackendMisconfigured(BackendError, ImproperlyConfigured):
 
 
 class TimeoutError(CeleriacError, OSError):  # noqa: A001 - Celery's public name
-    """The result did not arrive in time. The task goes on."""
+    """The result did not arrive in time. The task is not cancelled."""
 
 
 class TaskError(CeleriacError):
-    """Base of what concerns one task."""
+    """Base class of errors that concern a single task."""
 
 
 class TaskPredicate(CeleriacError):
-    """Base of what a task raises to say what shall become of it; not an error of the task."""
+    """Base class of the exceptions that a task raises to control its outcome. They are not failures."""
 
 
 class Retry(TaskPredicate):
-    """The task is to run again; raised by `Task.retry`.
+    """Raised by `Task.retry` to signal that the task will run again.
 
-    :param message: why, for people
-    :param exc: the exception that caused it
-    :param when: seconds from now, or the moment
+    Args:
+        message: A human-readable reason.
+        exc: The exception that caused the retry.
+        when: The delay in seconds, or the time of the retry.
     """
 
     def __init__(
@@ -151,7 +154,7 @@ class Retry(TaskPredicate):
         super().__init__(message, exc, when)
 
     def humanize(self) -> str:
-        """When it runs again, in words."""
+        """Return the time of the retry as text, such as ``in 5s``."""
         if isinstance(self.when, (int, float)):
             return f"in {self.when}s"
         return f"at {self.when}"
@@ -165,14 +168,15 @@ class Retry(TaskPredicate):
 
 
 class Ignore(TaskPredicate):
-    """Leave the task's state as it is; the message is done with."""
+    """Raised by a task to acknowledge its message and leave its state unchanged."""
 
 
 class Replaced(Ignore):
-    """Others have taken the place of this task, and will give its result.
+    """The task was replaced by other tasks, which will produce its result.
 
-    :param messages: theirs, sent with the end of this run
-    :param headers: of the chords that begin with them
+    Args:
+        messages: The replacement's messages, published with the end of this run.
+        headers: The headers of the chords that these messages start.
     """
 
     def __init__(self, messages: Sequence[Message] = (), headers: Sequence[Header] = ()) -> None:
@@ -182,7 +186,7 @@ class Replaced(Ignore):
 
 
 class Reject(TaskPredicate):
-    """Give the message back: to the queue (`requeue`), or to the dead letters."""
+    """Raised by a task to return its message to the queue (`requeue`) or to make it a dead letter."""
 
     def __init__(self, reason: object = None, requeue: bool = False) -> None:
         self.reason = reason
@@ -203,15 +207,15 @@ class MaxRetriesExceededError(TaskError):
 
 
 class IncompleteStream(TaskError):
-    """A tree of results was walked to one that has not ended; what came of it is not known yet."""
+    """A traversal of a result tree reached an unfinished task, whose children are not known yet."""
 
 
 class AlreadyRegistered(TaskError):
-    """A task of that name is there already. Raised by Celery alone: here the first definition stays."""
+    """A task with that name already exists. Only Celery raises this; Celeriac keeps the first definition."""
 
 
 class InvalidTaskError(TaskError):
-    """A message that is no task. Raised by Celery's workers; here such a message is a dead letter."""
+    """A message is not a valid task. Only Celery raises this; Celeriac makes the message a dead letter."""
 
 
 class TaskRevokedError(TaskError):
@@ -223,11 +227,12 @@ class ChordError(TaskError):
 
 
 class UnpickleableExceptionWrapper(TaskError):
-    """Stands for an exception that cannot be serialized; keeps its name and text.
+    """A substitute for an exception that cannot be serialized. It keeps the name and the text.
 
-    :param exc_module: module of the original class
-    :param exc_cls_name: its name
-    :param exc_args: its arguments, as text where they could not be kept
+    Args:
+        exc_module: The module of the original class.
+        exc_cls_name: The name of the original class.
+        exc_args: The original arguments, as text if they could not be serialized.
     """
 
     def __init__(self, exc_module: str, exc_cls_name: str, exc_args: Any, text: str | None = None) -> None:
@@ -242,27 +247,29 @@ class UnpickleableExceptionWrapper(TaskError):
 
 
 class SecurityError(CeleriacError):
-    """Something looks like an attack and was refused."""
+    """An input was refused because it looks like an attack."""
 
 
 class SignatureError(SecurityError, DecodeError):
-    """A signed message was refused: by whom it is signed, or what was changed in it, is in the text."""
+    """A signed message was refused. The text names the signer or the part that was altered."""
 
 
 class Interruption(Exception):
-    """Base of what ends a task from outside. No CeleriacError: a body that catches the errors of its calls is not to
-    catch its own end with them."""
+    """Base class of the exceptions that end a task from outside.
+
+    It is not a `CeleriacError`, so a task that catches the errors of its own calls does not catch its interruption.
+    """
 
 
 class SoftTimeLimitExceeded(Interruption):
-    """Raised inside a task when its soft time limit is over: clean up and end."""
+    """Raised inside a task when its soft time limit expires, so that it can clean up and return."""
 
     def __str__(self) -> str:
         return f"SoftTimeLimitExceeded{self.args}"
 
 
 class TimeLimitExceeded(Interruption):
-    """The hard time limit was over; the task was killed. `args[0]` is the limit in seconds."""
+    """The task exceeded its hard time limit and was killed. `args[0]` is the limit in seconds."""
 
     def __str__(self) -> str:
         return f"TimeLimitExceeded{self.args}"
@@ -277,14 +284,14 @@ class Terminated(Interruption):
 
 
 class WorkerShutdown(SystemExit):
-    """Ends the worker warmly; `code` is its exit code."""
+    """Raised to request a warm shutdown of the worker. `code` is the exit code."""
 
 
 class WorkerTerminate(SystemExit):
-    """Ends the worker at once; `code` is its exit code."""
+    """Raised to stop the worker immediately. `code` is the exit code."""
 
 
-# Tracebacks and pickles name them where users import them from.
+# Make tracebacks and pickles show the public import path.
 for _class in tuple(globals().values()):
     if isinstance(_class, type) and issubclass(_class, BaseException) and _class.__module__ == __name__:
         _class.__module__ = "celeriac.exceptions"

@@ -1,4 +1,4 @@
-"""What differs between technologies, declared. The conformance suites prove each fact both ways."""
+"""The capabilities that adapters declare. The conformance suites test each fact, whether it is true or false."""
 
 from __future__ import annotations
 
@@ -7,78 +7,100 @@ from typing import Literal
 from msgspec import Struct
 
 Durability = Literal["none", "process", "power", "replicas"]
-"""What an accepted message survives: nothing (it dies with the process), the death of every process,
-the loss of power, the loss of a machine. Each includes the ones before it."""
+"""The failure that an accepted message survives. Each level includes the previous ones.
+
+- `none`: The message is lost with the process.
+- `process`: The death of every process.
+- `power`: A power loss.
+- `replicas`: The loss of a machine.
+"""
 
 
 Returns = Literal["place", "front", "last"]
 
 
 class BrokerFacts(Struct, frozen=True):
-    """Facts of a broker."""
+    """The capabilities and guarantees of a broker."""
 
     name: str
     lease: Literal["timed", "connection"]
-    """`timed`: back in the queue seconds after its holder died, unless renewed by `extend`.
-    `connection`: back when the connection dies."""
+    """When the messages of a dead lease owner return to their queue.
+
+    - `timed`: After some seconds, unless `extend` renews the lease.
+    - `connection`: When the connection is lost.
+    """
     durability: Durability
     shared: bool
-    """True if other processes reach the same queues."""
+    """Whether other processes can reach the same queues."""
     ordered: bool
-    """True if messages of one queue and priority are delivered in the order of publishing."""
+    """Whether messages of one queue and priority are delivered in publishing order."""
     priorities: int
-    """How many levels of priority are kept apart; 1 means none."""
+    """The number of distinct priority levels. 1 means that priorities are not supported."""
     delays: bool
-    """True if the broker itself keeps messages with an ETA until they are due."""
+    """Whether the broker itself holds messages with an ETA until they are due."""
     batch_is_atomic: bool
-    """True if a `publish` of many messages is one transaction: all or none."""
+    """Whether `publish` stores a batch in one transaction, so that all messages are stored or none."""
     atomic_commit: bool
-    """True if `settle` commits verdicts, follow-ups, and records of the backend with the same
-    `store_id`, as one transaction."""
+    """Whether `settle` commits verdicts, follow-ups and records in one transaction.
+
+    The records go to the backend with the same `store_id`.
+    """
     claims_in_settle: bool
-    """True if `settle(..., then_take=claim)` claims in the same step."""
+    """Whether `settle(..., then_take=claim)` claims messages in the same step."""
     counts_crashes: bool
     cancels: bool
-    """True if `BrokerAdmin.cancel` is kept by the broker and shown on deliveries."""
+    """Whether the broker remembers `BrokerAdmin.cancel` and marks later deliveries as cancelled."""
     store_id: str
-    """Names the store; a backend with the same id shares transactions with this broker."""
+    """The identity of the store. A backend with the same id shares transactions with this broker."""
     body_bytes_max: int | None = None
-    """The largest body the technology takes, or None."""
+    """The largest body in bytes that the technology accepts, or None if there is no limit."""
     returns: Returns = "place"
-    """Where what came back stands among its equals: at its old place; before them, the last one first; or behind them. Of
-    those that came back together, what was taken first goes first."""
+    """Where a returned message goes among the messages of the same queue and priority.
+
+    - `place`: To its original position.
+    - `front`: Ahead of them, the most recently returned first.
+    - `last`: Behind them.
+
+    Messages that are returned together keep the order in which they were taken.
+    """
     returns_crashed: Returns | None = None
-    """The same of what came back with a crash, if that is different."""
+    """The same as `returns` for messages that are returned after a crash, or None if there is no difference."""
     sees_inside: bool = True
-    """True if tools see all that is there. Else `depth`, `peek` and `purge` know what is ready and what this object holds,
-    not what waits for its time and what others hold; and a cancellation of a task that is not there does not run out by its
-    `keep_s`, since nobody knows."""
+    """Whether the admin methods see every message.
+
+    If False, `depth`, `peek` and `purge` cover only ready messages and those that this object has claimed, not delayed
+    messages or the claims of others. The cancellation of a task that is not found does not expire after `keep_s`,
+    because the broker cannot know whether the message still exists.
+    """
     pauses: bool = True
-    """False if no place is known where a pause could be kept: then `pause` raises BrokerRejected."""
+    """Whether the broker has somewhere to store a pause. If False, `pause` raises `BrokerRejected`."""
 
 
 class BackendFacts(Struct, frozen=True):
-    """Facts of a result backend."""
+    """The capabilities and guarantees of a result backend."""
 
     name: str
     shared: bool
     durability: Durability
     expires: bool
-    """True if records are removed after their lifetime without anybody's help."""
+    """Whether expired records are removed without an external cleanup job."""
     pushes: bool
-    """True if `wait` wakes at once when a record arrives, at least in the process that sent the task."""
+    """Whether `wait` returns as soon as a record arrives, at least in the process that sent the task."""
     store_id: str
     addressed: bool = False
-    """True if a record goes to the process that its `reply_to` names, and nowhere else: that process alone can read it,
-    and one without `reply_to` is kept by nobody. `shared` says then whether other processes can send it there."""
+    """Whether a record is delivered only to the process that its `reply_to` names.
+
+    Only that process can then read it, and a record without `reply_to` is discarded. `shared` then means that other
+    processes can send records to it.
+    """
 
 
 class PoolFacts(Struct, frozen=True):
-    """Facts of a pool."""
+    """The capabilities of a pool."""
 
     name: str
     slots_per_child: int
     kills: bool
-    """True if a hard limit can end one task without touching its neighbours."""
+    """Whether a hard time limit can end one task without affecting other running tasks."""
     by_signal: bool = True
-    """True if interrupts reach a task as signals to its process; else they are frames to the child."""
+    """Whether interrupts reach a task as process signals. Otherwise they are sent to the child as frames."""

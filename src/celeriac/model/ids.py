@@ -1,5 +1,8 @@
-"""Identifiers. Task ids are time-ordered (UUID version 7, RFC 9562), because stores keep sorted keys
-several times cheaper than random ones; they are still plain UUID text, as Celery's clients expect."""
+"""Generation and normalization of ids.
+
+Task ids are time-ordered (UUID version 7, RFC 9562), because sorted keys are several times cheaper to store than random
+ones. They are still plain UUID strings, as Celery's clients expect.
+"""
 
 from __future__ import annotations
 
@@ -15,9 +18,9 @@ _RANDOM_DIGITS = 15
 
 
 class TimeOrderedIds:
-    """Makes UUIDs of version 7, strictly increasing within one process; safe in threads and after fork.
+    """A generator of version 7 UUIDs that strictly increase within a process. Thread-safe and fork-safe.
 
-    12 bits below the millisecond count up; 60 random bits come from the kernel, in blocks.
+    The 12 bits after the millisecond are a counter. The 60 random bits are read from the kernel in blocks.
     """
 
     _BLOCK = 512
@@ -35,7 +38,7 @@ class TimeOrderedIds:
         self._offset = 0
 
     def __call__(self) -> str:
-        """A new id, as 36 characters of text."""
+        """Return a new id as a string of 36 characters."""
         with self._lock:
             ticks = time.time_ns() * _TICKS_PER_MS // 1_000_000
             if ticks <= self._last:
@@ -57,23 +60,23 @@ class TimeOrderedIds:
 
 
 new_id = TimeOrderedIds()
-"""The process's own maker of task ids."""
+"""The process-wide generator of task ids."""
 
-# A forked child must not repeat what its parent drew.
+# A forked child must not reuse its parent's random bits.
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=new_id._reset)  # noqa: SLF001 - our own object
 
 
 def random_id() -> str:
-    """A random id (UUID version 4), for names that must not tell the time."""
+    """Return a version 4 UUID string, for names that must not reveal their creation time."""
     return str(uuid.uuid4())
 
 
 def as_text(given: Any) -> Any:
-    """An id that somebody gave, with a UUID as its text: web frameworks and databases hand them out so."""
+    """Convert a `uuid.UUID`, as web frameworks and databases supply it, to a string. Return other values unchanged."""
     return str(given) if isinstance(given, uuid.UUID) else given
 
 
 def one_or_many(given: str | uuid.UUID | Iterable[str | uuid.UUID]) -> list[str]:
-    """One id or several, as texts."""
+    """Normalize one id or an iterable of ids to a list of strings."""
     return [as_text(each) for each in ([given] if isinstance(given, (str, uuid.UUID)) else given)]

@@ -1,4 +1,4 @@
-"""What has Celery's name and not all of its methods: asked for one that is missing, it says what stands in its place."""
+"""Helpful errors for classes that have a Celery name but lack some of its methods."""
 
 from __future__ import annotations
 
@@ -6,18 +6,18 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, ClassVar
 
 
-class SaysInstead:
-    """An object that knows what it lacks."""
+class MissingAttributeHints:
+    """A mixin that names the alternative in the `AttributeError` for a missing attribute."""
 
     instead: ClassVar[Mapping[str, str]] = {}
-    """Missing name: what to say of it."""
+    """The hint for each missing attribute name."""
 
-    if not TYPE_CHECKING:  # to type checkers it is a slip like any other
+    if not TYPE_CHECKING:  # type checkers should still report missing attributes
 
         def __getattr__(self, name: str) -> Any:
-            if hasattr(type(self), name):  # it is there, and has raised AttributeError itself: that is what to tell
+            if hasattr(type(self), name):  # the attribute exists and raised AttributeError itself: raise that error
                 return object.__getattribute__(self, name)
-            words = f"{type(self).__name__!r} object has no attribute {name!r}"
+            message = f"{type(self).__name__!r} object has no attribute {name!r}"
             if name in self.instead:
-                words += f": {self.instead[name]}"
-            raise AttributeError(words, name=name, obj=self)
+                message += f": {self.instead[name]}"
+            raise AttributeError(message, name=name, obj=self)

@@ -1,4 +1,4 @@
-"""ISO 8601 as other libraries write it, read the same on every Python we support."""
+"""Parsing of ISO 8601 timestamps from other libraries, with the same result on all supported Python versions."""
 
 from __future__ import annotations
 
@@ -13,10 +13,12 @@ _MICROSECOND_DIGITS = 6
 
 
 def parse_iso(text: str) -> datetime:
-    """A moment from ISO 8601 text, with or without a zone as written.
+    """Parse an ISO 8601 string. The result is naive if the string has no offset.
 
-    Go and Rust write nine digits and ``Z``, which `datetime.fromisoformat` refuses before Python 3.11.
-    Raises ValueError.
+    Go and Rust write nine fractional digits and ``Z``, which `datetime.fromisoformat` refuses before Python 3.11.
+
+    Raises:
+        ValueError: The text is not a valid date and time.
     """
     match = _ISO.fullmatch(text.strip())
     if match is None:
@@ -29,7 +31,7 @@ def parse_iso(text: str) -> datetime:
 
 
 def _zone(zone: str | None) -> str:
-    """The offset in the one spelling that every `fromisoformat` reads."""
+    """Return the offset in the format that every version of `fromisoformat` accepts."""
     if not zone:
         return ""
     if zone in "Zz":

@@ -1,4 +1,4 @@
-"""The port of a result store that counts the parts of chords, and what goes through it."""
+"""The chord store port, through which a result backend counts the header results of chords, and its values."""
 
 from __future__ import annotations
 
@@ -9,58 +9,87 @@ from msgspec import Struct
 
 
 class Header(Struct, frozen=True):
-    """What must be known of a chord's header before its parts are sent."""
+    """The description of a chord header, stored before its tasks are sent."""
 
     group_id: str
     size: int
-    """How many parts there are."""
+    """The number of header tasks."""
     saved: bytes = b""
-    """The record of the header's result, where it has groups within it."""
+    """The encoded result structure of the header if it contains nested groups, else empty."""
     expires_s: float | None = None
-    """How long the chord may take, from now on; None: for ever."""
+    """The chord's lifetime in seconds from now, or None for no expiry."""
 
 
 class Part(Struct, frozen=True):
-    """One task of a chord's header that has ended."""
+    """The result of one finished header task."""
 
     group_id: str
     task_id: str
     index: int | None
-    """Its place in the header."""
+    """The task's position in the header."""
     entry: bytes
-    """``[1, id, state, result]`` in the result serializer."""
+    """``[1, id, state, result]``, encoded with the result serializer."""
     expires_s: float | None = None
-    """How long the chord may take from now on, if that is longer than it had; None leaves that as it is."""
+    """Extends the chord's lifetime to this many seconds from now. None or a shorter time leaves it unchanged."""
 
 
 class Whole(Struct, frozen=True):
-    """All parts of a chord's header."""
+    """All results of a chord header."""
 
     entries: tuple[bytes, ...]
-    """Each as its worker wrote it, in the order of the header."""
+    """The `Part.entry` of each task, in header order."""
     saved: bytes = b""
-    """The record of the header, where it has groups within it."""
+    """The `Header.saved` of the chord."""
 
 
 @runtime_checkable
 class Joins(Protocol):
-    """A backend that counts the parts of chords. Optional.
+    """A backend that counts the header results of chords. Optional.
 
-    Each verb is one step for all users of the store, and may be repeated: who was answered with BackendUnavailable does
-    not know whether it was done, and says it again.
+    Each method is atomic for all users of the store and must be idempotent: after `BackendUnavailable` the caller
+    cannot know whether the call took effect, and repeats it.
     """
 
     def expect(self, headers: Sequence[Header]) -> None:
-        """Note how many parts each of these chords has. To be said before the first of them is sent, for what comes
-        earlier is counted, but completes nothing. Raises BackendUnavailable."""
+        """Record the sizes of chord headers.
+
+        Call this before sending the first header task. A result that arrives earlier is counted but cannot complete the
+        chord.
+
+        Args:
+            headers: The chords that are about to start.
+
+        Raises:
+            BackendUnavailable: The headers may have been recorded; retry.
+        """
         ...
 
     def enlarge(self, group_id: str, task_id: str, expires_s: float | None) -> None:
-        """One more part, this task, belongs to the chord. To be said while a part is not counted yet, best by that part
-        itself. Raises BackendUnavailable."""
+        """Add one task to a chord header.
+
+        Call this while at least one header task is still uncounted, ideally from that task.
+
+        Args:
+            group_id: The id of the header group.
+            task_id: The id of the added task.
+            expires_s: The chord's lifetime in seconds from now, or None.
+
+        Raises:
+            BackendUnavailable: The task may have been added; retry.
+        """
         ...
 
     def join(self, part: Part) -> Whole | None:
-        """Count this part, once, however often it is told; all of them for who has told the last one. Only he gets
-        them, and again when he asks again. Raises BackendUnavailable, which may have counted it."""
+        """Record one finished header task. Repeated calls count it once.
+
+        Args:
+            part: The task's id, position and encoded result.
+
+        Returns:
+            All header results if this task completed the chord, else None. Only the completing task receives them, and
+                it receives them again if the call is repeated.
+
+        Raises:
+            BackendUnavailable: The result may have been recorded; retry.
+        """
         ...

@@ -1,4 +1,4 @@
-"""The ports of a store of keys and values, which a backend may be, too. Known to others by way of `model.ports`."""
+"""The key-value store ports, which a backend may also implement. `celeriac.model.ports` re-exports them."""
 
 from __future__ import annotations
 
@@ -8,58 +8,98 @@ from typing import Protocol, runtime_checkable
 
 @runtime_checkable
 class Kv(Protocol):
-    """Keys and values with a lifetime: enough to make a backend of. One object per process, any thread.
+    """A key-value store with expiry, sufficient to build a backend on. One thread-safe object per process.
 
-    A key is text that is not empty, a value is bytes. A lifetime `ttl_s` runs from the call, on the store's clock, so
-    that no step of a process's wall clock ends it early; None keeps the key for ever. A key whose lifetime is over is
-    absent for every verb at once, though its memory may be freed later. Every verb is one round trip and is seen by
-    all users of the store when it returns.
+    Keys are non-empty strings and values are bytes. A lifetime (`ttl_s`) starts at the call and is measured on the
+    store's clock, so a jump of a process's wall clock cannot shorten it. An expired key is immediately absent for every
+    method, although its memory may be freed later. Each method takes one round trip, and its effect is visible to all
+    users of the store when it returns.
 
-    Raises BackendUnavailable, or BackendRejected, naming the argument, for what no store of this kind can hold: an
-    empty key, a value that is not bytes, a lifetime that is not above zero.
+    Raises:
+        BackendUnavailable: From any method, if the store cannot be reached.
+        BackendRejected: From any method, for an empty key, a value that is not bytes, or a lifetime that is not
+            positive. The message names the argument.
     """
 
     def get_many(self, keys: Sequence[str]) -> Sequence[bytes | None]:
-        """The values in the order of `keys`; None for absent ones."""
+        """Read several keys.
+
+        Returns:
+            The values in the order of `keys`, with None for each absent key.
+        """
         ...
 
     def set(self, key: str, value: bytes, ttl_s: float | None) -> None:
-        """Give `key` this value and this lifetime, whatever it had."""
+        """Store a value, replacing the key's previous value and lifetime.
+
+        Args:
+            key: The key to write.
+            value: The new value.
+            ttl_s: The lifetime in seconds, or None for no expiry.
+        """
         ...
 
     def delete_many(self, keys: Sequence[str]) -> None:
-        """Make `keys` absent. Absent ones are ignored."""
+        """Delete keys, ignoring absent ones."""
         ...
 
     def scan(self, prefix: str) -> Iterator[str]:
-        """Each present key that begins with `prefix`, once, in any order; all keys for an empty one. Read in pieces:
-        a key that comes or goes meanwhile may or may not be among them, and nobody else has to wait."""
+        """Iterate over keys in batches, without blocking other users of the store.
+
+        Args:
+            prefix: The prefix to match. An empty prefix matches all keys.
+
+        Returns:
+            Each matching key once, in any order. Keys that are added or deleted during the scan may be omitted.
+        """
         ...
 
 
 @runtime_checkable
 class KvAtomic(Kv, Protocol):
-    """Keys with atomic verbs: enough for joins, locks, leader leases, tokens and flags.
+    """A key-value store with atomic operations, sufficient for chords, locks, leader leases, tokens and flags.
 
-    Of any number of callers, in threads or processes, each verb is one step: nothing comes between its look and its
-    change. A verb that was answered with BackendUnavailable may have been carried out.
+    Each method reads and writes in one atomic step across all threads and processes. A call that raised
+    `BackendUnavailable` may have taken effect.
     """
 
     def add_if_absent(self, key: str, value: bytes, ttl_s: float | None) -> bool:
-        """Set `key` if it is absent; False, and neither value nor lifetime touched, if it is there."""
+        """Set a key only if it is absent.
+
+        Returns:
+            True if the key was set. False if it exists, in which case its value and lifetime are unchanged.
+        """
         ...
 
     def incr(self, key: str, by: int, ttl_s: float | None) -> int:
-        """Add `by`, which may be negative, to the number at `key` and return the sum.
+        """Add to a counter. The value is stored as decimal digits, which `get_many` can read and `set` can write.
 
-        An absent key counts as 0 and begins its lifetime `ttl_s` now; one that is there keeps the lifetime it has. The
-        value is the number in decimal digits, as `get_many` shows it and `set` may prepare it. Raises BackendRejected,
-        and changes nothing, if the value is no number or the sum does not fit 64 bits.
+        Args:
+            key: The counter. An absent key counts as 0.
+            by: The amount to add, which may be negative.
+            ttl_s: The lifetime in seconds of a new key, or None for no expiry. An existing key keeps its lifetime.
+
+        Returns:
+            The new value.
+
+        Raises:
+            BackendRejected: The value is not a number, or the sum does not fit in 64 bits. Nothing was changed.
         """
         ...
 
     def compare_and_set(self, key: str, old: bytes | None, new: bytes | None, ttl_s: float | None) -> bool:
-        """If `key` has exactly the value `old` (None: is absent), give it the value `new` (None: make it absent) with
-        this lifetime and return True; else change nothing and return False. The same value as old and new renews the
-        lifetime; a lock is freed by who holds it with ``new=None``."""
+        """Replace a key's value only if it equals `old`.
+
+        Passing the same value as `old` and `new` renews the lifetime. The owner of a lock releases it with
+        ``new=None``.
+
+        Args:
+            key: The key to change.
+            old: The expected value, or None if the key must be absent.
+            new: The new value, or None to delete the key.
+            ttl_s: The new lifetime in seconds, or None for no expiry.
+
+        Returns:
+            True if the value matched. Otherwise False, and nothing was changed.
+        """
         ...

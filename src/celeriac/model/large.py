@@ -1,4 +1,4 @@
-"""Large bodies lie in a store of their own, and what travels is a reference: what workers ask of that."""
+"""Ports for large bodies, which are kept in a blob store while messages and records carry a reference."""
 
 from __future__ import annotations
 
@@ -8,45 +8,71 @@ from typing import Protocol
 from celeriac.model.message import Message, Record
 
 BLOB = "application/x-celeriac-blob"
-"""Content type of a body, or a record, that only says where the real one is."""
+"""The content type of a body or record that is only a reference to a blob."""
 
 
 class Shelf(Protocol):
-    """A place for large bytes, each with a lifetime."""
+    """A blob store: large values with a lifetime."""
 
     def put(self, key: str, data: bytes, keep_s: float | None) -> None:
-        """Have these bytes there for so long from now on, also if they were there before; None: for ever. Raises
-        BackendUnavailable, BackendRejected."""
+        """Store a blob, or renew its lifetime if it already exists.
+
+        Args:
+            key: The name of the blob.
+            data: Its contents.
+            keep_s: The lifetime in seconds from now, or None for no expiry.
+
+        Raises:
+            BackendUnavailable: The store cannot be reached.
+            BackendRejected: The store refuses the blob.
+        """
         ...
 
     def get(self, key: str) -> bytes | None:
-        """The bytes; None if they are not there, or no longer. Raises BackendUnavailable."""
+        """Return a blob, or None if it is absent or has expired.
+
+        Raises:
+            BackendUnavailable: The store cannot be reached.
+        """
         ...
 
 
 class Outlet(Protocol):
-    """Where messages are published: a broker, or what stands before it."""
+    """A target for publishing: a broker or a wrapper around one."""
 
     def publish(self, messages: Sequence[Message]) -> None:
-        """As `Broker.publish`."""
+        """Publish messages as `Broker.publish` does."""
         ...
 
 
 class LargeBodies(Protocol):
-    """Takes large bodies out of messages and records, and puts them back. Raises BackendUnavailable, BackendRejected."""
+    """A converter that moves large bodies of messages and records to the blob store, and restores them.
+
+    Raises:
+        BackendUnavailable: From any method, if the blob store cannot be reached.
+        BackendRejected: From any method, if the blob store refuses the request.
+    """
 
     def away(self, messages: Sequence[Message]) -> Sequence[Message]:
-        """The messages as they travel."""
+        """Store the large bodies and return the messages with references in their place."""
         ...
 
     def back(self, message: Message) -> Message:
-        """The message as it was. Raises DecodeError if its body is not there any more."""
+        """Return the message with its original body.
+
+        Raises:
+            DecodeError: The blob no longer exists.
+        """
         ...
 
     def record_away(self, record: Record) -> Record:
-        """The record as it is kept."""
+        """Store the payload if it is large, and return the record to write to the backend."""
         ...
 
     def record_back(self, record: Record) -> Record:
-        """The record as it was. Raises DecodeError if it is not there any more."""
+        """Return the record with its original payload.
+
+        Raises:
+            DecodeError: The blob no longer exists.
+        """
         ...

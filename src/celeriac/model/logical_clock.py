@@ -1,4 +1,4 @@
-"""Lamport's clock: a number by which what processes say can be put into an order without agreeing on the time."""
+"""A Lamport clock, which orders the messages of several processes without synchronized time."""
 
 from __future__ import annotations
 
@@ -6,12 +6,15 @@ import threading
 from typing import Any
 
 VALUE_MAX = 1 << 62
-"""What others claim beyond this is not believed: soon the number would not fit into the 63 bits that it is written in."""
+"""Received values from here up are ignored, because the clock would soon overflow its 63 bits on the wire."""
 
 
 class LogicalClock:
-    """One per process; any thread. It goes one step for each word that is sent, and past the number of each word that is
-    heard: so what follows from something has a larger number than that."""
+    """A thread-safe Lamport clock, one per process.
+
+    It ticks for each sent message and moves past the value of each received one, so an effect always has a larger value
+    than its cause.
+    """
 
     def __init__(self, value: int = 0) -> None:
         self._value = value
@@ -19,17 +22,17 @@ class LogicalClock:
 
     @property
     def value(self) -> int:
-        """The number now."""
+        """The current value."""
         return self._value
 
     def forward(self) -> int:
-        """One step; the number that what is sent now carries."""
+        """Tick and return the value for an outgoing message."""
         with self._lock:
             self._value += 1
             return self._value
 
     def adjust(self, other: Any) -> int:
-        """A word with the number `other` was heard; the number now. What is no number is no news, but a step."""
+        """Move past a received value and return the new value. An invalid `other` only causes a tick."""
         known = other if isinstance(other, int) and not isinstance(other, bool) and 0 <= other < VALUE_MAX else 0
         with self._lock:
             self._value = max(self._value, known) + 1

@@ -1,10 +1,10 @@
-"""The values that travel: messages, deliveries, settlements and result records.
+"""Messages, deliveries, settlements and result records.
 
-All are frozen `msgspec.Struct`s. They are plain data: a broker, a backend or the engine can be
-written knowing this file and `ports` alone.
+All are immutable plain data. This module and `celeriac.model.ports` are all that is needed to write a broker or a
+backend.
 
-Times that end in ``_at`` are POSIX seconds on the wall clock (``time.time()``) unless the name says
-otherwise; durations end in ``_s``.
+Names that end in ``_at`` are POSIX seconds on the wall clock (``time.time()``) unless the name says otherwise. Names
+that end in ``_s`` are durations in seconds.
 """
 
 from __future__ import annotations
@@ -14,53 +14,56 @@ from typing import Literal, NamedTuple, Union
 from msgspec import Struct
 
 PriorityName = Literal["high", "normal", "low"]
-"""Names mean the same on every broker; bare numbers keep each broker's own sense."""
+"""A named priority. Names mean the same on every broker, whereas the meaning of numbers depends on the broker."""
 
 PRIORITY_MAX = 255
-"""On RabbitMQ; elsewhere numbers end at 9."""
+"""The highest priority number on RabbitMQ. On other brokers it is 9."""
 Priority = Union[int, PriorityName, None]
-"""0 to 9, a name, or nothing. On the memory and SQLite brokers the larger number goes first and a
-message without a priority stands at ``normal``. On Redis, as Celery has it there, the smaller number
-goes first, and a message without one stands with ``high``."""
+"""A number from 0 to 9, a name, or None.
+
+On the memory and SQLite brokers, larger numbers go first and None equals ``normal``. On Redis, as in Celery, smaller
+numbers go first and None equals ``high``.
+"""
 
 
 class Message(Struct, frozen=True, gc=False, array_like=True):
-    """One encoded task message, as a broker stores and hands it over.
+    """An encoded task message, as a broker stores and delivers it.
 
-    A broker never looks inside `headers` and `body`. What it needs to place the message stands
-    beside them: `queue`, `priority` and `eta_at`.
+    A broker never inspects `headers` or `body`. It places the message by `queue`, `priority` and `eta_at`.
     """
 
     id: str
-    """Task id, unique among live messages by convention (time-ordered when we made it)."""
+    """The task id, by convention unique among live messages. Ids that Celeriac generates are time-ordered."""
     task: str
-    """Registered task name."""
+    """The registered task name."""
     queue: str
     headers: bytes
-    """UTF-8 JSON object: the headers of Celery's protocol 2 (empty object for protocol 1)."""
+    """The headers of Celery's protocol 2 as a UTF-8 JSON object (an empty object for protocol 1)."""
     body: bytes
-    """The serialized, maybe compressed, body."""
+    """The serialized and possibly compressed body."""
     content_type: str = "application/json"
     content_encoding: str = "utf-8"
     priority: Priority = None
     eta_at: float | None = None
-    """Earliest start; the broker does not deliver before it. None: at once."""
+    """The earliest time of delivery, or None to deliver immediately."""
     reply_to: str = ""
-    """Address of the process that waits for the result; a backend that can push uses it."""
+    """The reply address of the process that waits for the result, used by backends that push."""
     properties: bytes = b""
-    """UTF-8 JSON object of further message properties the caller gave; empty when there are none."""
+    """The caller's additional message properties as a UTF-8 JSON object, or empty if there are none."""
     exchange: str = ""
-    """On brokers that have exchanges: the one it is published to; empty: straight to its queue."""
+    """The exchange to publish to, on brokers that have exchanges. If empty, the message goes directly to `queue`."""
     routing_key: str = ""
-    """What `exchange` routes it by."""
+    """The key by which `exchange` routes the message."""
 
 
 class Receipt(NamedTuple):
-    """Proof of a claim. `attempt` grows with each delivery of a message, so that a settlement of an
-    earlier delivery is recognised and ignored."""
+    """The identity of one claim of a message.
+
+    `attempt` grows with each delivery, so the settlement of an earlier delivery can be recognized and ignored.
+    """
 
     key: int | str
-    """The broker's own key of the message."""
+    """The broker's own key for the message."""
     attempt: int
 
 
@@ -70,32 +73,37 @@ class Delivery(Struct, frozen=True, gc=False):
     message: Message
     receipt: Receipt
     crashes: int = 0
-    """How many runs of this message ended with the death of the process that ran it."""
+    """The number of runs of this message that ended with the death of their process."""
     redelivered: bool = False
-    """True if it was delivered before."""
+    """Whether the message was delivered before."""
     cancelled: bool = False
-    """True if somebody cancelled the task: it must not run."""
+    """Whether the task was cancelled and must not run."""
     unsecured: bool = False
-    """True if somebody may have died of it and the broker would not see it happen again: it is to be secured
-    (`Securing.secure`) when it has a slot, before its body."""
+    """Whether the message may have crashed a worker, and the broker would not notice another crash.
+
+    The node must call `Securing.secure` once the task has a slot and before its body runs.
+    """
 
 
 class Ack(Struct, frozen=True, gc=False, tag="ack", array_like=True):
-    """Done with: the message leaves the broker."""
+    """The verdict that removes a message from the broker."""
 
 
 class Release(Struct, frozen=True, gc=False, tag="release", array_like=True):
-    """Back to its queue, deliverable after `after_s` seconds; `crashed` counts one crash."""
+    """The verdict that returns a message to its queue for delivery after `after_s` seconds.
+
+    `crashed` adds one to its crash count.
+    """
 
     after_s: float = 0.0
     crashed: bool = False
 
 
 class Bury(Struct, frozen=True, gc=False, tag="bury", array_like=True):
-    """To the dead letters, with a reason.
+    """The verdict that moves a message to the dead letters, with a reason.
 
-    `parked` marks a message that waits for code that knows its task name: it is not failed, and is
-    revived by name (`BrokerAdmin.revive`). `crashed` counts one crash, the last one.
+    `parked` marks a message that waits for a worker that knows its task. It has not failed, and `BrokerAdmin.revive`
+    requeues it by task name. `crashed` adds a final crash to its crash count.
     """
 
     reason: str
@@ -107,30 +115,28 @@ Verdict = Union[Ack, Release, Bury]
 
 
 class Record(Struct, frozen=True, gc=False, array_like=True):
-    """One result record, encoded, for a backend to keep under the task id.
+    """An encoded result record, which a backend stores under the task id.
 
-    A record in state SUCCESS is final: a backend ignores later writes for that id until it is
-    forgotten.
+    A SUCCESS record is final: the backend ignores later writes for that id until the record is forgotten.
     """
 
     id: str
     state: str
     payload: bytes
-    """The whole encoded record in the result serializer (JSON object of Celery's result meta)."""
+    """Celery's result metadata, encoded with the result serializer."""
     expires_s: float | None = None
-    """Lifetime from now; None keeps it for ever."""
+    """The lifetime in seconds from now, or None for no expiry."""
     reply_to: str = ""
-    """Whom to tell, if the backend can push: the `reply_to` of the task's message."""
+    """The `reply_to` of the task's message, which a backend that pushes notifies."""
     content_type: str = "application/json"
 
 
 class Settlement(Struct, frozen=True, gc=False):
-    """What becomes of one delivery, and what must be committed with it.
+    """The verdict for one delivery, with the records and messages that must be committed with it.
 
-    With ``receipt=None`` there is nothing to settle (the message was acknowledged at its start):
-    records and follow-ups are written all the same.
-
-    If the receipt is stale, all of it is dropped: no record is written, no follow-up is published.
+    ``receipt=None`` means that the message was acknowledged before it ran. The records and follow-ups are still
+    written. If the receipt is stale, the whole settlement is dropped: no record is written and no follow-up is
+    published.
     """
 
     receipt: Receipt | None
@@ -138,28 +144,30 @@ class Settlement(Struct, frozen=True, gc=False):
     records: tuple[Record, ...] = ()
     follow_ups: tuple[Message, ...] = ()
     passed: tuple[str, ...] = ()
-    """Keys in the result store that nobody needs once this is committed as an Ack: what is a dead letter may go on. Who has
-    it committed deletes them then; a broker has nothing to do with them."""
+    """Result store keys that are obsolete once this is committed as an `Ack`. A dead letter still needs them.
+
+    The caller deletes them after the commit. Brokers ignore this field.
+    """
 
 
 class Settled(Struct, frozen=True, gc=False):
-    """The answer to `Broker.settle`."""
+    """The return value of `Broker.settle`."""
 
     stale: tuple[Receipt, ...] = ()
     """Receipts that were no longer held; their settlements had no effect."""
     deliveries: tuple[Delivery, ...] = ()
-    """What `settle(..., then_take=...)` claimed in the same step."""
+    """The messages that `settle(..., then_take=...)` claimed in the same step."""
 
 
 class Claim(Struct, frozen=True, gc=False):
-    """A wish to take: from which queues, and how many at most."""
+    """A request to claim up to `limit` messages from `queues`."""
 
     queues: tuple[str, ...]
     limit: int
 
 
 class Depth(Struct, frozen=True, gc=False):
-    """How many messages a queue holds, by what they wait for."""
+    """The number of messages in a queue, by state."""
 
     queue: str
     ready: int = 0
@@ -184,7 +192,7 @@ WaitingState = Literal["ready", "delayed", "claimed"]
 
 
 class Waiting(Struct, frozen=True, gc=False):
-    """One message as `BrokerAdmin.peek` shows it; peeking claims nothing."""
+    """A message as `BrokerAdmin.peek` returns it, without claiming it."""
 
     message: Message
     state: WaitingState
@@ -194,7 +202,7 @@ class Waiting(Struct, frozen=True, gc=False):
 
 
 class Head(Struct, frozen=True, gc=False):
-    """What a node must know of a message without decoding its body."""
+    """The fields of a message that a node needs and can read without decoding the body."""
 
     id: str
     task: str
@@ -210,4 +218,4 @@ class Head(Struct, frozen=True, gc=False):
     argsrepr: str = ""
     kwargsrepr: str = ""
     linked: bool = False
-    """It may carry callbacks, errbacks, a chain or a chord: how it ends concerns others, too."""
+    """Whether the message may have callbacks, errbacks, a chain or a chord, so that its outcome affects other tasks."""

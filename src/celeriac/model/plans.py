@@ -1,6 +1,7 @@
-"""Plans: what follows a task, kept in the result store page by page, while its messages carry a bookmark.
+"""Plans: the remaining steps of a workflow, kept in pages in the result store while messages carry a bookmark.
 
-`wire.plans` has the form of both, `worker.plans` reads and writes them, `core.workflow.start` says what is bound.
+`celeriac.wire.plans` encodes pages and bookmarks, `celeriac.worker.plans` reads and writes them, and
+`celeriac.core.workflow.start` decides which steps are stored.
 """
 
 from __future__ import annotations
@@ -13,65 +14,77 @@ from msgspec import Struct
 from celeriac.model.canvas import Node
 
 Following = Sequence[Any]
-"""What follows a task, in reverse order: nodes, signatures, or a bookmark, which stands for many of them."""
+"""The steps after a task, in reverse order. An item is a node, a signature, or a bookmark for many steps."""
 
 
-class Page(Struct, frozen=True):
-    """So much of a plan as is read at once."""
+class PlanPage(Struct, frozen=True):
+    """The part of a plan that is read in one request."""
 
     data: bytes
     keep_s: float
-    """Its lifetime."""
+    """The lifetime in seconds."""
 
 
-class Turned(Struct, frozen=True):
-    """The next step of what follows a task."""
+class NextStep(Struct, frozen=True):
+    """The next step of a workflow and the steps after it."""
 
     step: Mapping[str, Any] | Node
     rest: Following
     passed: tuple[str, ...] = ()
-    """Pages that nobody needs once this step is sent."""
+    """The keys of the pages that are obsolete once this step is sent."""
 
 
-class Behind(Struct, frozen=True):
-    """All that follows a task, as signatures."""
+class RemainingSteps(Struct, frozen=True):
+    """All steps after a task, as signatures."""
 
     signatures: Sequence[Any]
     pages: tuple[str, ...] = ()
-    """Those it was read from."""
+    """The keys of the pages that they were read from."""
 
 
-class Binder(Protocol):
-    """Makes plans of what follows. Nothing is written: its `pages` are to be, before the messages with the bookmarks are
-    sent."""
+class PlanBuilder(Protocol):
+    """A builder of plans. It writes nothing: the caller stores `pages` before it sends messages with bookmarks."""
 
     steps_min: int
-    """So many steps, or parts of a chord that would all carry the same, are worth a plan."""
-    pages: dict[str, Page]
-    """By key."""
+    """The number of steps, or of header tasks that would carry the same body, from which a plan is used."""
+    pages: dict[str, PlanPage]
+    """The pages built so far, by key."""
 
     def bind(self, following: Following, first: Node) -> Following:
-        """The same as a bookmark; `first` is what it follows. Raises EncodeError for what cannot be written."""
+        """Return a bookmark that replaces `following`, the steps after `first`.
+
+        Raises:
+            EncodeError: A step cannot be serialized.
+        """
         ...
 
 
 class Plans(Protocol):
-    """Reads and writes plans. What has no bookmark in it needs no store."""
+    """A reader and writer of plans. Steps without a bookmark need no store access.
 
-    def write(self, pages: Mapping[str, Page]) -> None:
-        """Have these pages there. Raises BackendUnavailable."""
+    Raises:
+        BackendUnavailable: From any method, if the result store cannot be reached.
+    """
+
+    def write(self, pages: Mapping[str, PlanPage]) -> None:
+        """Store pages under their keys."""
         ...
 
-    def turn(self, following: Following, accept: frozenset[str], now: float) -> Turned:
-        """The next of the steps that follow, of which there is at least one. Raises DecodeError if its page is gone or cannot
-        be read, BackendUnavailable."""
+    def turn(self, following: Following, accept: frozenset[str], now: float) -> NextStep:
+        """Return the next step of `following`, which must not be empty.
+
+        Raises:
+            DecodeError: The step's page is missing or unreadable.
+        """
         ...
 
-    def behind(self, following: Following, accept: frozenset[str]) -> Behind:
-        """All that follow. Of what is gone or cannot be read, as much as bookmarks tell: ids, and parts of chords. Raises
-        BackendUnavailable."""
+    def behind(self, following: Following, accept: frozenset[str]) -> RemainingSteps:
+        """Return all remaining steps.
+
+        For missing or unreadable pages, return what the bookmarks contain: task ids and chord membership.
+        """
         ...
 
     def renew(self, following: Following, now: float) -> Following:
-        """Let pages live on that half of their time has left without being needed. Raises BackendUnavailable."""
+        """Extend the lifetime of pages that have gone unused for half of it."""
         ...

@@ -1,11 +1,12 @@
-"""Every boundary, as a protocol of at most eight methods.
+"""The ports: the protocols that brokers, result backends, pools and serializers implement.
 
-A technology is one class that has these methods; no inheritance is asked for. The contract of each method is its
-docstring; `celeriac.testing` holds one suite per port, which reads the declared facts and proves contract and facts.
+An adapter is a class with these methods. It does not need to inherit from anything. The docstring of each method is its
+contract. `celeriac.testing` has a conformance suite for each port, which tests the contract and the adapter's declared
+facts.
 
-Errors: foreign exceptions never escape. An adapter raises `BrokerUnavailable` (try again later),
-`BrokerRejected` (this will never work), or `BrokerMisconfigured` (fix the configuration); backends
-likewise with `Backend...`.
+A driver's exceptions must never escape from an adapter. A broker raises `BrokerUnavailable` (try again later),
+`BrokerRejected` (retrying cannot help) or `BrokerMisconfigured` (fix the configuration). A backend raises the
+corresponding ``Backend...`` errors.
 """
 
 from __future__ import annotations
@@ -58,342 +59,540 @@ __all__ = [
 
 @runtime_checkable
 class Broker(Protocol):
-    """Where messages wait. One object per process; its methods may be called from any thread."""
+    """A store of message queues. There is one object per process, and any thread may call its methods."""
 
     @property
     def facts(self) -> BrokerFacts:
-        """What this broker can do. Known before `open`."""
+        """The broker's capabilities. Available before `open`."""
         ...
 
     def open(self) -> None:
-        """Connect, create or check what must be there. Idempotent.
+        """Connect, and create or check the structures that the broker needs. Idempotent.
 
-        Raises BrokerUnavailable, or BrokerMisconfigured (bad address, refused file system, newer
-        schema); never waits longer than the configured connect timeout.
+        Never waits longer than the configured connect timeout.
+
+        Raises:
+            BrokerUnavailable: The server cannot be reached.
+            BrokerMisconfigured: The URL is invalid, the file system is unsupported, or the schema is too new.
         """
         ...
 
     def close(self) -> None:
-        """Release connections, descriptors and threads. Claims stay with this holder until their lease
-        ends, unless settled before. Idempotent; after it, `open` works again."""
+        """Release connections, file descriptors and threads. Idempotent; `open` may be called again.
+
+        Unsettled claims stay with this lease owner until the lease ends.
+        """
         ...
 
     def publish(self, messages: Sequence[Message]) -> None:
-        """Return when the broker has accepted all messages at the durability of its facts, else raise.
+        """Store messages, and return once all are accepted at the durability that `facts` declares.
 
-        Queues are declared on first use. A message with `eta_at` is kept until it is due. Takers that
-        wait are woken.
+        Queues are declared on first use, and waiting consumers are woken.
 
-        Raises BrokerUnavailable (nothing was stored if `facts.batch_is_atomic`), BrokerRejected.
+        Args:
+            messages: The messages to store. One with `eta_at` is held until it is due.
+
+        Raises:
+            BrokerUnavailable: The broker cannot be reached. Nothing was stored if `facts.batch_is_atomic`.
+            BrokerRejected: The broker refuses a message.
         """
         ...
 
     def take(self, queues: Sequence[str], limit: int, wait_s: float) -> Sequence[Delivery]:
-        """Claim up to `limit` messages; return as soon as there is one, or empty after about `wait_s`.
+        """Claim messages, returning as soon as at least one is available.
 
-        Claim and lease are one atomic step. Within a queue: higher priority first, then the order of
-        publishing where `facts.ordered`. Paused queues give nothing. Over several queues, none is
-        starved. ``wait_s=0`` looks once.
+        Claiming and leasing are one atomic step. Within a queue, higher priorities come first, then publishing order if
+        `facts.ordered`. Paused queues deliver nothing.
+
+        Args:
+            queues: The queues to claim from. None of them may be starved.
+            limit: The maximum number of messages.
+            wait_s: Seconds to wait for a message. 0 polls once.
+
+        Returns:
+            The claimed messages, or an empty sequence after about `wait_s`.
+
+        Raises:
+            BrokerUnavailable: The broker cannot be reached.
         """
         ...
 
     def settle(self, settlements: Sequence[Settlement], then_take: Claim | None = None) -> Settled:
-        """Commit verdicts with their records and follow-ups; name the stale ones.
+        """Commit verdicts together with their records and follow-up messages.
 
-        One transaction where `facts.atomic_commit` (then records go to the backend with the same
-        `store_id`); other brokers refuse settlements with records or follow-ups (BrokerRejected): the
-        caller publishes, writes and acks in that order. Prompt, even while another thread is blocked
-        in `take`. `then_take` is honoured if `facts.claims_in_settle`, else ignored.
+        If `facts.atomic_commit`, this is one transaction and the records go to the backend with the same `store_id`.
+        Otherwise the caller publishes follow-ups, writes records and acknowledges, in that order. The method must
+        return promptly even while another thread is blocked in `take`.
+
+        Args:
+            settlements: The verdicts to commit. One with a stale receipt has no effect.
+            then_take: Messages to claim in the same step. Ignored unless `facts.claims_in_settle`.
+
+        Returns:
+            The stale receipts, and the deliveries claimed for `then_take`.
+
+        Raises:
+            BrokerUnavailable: The broker cannot be reached.
+            BrokerRejected: A settlement has records or follow-ups, and the broker lacks `atomic_commit`.
         """
         ...
 
     def extend(self, receipts: Sequence[Receipt], lease_s: float) -> Sequence[Receipt]:
-        """Renew the lease on everything this holder has, and return those of `receipts` that are no
-        longer held. One write, whatever the number. Also prompt while another thread is in `take`."""
+        """Renew the lease on all claims of this lease owner, in one write however many there are.
+
+        The method must return promptly even while another thread is blocked in `take`.
+
+        Args:
+            receipts: The claims to check.
+            lease_s: The new lease duration in seconds.
+
+        Returns:
+            Those of `receipts` that are no longer held.
+
+        Raises:
+            BrokerUnavailable: The broker cannot be reached.
+        """
         ...
 
 
 @runtime_checkable
 class BrokerAdmin(Protocol):
-    """What tools do to queues. Optional; an adapter has all of it or none."""
+    """Queue administration, used by tools. Optional; an adapter implements all of these methods or none."""
 
     def depth(self, queues: Sequence[str] = ()) -> Sequence[Depth]:
-        """Counts per queue; all known queues when none is named. Sorted by name."""
+        """Count the messages in queues.
+
+        Args:
+            queues: The queues to count. Empty means all known queues.
+
+        Returns:
+            One entry per queue, sorted by name.
+        """
         ...
 
     def peek(self, queue: str, limit: int, state: WaitingState | None = None) -> Sequence[Waiting]:
-        """The next messages in the order of delivery (ready, delayed by due time, claimed), or those of one state."""
+        """List the next messages of a queue without claiming them.
+
+        Args:
+            queue: The queue to read.
+            limit: The maximum number of messages.
+            state: If given, list only messages in this state.
+
+        Returns:
+            The messages in delivery order: ready, then delayed by due time, then claimed.
+        """
         ...
 
     def purge(self, queue: str) -> int:
-        """Delete what waits (ready and delayed); return how many. Claimed and dead ones stay."""
+        """Delete the ready and delayed messages of a queue. Claimed messages and dead letters stay.
+
+        Returns:
+            The number of deleted messages.
+        """
         ...
 
     def dead(self, queue: str | None, limit: int) -> Sequence[DeadLetter]:
-        """Dead and parked letters, newest first; of all queues when `queue` is None."""
+        """List dead letters, including parked messages.
+
+        Args:
+            queue: The queue to read, or None for all queues.
+            limit: The maximum number of messages.
+
+        Returns:
+            The dead letters, newest first.
+        """
         ...
 
     def revive(self, ids: Sequence[str] = (), *, parked_tasks: Sequence[str] = ()) -> int:
-        """Put dead letters back on their queues with crashes forgotten; return how many.
+        """Return dead letters to their queues and reset their crash counts.
 
-        By task id, or all parked ones whose task name is in `parked_tasks`. Where broker and backend
-        share a store, the failure record is deleted in the same step, so that the task is PENDING again.
+        If the broker and the backend share a store, the failure record is deleted in the same step, so the task is
+        PENDING again.
+
+        Args:
+            ids: The task ids to revive.
+            parked_tasks: Task names whose parked messages are all revived.
+
+        Returns:
+            The number of revived messages.
         """
         ...
 
     def drop(self, ids: Sequence[str]) -> int:
-        """Delete dead letters for good; return how many."""
+        """Permanently delete the dead letters with these task ids.
+
+        Returns:
+            The number of deleted messages.
+        """
         ...
 
     def pause(self, queue: str, paused: bool) -> None:
-        """Stop or resume deliveries from a queue. Kept in the store, so it outlives every process."""
+        """Stop or resume deliveries from a queue. The state is kept in the store and outlives every process.
+
+        Raises:
+            BrokerRejected: `facts.pauses` is False.
+        """
         ...
 
     def cancel(self, ids: Sequence[str], keep_s: float = 86400.0) -> None:
-        """Mark tasks as cancelled: later deliveries of them carry ``cancelled=True``. Kept until `keep_s` after the
-        message left the store (or now, if there is none). Parked letters of theirs are ready again, to be ended."""
+        """Mark tasks as cancelled, so that their later deliveries have ``cancelled=True``.
+
+        Parked messages of these tasks become ready again, so that a worker can record them as revoked.
+
+        Args:
+            ids: The task ids.
+            keep_s: Seconds to keep the mark after the message has left the store, or from now if there is no message.
+        """
         ...
 
 
 @runtime_checkable
 class Pollable(Protocol):
-    """A broker that needs no thread to wait: a node polls its descriptor beside its other sockets. Optional.
+    """A broker that a node waits for by polling a file descriptor, without a thread. Optional.
 
-    Operations of such a broker are short (local), and run on the node's own thread."""
+    The operations of such a broker must be short and local, because they run on the node's own thread.
+    """
 
     def listen(self, queues: Sequence[str]) -> int | None:
-        """Wake me for these queues: return a descriptor that becomes readable when something was
-        published (empty `queues`: stop listening). None if no bell can be had: then poll alone."""
+        """Request wakeups for messages that are published to these queues.
+
+        Args:
+            queues: The queues to watch. Empty stops listening.
+
+        Returns:
+            A file descriptor that becomes readable after a publish, or None if wakeups are unavailable and the caller
+                must poll.
+        """
         ...
 
     def heard(self) -> bool:
-        """Clear the descriptor; call it before looking. False if another listener was faster: nothing to
-        look for."""
+        """Drain the wakeup descriptor. Call this before checking for messages.
+
+        Returns:
+            False if another listener consumed the wakeup first, so there is nothing to check.
+        """
         ...
 
     def changed(self) -> bool:
-        """Cheap look, without claiming, whether the store changed since the last call; the safety net
-        for writers that cannot ring."""
+        """Return whether the store has changed since the last call, cheaply and without claiming.
+
+        This is the fallback for publishers that cannot send a wakeup.
+        """
         ...
 
     def next_due_at(self, queues: Sequence[str]) -> float | None:
-        """When the next delayed message becomes due (wall clock), or None."""
+        """Return when the next delayed message of `queues` is due, in POSIX seconds, or None if there is none."""
         ...
 
     def ring(self, queue: str) -> None:
-        """Wake another listener: something is there that this one cannot take."""
+        """Wake another listener of `queue`, because it has messages that this listener cannot take."""
         ...
 
 
 @runtime_checkable
 class Swept(Protocol):
-    """A broker that needs somebody to look after it now and then. Optional."""
+    """A broker that needs periodic maintenance. Optional."""
 
     def sweep(self) -> int:
-        """Take back what dead holders had claimed, and end what is due to end, in a small batch; return how many
-        messages came back. One process at a time does it; others return 0."""
+        """Requeue the claims of dead lease owners and remove expired data, in one small batch.
+
+        Returns:
+            The number of requeued messages. Only one process sweeps at a time, and the others return 0.
+        """
         ...
 
 
 @runtime_checkable
 class Running(Protocol):
-    """A broker that is told what runs, since it cannot see it. Optional."""
+    """A broker that cannot see which claimed messages are running and must be informed. Optional."""
 
     def note_running(self, keys: Sequence[int]) -> None:
-        """These messages of this holder, by the keys of their receipts, are being run, and no others: if the holder
-        dies, each counts a crash. Raises BrokerUnavailable."""
+        """Record which messages this lease owner is running. If the owner dies, each of them counts a crash.
+
+        Args:
+            keys: The receipt keys of all running messages. They replace the previous set.
+
+        Raises:
+            BrokerUnavailable: The broker cannot be reached.
+        """
         ...
 
 
 @runtime_checkable
 class Nodes(Swept, Protocol):
-    """A broker that knows its holders one by one, and so can tell a death at once. Optional."""
+    """A broker that tracks each lease owner and so detects its death immediately. Optional."""
 
     def join(self, marks_bytes: int) -> int | None:
-        """Register this process as a holder, whose death others see; return a descriptor of `marks_bytes`
-        shared bytes that outlive the process (child marks, see `pools.marks`), or None. They begin at the
-        attribute `marks_offset` of this broker; the descriptor stays the broker's own to close."""
+        """Register this process as a lease owner whose death other processes can detect.
+
+        Args:
+            marks_bytes: The size in bytes of the slot table (see `celeriac.pools.marks`).
+
+        Returns:
+            A file descriptor of shared memory for the slot table that outlives the process, or None. The table starts
+                at the broker's `marks_offset` attribute. The broker owns the descriptor and closes it.
+        """
         ...
 
     def is_joined(self) -> bool:
-        """False if others can no longer see this holder live (its files were removed or replaced): they take what
-        it holds for lost, so it must end and join anew. True before `join`."""
+        """Return whether other processes can still see that this lease owner is alive. True before `join`.
+
+        False means that its files were removed or replaced. Other processes then treat its claims as lost, so it must
+        stop and join again.
+        """
         ...
 
     def sweep(self) -> int:
-        """As `Swept`. What the marks show as running is counted as a crash; everything else returns without penalty."""
+        """Sweep as `Swept.sweep` does. Only messages that the slot table shows as running count a crash."""
         ...
 
 
 @runtime_checkable
 class Bus(Protocol):
-    """Broadcast: every subscriber of a topic gets every message published while it listens.
+    """A broadcast channel: each subscriber of a topic receives every message published while it is subscribed.
 
-    A topic is text: an exchange, or an exchange, a slash and a key. That of an exchange ``reply.<name>.pidbox`` has one
-    subscriber, who listens to no other topic.
+    A topic is a string of the form ``exchange`` or ``exchange/key``. A topic of an exchange named
+    ``reply.<name>.pidbox`` has one subscriber, which subscribes to no other topic.
     """
 
     def publish_topic(self, topic: str, data: bytes) -> int | None:
-        """Send to all present subscribers; how many there are, None where nobody knows. Raises BrokerUnavailable."""
+        """Send `data` to all current subscribers of `topic`.
+
+        Returns:
+            The number of subscribers, or None if the broker cannot count them.
+
+        Raises:
+            BrokerUnavailable: The broker cannot be reached.
+        """
         ...
 
     def subscribe(self, topics: Sequence[str]) -> Subscription:
-        """From now on collect what is published to `topics`, once each. One that ends in ``*`` stands for all that begin
-        with what is before it."""
+        """Start collecting the messages that are published to `topics`.
+
+        Args:
+            topics: The topics. One that ends in ``*`` matches every topic with that prefix.
+
+        Returns:
+            A subscription that receives each message once, even if several topics match it.
+        """
         ...
 
 
 class Subscription(Protocol):
-    """An open ear on a bus."""
+    """An open subscription to topics of a `Bus`."""
 
     def receive(self, wait_s: float) -> Sequence[tuple[str, bytes]]:
-        """(topic, data) pairs in order of publishing; empty after about `wait_s`."""
+        """Wait up to `wait_s` seconds for messages.
+
+        Returns:
+            (topic, data) pairs in publishing order, or an empty sequence after about `wait_s`.
+        """
         ...
 
     def close(self) -> None:
-        """Stop listening. Idempotent."""
+        """Unsubscribe. Idempotent."""
         ...
 
 
 @runtime_checkable
 class Backend(Protocol):
-    """Where results are kept. One object per process, any thread."""
+    """A store of task results. There is one object per process, and any thread may call its methods."""
 
     @property
     def facts(self) -> BackendFacts:
-        """What this backend can do. Known before `open`."""
+        """The backend's capabilities. Available before `open`."""
         ...
 
     def open(self) -> None:
-        """Connect. Raises BackendUnavailable or BackendMisconfigured. Idempotent."""
+        """Connect. Idempotent.
+
+        Raises:
+            BackendUnavailable: The server cannot be reached.
+            BackendMisconfigured: The URL or an option is invalid.
+        """
         ...
 
     def close(self) -> None:
-        """Release everything. Idempotent; `open` works again."""
+        """Release all resources. Idempotent; `open` may be called again."""
         ...
 
     def write(self, records: Sequence[Record]) -> None:
-        """Store records, the last one of an id wins, but nothing replaces a SUCCESS. Waiters are woken.
-        Raises BackendUnavailable, BackendRejected."""
+        """Store records and wake the callers that wait for them.
+
+        Args:
+            records: The records. The last one for an id wins, except that nothing replaces a SUCCESS.
+
+        Raises:
+            BackendUnavailable: The backend cannot be reached.
+            BackendRejected: The backend refuses a record.
+        """
         ...
 
     def read(self, ids: Sequence[str]) -> Sequence[Record | None]:
-        """The records of `ids` in that order; None for unknown or expired ones."""
+        """Read the records of tasks.
+
+        Returns:
+            The records in the order of `ids`, with None for each unknown or expired id.
+
+        Raises:
+            BackendUnavailable: The backend cannot be reached.
+        """
         ...
 
     def forget(self, ids: Sequence[str]) -> None:
-        """Delete records. Unknown ids are ignored."""
+        """Delete the records of tasks, ignoring unknown ids.
+
+        Raises:
+            BackendUnavailable: The backend cannot be reached.
+        """
         ...
 
 
 @runtime_checkable
 class Waiter(Protocol):
-    """A backend that can wait. Optional: others are polled with backoff."""
+    """A backend that can block until records arrive. Optional; other backends are polled with backoff."""
 
     @property
     def address(self) -> str:
-        """The `reply_to` that makes results of messages reach this process at once ("" if none can)."""
+        """The `reply_to` value that pushes results to this process, or "" if the backend has none."""
         ...
 
     def wait(self, ids: Sequence[str], wait_s: float, final: bool = False) -> Sequence[Record]:
-        """Block until at least one of `ids` has a record, with `final` one in a state of `READY_STATES`, and return
-        all such records that are there; empty after about `wait_s`. Any thread; several may wait at once."""
+        """Block until at least one task has a record. Several threads may wait at once.
+
+        Args:
+            ids: The task ids.
+            wait_s: Seconds to wait.
+            final: Consider only records whose state is in `READY_STATES`.
+
+        Returns:
+            All matching records, or an empty sequence after about `wait_s`.
+        """
         ...
 
     def watch(self) -> Watch:
-        """A standing wait, for many records and as they change. It costs no thread."""
+        """Return a new `Watch`, which follows many records as they change and needs no thread of its own."""
         ...
 
 
 @runtime_checkable
 class Reachable(Protocol):
-    """A backend that results come to: something must be there for them. Optional, beside `Waiter`."""
+    """A `Waiter` backend that needs a destination to exist before results are sent to it. Optional."""
 
     def reach(self) -> None:
-        """Results of messages that name `address` arrive from now on. Call it before such a message is published, each
-        time: it is cheap. Raises BackendUnavailable, BackendMisconfigured."""
+        """Ensure that results of messages whose `reply_to` is `address` can arrive from now on.
+
+        Call this before every publish of such a message. It is cheap.
+
+        Raises:
+            BackendUnavailable: The backend cannot be reached.
+            BackendMisconfigured: The backend cannot work as configured.
+        """
         ...
 
 
 class Pool(Protocol):
-    """What runs tasks: children with slots. It never sees a broker; its methods are called on the node's thread and
-    never block.
+    """A set of children that run tasks in their slots. A pool never accesses a broker.
 
-    What children tell comes over descriptors that the pool registers with the node's selector.
+    Its methods are called on the node's thread and never block. Children report over file descriptors that the pool
+    registers with the node's selector.
     """
 
     kinds: Mapping[str, PoolFacts]
-    """By the name of the pool."""
+    """The facts of each pool, by pool name."""
 
     def start(self, child: int, pool: str) -> None:
-        """Ask for a child of this pool; it says hello when it has imported everything, however long that takes."""
+        """Start a child of the named pool. The child reports when its imports are done, however long they take."""
         ...
 
     def submit(self, child: int, jobs: Sequence[Any]) -> bool:
-        """Hand encoded jobs to a child, which begins them in order; False if it is gone."""
+        """Send encoded jobs to a child, which starts them in order.
+
+        Returns:
+            False if the child is gone.
+        """
         ...
 
     def recall(self, child: int, seqs: Sequence[int]) -> None:
-        """Ask for jobs that have not begun; the child answers with those it gives back, unless it dies first."""
+        """Ask a child to return unstarted jobs. Unless it dies first, it replies with those that it returns."""
         ...
 
     def retire(self, child: int) -> None:
-        """Ask a child to end when its present jobs are done."""
+        """Ask a child to exit after its current jobs."""
         ...
 
     def interrupt(self, child: int, seq: int, how: Literal["soft", "hard", "terminate"], signal_name: str) -> None:
-        """Break into one running job: `soft` by SoftTimeLimitExceeded in its body, the others to end it. A job that
-        has ended meanwhile is left alone, and so is the one after it."""
+        """Interrupt one running job. If the job has already finished, neither it nor the next job is affected.
+
+        Args:
+            child: The id of the child.
+            seq: The sequence number of the job.
+            how: `soft` raises SoftTimeLimitExceeded in the task. `hard` and `terminate` end the job.
+            signal_name: The signal to use for `terminate`, such as "SIGTERM".
+        """
         ...
 
     def kill(self, child: int) -> None:
-        """End a child at once, whatever it is at."""
+        """Kill a child immediately, even if it is running jobs."""
         ...
 
     def begun(self) -> Sequence[tuple[int, int, float]]:
-        """(child, job, monotonic start) of each job seen inside its body and not told before."""
+        """Return (child, job, monotonic start time) for each job that is newly observed to be running."""
         ...
 
     def close(self) -> None:
-        """Let go of all children; they end when they see it."""
+        """Disconnect from all children, which exit when they notice."""
         ...
 
 
 class Serializer(Protocol):
-    """Turns values into bytes and back."""
+    """A converter between values and bytes."""
 
     name: str
     content_type: str
     content_encoding: str
 
     def dumps(self, value: Any) -> bytes:
-        """Raises EncodeError naming what cannot be encoded."""
+        """Serialize a value.
+
+        Raises:
+            EncodeError: The value cannot be serialized. The message names the offending part.
+        """
         ...
 
     def loads(self, data: bytes) -> Any:
-        """Raises DecodeError."""
+        """Deserialize a value.
+
+        Raises:
+            DecodeError: The data is invalid.
+        """
         ...
 
 
 class Clock(Protocol):
-    """Time, passed in, so that tests own it."""
+    """A source of time, injected so that tests can control it."""
 
     def wall(self) -> float:
-        """POSIX seconds; may jump."""
+        """Return the time in POSIX seconds. It may jump."""
         ...
 
     def monotonic(self) -> float:
-        """Seconds that never go back."""
+        """Return the monotonic time in seconds."""
         ...
 
 
 class StoreOptions(Protocol):
-    """What the catalogue hands to an adapter's constructor: ``Adapter(url, options)``.
-
-    `options` is `broker_transport_options` or `result_backend_transport_options`, with ``lease_s``,
-    ``connect_timeout_s`` and ``durability`` filled in from the settings.
-    """
+    """The signature of an adapter's constructor, which the adapter registry calls as ``Adapter(url, options)``."""
 
     def __call__(self, url: str, options: Mapping[str, Any]) -> Any:
-        """A new, closed adapter. Raises ...Misconfigured for an address or option that cannot work."""
+        """Create an adapter that is not yet open.
+
+        Args:
+            url: The broker or backend URL.
+            options: `broker_transport_options` or `result_backend_transport_options`, with ``lease_s``,
+                ``connect_timeout_s`` and ``durability`` filled in from the settings.
+
+        Raises:
+            BrokerMisconfigured: The URL or an option is invalid. Backends raise `BackendMisconfigured`.
+        """
         ...

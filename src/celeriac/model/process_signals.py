@@ -1,4 +1,4 @@
-"""Signals of the operating system, by name or number."""
+"""Lookup of operating system signals by name or number."""
 
 from __future__ import annotations
 
@@ -6,9 +6,10 @@ import signal
 
 
 def signal_number(name: str | int) -> int:
-    """The number of a signal by name ("TERM", "SIGTERM") or number (15, "15").
+    """Return the number of a signal that is given by name ("TERM", "SIGTERM") or number (15, "15").
 
-    Raises ValueError for what is no signal of this system.
+    Raises:
+        ValueError: This system has no such signal.
     """
     text = str(name).upper()
     for known in signal.valid_signals():
@@ -16,4 +17,4 @@ def signal_number(name: str | int) -> int:
         known_name: str = getattr(known, "name", "")
         if text in {str(int(known)), known_name, known_name.removeprefix("SIG")} - {""}:
             return int(known)
-    raise ValueError(f"{name!r} is no signal of this system; give a name such as SIGTERM, or its number")
+    raise ValueError(f"{name!r} is not a signal of this system; give a name such as SIGTERM, or its number")

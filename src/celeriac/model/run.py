@@ -1,4 +1,4 @@
-"""What running a task needs to know of it, and what came of it. The front's `Task` satisfies `Runnable`."""
+"""The interface of a runnable task, which `Task` implements, and the outcome of a run."""
 
 from __future__ import annotations
 
@@ -11,32 +11,33 @@ from msgspec import Struct
 from celeriac.model.joining import Header, Part, Whole
 from celeriac.model.large import LargeBodies
 from celeriac.model.message import Message, Record, Verdict
-from celeriac.model.plans import Binder, Plans
+from celeriac.model.plans import PlanBuilder, Plans
 from celeriac.model.policy import TaskPolicy
 
 
 class ResultPolicy(Struct, frozen=True):
-    """How results are written."""
+    """The settings for encoding and storing results."""
 
     serializer: str = "json"
     compression: str | None = None
-    """Of results (`result_compression`)."""
+    """The compression of results (`result_compression`)."""
     accept: tuple[str, ...] = ("json",)
     """Content types that task messages may have (`accept_content`)."""
     expires_s: float | None = 86400.0
     extended: bool = False
     track_started: bool = False
     body_bytes_max: int | None = None
-    """Largest result or message body in bytes (`task_body_bytes_max`); None: no limit of ours."""
+    """The largest result or message body in bytes (`task_body_bytes_max`), or None for no limit."""
     blob_bytes_min: int | None = None
-    """Results and messages of so many bytes have their bodies in a store of their own; None: none have."""
+    """The size in bytes from which bodies and results go to the blob store, or None to disable that."""
 
 
 class ExceptionInfo:
-    """An exception with its traceback as text: the `einfo` of hooks.
+    """An exception with its formatted traceback, passed to task hooks as `einfo`.
 
-    :param exception: what was raised
-    :param traceback: the traceback as text, as `str` of this shows it
+    Args:
+        exception: The exception that was raised.
+        traceback: The formatted traceback, which `str()` also returns.
     """
 
     def __init__(self, exception: BaseException, traceback: str, internal: bool = False) -> None:
@@ -47,12 +48,12 @@ class ExceptionInfo:
 
     @property
     def tb(self) -> TracebackType | None:
-        """The live traceback, as long as the hooks run; it is released after them."""
+        """The traceback object. It is available while the hooks run and released afterwards."""
         return self.exception.__traceback__
 
     @property
     def exc_info(self) -> tuple[Any, BaseException, TracebackType | None]:
-        """Class, exception and `tb`, as ``logger.error(..., exc_info=...)`` takes them."""
+        """The (class, exception, traceback) tuple for ``logger.error(..., exc_info=...)``."""
         return self.type, self.exception, self.tb
 
     def __str__(self) -> str:
@@ -63,10 +64,13 @@ class ExceptionInfo:
 
 
 class Outcome(Struct, frozen=True):
-    """What became of one run.
+    """The outcome of one run.
 
-    `state` is SUCCESS, FAILURE, RETRY, IGNORED or REJECTED. `value` is what the body returned. `error` is what
-    a reader of the result sees (for RETRY the cause of the retry), `raised` what left the body.
+    Attributes:
+        state: SUCCESS, FAILURE, RETRY, IGNORED or REJECTED.
+        value: The return value of the body.
+        error: The exception that readers of the result see. For RETRY it is the cause of the retry.
+        raised: The exception that the body raised.
     """
 
     state: str
@@ -78,57 +82,59 @@ class Outcome(Struct, frozen=True):
 
     @property
     def traceback(self) -> str | None:
-        """The traceback as text, if something was raised."""
+        """The formatted traceback, or None if there is none."""
         return None if self.einfo is None else self.einfo.traceback
 
 
-class Said(Struct, frozen=True, gc=False, array_like=True):
-    """What those who watch are told of a run's end, as text."""
+class OutcomeSummary(Struct, frozen=True, gc=False, array_like=True):
+    """The outcome of a run as text, for task events."""
 
     text: str | None = None
-    """The result, or the exception."""
+    """The result or the exception as text."""
     traceback: str | None = None
     rejected: bool = False
-    """The task refused its message for good."""
+    """Whether the task rejected its message without requeueing it."""
 
 
-class Performed(Struct, frozen=True, gc=False):
-    """What became of one job, with all that must be committed with it, encoded."""
+class JobResult(Struct, frozen=True, gc=False):
+    """The outcome of one job, with the encoded records and messages that must be committed with it."""
 
     state: str
     verdict: Verdict
     runtime_s: float = 0.0
     records: tuple[Record, ...] = ()
     follow_ups: tuple[Message, ...] = ()
-    said: Said | None = None
-    """Only if somebody wants to know (`JobFrame.tells`)."""
+    said: OutcomeSummary | None = None
+    """The summary for task events. Set only if the job's frame requests it."""
     passed: tuple[str, ...] = ()
-    """As `Settlement.passed`."""
+    """See `Settlement.passed`."""
 
 
-class CountsParts(Protocol):
-    """Who counts the parts of chords for a workflow."""
+class ChordCounter(Protocol):
+    """The access to the chord store that a workflow needs."""
 
     def can_join(self) -> bool:
-        """False if there is nobody who could."""
+        """Return whether a chord store is available."""
         ...
 
     def expect(self, headers: Sequence[Header]) -> None:
-        """As `model.joining.Joins`."""
+        """Record the sizes of chord headers. See `celeriac.model.joining.Joins`."""
         ...
 
     def join(self, part: Part) -> Whole | None:
-        """As `model.joining.Joins`."""
+        """Record one finished header task. See `celeriac.model.joining.Joins`."""
         ...
 
 
-class Follows(CountsParts, Protocol):
-    """What a workflow asks of a registered task. Parts of chords are counted by the result store of its app, which is
-    opened for it."""
+class WorkflowTask(ChordCounter, Protocol):
+    """The interface of a registered task that workflows use.
+
+    Header results are counted by the result backend of the task's app, which is opened on demand.
+    """
 
     @property
     def takes_errors(self) -> bool:
-        """True if, as an error callback, it is called in place, with request, exception and traceback."""
+        """Whether the task, as an error callback, is called inline with the request, exception and traceback."""
         ...
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
@@ -138,32 +144,38 @@ class Follows(CountsParts, Protocol):
     def follow_ups(
         self, name: str, args: Sequence[Any], kwargs: Mapping[str, Any], options: dict[str, Any]
     ) -> Sequence[Message]:
-        """The messages of a call of `name`, a task of the same app, that follows from the present run. Nothing is sent.
-        Raises what sending it would raise."""
+        """Return the messages for calling `name`, a task of the same app, after the current run.
+
+        Nothing is sent, but the errors are the same as for sending the call.
+        """
         ...
 
     def plans(self) -> Plans:
-        """Those of the app."""
+        """Return the app's reader and writer of plans."""
         ...
 
-    def binder(self, new_id: Callable[[], str]) -> Binder | None:
-        """What makes plans of what follows, with such ids; None if all of it travels in messages."""
+    def binder(self, new_id: Callable[[], str]) -> PlanBuilder | None:
+        """Return a plan builder that uses `new_id`, or None if messages carry the whole workflow."""
         ...
 
     def large_bodies(self) -> LargeBodies:
-        """Those of the app. Raises ImproperlyConfigured where no store for them is named."""
+        """Return the app's converter of large bodies.
+
+        Raises:
+            ImproperlyConfigured: No blob store is configured.
+        """
         ...
 
     def add_trail(self, result: Any) -> Any:
-        """Record a result, or what `as_tuple` would say of it, as a child of the present run."""
+        """Record a result, or its `as_tuple` form, as a child of the current run."""
         ...
 
 
-class Runnable(Follows, Protocol):
-    """A registered task, as `core.execute` runs it.
+class Runnable(WorkflowTask, Protocol):
+    """A registered task, as `celeriac.core.execute` runs it.
 
-    The hooks are user code; what they raise never changes what became of the task, but for `before_start`,
-    whose error fails it.
+    The hooks are user code. An exception in `before_start` fails the task. Exceptions in the other hooks do not change
+    its outcome.
     """
 
     name: str
@@ -172,36 +184,36 @@ class Runnable(Follows, Protocol):
 
     @property
     def own_hooks(self) -> frozenset[str]:
-        """The names of those hooks below that the task defines; no other is called."""
+        """The names of the hooks that the task defines. Only these are called."""
         ...
 
     @property
     def policy(self) -> TaskPolicy:
-        """The options a node decides by, settled."""
+        """The resolved options that the node needs."""
         ...
 
     def perform(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
-        """Run the body (with automatic retries applied); a coroutine is returned as such."""
+        """Run the body with automatic retries applied. A coroutine is returned without being awaited."""
         ...
 
     def before_start(self, task_id: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
-        """Before the body, in its time limits."""
+        """Called before the body, within its time limits."""
         ...
 
     def on_success(self, retval: Any, task_id: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
-        """After a success, its result being encoded."""
+        """Called after a success, once the result is encoded."""
         ...
 
     def on_failure(
         self, exc: BaseException, task_id: str, args: Sequence[Any], kwargs: Mapping[str, Any], einfo: Any
     ) -> None:
-        """After a failure."""
+        """Called after a failure."""
         ...
 
     def on_retry(
         self, exc: BaseException, task_id: str, args: Sequence[Any], kwargs: Mapping[str, Any], einfo: Any
     ) -> None:
-        """After a run that asked for another one; `exc` is the reason."""
+        """Called after a run that requested a retry. `exc` is the cause."""
         ...
 
     def after_return(
@@ -213,5 +225,5 @@ class Runnable(Follows, Protocol):
         kwargs: Mapping[str, Any],
         einfo: Any,
     ) -> None:
-        """Last of all, for SUCCESS and FAILURE. `einfo` is None."""
+        """Called last, for SUCCESS and FAILURE. `einfo` is always None."""
         ...

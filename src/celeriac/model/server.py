@@ -1,4 +1,4 @@
-"""What a broker knows of the server it found: small boundaries, each of them optional."""
+"""Small optional broker ports for features and limits of particular servers."""
 
 from __future__ import annotations
 
@@ -11,62 +11,90 @@ from celeriac.model.message import Receipt
 
 @runtime_checkable
 class Noticed(Protocol):
-    """A broker that has something to say about the server it found. Optional."""
+    """A broker that reports on the configuration of its server. Optional."""
 
     def notices(self) -> Sequence[str]:
-        """What somebody who starts a worker should know: what the server keeps when it dies, what may be dropped. One
-        sentence each, naming the setting. After `open`."""
+        """Return notices to log when a worker starts. Call this after `open`.
+
+        Returns:
+            One sentence per notice, naming the setting. Notices describe which data survives a server crash and which
+                may be dropped.
+        """
         ...
 
 
 @runtime_checkable
 class Parks(Protocol):
-    """A broker that learns from its sweeps whether tasks are parked, so that its workers need not ask. Optional."""
+    """A broker whose sweeps detect parked messages, so that workers need not query for them. Optional."""
 
     def may_have_parked(self) -> bool:
-        """False if nothing was parked at the last sweep, which may be half a minute ago where there are hundreds of
-        workers."""
+        """Return False if nothing was parked at the last sweep.
+
+        With hundreds of workers, that sweep may be half a minute old.
+        """
         ...
 
 
 @runtime_checkable
 class Naming(Protocol):
-    """A broker where some names cannot be queues, since something else has them. Optional."""
+    """A broker on which a queue name can collide with other data. Optional."""
 
     def check_queue(self, queue: str) -> None:
-        """Raises BrokerRejected if nothing can be taken from a queue of this name, BrokerUnavailable if that cannot be
-        found out now. After `open`."""
+        """Check that a name can be used for a queue. Call this after `open`.
+
+        Raises:
+            BrokerRejected: Messages cannot be taken from a queue with this name.
+            BrokerUnavailable: The name cannot be checked now.
+        """
         ...
 
 
 @runtime_checkable
 class Exchanges(Protocol):
-    """A broker that has exchanges, to which queues are bound. Optional."""
+    """A broker that supports exchanges and bindings. Optional."""
 
     def entity(self, queue: str) -> Queue:
-        """What is to be declared for a queue of this name."""
+        """Return the declaration of the queue with this name."""
         ...
 
     def bind_queue(self, queue: str, exchange: Exchange, routing_key: str) -> None:
-        """From now on what the exchange gets for this key goes into the queue, too; both are made if they are not
-        there. Raises BrokerUnavailable, BrokerRejected, BrokerMisconfigured. After `open`."""
+        """Bind a queue to an exchange, creating both if necessary. Call this after `open`.
+
+        Args:
+            queue: The name of the queue.
+            exchange: The exchange to bind it to.
+            routing_key: Messages that the exchange receives with this key are also routed to the queue.
+
+        Raises:
+            BrokerUnavailable: The broker cannot be reached.
+            BrokerRejected: The broker refuses the binding.
+            BrokerMisconfigured: The broker cannot work as configured.
+        """
         ...
 
 
 @runtime_checkable
 class Securing(Protocol):
-    """A broker that gives deliveries which are `unsecured`. Optional."""
+    """A broker whose deliveries may be `unsecured`. Optional."""
 
     def secure(self, receipts: Sequence[Receipt]) -> Sequence[Receipt]:
-        """These are about to run: from the return on, the death of this holder counts a crash for each. Returns those that
-        are no longer held, and must not run. Never raises: what the server takes no note of now runs without."""
+        """Record that deliveries are about to run, so that the death of this lease owner counts a crash for each.
+
+        Never raises. If the server cannot record a delivery now, the task runs without this protection.
+
+        Args:
+            receipts: The unsecured deliveries.
+
+        Returns:
+            The receipts that are no longer held. Their tasks must not run.
+        """
         ...
 
 
 @runtime_checkable
 class Fenced(Protocol):
-    """A broker without `atomic_commit` that knows, without asking anybody, what it has lost. Optional."""
+    """A broker without `atomic_commit` that knows, without a round trip, which claims it has lost. Optional."""
 
     def stale(self, receipts: Sequence[Receipt]) -> Sequence[Receipt]:
-        """Those that are no longer held: nothing that belongs to them is written any more."""
+        """Return those of `receipts` that are no longer held. The caller then writes nothing for them."""
         ...

@@ -1,12 +1,12 @@
-"""Keeps exceptions that others raise in a thread out of the code that must not be left half-way.
+"""Protection of critical sections from asynchronous exceptions.
 
-A time limit breaks into a task by an exception at any instruction: raised by a signal handler on the same thread, or
-sent to it by another thread. Inside a store that would leave a lock or a transaction behind. So a store tells when its
-caller's thread is inside, and whoever breaks in leaves the exception to be raised on the way out.
+A time limit can interrupt a task at any instruction, with an exception that a signal handler raises or another thread
+sends. Inside an adapter, that would leak a lock or a transaction. Adapters therefore mark their critical sections, and
+the exception is deferred until the thread leaves the section.
 
-Between two threads this takes a protocol, since "is it inside?" and "raise" are two steps. The one who breaks in
-announces it first, then looks, then sends. The one who goes inside says so first, then looks whether something was
-announced. So at least one of them sees the other.
+Between two threads this needs a protocol, because checking and raising are separate steps. The interrupting thread
+announces its intent, then checks whether the target is in a critical section, then sends. The target marks its entry,
+then checks for an announcement. At least one of the two therefore sees the other.
 """
 
 from __future__ import annotations
@@ -23,65 +23,65 @@ T = TypeVar("T")
 
 _AIM_PAUSE_S = 0.0001
 _AIM_PAUSES_MAX = 50_000
-"""To aim takes microseconds; a thread that takes longer than seconds for it has died."""
+"""The check takes microseconds. An interrupting thread that takes seconds is assumed to have died."""
 
 
-class Aim(enum.Enum):
-    """How far another thread has come with breaking in."""
+class InterruptPhase(enum.Enum):
+    """The progress of an interrupt from another thread."""
 
     AIMING = 1
-    """It looks whether it may."""
+    """The other thread is checking whether it may interrupt."""
     SENT = 2
-    """It has sent the exception: it will be raised here soon, or was raised already."""
+    """The exception has been sent. It will be raised soon, or already was."""
 
 
 class Guard:
-    """One thread's readiness to be broken into. Its methods are called on that thread, but for `aim`."""
+    """The interrupt state of one thread. All methods except `aim` must be called on that thread."""
 
     __slots__ = ("inside", "threat")
 
     def __init__(self) -> None:
         self.inside = 0
-        """How deep this thread is in code that must not be broken into."""
-        self.threat: BaseException | Aim | None = None
-        """What wants to break in. An exception is held back until the thread is outside."""
+        """The nesting depth of critical sections."""
+        self.threat: BaseException | InterruptPhase | None = None
+        """The pending interrupt. An exception stored here is raised when the thread leaves the outermost section."""
 
     def enter(self) -> None:
-        """One step inside. What was sent before is raised now, then this step was not taken."""
+        """Enter a critical section. If an exception was already sent, raise it and do not enter."""
         depth = self.inside
         try:
             self.inside = depth + 1
             if self.threat is not None:
-                self.look()
+                self.raise_if_sent()
         except BaseException:
             self.inside = depth
             raise
 
-    def look(self) -> None:
-        """Just inside: raise what was sent before, and hold back what comes from now on.
+    def raise_if_sent(self) -> None:
+        """Raise an exception that was sent before the section was entered. Later ones are deferred.
 
-        Where every call counts, this is to enter: ``guard.inside += 1``, and in the ``try`` that ends with leaving,
-        `look` if `threat` is not None.
+        Hot paths inline `enter`: they do ``guard.inside += 1`` and then, inside the ``try`` block that leaves the
+        section, call this method if `threat` is not None.
         """
         self._await_aim()
-        if self.threat is Aim.SENT:
-            # A turn of a loop is where the interpreter raises what was sent.
+        if self.threat is InterruptPhase.SENT:
+            # The interpreter raises a pending asynchronous exception at a loop iteration.
             for _ in range(2):
                 pass
-            # It was raised earlier, then.
+            # Nothing was raised, so the exception was delivered earlier.
             self.threat = None
 
     def leave(self) -> None:
-        """One step out; outside, what was held back is raised.
+        """Leave a critical section. After the outermost one, raise any deferred exception.
 
-        Where every call counts: ``guard.inside -= 1``, and `out` if `threat` is not None.
+        Hot paths inline this: they do ``guard.inside -= 1`` and call `out` if `threat` is not None.
         """
         self.inside -= 1
         if self.threat is not None:
             self.out()
 
     def out(self) -> None:
-        """Raise what was held back, if this is outside."""
+        """Raise the deferred exception if the thread is outside all critical sections."""
         if not self.inside:
             self._await_aim()
             threat = self.threat
@@ -90,7 +90,7 @@ class Guard:
                 raise threat
 
     def opened(self, call: Callable[[], T]) -> T:
-        """What `call` returns, which may be broken into, if this is but one step inside. For what blocks."""
+        """Return the result of a blocking `call`, which can be interrupted unless the current section is nested."""
         depth = self.inside
         try:
             self.inside = depth - 1
@@ -100,18 +100,24 @@ class Guard:
         finally:
             self.inside = depth
             if self.threat is not None:
-                self.look()
+                self.raise_if_sent()
 
     def close(self) -> None:
-        """The body is over: what has not been raised will not be."""
+        """Discard any pending interrupt, because the task body has finished."""
         self.threat = None
 
     def aim(self, error: BaseException, is_open: Callable[[], bool], send: Callable[[], None]) -> bool:
-        """Break in from another thread, of which there must be one only. False if `is_open` says no.
+        """Interrupt the guarded thread from another thread. Only one thread may call this method.
 
-        Inside, the error is held back. Outside, `send` is called; the thread was outside when it was.
+        Args:
+            error: The exception to defer if the thread is in a critical section.
+            is_open: Returns whether the thread may still be interrupted.
+            send: Sends the exception. Called only while the thread is outside all critical sections.
+
+        Returns:
+            False if `is_open` returned False.
         """
-        self.threat = Aim.AIMING
+        self.threat = InterruptPhase.AIMING
         if not is_open():
             self.threat = None
             return False
@@ -119,33 +125,33 @@ class Guard:
             self.threat = error
         else:
             send()
-            self.threat = Aim.SENT
+            self.threat = InterruptPhase.SENT
         return True
 
     def _await_aim(self) -> None:
         for _ in range(_AIM_PAUSES_MAX):
-            if self.threat is not Aim.AIMING:
+            if self.threat is not InterruptPhase.AIMING:
                 return
             time.sleep(_AIM_PAUSE_S)
         self.threat = None
 
 
 class Shield(threading.local):
-    """The guard of the thread that looks at it."""
+    """Thread-local access to each thread's `Guard`."""
 
     mine = Guard()
-    """This one serves a finalizer that the collector runs while the thread's own is being made; nobody aims at it."""
+    """A fallback for finalizers that run while the thread's own guard is being created. It is never interrupted."""
 
     def __init__(self) -> None:
         self.mine = Guard()
 
 
 shield = Shield()
-"""``shield.mine.enter()`` before what must not be left half-way, ``shield.mine.leave()`` after it."""
+"""Call ``shield.mine.enter()`` before a critical section and ``shield.mine.leave()`` after it."""
 
 
 def shielded(function: Callable[P, T]) -> Callable[P, T]:
-    """The same function; what wants to break in waits until it is over."""
+    """Decorate a function so that interrupts are deferred until it returns."""
 
     @wraps(function)
     def inside(*args: P.args, **kwargs: P.kwargs) -> T:

@@ -19,13 +19,13 @@ PROPAGATE_STATES = frozenset({FAILURE, REVOKED})
 ALL_STATES = frozenset({PENDING, RECEIVED, STARTED, SUCCESS, FAILURE, RETRY, REVOKED})
 
 PRECEDENCE = (SUCCESS, FAILURE, None, REVOKED, STARTED, RECEIVED, REJECTED, RETRY, PENDING)
-"""From the most to the least final; None stands for every custom state."""
+"""The states from most to least final. None represents every custom state."""
 
 _RANK = {name: rank for rank, name in enumerate(PRECEDENCE)}
 
 
 def precedence(name: str) -> int:
-    """Rank of a state: the lower, the more final. Custom states rank after FAILURE."""
+    """Return the rank of a state. Lower ranks are more final, and custom states rank after FAILURE."""
     return _RANK.get(name, _RANK[None])
 
 

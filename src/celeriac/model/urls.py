@@ -1,4 +1,4 @@
-"""Connection addresses: parse once, show without the password."""
+"""Parsing of connection URLs and masking of their passwords."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _NEXT = re.compile(r";(?=[A-Za-z][A-Za-z0-9+.-]*://)")
 
 
 class Url(Struct, frozen=True):
-    """A connection address in parts; percent-escapes in credentials, host and path are undone."""
+    """A parsed connection URL. Percent-escapes in the credentials, host and path are decoded."""
 
     scheme: str
     user: str | None
@@ -24,24 +24,27 @@ class Url(Struct, frozen=True):
     host: str | None
     port: int | None
     path: str
-    """Without the first slash: ``sqlite:///a.db`` has ``a.db``, ``sqlite:////tmp/a.db`` has ``/tmp/a.db``."""
+    """The path without its first slash: ``a.db`` for ``sqlite:///a.db``, ``/tmp/a.db`` for ``sqlite:////tmp/a.db``."""
     query: Mapping[str, str]
     text: str
 
 
 def parse_url(text: str) -> Url:
-    """Take an address apart; of several (``a;b``) or of several hosts (``//a:1,b:2/``) the first counts. Raises
-    ImproperlyConfigured, with the password masked, if it is none."""
+    """Parse a URL. Of several URLs (``a;b``) or several hosts (``//a:1,b:2/``), only the first is used.
+
+    Raises:
+        ImproperlyConfigured: The text is not a valid URL. The message masks the password.
+    """
     scheme, sep, _ = text.partition("://")
     if not sep:
         if not re.fullmatch(r"[A-Za-z][A-Za-z0-9+.-]*", text):
-            raise ImproperlyConfigured(f"{mask_url(text)!r} is no address; write scheme://host/path")
+            raise ImproperlyConfigured(f"{mask_url(text)!r} is not a URL; write scheme://host/path")
         return Url(text.lower(), None, None, None, None, "", {}, text)
     try:
         parts = urlsplit(_MORE_HOSTS.sub(r"\1", _NEXT.split(text)[0]))
         port = parts.port
     except ValueError as exc:
-        raise ImproperlyConfigured(f"{mask_url(text)!r} is no valid address: {exc}") from exc
+        raise ImproperlyConfigured(f"{mask_url(text)!r} is not a valid URL: {exc}") from exc
     return Url(
         scheme=scheme.lower(),
         user=unquote(parts.username) if parts.username else None,
@@ -55,5 +58,5 @@ def parse_url(text: str) -> Url:
 
 
 def mask_url(text: str) -> str:
-    """The address with its password as asterisks."""
+    """Return the URL with its password replaced by asterisks."""
     return _SECRET.sub(r"\1:**@", text)

@@ -1,4 +1,4 @@
-"""The port of a standing wait, which a backend that can wait hands out."""
+"""The port for following many result records at once, returned by `Waiter.watch`."""
 
 from __future__ import annotations
 
@@ -9,28 +9,32 @@ from celeriac.model.message import Record
 
 
 class Watch(Protocol):
-    """A standing wait for records. One thread calls `wait`; the other methods may be called from any."""
+    """A long-lived wait for result records. One thread calls `wait`, and any thread may call the other methods."""
 
     def add(self, ids: Sequence[str]) -> None:
-        """Wait for these too, whether their records are there already or come later; also while `wait` blocks."""
+        """Start watching task ids, including those that already have a record. May be called while `wait` blocks."""
         ...
 
     def discard(self, ids: Sequence[str]) -> None:
-        """Wait for these no longer. Unknown ids are ignored."""
+        """Stop watching task ids, ignoring unknown ones."""
         ...
 
     def wait(self, wait_s: float) -> Sequence[Record]:
-        """Block until there is news and return it: records that were not returned before, or have changed since; of
-        two changes that come together the last one. Empty after about `wait_s`, or early after `wake`.
+        """Block for up to `wait_s` seconds until a watched record appears or changes.
 
-        Raises BackendUnavailable; what is waited for stays the same.
+        Returns:
+            The records that are new or have changed since they were last returned. Of two changes that arrive together,
+                only the later one is returned. Empty after about `wait_s`, or earlier after `wake`.
+
+        Raises:
+            BackendUnavailable: The backend cannot be reached. The set of watched ids is unchanged.
         """
         ...
 
     def wake(self) -> None:
-        """Have `wait` return soon, also the next one if none is under way."""
+        """Make the current `wait` return soon, or the next one if none is in progress."""
         ...
 
     def close(self) -> None:
-        """Wait for nothing any more; `wait` returns. Idempotent."""
+        """Stop watching all ids and make `wait` return. Idempotent."""
         ...

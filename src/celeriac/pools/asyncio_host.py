@@ -27,7 +27,7 @@ from celeriac.pools.line import Line
 from celeriac.pools.places import Bench, LoopStrike, Place
 from celeriac.pools.roster import Roster, Stand
 from celeriac.pools.steered import Steered
-from celeriac.wire.frames import Back, Break, Hello, JobFrame, Keep
+from celeriac.wire.frames import ReturnedFrame, InterruptFrame, HelloFrame, JobFrame, RecordFrame
 
 log = logging.getLogger("celeriac.worker")
 
@@ -82,7 +82,7 @@ class AsyncioHost:
         signal.signal(SOFT_SIGNAL, self._on_signal)
         os.register_at_fork(after_in_child=self._forked)
         line.listen(self, self._roster.fail)
-        line.tell(Hello(os.getpid()))
+        line.tell(HelloFrame(os.getpid()))
         loop.add_reader(line.data.fileno(), self._readable)
         self._run_loop()
         if self._roster.is_leaving:
@@ -92,7 +92,7 @@ class AsyncioHost:
 
     def keep(self, record: Record) -> None:
         """Have the node write this record now."""
-        self._line.tell(Keep(record))
+        self._line.tell(RecordFrame(record))
 
     # Orders, on the thread that hears them.
 
@@ -108,7 +108,7 @@ class AsyncioHost:
                 self._call(self._begin)
         if back or seqs is not None:
             # A recall is answered even when nothing comes back: what is not named then has begun.
-            self._line.tell(Back(tuple(job.seq for job in back)))
+            self._line.tell(ReturnedFrame(tuple(job.seq for job in back)))
 
     def leave(self) -> None:
         """Begin nothing more; end when what runs is done."""
@@ -116,7 +116,7 @@ class AsyncioHost:
             self._roster.leave_locked()
         self._line.wake()
 
-    def break_in(self, order: Break) -> None:
+    def break_in(self, order: InterruptFrame) -> None:
         """Break into one running job."""
         with self._roster.lock:
             slot = self._roster.running.get(order.seq)

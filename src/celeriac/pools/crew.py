@@ -15,14 +15,14 @@ from typing import Protocol
 from msgspec.structs import replace
 
 from celeriac.model.errors import SoftTimeLimitExceeded, Terminated, TimeLimitExceeded
-from celeriac.model.run import Performed
+from celeriac.model.run import JobResult
 from celeriac.model.shield import Guard, shield
 from celeriac.pools.host import pack_failure
 from celeriac.pools.line import Line
 from celeriac.pools.roster import Roster
 from celeriac.pools.steered import BREAK_INS
 from celeriac.pools.thread_guard import ThreadGuard
-from celeriac.wire.frames import Break, Done, JobFrame, pack
+from celeriac.wire.frames import InterruptFrame, DoneFrame, JobFrame, pack
 
 log = logging.getLogger("celeriac.worker")
 
@@ -43,7 +43,7 @@ _JOIN_S = 1.0
 class Seat(Protocol):
     """What runs jobs on one thread. `worker.env.Seat` and what is around it."""
 
-    def perform(self, job: JobFrame) -> Performed:
+    def perform(self, job: JobFrame) -> JobResult:
         """Run one job. Raises only what must end the process."""
         ...
 
@@ -159,7 +159,7 @@ class Crew:
         else:
             self._busy.add(seq)
 
-    def strike(self, slot: object, order: Break) -> None:
+    def strike(self, slot: object, order: InterruptFrame) -> None:
         """Break into a job of this crew. On the thread that hears orders, as `tend`."""
         if isinstance(slot, _Slot):
             self._strikes.append(_Strike(slot, order.seq, error_of(order)))
@@ -273,11 +273,11 @@ class Crew:
         self._line.send(pack_done(job, performed, roster.is_last(), slot.seat.perform))
 
 
-def pack_done(job: JobFrame, performed: Performed, retiring: bool, perform: Callable[[JobFrame], Performed]) -> bytes:
+def pack_done(job: JobFrame, performed: JobResult, retiring: bool, perform: Callable[[JobFrame], JobResult]) -> bytes:
     """The frame that tells of an outcome; of one that cannot be told, that the job has failed for this reason."""
     try:
         return pack(
-            Done(
+            DoneFrame(
                 job.seq,
                 performed.state,
                 performed.verdict,
@@ -293,7 +293,7 @@ def pack_done(job: JobFrame, performed: Performed, retiring: bool, perform: Call
         return pack_failure(job, exc, retiring, perform)
 
 
-def error_of(order: Break) -> BaseException:
+def error_of(order: InterruptFrame) -> BaseException:
     """What a break-in raises."""
     if order.how == "soft":
         return SoftTimeLimitExceeded()

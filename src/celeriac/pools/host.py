@@ -26,24 +26,24 @@ from msgspec.structs import replace
 
 from celeriac.model.errors import SoftTimeLimitExceeded
 from celeriac.model.message import Bury, Record
-from celeriac.model.run import Performed
+from celeriac.model.run import JobResult
 from celeriac.pools.marks import Marks
 from celeriac.pools.waiting import Wait, Waits
 from celeriac.wire.frames import (
-    Back,
-    Done,
+    ReturnedFrame,
+    DoneFrame,
     FrameReader,
     FromChild,
-    Hello,
+    HelloFrame,
     JobFrame,
-    Jobs,
-    Keep,
-    Leave,
-    RecallJobs,
-    Resumes,
+    JobsFrame,
+    RecordFrame,
+    ExitFrame,
+    RecallFrame,
+    ResumedFrame,
     pack,
 )
-from celeriac.wire.frames import Waits as Waiting
+from celeriac.wire.frames import WaitingFrame as Waiting
 
 _RECEIVE_BYTES = 65536
 _WAIT_MS = 1000
@@ -51,7 +51,7 @@ SOFT_SIGNAL = signal.SIGUSR1
 """Tells a child to look whether its present job was asked to stop softly."""
 
 
-Performer = Callable[[JobFrame], Performed]
+Performer = Callable[[JobFrame], JobResult]
 """Runs one job. Raises only what must end the process."""
 
 
@@ -110,7 +110,7 @@ class Host:
         self._pid = os.getpid()
         self._seq = 0
         self._count = 0
-        self._waits = Waits(lambda seq: self._send(Waiting(seq)), lambda seq: self._send(Resumes(seq)))
+        self._waits = Waits(lambda seq: self._send(Waiting(seq)), lambda seq: self._send(ResumedFrame(seq)))
         self._poller = select.poll()
         self._poller.register(self._data, select.POLLIN)
 
@@ -120,7 +120,7 @@ class Host:
             signal.signal(SOFT_SIGNAL, self._on_soft_signal)
         listener = threading.Thread(target=self._listen, name="recalls", daemon=True)
         listener.start()
-        self._send(Hello(self._pid))
+        self._send(HelloFrame(self._pid))
         while True:
             job = self._next()
             if job is None:
@@ -165,7 +165,7 @@ class Host:
         if not data:
             return False
         for frame in self._reader.feed(data):
-            if isinstance(frame, Jobs):
+            if isinstance(frame, JobsFrame):
                 self._waiting.extend(frame.jobs)
         return True
 
@@ -183,7 +183,7 @@ class Host:
         retiring = self._is_limited and self._is_used_up()
         try:
             frame = pack(
-                Done(
+                DoneFrame(
                     job.seq,
                     performed.state,
                     performed.verdict,
@@ -209,7 +209,7 @@ class Host:
 
     def keep(self, record: Record) -> None:
         """Have the node write this record now."""
-        self._send(Keep(record))
+        self._send(RecordFrame(record))
 
     def _send(self, frame: FromChild) -> None:
         data = pack(frame)
@@ -227,9 +227,9 @@ class Host:
             if not data:
                 return
             for frame in reader.feed(data):
-                if isinstance(frame, RecallJobs):
+                if isinstance(frame, RecallFrame):
                     self._give_back(frozenset(frame.seqs))
-                elif isinstance(frame, Leave):
+                elif isinstance(frame, ExitFrame):
                     with self._lock:
                         self._leaving = True
                     self._give_back(None)
@@ -254,7 +254,7 @@ class Host:
         if back or wanted is not None:
             # A recall is answered even when nothing comes back: what is not named then has begun.
             try:
-                self._send(Back(back))
+                self._send(ReturnedFrame(back))
             except OSError:
                 return
 
@@ -268,9 +268,9 @@ def pack_failure(job: JobFrame, error: ValueError, retiring: bool, perform: Perf
     reason = f"its outcome cannot be told: {error}"
     failed = perform(replace(job, conclude=("FAILURE", "EncodeError", (reason,))))
     try:
-        return pack(Done(job.seq, failed.state, failed.verdict, 0.0, failed.records, failed.follow_ups, retiring))
+        return pack(DoneFrame(job.seq, failed.state, failed.verdict, 0.0, failed.records, failed.follow_ups, retiring))
     except ValueError:
-        return pack(Done(job.seq, "FAILURE", Bury(reason), 0.0, (), (), retiring))
+        return pack(DoneFrame(job.seq, "FAILURE", Bury(reason), 0.0, (), (), retiring))
 
 
 def resident_kib() -> int:

@@ -25,7 +25,7 @@ from celeriac.pools.host import SOFT_SIGNAL
 from celeriac.pools.kinds import records_of
 from celeriac.pools.marks import Marks
 from celeriac.pools.spawner import Exited, Spawned, Spawner
-from celeriac.wire.frames import Break, FrameReader, FromChild, JobFrame, Jobs, Leave, RecallJobs, pack
+from celeriac.wire.frames import InterruptFrame, FrameReader, FromChild, JobFrame, JobsFrame, ExitFrame, RecallFrame, pack
 
 _RECEIVE_BYTES = 65536
 _SOCKET_BUFFER_BYTES = 1 << 20
@@ -159,7 +159,7 @@ class HostedPool(Pool):
         if line is None:
             return False
         try:
-            frame = pack(Jobs(tuple(jobs)))
+            frame = pack(JobsFrame(tuple(jobs)))
         except ValueError:
             half = len(jobs) // 2
             if not half:
@@ -183,11 +183,11 @@ class HostedPool(Pool):
 
     def recall(self, child: int, seqs: Sequence[int]) -> None:
         """Ask for jobs back; `Back` follows, unless the child dies first."""
-        self._tell(child, RecallJobs(tuple(seqs)))
+        self._tell(child, RecallFrame(tuple(seqs)))
 
     def retire(self, child: int) -> None:
         """Ask a child to end when its present job is done."""
-        self._tell(child, Leave())
+        self._tell(child, ExitFrame())
 
     def interrupt(self, child: int, seq: int, how: Literal["soft", "hard", "terminate"], signal_name: str) -> None:
         """Break into job `seq`: by exception; or, if not softly, by killing the process it has to itself."""
@@ -196,7 +196,7 @@ class HostedPool(Pool):
             return
         signum = _signal_of(signal_name) if how == "terminate" else signal.SIGKILL
         if not post.facts.by_signal:
-            self._tell(child, Break(seq, how, signum))
+            self._tell(child, InterruptFrame(seq, how, signum))
             return
         if post.facts.kills and how != "soft" and self._marks.running(post.first)[0] != seq:
             # It has ended meanwhile; its successor must not pay.
@@ -323,7 +323,7 @@ class HostedPool(Pool):
                 self.selector.unregister(sock)
         line.control_out.clear()
 
-    def _tell(self, child: int, frame: RecallJobs | Leave | Break) -> None:
+    def _tell(self, child: int, frame: RecallFrame | ExitFrame | InterruptFrame) -> None:
         line = self._lines.get(child)
         if line is None:
             return

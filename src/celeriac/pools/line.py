@@ -10,7 +10,7 @@ from collections.abc import Callable
 from typing import Protocol
 
 from celeriac.pools.host import Sockets
-from celeriac.wire.frames import Break, FrameReader, FromChild, JobFrame, Jobs, Leave, RecallJobs, pack
+from celeriac.wire.frames import InterruptFrame, FrameReader, FromChild, JobFrame, JobsFrame, ExitFrame, RecallFrame, pack
 
 _RECEIVE_BYTES = 65536
 
@@ -26,7 +26,7 @@ class Orders(Protocol):
         """Begin nothing more."""
         ...
 
-    def break_in(self, order: Break) -> None:
+    def break_in(self, order: InterruptFrame) -> None:
         """Break into one running job."""
         ...
 
@@ -83,7 +83,7 @@ class Line:
             return None
         if not data:
             return None
-        return [job for frame in self._reader.feed(data) if isinstance(frame, Jobs) for job in frame.jobs]
+        return [job for frame in self._reader.feed(data) if isinstance(frame, JobsFrame) for job in frame.jobs]
 
     def wake(self) -> None:
         """Let whoever waits for data look: nothing more will come."""
@@ -120,10 +120,10 @@ class Line:
                 # Where a body keeps everybody else from running, what has ended before is told now.
                 self.flush()
                 for frame in reader.feed(data):
-                    if isinstance(frame, RecallJobs):
+                    if isinstance(frame, RecallFrame):
                         orders.recall(frozenset(frame.seqs))
-                    elif isinstance(frame, Break):
+                    elif isinstance(frame, InterruptFrame):
                         orders.break_in(frame)
-                    elif isinstance(frame, Leave):
+                    elif isinstance(frame, ExitFrame):
                         orders.leave()
             wait_s = orders.tend()

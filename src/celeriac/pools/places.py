@@ -7,18 +7,18 @@ from collections.abc import Callable, Coroutine
 from contextlib import AbstractContextManager
 from typing import Any, NamedTuple, Protocol
 
-from celeriac.model.run import Performed
+from celeriac.model.run import JobResult
 from celeriac.model.shield import Guard
 from celeriac.pools.crew import Seat as ThreadSeat
 from celeriac.pools.crew import error_of
 from celeriac.pools.steered import Steered
-from celeriac.wire.frames import Break, JobFrame
+from celeriac.wire.frames import InterruptFrame, JobFrame
 
 
 class Seat(ThreadSeat, Protocol):
     """What runs jobs in one place of the loop, or on one thread."""
 
-    def perform_async(self, job: JobFrame) -> Coroutine[Any, Any, Performed]:
+    def perform_async(self, job: JobFrame) -> Coroutine[Any, Any, JobResult]:
         """Run one job of a coroutine task, in an `asyncio.Task` of its own."""
         ...
 
@@ -50,7 +50,7 @@ class LoopStrike:
 
     __slots__ = ("at", "error", "is_done", "place", "seq")
 
-    def __init__(self, place: Place, order: Break, at: float) -> None:
+    def __init__(self, place: Place, order: InterruptFrame, at: float) -> None:
         self.place = place
         self.seq = order.seq
         self.error = error_of(order)

@@ -13,8 +13,8 @@ from celeriac.pools.host import Allowance, resident_kib
 from celeriac.pools.line import Line
 from celeriac.pools.marks import Marks
 from celeriac.pools.waiting import Waits
-from celeriac.wire.frames import Resumes
-from celeriac.wire.frames import Waits as Waiting
+from celeriac.wire.frames import ResumedFrame
+from celeriac.wire.frames import WaitingFrame as Waiting
 
 _LOOK_S = 0.5
 _NEIGHBOURS_S = 5.0
@@ -151,7 +151,7 @@ class Roster:
             self._waiting.discard(seq)
             self.busy += 1
         self._tell(seq, False)
-        self._line.tell(Resumes(seq))
+        self._line.tell(ResumedFrame(seq))
 
 
 def _end_in_any_case() -> None:

@@ -11,7 +11,7 @@ from celeriac.pools.crew import SOON_S, Crew, MakeSeat, take_out
 from celeriac.pools.host import Allowance, Sockets
 from celeriac.pools.line import Line
 from celeriac.pools.roster import Roster, Stand
-from celeriac.wire.frames import Back, Break, Hello, Keep
+from celeriac.wire.frames import ReturnedFrame, InterruptFrame, HelloFrame, RecordFrame
 
 _WAIT_MS = 1000
 _SWITCH_S = 0.001
@@ -37,7 +37,7 @@ class ThreadsHost:
         roster, line = self._roster, self._line
         sys.setswitchinterval(_SWITCH_S)
         line.listen(self, roster.fail)
-        line.tell(Hello(os.getpid()))
+        line.tell(HelloFrame(os.getpid()))
         poller = select.poll()
         poller.register(line.data, select.POLLIN)
         while self._take():
@@ -49,7 +49,7 @@ class ThreadsHost:
 
     def keep(self, record: Record) -> None:
         """Have the node write this record now."""
-        self._line.tell(Keep(record))
+        self._line.tell(RecordFrame(record))
 
     # Orders.
 
@@ -61,7 +61,7 @@ class ThreadsHost:
             self._crew.stir_all_locked()
         if back or seqs is not None:
             # A recall is answered even when nothing comes back: what is not named then has begun.
-            self._line.tell(Back(tuple(job.seq for job in back)))
+            self._line.tell(ReturnedFrame(tuple(job.seq for job in back)))
 
     def leave(self) -> None:
         """Begin nothing more; end when what runs is done."""
@@ -69,7 +69,7 @@ class ThreadsHost:
             self._roster.leave_locked()
         self._line.wake()
 
-    def break_in(self, order: Break) -> None:
+    def break_in(self, order: InterruptFrame) -> None:
         """Break into one running job."""
         with self._roster.lock:
             slot = self._roster.running.get(order.seq)

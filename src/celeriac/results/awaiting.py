@@ -17,7 +17,7 @@ from celeriac.worker.awaiting import Arrivals, arrival
 
 if TYPE_CHECKING:
     from celeriac.app import Celeriac
-    from celeriac.wire.records import Meta
+    from celeriac.wire.records import ResultMeta
 
 _AT_ONCE_S = 0.005
 """A task whose result does not come within this is waited for; its pool is told only then."""
@@ -105,7 +105,7 @@ def _ended(records: Iterable[Record]) -> list[str]:
 
 async def await_ends(
     app: Celeriac, waited: Waited, timeout_s: float | None, on_message: OnMessage | None
-) -> AsyncGenerator[tuple[str, Meta], None]:
+) -> AsyncGenerator[tuple[str, ResultMeta], None]:
     """Each task with how it ended, as they end: one wait for all. Raises TimeoutError."""
     if not waited.ids:
         return

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
     from celeriac.app import Celeriac
     from celeriac.model.message import Record
-    from celeriac.wire.records import Meta
+    from celeriac.wire.records import ResultMeta
 
 
 class Leaf(Protocol):
@@ -27,11 +27,11 @@ class Leaf(Protocol):
 
     id: str
 
-    def known(self) -> Meta | None:
+    def known(self) -> ResultMeta | None:
         """How it ended, if that is known."""
         ...
 
-    def end_as(self, meta: Meta) -> None:
+    def end_as(self, meta: ResultMeta) -> None:
         """Remember how it ended."""
         ...
 
@@ -52,7 +52,7 @@ class Callbacks:
         self._callback = _weakly(callback) if weak else callback
         self._on_error = _weakly(on_error) if weak and on_error is not None else on_error
 
-    def ended(self, metas: Sequence[Meta]) -> None:
+    def ended(self, metas: Sequence[ResultMeta]) -> None:
         """All has ended like this."""
         failed = next((meta for meta in metas if meta.status in PROPAGATE_STATES), None)
         if failed is not None and self._on_error is not None:

@@ -10,7 +10,7 @@ from celeriac.model.ids import new_id
 from celeriac.results.base import ResultBase
 from celeriac.results.groups import GroupResult
 from celeriac.results.handle import AsyncResult, R_co
-from celeriac.wire.records import Meta
+from celeriac.wire.records import ResultMeta
 
 if TYPE_CHECKING:
     from celeriac.app import Celeriac
@@ -34,16 +34,16 @@ class EagerResult(AsyncResult[R_co]):
         name: str | None = None,
     ) -> None:
         super().__init__(new_id() if id is None else id, task_name=name)
-        self._meta_known = Meta(task_id=self.id, status=state, result=ret_value, traceback=traceback, name=name)
-        self._told: Mapping[str, Meta] = {}
+        self._meta_known = ResultMeta(task_id=self.id, status=state, result=ret_value, traceback=traceback, name=name)
+        self._told: Mapping[str, ResultMeta] = {}
 
     @classmethod
     def of(
         cls,
-        meta: Meta,
+        meta: ResultMeta,
         name: str | None = None,
         app: Celeriac | None = None,
-        told: Mapping[str, Meta] | None = None,
+        told: Mapping[str, ResultMeta] | None = None,
     ) -> EagerResult[R_co]:
         """The result that a record tells of. `told` is what came of all tasks that ran with it, by id: its children
         are among them."""
@@ -75,7 +75,7 @@ class EagerResult(AsyncResult[R_co]):
         assert before is not None
         return before
 
-    def known(self) -> Meta | None:
+    def known(self) -> ResultMeta | None:
         """How it ended."""
         return self._meta_known
 
@@ -86,15 +86,15 @@ class EagerResult(AsyncResult[R_co]):
         on_message: Callable[[Any], object] | None,
         on_interval: Callable[[], object] | None,
         follows: bool,
-    ) -> Meta:
+    ) -> ResultMeta:
         return self._meta_known
 
     async def _await_end(
         self, timeout_s: float | None, on_message: Callable[[Any], object] | None, follows: bool
-    ) -> Meta:
+    ) -> ResultMeta:
         return self._meta_known
 
-    def _meta(self) -> Meta:
+    def _meta(self) -> ResultMeta:
         return self._meta_known
 
     def exists(self) -> bool:
@@ -107,7 +107,7 @@ class EagerResult(AsyncResult[R_co]):
     def revoke(self, *args: Any, **kwargs: Any) -> None:
         """The state is REVOKED from now on."""
         self._final = None
-        self._meta_known = Meta(task_id=self.id, status=states.REVOKED, name=self._meta_known.name)
+        self._meta_known = ResultMeta(task_id=self.id, status=states.REVOKED, name=self._meta_known.name)
 
     def __repr__(self) -> str:
         return f"<EagerResult: {self.id}>"

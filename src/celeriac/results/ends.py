@@ -7,8 +7,8 @@ from typing import Any
 
 from celeriac.model import states
 from celeriac.model.errors import TaskError, TaskRevokedError
-from celeriac.wire.exceptions import text_of
-from celeriac.wire.records import Meta
+from celeriac.wire.exceptions import format_exception
+from celeriac.wire.records import ResultMeta
 
 
 class RemoteTraceback(Exception):
@@ -18,7 +18,7 @@ class RemoteTraceback(Exception):
         return f"\n\n{self.args[0]}"
 
 
-def error_of(meta: Meta) -> Exception:
+def error_of(meta: ResultMeta) -> Exception:
     """What a task failed with, the worker's traceback being its cause.
 
     What is no `Exception` would not mean here what it meant in the worker: a CancelledError would pass for the
@@ -35,18 +35,18 @@ def error_of(meta: Meta) -> Exception:
     if meta.traceback:
         error.__cause__ = RemoteTraceback(meta.traceback)
     if not isinstance(error, Exception):
-        told = TaskError(f"the task ended with {text_of(error)}")
+        told = TaskError(f"the task ended with {format_exception(error)}")
         told.__cause__ = error
         return told
     return error
 
 
-def throw(meta: Meta, propagated: Collection[str] = states.PROPAGATE_STATES) -> None:
+def throw(meta: ResultMeta, propagated: Collection[str] = states.PROPAGATE_STATES) -> None:
     """Raise what a task failed with; nothing if its state is none of `propagated`."""
     if meta.status in propagated:
         raise error_of(meta)
 
 
-def as_dict(meta: Meta) -> dict[str, Any]:
+def as_dict(meta: ResultMeta) -> dict[str, Any]:
     """A record as the mapping that callbacks are told."""
     return {name: getattr(meta, name) for name in meta.__struct_fields__}

@@ -16,7 +16,7 @@ from celeriac.results.ends import as_dict, throw
 from celeriac.results.joining import assert_will_not_block
 from celeriac.results.looks import MODELS_ARE, ResultLooks
 from celeriac.results.waits import wait_for_end
-from celeriac.wire.records import Meta
+from celeriac.wire.records import ResultMeta
 from celeriac.worker.sender import current_batch
 
 if TYPE_CHECKING:
@@ -56,7 +56,7 @@ class AsyncResult(ResultLooks, Generic[R_co]):
         self._ignored = ignored
         self._sent = sent
         """Made by the send itself: the result is not there yet, most likely."""
-        self._final: Meta | None = None
+        self._final: ResultMeta | None = None
         self.parent = parent
 
     @property
@@ -178,7 +178,7 @@ class AsyncResult(ResultLooks, Generic[R_co]):
         on_message: Callable[[Any], object] | None,
         on_interval: Callable[[], object] | None,
         follows: bool,
-    ) -> Meta:
+    ) -> ResultMeta:
         app = self._app or self.app
         if current_batch() is not None:
             self.check_sent()
@@ -197,7 +197,7 @@ class AsyncResult(ResultLooks, Generic[R_co]):
 
     async def _await_end(
         self, timeout_s: float | None, on_message: Callable[[Any], object] | None, follows: bool
-    ) -> Meta:
+    ) -> ResultMeta:
         from celeriac.results.awaiting import await_end  # brings asyncio
 
         app = self._app or self.app
@@ -288,24 +288,24 @@ class AsyncResult(ResultLooks, Generic[R_co]):
         """This task alone."""
         return [self]
 
-    def known(self) -> Meta | None:
+    def known(self) -> ResultMeta | None:
         """How it ended, if that is known here without asking the backend."""
-        return Meta(task_id=self.id, status=states.SUCCESS) if self._ignored else self._final
+        return ResultMeta(task_id=self.id, status=states.SUCCESS) if self._ignored else self._final
 
-    def keep(self, meta: Meta) -> None:
+    def keep(self, meta: ResultMeta) -> None:
         """Remember how it ended. A failure may be revived and become another result; a success stays."""
         if meta.status == states.SUCCESS:
             self._final = meta
 
-    def end_as(self, meta: Meta) -> None:
+    def end_as(self, meta: ResultMeta) -> None:
         """Remember how it ended, also a failure: this handle was given to somebody as one of an end."""
         self._final = meta
 
-    def _meta(self) -> Meta:
+    def _meta(self) -> ResultMeta:
         if self._final is not None:
             return self._final
         record = self.app.watcher.read(self.id)
-        meta = Meta(task_id=self.id, status=states.PENDING) if record is None else self.app.decode_result(record)
+        meta = ResultMeta(task_id=self.id, status=states.PENDING) if record is None else self.app.decode_result(record)
         self.keep(meta)
         return meta
 

@@ -10,8 +10,8 @@ from celeriac.current import get_current_app
 from celeriac.model import states
 from celeriac.results.base import ResultBase, rebuilt
 from celeriac.results.tree import ResultTree
-from celeriac.wire.records import Meta
-from celeriac.wire.times import moment_of
+from celeriac.wire.records import ResultMeta
+from celeriac.wire.times import parse_header_datetime
 
 if TYPE_CHECKING:
     from celeriac.app import Celeriac
@@ -30,7 +30,7 @@ class ResultLooks(ResultTree):
     _app: Celeriac | None
     _name: str | None
 
-    def _meta(self) -> Meta:
+    def _meta(self) -> ResultMeta:
         """The record as it is now."""
         raise NotImplementedError
 
@@ -63,7 +63,7 @@ class ResultLooks(ResultTree):
 
     info = result
 
-    def value_of(self, meta: Meta) -> Any:
+    def value_of(self, meta: ResultMeta) -> Any:
         """The result in a record; a model, if the handle knows the task and its annotation says so."""
         value = meta.result
         if type(value) in MODELS_ARE and self._name is not None and meta.status == states.SUCCESS:
@@ -132,5 +132,5 @@ class ResultLooks(ResultTree):
     @property
     def date_done(self) -> datetime | None:
         """When it ended, in UTC."""
-        moment = moment_of(self._meta().date_done, "date_done")
+        moment = parse_header_datetime(self._meta().date_done, "date_done")
         return None if moment is None else moment.astimezone(timezone.utc)

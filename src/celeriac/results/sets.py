@@ -16,7 +16,7 @@ from celeriac.results.ends import as_dict, throw
 from celeriac.results.handle import AsyncResult, R_co
 from celeriac.results.joining import assert_will_not_block
 from celeriac.results.waits import Waited, wait_for_ends
-from celeriac.wire.records import Meta
+from celeriac.wire.records import ResultMeta
 
 if TYPE_CHECKING:
     from celeriac.app import Celeriac
@@ -110,10 +110,10 @@ class ResultSet(ResultBase, Generic[R_co]):
             found += cast("Sequence[AsyncResult[Any]]", member.leaves())
         return found
 
-    def _known_now(self) -> tuple[list[AsyncResult[Any]], list[Meta | Record | None]]:
+    def _known_now(self) -> tuple[list[AsyncResult[Any]], list[ResultMeta | Record | None]]:
         """All single tasks, and what is known of each now; the backend is asked once."""
         leaves = self.leaves()
-        found: list[Meta | Record | None] = [leaf.known() for leaf in leaves]
+        found: list[ResultMeta | Record | None] = [leaf.known() for leaf in leaves]
         missing = [index for index, meta in enumerate(found) if meta is None]
         if missing:
             records = self.app.watcher.backend().read([leaves[index].id for index in missing])
@@ -124,7 +124,7 @@ class ResultSet(ResultBase, Generic[R_co]):
     def _states(self) -> list[str]:
         """The states of all single tasks now."""
         return [
-            states.PENDING if known is None else known.status if isinstance(known, Meta) else known.state
+            states.PENDING if known is None else known.status if isinstance(known, ResultMeta) else known.state
             for known in self._known_now()[1]
         ]
 
@@ -153,9 +153,9 @@ class ResultSet(ResultBase, Generic[R_co]):
         app = self.app
         for leaf, known in zip(*self._known_now(), strict=True):
             if known is None:
-                meta = Meta(task_id=leaf.id, status=states.PENDING)
+                meta = ResultMeta(task_id=leaf.id, status=states.PENDING)
             else:
-                meta = known if isinstance(known, Meta) else app.decode_result(known)
+                meta = known if isinstance(known, ResultMeta) else app.decode_result(known)
             if propagate:
                 throw(meta)
             if callback is not None:
@@ -238,7 +238,7 @@ class ResultSet(ResultBase, Generic[R_co]):
         *,
         whole: bool = False,
         followed: Sequence[str] = (),
-    ) -> Generator[tuple[AsyncResult[Any], Meta], None, None]:
+    ) -> Generator[tuple[AsyncResult[Any], ResultMeta], None, None]:
         """Each single task with how it ended, as they end."""
         known, waited = self._sorted()
         yield from known
@@ -248,9 +248,9 @@ class ResultSet(ResultBase, Generic[R_co]):
                 leaf.keep(meta)
                 yield leaf, meta
 
-    def _sorted(self) -> tuple[list[tuple[AsyncResult[Any], Meta]], dict[str, list[AsyncResult[Any]]]]:
+    def _sorted(self) -> tuple[list[tuple[AsyncResult[Any], ResultMeta]], dict[str, list[AsyncResult[Any]]]]:
         """The tasks of which it is known how they ended, and the others by id."""
-        known: list[tuple[AsyncResult[Any], Meta]] = []
+        known: list[tuple[AsyncResult[Any], ResultMeta]] = []
         waited: dict[str, list[AsyncResult[Any]]] = {}
         self.check_sent()
         for leaf in self.leaves():
@@ -299,7 +299,7 @@ class ResultSet(ResultBase, Generic[R_co]):
         *,
         whole: bool = False,
         followed: Sequence[str] = (),
-    ) -> AsyncGenerator[tuple[AsyncResult[Any], Meta], None]:
+    ) -> AsyncGenerator[tuple[AsyncResult[Any], ResultMeta], None]:
         from celeriac.results.awaiting import await_ends  # brings asyncio
 
         known, waited = self._sorted()

@@ -15,19 +15,19 @@ from typing import TYPE_CHECKING, Any, ClassVar
 from celeriac.model import states
 from celeriac.model.context import Context
 from celeriac.model.errors import NoEffectWarning, TaskRevokedError
-from celeriac.model.instead import SaysInstead
+from celeriac.model.instead import MissingAttributeHints
 from celeriac.model.urls import mask_url
 from celeriac.results.ends import as_dict
 from celeriac.results.groups import GroupResult
 from celeriac.stores_of import backend_url
 from celeriac.storing import write_state
-from celeriac.wire.records import Meta
+from celeriac.wire.records import ResultMeta
 
 if TYPE_CHECKING:
     from celeriac.app import Celeriac
 
 
-class ResultStore(SaysInstead):
+class ResultStore(MissingAttributeHints):
     """The results of one app. Nothing is cached, and nothing is opened before it is needed.
 
     All that reads or writes raises BackendUnavailable while the store is away. Where results are disabled, writing does nothing
@@ -90,7 +90,7 @@ class ResultStore(SaysInstead):
         """The record of one task when it has ended, however it did; as `get_many`."""
         return dict(self.get_many([task_id], timeout, **options))[task_id]
 
-    def _meta(self, task_id: str) -> Meta:
+    def _meta(self, task_id: str) -> ResultMeta:
         return self.app.AsyncResult(task_id)._meta()  # noqa: SLF001 - the one way from an id to its record
 
     # writing

@@ -15,7 +15,7 @@ from celeriac.results.joining import waiting
 
 if TYPE_CHECKING:
     from celeriac.app import Celeriac
-    from celeriac.wire.records import Meta
+    from celeriac.wire.records import ResultMeta
 
 OnMessage = Callable[[Any], object]
 OnInterval = Callable[[], object]
@@ -82,7 +82,7 @@ def wait_for_ends(
     on_message: OnMessage | None,
     on_interval: OnInterval | None,
     interval_s: float,
-) -> Generator[tuple[str, Meta], None, None]:
+) -> Generator[tuple[str, ResultMeta], None, None]:
     """Each task with how it ended, as they end: one wait for all. Raises TimeoutError."""
     missing, whole = set(waited.ids), waited.whole
     in_task = get_current_run() is not None
@@ -106,7 +106,7 @@ def wait_for_ends(
             yield from own_ends(app, missing, records)
 
 
-def own_ends(app: Celeriac, missing: set[str], records: Sequence[Record]) -> Iterator[tuple[str, Meta]]:
+def own_ends(app: Celeriac, missing: set[str], records: Sequence[Record]) -> Iterator[tuple[str, ResultMeta]]:
     """Those of the missing tasks that are among final records, with how each has ended; they are missing no more. If
     some are after that, what another task has failed with is raised."""
     others: list[Record] = []

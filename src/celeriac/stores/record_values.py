@@ -16,7 +16,7 @@ import msgspec
 from celeriac.model.errors import DecodeError
 from celeriac.model.message import Record
 from celeriac.model.states import FAILURE
-from celeriac.wire.records import COMPRESSED_MARK, SAVED_GROUP, uncompressed
+from celeriac.wire.records import COMPRESSED_MARK, SAVED_GROUP, decompress_record
 
 _JSON = "application/json"
 _MSGPACK = "application/x-msgpack"
@@ -73,7 +73,7 @@ def record_of(task_id: str, value: bytes) -> Record:
     plain = value
     if value.startswith(COMPRESSED_MARK):
         try:
-            plain = uncompressed(value)
+            plain = decompress_record(value)
         except DecodeError:
             return Record(task_id, FAILURE, value)
     told, content_type = _said(plain)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from celeriac.stores.redis_keys import RedisKeys
 from celeriac.stores.redis_line import SharedRedisConnection
-from celeriac.wire.bindings import Bound, decode_binding
+from celeriac.wire.bindings import StoredBinding, decode_binding
 
 
 class RedisBindings:
@@ -13,9 +13,9 @@ class RedisBindings:
     def __init__(self, shared: SharedRedisConnection, keys: RedisKeys) -> None:
         self._shared = shared
         self._keys = keys
-        self._bound: dict[str, list[Bound]] = {}
+        self._bound: dict[str, list[StoredBinding]] = {}
 
-    def of(self, exchange: str) -> list[Bound]:
+    def of(self, exchange: str) -> list[StoredBinding]:
         """Return all bindings of an exchange."""
         bound = self._bound.get(exchange)
         if bound is None:
@@ -26,4 +26,4 @@ class RedisBindings:
 
     def queues_of(self, exchange: str, key: str) -> list[str]:
         """Return the queues that receive a message with this routing key from a direct or topic exchange."""
-        return sorted({each.queue for each in self.of(exchange) if each.takes(key)}) if exchange else [key]
+        return sorted({each.queue for each in self.of(exchange) if each.matches(key)}) if exchange else [key]

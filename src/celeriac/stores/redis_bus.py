@@ -28,7 +28,7 @@ from celeriac.stores.redis_keys import BINDINGS_LIFE_MS, RedisKeys
 from celeriac.stores.redis_line import SharedRedisConnection
 from celeriac.stores.redis_link import NOTHING, RedisConnection
 from celeriac.stores.redis_scripts import script
-from celeriac.wire.letters import decode_letter
+from celeriac.wire.letters import decode_broadcast_envelope
 from celeriac.wire.serializers import SERIALIZERS
 
 _REPLIES = re.compile(r"(reply\.[^/]+\.pidbox)/(.+)", re.DOTALL)
@@ -277,7 +277,7 @@ def _escaped(text: str) -> str:
 def _topic_in(data: bytes, exchange: str) -> str:
     """Return the topic of a broadcast message from its routing key."""
     try:
-        message = decode_letter(data, tuple(SERIALIZERS.keys() - {"pickle"}))
+        message = decode_broadcast_envelope(data, tuple(SERIALIZERS.keys() - {"pickle"}))
     except CeleriacError:
         return exchange
     return f"{exchange}/{message.routing_key}" if message.routing_key else exchange

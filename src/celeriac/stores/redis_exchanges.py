@@ -124,7 +124,7 @@ class RedisExchanges:
                 self._transient = set(self._own)
             self._transient |= found
         else:
-            found = {each.queue for each in bound if each.takes(key)}
+            found = {each.queue for each in bound if each.matches(key)}
         return sorted(queue for queue in found if not keys.is_reserved(queue)), others
 
     def _live_queues(self, exchange: str, queues: Sequence[str]) -> list[str]:

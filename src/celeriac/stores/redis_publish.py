@@ -18,7 +18,7 @@ from celeriac.stores.redis_exchanges import RedisExchanges
 from celeriac.stores.redis_keys import RedisKeys
 from celeriac.stores.redis_line import SharedRedisConnection
 from celeriac.stores.redis_link import Command
-from celeriac.wire.envelope import encode_envelope, step_of
+from celeriac.wire.envelope import encode_envelope, priority_step
 
 _MARKER_MORE_S = 10
 """Seconds that the marker of a publisher's last batch outlives the publish timeout. It is never read later."""
@@ -162,7 +162,7 @@ class RedisPublisher:
         envelope = encode_envelope(message, tag=tag, reply_to=self._reply_to)
         if message.eta_at is not None:
             self.note_due(message.queue, message.eta_at)
-        return self._keys.list_of(message.queue, step_of(message.priority, self._keys.steps)), envelope
+        return self._keys.list_of(message.queue, priority_step(message.priority, self._keys.steps)), envelope
 
     def _pushes(self, messages: Sequence[Message]) -> list[Command]:
         tag = f"{self._client}-{self._number:x}"

@@ -17,7 +17,7 @@ from celeriac.stores.redis_bindings import RedisBindings
 from celeriac.stores.redis_keys import RedisKeys
 from celeriac.stores.redis_line import SharedRedisConnection
 from celeriac.stores.redis_scripts import script
-from celeriac.wire.envelope import step_of
+from celeriac.wire.envelope import priority_step
 
 _MUTEX_MS = 30_000
 """Lifetime of the mutex, which is the delay if a janitor dies holding it. Each restore checks that it is still held."""
@@ -127,7 +127,7 @@ def _step(envelope: dict[str, Any], keys: RedisKeys) -> int:
     if not isinstance(number, int):
         return keys.steps[0]
     try:
-        return step_of(min(max(number, 0), 9), keys.steps)
+        return priority_step(min(max(number, 0), 9), keys.steps)
     except BrokerRejected:
         return keys.steps[0]
 

@@ -1,6 +1,6 @@
-"""What we test with, shipped for others: conformance suites, the simulator, tools to plant faults.
+"""Test tools for adapter authors: conformance suites, a simulator and fault injection.
 
-`broker_suite`, `backend_suite`, `bus_suite` and `kv_suite` prove an adapter; `faults` and `clients` are what they are
-made of. They need pytest, and their model tests Hypothesis: ``pip install 'celeriac[testing]'`` has both. Importing this
-package itself loads neither.
+The suites `broker_suite`, `backend_suite`, `bus_suite`, `kv_suite` and `joins_suite` verify an adapter;
+`celeriac.testing.faults` and `celeriac.testing.clients` hold their helpers. The suites need pytest, and their model
+tests need Hypothesis: ``pip install 'celeriac[testing]'`` installs both. Importing this package loads neither.
 """

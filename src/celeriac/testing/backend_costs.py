@@ -1,5 +1,5 @@
-"""Costs of a backend: round trips, counted, and how soon a waiter has what was written."""
-# ruff: noqa: D102 - the name of a test is its sentence
+"""Backend cost tests: round trips per operation and wakeup latency."""
+# ruff: noqa: D102 - the test names are descriptive
 
 from __future__ import annotations
 
@@ -10,30 +10,37 @@ from collections.abc import Sequence
 from typing import ClassVar
 
 from celeriac.model.message import Record
-from celeriac.testing.backend_bench import BackendBench
-from celeriac.testing.clients import Call, scale
-from celeriac.testing.costs import PICKUPS, CostBench, CostProbe, paced, pause, pings
+from celeriac.testing.backend_bench import BackendTestBase
+from celeriac.testing.clients import BackgroundCall, scale
+from celeriac.testing.costs import (
+    PICKUPS,
+    CostProbe,
+    CostTestBase,
+    measure_ping_s,
+    pause_before_wakeup,
+    summarize_wakeups,
+)
 from celeriac.testing.store_bench import LONG_WAIT_S
 
 _MANY = 200
 _WAKE_TRIPS = 4
-"""A write, and a waiter that looks once before and once after it was told."""
+"""One write, plus one read by the waiter before the notification and one after it."""
 _FIND_TRIPS = 1
 
 
-class Costs(BackendBench, CostBench):
-    """Level five of the suite."""
+class BackendCostTests(BackendTestBase, CostTestBase):
+    """Level 5 of the backend suite: costs."""
 
     wait_polls_each_s: ClassVar[float] = 0.05
-    """How often waiters look when nobody wakes them: what half of all wake-ups must stay well below."""
+    """Interval at which waiters poll when not notified. The median wakeup must be well below it."""
 
     @property
-    def look_trips(self) -> Sequence[int]:
-        """What a look may cost: one round trip; none where records come by themselves and may be here already."""
+    def lookup_trips(self) -> Sequence[int]:
+        """Allowed round trips for a lookup: one, or none if records are pushed and may have arrived already."""
         return (0, 1) if self.facts.addressed else (1,)
 
     def probe(self) -> CostProbe:
-        """The probe of the backend under test, whose connections are warm."""
+        """Warm up the backend's connections and return its cost probe."""
         self.write("warm")
         self.backend.read(["warm"])
         return self.counted(self.backend)
@@ -49,18 +56,18 @@ class Costs(BackendBench, CostBench):
         self.write_all([Record(f"r{number}", "SUCCESS", b"1") for number in range(_MANY)])
         for count in (1, 2, _MANY, 2 * _MANY):
             names = [f"r{number}" for number in range(count)]
-            assert self.trips(probe, self.backend.read, names) in self.look_trips, f"for {count} ids"
+            assert self.trips(probe, self.backend.read, names) in self.lookup_trips, f"for {count} ids"
 
     def test_forgetting_many_ids_is_one_round_trip(self) -> None:
         probe = self.probe()
         names = [f"f{number}" for number in range(_MANY)]
         self.write_all([Record(name, "SUCCESS", b"1") for name in names[::2]])
-        assert self.trips(probe, self.backend.forget, names) in self.look_trips
+        assert self.trips(probe, self.backend.forget, names) in self.lookup_trips
         assert not any(self.backend.read(names))
 
     def test_a_wait_for_what_is_there_is_one_look(self) -> None:
         waiter = self.waiter
-        waiter.wait(["never"], 0.0)  # what a first wait sets up
+        waiter.wait(["never"], 0.0)  # the first wait does one-time setup
         probe = self.probe()
         names = [f"t{number}" for number in range(_MANY)]
         self.write_all([Record(name, "SUCCESS", b"1") for name in names])
@@ -70,7 +77,7 @@ class Costs(BackendBench, CostBench):
     def test_an_idle_waiter_looks_rarely_however_many_ids_it_waits_for(self) -> None:
         waiter, probe = self.waiter, self.probe()
         names = [f"i{number}" for number in range(_MANY)]
-        call = Call(lambda: waiter.wait(names, LONG_WAIT_S * scale()))
+        call = BackgroundCall(lambda: waiter.wait(names, LONG_WAIT_S * scale()))
         self.assert_idle(probe, call)
         self.write("i5")
         self.assert_woken(call, "i5")
@@ -85,18 +92,18 @@ class Costs(BackendBench, CostBench):
         self.needs(self.facts.pushes, "does not push")
         waiter = self.waiter
         client = self.client().ready() if self.facts.shared else None
-        ping_s = pings(client)
-        told: queue.SimpleQueue[tuple[str, float]] = queue.SimpleQueue()
+        ping_s = measure_ping_s(client)
+        wakeups: queue.SimpleQueue[tuple[str, float]] = queue.SimpleQueue()
 
         def wait() -> None:
             for number in range(PICKUPS):
                 (found,) = waiter.wait([f"m{number}"], LONG_WAIT_S * scale())
-                told.put((found.id, time.monotonic()))
+                wakeups.put((found.id, time.monotonic()))
 
         threading.Thread(target=wait, daemon=True).start()
         wakes: list[tuple[float, float, float]] = []
         for number in range(PICKUPS):
-            pause(number)
+            pause_before_wakeup(number)
             record = Record(f"m{number}", "SUCCESS", b"1", reply_to=waiter.address)
             began = time.monotonic()
             if client is not None:
@@ -104,7 +111,7 @@ class Costs(BackendBench, CostBench):
             else:
                 self.backend.write([record])
                 ended = time.monotonic()
-            name, woken = told.get(timeout=LONG_WAIT_S * scale())
+            name, woken = wakeups.get(timeout=LONG_WAIT_S * scale())
             assert name == record.id
             wakes.append((began, ended, woken))
-        paced(wakes, client, ping_s).check(self.wait_polls_each_s)
+        summarize_wakeups(wakes, client, ping_s).check(self.wait_polls_each_s)

@@ -1,15 +1,15 @@
-"""The model test of the suite of result backends."""
+"""The model-based test of the backend suite."""
 
 from __future__ import annotations
 
-from celeriac.testing.backend_bench import BackendBench
+from celeriac.testing.backend_bench import BackendTestBase
 from celeriac.testing.histories import run_histories
 
 _STEPS = 20
 
 
-class Histories(BackendBench):
-    """Level two of the suite."""
+class BackendModelTests(BackendTestBase):
+    """Level 2 of the backend suite: random operation sequences checked against a model."""
 
     def test_random_histories_agree_with_the_reference(self) -> None:
         """See `celeriac.testing.backend_machine`."""

@@ -1,5 +1,5 @@
-"""Examples of the contract of a backend: writing, reading, forgetting, lifetimes; and its facts."""
-# ruff: noqa: D102 - the name of a test is its sentence
+"""Backend contract tests: writing, reading, forgetting, expiry and declared facts."""
+# ruff: noqa: D102 - the test names are descriptive
 
 from __future__ import annotations
 
@@ -10,15 +10,15 @@ import pytest
 from celeriac.model.errors import CeleriacError, OperationalError
 from celeriac.model.message import Record
 from celeriac.model.ports import Backend, Waiter
-from celeriac.testing.backend_bench import BackendBench
-from celeriac.testing.clients import let_pass, wait_until
+from celeriac.testing.backend_bench import BackendTestBase
+from celeriac.testing.clients import sleep_for, wait_until
 from celeriac.testing.store_bench import prompt_s
 
 _SHORT_LIFE_S = 0.3
 
 
-class Keeping(BackendBench):
-    """What was written last is read, but a success is final."""
+class BackendStorageTests(BackendTestBase):
+    """Tests that a read returns the last write, except that a success is final."""
 
     def test_a_record_is_read_as_it_was_written(self) -> None:
         payload = bytes(range(256))
@@ -96,7 +96,7 @@ class Keeping(BackendBench):
         self.write("a", "FAILURE", b"second")
         assert (self.states("a"), self.payload("a")) == (["FAILURE"], b"second")
 
-    # ---------------------------------------------------------------- lifetimes
+    # ---------------------------------------------------------------- expiry
 
     def test_a_record_expires_after_its_lifetime_and_not_before_if_the_backend_expires(self) -> None:
         began = time.monotonic()
@@ -105,11 +105,11 @@ class Keeping(BackendBench):
         self.write("ever")
         states = self.states("short")
         assert states == ["SUCCESS"] or time.monotonic() - began >= _SHORT_LIFE_S, "it expired early"
-        let_pass(_SHORT_LIFE_S + 0.1)
+        sleep_for(_SHORT_LIFE_S + 0.1)
         if self.facts.expires:
             wait_until(lambda: self.states("short") == [None], prompt_s(), "the record expires")
         else:
-            assert self.states("short") == ["SUCCESS"], "the facts deny that records expire"
+            assert self.states("short") == ["SUCCESS"], "a record expired although facts.expires is false"
         assert self.states("hour", "ever") == ["SUCCESS", "SUCCESS"]
 
     def test_an_expired_success_can_be_written_anew(self) -> None:
@@ -128,7 +128,7 @@ class Keeping(BackendBench):
         wait_until(lambda: self.states("short") == [None], prompt_s() + _SHORT_LIFE_S, "the record expires")
         assert self.states("kept") == ["RETRY"]
 
-    # ---------------------------------------------------------------- facts and life
+    # ---------------------------------------------------------------- facts and lifecycle
 
     def test_facts_are_known_before_opening_and_name_the_store(self) -> None:
         backend = self.make(self.url)
@@ -150,21 +150,21 @@ class Keeping(BackendBench):
         assert (self.states("theirs") == ["SUCCESS"]) == self.facts.shared
 
     def test_records_are_there_after_closing_and_opening_if_the_backend_is_durable(self) -> None:
-        self.needs(self.facts.durability != "none", "promises to survive nothing")
+        self.needs(self.facts.durability != "none", "is not durable")
         self.write("a", payload=b"kept")
         self.backend.close()
         self.backend = self.open_backend()
         assert self.payload("a") == b"kept"
 
     def test_the_death_of_a_writer_loses_nothing_that_was_confirmed(self) -> None:
-        self.needs(self.facts.shared and self.facts.durability != "none", "promises to survive no process")
+        self.needs(self.facts.shared and self.facts.durability != "none", "is not both shared and durable")
         client = self.client().ready()
         client.ask("write_on", "m", self.reply_to)
         confirmed: list[str] = []
         while len(confirmed) < 30:
             confirmed.extend(client.confirmed())
         client.kill()
-        confirmed.extend(client.last_words())
+        confirmed.extend(client.remaining_confirmed())
         found = self.backend.read(confirmed)
         assert [each and each.payload for each in found] == [name.encode() for name in confirmed]
 
@@ -192,10 +192,10 @@ class Keeping(BackendBench):
             try:
                 call()
             except OperationalError as exc:
-                assert str(exc), "an error says what to do"  # noqa: PT017 - working is just as good
+                assert str(exc), "the error has no message"  # noqa: PT017 - succeeding is also allowed
 
     def test_an_address_that_cannot_work_is_refused_with_our_own_error(self) -> None:
-        self.needs(bool(self.bad_urls), "the suite names no bad_urls")
+        self.needs(bool(self.bad_urls), "the suite sets no bad_urls")
         for url in self.bad_urls:
             with pytest.raises(CeleriacError):
                 self.open_backend(url.format(folder=self.folder))

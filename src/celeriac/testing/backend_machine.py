@@ -1,4 +1,4 @@
-"""Random histories: a backend and a dictionary live through the same verbs and must agree after each."""
+"""Hypothesis state machine that applies the same operations to a backend and a dict, and compares them."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from celeriac.model.message import Record
 from celeriac.model.ports import Backend, Reachable, Waiter
-from celeriac.testing.backend_bench import BackendBench
+from celeriac.testing.backend_bench import BackendTestBase
 
 _IDS = ("a", "b", "c", "d")
 _records = st.lists(
@@ -28,14 +28,14 @@ _ids = st.lists(st.sampled_from((*_IDS, "never")), max_size=6)
 
 
 class BackendMachine(RuleBasedStateMachine):
-    """One history on a fresh store."""
+    """One random operation sequence on a fresh store."""
 
-    bench: ClassVar[BackendBench]
-    """Makes the stores."""
+    suite: ClassVar[BackendTestBase]
+    """The suite instance that creates the stores."""
 
     def __init__(self) -> None:
         super().__init__()
-        self.backend: Backend = self.bench.make(self.bench.fresh_url())
+        self.backend: Backend = self.suite.make(self.suite.fresh_url())
         self.backend.open()
         self.model: dict[str, tuple[str, bytes]] = {}
 
@@ -45,7 +45,7 @@ class BackendMachine(RuleBasedStateMachine):
 
     @rule(records=_records)
     def write(self, records: Sequence[Record]) -> None:
-        """The last one wins, unless a success is there."""
+        """Write records. The last write wins, unless a success is already stored."""
         address = ""
         if isinstance(self.backend, Waiter) and self.backend.facts.addressed:
             address = self.backend.address
@@ -58,21 +58,21 @@ class BackendMachine(RuleBasedStateMachine):
 
     @rule(ids=_ids)
     def forget(self, ids: Sequence[str]) -> None:
-        """Gone."""
+        """Delete records."""
         self.backend.forget(ids)
         for one in ids:
             self.model.pop(one, None)
 
     @rule(ids=_ids)
     def read(self, ids: Sequence[str]) -> None:
-        """In the order asked for."""
+        """Check that records are returned in the order requested."""
         found = self.backend.read(ids)
         assert [each and (each.state, each.payload) for each in found] == [self.model.get(one) for one in ids]
 
     @precondition(lambda self: isinstance(self.backend, Waiter))
     @rule(ids=st.lists(st.sampled_from((*_IDS, "never")), min_size=1, max_size=4, unique=True))
     def wait(self, ids: Sequence[str]) -> None:
-        """All that are there."""
+        """Check that a wait returns all requested records that exist."""
         assert isinstance(self.backend, Waiter)
         found = {each.id: (each.state, each.payload) for each in self.backend.wait(ids, 0.0)}
         assert found == {one: self.model[one] for one in ids if one in self.model}
@@ -80,12 +80,12 @@ class BackendMachine(RuleBasedStateMachine):
     @precondition(lambda self: self.backend.facts.durability != "none")
     @rule()
     def reopen(self) -> None:
-        """Close and open."""
+        """Close and reopen the backend."""
         self.backend.close()
         self.backend.open()
 
     @invariant()
     def all_agree(self) -> None:
-        """Every record is what the model says."""
+        """Check that every record matches the model."""
         found = self.backend.read(_IDS)
         assert [each and (each.state, each.payload) for each in found] == [self.model.get(one) for one in _IDS]

@@ -1,6 +1,6 @@
-"""The conformance suite of result backends. No adapter is supported before it passes.
+"""The conformance suite for result backends. An adapter must pass it to be supported.
 
-Write a test file of a few lines for an adapter, and run it with pytest::
+Subclass the suite in a test file and run it with pytest::
 
     class TestMyBackend(BackendSuite):
         adapter = MyBackend  # constructed as MyBackend(url, options)
@@ -8,21 +8,28 @@ Write a test file of a few lines for an adapter, and run it with pytest::
         def new_url(self, folder: Path) -> str:
             return f"mine://localhost/{folder.name}"
 
-What is said in `celeriac.testing.broker_suite` about facts, scale, assertions and levels holds here too.
+The notes in `celeriac.testing.broker_suite` on facts, time scaling, assertions and levels also apply here.
 """
 
 from __future__ import annotations
 
 from celeriac.testing import needed as _needed  # first, for it says what to install
-from celeriac.testing.backend_costs import Costs
-from celeriac.testing.backend_histories import Histories
-from celeriac.testing.backend_keeping import Keeping
-from celeriac.testing.backend_standing import Standing
-from celeriac.testing.backend_waiting import Crowding, Watching
+from celeriac.testing.backend_costs import BackendCostTests
+from celeriac.testing.backend_histories import BackendModelTests
+from celeriac.testing.backend_keeping import BackendStorageTests
+from celeriac.testing.backend_standing import BackendWatchTests
+from celeriac.testing.backend_waiting import BackendConcurrencyTests, BackendWaitTests
 
 
-class BackendSuite(Keeping, Watching, Standing, Crowding, Histories, Costs):
-    """All of the contract: examples, facts, model, concurrency, faults and costs."""
+class BackendSuite(
+    BackendStorageTests,
+    BackendWaitTests,
+    BackendWatchTests,
+    BackendConcurrencyTests,
+    BackendModelTests,
+    BackendCostTests,
+):
+    """All backend tests: contract, facts, model, concurrency, crashes and costs."""
 
     pytest_version = _needed.PYTEST
-    """Of the pytest that runs it."""
+    """The version of pytest that runs the suite."""

@@ -1,5 +1,5 @@
-"""Examples of the contract of a backend that can wait (`Waiter`), and of many threads at one backend."""
-# ruff: noqa: D102 - the name of a test is its sentence
+"""Backend contract tests: waiting for records (`Waiter`) and concurrent use."""
+# ruff: noqa: D102 - the test names are descriptive
 
 from __future__ import annotations
 
@@ -10,19 +10,19 @@ from functools import partial
 from celeriac.model.errors import OperationalError
 from celeriac.model.message import Record
 from celeriac.model.ports import Waiter
-from celeriac.testing.backend_bench import BackendBench
-from celeriac.testing.clients import Call, let_pass, scale, wait_until
+from celeriac.testing.backend_bench import BackendTestBase
+from celeriac.testing.clients import BackgroundCall, scale, sleep_for, wait_until
 from celeriac.testing.store_bench import LONG_WAIT_S, PROMPT_S, prompt_s
 
 _SHORT_WAIT_S = 0.25
 _AT_ONCE_S = 0.2
-"""Half of the wake-ups of a backend that pushes take less than this: under what polling with backoff would take."""
+"""Upper bound on the median wakeup of a backend that pushes. Polling with backoff would take longer."""
 _THREADS = 4
 _EACH = 60
 
 
-class Watching(BackendBench):
-    """Who waits for a record is woken by it, whoever wrote it."""
+class BackendWaitTests(BackendTestBase):
+    """Tests that writing a record wakes its waiters, regardless of the writer."""
 
     def test_the_address_is_text_and_stays_the_same(self) -> None:
         address = self.waiter.address
@@ -78,8 +78,8 @@ class Watching(BackendBench):
     def test_a_waiter_sleeps_on_when_records_of_others_come(self) -> None:
         call = self.blocked_wait("a")
         self.write("other", reply_to=self.waiter.address)
-        let_pass(0.1)
-        assert call.running, "the record was not the one it waits for"
+        sleep_for(0.1)
+        assert call.running, "the wait returned for an unrelated record"
         self.write("a", reply_to=self.waiter.address)
         self.assert_woken(call, "a")
 
@@ -117,7 +117,7 @@ class Watching(BackendBench):
         assert (found.state, found.payload) == ("SUCCESS", b"first")
         assert self.payload("a") == b"first"
         (again,) = self.waiter.wait(["a"], PROMPT_S)
-        assert (again.state, again.payload) == ("SUCCESS", b"first"), "a success is final for waiters too"
+        assert (again.state, again.payload) == ("SUCCESS", b"first"), "a waiter saw a success replaced"
 
     def test_a_waiter_that_comes_back_for_a_forgotten_record_waits(self) -> None:
         self.write("a", reply_to=self.waiter.address)
@@ -144,7 +144,7 @@ class Watching(BackendBench):
 
     def test_a_backend_that_pushes_wakes_at_once(self) -> None:
         self.needs(self.facts.pushes, "does not push")
-        assert isinstance(self.backend, Waiter), "a backend that pushes can wait"
+        assert isinstance(self.backend, Waiter), "a backend that pushes must implement Waiter"
         took: list[float] = []
         for name in "abcde":
             call = self.blocked_wait(name)
@@ -156,28 +156,28 @@ class Watching(BackendBench):
 
     def test_reading_and_writing_are_prompt_while_another_thread_waits(self) -> None:
         call = self.blocked_wait("a")
-        for verb in (lambda: self.write("b"), lambda: self.states("b"), lambda: self.backend.forget(["b"])):
-            Call(verb).result(prompt_s())
-        assert call.running, "nothing came for the waiter"
+        for operation in (lambda: self.write("b"), lambda: self.states("b"), lambda: self.backend.forget(["b"])):
+            BackgroundCall(operation).result(prompt_s())
+        assert call.running, "the wait returned although no record was written for it"
         self.write("a")
         self.assert_woken(call, "a")
 
     def test_closing_is_prompt_while_a_thread_waits_and_the_wait_ends_in_time(self) -> None:
         waiter = self.waiter
-        call = Call(lambda: waiter.wait(["never"], 0.5))
-        call.settle_in()
-        Call(self.backend.close).result(prompt_s())
+        call = BackgroundCall(lambda: waiter.wait(["never"], 0.5))
+        call.allow_to_block()
+        BackgroundCall(self.backend.close).result(prompt_s())
         try:
             assert not call.result(0.5 + prompt_s())
         except OperationalError as exc:
-            assert str(exc), "an error says what to do"  # noqa: PT017 - returning empty is just as good
+            assert str(exc), "the error has no message"  # noqa: PT017 - returning empty is also allowed
 
 
-class Crowding(BackendBench):
-    """Many writers and readers at once."""
+class BackendConcurrencyTests(BackendTestBase):
+    """Tests with many concurrent writers and readers."""
 
     def test_many_threads_lose_no_record(self) -> None:
-        calls = [Call(partial(self._write_many, number)) for number in range(_THREADS)]
+        calls = [BackgroundCall(partial(self._write_many, number)) for number in range(_THREADS)]
         for call in calls:
             call.result(LONG_WAIT_S * scale())
         names = [f"{number}-{index}" for number in range(_THREADS) for index in range(_EACH)]
@@ -188,13 +188,13 @@ class Crowding(BackendBench):
         for index in range(_EACH):
             name = f"{number}-{index}"
             self.write(name, payload=name.encode())
-            assert self.payload(name) == name.encode(), "a thread reads what it wrote"
+            assert self.payload(name) == name.encode(), "a thread did not read back its own write"
 
     def test_of_many_successes_that_race_exactly_one_stays(self) -> None:
         for name in ("a", "b", "c"):
-            seen = [Call(partial(self._race, name, number)) for number in range(_THREADS)]
-            told = {call.result(LONG_WAIT_S * scale()) for call in seen}
-            assert told == {self.payload(name)}, f"different threads saw different successes: {told}"
+            seen = [BackgroundCall(partial(self._race, name, number)) for number in range(_THREADS)]
+            payloads = {call.result(LONG_WAIT_S * scale()) for call in seen}
+            assert payloads == {self.payload(name)}, f"different threads saw different successes: {payloads}"
 
     def _race(self, name: str, number: int) -> bytes | None:
         self.write(name, "STARTED", b"started")
@@ -204,7 +204,7 @@ class Crowding(BackendBench):
     def test_many_waiting_threads_each_get_what_they_wait_for(self) -> None:
         waiter = self.waiter
         names = [f"id-{number}" for number in range(12)]
-        calls = {name: Call(partial(waiter.wait, [name], LONG_WAIT_S * scale())) for name in names}
+        calls = {name: BackgroundCall(partial(waiter.wait, [name], LONG_WAIT_S * scale())) for name in names}
         for name in reversed(names):
             self.write(name, reply_to=waiter.address)
         for name, call in calls.items():
@@ -220,5 +220,7 @@ class Crowding(BackendBench):
         for client in clients:
             client.kill()
         wait_until(
-            lambda: all(each is not None for each in self.backend.read(confirmed)), PROMPT_S, "all confirmed are read"
+            lambda: all(each is not None for each in self.backend.read(confirmed)),
+            PROMPT_S,
+            "all confirmed records are readable",
         )

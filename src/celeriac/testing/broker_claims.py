@@ -1,9 +1,9 @@
-"""The facts a broker declares, proven in both directions: what is claimed holds, what is denied is not there.
+"""Tests of a broker's declared facts: declared features must work, and denied features must be absent.
 
-Those of fencing, commits, crashes and cancellations are proven beside the examples that use them. Two denials prove
-nothing: a broker that does not promise order may still keep it, and one that promises to survive nothing may.
+The facts on fencing, commits, crashes and cancellations are checked by the contract tests that use them. Two denials
+cannot be checked: a broker may keep order, or be durable, without promising it.
 """
-# ruff: noqa: D102 - the name of a test is its sentence
+# ruff: noqa: D102 - the test names are descriptive
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ import pytest
 from celeriac.model.errors import BrokerRejected
 from celeriac.model.message import Bury, Receipt, Release
 from celeriac.model.ports import BrokerAdmin, Naming, Noticed
-from celeriac.testing.broker_bench import LONG_WAIT_S, NEVER_S, PROMPT_S, BrokerBench, ids_of
+from celeriac.testing.broker_bench import LONG_WAIT_S, NEVER_S, PROMPT_S, BrokerTestBase, ids_of
 from celeriac.testing.store_bench import prompt_s
 
 _NUMBERS = 10
 
 
-class Claims(BrokerBench):
-    """Each fact of `BrokerFacts`."""
+class BrokerFactTests(BrokerTestBase):
+    """Tests for each field of `BrokerFacts`."""
 
     def test_the_store_id_is_that_of_the_store(self) -> None:
         assert self.facts.store_id
@@ -38,13 +38,15 @@ class Claims(BrokerBench):
         client.call("publish", [self.message("theirs", "to-us")])
         self.publish("ours", queue="to-them")
         if not self.facts.shared:
-            self.assert_none("to-us", because="the facts deny that processes share the store")
+            self.assert_none("to-us", because="facts.shared is false")
             assert not client.call("take", ["to-them"], 1, 0.0)
             return
         assert ids_of(self.take_all(1, "to-us")) == ["theirs"]
         got = client.call("take", ["to-them"], 1, PROMPT_S)
         assert ids_of(got) == ["ours"]
-        assert list(self.settle(got[0].receipt).stale) == [got[0].receipt], "another process holds it"
+        assert list(self.settle(got[0].receipt).stale) == [got[0].receipt], (
+            "settling another process's claim must be stale"
+        )
         assert not client.call("extend", [got[0].receipt], 30.0)
 
     def test_a_waiting_taker_is_woken_by_another_process(self) -> None:
@@ -58,7 +60,7 @@ class Claims(BrokerBench):
         assert ids_of(client.answer(PROMPT_S)) == ["b"]
 
     def test_what_a_dead_process_had_published_survives_it_if_the_broker_is_durable(self) -> None:
-        self.needs(self.facts.durability != "none", "promises to survive nothing")
+        self.needs(self.facts.durability != "none", "is not durable")
         self.broker.close()
         client = self.client().ready()
         client.call("publish", [self.message("a"), self.message("far", eta_at=time.time() + NEVER_S)])
@@ -69,7 +71,7 @@ class Claims(BrokerBench):
             assert self.broker.peek("q", 10)[0].message.id == "far"
 
     def test_everything_is_there_after_closing_and_opening_if_the_broker_is_durable(self) -> None:
-        self.needs(self.facts.durability != "none", "promises to survive nothing")
+        self.needs(self.facts.durability != "none", "is not durable")
         admin = self.admin
         self.publish("dead")
         self.settle(self.take_one().receipt, Bury("why"))
@@ -91,7 +93,7 @@ class Claims(BrokerBench):
             self.assert_none("shut", because="the pause is kept in the store")
 
     def test_attempts_go_on_growing_after_closing_and_opening(self) -> None:
-        self.needs(self.facts.durability != "none", "promises to survive nothing")
+        self.needs(self.facts.durability != "none", "is not durable")
         self.publish("a")
         old = self.take_one().receipt
         self.settle(old, Release())
@@ -101,12 +103,12 @@ class Claims(BrokerBench):
         assert list(self.settle(old).stale) == [old]
 
     def test_as_many_levels_of_priority_are_kept_apart_as_declared(self) -> None:
-        self.needs(self.facts.ordered, "cannot be counted without an order of publishing")
+        self.needs(self.facts.ordered, "does not keep publishing order, so priority levels cannot be counted")
         apart = sum(self._apart(number) for number in range(_NUMBERS - 1))
         assert apart + 1 == self.facts.priorities
 
     def _apart(self, number: int) -> bool:
-        """Whether `number` and the next one are kept apart, whichever is published first."""
+        """Return whether `number` and `number + 1` are distinct priority levels, in either publishing order."""
         first, last = (number + 1, number) if self.larger_goes_first else (number, number + 1)
         self.publish("last", priority=last)
         self.publish("first", priority=first)
@@ -118,7 +120,7 @@ class Claims(BrokerBench):
         return True
 
     def test_a_broker_that_does_not_keep_delays_delivers_with_the_time_at_once(self) -> None:
-        self.needs(not self.facts.delays, "keeps delays itself")
+        self.needs(not self.facts.delays, "supports delayed messages")
         due_at = time.time() + NEVER_S
         self.publish("far", eta_at=due_at)
         assert self.take_one().message.eta_at == due_at
@@ -132,20 +134,20 @@ class Claims(BrokerBench):
     def test_who_claims_atomic_commits_names_a_backend_to_prove_it(self) -> None:
         if not self.facts.atomic_commit:
             self.needs(False, "does not claim atomic commits")
-        assert self.backend_adapter is not None, "set backend_adapter: atomic_commit is proven with it"
+        assert self.backend_adapter is not None, "set backend_adapter: it is needed to test atomic_commit"
         assert self.open_backend().facts.store_id == self.facts.store_id
 
     def test_notices_are_sentences_to_read(self) -> None:
         broker: object = self.broker
         if not isinstance(broker, Noticed):
-            pytest.skip(f"{self.facts.name} has nothing to say about its server")
+            pytest.skip(f"{self.facts.name} reports no server notices")
         for notice in broker.notices():
-            assert len(notice.split()) > 1, f"{notice!r} is no sentence"
+            assert len(notice.split()) > 1, f"{notice!r} is not a sentence"
 
     def test_a_queue_that_is_used_or_may_be_is_not_refused(self) -> None:
         broker: object = self.broker
         if not isinstance(broker, Naming):
-            pytest.skip(f"{self.facts.name} takes every name for a queue")
+            pytest.skip(f"{self.facts.name} accepts every queue name")
         broker.check_queue("q")
         self.publish("m1")
         broker.check_queue("q")

@@ -1,5 +1,5 @@
-"""Costs of a broker: round trips, counted, and how soon a waiting taker has what was published."""
-# ruff: noqa: D102 - the name of a test is its sentence
+"""Broker cost tests: round trips per operation and pickup latency."""
+# ruff: noqa: D102 - the test names are descriptive
 
 from __future__ import annotations
 
@@ -10,26 +10,33 @@ from collections.abc import Callable, Sequence
 from typing import ClassVar
 
 from celeriac.model.message import Ack, Bury, Claim, Delivery, Release, Settlement, Verdict
-from celeriac.testing.broker_bench import LONG_WAIT_S, NEVER_S, BrokerBench, ids_of, record
-from celeriac.testing.clients import Call, Client, scale
-from celeriac.testing.costs import PICKUPS, CostBench, CostProbe, paced, pause, pings
+from celeriac.testing.broker_bench import LONG_WAIT_S, NEVER_S, BrokerTestBase, ids_of, record
+from celeriac.testing.clients import BackgroundCall, ClientProcess, scale
+from celeriac.testing.costs import (
+    PICKUPS,
+    CostProbe,
+    CostTestBase,
+    measure_ping_s,
+    pause_before_wakeup,
+    summarize_wakeups,
+)
 
 _MANY = 100
-_LOOK_AND_CLAIM = 2
-"""A take may look before it claims."""
+_POLL_AND_CLAIM = 2
+"""A take may poll once before it claims."""
 _WAKE_TRIPS = 5
-"""A publish, and a taker that looks and claims, with one look more for each."""
-_LOOKS = 9
+"""One publish, plus the consumer's poll and claim, plus one extra poll on each side."""
+_POLLS = 9
 
 
-class Costs(BrokerBench, CostBench):
-    """Level five of the suite."""
+class BrokerCostTests(BrokerTestBase, CostTestBase):
+    """Level 5 of the broker suite: costs."""
 
     pickup_polls_each_s: ClassVar[float] = 0.05
-    """How often takers look when nobody wakes them: what half of all pickups must stay well below."""
+    """Interval at which consumers poll when not notified. The median pickup must be well below it."""
 
     def probe(self, *queues: str) -> CostProbe:
-        """The probe of the broker under test, whose queues are declared and whose connections are warm."""
+        """Declare the queues, warm up the broker's connections and return its cost probe."""
         for name in queues or ("q",):
             self.publish("warm", queue=name)
             self.broker.settle([Settlement(self.take_one(name).receipt, Ack())])
@@ -58,15 +65,15 @@ class Costs(BrokerBench, CostBench):
             before = probe.count()
             got = self.broker.take(["q", "empty"], _MANY, 0.0)
             cost = probe.count() - before
-            assert len(got) == count, "one take should have them all"
-            assert cost <= _LOOK_AND_CLAIM, f"a take of {count} cost {cost} round trips"
+            assert len(got) == count, "one take should return all messages"
+            assert cost <= _POLL_AND_CLAIM, f"a take of {count} cost {cost} round trips"
 
     def test_looking_at_empty_queues_is_one_round_trip_however_many_queues(self) -> None:
         queues = [f"q{number}" for number in range(8)]
         probe = self.probe(*queues)
-        costs = [self.trips(probe, self.broker.take, queues, 1, 0.0) for _ in range(_LOOKS)]
-        # Now and then a taker also looks after the dead.
-        assert sorted(costs)[_LOOKS // 2] <= 1, f"looks cost {costs} round trips"
+        costs = [self.trips(probe, self.broker.take, queues, 1, 0.0) for _ in range(_POLLS)]
+        # Use the median, because a take occasionally also sweeps for dead lease owners.
+        assert sorted(costs)[_POLLS // 2] <= 1, f"polls cost {costs} round trips"
 
     def test_settling_a_batch_is_one_round_trip_whatever_the_verdicts(self) -> None:
         probe = self.probe()
@@ -78,14 +85,14 @@ class Costs(BrokerBench, CostBench):
             assert self.trips(probe, self.broker.settle, batch) <= 1, f"of {len(verdicts)} kinds"
 
     def _use(self, verdicts: Sequence[Verdict]) -> None:
-        """Whatever these verdicts need is there after their first use."""
+        """Use each verdict once, so that its one-time setup is not counted."""
         for verdict in verdicts:
             self.settle(self._held(1)[0].receipt, verdict)
             for left in self.take():
                 self.settle(left.receipt)
 
     def test_records_and_follow_ups_are_in_the_round_trip_of_their_verdicts(self) -> None:
-        self.needs(self.facts.atomic_commit, "takes neither records nor follow-ups")
+        self.needs(self.facts.atomic_commit, "does not commit records or follow-ups with a settlement")
         self.open_backend()
         probe = self.probe("q", "next")
         batch = [
@@ -113,7 +120,7 @@ class Costs(BrokerBench, CostBench):
             held += self._held(count - len(held))
             receipts = [each.receipt for each in held]
             cost = self.trips(probe, self.broker.extend, receipts, 30.0)
-            # Who holds nothing may have nothing to renew, and what a connection holds needs no renewal.
+            # Renewal may be free if nothing is claimed, or if leases are tied to the connection.
             is_free = not count or self.facts.lease == "connection"
             assert cost == 1 or (cost == 0 and is_free), f"for {count} messages held"
 
@@ -121,7 +128,7 @@ class Costs(BrokerBench, CostBench):
         probe = self.probe("q", "other")
         if self.facts.delays:
             self.publish("far", eta_at=time.time() + NEVER_S)
-        call = Call(lambda: self.broker.take(["q", "other"], 1, LONG_WAIT_S * scale()))
+        call = BackgroundCall(lambda: self.broker.take(["q", "other"], 1, LONG_WAIT_S * scale()))
         self.assert_idle(probe, call)
         self.publish("end")
         self.assert_woken(call, "end")
@@ -132,11 +139,11 @@ class Costs(BrokerBench, CostBench):
 
     def test_half_of_all_pickups_take_no_more_than_a_message_and_no_poll(self) -> None:
         client = self.client().ready() if self.facts.shared else None
-        ping_s = pings(client)
+        ping_s = measure_ping_s(client)
         picked = _pickups(client) if client is not None else self._pickups_of_a_thread()
         wakes: list[tuple[float, float, float]] = []
         for number in range(PICKUPS):
-            pause(number)
+            pause_before_wakeup(number)
             began = time.monotonic()
             self.publish(f"m{number}")
             ended = time.monotonic()
@@ -144,24 +151,24 @@ class Costs(BrokerBench, CostBench):
             assert name == f"m{number}"
             wakes.append((began, ended, woken))
         if client is not None:
-            client.answer()  # that it is done: it listens for pings again
-        paced(wakes, client, ping_s).check(self.pickup_polls_each_s)
+            client.answer()  # wait for the command to end, so that the client answers pings again
+        summarize_wakeups(wakes, client, ping_s).check(self.pickup_polls_each_s)
 
     def _pickups_of_a_thread(self) -> Callable[[], tuple[str, float]]:
-        """A thread of this process takes; the function waits for its next pickup."""
-        told: queue.SimpleQueue[tuple[str, float]] = queue.SimpleQueue()
+        """Start a consumer thread and return a function that waits for its next pickup."""
+        wakeups: queue.SimpleQueue[tuple[str, float]] = queue.SimpleQueue()
 
         def take() -> None:
             for _ in range(PICKUPS):
                 (got,) = self.broker.take(["q"], 1, LONG_WAIT_S * scale())
-                told.put((got.message.id, time.monotonic()))
+                wakeups.put((got.message.id, time.monotonic()))
                 self.broker.settle([Settlement(got.receipt, Ack())])
 
         threading.Thread(target=take, daemon=True).start()
-        return lambda: told.get(timeout=LONG_WAIT_S * scale())
+        return lambda: wakeups.get(timeout=LONG_WAIT_S * scale())
 
     def _held(self, count: int) -> list[Delivery]:
-        """So many deliveries, held here."""
+        """Publish and claim `count` messages."""
         if count <= 0:
             return []
         names = [f"h{number}" for number in range(count)]
@@ -173,12 +180,15 @@ class Costs(BrokerBench, CostBench):
         return got
 
 
-def _pickups(client: Client) -> Callable[[], tuple[str, float]]:
-    """Another process takes; the function waits for its next pickup. The clock is one for the machine."""
+def _pickups(client: ClientProcess) -> Callable[[], tuple[str, float]]:
+    """Start consuming in the client process and return a function that waits for its next pickup.
+
+    The times are comparable because all processes share the monotonic clock.
+    """
     client.ask("pick_on", "q", PICKUPS, LONG_WAIT_S)
 
     def picked() -> tuple[str, float]:
-        name, woken = client.told("pick_on")
+        name, woken = client.next_reply("pick_on")
         return name, woken
 
     return picked

@@ -1,5 +1,8 @@
-"""Concurrency: many threads and processes at one store. Nothing is lost, nothing is held twice, everybody ends."""
-# ruff: noqa: D102 - the name of a test is its sentence
+"""Broker concurrency tests: many threads and processes on one store.
+
+No message may be lost or claimed twice, and every call must return.
+"""
+# ruff: noqa: D102 - the test names are descriptive
 
 from __future__ import annotations
 
@@ -10,40 +13,40 @@ from functools import partial
 
 from celeriac.model.errors import OperationalError
 from celeriac.model.message import Ack, Claim, Delivery, Release, Settlement
-from celeriac.testing.broker_bench import LONG_WAIT_S, BrokerBench, ids_of
-from celeriac.testing.clients import Call, scale, wait_until
+from celeriac.testing.broker_bench import LONG_WAIT_S, BrokerTestBase, ids_of
+from celeriac.testing.clients import BackgroundCall, scale, wait_until
 from celeriac.testing.store_bench import prompt_s
 
 _PUBLISHERS = 3
 _TAKERS = 3
 _EACH = 120
 _BOUND_S = 20.0
-"""For all of it together; a loaded machine needs a tenth."""
+"""Time limit for a whole test. A loaded machine needs about a tenth of it."""
 
 
 class _Ledger:
-    """Who holds what, and what is done with, as the threads of a test see it."""
+    """Tracks which messages the threads of a test have claimed and acknowledged."""
 
     def __init__(self, total: int) -> None:
         self._lock = threading.Lock()
         self._total = total
         self._held: set[str] = set()
         self._done: Counter[str] = Counter()
-        self.faults: list[str] = []
+        self.violations: list[str] = []
         self.complete = threading.Event()
 
     def taken(self, deliveries: Sequence[Delivery]) -> None:
-        """These were delivered to the caller."""
+        """Record deliveries to the calling thread."""
         with self._lock:
             for name in ids_of(deliveries):
                 if name in self._held:
-                    self.faults.append(f"{name} is held twice")
+                    self.violations.append(f"{name} is held twice")
                 if self._done[name]:
-                    self.faults.append(f"{name} was delivered after it was acknowledged")
+                    self.violations.append(f"{name} was delivered after it was acknowledged")
                 self._held.add(name)
 
     def settling(self, deliveries: Sequence[Delivery]) -> list[Settlement]:
-        """The caller is about to settle these: most are acknowledged, some go back once."""
+        """Record and return settlements for the deliveries. Most are acknowledged; some are released once."""
         settlements: list[Settlement] = []
         with self._lock:
             for delivery in deliveries:
@@ -58,19 +61,19 @@ class _Ledger:
         return settlements
 
     def check(self) -> None:
-        """Everything was acknowledged exactly once."""
-        assert not self.faults, self.faults[:5]
+        """Assert that every message was acknowledged exactly once."""
+        assert not self.violations, self.violations[:5]
         assert len(self._done) == self._total, f"{self._total - len(self._done)} of {self._total} were lost"
         assert set(self._done.values()) == {1}, "some were acknowledged twice"
 
 
-class Crowds(BrokerBench):
-    """Level three of the suite."""
+class BrokerConcurrencyTests(BrokerTestBase):
+    """Level 3 of the broker suite: concurrency."""
 
     def test_many_threads_lose_nothing_and_hold_nothing_twice(self) -> None:
         ledger = _Ledger(_PUBLISHERS * _EACH)
-        takers = [Call(lambda: self._consume(ledger)) for _ in range(_TAKERS)]
-        publishers = [Call(partial(self._produce, number)) for number in range(_PUBLISHERS)]
+        takers = [BackgroundCall(lambda: self._consume(ledger)) for _ in range(_TAKERS)]
+        publishers = [BackgroundCall(partial(self._produce, number)) for number in range(_PUBLISHERS)]
         for call in publishers:
             call.result(_BOUND_S * scale())
         ledger.complete.wait(_BOUND_S * scale())
@@ -95,7 +98,7 @@ class Crowds(BrokerBench):
             rounds += 1
             settled = self.broker.settle(ledger.settling(deliveries), claim if rounds % 2 else None)
             if settled.stale:
-                ledger.faults.append(f"lost while held: {settled.stale}")
+                ledger.violations.append(f"lost while held: {settled.stale}")
             deliveries = settled.deliveries
 
     def test_many_processes_lose_nothing_and_hold_nothing_twice(self) -> None:
@@ -111,7 +114,7 @@ class Crowds(BrokerBench):
         done: Counter[str] = Counter()
         for client in clients:
             done.update(name for name, _ in client.answer(_BOUND_S))
-        # If this process stood still amid its sends, the others took that for the end.
+        # If this process stalled while publishing, the clients saw an idle queue and stopped early.
         while left := self.take(wait_s=0.05):
             done.update(ids_of(left))
             self.broker.settle([Settlement(each.receipt, Ack()) for each in left])
@@ -123,7 +126,7 @@ class Crowds(BrokerBench):
         self.needs(self.facts.shared, "is not shared")
         client = self.client().ready()
         client.ask("publish_on", "q", "theirs", 3)
-        calls = [Call(partial(self._produce, number)) for number in range(_PUBLISHERS)]
+        calls = [BackgroundCall(partial(self._produce, number)) for number in range(_PUBLISHERS)]
         confirmed = [name for _ in range(20) for name in client.confirmed()]
         client.kill()
         for call in calls:
@@ -136,15 +139,15 @@ class Crowds(BrokerBench):
             seen.extend(ids_of(got))
             return set(confirmed) <= set(seen)
 
-        wait_until(all_there, _BOUND_S * scale(), "all that was confirmed is delivered")
+        wait_until(all_there, _BOUND_S * scale(), "all confirmed messages are delivered")
         assert len(seen) == len(set(seen)), "something was delivered twice"
 
     def test_closing_under_load_ends_every_call_in_time_with_our_own_errors_only(self) -> None:
         stop = threading.Event()
         confirmed: list[str] = []
-        calls = [Call(partial(self._publish_until, stop, number, confirmed)) for number in range(2)]
-        calls += [Call(lambda: self._take_until(stop)) for _ in range(2)]
-        wait_until(lambda: len(confirmed) > 20, _BOUND_S * scale(), "the load is there")
+        calls = [BackgroundCall(partial(self._publish_until, stop, number, confirmed)) for number in range(2)]
+        calls += [BackgroundCall(lambda: self._take_until(stop)) for _ in range(2)]
+        wait_until(lambda: len(confirmed) > 20, _BOUND_S * scale(), "the publishers are running")
         self.broker.close()
         stop.set()
         for call in calls:
@@ -159,7 +162,7 @@ class Crowds(BrokerBench):
             there.update(ids_of(self.broker.take(["kept"], 500, 0.0)))
             return set(confirmed) <= there
 
-        wait_until(nothing_lost, prompt_s(), "all that was confirmed before the close is delivered")
+        wait_until(nothing_lost, prompt_s(), "all messages confirmed before the close are delivered")
 
     def _publish_until(self, stop: threading.Event, prefix: int, confirmed: list[str]) -> None:
         number = 0

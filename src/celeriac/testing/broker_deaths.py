@@ -1,5 +1,5 @@
-"""Faults: processes that use the store are killed or hang, at the worst moments."""
-# ruff: noqa: D102 - the name of a test is its sentence
+"""Broker crash tests: processes that use the store are killed or suspended at critical moments."""
+# ruff: noqa: D102 - the test names are descriptive
 
 from __future__ import annotations
 
@@ -13,21 +13,21 @@ import pytest
 from celeriac.model.message import Ack, Delivery, Settlement
 from celeriac.model.ports import Nodes, Running
 from celeriac.pools.marks import RECORD_BYTES
-from celeriac.testing.broker_bench import LONG_LEASE_S, PROMPT_S, SHORT_LEASE_S, BrokerBench, ids_of
-from celeriac.testing.clients import Client, ever_longer, scale, wait_until
+from celeriac.testing.broker_bench import LONG_LEASE_S, PROMPT_S, SHORT_LEASE_S, BrokerTestBase, ids_of
+from celeriac.testing.clients import ClientProcess, growing_durations, scale, wait_until
 from celeriac.testing.store_bench import prompt_s
 
 _RETURN_S = 2.0
-"""What a dead holder had is back this long after its lease, at the latest."""
+"""Maximum time between the expiry of a dead owner's lease and the redelivery of its messages."""
 _BATCH = 5
 _CONFIRMED_FIRST = 15
 _RELAYED = 600
 
 
-class Deaths(BrokerBench):
-    """Level four of the suite."""
+class BrokerCrashTests(BrokerTestBase):
+    """Level 4 of the broker suite: crashes."""
 
-    def _claimed_by(self, client: Client, *names: str, queue: str = "q") -> Sequence[Delivery]:
+    def _claimed_by(self, client: ClientProcess, *names: str, queue: str = "q") -> Sequence[Delivery]:
         self.publish(*names, queue=queue)
         got: list[Delivery] = []
         while len(got) < len(names):
@@ -37,7 +37,7 @@ class Deaths(BrokerBench):
         return got
 
     def _returned(self, count: int, bound_s: float) -> list[Delivery]:
-        """What has come back to us within the bound."""
+        """Sweep and take until `count` messages have been redelivered, for at most `bound_s` seconds."""
         got: list[Delivery] = []
 
         def all_back() -> bool:
@@ -45,7 +45,7 @@ class Deaths(BrokerBench):
             got.extend(self.take())
             return len(got) >= count
 
-        wait_until(all_back, bound_s, f"{count} messages of the dead come back")
+        wait_until(all_back, bound_s, f"{count} messages of dead processes are redelivered")
         return got
 
     def test_what_a_killed_process_held_comes_back_after_its_lease_uncounted(self) -> None:
@@ -59,12 +59,12 @@ class Deaths(BrokerBench):
         for delivery in back:
             assert delivery.receipt.attempt > attempts[delivery.message.id]
             assert delivery.redelivered
-            assert delivery.crashes == 0, "holding alone is no crash"
+            assert delivery.crashes == 0, "a message that was only claimed must not count a crash"
         assert not self.broker.settle([Settlement(each.receipt, Ack()) for each in back]).stale
         self.assert_none(because="everything was acknowledged")
 
     def test_what_a_killed_connection_held_comes_back_at_once(self) -> None:
-        self.needs(self.facts.shared and self.facts.lease == "connection", "has no leases of connections")
+        self.needs(self.facts.shared and self.facts.lease == "connection", "does not tie leases to connections")
         client = self.client(LONG_LEASE_S).ready()
         self._claimed_by(client, "a", "b")
         client.kill()
@@ -72,7 +72,7 @@ class Deaths(BrokerBench):
 
     def test_what_a_living_process_renews_stays_with_it(self) -> None:
         self.needs(self.facts.shared, "is not shared")
-        for lease_s in ever_longer(SHORT_LEASE_S * scale(), "a lease is renewed"):
+        for lease_s in growing_durations(SHORT_LEASE_S * scale(), "a lease is renewed"):
             queue = f"held-for-{lease_s:g}"
             client = self.client(lease_s).ready()
             began = time.monotonic()
@@ -82,7 +82,7 @@ class Deaths(BrokerBench):
                 break
 
     def test_a_process_that_hung_past_its_lease_learns_that_it_lost_its_claims(self) -> None:
-        self.needs(self.facts.shared and self.facts.lease == "timed", "has no leases that end under a living holder")
+        self.needs(self.facts.shared and self.facts.lease == "timed", "has no timed leases")
         client = self.client(SHORT_LEASE_S * scale()).ready()
         (held,) = self._claimed_by(client, "a")
         client.signal(signal.SIGSTOP)
@@ -92,19 +92,19 @@ class Deaths(BrokerBench):
             client.signal(signal.SIGCONT)
         assert client.call("extend", [held.receipt], 30.0) == [held.receipt]
         assert list(client.call("settle", [Settlement(held.receipt, Ack())]).stale) == [held.receipt]
-        assert not self.settle(ours.receipt).stale, "the late settlement ended the claim of another"
-        # It goes on as a holder like any other.
+        assert not self.settle(ours.receipt).stale, "the stale settlement ended the new claim"
+        # The resumed process can claim and settle as usual.
         (again,) = self._claimed_by(client, "b")
         assert not client.call("settle", [Settlement(again.receipt, Ack())]).stale
 
     def test_the_death_of_a_known_holder_is_seen_at_once_and_counts_only_what_ran(self) -> None:
-        self.needs(isinstance(self.broker, Nodes) and self.facts.shared, "does not know its holders")
+        self.needs(isinstance(self.broker, Nodes) and self.facts.shared, "does not implement Nodes")
         client = self.client(LONG_LEASE_S).ready()
-        assert client.call("join", 16 * RECORD_BYTES), "no marks to share"
+        assert client.call("join", 16 * RECORD_BYTES), "join() returned no slot table"
         held = {each.message.id: each.receipt for each in self._claimed_by(client, "ran", "waited", "waited too")}
         client.call("mark", 2, held["ran"].key)
         self.sweep()
-        self.assert_none(because="its holder lives")
+        self.assert_none(because="the lease owner is alive")
         client.kill()
         back = {each.message.id: each.crashes for each in self._returned(3, _RETURN_S * scale())}
         assert back == {"ran": 1 if self.facts.counts_crashes else 0, "waited": 0, "waited too": 0}
@@ -112,15 +112,15 @@ class Deaths(BrokerBench):
     def test_a_holder_that_joined_is_seen_by_itself_too(self) -> None:
         broker = self.broker
         if not isinstance(broker, Nodes):
-            pytest.skip(f"{self.facts.name} does not know its holders")
-        assert broker.is_joined(), "who has not joined cannot have been displaced"
-        self.needs(broker.join(16 * RECORD_BYTES) is not None, "has no marks to share")
+            pytest.skip(f"{self.facts.name} does not implement Nodes")
+        assert broker.is_joined(), "is_joined() must be true before join()"
+        self.needs(broker.join(16 * RECORD_BYTES) is not None, "has no shared slot table")
         assert broker.is_joined()
 
     def test_a_mark_that_was_cleared_counts_no_crash(self) -> None:
-        self.needs(isinstance(self.broker, Nodes) and self.facts.shared, "does not know its holders")
+        self.needs(isinstance(self.broker, Nodes) and self.facts.shared, "does not implement Nodes")
         client = self.client(LONG_LEASE_S).ready()
-        assert client.call("join", 16 * RECORD_BYTES), "no marks to share"
+        assert client.call("join", 16 * RECORD_BYTES), "join() returned no slot table"
         (held,) = self._claimed_by(client, "a")
         client.call("mark", 0, held.receipt.key)
         client.call("mark", 0, 0)
@@ -129,21 +129,21 @@ class Deaths(BrokerBench):
         assert back.crashes == 0
 
     def test_each_death_of_a_running_holder_counts_one_crash(self) -> None:
-        self.needs(isinstance(self.broker, Nodes) and self.facts.shared, "does not know its holders")
+        self.needs(isinstance(self.broker, Nodes) and self.facts.shared, "does not implement Nodes")
         self.needs(self.facts.counts_crashes, "does not count crashes")
         self.publish("a")
         for crashes in range(2):
             client = self.client(LONG_LEASE_S).ready()
-            assert client.call("join", 16 * RECORD_BYTES), "no marks to share"
+            assert client.call("join", 16 * RECORD_BYTES), "join() returned no slot table"
             (held,) = client.call("take", ["q"], 1, _RETURN_S + PROMPT_S)
             assert held.crashes == crashes
             client.call("mark", 0, held.receipt.key)
             client.kill()
-            wait_until(self.sweep, _RETURN_S * scale(), "the sweep takes it back")
+            wait_until(self.sweep, _RETURN_S * scale(), "the sweep requeues the message")
         assert self.take(wait_s=prompt_s())[0].crashes == 2
 
     def test_the_death_of_a_holder_counts_only_what_it_said_was_running(self) -> None:
-        self.needs(isinstance(self.broker, Running) and self.facts.shared, "is not told what runs")
+        self.needs(isinstance(self.broker, Running) and self.facts.shared, "does not track running messages")
         client = self.client(SHORT_LEASE_S * scale()).ready()
         held = {each.message.id: each.receipt for each in self._claimed_by(client, "ran", "over", "waited")}
         client.call("note_running", [held["ran"].key, held["over"].key])
@@ -153,29 +153,29 @@ class Deaths(BrokerBench):
         assert back == {"ran": 1 if self.facts.counts_crashes else 0, "over": 0, "waited": 0}
 
     def test_the_death_of_a_publisher_loses_nothing_that_was_confirmed(self) -> None:
-        self.needs(self.facts.shared and self.facts.durability != "none", "promises to survive no process")
+        self.needs(self.facts.shared and self.facts.durability != "none", "is not both shared and durable")
         client = self.client().ready()
         client.ask("publish_on", "q", "m", _BATCH)
         confirmed: list[str] = []
         for _ in range(_CONFIRMED_FIRST):
             confirmed.extend(client.confirmed())
         client.kill()
-        confirmed.extend(client.last_words())
+        confirmed.extend(client.remaining_confirmed())
         there: list[str] = []
 
         def all_there() -> bool:
             there.extend(ids_of(self.take(limit=500)))
             return set(confirmed) <= set(there)
 
-        wait_until(all_there, prompt_s(), "all that was confirmed is delivered")
+        wait_until(all_there, prompt_s(), "all confirmed messages are delivered")
         there.extend(ids_of(self.take(limit=500)))
         assert len(there) == len(set(there)), "something was delivered twice"
         if self.facts.batch_is_atomic:
             batches = [name.rsplit("-", 1)[0] for name in there]
-            assert {batches.count(batch) for batch in batches} == {_BATCH}, "a batch was stored in part"
+            assert {batches.count(batch) for batch in batches} == {_BATCH}, "a batch was stored partially"
 
     def test_a_death_amid_settlements_leaves_each_done_with_all_that_belongs_to_it_or_not_at_all(self) -> None:
-        self.needs(self.facts.shared and self.facts.atomic_commit, "makes no such promise across processes")
+        self.needs(self.facts.shared and self.facts.atomic_commit, "has no atomic commits across processes")
         backend = self.open_backend()
         ids = [f"m{number:03}" for number in range(_RELAYED)]
         self.publish(*ids)
@@ -184,19 +184,21 @@ class Deaths(BrokerBench):
         confirmed: list[str] = []
         while len(confirmed) < _RELAYED // 10:
             confirmed.extend(client.confirmed())
-        # Not at the instant of a confirmation, but amid the next settlements.
+        # Kill the client during the next settlements, not right at a confirmation.
         time.sleep(0.005)
         client.kill()
-        confirmed.extend(client.last_words())
+        confirmed.extend(client.remaining_confirmed())
         followed = [name.removesuffix("-next") for name in self._all_of("next")]
         recorded = [one for one, found in zip(ids, backend.read(ids), strict=True) if found is not None]
-        assert sorted(followed) == recorded, "records and follow-ups do not go together"
-        assert set(confirmed) <= set(recorded), "what was confirmed is not there"
+        assert sorted(followed) == recorded, "records and follow-ups were not committed atomically"
+        assert set(confirmed) <= set(recorded), "a confirmed record is missing"
         left = self._returned(_RELAYED - len(recorded), (SHORT_LEASE_S + _RETURN_S) * scale())
-        assert sorted([*recorded, *ids_of(left)]) == ids, "acks do not go together with records and follow-ups"
+        assert sorted([*recorded, *ids_of(left)]) == ids, (
+            "acks were not committed atomically with records and follow-ups"
+        )
 
     def _all_of(self, queue: str) -> list[str]:
-        """The ids of everything that can be taken from a queue."""
+        """Take all messages from a queue and return their ids."""
         got: list[str] = []
         while more := self.take(queue, limit=500):
             got.extend(ids_of(more))
@@ -222,4 +224,6 @@ class Deaths(BrokerBench):
             self.broker.settle([Settlement(each.receipt, Ack()) for each in got])
             return seen == ids
 
-        wait_until(all_back, (SHORT_LEASE_S + _RETURN_S) * scale(), "all messages of dead and closed holders come back")
+        wait_until(
+            all_back, (SHORT_LEASE_S + _RETURN_S) * scale(), "all messages of killed and closed clients are redelivered"
+        )

@@ -1,5 +1,5 @@
-"""Examples of the contract of a broker: publishing, placing and taking. One sentence each."""
-# ruff: noqa: D102 - the name of a test is its sentence
+"""Broker contract tests: publishing, ordering and taking."""
+# ruff: noqa: D102 - the test names are descriptive
 
 from __future__ import annotations
 
@@ -10,17 +10,17 @@ import pytest
 from celeriac.model.errors import BrokerRejected, CeleriacError, OperationalError
 from celeriac.model.message import Message, Release, Settlement, Verdict
 from celeriac.model.ports import Broker
-from celeriac.testing.broker_bench import NEVER_S, PROMPT_S, BrokerBench, ids_of
-from celeriac.testing.clients import ever_longer, scale, wait_until
+from celeriac.testing.broker_bench import NEVER_S, PROMPT_S, BrokerTestBase, ids_of
+from celeriac.testing.clients import growing_durations, scale, wait_until
 from celeriac.testing.store_bench import prompt_s
 
 _FAR_TOO_MANY_ROUNDS = 50
 _ORDERS = {"place": ["a", "b", "c", "d"], "front": ["b", "a", "c", "d"], "last": ["c", "d", "a", "b"]}
-"""Of four of which the first two came back, one after the other."""
+"""Expected delivery order per `BrokerFacts.returns`, after the first two of four messages were released in turn."""
 
 
-class Delivering(BrokerBench):
-    """What is published is delivered: whole, once, in order, when due."""
+class BrokerDeliveryTests(BrokerTestBase):
+    """Tests that published messages are delivered intact, once, in order and when due."""
 
     def test_a_published_message_is_delivered_with_all_its_fields(self) -> None:
         message = Message(
@@ -93,7 +93,7 @@ class Delivering(BrokerBench):
         assert sorted(ids_of([*first, *rest])) == list("abcdefg")
 
     def test_messages_of_one_queue_come_in_the_order_of_publishing(self) -> None:
-        self.needs(self.facts.ordered, "does not keep the order of publishing")
+        self.needs(self.facts.ordered, "does not keep publishing order")
         ids = [f"m{number:03}" for number in range(120)]
         self.publish(*ids[:60])
         for one in ids[60:]:
@@ -101,8 +101,8 @@ class Delivering(BrokerBench):
         assert ids_of(self.take_all(120, limit=50)) == ids
 
     def test_a_message_that_came_back_is_delivered_before_those_published_after_it(self) -> None:
-        self.needs(self.facts.ordered, "does not keep the order of publishing")
-        self.needs(self.facts.returns != "last", "puts what came back behind the others")
+        self.needs(self.facts.ordered, "does not keep publishing order")
+        self.needs(self.facts.returns != "last", "requeues released messages at the tail")
         self.publish("a", "b", "c")
         held = self.take_all(2, limit=2)
         for delivery in reversed(held):
@@ -116,14 +116,14 @@ class Delivering(BrokerBench):
         assert self._order_after(Release(crashed=True)) == _ORDERS[self.facts.returns_crashed or self.facts.returns]
 
     def _order_after(self, verdict: Verdict) -> list[str]:
-        self.needs(self.facts.ordered, "does not keep the order of publishing")
+        self.needs(self.facts.ordered, "does not keep publishing order")
         self.publish("a", "b", "c", "d")
         for delivery in self.take_all(2, limit=2):
             self.settle(delivery.receipt, verdict)
         return self.order(4)
 
     def test_what_came_back_together_is_delivered_in_the_order_in_which_it_was_taken(self) -> None:
-        self.needs(self.facts.ordered, "does not keep the order of publishing")
+        self.needs(self.facts.ordered, "does not keep publishing order")
         self.publish("a", "b", "c", "d")
         held = self.take_all(3, limit=3)
         self.broker.settle([Settlement(delivery.receipt, Release()) for delivery in reversed(held)])
@@ -174,7 +174,7 @@ class Delivering(BrokerBench):
 
     def test_a_message_without_priority_stands_at_normal(self) -> None:
         self.needs(self.facts.priorities >= 3, "has fewer than three levels of priority")
-        self.needs(self.unset_stands == "normal", "has messages without a priority stand elsewhere")
+        self.needs(self.unset_stands == "normal", "ranks messages without a priority differently")
         self.publish("low", priority="low")
         self.publish("none")
         self.publish("normal", priority="normal")
@@ -186,7 +186,7 @@ class Delivering(BrokerBench):
 
     def test_a_message_without_priority_stands_first(self) -> None:
         self.needs(self.facts.priorities >= 3, "has fewer than three levels of priority")
-        self.needs(self.unset_stands == "first", "has messages without a priority stand elsewhere")
+        self.needs(self.unset_stands == "first", "ranks messages without a priority differently")
         self.publish("normal", priority="normal")
         self.publish("none")
         self.publish("high", priority="high")
@@ -196,7 +196,7 @@ class Delivering(BrokerBench):
 
     def test_a_message_without_priority_stands_last(self) -> None:
         self.needs(self.facts.priorities >= 3, "has fewer than three levels of priority")
-        self.needs(self.unset_stands == "last", "has messages without a priority stand elsewhere")
+        self.needs(self.unset_stands == "last", "ranks messages without a priority differently")
         self.publish("none")
         self.publish("low", priority="low")
         self.publish("high", priority="high")
@@ -215,11 +215,11 @@ class Delivering(BrokerBench):
         assert self.take_one().message.id == "late"
 
     def test_a_message_is_not_delivered_before_its_time_and_promptly_after_it(self) -> None:
-        self.needs(self.facts.delays, "does not keep messages until they are due")
-        # What the first message of a queue needs, connections above all, may take longer than the delay.
+        self.needs(self.facts.delays, "does not support delayed messages")
+        # Warm up first: one-time setup, mainly connecting, may take longer than the delay.
         self.publish("first")
         self.take_one()
-        for delay_s in ever_longer(0.3 * scale(), "two messages are published and one is taken"):
+        for delay_s in growing_durations(0.3 * scale(), "two messages are published and one is taken"):
             due_at = time.time() + delay_s
             self.publish("due", eta_at=due_at)
             self.publish("now")
@@ -235,14 +235,14 @@ class Delivering(BrokerBench):
             break
 
     def test_a_delayed_message_does_not_hold_up_others(self) -> None:
-        self.needs(self.facts.delays, "does not keep messages until they are due")
+        self.needs(self.facts.delays, "does not support delayed messages")
         self.publish("far", eta_at=time.time() + NEVER_S, priority="high")
         self.publish("a", "b")
         assert sorted(ids_of(self.take_all(2))) == ["a", "b"]
         self.assert_none(because="the rest is due in an hour")
 
     def test_many_delayed_messages_become_due_together(self) -> None:
-        self.needs(self.facts.delays, "does not keep messages until they are due")
+        self.needs(self.facts.delays, "does not support delayed messages")
         count = 600
         due_at = time.time() + 0.2
         self.broker.publish([self.message(f"m{number}", eta_at=due_at) for number in range(count)])
@@ -250,7 +250,7 @@ class Delivering(BrokerBench):
         got += self.take_all(count - len(got))
         assert len(set(ids_of(got))) == count
 
-    # ---------------------------------------------------------------- bounds and life
+    # ---------------------------------------------------------------- limits and lifecycle
 
     def test_a_body_over_the_limit_is_rejected_and_one_at_the_limit_is_not(self) -> None:
         size = self.facts.body_bytes_max
@@ -303,10 +303,10 @@ class Delivering(BrokerBench):
             try:
                 call()
             except OperationalError as exc:
-                assert str(exc), "an error says what to do"  # noqa: PT017 - working is just as good
+                assert str(exc), "the error has no message"  # noqa: PT017 - succeeding is also allowed
 
     def test_an_address_that_cannot_work_is_refused_with_our_own_error(self) -> None:
-        self.needs(bool(self.bad_urls), "the suite names no bad_urls")
+        self.needs(bool(self.bad_urls), "the suite sets no bad_urls")
         for url in self.bad_urls:
             with pytest.raises(CeleriacError):
                 self.open_broker(url=url.format(folder=self.folder))

@@ -1,15 +1,15 @@
-"""The model test of the suite of brokers."""
+"""The model-based test of the broker suite."""
 
 from __future__ import annotations
 
-from celeriac.testing.broker_bench import BrokerBench
+from celeriac.testing.broker_bench import BrokerTestBase
 from celeriac.testing.histories import run_histories
 
 _STEPS = 40
 
 
-class Histories(BrokerBench):
-    """Level two of the suite."""
+class BrokerModelTests(BrokerTestBase):
+    """Level 2 of the broker suite: random operation sequences checked against a model."""
 
     def test_random_histories_agree_with_the_reference(self) -> None:
         """See `celeriac.testing.broker_machine`."""

@@ -1,4 +1,4 @@
-"""Random histories: a broker and the reference live through the same verbs and must agree after each."""
+"""Hypothesis state machine that applies the same operations to a broker and a reference model, and compares them."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 
 from celeriac.model.message import Ack, Bury, Claim, Message, Priority, Release, Settlement, Verdict
 from celeriac.model.ports import Broker, BrokerAdmin
-from celeriac.testing.broker_bench import NEVER_S, BrokerBench
+from celeriac.testing.broker_bench import NEVER_S, BrokerTestBase
 from celeriac.testing.broker_model import ReferenceBroker
 from celeriac.testing.store_bench import prompt_s
 
@@ -37,27 +37,27 @@ _picks = st.lists(
     min_size=1,
     max_size=5,
 )
-"""Which receipt, its verdict, whether it is an old one that is settled late, whether a follow-up comes with it."""
+"""Settlements to make, each as (receipt index, verdict, use an outdated receipt, add a follow-up)."""
 
 
 class BrokerMachine(RuleBasedStateMachine):
-    """One history on a fresh store."""
+    """One random operation sequence on a fresh store."""
 
-    bench: ClassVar[BrokerBench]
-    """Makes the stores."""
+    suite: ClassVar[BrokerTestBase]
+    """The suite instance that creates the stores."""
 
     def __init__(self) -> None:
         super().__init__()
-        self.broker: Broker = self.bench.make(self.bench.fresh_url())
+        self.broker: Broker = self.suite.make(self.suite.fresh_url())
         self.broker.open()
-        bench = self.bench
-        self.model = ReferenceBroker(self.broker.facts, bench.larger_goes_first, bench.unset_stands)
+        suite = self.suite
+        self.model = ReferenceBroker(self.broker.facts, suite.larger_goes_first, suite.unset_stands)
         self._count = 0
 
     def teardown(self) -> None:
-        """Take everything that is left: nothing is lost, whatever happened before."""
+        """Take all remaining messages to check that none was lost, then close the broker."""
         try:
-            if sys.exc_info()[0] is None:  # a step that failed has said all there is to say
+            if sys.exc_info()[0] is None:  # do not mask the error of a failed step
                 self._empty()
         finally:
             self.broker.close()
@@ -69,7 +69,7 @@ class BrokerMachine(RuleBasedStateMachine):
         while self.model.deliverable(_QUEUES):
             deliveries = self.broker.take(_QUEUES, 50, prompt_s())
             self.model.delivered(_QUEUES, 50, deliveries)
-        assert not self.broker.take(_QUEUES, 50, 0.0), "more came than was published"
+        assert not self.broker.take(_QUEUES, 50, 0.0), "more messages were delivered than published"
 
     @property
     def _admin(self) -> BrokerAdmin:
@@ -86,7 +86,7 @@ class BrokerMachine(RuleBasedStateMachine):
         return Message(name, f"task-{self._count % 3}", queue, b"{}", name.encode(), priority=priority, eta_at=later)
 
     def _priority(self, number: int) -> Priority:
-        """One of ten numbers where those are kept apart, else a name."""
+        """Return `number` if the broker has ten priority levels, else a named priority."""
         if self.broker.facts.priorities == 10:
             return number
         names: tuple[Priority, ...] = (None, "low", "normal", "high")
@@ -94,14 +94,14 @@ class BrokerMachine(RuleBasedStateMachine):
 
     @rule(queue=_a_queue, numbers=_numbers)
     def publish(self, queue: str, numbers: Sequence[int]) -> None:
-        """A batch of messages of many priorities; each ninth is not due within the test."""
+        """Publish a batch with mixed priorities. About one message in nine is delayed beyond the end of the test."""
         batch = [self._message(queue, self._priority(number), far=number % 9 == 8) for number in numbers]
         self.broker.publish(batch)
         self.model.publish(batch)
 
     @rule(queue=_a_queue, count=st.integers(1, 4))
     def publish_plainly(self, queue: str, count: int) -> None:
-        """Messages one by one, without priority: their order is all there is."""
+        """Publish messages one at a time without a priority, so that only their order matters."""
         for _ in range(count):
             message = self._message(queue, None, far=False)
             self.broker.publish([message])
@@ -109,19 +109,19 @@ class BrokerMachine(RuleBasedStateMachine):
 
     @rule(queues=_some_queues, limit=_a_limit)
     def take(self, queues: list[str], limit: int) -> None:
-        """Whatever comes must be what the contract allows."""
+        """Take messages and check the result against the model."""
         wait_s = prompt_s() if self.model.deliverable(queues) else 0.0
         self.model.delivered(queues, limit, self.broker.take(queues, limit, wait_s))
 
     @rule(queues=_some_queues, limit=_a_limit, picks=_picks, claim=st.booleans())
     def take_and_settle(self, queues: list[str], limit: int, picks: Sequence[_Pick], claim: bool) -> None:
-        """What a worker does most."""
+        """Take, then settle: a worker's most common sequence."""
         self.take(queues, limit)
         self.settle(picks, queues[0], claim)
 
     @rule(picks=_picks, queue=_a_queue, claim=st.booleans())
     def settle(self, picks: Sequence[_Pick], queue: str, claim: bool) -> None:
-        """A batch of verdicts, late ones too, with follow-ups where the broker takes them."""
+        """Settle a batch, including outdated receipts, with follow-ups if the broker supports them."""
         held, late = self.model.held(), self.model.late()
         settlements: list[Settlement] = []
         for index, verdict, is_late, follows in picks:
@@ -133,7 +133,9 @@ class BrokerMachine(RuleBasedStateMachine):
         then_take = Claim(_QUEUES, 3) if claim else None
         expected = self.model.settle(settlements)
         settled = self.broker.settle(settlements, then_take)
-        assert sorted(settled.stale, key=repr) == sorted(expected, key=repr), "stale settlements are not those reported"
+        assert sorted(settled.stale, key=repr) == sorted(expected, key=repr), (
+            "the reported stale settlements differ from the model's"
+        )
         if then_take is None or not self.broker.facts.claims_in_settle:
             assert not settled.deliveries
         else:
@@ -141,14 +143,14 @@ class BrokerMachine(RuleBasedStateMachine):
 
     @precondition(_has_admin)
     @rule(queue=_a_queue, index=_an_index, tool=st.sampled_from(("pause", "resume", "purge", "drop", "cancel")))
-    def use_a_tool(self, queue: str, index: int, tool: str) -> None:
-        """Someone at the command line."""
+    def run_admin_operation(self, queue: str, index: int, tool: str) -> None:
+        """Pause, resume, purge, drop or cancel, as an operator would."""
         if tool in ("pause", "resume"):
             if not self.broker.facts.pauses:
                 return
             self._admin.pause(queue, tool == "pause")
             (self.model.paused.add if tool == "pause" else self.model.paused.discard)(queue)
-        elif tool == "purge" and index % 4 == 0:  # a purge ends what else could happen, so few of them
+        elif tool == "purge" and index % 4 == 0:  # keep purges rare: an empty queue exercises little
             assert self._admin.purge(queue) == self.model.purge(queue)
         elif tool == "drop" and (dead := self.model.dead()):
             name = dead[index % len(dead)]
@@ -161,15 +163,17 @@ class BrokerMachine(RuleBasedStateMachine):
     @precondition(_has_admin)
     @rule(index=_an_index, every=st.booleans())
     def revive(self, index: int, every: bool) -> None:
-        """One dead letter by its id, or all of them."""
+        """Revive one dead letter, or all of them."""
         dead = self.model.dead()
         names = dead if every or not dead else [dead[index % len(dead)]]
         assert self._admin.revive(names) == self.model.revive(names)
 
     @rule(reopen=st.booleans())
     def extend(self, reopen: bool) -> None:
-        """Of all receipts ever given out, exactly those that hold nothing are lost. While nothing is held, a
-        durable broker may also be closed and opened."""
+        """Check that `extend` reports exactly the receipts that no longer claim a message.
+
+        A durable broker may also be closed and reopened while nothing is claimed.
+        """
         lost = self.broker.extend(self.model.receipts, 30.0)
         assert sorted(lost, key=repr) == sorted(self.model.lost(self.model.receipts), key=repr)
         if reopen and self.broker.facts.durability != "none" and not self.model.held():
@@ -179,7 +183,7 @@ class BrokerMachine(RuleBasedStateMachine):
     @precondition(_has_admin)
     @invariant()
     def counts_agree(self) -> None:
-        """`depth` counts what the model counts, and dead letters are those of the model."""
+        """Check that `depth` and the dead letters match the model."""
         found = {each.queue: each for each in self._admin.depth(_QUEUES)}
         for queue in _QUEUES:
             expected = self.model.depth(queue)

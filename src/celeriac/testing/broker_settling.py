@@ -1,5 +1,5 @@
-"""Examples of the contract of a broker: verdicts, attempts, leases, and what is committed with a verdict."""
-# ruff: noqa: D102 - the name of a test is its sentence
+"""Broker contract tests: verdicts, attempts, leases, and data committed with a verdict."""
+# ruff: noqa: D102 - the test names are descriptive
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ import pytest
 from celeriac.model.errors import BrokerRejected
 from celeriac.model.message import Ack, Bury, Claim, Delivery, Receipt, Release, Settlement, Verdict
 from celeriac.model.ports import BrokerAdmin
-from celeriac.testing.broker_bench import NEVER_S, SHORT_LEASE_S, BrokerBench, ids_of, record
-from celeriac.testing.clients import ever_longer, let_pass, scale, wait_until
+from celeriac.testing.broker_bench import NEVER_S, SHORT_LEASE_S, BrokerTestBase, ids_of, record
+from celeriac.testing.clients import growing_durations, scale, sleep_for, wait_until
 from celeriac.testing.store_bench import prompt_s
 
 
-class Settling(BrokerBench):
-    """Every delivery ends once; who comes late changes nothing."""
+class BrokerSettlementTests(BrokerTestBase):
+    """Tests that each delivery is settled once and that stale settlements have no effect."""
 
     def test_an_acknowledged_message_is_gone_and_its_settlement_is_not_stale(self) -> None:
         self.publish("a")
@@ -53,7 +53,7 @@ class Settling(BrokerBench):
         self.settle(receipt, Release(after_s=0.3))
         got = self.take(wait_s=0.3 + prompt_s())
         assert ids_of(got) == ["a"]
-        assert time.monotonic() - released_at >= 0.29, "it came back early"
+        assert time.monotonic() - released_at >= 0.29, "the message was redelivered early"
 
     def test_a_release_for_an_hour_is_not_delivered_now(self) -> None:
         self.publish("a")
@@ -91,7 +91,7 @@ class Settling(BrokerBench):
             self.settle(old, Release())
             new = self.take_one()
             assert list(self.settle(old, verdict).stale) == [old], f"a late {verdict} was not reported"
-            self.assert_none(because=f"a late {verdict} must not free what another delivery holds")
+            self.assert_none(because=f"a late {verdict} must not release the newer delivery")
             assert not self.settle(new.receipt).stale, f"a late {verdict} ended the newer delivery"
             self.assert_none(because=f"it was acknowledged after a late {verdict}")
 
@@ -138,7 +138,7 @@ class Settling(BrokerBench):
         assert sorted(lost) == sorted(by_id[name] for name in ("acked", "released", "again"))
 
     def test_a_claim_that_is_extended_outlives_its_first_lease(self) -> None:
-        for lease_s in ever_longer(SHORT_LEASE_S * scale(), "a lease is renewed"):
+        for lease_s in growing_durations(SHORT_LEASE_S * scale(), "a lease is renewed"):
             queue = f"held-for-{lease_s:g}"
             self.reopen(lease_s)
             self.publish("a", queue=queue)
@@ -149,59 +149,57 @@ class Settling(BrokerBench):
                 break
 
     def test_renewing_holds_for_everything_and_ends_when_it_ends(self) -> None:
-        self.needs(self.facts.lease == "timed", "has no leases that end under a living holder")
-        for lease_s in ever_longer(SHORT_LEASE_S * scale(), "a lease is renewed"):
+        self.needs(self.facts.lease == "timed", "has no timed leases")
+        for lease_s in growing_durations(SHORT_LEASE_S * scale(), "a lease is renewed"):
             queue = f"held-for-{lease_s:g}"
             self.reopen(lease_s)
             self.publish("a", "b", queue=queue)
             began = time.monotonic()
             a, b = (delivery.receipt for delivery in self.take_all(2, queue))
-            # Whatever is asked about, the lease is that of all that is held.
+            # The lease covers all claimed messages, regardless of which receipts are passed.
             if not self.outlives_its_lease(queue, lease_s, began, partial(self.broker.extend, [], lease_s)):
                 continue
             assert not self.broker.extend([a, b], lease_s / 2)
-            let_pass(lease_s / 2)
-            back = wait_until(
-                partial(self._swept_take, queue), 2.0 * scale(), "a claim whose renewal is over is delivered again"
-            )
+            sleep_for(lease_s / 2)
+            back = wait_until(partial(self._swept_take, queue), 2.0 * scale(), "an expired claim is redelivered")
             assert set(ids_of(back)) <= {"a", "b"}
             break
 
     def test_closing_keeps_what_is_held_until_its_lease_ends(self) -> None:
-        self.needs(self.facts.lease == "timed", "has leases that end with their connection")
+        self.needs(self.facts.lease == "timed", "ties leases to connections")
         other = self.open_broker(SHORT_LEASE_S * scale())
         self.publish("a")
         began = time.monotonic()
         while not (held := other.take(["q"], 1, 0.05)):
-            assert time.monotonic() - began < prompt_s(), "nothing came"
+            assert time.monotonic() - began < prompt_s(), "nothing was delivered"
         other.close()
         self.sweep()
         got = self.take()
-        assert not got or time.monotonic() - began >= SHORT_LEASE_S * scale(), "closing gave the claim back"
-        (again,) = got or wait_until(self._swept_take, (SHORT_LEASE_S + 2.0) * scale(), "the claim comes back")
+        assert not got or time.monotonic() - began >= SHORT_LEASE_S * scale(), "closing released the claim"
+        (again,) = got or wait_until(self._swept_take, (SHORT_LEASE_S + 2.0) * scale(), "the message is redelivered")
         assert again.receipt.attempt > held[0].receipt.attempt
 
     def test_a_claim_comes_back_uncounted_after_its_lease_or_is_held_for_good(self) -> None:
-        # Timed leases end if nobody renews them; those of a connection do not while it lives.
+        # A timed lease expires unless renewed; a connection lease lasts as long as the connection.
         self.reopen(SHORT_LEASE_S * scale())
         self.publish("a", "b")
         began = time.monotonic()
         old = {delivery.message.id: delivery.receipt for delivery in self.take_all(2)}
-        let_pass(SHORT_LEASE_S * scale() / 2)
+        sleep_for(SHORT_LEASE_S * scale() / 2)
         self.sweep()
         back = list(self.take(wait_s=0.02))
         is_over = time.monotonic() - began >= SHORT_LEASE_S * scale()
-        assert not back or is_over, f"half of the lease is not over, yet {ids_of(back)} came"
-        # Nothing is called meanwhile: a store may see any call as a sign of life.
-        let_pass(max(0.0, began + SHORT_LEASE_S * scale() + 0.1 - time.monotonic()))
+        assert not back or is_over, f"{ids_of(back)} was redelivered before the lease expired"
+        # Make no calls meanwhile: a store may treat any call as a heartbeat.
+        sleep_for(max(0.0, began + SHORT_LEASE_S * scale() + 0.1 - time.monotonic()))
         if self.facts.lease == "connection":
-            assert not back, "the connection that holds it lives"
-            self.assert_none(because="the connection that holds it lives")
+            assert not back, "the claiming connection is still open"
+            self.assert_none(because="the claiming connection is still open")
             assert not self.broker.settle([Settlement(each, Ack()) for each in old.values()]).stale
             return
         back = back or wait_until(self._swept_take, 2.0 * scale(), "an unrenewed claim is delivered again")
         back += self.take_all(2 - len(back))
-        assert all(delivery.crashes == 0 for delivery in back), "a lost lease alone is no crash"
+        assert all(delivery.crashes == 0 for delivery in back), "an expired lease must not count as a crash"
         for delivery in back:
             assert delivery.receipt.attempt > old[delivery.message.id].attempt
         assert sorted(self.broker.extend([*old.values()], 30.0)) == sorted(old.values())
@@ -213,7 +211,7 @@ class Settling(BrokerBench):
         self.sweep()
         return list(self.take(queue))
 
-    # ---------------------------------------------------------------- what is committed with a verdict
+    # ---------------------------------------------------------------- data committed with a verdict
 
     def test_follow_ups_are_published_with_the_verdict_or_refused(self) -> None:
         self.publish("first")
@@ -243,7 +241,7 @@ class Settling(BrokerBench):
         assert [each and each.state for each in backend.read(["a", "b"])] == ["SUCCESS", "FAILURE"]
 
     def test_a_follow_up_with_the_id_of_the_message_it_replaces_is_kept(self) -> None:
-        self.needs(self.facts.atomic_commit, "takes no follow-ups")
+        self.needs(self.facts.atomic_commit, "does not commit follow-ups with a settlement")
         self.publish("same")
         self.settle(self.take_one().receipt, follow_ups=(self.message("same", priority="high"),))
         again = self.take_one()
@@ -251,13 +249,13 @@ class Settling(BrokerBench):
         assert not again.redelivered
 
     def test_a_follow_up_with_a_time_waits_for_it(self) -> None:
-        self.needs(self.facts.atomic_commit and self.facts.delays, "takes no delayed follow-ups")
+        self.needs(self.facts.atomic_commit and self.facts.delays, "does not support delayed follow-ups")
         self.publish("a")
         self.settle(self.take_one().receipt, follow_ups=(self.message("far", eta_at=time.time() + NEVER_S),))
         self.assert_none(because="the follow-up is due in an hour")
 
     def test_a_stale_settlement_writes_no_record_and_publishes_no_follow_up(self) -> None:
-        self.needs(self.facts.atomic_commit, "takes neither records nor follow-ups")
+        self.needs(self.facts.atomic_commit, "does not commit records or follow-ups with a settlement")
         backend = self.open_backend()
         self.publish("a")
         old = self.take_one().receipt
@@ -270,7 +268,7 @@ class Settling(BrokerBench):
         assert not self.settle(new).stale
 
     def test_without_a_receipt_records_and_follow_ups_are_committed_all_the_same(self) -> None:
-        self.needs(self.facts.atomic_commit, "takes neither records nor follow-ups")
+        self.needs(self.facts.atomic_commit, "does not commit records or follow-ups with a settlement")
         backend = self.open_backend()
         settled = self.settle(None, records=(record("a"),), follow_ups=(self.message("next"),))
         assert not settled.stale
@@ -278,7 +276,7 @@ class Settling(BrokerBench):
         assert self.take_one().message.id == "next"
 
     def test_a_success_is_final_for_records_that_come_with_verdicts_too(self) -> None:
-        self.needs(self.facts.atomic_commit, "takes no records")
+        self.needs(self.facts.atomic_commit, "does not commit records with a settlement")
         backend = self.open_backend()
         backend.write([record("a", payload=b"first")])
         self.settle(None, records=(record("a", "FAILURE", payload=b"later"),))
@@ -287,7 +285,7 @@ class Settling(BrokerBench):
         assert (kept.state, kept.payload) == ("SUCCESS", b"first")
 
     def test_a_rejected_follow_up_undoes_the_whole_batch(self) -> None:
-        self.needs(self.facts.atomic_commit, "takes no follow-ups")
+        self.needs(self.facts.atomic_commit, "does not commit follow-ups with a settlement")
         backend = self.open_backend()
         self.publish("a", "b")
         a, b = (delivery.receipt for delivery in self.take_all(2))
@@ -308,7 +306,7 @@ class Settling(BrokerBench):
         first = self.take_all(1, limit=1)[0]
         settled = self.broker.settle([Settlement(first.receipt, Ack())], Claim(("q",), 2))
         if not self.facts.claims_in_settle:
-            assert not settled.deliveries, "the facts deny claims in settle"
+            assert not settled.deliveries, "settle returned deliveries although facts.claims_in_settle is false"
             assert len(self.take_all(3)) == 3
             return
         assert len(settled.deliveries) == 2

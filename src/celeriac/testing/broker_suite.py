@@ -1,6 +1,6 @@
-"""The conformance suite of brokers. No adapter is supported before it passes.
+"""The conformance suite for brokers. An adapter must pass it to be supported.
 
-Write a test file of a few lines for an adapter, and run it with pytest::
+Subclass the suite in a test file and run it with pytest::
 
     class TestMyBroker(BrokerSuite):
         adapter = MyBroker  # constructed as MyBroker(url, options)
@@ -9,39 +9,40 @@ Write a test file of a few lines for an adapter, and run it with pytest::
         def new_url(self, folder: Path) -> str:
             return f"mine://localhost/{folder.name}"
 
-The suite reads the declared facts and proves them, in both directions where that can be done: a fact
-that is claimed must hold, and what is denied must not be there. Put
-``pytest.register_assert_rewrite("celeriac.testing")`` into your ``conftest.py`` for readable failures, and
-set ``CELERIAC_TEST_SCALE`` above 1 on slow machines: every bound is multiplied by it.
+The suite checks the adapter's declared facts, in both directions where possible: a declared feature must work, and a
+denied feature must be absent. For readable failures, add ``pytest.register_assert_rewrite("celeriac.testing")`` to
+your ``conftest.py``. On slow machines, set ``CELERIAC_TEST_SCALE`` above 1; every time limit is multiplied by it.
 
-There are five levels, each a base class here: inherit from some of them alone to work on those. An adapter is *supported*
-when it passes the first four, and *first-class* with the fifth, for which it says how its round trips are counted
-(`celeriac.testing.costs.CostProbe`)::
+The suite has five levels, each a base class of `BrokerSuite`. To run only some levels, inherit from those classes. An
+adapter is *supported* if it passes the first four and *first-class* if it also passes the fifth. The fifth needs a
+probe that counts round trips (`celeriac.testing.costs.CostProbe`)::
 
-        def cost_probe(self, adapter):
-            return MyProbe(adapter)  # its count() tells the round trips of this adapter so far
+    def cost_probe(self, adapter):
+        return MyProbe(adapter)  # count() returns the adapter's round trips so far
 """
 
 from __future__ import annotations
 
 from celeriac.testing import needed as _needed  # first, for it says what to install
-from celeriac.testing.broker_claims import Claims
-from celeriac.testing.broker_costs import Costs
-from celeriac.testing.broker_crowd import Crowds
-from celeriac.testing.broker_deaths import Deaths
-from celeriac.testing.broker_delivering import Delivering
-from celeriac.testing.broker_histories import Histories
-from celeriac.testing.broker_settling import Settling
-from celeriac.testing.broker_tools import Tools
-from celeriac.testing.broker_waiting import Waiting
+from celeriac.testing.broker_claims import BrokerFactTests
+from celeriac.testing.broker_costs import BrokerCostTests
+from celeriac.testing.broker_crowd import BrokerConcurrencyTests
+from celeriac.testing.broker_deaths import BrokerCrashTests
+from celeriac.testing.broker_delivering import BrokerDeliveryTests
+from celeriac.testing.broker_histories import BrokerModelTests
+from celeriac.testing.broker_settling import BrokerSettlementTests
+from celeriac.testing.broker_tools import BrokerAdminTests
+from celeriac.testing.broker_waiting import BrokerWaitTests
 
 
-class Examples(Delivering, Settling, Waiting, Tools, Claims):
-    """Level one: each sentence of the contract, and each fact."""
+class BrokerContractTests(
+    BrokerDeliveryTests, BrokerSettlementTests, BrokerWaitTests, BrokerAdminTests, BrokerFactTests
+):
+    """Level 1 of the broker suite: every rule of the contract and every declared fact."""
 
 
-class BrokerSuite(Examples, Histories, Crowds, Deaths, Costs):
-    """All of the contract: examples and facts (1), model (2), concurrency (3), faults (4), costs (5)."""
+class BrokerSuite(BrokerContractTests, BrokerModelTests, BrokerConcurrencyTests, BrokerCrashTests, BrokerCostTests):
+    """All broker tests: contract and facts (1), model (2), concurrency (3), crashes (4) and costs (5)."""
 
     pytest_version = _needed.PYTEST
-    """Of the pytest that runs it."""
+    """The version of pytest that runs the suite."""

@@ -1,5 +1,5 @@
-"""Examples of the contract of a broker: what tools do to queues (`BrokerAdmin`)."""
-# ruff: noqa: D102 - the name of a test is its sentence
+"""Broker contract tests: queue administration (`BrokerAdmin`)."""
+# ruff: noqa: D102 - the test names are descriptive
 
 from __future__ import annotations
 
@@ -9,21 +9,21 @@ import pytest
 
 from celeriac.model.errors import BrokerRejected
 from celeriac.model.message import Bury, Depth, Release, Settlement, Verdict, WaitingState
-from celeriac.testing.broker_bench import NEVER_S, PROMPT_S, BrokerBench, ids_of, record
-from celeriac.testing.clients import let_pass, scale
+from celeriac.testing.broker_bench import NEVER_S, PROMPT_S, BrokerTestBase, ids_of, record
+from celeriac.testing.clients import scale, sleep_for
 
 
-class Tools(BrokerBench):
-    """Counts tell the truth, dead letters are kept, pauses and cancellations are state of the store."""
+class BrokerAdminTests(BrokerTestBase):
+    """Tests that counts are accurate, dead letters are kept, and pauses and cancellations are stored."""
 
     def bury(self, *ids: str, queue: str = "q", verdict: Verdict | None = None) -> None:
-        """Publish and bury, one after another."""
+        """Publish and dead-letter one message per id, in order."""
         for one in ids:
             self.publish(one, queue=queue, task=f"task-of-{one}")
             self.settle(self.take_one(queue).receipt, verdict or Bury(f"why {one}"))
 
     def depth_of(self, queue: str) -> Depth:
-        """The counts of one queue; zeros if the broker does not know it."""
+        """Return the message counts of one queue, or zeros if the broker does not know the queue."""
         found = self.admin.depth([queue])
         assert len(found) <= 1
         return found[0] if found else Depth(queue)
@@ -141,12 +141,16 @@ class Tools(BrokerBench):
         self.settle(self.take_one().receipt, Release(crashed=True))
         before = time.time()
         self.settle(self.take_one().receipt, Bury("the reäson"))
-        (letter,) = self.admin.dead("q", 10)
-        assert (letter.message.id, letter.message.headers, letter.message.queue) == ("a", b'{"h":1}', "q")
-        assert letter.reason == "the reäson"
-        assert letter.crashes == (1 if self.facts.counts_crashes else 0)
-        assert not letter.parked
-        assert before - 1 <= letter.buried_at <= time.time() + 1
+        (dead_letter,) = self.admin.dead("q", 10)
+        assert (dead_letter.message.id, dead_letter.message.headers, dead_letter.message.queue) == (
+            "a",
+            b'{"h":1}',
+            "q",
+        )
+        assert dead_letter.reason == "the reäson"
+        assert dead_letter.crashes == (1 if self.facts.counts_crashes else 0)
+        assert not dead_letter.parked
+        assert before - 1 <= dead_letter.buried_at <= time.time() + 1
 
     def test_dead_letters_are_listed_newest_first_by_queue_and_up_to_the_limit(self) -> None:
         self.bury("a", "b", "c")
@@ -168,7 +172,7 @@ class Tools(BrokerBench):
         again = self.take_one()
         assert (again.message.id, again.message.priority, again.crashes) == ("a", "low", 0)
         assert not self.admin.dead(None, 10)
-        assert self.admin.revive(["a"]) == 0, "it is dead no more"
+        assert self.admin.revive(["a"]) == 0, "a revived message was revived again"
 
     def test_a_receipt_from_before_the_burial_is_stale_after_the_revival(self) -> None:
         self.publish("a")
@@ -191,9 +195,9 @@ class Tools(BrokerBench):
         self.settle(self.take_one().receipt, Bury("it failed"))
         assert self.admin.revive(parked_tasks=["task-of-a", "task-of-nothing"]) == 1
         assert ids_of(self.take_all(1)) == ["a"]
-        self.assert_none(because="no other parked letter was named")
-        assert self.admin.revive(["again"]) == 1, "a parked letter has an id too"
-        assert self.admin.revive() == 0, "naming none revives none"
+        self.assert_none(because="no other parked message was named")
+        assert self.admin.revive(["again"]) == 1, "a parked message must be revivable by id"
+        assert self.admin.revive() == 0, "revive() without arguments must revive nothing"
 
     def test_reviving_deletes_the_record_of_the_failure_in_the_same_step(self) -> None:
         self.needs(self.facts.atomic_commit, "shares no store with a backend")
@@ -239,7 +243,7 @@ class Tools(BrokerBench):
         assert not self.depth_of("q").paused
 
     def _needs_pauses(self) -> None:
-        self.needs(self.facts.pauses, "cannot keep a pause")
+        self.needs(self.facts.pauses, "cannot pause queues")
 
     def test_what_is_held_of_a_paused_queue_can_be_settled(self) -> None:
         self._needs_pauses()
@@ -256,7 +260,7 @@ class Tools(BrokerBench):
         self.admin.pause("new", True)
         other = self.open_broker()
         other.publish([self.message("a", "new")])
-        assert not other.take(["new"], 1, 0.0), "the pause belongs to the queue, not to who asked for it"
+        assert not other.take(["new"], 1, 0.0), "a pause must apply to every broker instance"
 
     # ---------------------------------------------------------------- cancellations
 
@@ -293,17 +297,17 @@ class Tools(BrokerBench):
         self.needs(self.facts.cancels, "does not keep cancellations")
         self.publish("a")
         self.admin.cancel(["a"], 0.05)
-        let_pass(0.3 * scale())
+        sleep_for(0.3 * scale())
         for _ in range(3):
             self.sweep()
-        assert self.take_one().cancelled, "the message was there all the time"
+        assert self.take_one().cancelled, "the cancellation expired while its message was queued"
 
     def test_a_cancellation_of_an_absent_task_runs_out(self) -> None:
         self.needs(
-            self.facts.cancels and self.facts.sees_inside, "does not keep cancellations, or cannot tell who is absent"
+            self.facts.cancels and self.facts.sees_inside, "does not keep cancellations, or cannot detect absent tasks"
         )
         self.admin.cancel(["a"], 0.05)
-        let_pass(0.1)
+        sleep_for(0.1)
         self.sweep()
         self.publish("a")
-        assert not self.take_one().cancelled, "the cancellation was to be kept for 50 ms"
+        assert not self.take_one().cancelled, "the cancellation should have expired after 50 ms"

@@ -1,5 +1,5 @@
-"""Examples of the contract of a broker: waiting, waking, and being prompt meanwhile."""
-# ruff: noqa: D102 - the name of a test is its sentence
+"""Broker contract tests: blocking takes, wakeups, and other calls during a blocking take."""
+# ruff: noqa: D102 - the test names are descriptive
 
 from __future__ import annotations
 
@@ -12,15 +12,15 @@ import pytest
 from celeriac.model.errors import OperationalError
 from celeriac.model.message import Bury, Release, Settlement
 from celeriac.model.ports import Pollable
-from celeriac.testing.broker_bench import LONG_WAIT_S, NEVER_S, BrokerBench, ids_of
-from celeriac.testing.clients import Call, scale, wait_until
+from celeriac.testing.broker_bench import LONG_WAIT_S, NEVER_S, BrokerTestBase, ids_of
+from celeriac.testing.clients import BackgroundCall, scale, wait_until
 from celeriac.testing.store_bench import prompt_s
 
 _SHORT_WAIT_S = 0.25
 
 
-class Waiting(BrokerBench):
-    """A taker that waits is woken by whatever makes a message deliverable, and is in nobody's way."""
+class BrokerWaitTests(BrokerTestBase):
+    """Tests that a blocked take wakes whenever a message becomes deliverable, and blocks no other call."""
 
     def test_a_take_that_looks_once_returns_at_once(self) -> None:
         began = time.monotonic()
@@ -47,8 +47,8 @@ class Waiting(BrokerBench):
 
     def test_a_waiting_taker_is_woken_by_a_publish_to_any_of_its_queues(self) -> None:
         for queue in ("one", "two", "three"):
-            call = Call(lambda: self.broker.take(["one", "two", "three"], 1, LONG_WAIT_S * scale()))
-            call.settle_in()
+            call = BackgroundCall(lambda: self.broker.take(["one", "two", "three"], 1, LONG_WAIT_S * scale()))
+            call.allow_to_block()
             self.publish(queue, queue=queue)
             self.assert_woken(call, queue)
 
@@ -66,7 +66,7 @@ class Waiting(BrokerBench):
         self.assert_woken(call, "a")
 
     def test_a_waiting_taker_is_woken_by_a_follow_up(self) -> None:
-        self.needs(self.facts.atomic_commit, "takes no follow-ups")
+        self.needs(self.facts.atomic_commit, "does not commit follow-ups with a settlement")
         self.publish("a")
         receipt = self.take_one().receipt
         call = self.blocked_take("next")
@@ -74,7 +74,7 @@ class Waiting(BrokerBench):
         self.assert_woken(call, "b")
 
     def test_a_waiting_taker_gets_a_delayed_message_when_it_is_due(self) -> None:
-        self.needs(self.facts.delays, "does not keep messages until they are due")
+        self.needs(self.facts.delays, "does not support delayed messages")
         call = self.blocked_take()
         due_at = time.time() + 0.2
         self.publish("later", eta_at=time.time() + NEVER_S)
@@ -84,11 +84,11 @@ class Waiting(BrokerBench):
 
     def test_a_waiting_taker_is_woken_when_its_queue_is_resumed(self) -> None:
         admin = self.admin
-        self.needs(self.facts.pauses, "has no place for pauses")
+        self.needs(self.facts.pauses, "cannot pause queues")
         admin.pause("q", True)
         self.publish("a")
         call = self.blocked_take()
-        assert call.running, "a paused queue gives nothing"
+        assert call.running, "a take returned from a paused queue"
         admin.pause("q", False)
         self.assert_woken(call, "a")
 
@@ -112,7 +112,7 @@ class Waiting(BrokerBench):
             self.publish(queue, queue=queue)
             self.assert_woken(calls[queue], queue)
 
-    # ---------------------------------------------------------------- nobody is in the way of others
+    # ---------------------------------------------------------------- other calls during a blocked take
 
     def test_settle_is_prompt_while_another_thread_is_blocked_in_take(self) -> None:
         self.publish("a")
@@ -137,44 +137,44 @@ class Waiting(BrokerBench):
         try:
             assert not call.result(prompt_s())
         except OperationalError as exc:
-            assert str(exc), "an error says what to do"  # noqa: PT017 - returning empty is just as good
+            assert str(exc), "the error has no message"  # noqa: PT017 - returning empty is also allowed
 
-    def _is_prompt_during_a_take(self, verb: Callable[[], object]) -> None:
+    def _is_prompt_during_a_take(self, operation: Callable[[], object]) -> None:
         call = self.blocked_take("empty")
-        Call(verb).result(prompt_s())
-        assert call.running, "nothing came for the taker that waits"
+        BackgroundCall(operation).result(prompt_s())
+        assert call.running, "the blocked take returned although nothing was published"
         self.publish("end", queue="empty")
         self.assert_woken(call, "end")
 
-    # ---------------------------------------------------------------- bells
+    # ---------------------------------------------------------------- wakeup descriptors
 
     def test_a_listener_hears_a_publish_and_is_quiet_after_looking(self) -> None:
         broker = self._pollable()
-        bell = broker.listen(["q"])
-        self.needs(bell is not None, "has no bell here")
-        assert bell is not None
-        assert not _readable(bell, 0.0)
+        wakeup_fd = broker.listen(["q"])
+        self.needs(wakeup_fd is not None, "has no wakeup descriptor")
+        assert wakeup_fd is not None
+        assert not _readable(wakeup_fd, 0.0)
         self.publish("a")
-        assert _readable(bell, prompt_s())
-        assert broker.heard(), "no other listener could have been faster"
+        assert _readable(wakeup_fd, prompt_s())
+        assert broker.heard(), "heard() missed the publish"
         self.take_one()
         assert not broker.heard(), "nothing was published since"
-        assert not _readable(bell, 0.0), "the bell rings on after it was heard"
+        assert not _readable(wakeup_fd, 0.0), "the wakeup descriptor is still readable after heard()"
 
     def test_a_listener_hears_others_of_the_same_store(self) -> None:
         broker = self._pollable()
         other = self.open_broker()
-        bell = broker.listen(["q"])
-        self.needs(bell is not None, "has no bell here")
-        assert bell is not None
+        wakeup_fd = broker.listen(["q"])
+        self.needs(wakeup_fd is not None, "has no wakeup descriptor")
+        assert wakeup_fd is not None
         other.publish([self.message("a")])
-        assert _readable(bell, prompt_s())
+        assert _readable(wakeup_fd, prompt_s())
 
     def test_a_listener_hears_a_release_a_delayed_publish_and_a_resumed_queue(self) -> None:
         broker, admin = self._pollable(), self.admin
-        bell = broker.listen(["q"])
-        self.needs(bell is not None, "has no bell here")
-        assert bell is not None
+        wakeup_fd = broker.listen(["q"])
+        self.needs(wakeup_fd is not None, "has no wakeup descriptor")
+        assert wakeup_fd is not None
         self.publish("a")
         receipt = self.take_one().receipt
 
@@ -195,12 +195,12 @@ class Waiting(BrokerBench):
         for name, step in steps:
             broker.heard()
             step()
-            assert _readable(bell, prompt_s()), f"{name} rings no bell"
+            assert _readable(wakeup_fd, prompt_s()), f"{name} did not make the wakeup descriptor readable"
 
     def test_changed_sees_each_change_by_others_once(self) -> None:
         broker = self._pollable()
         broker.changed()
-        assert not broker.changed(), "nothing happened since the last look"
+        assert not broker.changed(), "changed() is true although nothing changed"
         self.needs(self.facts.shared, "no other process can change it")
         client = self.client().ready()
         client.call("publish", [self.message("a")])

@@ -1,4 +1,4 @@
-"""What every test of a bus stands on."""
+"""Base class and helpers for bus tests."""
 
 from __future__ import annotations
 
@@ -6,15 +6,15 @@ from collections.abc import Sequence
 from typing import ClassVar, cast
 
 from celeriac.model.ports import Bus, Subscription
-from celeriac.testing.clients import Call, scale, wait_until
-from celeriac.testing.store_bench import LONG_WAIT_S, StoreBench, prompt_s
+from celeriac.testing.clients import BackgroundCall, scale, wait_until
+from celeriac.testing.store_bench import LONG_WAIT_S, StoreTestBase, prompt_s
 
-Pair = tuple[str, bytes]
-"""Topic and data."""
+TopicMessage = tuple[str, bytes]
+"""A received message as (topic, data)."""
 
 
-class BusBench(StoreBench):
-    """A bus opened on a fresh store."""
+class BusTestBase(StoreTestBase):
+    """Test base class that opens a bus on a fresh store."""
 
     shared: ClassVar[bool] = False
     """True if other processes reach the same bus."""
@@ -25,30 +25,30 @@ class BusBench(StoreBench):
         self.bus = cast("Bus", self.open_adapter(self.adapter, self.url))
 
     def subscribe(self, *topics: str, bus: Bus | None = None) -> Subscription:
-        """An open ear, closed after the test."""
+        """Return a subscription that is closed after the test."""
         subscription = (bus or self.bus).subscribe(topics)
         self._stack.callback(subscription.close)
         return subscription
 
-    def hear(self, ear: Subscription, count: int) -> list[Pair]:
-        """So many messages, and no more than those."""
-        got: list[Pair] = []
+    def receive_exactly(self, subscriber: Subscription, count: int) -> list[TopicMessage]:
+        """Receive `count` messages. Raises AssertionError if fewer or more arrive."""
+        got: list[TopicMessage] = []
 
         def enough() -> bool:
-            got.extend(ear.receive(0.05))
+            got.extend(subscriber.receive(0.05))
             return len(got) >= count
 
-        wait_until(enough, prompt_s(), lambda: f"{count} messages are heard; {len(got)} came")
-        assert len(got) == count, f"heard {got}"
+        wait_until(enough, prompt_s(), lambda: f"{count} messages are received; got {len(got)}")
+        assert len(got) == count, f"expected {count} messages, received {got}"
         return got
 
-    def assert_silent(self, ear: Subscription, because: str) -> None:
-        """Nothing is heard."""
-        got = list(ear.receive(0.05))
-        assert not got, f"{because}, yet {got} was heard"
+    def assert_silent(self, subscriber: Subscription, because: str) -> None:
+        """Assert that the subscription receives nothing."""
+        got = list(subscriber.receive(0.05))
+        assert not got, f"{because}, but {got} was received"
 
-    def blocked(self, ear: Subscription) -> Call[Sequence[Pair]]:
-        """A receive under way on another thread, which only a message ends in time."""
-        call: Call[Sequence[Pair]] = Call(lambda: ear.receive(LONG_WAIT_S * scale()))
-        call.settle_in()
+    def blocked_receive(self, subscriber: Subscription) -> BackgroundCall[Sequence[TopicMessage]]:
+        """Start a receive on another thread, with a timeout so long that only a message ends it during the test."""
+        call: BackgroundCall[Sequence[TopicMessage]] = BackgroundCall(lambda: subscriber.receive(LONG_WAIT_S * scale()))
+        call.allow_to_block()
         return call

@@ -1,4 +1,4 @@
-"""The conformance suite of buses.
+"""The conformance suite for buses.
 
 ::
 
@@ -9,18 +9,18 @@
         def new_url(self, folder: Path) -> str:
             return f"mine://localhost/{folder.name}"
 
-What is said in `celeriac.testing.broker_suite` about scale, assertions and levels holds here too.
+The notes in `celeriac.testing.broker_suite` on time scaling, assertions and levels also apply here.
 """
 
 from __future__ import annotations
 
 from celeriac.testing import needed as _needed  # first, for it says what to install
-from celeriac.testing.bus_costs import Costs
-from celeriac.testing.bus_hearing import Hearing
+from celeriac.testing.bus_costs import BusCostTests
+from celeriac.testing.bus_hearing import BusDeliveryTests
 
 
-class BusSuite(Hearing, Costs):
-    """All of the contract: examples, concurrency, deaths and costs."""
+class BusSuite(BusDeliveryTests, BusCostTests):
+    """All bus tests: contract, concurrency, crashes and costs."""
 
     pytest_version = _needed.PYTEST
-    """Of the pytest that runs it."""
+    """The version of pytest that runs the suite."""

@@ -1,15 +1,15 @@
-"""The shipped proof: many tasks on several workers whose processes are killed at random, and what came of it.
+"""The chaos test: run many tasks on several workers while killing their processes at random.
 
-`run` sends tasks to a queue of its own, kills a process of a random worker with SIGKILL again and again until all is
-done, starts anew what died, and judges (`chaos_judge`) what a client reads, what the store recorded and what the
-tasks noted.
+`run` sends tasks to a dedicated queue. Until all tasks are done, it repeatedly kills a process of a random worker with
+SIGKILL and restarts dead workers. Then `celeriac.testing.chaos_judge` compares the results that a client reads, the
+store's audit log and the tasks' own run logs.
 
-- *Lost*: a task that was accepted and of which a client reads no final state when nothing goes on any more; and one
-  that was given up without having been killed three times.
-- *Completed twice*: a task of which more than one final record was committed. The store keeps only one, so a book
-  counts them as they are written: triggers in the transactions of a file, or what a server says that it does.
-- *Recovery*: from the kill of a process until every task that it held or was running is at work or done again, as
-  `chaos_judge.recoveries` has it.
+- *Lost*: an accepted task that has no final state after all progress has stopped, or a task that was given up without
+  having been killed three times.
+- *Completed twice*: a task for which more than one final record was committed. The store keeps only one record, so an
+  audit log counts the writes, using triggers in SQLite or what the server reports.
+- *Recovery*: the time from a kill until every task that the process had claimed or was running has restarted or
+  finished. See `celeriac.testing.chaos_judge.recoveries`.
 """
 
 from __future__ import annotations
@@ -36,33 +36,37 @@ from celeriac.model.states import READY_STATES
 from celeriac.stores.book import AuditLog, RecordEntry
 from celeriac.stores.sqlite_book import SqliteAuditLog
 from celeriac.stores.sqlite_files import database_path
-from celeriac.testing.chaos_cast import COMMAND, Cast, ChaosError, Scene
-from celeriac.testing.chaos_judge import Claim, Completion, Evidence, Final, Report, judge
-from celeriac.testing.chaos_tasks import TASKS_OF_POOL, make_app, read_notes
+from celeriac.testing.chaos_cast import COMMAND, ChaosCluster, ChaosError, ChaosWorkerConfig
+from celeriac.testing.chaos_judge import ChaosReport, ClaimInterval, Completion, Evidence, FinalResult, judge
+from celeriac.testing.chaos_tasks import TASKS_OF_POOL, make_app, read_run_logs
 from celeriac.wire.records import decode_record
 
 _REDIS = frozenset({"redis", "rediss", "valkey", "valkeys", "redis+socket", "unix"})
-BOOKED = frozenset({"sqlite"}) | _REDIS | frozenset(AMQP_SCHEMES)
-"""Schemes of addresses whose stores tell enough for the proof."""
+SUPPORTED_SCHEMES = frozenset({"sqlite"}) | _REDIS | frozenset(AMQP_SCHEMES)
+"""URL schemes of the stores that have an audit log, which the chaos test needs."""
 _BATCH = 500
-"""Tasks per `app.batch()`: what a busy client sends at a time."""
+"""Tasks per `app.batch()`, typical of a busy client."""
 _READ = 500
-_LOOK_S = 0.05
+_POLL_S = 0.05
 _COUNT_EACH_S = 0.25
-_STILL_S = 2.0
-"""When nothing was completed for so long it is looked whether anything is left to do."""
-_LAST_WORDS_S = 0.5
-"""So long workers go on after all is done: what comes late must be seen."""
+_STALLED_S = 2.0
+"""After this long without a completion, check whether any messages are left."""
+_LINGER_S = 0.5
+"""How long workers keep running after all tasks are done, so that late duplicates are detected."""
 _HELD_S = 8.0
-"""On RabbitMQ for so long after the last kill: what lay in the hold queue of the dead comes back, also if it is done by then."""
+"""On RabbitMQ, how long to wait after the last kill.
+
+Messages in a dead worker's hold queue are redelivered even if their tasks have finished by then.
+"""
 _JITTER = (0.5, 1.5)
 
 
-class Plan(Struct, frozen=True):
-    """What to do.
+class ChaosPlan(Struct, frozen=True):
+    """Parameters of a chaos test.
 
-    `url` is the store to use, with a queue of its own in it; empty for a new file in a temporary folder.
-    `patience_s`: when nothing was completed for so long, what is not done is lost.
+    Attributes:
+        url: The store to use; the test creates its own queue there. If empty, a SQLite file in a temporary folder.
+        patience_s: After this many seconds without a completion, the unfinished tasks count as lost.
     """
 
     tasks: int = 50_000
@@ -71,23 +75,23 @@ class Plan(Struct, frozen=True):
     pool: str = "prefork"
     kill_each_s: float = 1.0
     task_s: float = 0.01
-    """Runs last this long on average, from nothing to twice that."""
+    """Mean task duration in seconds. Durations are uniform between zero and twice this value."""
     backlog: int | None = None
-    """At most so many tasks are sent and not done; None: all are sent at once."""
+    """Maximum number of sent but unfinished tasks. None sends all tasks at once."""
     recovery_max_s: float = 10.0
     patience_s: float = 60.0
     seed: int = 0
     url: str = ""
     command: tuple[str, ...] = COMMAND
-    """What stands before ``-A ... worker``."""
+    """The part of the worker command that precedes ``-A ... worker``."""
     settings: Mapping[str, Any] = {}
-    """Of the app, by name."""
+    """Additional app settings."""
     keep: bool = False
-    """Keep the folder with logs, notes and database (if it is a file); after a failure it is kept anyway."""
+    """Keep the folder with the logs and the SQLite database, if any. It is always kept after a failure."""
 
 
-class Progress(Struct, frozen=True):
-    """How far it is."""
+class ChaosProgress(Struct, frozen=True):
+    """Progress of a running chaos test."""
 
     sent: int
     done: int
@@ -96,42 +100,48 @@ class Progress(Struct, frozen=True):
     elapsed_s: float
 
 
-class Outcome(Struct, frozen=True):
-    """The report, and where the evidence is, if it was kept."""
+class ChaosOutcome(Struct, frozen=True):
+    """The report of a chaos test and, if it was kept, the folder with its logs."""
 
-    report: Report
+    report: ChaosReport
     folder: str = ""
 
 
-def run(plan: Plan, watch: Callable[[Progress], object] = lambda _progress: None) -> Outcome:
-    """Carry out the proof in the calling thread; processes and files are gone when it returns or raises.
+def run(plan: ChaosPlan, watch: Callable[[ChaosProgress], object] = lambda _progress: None) -> ChaosOutcome:
+    """Run a chaos test in the calling thread.
 
-    :param watch: is called several times a second
-    :raises ChaosError: if it cannot be carried out
+    Worker processes are always cleaned up. Files are deleted unless the report shows a failure or `plan.keep` is set.
+
+    Args:
+        plan: The test parameters.
+        watch: Progress callback, called several times a second.
+
+    Raises:
+        ChaosError: The test cannot be run.
     """
     folder = tempfile.mkdtemp(prefix="celeriac-chaos-")
     keep = False
     try:
-        report = _Proof(plan, folder, watch).run()
+        report = _ChaosRun(plan, folder, watch).run()
         keep = plan.keep or not report.passed
     finally:
         if not keep:
             shutil.rmtree(folder, ignore_errors=True)
-    return Outcome(report, folder if keep else "")
+    return ChaosOutcome(report, folder if keep else "")
 
 
-class _Proof:
-    def __init__(self, plan: Plan, folder: str, watch: Callable[[Progress], object]) -> None:
+class _ChaosRun:
+    def __init__(self, plan: ChaosPlan, folder: str, watch: Callable[[ChaosProgress], object]) -> None:
         self._plan = plan
         self._folder = folder
         self._watch = watch
-        self._chance = random.Random(plan.seed)
-        # Not from the seed: two proofs may use one store.
+        self._rng = random.Random(plan.seed)
+        # Not derived from the seed, because two tests may share a store.
         mark = f"chaos-{secrets.token_hex(4)}"
         self._mark = f"{mark}-"
         self._ids = [f"{self._mark}{number:08d}" for number in range(plan.tasks)]
-        url, self._book = _book_of(plan.url or f"sqlite:///{folder}/chaos.db", self._mark, self._ids)
-        self._scene = Scene(
+        url, self._audit_log = _make_audit_log(plan.url or f"sqlite:///{folder}/chaos.db", self._mark, self._ids)
+        self._config = ChaosWorkerConfig(
             url=url,
             queue=mark,
             folder=folder,
@@ -140,49 +150,49 @@ class _Proof:
             settings=plan.settings,
         )
         self._began_at = time.monotonic()
-        # Moments in the book are of the wall clock.
+        # Audit log timestamps use the wall clock.
         self._wall_s = time.time() - self._began_at
 
-    def run(self) -> Report:
-        """From an empty queue to the verdict."""
-        scene = self._scene
+    def run(self) -> ChaosReport:
+        """Run the test from an empty queue to the report."""
+        config = self._config
         with ExitStack() as stack:
-            app = make_app(scene.url, scene.queue, scene.folder, scene.settings)
+            app = make_app(config.url, config.queue, config.folder, config.settings)
             stack.callback(app.close)
-            # Makes the store; the book of a file needs its tables.
+            # Opening a broker creates the store. The SQLite audit log needs its tables.
             broker = app.make_broker()
             broker.open()
             broker.close()
-            self._book.open()
-            stack.callback(self._close_book)
-            cast = Cast(scene, self._plan.workers)
-            stack.callback(cast.kill_all)
-            cast.await_ready()
+            self._audit_log.open()
+            stack.callback(self._close_audit_log)
+            cluster = ChaosCluster(config, self._plan.workers)
+            stack.callback(cluster.kill_all)
+            cluster.await_ready()
             self._began_at = time.monotonic()
-            sender = _Sender(app, self._ids, self._plan, self._chance.random(), self._book.reply_to)
-            stack.callback(sender.stop)
-            self._play(cast, sender)
+            producer = _Producer(app, self._ids, self._plan, self._rng.random(), self._audit_log.reply_to)
+            stack.callback(producer.stop)
+            self._kill_until_done(cluster, producer)
             duration_s = time.monotonic() - self._began_at
             problems: list[str] = []
-            if down := cast.await_up():
-                problems.append(f"{down} workers did not come back")
-            held_s = cast.kills[-1].at + _HELD_S - time.monotonic() if cast.kills and is_amqp(scene.url) else 0.0
-            _let_pass(max(_LAST_WORDS_S, held_s))
-            if left_behind := cast.stop():
-                problems.append(f"{left_behind} processes of workers were left behind")
-            if cast.unasked:
-                problems.append(f"{cast.unasked} workers ended that nobody had killed")
-            return judge(self._evidence(app, cast, duration_s, problems), self._plan.recovery_max_s)
+            if down := cluster.await_up():
+                problems.append(f"{down} workers did not restart")
+            held_s = cluster.kills[-1].at + _HELD_S - time.monotonic() if cluster.kills and is_amqp(config.url) else 0.0
+            _sleep(max(_LINGER_S, held_s))
+            if left_behind := cluster.stop():
+                problems.append(f"{left_behind} worker processes were left behind")
+            if cluster.unexpected_exits:
+                problems.append(f"{cluster.unexpected_exits} workers exited without being killed")
+            return judge(self._evidence(app, cluster, duration_s, problems), self._plan.recovery_max_s)
 
-    def _close_book(self) -> None:
-        # The store may be what broke; then that was told.
+    def _close_audit_log(self) -> None:
+        # If the store itself failed, that error has already been reported.
         with suppress(CeleriacError):
             if self._plan.url:
-                self._book.erase(self._scene.queue)
-            self._book.close()
+                self._audit_log.erase(self._config.queue)
+            self._audit_log.close()
 
-    def _play(self, cast: Cast, sender: _Sender) -> None:
-        """Kill until all is done, or nothing goes on any more. Raises ChaosError, and what the sender raised."""
+    def _kill_until_done(self, cluster: ChaosCluster, producer: _Producer) -> None:
+        """Kill processes until all tasks are done or progress stops. Raises ChaosError, also if sending failed."""
         plan = self._plan
         kill_at = time.monotonic() + self._next_kill_s()
         moved_at = counted_at = 0.0
@@ -190,62 +200,70 @@ class _Proof:
         while True:
             now = time.monotonic()
             if now >= kill_at:
-                cast.kill_one(self._chance)
+                cluster.kill_one(self._rng)
                 kill_at = now + self._next_kill_s()
-            cast.look_after()
+            cluster.restart_dead()
             if now - counted_at >= _COUNT_EACH_S:
                 counted_at = now
-                before, done = done, self._book.completed()
+                before, done = done, self._audit_log.completed()
                 if done != before or moved_at == 0.0:
                     moved_at = now
-                self._watch(Progress(sender.sent, done, plan.tasks, len(cast.kills), now - self._began_at))
+                self._watch(ChaosProgress(producer.sent, done, plan.tasks, len(cluster.kills), now - self._began_at))
                 still_s = now - moved_at
-                # What is lost is never done, and must not keep the others from being sent.
-                sender.done = max(sender.done, sender.sent if still_s > _STILL_S and not self._book.waiting() else done)
-                if sender.finished() and (done >= plan.tasks or still_s > _STILL_S) and self._book.waiting() == 0:
+                # Lost tasks never finish, and must not fill the backlog and block the remaining sends.
+                producer.done = max(
+                    producer.done, producer.sent if still_s > _STALLED_S and not self._audit_log.waiting() else done
+                )
+                if (
+                    producer.finished()
+                    and (done >= plan.tasks or still_s > _STALLED_S)
+                    and self._audit_log.waiting() == 0
+                ):
                     return
                 if still_s > plan.patience_s:
                     return
-            _let_pass(_LOOK_S)
+            _sleep(_POLL_S)
 
     def _next_kill_s(self) -> float:
-        return self._plan.kill_each_s * self._chance.uniform(*_JITTER)
+        return self._plan.kill_each_s * self._rng.uniform(*_JITTER)
 
-    def _evidence(self, app: Celeriac, cast: Cast, duration_s: float, problems: list[str]) -> Evidence:
-        if damage := self._book.damage():
+    def _evidence(self, app: Celeriac, cluster: ChaosCluster, duration_s: float, problems: list[str]) -> Evidence:
+        if damage := self._audit_log.damage():
             problems.append(f"the store is damaged: {damage}")
         return Evidence(
             ids=self._ids,
-            finals=_heard(self._book.records()) if self._book.reply_to else _finals(app, self._ids),
-            runs=list(read_notes(self._folder)),
-            kills=cast.kills,
+            finals=_final_results_from_replies(self._audit_log.records())
+            if self._audit_log.reply_to
+            else _read_final_results(app, self._ids),
+            runs=list(read_run_logs(self._folder)),
+            kills=cluster.kills,
             claims=self._claims(),
             completions=[
                 Completion(entry.id, entry.state, entry.at - self._wall_s)
-                for entry in self._book.records()
+                for entry in self._audit_log.records()
                 if entry.state in READY_STATES
             ],
             duration_s=duration_s,
-            waiting=self._book.waiting(),
+            waiting=self._audit_log.waiting(),
             problems=tuple(problems),
-            may_repeat=bool(self._book.reply_to),
+            may_repeat=bool(self._audit_log.reply_to),
         )
 
-    def _claims(self) -> list[Claim]:
-        held: dict[str, Claim] = {}
-        found: list[Claim] = []
-        for entry in self._book.claims():
+    def _claims(self) -> list[ClaimInterval]:
+        held: dict[str, ClaimInterval] = {}
+        found: list[ClaimInterval] = []
+        for entry in self._audit_log.claims():
             at = entry.at - self._wall_s
             before = held.pop(entry.id, None)
             if before is not None:
-                found.append(Claim(before.id, before.node, before.from_at, at))
+                found.append(ClaimInterval(before.id, before.node, before.from_at, at))
             if entry.node is not None:
-                held[entry.id] = Claim(entry.id, entry.node, at)
+                held[entry.id] = ClaimInterval(entry.id, entry.node, at)
         return found + list(held.values())
 
 
-def _book_of(url: str, mark: str, ids: Sequence[str]) -> tuple[str, AuditLog]:
-    """The address for workers, which have another working directory, and the book of that store."""
+def _make_audit_log(url: str, mark: str, ids: Sequence[str]) -> tuple[str, AuditLog]:
+    """Return the URL for the workers, which run in another directory, and the store's audit log."""
     scheme = url.partition(":")[0]
     id_length = len(ids[0]) if ids else 0
     if scheme == "sqlite":
@@ -259,98 +277,96 @@ def _book_of(url: str, mark: str, ids: Sequence[str]) -> tuple[str, AuditLog]:
         from celeriac.stores.amqp_book import AmqpAuditLog  # loads the codec
 
         return url, AmqpAuditLog(url, mark, len(ids))
-    raise ChaosError(
-        f"chaos cannot see in {scheme} whether a completion was recorded twice; use SQLite, Redis or RabbitMQ"
-    )
+    raise ChaosError(f"chaos cannot detect duplicate completions on {scheme}; use SQLite, Redis or RabbitMQ")
 
 
-def _worker_options(plan: Plan) -> tuple[str, ...]:
-    """As many tasks at once in each pool."""
+def _worker_options(plan: ChaosPlan) -> tuple[str, ...]:
+    """Return worker options that give every pool the same concurrency."""
     pools = "prefork,asyncio" if plan.pool == "mixed" else plan.pool
     slots = ("--async-slots", str(plan.concurrency)) if "asyncio" in pools else ()
     return ("-P", pools, "-c", str(plan.concurrency), *slots)
 
 
-def _let_pass(seconds: float) -> None:
+def _sleep(seconds: float) -> None:
     threading.Event().wait(seconds)
 
 
-def _finals(app: Celeriac, ids: Sequence[str]) -> dict[str, Final]:
-    """What a client reads of those that are done."""
+def _read_final_results(app: Celeriac, ids: Sequence[str]) -> dict[str, FinalResult]:
+    """Read the final results of the finished tasks from the backend, as a client would."""
     backend = app.make_backend()
-    assert backend is not None, "chaos keeps results"
-    finals: dict[str, Final] = {}
+    assert backend is not None, "the chaos app has a result backend"
+    finals: dict[str, FinalResult] = {}
     backend.open()
     try:
         for start in range(0, len(ids), _READ):
             for record in backend.read(ids[start : start + _READ]):
                 if record is not None and record.state in READY_STATES:
                     result = decode_record(record).result
-                    finals[record.id] = Final(record.state, result if isinstance(result, str) else "")
+                    finals[record.id] = FinalResult(record.state, result if isinstance(result, str) else "")
     finally:
         backend.close()
     return finals
 
 
-def _heard(records: Sequence[RecordEntry]) -> dict[str, Final]:
-    """The same where records come to who has sent the task: the first final one of each."""
-    finals: dict[str, Final] = {}
+def _final_results_from_replies(records: Sequence[RecordEntry]) -> dict[str, FinalResult]:
+    """Return the first final result of each task, for backends that send results to the caller."""
+    finals: dict[str, FinalResult] = {}
     for entry in records:
         if entry.state in READY_STATES and entry.id not in finals:
             result = decode_record(Record(entry.id, entry.state, entry.payload)).result
-            finals[entry.id] = Final(entry.state, result if isinstance(result, str) else "")
+            finals[entry.id] = FinalResult(entry.state, result if isinstance(result, str) else "")
     return finals
 
 
-class _Sender(threading.Thread):
-    """Sends all tasks while workers work and die."""
+class _Producer(threading.Thread):
+    """Thread that sends all tasks while the workers run."""
 
-    def __init__(self, app: Celeriac, ids: Sequence[str], plan: Plan, seed: float, reply_to: str) -> None:
+    def __init__(self, app: Celeriac, ids: Sequence[str], plan: ChaosPlan, seed: float, reply_to: str) -> None:
         super().__init__(name="chaos-sender", daemon=True)
         self._app = app
         self._ids = ids
         self._reply_to = reply_to or None
         self._task_s = plan.task_s
         self._names = TASKS_OF_POOL[plan.pool]
-        self._chance = random.Random(seed)
+        self._rng = random.Random(seed)
         self._stopping = threading.Event()
         self._error: BaseException | None = None
         self._backlog = plan.backlog or len(ids)
         self.sent = 0
         self.done = 0
-        """So many take no room in the backlog any more."""
+        """Number of tasks that no longer count towards the backlog."""
         self.start()
 
     def run(self) -> None:
-        """Until all are sent, or told to stop."""
+        """Send tasks until all are sent or `stop` is called."""
         try:
             tasks = [self._app.tasks[name] for name in self._names]
             while self.sent < len(self._ids) and not self._stopping.is_set():
                 end = min(self.sent + _BATCH, self.done + self._backlog, len(self._ids))
                 if end == self.sent:
-                    self._stopping.wait(_LOOK_S)
+                    self._stopping.wait(_POLL_S)
                 with self._app.batch():
                     for number, task_id in enumerate(self._ids[self.sent : end], self.sent):
-                        seconds = round(self._chance.uniform(0.0, 2 * self._task_s), 6)
+                        seconds = round(self._rng.uniform(0.0, 2 * self._task_s), 6)
                         tasks[number % len(tasks)].apply_async((seconds,), task_id=task_id, reply_to=self._reply_to)
                 self.sent = end
         except BaseException as exc:
             self._error = exc
 
     def finished(self) -> bool:
-        """Whether all are sent. Raises ChaosError if that failed."""
+        """Return whether all tasks are sent. Raises ChaosError if sending failed."""
         if self._error is not None:
             raise ChaosError(f"sending failed: {self._error}") from self._error
         return self.sent == len(self._ids)
 
     def stop(self) -> None:
-        """End before the next batch. Idempotent."""
+        """Stop before the next batch. Idempotent."""
         self._stopping.set()
         self.join(30.0)
 
 
-def as_json(outcome: Outcome, plan: Plan) -> str:
-    """Report and seed as one JSON object."""
+def as_json(outcome: ChaosOutcome, plan: ChaosPlan) -> str:
+    """Return the report, the seed and the folder as one JSON object."""
     report = outcome.report
     return json.dumps(
         {

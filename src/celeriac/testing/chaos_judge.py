@@ -1,8 +1,8 @@
-"""From what was seen while processes were killed to a verdict. Pure.
+"""Evaluation of a chaos test. Pure functions without I/O.
 
-It believes no single witness. Whether a task is done is what a client reads; how often its completion was recorded is
-what the store's own triggers saw; what ran, and when, is what the tasks noted themselves; and where these contradict
-each other, the proof has failed, too.
+Three independent sources are used. The results that a client reads show whether a task is done. The store's audit log
+shows how often its completion was recorded. The tasks' own run logs show what ran and when. The test also fails if
+these sources contradict each other.
 """
 
 from __future__ import annotations
@@ -16,27 +16,27 @@ from typing import Literal
 from msgspec import Struct
 
 from celeriac.model.states import READY_STATES, SUCCESS
-from celeriac.testing.chaos_tasks import Run
+from celeriac.testing.chaos_tasks import ChaosTaskRun
 
 KillKind = Literal["main", "node", "child"]
 CRASHES_MAX = 3
-"""A task that was killed so often is a dead letter, by default; one that is so earlier is as good as lost."""
+"""Default number of crashes after which a task is dead-lettered. A task given up earlier counts as lost."""
 _SHOWN = 5
 _NEVER = math.inf
 
 
-class Kill(Struct, frozen=True):
-    """A process was killed."""
+class ProcessKill(Struct, frozen=True):
+    """The kill of one process."""
 
     at: float
     kind: KillKind
     pid: int
     main: int
-    """The main process of its worker."""
+    """Process id of the worker's main process."""
 
 
-class Claim(Struct, frozen=True):
-    """A node held a task: from then, and until then (or still)."""
+class ClaimInterval(Struct, frozen=True):
+    """The period during which a node had a task claimed. `until_at` is infinite if the claim never ended."""
 
     id: str
     node: int
@@ -45,79 +45,81 @@ class Claim(Struct, frozen=True):
 
 
 class Completion(Struct, frozen=True):
-    """A final record was committed."""
+    """The commit of a final record."""
 
     id: str
     state: str
     at: float
 
 
-class Final(Struct, frozen=True):
-    """What a client reads of a task that is done: its state, and the name of the run that it owes it to."""
+class FinalResult(Struct, frozen=True):
+    """A finished task as a client reads it: its state and the name of the run that produced the result."""
 
     state: str
     run: str = ""
 
 
 class Evidence(Struct, frozen=True):
-    """All that was seen. Moments are those of one clock."""
+    """All observations of a chaos test. All timestamps use the same clock."""
 
     ids: Sequence[str]
-    finals: Mapping[str, Final]
-    runs: Sequence[Run]
-    kills: Sequence[Kill]
-    claims: Sequence[Claim]
+    finals: Mapping[str, FinalResult]
+    runs: Sequence[ChaosTaskRun]
+    kills: Sequence[ProcessKill]
+    claims: Sequence[ClaimInterval]
     completions: Sequence[Completion]
     duration_s: float
     waiting: int = 0
-    """Messages that are still there, though nothing goes on any more."""
+    """Number of messages left in the queue after progress stopped."""
     problems: tuple[str, ...] = ()
-    """What went wrong beside the tasks: processes left behind, a damaged file."""
+    """Problems unrelated to individual tasks, such as leftover processes or a damaged database."""
     may_repeat: bool = False
-    """Completions are not recorded in one step with the acknowledgement: who dies in between leaves a task that is
-    completed again, and rightly so."""
+    """True if results are not committed atomically with the acknowledgement.
+
+    A crash between the two steps then legitimately completes a task twice.
+    """
 
 
 class Recovery(Struct, frozen=True):
-    """How long it took after a kill until all that the process had was at work again or done; how many these were."""
+    """The number of tasks that a kill affected, and the time until all of them had restarted or finished."""
 
-    kill: Kill
+    kill: ProcessKill
     tasks: int
     took_s: float
 
 
-class Report(Struct, frozen=True):
-    """The outcome of a proof."""
+class ChaosReport(Struct, frozen=True):
+    """The result of a chaos test."""
 
     sent: int
     succeeded: int
     lost: int
     doubled: int
     given_up: int
-    """Killed three times, hence dead letters: final, and rightly so."""
+    """Tasks dead-lettered after being killed three times. This is a correct final state."""
     may_repeat: bool
-    """Whether `doubled` is no fault here, as results lie elsewhere than messages."""
+    """Whether `doubled` is acceptable, because results and messages are not in the same store."""
     repeated: int
-    """Tasks that were begun more than once: what a kill interrupts begins again."""
+    """Tasks that started more than once, as tasks interrupted by a kill do."""
     runs_more: int
     kills: dict[str, int]
     kills_felt: int
-    """Kills of a process that had work."""
+    """Kills of a process that had unfinished tasks."""
     recovery_p50_s: float | None
     recovery_p99_s: float | None
     recovery_worst_s: float | None
     duration_s: float
     problems: tuple[str, ...]
-    """Why it failed; empty if it has passed."""
+    """The reasons for failure. Empty if the test passed."""
 
     @property
     def passed(self) -> bool:
-        """Whether the guarantees held, and something was proven at all."""
+        """Whether the guarantees held and at least one kill affected a task."""
         return not self.problems
 
 
-def judge(evidence: Evidence, recovery_max_s: float) -> Report:
-    """The verdict. Nothing is proven where no process was killed that had work."""
+def judge(evidence: Evidence, recovery_max_s: float) -> ChaosReport:
+    """Evaluate the evidence. The test fails as inconclusive if no killed process had unfinished tasks."""
     begun = _count(run.id for run in evidence.runs)
     completed = _count(one.id for one in evidence.completions)
     lost = [each for each in evidence.ids if _is_lost(evidence.finals.get(each), begun.get(each, 0))]
@@ -127,8 +129,8 @@ def judge(evidence: Evidence, recovery_max_s: float) -> Report:
     times = sorted(one.took_s for one in took)
     p99 = _percentile(times, 0.99)
     problems = [
-        *_named("lost", lost),
-        *([] if evidence.may_repeat else _named("completed twice", doubled)),
+        *_format_problem("lost", lost),
+        *([] if evidence.may_repeat else _format_problem("completed twice", doubled)),
         *_contradictions(evidence, completed),
         *evidence.problems,
     ]
@@ -138,7 +140,7 @@ def judge(evidence: Evidence, recovery_max_s: float) -> Report:
         problems.append("nothing is proven: no process that had work was killed; send more tasks, or kill more often")
     if p99 is not None and p99 >= recovery_max_s:
         problems.append(f"recovery p99 is {p99:.2f} s, not below {recovery_max_s:g} s")
-    return Report(
+    return ChaosReport(
         sent=len(evidence.ids),
         succeeded=succeeded,
         lost=len(lost),
@@ -157,25 +159,25 @@ def judge(evidence: Evidence, recovery_max_s: float) -> Report:
     )
 
 
-def _count(words: Iterable[str]) -> dict[str, int]:
+def _count(keys: Iterable[str]) -> dict[str, int]:
     counts: dict[str, int] = {}
-    for word in words:
-        counts[word] = counts.get(word, 0) + 1
+    for key in keys:
+        counts[key] = counts.get(key, 0) + 1
     return counts
 
 
-def _named(what: str, ids: Sequence[str]) -> list[str]:
+def _format_problem(what: str, ids: Sequence[str]) -> list[str]:
     more = f" and {len(ids) - _SHOWN} more" if len(ids) > _SHOWN else ""
     return [f"{what}: {', '.join(ids[:_SHOWN])}{more}"] if ids else []
 
 
-def _is_lost(final: Final | None, begun: int) -> bool:
-    """No result; or given up, though it was not killed so often as to deserve it."""
+def _is_lost(final: FinalResult | None, begun: int) -> bool:
+    """Return whether a task has no final result, or was given up after fewer than `CRASHES_MAX` starts."""
     return final is None or final.state not in READY_STATES or (final.state != SUCCESS and begun < CRASHES_MAX)
 
 
 def _contradictions(evidence: Evidence, completed: Mapping[str, int]) -> list[str]:
-    """Where witnesses do not agree: then the measurement itself, or the store, is wrong."""
+    """Describe disagreements between the sources, which mean that the measurement or the store is wrong."""
     ended: dict[str, set[str]] = defaultdict(set)
     for run in evidence.runs:
         if run.ended_at is not None:
@@ -187,27 +189,30 @@ def _contradictions(evidence: Evidence, completed: Mapping[str, int]) -> list[st
     ]
     unseen = [task_id for task_id in evidence.finals if task_id not in completed]
     return [
-        *_named("a result that no run has returned", unfounded),
-        *_named("a result whose record the book has not seen", unseen),
+        *_format_problem("a result that no run has returned", unfounded),
+        *_format_problem("a result whose record is missing from the audit log", unseen),
     ]
 
 
 def _percentile(ordered: Sequence[float], part: float) -> float | None:
-    """Nearest rank: a value that occurred, and with few of them the worst."""
+    """Return the nearest-rank percentile: always an observed value, and the maximum for small samples."""
     return ordered[max(0, math.ceil(part * len(ordered)) - 1)] if ordered else None
 
 
 def recoveries(evidence: Evidence) -> list[Recovery]:
-    """For each kill of a process that had work: the longest gap, of all tasks of that process that were not done,
-    between the kill and the next moment at which a run of the task began or its final record was committed.
+    """Return the recovery time for each kill of a process that had unfinished tasks.
 
-    What a process had: the killed child, the tasks that it had begun; the node or the main process, all that the
-    worker had begun or claimed. A task that was claimed and, as far as anybody noted, not begun may have lain in the
-    killed child; so a child's kill counts those of its whole worker. And the claims of a node which never began
-    anything, and so cannot be told to be this worker's or that one's, count for each kill. Both can only make a gap
-    longer.
+    The recovery time is the longest gap, over those tasks, between the kill and the task's next start or final commit.
+
+    A killed child affects the tasks that it had started. A killed node or main process affects all tasks that the
+    worker
+    had started or claimed. Two cases are ambiguous and are resolved conservatively, which can only lengthen a gap:
+
+    - A claimed task with no logged start may have been queued in the killed child, so a child's kill counts all such
+      tasks of its worker.
+    - A node that never started a task cannot be attributed to a worker, so its claims count for every kill.
     """
-    moments = _Moments(evidence)
+    moments = _Timeline(evidence)
     owners = _owners(evidence)
     found: list[Recovery] = []
     for kill in evidence.kills:
@@ -224,8 +229,8 @@ def recoveries(evidence: Evidence) -> list[Recovery]:
 
 
 def _owners(evidence: Evidence) -> dict[int, int]:
-    """Node -> main process of its worker, by the runs that began while the node held their task."""
-    claims: dict[str, list[Claim]] = defaultdict(list)
+    """Map each node to its worker's main process, using the runs that started while the node had their task claimed."""
+    claims: dict[str, list[ClaimInterval]] = defaultdict(list)
     for claim in evidence.claims:
         claims[claim.id].append(claim)
     owners: dict[int, int] = {}
@@ -236,12 +241,12 @@ def _owners(evidence: Evidence) -> dict[int, int]:
     return owners
 
 
-class _Moments:
-    """When the runs of each task began, when it was done, and what ran where."""
+class _Timeline:
+    """Index of when each task started and finished, and in which process it ran."""
 
     def __init__(self, evidence: Evidence) -> None:
         self._begun: dict[str, list[float]] = defaultdict(list)
-        self._runs_of_main: dict[int, list[Run]] = defaultdict(list)
+        self._runs_of_main: dict[int, list[ChaosTaskRun]] = defaultdict(list)
         for run in evidence.runs:
             self._begun[run.id].append(run.begun_at)
             self._runs_of_main[run.main].append(run)
@@ -252,17 +257,17 @@ class _Moments:
             self._done.setdefault(one.id, one.at)
         self._died = {kill.pid: kill.at for kill in reversed(evidence.kills)}
 
-    def running(self, kill: Kill) -> set[str]:
-        """Tasks that the killed process, or with a node or main process any child of the worker, was in."""
+    def running(self, kill: ProcessKill) -> set[str]:
+        """Return the tasks running in the killed child, or in any child if the node or main process was killed."""
         return {run.id for run in self._open(kill) if kill.kind != "child" or run.pid == kill.pid}
 
-    def running_elsewhere(self, kill: Kill) -> set[str]:
-        """Tasks that another child of the same worker, which this kill leaves alone, was in."""
+    def running_elsewhere(self, kill: ProcessKill) -> set[str]:
+        """Return the tasks running in other children of the same worker, which the kill did not affect."""
         if kill.kind != "child":
             return set()
         return {run.id for run in self._open(kill) if run.pid != kill.pid and self._died.get(run.pid, _NEVER) > kill.at}
 
-    def _open(self, kill: Kill) -> list[Run]:
+    def _open(self, kill: ProcessKill) -> list[ChaosTaskRun]:
         return [
             run
             for run in self._runs_of_main.get(kill.main, ())
@@ -270,7 +275,7 @@ class _Moments:
         ]
 
     def gap_s(self, task_id: str, at: float) -> float | None:
-        """From `at` to the next beginning or the end of a task; None if it was done by then."""
+        """Return the seconds from `at` to the task's next start or completion, or None if it was already done."""
         done_at = self._done.get(task_id, _NEVER)
         if done_at <= at:
             return None

@@ -1,5 +1,7 @@
-"""The tasks that chaos runs. Each run notes its beginning and its end by itself, in a file of its process, so that what
-is known of runs does not come from the machinery that is on trial."""
+"""The tasks of the chaos test.
+
+Each run logs its own start and end to a per-process file, so that this data does not depend on the code under test.
+"""
 
 from __future__ import annotations
 
@@ -17,9 +19,12 @@ from celeriac.app import Celeriac
 from celeriac.catalogue import is_amqp
 from celeriac.task import Task
 
-SCENE_VARIABLE = "CELERIAC_CHAOS"
-"""Tells a worker where it plays. A JSON object: ``url``, ``queue``, ``folder``, and ``parent``, the process without
-which no worker shall live."""
+CONFIG_VARIABLE = "CELERIAC_CHAOS"
+"""Environment variable with a worker's configuration.
+
+The value is a JSON object with ``url``, ``queue``, ``folder``, ``settings`` and ``parent``, the id of the process whose
+exit also ends the worker.
+"""
 BLOCKING = "chaos.work"
 COROUTINE = "chaos.work_async"
 TASKS_OF_POOL: dict[str, tuple[str, ...]] = {
@@ -28,28 +33,29 @@ TASKS_OF_POOL: dict[str, tuple[str, ...]] = {
     "asyncio": (COROUTINE,),
     "mixed": (BLOCKING, COROUTINE),
 }
-"""Which tasks are sent, in turn."""
+"""The task names to send, in rotation, for each pool."""
 _KEEP_S = 86400.0
-"""Results outlive any proof."""
+"""Result expiry, longer than any chaos test."""
 
 
-class Run(Struct, frozen=True):
-    """One begun run of a task. Moments are those of the monotonic clock, which all processes share."""
+class ChaosTaskRun(Struct, frozen=True):
+    """One started run of a task. Timestamps use the monotonic clock, which all processes share."""
 
     id: str
     name: str
-    """Names this run among all; the task returns it."""
+    """Unique name of the run. The task returns it as its result."""
     main: int
-    """Process id of its worker's main process."""
+    """Process id of the worker's main process."""
     pid: int
     begun_at: float
     ended_at: float | None = None
 
 
-class Notes:
-    """Writes the notes of one process.
+class RunLog:
+    """Writer for the run log of the current process.
 
-    :param folder: where the files of all processes lie
+    Args:
+        folder: The folder that contains the run logs of all processes.
     """
 
     def __init__(self, folder: str) -> None:
@@ -59,27 +65,27 @@ class Notes:
         self._numbers = itertools.count()
 
     def begin(self, task_id: str) -> str:
-        """A run begins; its name."""
+        """Log the start of a run and return the run's name."""
         pid = os.getpid()
         if pid != self._pid:
-            # Forked: its parent is the main process that has forked it. (Two threads may come here at once and open
-            # the file twice, to the same end.)
+            # First use after a fork; the parent is the worker's main process. Two threads may race here and open the
+            # file twice, which is harmless.
             path = f"{self._folder}/runs-{os.getppid()}-{pid}"
             self._fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
             self._pid = pid
         name = f"{pid}-{next(self._numbers)}-{time.monotonic_ns()}"
-        # One call each, so that a kill leaves whole lines.
+        # One write per line, so that a kill never leaves a partial line.
         os.write(self._fd, f"{name} {time.monotonic():.6f} {task_id}\n".encode())
         return name
 
     def end(self, name: str) -> str:
-        """The run is over, its task is about to return; its name."""
+        """Log the end of a run, just before its task returns, and return the run's name."""
         os.write(self._fd, f"{name} {time.monotonic():.6f}\n".encode())
         return name
 
 
-def read_notes(folder: str) -> Iterator[Run]:
-    """All runs that were noted there."""
+def read_run_logs(folder: str) -> Iterator[ChaosTaskRun]:
+    """Yield all runs logged in `folder`."""
     for path in sorted(Path(folder).glob("runs-*")):
         _, main, pid = path.name.split("-")
         begun: dict[str, tuple[str, float]] = {}
@@ -91,35 +97,38 @@ def read_notes(folder: str) -> Iterator[Run]:
             else:
                 ended[name] = float(at)
         for name, (task_id_, at_) in begun.items():
-            yield Run(task_id_, name, int(main), int(pid), at_, ended.get(name))
+            yield ChaosTaskRun(task_id_, name, int(main), int(pid), at_, ended.get(name))
 
 
 def make_app(url: str, queue: str, folder: str, settings: Mapping[str, Any]) -> Celeriac:
-    """The app of a proof, for its workers and for who sends.
+    """Create the app used by both the workers and the producer of a chaos test.
 
-    :param folder: where runs are noted
-    :param settings: further ones
+    Args:
+        url: The broker URL. It is also the result backend, except that AMQP uses ``rpc://``.
+        queue: The default queue.
+        folder: The folder for the run logs.
+        settings: Additional app settings.
     """
-    notes = Notes(folder)
+    run_log = RunLog(folder)
     app = Celeriac("chaos", broker=url, backend="rpc://" if is_amqp(url) else url)
     app.conf.update({"task_default_queue": queue, "result_expires": _KEEP_S, **settings})
 
     @app.task(name=BLOCKING, bind=True)
     def work(self: Task[..., str], seconds: float) -> str:
-        name = notes.begin(_id_of(self))
+        name = run_log.begin(_id_of(self))
         time.sleep(seconds)
-        return notes.end(name)
+        return run_log.end(name)
 
     @app.task(name=COROUTINE, bind=True)
     async def work_async(self: Task[..., str], seconds: float) -> str:
-        name = notes.begin(_id_of(self))
+        name = run_log.begin(_id_of(self))
         await asyncio.sleep(seconds)
-        return notes.end(name)
+        return run_log.end(name)
 
     return app
 
 
 def _id_of(task: Task[..., Any]) -> str:
     task_id = task.request.id
-    assert task_id is not None, "a chaos task was called, not run"
+    assert task_id is not None, "a chaos task was called directly, not run by a worker"
     return str(task_id)

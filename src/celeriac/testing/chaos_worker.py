@@ -1,4 +1,4 @@
-"""The app that the workers of chaos run: ``celeriac -A celeriac.testing.chaos_worker worker``."""
+"""The app that chaos test workers run: ``celeriac -A celeriac.testing.chaos_worker worker``."""
 
 from __future__ import annotations
 
@@ -6,16 +6,16 @@ import json
 import os
 import sys
 
-from celeriac.testing.chaos_tasks import SCENE_VARIABLE, make_app
+from celeriac.testing.chaos_tasks import CONFIG_VARIABLE, make_app
 from celeriac.worker.process import die_with_parent
 
-_CHILD_VERB = "worker-child"
-"""In the command of a child that was started by exec; its parent is the main process."""
+_CHILD_COMMAND = "worker-child"
+"""Appears in the command line of a child started by exec, whose parent is the worker's main process."""
 
-_scene = json.loads(os.environ[SCENE_VARIABLE])
-if _CHILD_VERB not in sys.argv:
-    # In the main process, whose own children end with it: who kills chaos itself leaves no workers behind, nor does one
-    # that had hardly been started by then.
-    die_with_parent(_scene["parent"])
+_config = json.loads(os.environ[CONFIG_VARIABLE])
+if _CHILD_COMMAND not in sys.argv:
+    # This is the main process, and its children exit with it. Tying it to the chaos process means that killing the
+    # test leaves no workers behind, not even one that was still starting.
+    die_with_parent(_config["parent"])
 
-app = make_app(_scene["url"], _scene["queue"], _scene["folder"], _scene["settings"])
+app = make_app(_config["url"], _config["queue"], _config["folder"], _config["settings"])

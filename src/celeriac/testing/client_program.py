@@ -1,7 +1,7 @@
-"""The program of a client process: `celeriac.testing.clients` starts it and tells it what to do.
+"""The program that runs in a client process. `celeriac.testing.clients` starts it and sends it commands.
 
-It reads frames (length, msgpack) from its standard input and answers on its standard output. It imports
-neither pytest nor Hypothesis, so that it starts quickly.
+It reads length-prefixed msgpack frames from standard input and replies on standard output. To start quickly, it
+imports neither pytest nor Hypothesis.
 """
 
 from __future__ import annotations
@@ -30,19 +30,19 @@ HEADER = struct.Struct("!I")
 _CHURN_BATCH = 32
 _RELAY_BATCH = 3
 _RELEASE_EACH = 7
-"""A churning client hands back each seventh message it sees for the first time, so that attempts are exercised."""
+"""The ``churn`` command releases every seventh first delivery, to exercise redelivery."""
 
 
-class Site(msgspec.Struct, frozen=True):
-    """Where a client works: the adapter's class as ``module:name``, and what it is constructed with."""
+class AdapterSpec(msgspec.Struct, frozen=True):
+    """The adapter for a client to open: its class as ``module:name``, and the constructor arguments."""
 
     adapter: str
     url: str
     options: dict[str, Any]
 
 
-class Answer(msgspec.Struct, frozen=True):
-    """What became of one verb: its value, or the text of the error it raised."""
+class ClientReply(msgspec.Struct, frozen=True):
+    """The reply to one command: its return value, or the text of the exception it raised."""
 
     value: Any = None
     error: str = ""
@@ -58,16 +58,16 @@ _ARGUMENTS: Mapping[str, Any] = {
     "publish_topic": tuple[str, bytes],
     "timed_publish_topic": tuple[str, bytes],
 }
-"""Arguments that need types to be rebuilt; those of all other verbs are plain values."""
+"""Argument types of the commands that need conversion. All other commands take plain values."""
 
 
-class _Served:
-    """The verbs: those of the adapter, and some that are many of them in a row."""
+class _CommandHandler:
+    """Executes commands: the adapter's own methods, and composite commands built from them."""
 
     def __init__(self, adapter: Any, output: IO[bytes]) -> None:
         self._adapter = adapter
         self._output = output
-        self._marks: int | None = None
+        self._slot_table_fd: int | None = None
         self._own: Mapping[str, Callable[..., object]] = {
             "join": self._join,
             "mark": self._mark,
@@ -87,41 +87,41 @@ class _Served:
             },
         }
 
-    def send(self, answer: Answer) -> None:
-        """Answer the process that drives this one."""
+    def send(self, answer: ClientReply) -> None:
+        """Send a reply to the controlling process."""
         frame = msgspec.msgpack.encode(answer)
         self._output.write(HEADER.pack(len(frame)) + frame)
         self._output.flush()
 
-    def perform(self, verb: str, arguments: Sequence[Any]) -> object:
-        """Do one verb; return its value."""
-        kind = _ARGUMENTS.get(verb)
+    def perform(self, command: str, arguments: Sequence[Any]) -> object:
+        """Execute one command and return its result."""
+        kind = _ARGUMENTS.get(command)
         if kind is not None:
             arguments = msgspec.convert(arguments, kind)
-        own = self._own.get(verb)
-        return own(*arguments) if own is not None else getattr(self._adapter, verb)(*arguments)
+        own = self._own.get(command)
+        return own(*arguments) if own is not None else getattr(self._adapter, command)(*arguments)
 
     def _address(self) -> str:
-        """Where results for this process go, once they can."""
+        """Return this process's reply address, once it can receive results."""
         adapter = self._adapter
         address = str(adapter.address)
         if isinstance(adapter, Reachable):
             adapter.reach()
         return address
 
-    def _join(self, marks_bytes: int) -> bool:
-        self._marks = self._adapter.join(marks_bytes)
-        return self._marks is not None
+    def _join(self, slot_table_bytes: int) -> bool:
+        self._slot_table_fd = self._adapter.join(slot_table_bytes)
+        return self._slot_table_fd is not None
 
     def _mark(self, slot: int, key: int) -> None:
-        """Note that this slot runs the message of that key, as a child does before the body."""
-        if self._marks is None:
-            raise CeleriacError("this client has no marks: ask it to join first")
+        """Record in the slot table that `slot` runs the message `key`, as a child does before the task body."""
+        if self._slot_table_fd is None:
+            raise CeleriacError("this client has no slot table: send it the join command first")
         offset = int(getattr(self._adapter, "marks_offset", 0)) + RECORD_BYTES * slot
-        os.pwrite(self._marks, struct.pack("=Q", key), offset)
+        os.pwrite(self._slot_table_fd, struct.pack("=Q", key), offset)
 
     def _churn(self, queues: Sequence[str], idle_s: float) -> list[tuple[str, int]]:
-        """Take and acknowledge until nothing came for `idle_s`; tell what was acknowledged, at which attempt."""
+        """Take and acknowledge until the queues are idle for `idle_s`. Return the acknowledged (id, attempt) pairs."""
         done: list[tuple[str, int]] = []
         fresh = 0
         while True:
@@ -140,17 +140,19 @@ class _Served:
                 raise CeleriacError(f"claims were lost while they were held: {stale}")
 
     def _publish_on(self, queue: str, prefix: str, batch: int) -> None:
-        """Publish batches until killed; answer with the ids of each batch when it is confirmed."""
+        """Publish batches until killed, replying with the ids of each confirmed batch."""
         number = 0
         while True:
             ids = [f"{prefix}-{number}-{index}" for index in range(batch)]
             self._adapter.publish([Message(one, "t", queue, b"{}", b"[]") for one in ids])
-            self.send(Answer(ids))
+            self.send(ClientReply(ids))
             number += 1
 
     def _relay_on(self, queue: str, next_queue: str) -> None:
-        """Settle until killed: each message with its ack, a record of its id, and a follow-up ``<id>-next``; answer
-        with the ids of each batch when it is confirmed."""
+        """Settle messages until killed, replying with the ids of each confirmed batch.
+
+        Each message is acknowledged together with a record of its id and a follow-up ``<id>-next``.
+        """
         while True:
             deliveries = self._adapter.take([queue], _RELAY_BATCH, 0.1)
             ids = [delivery.message.id for delivery in deliveries]
@@ -166,35 +168,35 @@ class _Served:
             stale = self._adapter.settle(batch).stale
             if stale:
                 raise CeleriacError(f"claims were lost while they were held: {stale}")
-            self.send(Answer(ids))
+            self.send(ClientReply(ids))
 
     def _pick_on(self, queue: str, count: int, wait_s: float) -> None:
-        """Take and acknowledge one by one; tell of each its id and when it was here, on the clock of the machine."""
+        """Take and acknowledge messages one at a time, replying with each id and its monotonic arrival time."""
         for _ in range(count):
             (got,) = self._adapter.take([queue], 1, wait_s)
             here_at = time.monotonic()
             self._adapter.settle([Settlement(got.receipt, Ack())])
-            self.send(Answer([got.message.id, here_at]))
+            self.send(ClientReply([got.message.id, here_at]))
 
     def _write_on(self, prefix: str, reply_to: str) -> None:
-        """Write records for that address until killed; answer with the id of each when it is confirmed."""
+        """Write records for `reply_to` until killed, replying with the id of each confirmed record."""
         number = 0
         while True:
             one = f"{prefix}-{number}"
             self._adapter.write([Record(one, "SUCCESS", one.encode(), reply_to=reply_to)])
-            self.send(Answer([one]))
+            self.send(ClientReply([one]))
             number += 1
 
 
-def _timed(adapter: Any, verb: str, *arguments: object) -> tuple[float, float]:
-    """Do a verb; when it began and ended, on the clock of the machine."""
+def _timed(adapter: Any, command: str, *arguments: object) -> tuple[float, float]:
+    """Call an adapter method and return its start and end times on the monotonic clock."""
     began = time.monotonic()
-    getattr(adapter, verb)(*arguments)
+    getattr(adapter, command)(*arguments)
     return began, time.monotonic()
 
 
 def load(path: str) -> Any:
-    """The class that ``module:name`` names."""
+    """Import and return the class at ``module:name``."""
     module, _, name = path.partition(":")
     found: Any = importlib.import_module(module)
     for part in name.split("."):
@@ -210,18 +212,18 @@ def _next_request(source: IO[bytes]) -> tuple[str, Sequence[Any]] | None:
 
 
 def main(text: str) -> None:
-    """Open the adapter of the site in `text` (JSON), then do what is asked until the input ends."""
-    site = msgspec.json.decode(text, type=Site)
-    adapter = load(site.adapter)(site.url, site.options)
-    served = _Served(adapter, sys.stdout.buffer)
+    """Open the adapter that `text` (a JSON `AdapterSpec`) describes, then execute commands until end of input."""
+    spec = msgspec.json.decode(text, type=AdapterSpec)
+    adapter = load(spec.adapter)(spec.url, spec.options)
+    handler = _CommandHandler(adapter, sys.stdout.buffer)
     adapter.open()
-    served.send(Answer())
+    handler.send(ClientReply())
     while (asked := _next_request(sys.stdin.buffer)) is not None:
-        verb, arguments = asked
+        command, arguments = asked
         try:
-            served.send(Answer(served.perform(verb, arguments)))
+            handler.send(ClientReply(handler.perform(command, arguments)))
         except Exception as exc:
-            served.send(Answer(error=f"{type(exc).__name__}: {exc}"))
+            handler.send(ClientReply(error=f"{type(exc).__name__}: {exc}"))
     adapter.close()
 
 

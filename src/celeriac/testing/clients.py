@@ -1,8 +1,7 @@
-"""Others who use the same store: threads of this process, and processes that can be killed.
+"""Concurrent users of a store for conformance tests, and timing helpers.
 
-A conformance test is mostly a conversation between several users of one store. `Call` is one verb
-under way on another thread; `Client` is a whole process that does one verb after another on request,
-until it is closed, stopped or killed.
+`BackgroundCall` runs one call on another thread. `ClientProcess` is a separate process that executes commands on
+request until it is closed, suspended or killed.
 """
 
 from __future__ import annotations
@@ -20,26 +19,26 @@ from typing import Any, Generic, TypeVar, Union
 import msgspec
 
 from celeriac.model.message import Delivery, Depth, Receipt, Record, Settled
-from celeriac.testing.client_program import HEADER, Answer, Site
+from celeriac.testing.client_program import HEADER, AdapterSpec, ClientReply
 
 T = TypeVar("T")
 
 SCALE_VARIABLE = "CELERIAC_TEST_SCALE"
-"""How many times slower than a quiet machine this one is; every bound of a suite is multiplied by it."""
+"""Environment variable with a factor for slow machines. Every time limit of the suites is multiplied by it."""
 
 MIN_WAIT_VARIABLE = "CELERIAC_TEST_MIN_WAIT_S"
 """Seconds that any wait in a suite may take at least. With a large value the suites check only that things happen;
 with the default, 0, they also check that they happen promptly."""
 
 _START_BOUND_S = 20.0
-"""A new interpreter on a loaded machine may take seconds to import."""
+"""A new interpreter on a loaded machine may need seconds for its imports."""
 _END_BOUND_S = 5.0
-_LOOK_S = 0.01
-_SETTLE_IN_S = 0.05
+_POLL_S = 0.01
+_BLOCK_WAIT_S = 0.05
 
 
 def scale() -> float:
-    """The factor on bounds, from ``CELERIAC_TEST_SCALE``."""
+    """Return the factor for time limits, from ``CELERIAC_TEST_SCALE``."""
     return float(os.environ.get(SCALE_VARIABLE, "1"))
 
 
@@ -49,7 +48,16 @@ def wait_limit_s(bound_s: float) -> float:
 
 
 def wait_until(condition: Callable[[], T], bound_s: float, what: str | Callable[[], str]) -> T:
-    """Look until `condition` gives something true, and return it. Raises AssertionError at the bound."""
+    """Poll `condition` until it returns a true value, and return that value.
+
+    Args:
+        condition: The function to poll.
+        bound_s: The time limit in seconds.
+        what: Description of the awaited condition for the error message, or a function that returns it.
+
+    Raises:
+        AssertionError: The time limit was reached.
+    """
     bound_s = wait_limit_s(bound_s)
     deadline = time.monotonic() + bound_s
     while True:
@@ -57,28 +65,31 @@ def wait_until(condition: Callable[[], T], bound_s: float, what: str | Callable[
         if value:
             return value
         if time.monotonic() > deadline:
-            told = what if isinstance(what, str) else what()
-            raise AssertionError(f"waited {bound_s:.1f} s in vain until {told}")
-        let_pass(_LOOK_S)
+            description = what if isinstance(what, str) else what()
+            raise AssertionError(f"timed out after {bound_s:.1f} s waiting until {description}")
+        sleep_for(_POLL_S)
 
 
-def let_pass(seconds: float) -> None:
-    """Let real time pass, for contracts that speak of it (leases, lifetimes, due times)."""
+def sleep_for(seconds: float) -> None:
+    """Sleep, for tests that depend on real time (leases, expiry, due times)."""
     threading.Event().wait(seconds)
 
 
-def ever_longer(seconds: float, what: str) -> Iterator[float]:
-    """`seconds`, then more and more, for what can only be seen before a time is over: who was in time ends the loop.
+def growing_durations(seconds: float, what: str) -> Iterator[float]:
+    """Yield `seconds`, then growing multiples of it, for a check that must complete within that duration.
 
-    A machine that stood still meanwhile has shown nothing. Raises AssertionError when the longest was too short.
+    The caller breaks out of the loop once it was fast enough. A round in which the machine stalled is inconclusive.
+
+    Raises:
+        AssertionError: Even the longest duration was too short.
     """
     for factor in (1, 4, 16, 64):
         yield seconds * factor
-    raise AssertionError(f"not even in {64 * seconds:g} s: {what}")
+    raise AssertionError(f"did not complete within {64 * seconds:g} s: {what}")
 
 
-class Call(Generic[T]):
-    """A function under way on a thread of its own."""
+class BackgroundCall(Generic[T]):
+    """A function call running on its own thread."""
 
     def __init__(self, function: Callable[[], T]) -> None:
         self._function = function
@@ -90,7 +101,7 @@ class Call(Generic[T]):
     def _run(self) -> None:
         try:
             self._values.append(self._function())
-        except BaseException as exc:  # carried over to the thread that asks
+        except BaseException as exc:  # re-raised by result()
             self._error = exc
 
     @property
@@ -98,12 +109,12 @@ class Call(Generic[T]):
         """True until the function has returned or raised."""
         return self._thread.is_alive()
 
-    def settle_in(self) -> None:
-        """Give the function a moment to come to where it blocks, if it does."""
-        self._thread.join(_SETTLE_IN_S)
+    def allow_to_block(self) -> None:
+        """Wait briefly, so that the function reaches the point where it blocks."""
+        self._thread.join(_BLOCK_WAIT_S)
 
     def result(self, bound_s: float) -> T:
-        """What the function returned or raised. Raises AssertionError if it still runs at the bound."""
+        """Return the function's result or raise its exception. Raises AssertionError after `bound_s` seconds."""
         bound_s = wait_limit_s(bound_s)
         self._thread.join(bound_s)
         if self._thread.is_alive():
@@ -114,11 +125,11 @@ class Call(Generic[T]):
 
 
 def adapter_path(adapter: Any) -> str:
-    """The class as another process can import it: ``module:name``."""
+    """Return the import path of a class as ``module:name``."""
     return f"{adapter.__module__}:{adapter.__qualname__}"
 
 
-_ANSWERS: Mapping[str, Any] = {
+_REPLY_TYPES: Mapping[str, Any] = {
     "take": list[Delivery],
     "settle": Settled,
     "extend": list[Receipt],
@@ -130,20 +141,21 @@ _ANSWERS: Mapping[str, Any] = {
     "read": list[Union[Record, None]],
     "wait": list[Record],
 }
-"""Answers that need types to be rebuilt; all others are plain values."""
+"""Reply types of the commands that need conversion. All other replies are plain values."""
 
 
-class Client:
-    """A process with one adapter opened in it, driven from here. Use `ready` before anything else.
+class ClientProcess:
+    """A subprocess that opens one adapter and executes commands on it. Call `ready` first.
 
-    :param site: which adapter, where
+    Args:
+        spec: The adapter to open.
     """
 
-    def __init__(self, site: Site) -> None:
+    def __init__(self, spec: AdapterSpec) -> None:
         paths = os.pathsep.join(path for path in sys.path if path)
-        # A client has its own interpreter rather than a fork: nothing of this process may leak into it.
+        # Start a new interpreter instead of forking, so that the client inherits no state from this process.
         self._process = subprocess.Popen(
-            [sys.executable, "-m", "celeriac.testing.client_program", msgspec.json.encode(site).decode()],
+            [sys.executable, "-m", "celeriac.testing.client_program", msgspec.json.encode(spec).decode()],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             env={**os.environ, "PYTHONPATH": paths},
@@ -153,47 +165,53 @@ class Client:
 
     @property
     def pid(self) -> int:
-        """Of the process."""
+        """The process id."""
         return self._process.pid
 
-    def ready(self) -> Client:
-        """Return itself when its adapter is open."""
+    def ready(self) -> ClientProcess:
+        """Wait until the adapter is open and return self."""
         self.answer(_START_BOUND_S)
         return self
 
-    def ask(self, verb: str, *arguments: object) -> None:
-        """Have a verb done; `answer` tells what came of it."""
-        frame = msgspec.msgpack.encode((verb, arguments))
-        if self._process.stdin is None:  # pragma: no cover - we asked for a pipe
+    def ask(self, command: str, *arguments: object) -> None:
+        """Send a command without waiting. `answer` returns its result."""
+        frame = msgspec.msgpack.encode((command, arguments))
+        if self._process.stdin is None:  # pragma: no cover - always a pipe
             raise AssertionError("the client has no input")
         self._process.stdin.write(HEADER.pack(len(frame)) + frame)
         self._process.stdin.flush()
-        self._asked.append(verb)
+        self._asked.append(command)
 
     def answer(self, bound_s: float = 10.0) -> Any:
-        """The answer to the oldest verb that is still unanswered.
+        """Return the result of the oldest unanswered command.
 
-        Raises AssertionError at the bound or if the verb raised, EOFError if the process is gone.
+        Raises:
+            AssertionError: The command raised, or did not finish within `bound_s` seconds.
+            EOFError: The process has exited.
         """
-        verb = self._asked.popleft()
-        return self._value(verb, bound_s)
+        command = self._asked.popleft()
+        return self._value(command, bound_s)
 
-    def call(self, verb: str, *arguments: object) -> Any:
-        """`ask` and `answer`."""
-        self.ask(verb, *arguments)
+    def call(self, command: str, *arguments: object) -> Any:
+        """Send a command and return its result."""
+        self.ask(command, *arguments)
         return self.answer()
 
     def confirmed(self, bound_s: float = 10.0) -> list[str]:
-        """What the ``publish_on``, ``write_on`` or ``relay_on`` under way has confirmed next. EOFError after its death."""
+        """Return the next ids confirmed by a running ``publish_on``, ``write_on`` or ``relay_on`` command.
+
+        Raises:
+            EOFError: The process has exited.
+        """
         ids: list[str] = self._value("publish_on", bound_s)
         return ids
 
-    def told(self, verb: str, bound_s: float = 10.0) -> Any:
-        """What the verb under way tells next."""
-        return self._value(verb, bound_s)
+    def next_reply(self, command: str, bound_s: float = 10.0) -> Any:
+        """Return the next intermediate reply of the running command."""
+        return self._value(command, bound_s)
 
-    def last_words(self) -> list[str]:
-        """After `kill`: all that had been confirmed and was not read yet."""
+    def remaining_confirmed(self) -> list[str]:
+        """Return the confirmed ids that have not been read yet. Call it after `kill`."""
         ids: list[str] = []
         while True:
             try:
@@ -206,18 +224,18 @@ class Client:
         self._process.send_signal(number)
 
     def kill(self) -> None:
-        """Kill it as ``kill -9`` does; return when the kernel has cleaned up after it."""
+        """Kill the process with SIGKILL and wait until it is gone."""
         self._process.kill()
         self._process.wait(_END_BOUND_S * scale())
 
     def close(self) -> None:
-        """End it in peace, or kill it if it does not end. Idempotent."""
+        """Stop the process gracefully, or kill it if it does not exit. Idempotent."""
         stdin, stdout = self._process.stdin, self._process.stdout
         if stdin is not None and not stdin.closed:
             try:
                 stdin.close()
             except BrokenPipeError:
-                self._process.kill()  # it is dead already; this only makes sure
+                self._process.kill()  # it should have exited already
         try:
             self._process.wait(_END_BOUND_S * scale())
         except subprocess.TimeoutExpired:
@@ -225,26 +243,26 @@ class Client:
         if stdout is not None:
             stdout.close()
 
-    def _value(self, verb: str, bound_s: float) -> Any:
+    def _value(self, command: str, bound_s: float) -> Any:
         deadline = time.monotonic() + bound_s * scale()
-        length = HEADER.unpack(self._exactly(HEADER.size, deadline, verb))[0]
-        answer = msgspec.msgpack.decode(self._exactly(length, deadline, verb), type=Answer)
+        length = HEADER.unpack(self._exactly(HEADER.size, deadline, command))[0]
+        answer = msgspec.msgpack.decode(self._exactly(length, deadline, command), type=ClientReply)
         if answer.error:
-            raise AssertionError(f"{verb} in process {self.pid} raised {answer.error}")
-        kind = _ANSWERS.get(verb)
+            raise AssertionError(f"{command} in process {self.pid} raised {answer.error}")
+        kind = _REPLY_TYPES.get(command)
         return answer.value if kind is None else msgspec.convert(answer.value, kind)
 
-    def _exactly(self, count: int, deadline: float, verb: str) -> bytes:
-        if self._process.stdout is None:  # pragma: no cover - we asked for a pipe
+    def _exactly(self, count: int, deadline: float, command: str) -> bytes:
+        if self._process.stdout is None:  # pragma: no cover - always a pipe
             raise AssertionError("the client has no output")
         descriptor = self._process.stdout.fileno()
         while len(self._buffer) < count:
             left_s = deadline - time.monotonic()
             if left_s <= 0 or not select.select([descriptor], [], [], left_s)[0]:
-                raise AssertionError(f"process {self.pid} did not answer {verb!r} in time")
+                raise AssertionError(f"process {self.pid} did not answer {command!r} in time")
             chunk = os.read(descriptor, 1 << 16)
             if not chunk:
-                raise EOFError(f"process {self.pid} ended before it answered {verb!r}")
+                raise EOFError(f"process {self.pid} ended before it answered {command!r}")
             self._buffer += chunk
         head, self._buffer = self._buffer[:count], self._buffer[count:]
         return head

@@ -1,7 +1,7 @@
-"""Level five of the suites: what a verb costs, counted, and how soon who waits is woken, compared.
+"""Helpers for the cost tests (level 5 of the suites): counting round trips and comparing wakeup latencies.
 
-Nothing here measures against a clock's figure. Round trips are counted by a probe that the author of the adapter supplies;
-latencies are compared with what a message between the same two threads or processes takes in the same run.
+The measurements are relative, to be independent of machine speed. Round trips are counted by a probe that the adapter
+author supplies. Latencies are compared with a ping between the same two threads or processes in the same run.
 """
 
 from __future__ import annotations
@@ -18,66 +18,70 @@ from typing import Any, ClassVar, ParamSpec, Protocol
 import pytest
 from msgspec import Struct
 
-from celeriac.testing.clients import Call, Client, let_pass, scale
-from celeriac.testing.store_bench import LONG_WAIT_S, StoreBench
+from celeriac.testing.clients import BackgroundCall, ClientProcess, scale, sleep_for
+from celeriac.testing.store_bench import LONG_WAIT_S, StoreTestBase
 
 P = ParamSpec("P")
 
 IDLE_S = 0.6
-"""How long idle takers are watched."""
+"""How long an idle waiter is observed."""
 PICKUPS = 50
 _PINGS = 25
 _TRIPS_MAX = 15.0
-"""Half of all wake-ups take less than this many times the work and the message they are made of. A good one takes two
-or three; polling each 50 ms takes a hundred and more."""
+"""The median wakeup must take less than this multiple of the waking operation plus a ping.
+
+A good adapter needs two or three; polling every 50 ms needs a hundred or more.
+"""
 _PAUSE_S = 0.002
-"""Between two wake-ups, so that who waits has come to where it blocks."""
+"""Base pause between two wakeups, so that the waiter has blocked again."""
 
 
 class CostProbe(Protocol):
-    """Counts the round trips of one adapter, from outside: by a trace of the driver, a proxy, or the store itself."""
+    """Counts an adapter's round trips from outside, through a driver trace, a proxy or the store itself."""
 
     def count(self) -> int:
-        """Round trips so far: how often the store was asked and waited for. A pipeline, a transaction and a script are
-        one each; a look that finds nothing is one too."""
+        """Return the number of round trips so far: requests to the store whose reply was awaited.
+
+        A pipeline, a transaction, a script and a poll that finds nothing each count as one.
+        """
         ...
 
 
-class CostBench(StoreBench):
-    """What tests of costs stand on."""
+class CostTestBase(StoreTestBase):
+    """Base class for cost tests."""
 
     looks_a_second_max: ClassVar[int] = 60
-    """How often somebody who waits idly may look, each second."""
+    """Maximum polls per second by an idle waiter."""
 
     def counted(self, adapter: Any) -> CostProbe:
-        """The probe of an open adapter. Skips the test if the suite has none."""
+        """Return the cost probe for an open adapter. Skips the test if the suite has none."""
         probe: CostProbe | None = self.cost_probe(adapter)
         if probe is None:
-            pytest.skip(f"{self.adapter.__name__}: its suite gives no cost_probe, so nothing can be counted")
+            pytest.skip(f"{self.adapter.__name__}: the suite has no cost_probe to count round trips")
         return probe
 
     @staticmethod
-    def trips(probe: CostProbe, verb: Callable[P, object], *args: P.args, **kwargs: P.kwargs) -> int:
-        """What one call of a verb costs."""
+    def trips(probe: CostProbe, operation: Callable[P, object], *args: P.args, **kwargs: P.kwargs) -> int:
+        """Call `operation` and return the number of round trips that it made."""
         before = probe.count()
-        verb(*args, **kwargs)
+        operation(*args, **kwargs)
         return probe.count() - before
 
-    def assert_idle(self, probe: CostProbe, call: Call[Any]) -> None:
-        """Who waits in `call` looks rarely."""
-        call.settle_in()
+    def assert_idle(self, probe: CostProbe, call: BackgroundCall[Any]) -> None:
+        """Assert that the waiter blocked in `call` stays within the allowed poll rate."""
+        call.allow_to_block()
         began, before = time.monotonic(), probe.count()
-        let_pass(IDLE_S)
-        looks, took_s = probe.count() - before, time.monotonic() - began
-        assert call.running, "nothing came for who waits"
+        sleep_for(IDLE_S)
+        polls, took_s = probe.count() - before, time.monotonic() - began
+        assert call.running, "the idle wait returned early"
         allowed = self.looks_a_second_max * took_s + 2
-        assert looks <= allowed, f"{looks} looks in {took_s:.2f} s of waiting; {allowed:.0f} are allowed"
+        assert polls <= allowed, f"{polls} polls in {took_s:.2f} s of waiting; {allowed:.0f} are allowed"
 
     def assert_woken_cheaply(
-        self, probe: CostProbe, waiting: Call[Any], wake: Callable[[], object], trips: int
+        self, probe: CostProbe, waiting: BackgroundCall[Any], wake: Callable[[], object], trips: int
     ) -> None:
-        """`wake` and what it wakes cost at most `trips`, and the looks that the time between allows."""
-        waiting.settle_in()
+        """Assert that `wake` and the woken call make at most `trips` round trips, plus the allowed idle polls."""
+        waiting.allow_to_block()
         began, before = time.monotonic(), probe.count()
         wake()
         waiting.result(LONG_WAIT_S * scale())
@@ -86,45 +90,45 @@ class CostBench(StoreBench):
         assert cost <= allowed, f"a wake-up cost {cost} round trips; {allowed:.0f} are allowed"
 
 
-class Pace(Struct, frozen=True):
-    """What was measured of wake-ups."""
+class WakeupTiming(Struct, frozen=True):
+    """Measured wakeup timings, in seconds."""
 
     latency_s: float
-    """Median from the start of the waking verb to the return of the one that waited."""
+    """Median time from the start of the waking operation to the return of the blocked call."""
     work_s: float
-    """Median of the waking verb itself."""
+    """Median duration of the waking operation."""
     ping_s: float
-    """Median of a message there and back between the two."""
+    """Median round trip time of a ping between the two threads or processes."""
 
     def check(self, polls_each_s: float) -> None:
-        """Waking is made of the verb and a message, not of naps."""
+        """Assert that the latency is explained by the operation and a ping, and not by polling."""
         allowed_s = _TRIPS_MAX * (self.work_s + self.ping_s)
         shown = f"half of all wake-ups took {self.latency_s * 1e3:.2f} ms or more"
         assert self.latency_s <= allowed_s, (
-            f"{shown}; the verb takes {self.work_s * 1e3:.2f} ms and a message {self.ping_s * 1e3:.2f} ms"
+            f"{shown}; the operation takes {self.work_s * 1e3:.2f} ms and a ping {self.ping_s * 1e3:.2f} ms"
         )
         assert self.latency_s < polls_each_s * scale() / 2, (
-            f"{shown}, which is polling each {polls_each_s * 1e3:.0f} ms"
+            f"{shown}, which suggests polling every {polls_each_s * 1e3:.0f} ms"
         )
 
 
-def pings(client: Client | None) -> float:
-    """The median of a message there and back: to a process, or to a thread."""
+def measure_ping_s(client: ClientProcess | None) -> float:
+    """Return the median round trip time of a ping to the client process, or to a thread if `client` is None."""
     if client is not None:
         return statistics.median(_timed(partial(client.call, "ping")) for _ in range(_PINGS))
     with _echo() as call:
         return statistics.median(_timed(call) for _ in range(_PINGS))
 
 
-def _timed(verb: Callable[[], object]) -> float:
+def _timed(operation: Callable[[], object]) -> float:
     began = time.monotonic()
-    verb()
+    operation()
     return time.monotonic() - began
 
 
 @contextmanager
 def _echo() -> Iterator[Callable[[], object]]:
-    """A thread that answers."""
+    """Run an echo thread and yield a function that pings it."""
     there: queue.SimpleQueue[bool] = queue.SimpleQueue()
     back: queue.SimpleQueue[bool] = queue.SimpleQueue()
 
@@ -145,16 +149,24 @@ def _echo() -> Iterator[Callable[[], object]]:
         thread.join(LONG_WAIT_S)
 
 
-def pause(number: int) -> None:
-    """Let who waits block, never in step with anybody's naps."""
-    let_pass(_PAUSE_S * (1 + number % 7 / 3))
+def pause_before_wakeup(number: int) -> None:
+    """Pause so that the waiter can block. The duration varies, to avoid synchronizing with a poll interval."""
+    sleep_for(_PAUSE_S * (1 + number % 7 / 3))
 
 
-def paced(wakes: Sequence[tuple[float, float, float]], client: Client | None, ping_s: float) -> Pace:
-    """Of (start and end of the waking verb, return of who waited), and pings before and after."""
-    return Pace(
+def summarize_wakeups(
+    wakes: Sequence[tuple[float, float, float]], client: ClientProcess | None, ping_s: float
+) -> WakeupTiming:
+    """Compute the median timings.
+
+    Args:
+        wakes: For each wakeup, the start and end of the waking operation and the return of the blocked call.
+        client: The process to ping again, or None for a thread.
+        ping_s: The ping time measured before the wakeups.
+    """
+    return WakeupTiming(
         latency_s=statistics.median(woken - began for began, _, woken in wakes),
         work_s=statistics.median(ended - began for began, ended, _ in wakes),
-        # The slower of two looks at the machine: it may have become busier meanwhile.
-        ping_s=max(ping_s, pings(client)),
+        # Use the slower measurement, because the machine may have become busier meanwhile.
+        ping_s=max(ping_s, measure_ping_s(client)),
     )

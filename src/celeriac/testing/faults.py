@@ -1,8 +1,8 @@
-"""Tools to plant faults and to see whether a suite finds them.
+"""Helpers for mutation testing of the conformance suites.
 
-A suite is itself a program that can be wrong: it may pass adapters that break the contract. So its author plants one
-fault at a time in an adapter that passes, and runs the test that must fail. `run_test` runs one test of a suite in
-this process, without pytest's collection, in milliseconds.
+A faulty suite may pass adapters that break the contract. To check a suite, plant one fault at a time in a passing
+adapter and run the test that must then fail. `run_test` runs one test in this process, in milliseconds, without
+pytest's collection.
 """
 
 from __future__ import annotations
@@ -13,36 +13,36 @@ import pytest
 from msgspec import Struct
 
 
-class Outcome(Struct, frozen=True):
-    """How one test of a suite ended."""
+class SuiteTestOutcome(Struct, frozen=True):
+    """The outcome of one test of a suite."""
 
     kind: Literal["passed", "failed", "skipped"]
     why: str = ""
 
 
 def names_of_tests(suite: type[Any]) -> list[str]:
-    """The tests of a suite, in alphabetical order."""
+    """Return the names of a suite's tests in alphabetical order."""
     return [name for name in dir(suite) if name.startswith("test_")]
 
 
-def run_test(suite: type[Any], name: str) -> Outcome:
-    """Set up, run one test, tear down. Whatever it raises, foreign exceptions included, is a failure."""
-    bench = suite()
-    test = getattr(bench, name)
+def run_test(suite: type[Any], name: str) -> SuiteTestOutcome:
+    """Run one test with its setup and teardown. Any exception other than a skip counts as a failure."""
+    instance = suite()
+    test = getattr(instance, name)
     try:
-        bench.setup_method()
+        instance.setup_method()
     except Exception as exc:
         return _failed(exc)
     try:
         test()
     except pytest.skip.Exception as exc:
-        return Outcome("skipped", str(exc))
+        return SuiteTestOutcome("skipped", str(exc))
     except (Exception, pytest.fail.Exception) as exc:
         return _failed(exc)
     finally:
-        bench.teardown_method()
-    return Outcome("passed")
+        instance.teardown_method()
+    return SuiteTestOutcome("passed")
 
 
-def _failed(exc: BaseException) -> Outcome:
-    return Outcome("failed", f"{type(exc).__name__}: {exc}")
+def _failed(exc: BaseException) -> SuiteTestOutcome:
+    return SuiteTestOutcome("failed", f"{type(exc).__name__}: {exc}")

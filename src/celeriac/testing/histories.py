@@ -1,7 +1,6 @@
-"""How the model tests are run: random histories, how long and how many.
+"""Runner for the model-based tests, which try random operation sequences ("histories").
 
-The machines that make them need Hypothesis and are imported only when they run, so that every suite can be imported
-where it is not installed.
+The state machines need Hypothesis and are imported only when they run, so the suites can be imported without it.
 """
 
 from __future__ import annotations
@@ -15,16 +14,19 @@ from celeriac.testing.client_program import load
 from celeriac.testing.needed import EXTRA
 
 EXAMPLES_VARIABLE = "CELERIAC_TEST_EXAMPLES"
-"""How many random histories a model test tries; more are a longer proof."""
+"""Environment variable with the number of random histories that a model-based test tries."""
 
 
-def run_histories(machine: str, bench: Any, steps: int, *, same: bool) -> None:
-    """Run the state machine ``module:name`` on stores of `bench`. Fails, naming what to install, without Hypothesis.
+def run_histories(machine: str, suite: Any, steps: int, *, same: bool) -> None:
+    """Run a Hypothesis state machine. If Hypothesis is missing, fail with installation instructions.
 
-    There are as many histories as ``CELERIAC_TEST_EXAMPLES`` says, or else the bench.
+    The number of histories is ``CELERIAC_TEST_EXAMPLES`` if set, else `suite.histories`.
 
-    :param steps: how long a history is at most
-    :param same: the same ones each time, shown as they are; otherwise others each time, made short when they fail
+    Args:
+        machine: The state machine class as ``module:name``.
+        suite: The suite instance that creates the stores.
+        steps: The maximum number of steps per history.
+        same: Use the same histories on every run and do not shrink failures. Otherwise randomize and shrink.
     """
     try:
         from hypothesis import HealthCheck, Phase, settings
@@ -32,14 +34,14 @@ def run_histories(machine: str, bench: Any, steps: int, *, same: bool) -> None:
     except ImportError:
         pytest.fail(f"the model test needs Hypothesis: pip install '{EXTRA}'", pytrace=False)
     run_state_machine_as_test(
-        type("Machine", (load(machine),), {"bench": bench}),
+        type("Machine", (load(machine),), {"suite": suite}),
         settings=settings(
-            max_examples=int(os.environ.get(EXAMPLES_VARIABLE, str(bench.histories))),
+            max_examples=int(os.environ.get(EXAMPLES_VARIABLE, str(suite.histories))),
             stateful_step_count=steps,
-            # A store may be slow on a loaded machine; what is slow is not wrong.
+            # A store may be slow on a loaded machine, which is not a failure.
             deadline=None,
             suppress_health_check=(HealthCheck.too_slow, HealthCheck.filter_too_much),
-            # The histories of one store mean nothing to another one with the same test.
+            # Saved examples would be shared between different adapters that run the same test.
             database=None,
             derandomize=same,
             phases=(Phase.generate,) if same else (Phase.generate, Phase.shrink),

@@ -1,4 +1,4 @@
-"""What every test of a store that counts the parts of chords stands on."""
+"""Base class and helpers for chord store (`Joins`) tests."""
 
 from __future__ import annotations
 
@@ -9,46 +9,46 @@ from celeriac.model.facts import BackendFacts
 from celeriac.model.joining import Header, Joins, Whole
 from celeriac.model.ports import Backend
 from celeriac.testing.joins_loops import entry_of, part
-from celeriac.testing.store_bench import StoreBench
+from celeriac.testing.store_bench import StoreTestBase
 
 HOUR_S = 3600.0
 
 
 def entries_of(tasks: Sequence[str]) -> tuple[bytes, ...]:
-    """What all of a chord's parts say."""
+    """Return the expected entries for the given header tasks."""
     return tuple(map(entry_of, tasks))
 
 
-class JoinsBench(StoreBench):
-    """A backend that is a `Joins` too, opened on a fresh store."""
+class JoinsTestBase(StoreTestBase):
+    """Test base class that opens a backend implementing `Joins` on a fresh store."""
 
     def setup_method(self) -> None:
-        """Open it."""
+        """Open a chord store on a fresh store."""
         super().setup_method()
         self.joins = self.open_joins()
 
     def open_joins(self, url: str | None = None) -> Joins:
-        """Another open object, closed after the test."""
+        """Return another open instance that is closed after the test."""
         return cast("Joins", self.open_adapter(self.adapter, url or self.url))
 
     def make_joins(self, url: str) -> Any:
-        """One that is not opened yet: a `Joins` and a `Backend`."""
+        """Return an instance that is not open yet. It implements both `Joins` and `Backend`."""
         return self.adapter(url, self.options_with(30.0, url))
 
     @staticmethod
     def close(joins: Joins) -> None:
-        """Every `Joins` here is a backend, which is opened and closed."""
+        """Close a chord store. Every `Joins` under test is also a `Backend`."""
         cast("Backend", joins).close()
 
     @property
     def facts(self) -> BackendFacts:
-        """Of the backend that counts."""
+        """The facts of the backend under test."""
         return cast("Backend", self.joins).facts
 
     def expect(self, group: str, size: int, saved: bytes = b"", expires_s: float | None = HOUR_S) -> None:
-        """Note one chord."""
+        """Register one chord."""
         self.joins.expect([Header(group, size, saved, expires_s)])
 
-    def tell(self, group: str, task: str, index: int | None, expires_s: float | None = HOUR_S) -> Whole | None:
-        """Count one part."""
+    def add_part(self, group: str, task: str, index: int | None, expires_s: float | None = HOUR_S) -> Whole | None:
+        """Record the result of one header task."""
         return self.joins.join(part(group, task, index, expires_s))

@@ -1,5 +1,5 @@
-"""Many who tell parts of the same chords at once, and some of them die: levels three and four of the suite."""
-# ruff: noqa: D102 - the name of a test is its sentence
+"""Chord store concurrency and crash tests (levels 3 and 4)."""
+# ruff: noqa: D102 - the test names are descriptive
 
 from __future__ import annotations
 
@@ -7,13 +7,13 @@ from collections.abc import Iterable, Sequence
 from functools import partial
 
 from celeriac.model.joining import Header
-from celeriac.testing.clients import Call, let_pass, scale
-from celeriac.testing.joins_bench import HOUR_S, JoinsBench
+from celeriac.testing.clients import BackgroundCall, scale, sleep_for
+from celeriac.testing.joins_bench import HOUR_S, JoinsTestBase
 from celeriac.testing.joins_loops import tell_on
 from celeriac.testing.store_bench import LONG_WAIT_S
 
 _SIZE = 7
-"""Prime, so that every step from 1 on leads through all parts."""
+"""Prime, so that every step size visits all header tasks."""
 _CHORDS = 15
 _USERS = 3
 _DEATHS = 3
@@ -22,18 +22,18 @@ _LIFE_S = 0.15
 _Got = Iterable[tuple[str, str, int]]
 
 
-class Crowding(JoinsBench):
-    """Each chord is whole for one of its parts, whoever tells them, and however often."""
+class JoinsConcurrencyTests(JoinsTestBase):
+    """Tests that exactly one header task completes each chord, despite concurrent and repeated reports."""
 
     def begin(self, prefix: str) -> list[str]:
-        """Expect chords whose ids begin so; return these."""
+        """Register chords whose ids start with `prefix` and return the ids."""
         groups = [f"{prefix}{number}" for number in range(_CHORDS)]
         self.joins.expect([Header(group, _SIZE, b"", HOUR_S) for group in groups])
         return groups
 
     def test_of_many_threads_that_tell_the_same_parts_one_part_gets_all(self) -> None:
         groups = self.begin("g")
-        calls = [Call(partial(tell_on, self.joins, groups, user, _SIZE, user + 1)) for user in range(_USERS)]
+        calls = [BackgroundCall(partial(tell_on, self.joins, groups, user, _SIZE, user + 1)) for user in range(_USERS)]
         self.check(groups, [one for call in calls for one in call.result(LONG_WAIT_S * scale())])
 
     def test_of_many_processes_that_tell_the_same_parts_one_part_gets_all(self) -> None:
@@ -57,15 +57,15 @@ class Crowding(JoinsBench):
             groups = self.begin(f"{death}-")
             client = self.client().ready()
             client.ask("tell_on", groups, 0, _SIZE, 1)
-            let_pass(_LIFE_S * death / _DEATHS)
+            sleep_for(_LIFE_S * death / _DEATHS)
             client.kill()
             self.check(groups, tell_on(self.joins, groups, 3, _SIZE, 2))
 
     def check(self, groups: Sequence[str], got: _Got) -> None:
-        """One part of each chord has got all of it; that one again, if it was told again."""
+        """Assert that exactly one header task per chord received all results, possibly more than once."""
         by_group: dict[str, set[str]] = {group: set() for group in groups}
         for group, task, count in got:
             assert count == _SIZE, f"{task} got {count} parts of {_SIZE}"
             by_group[group].add(task)
         wrong = {group: sorted(tasks) for group, tasks in by_group.items() if len(tasks) != 1}
-        assert not wrong, f"not whole for exactly one part: {wrong}"
+        assert not wrong, f"chords not completed by exactly one header task: {wrong}"

@@ -1,15 +1,15 @@
-"""The model test of the suite of stores that count the parts of chords."""
+"""The model-based test of the chord store suite."""
 
 from __future__ import annotations
 
 from celeriac.testing.histories import run_histories
-from celeriac.testing.joins_bench import JoinsBench
+from celeriac.testing.joins_bench import JoinsTestBase
 
 _STEPS = 25
 
 
-class Histories(JoinsBench):
-    """Level two of the suite."""
+class JoinsModelTests(JoinsTestBase):
+    """Level 2 of the chord store suite: random operation sequences checked against a model."""
 
     def test_random_histories_agree_with_the_reference(self) -> None:
         """See `celeriac.testing.joins_machine`."""

@@ -1,4 +1,4 @@
-"""What many users of one store that counts parts do at once, in threads of a test or in processes of their own."""
+"""Chord store workloads that run concurrently in test threads or client processes."""
 
 from __future__ import annotations
 
@@ -10,18 +10,23 @@ _HOUR_S = 3600.0
 
 
 def part(group: str, task: str, index: int | None, expires_s: float | None = _HOUR_S) -> Part:
-    """A part whose entry tells its task."""
+    """Build a header result whose entry identifies its task."""
     return Part(group, task, index, entry_of(task), expires_s)
 
 
 def entry_of(task: str) -> bytes:
-    """What a part of this task says."""
+    """Return the encoded result entry of a task."""
     return f'[1, "{task}", "SUCCESS", null]'.encode()
 
 
 def tell_on(joins: Joins, groups: Sequence[str], first: int, size: int, step: int) -> list[tuple[str, str, int]]:
-    """Tell all parts of chords of `size`, in steps from the part `first` on; which part got all of which chord, and how
-    many those were. Several who begin elsewhere tell each part several times."""
+    """Record every header result of each chord, starting at index `first` and advancing by `step`.
+
+    Concurrent callers with different starting points record each result several times.
+
+    Returns:
+        A (chord id, task id, number of distinct entries) tuple for each call that completed a chord.
+    """
     got: list[tuple[str, str, int]] = []
     for group in groups:
         for number in range(size):

@@ -1,24 +1,24 @@
-"""The conformance suite of stores that count the parts of chords: backends that are a `Joins`.
+"""The conformance suite for chord stores: backends that implement `Joins`.
 
 ::
 
     class TestMyJoins(JoinsSuite):
-        adapter = MyBackend  # constructed as MyBackend(url, options), a Backend too
+        adapter = MyBackend  # constructed as MyBackend(url, options); also a Backend
 
         def new_url(self, folder: Path) -> str:
             return f"mine://localhost/{folder.name}"
 
-What is said in `celeriac.testing.broker_suite` about facts, scale, assertions and levels holds here too.
+The notes in `celeriac.testing.broker_suite` on facts, time scaling, assertions and levels also apply here.
 """
 
 from __future__ import annotations
 
 from celeriac.testing import needed as _needed  # first, for it says what to install
-from celeriac.testing.joins_counting import Counting
+from celeriac.testing.joins_counting import JoinsCountingTests
 
 
-class JoinsSuite(Counting):
-    """All of the contract."""
+class JoinsSuite(JoinsCountingTests):
+    """The chord store contract tests."""
 
     pytest_version = _needed.PYTEST
-    """Of the pytest that runs it."""
+    """The version of pytest that runs the suite."""

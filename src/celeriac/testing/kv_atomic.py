@@ -1,5 +1,5 @@
-"""Examples of the contract of the atomic verbs of a store of keys, and of many users of them at once."""
-# ruff: noqa: D102 - the name of a test is its sentence
+"""Key-value store contract tests: atomic operations and concurrent use."""
+# ruff: noqa: D102 - the test names are descriptive
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ import pytest
 
 from celeriac.model.errors import BackendRejected, OperationalError
 from celeriac.model.ports import KvAtomic
-from celeriac.testing.clients import Call, ever_longer, scale, wait_until
-from celeriac.testing.kv_bench import KvBench
+from celeriac.testing.clients import BackgroundCall, growing_durations, scale, wait_until
+from celeriac.testing.kv_bench import KvTestBase
 from celeriac.testing.kv_loops import add_on, lock_on, swap_on, win_on
 from celeriac.testing.store_bench import LONG_WAIT_S, PROMPT_S, prompt_s
 
@@ -25,12 +25,12 @@ _CLIENTS = 2
 _BIGGEST = (1 << 63) - 1
 
 
-class Changing(KvBench):
-    """Each verb looks and changes in one step, or changes nothing."""
+class KvAtomicTests(KvTestBase):
+    """Tests that each atomic operation checks and writes in one step, or changes nothing."""
 
     def until_absent(self, key: str, life_s: float = _SHORT_LIFE_S) -> None:
-        """Wait for the end of a short lifetime."""
-        wait_until(lambda: self.value(key) is None, life_s + prompt_s(), f"the lifetime of {key} is over")
+        """Wait until a short-lived key has expired."""
+        wait_until(lambda: self.value(key) is None, life_s + prompt_s(), f"{key} has expired")
 
     # ---------------------------------------------------------------- add_if_absent
 
@@ -54,7 +54,7 @@ class Changing(KvBench):
         kv = self.atomic
         kv.set("ever", b"1", None)
         assert not kv.add_if_absent("ever", b"2", 0.01)
-        for life_s in ever_longer(_SHORT_LIFE_S, "a key is set and another addition refused"):
+        for life_s in growing_durations(_SHORT_LIFE_S, "a key is set and another addition refused"):
             began, short = time.monotonic(), f"for-{life_s:g}"
             kv.set(short, b"1", life_s)
             was_added = kv.add_if_absent(short, b"2", None)
@@ -116,7 +116,7 @@ class Changing(KvBench):
         kv = self.atomic
         kv.incr("ever", 1, None)
         kv.incr("ever", 1, 0.01)
-        for life_s in ever_longer(_SHORT_LIFE_S, "a number is added to twice"):
+        for life_s in growing_durations(_SHORT_LIFE_S, "a number is added to twice"):
             began, short = time.monotonic(), f"for-{life_s:g}"
             kv.incr(short, 1, life_s)
             kv.incr(short, 1, None)
@@ -147,7 +147,7 @@ class Changing(KvBench):
     def test_no_new_value_makes_the_key_absent(self) -> None:
         kv = self.atomic
         kv.set("a", b"mine", None)
-        assert not kv.compare_and_set("a", b"yours", None, None), "a lock is freed by its holder alone"
+        assert not kv.compare_and_set("a", b"yours", None, None), "only a lock's owner may release it"
         assert self.value("a") == b"mine"
         assert kv.compare_and_set("a", b"mine", None, None)
         assert self.value("a") is None
@@ -156,7 +156,7 @@ class Changing(KvBench):
 
     def test_a_swap_begins_a_new_lifetime_and_a_refused_one_does_not(self) -> None:
         kv = self.atomic
-        for life_s in ever_longer(_SHORT_LIFE_S, "a key is set and swapped"):
+        for life_s in growing_durations(_SHORT_LIFE_S, "a key is set and swapped"):
             began, renewed, refused = time.monotonic(), f"renewed-{life_s:g}", f"refused-{life_s:g}"
             kv.set(renewed, b"1", life_s)
             kv.set(refused, b"1", life_s)
@@ -170,7 +170,7 @@ class Changing(KvBench):
                 self.until_absent(renewed)
                 break
 
-    # ---------------------------------------------------------------- refusals
+    # ---------------------------------------------------------------- invalid input
 
     def test_what_no_store_can_hold_is_rejected_by_every_verb(self) -> None:
         kv, wrong = self.atomic, "text"
@@ -179,13 +179,13 @@ class Changing(KvBench):
             ("value", lambda: kv.add_if_absent("a", anything, None)),
             ("value", lambda: kv.compare_and_set("a", None, anything, None)),
         ]
-        verbs: tuple[Callable[[str, float | None], object], ...] = (
+        operations: tuple[Callable[[str, float | None], object], ...] = (
             lambda key, ttl_s: kv.add_if_absent(key, b"1", ttl_s),
             lambda key, ttl_s: kv.incr(key, 1, ttl_s),
             lambda key, ttl_s: kv.compare_and_set(key, None, b"1", ttl_s),
         )
-        calls += [("key", partial(verb, "", None)) for verb in verbs]
-        calls += [("ttl_s", partial(verb, "a", 0.0)) for verb in verbs]
+        calls += [("key", partial(operation, "", None)) for operation in operations]
+        calls += [("ttl_s", partial(operation, "a", 0.0)) for operation in operations]
         for name, call in calls:
             with pytest.raises(BackendRejected, match=name):
                 call()
@@ -205,11 +205,11 @@ class Changing(KvBench):
             try:
                 call()
             except OperationalError as exc:
-                assert str(exc), "an error says what to do"  # noqa: PT017 - working is just as good
+                assert str(exc), "the error has no message"  # noqa: PT017 - succeeding is also allowed
 
 
-class Crowding(KvBench):
-    """Many users at once: nobody comes between a look and its change."""
+class KvConcurrencyTests(KvTestBase):
+    """Tests that concurrent users cannot interleave between an operation's check and its write."""
 
     def test_of_many_threads_one_adds_each_key(self) -> None:
         won = self._threads(lambda number: win_on(self.atomic, "k", str(number), _EACH))
@@ -260,15 +260,17 @@ class Crowding(KvBench):
         assert client.call("add_if_absent", "lock", b"theirs", 0.5 * scale())
         client.kill()
         wait_until(
-            lambda: kv.add_if_absent("lock", b"ours", None), (0.5 + PROMPT_S) * scale(), "the lock of the dead is free"
+            lambda: kv.add_if_absent("lock", b"ours", None),
+            (0.5 + PROMPT_S) * scale(),
+            "the dead process's lock has expired",
         )
 
     def _threads(self, work: Callable[[int], Any]) -> list[Any]:
-        calls = [Call(partial(work, number)) for number in range(_THREADS)]
+        calls = [BackgroundCall(partial(work, number)) for number in range(_THREADS)]
         return [call.result(LONG_WAIT_S * scale()) for call in calls]
 
     def _check_winners(self, won: dict[str, list[str]]) -> None:
-        """Each key was won by one, whose value it has."""
+        """Assert that each key was added by exactly one user and has that user's value."""
         counts = Counter(key for keys in won.values() for key in keys)
         assert counts == Counter({f"k{number}": 1 for number in range(_EACH)})
         for own, keys in won.items():

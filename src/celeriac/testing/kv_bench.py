@@ -1,4 +1,4 @@
-"""What every test of a store of keys and values stands on."""
+"""Base class and helpers for key-value store tests."""
 
 from __future__ import annotations
 
@@ -8,42 +8,42 @@ import pytest
 
 from celeriac.model.facts import BackendFacts
 from celeriac.model.ports import Backend, Kv, KvAtomic
-from celeriac.testing.store_bench import StoreBench
+from celeriac.testing.store_bench import StoreTestBase
 
 
-class KvBench(StoreBench):
-    """A backend that is a `Kv` too, opened on a fresh store."""
+class KvTestBase(StoreTestBase):
+    """Test base class that opens a backend implementing `Kv` on a fresh store."""
 
     def setup_method(self) -> None:
-        """Open it."""
+        """Open a key-value store on a fresh store."""
         super().setup_method()
         self.kv = self.open_kv()
 
     def open_kv(self, url: str | None = None) -> Kv:
-        """Another open object, closed after the test."""
+        """Return another open instance that is closed after the test."""
         return cast("Kv", self.open_adapter(self.adapter, url or self.url))
 
     def make_kv(self, url: str) -> Any:
-        """One that is not opened yet: a `Kv` and a `Backend`."""
+        """Return an instance that is not open yet. It implements both `Kv` and `Backend`."""
         return self.adapter(url, self.options_with(30.0, url))
 
     @staticmethod
     def close(kv: Kv) -> None:
-        """Every `Kv` here is a backend, which is opened and closed."""
+        """Close a key-value store. Every `Kv` under test is also a `Backend`."""
         cast("Backend", kv).close()
 
     @property
     def facts(self) -> BackendFacts:
-        """Of the backend that keeps the keys."""
+        """The facts of the backend under test."""
         return cast("Backend", self.kv).facts
 
     @property
     def atomic(self) -> KvAtomic:
-        """The store with its atomic verbs. Skips the test if it has none."""
+        """The store as a `KvAtomic`. Skips the test if it does not implement that protocol."""
         if not isinstance(self.kv, KvAtomic):
-            pytest.skip(f"{self.adapter.__name__}: has no atomic verbs")
+            pytest.skip(f"{self.adapter.__name__}: does not implement KvAtomic")
         return self.kv
 
     def value(self, key: str) -> bytes | None:
-        """Of one key."""
+        """Return the value of one key, or None if it is absent."""
         return self.kv.get_many([key])[0]

@@ -1,23 +1,23 @@
-"""Costs of a store of keys: each verb is one round trip, whatever it is given."""
-# ruff: noqa: D102 - the name of a test is its sentence
+"""Key-value store cost tests: each operation is one round trip, regardless of its arguments."""
+# ruff: noqa: D102 - the test names are descriptive
 
 from __future__ import annotations
 
 from collections.abc import Callable
 
-from celeriac.testing.costs import CostBench, CostProbe
-from celeriac.testing.kv_bench import KvBench
+from celeriac.testing.costs import CostProbe, CostTestBase
+from celeriac.testing.kv_bench import KvTestBase
 
 _MANY = 200
 _SCANNED = 1000
 _SCAN_TRIPS_MAX = 20
 
 
-class Costs(KvBench, CostBench):
-    """Level five of the suite."""
+class KvCostTests(KvTestBase, CostTestBase):
+    """Level 5 of the key-value suite: costs."""
 
     def probe(self) -> CostProbe:
-        """The probe of the store under test, whose connections are warm."""
+        """Warm up the store's connections and return its cost probe."""
         self.kv.set("warm", b"1", None)
         self.value("warm")
         return self.counted(self.kv)
@@ -35,7 +35,7 @@ class Costs(KvBench, CostBench):
     def test_each_atomic_verb_is_one_round_trip_whether_it_changes_anything_or_not(self) -> None:
         kv, probe = self.atomic, self.probe()
         kv.set("a", b"1", None)
-        verbs: tuple[tuple[str, Callable[[], object]], ...] = (
+        operations: tuple[tuple[str, Callable[[], object]], ...] = (
             ("an addition", lambda: kv.add_if_absent("new", b"1", 60.0)),
             ("an addition that is refused", lambda: kv.add_if_absent("a", b"2", None)),
             ("a first number", lambda: kv.incr("n", 1, 60.0)),
@@ -44,8 +44,8 @@ class Costs(KvBench, CostBench):
             ("a swap that is refused", lambda: kv.compare_and_set("a", b"1", b"3", None)),
             ("the freeing of a lock", lambda: kv.compare_and_set("a", b"2", None, None)),
         )
-        for name, verb in verbs:
-            assert self.trips(probe, verb) == 1, name
+        for name, operation in operations:
+            assert self.trips(probe, operation) == 1, name
 
     def test_a_scan_reads_many_keys_at_a_time(self) -> None:
         probe = self.probe()

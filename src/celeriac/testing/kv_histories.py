@@ -1,15 +1,15 @@
-"""The model test of the suite of stores of keys and values."""
+"""The model-based test of the key-value suite."""
 
 from __future__ import annotations
 
 from celeriac.testing.histories import run_histories
-from celeriac.testing.kv_bench import KvBench
+from celeriac.testing.kv_bench import KvTestBase
 
 _STEPS = 25
 
 
-class Histories(KvBench):
-    """Level two of the suite."""
+class KvModelTests(KvTestBase):
+    """Level 2 of the key-value suite: random operation sequences checked against a model."""
 
     def test_random_histories_agree_with_the_reference(self) -> None:
         """See `celeriac.testing.kv_machine`."""

@@ -1,5 +1,5 @@
-"""Examples of the contract of a store of keys and values: reading, writing, lifetimes, scanning."""
-# ruff: noqa: D102 - the name of a test is its sentence
+"""Key-value store contract tests: reading, writing, expiry and scanning."""
+# ruff: noqa: D102 - the test names are descriptive
 
 from __future__ import annotations
 
@@ -11,20 +11,20 @@ from typing import Any
 import pytest
 
 from celeriac.model.errors import BackendRejected, OperationalError
-from celeriac.testing.clients import let_pass, wait_until
-from celeriac.testing.kv_bench import KvBench
+from celeriac.testing.clients import sleep_for, wait_until
+from celeriac.testing.kv_bench import KvTestBase
 from celeriac.testing.store_bench import prompt_s
 
 SHORT_LIFE_S = 0.3
 _HOUR_S = 3600.0
 _ODD = ("ü/é", "with space", "a:b", "a.b", "%", "_", "*", "?", "[a]", "'", '"', "\\", "nul\0inside", "\U0010ffff", "😀")
-"""Keys that a store might take for patterns, quotes, ends or other alphabets."""
+"""Keys that a store might misread as patterns, quotes or terminators, or encode incorrectly."""
 _WRONG_KEYS: tuple[Any, ...] = ("", None, 5, b"bytes", "half\ud800")
 _WRONG_LIVES = (0.0, -1.0, float("nan"))
 
 
-class Keeping(KvBench):
-    """What was set last is read, until its lifetime is over."""
+class KvStorageTests(KvTestBase):
+    """Tests that a read returns the last value set, until the key expires."""
 
     def test_a_value_is_read_as_it_was_set(self) -> None:
         large = bytes(range(256)) * 4000
@@ -66,7 +66,7 @@ class Keeping(KvBench):
         self.kv.delete_many([])
         assert list(self.kv.get_many(["a", "b"])) == [None, b"2"]
 
-    # ---------------------------------------------------------------- lifetimes
+    # ---------------------------------------------------------------- expiry
 
     def test_a_key_is_absent_after_its_lifetime_and_not_before(self) -> None:
         began = time.monotonic()
@@ -95,8 +95,8 @@ class Keeping(KvBench):
         assert self.value("a") == b"2"
 
     def until_absent(self, key: str, life_s: float = SHORT_LIFE_S) -> None:
-        """Wait for the end of a short lifetime."""
-        wait_until(lambda: self.value(key) is None, life_s + prompt_s(), f"the lifetime of {key} is over")
+        """Wait until a short-lived key has expired."""
+        wait_until(lambda: self.value(key) is None, life_s + prompt_s(), f"{key} has expired")
 
     # ---------------------------------------------------------------- scanning
 
@@ -129,12 +129,12 @@ class Keeping(KvBench):
         seen: list[str] = []
         for number, key in enumerate(self.kv.scan("k")):
             seen.append(key)
-            if number % 100 == 0:  # others go on meanwhile, before and behind
+            if number % 100 == 0:  # concurrent changes on both sides of the cursor
                 self.kv.set(f"k!{number}", b"", None)
                 self.kv.set(f"k~{number}", b"", None)
                 self.kv.delete_many([f"k!{number - 300}", f"k~{number - 300}"])
-        assert len(seen) == len(set(seen)), "a key came twice"
-        assert keys <= set(seen), "a key that was there all the time is missing"
+        assert len(seen) == len(set(seen)), "the scan returned a key twice"
+        assert keys <= set(seen), "the scan missed a key that existed throughout"
 
     def test_who_leaves_a_scan_in_the_middle_is_in_nobodys_way(self) -> None:
         for number in range(10):
@@ -146,7 +146,7 @@ class Keeping(KvBench):
         other.set("k1", b"changed", None)
         assert self.value("k0") == b"changed"
 
-    # ---------------------------------------------------------------- refusals and life
+    # ---------------------------------------------------------------- invalid input and lifecycle
 
     def test_what_no_store_can_hold_is_rejected_by_name_and_nothing_is_stored(self) -> None:
         wrong: Any = "text"
@@ -171,7 +171,7 @@ class Keeping(KvBench):
         assert self.value("theirs") == (b"2" if self.facts.shared else None)
 
     def test_keys_are_there_after_closing_and_opening_if_the_store_is_durable(self) -> None:
-        self.needs(self.facts.durability != "none", "promises to survive nothing")
+        self.needs(self.facts.durability != "none", "is not durable")
         self.kv.set("ever", b"1", None)
         self.kv.set("hour", b"2", _HOUR_S)
         self.kv.set("short", b"3", SHORT_LIFE_S)
@@ -181,7 +181,7 @@ class Keeping(KvBench):
         self.until_absent("short")
 
     def test_the_death_of_a_writer_loses_nothing_that_was_confirmed(self) -> None:
-        self.needs(self.facts.shared and self.facts.durability != "none", "promises to survive no process")
+        self.needs(self.facts.shared and self.facts.durability != "none", "is not both shared and durable")
         client = self.client().ready()
         for number in range(20):
             client.call("set", f"k{number}", b"1", None)
@@ -201,13 +201,13 @@ class Keeping(KvBench):
             try:
                 call()
             except OperationalError as exc:
-                assert str(exc), "an error says what to do"  # noqa: PT017 - working is just as good
+                assert str(exc), "the error has no message"  # noqa: PT017 - succeeding is also allowed
 
     def test_what_is_over_is_removed_by_and_by_without_anybodys_help(self) -> None:
-        """Seen from outside only as a store that goes on working; adapters bound what they keep."""
+        """Check that the store keeps working after many keys expire. Their removal cannot be observed directly."""
         for number in range(300):
             self.kv.set(f"k{number}", bytes(100), 0.02)
-        let_pass(0.05)
+        sleep_for(0.05)
         for number in range(300):
             self.kv.set("other", b"%d" % number, None)
         assert list(self.kv.scan("k")) == []

@@ -1,4 +1,4 @@
-"""What many users of one store of keys do at once, in threads of a test or in processes of their own."""
+"""Key-value workloads that run concurrently in test threads or client processes."""
 
 from __future__ import annotations
 
@@ -7,19 +7,23 @@ import time
 from celeriac.model.ports import KvAtomic
 
 _BOUND_S = 60.0
-"""Who has not got its turn after this long never will."""
-_NAP_S = 0.0005
+"""Time limit after which a contended operation counts as starved."""
+_SLEEP_S = 0.0005
 _HELD_S = 30.0
-"""The lifetime of a lock: far above what its holder needs."""
+"""Expiry of a lock, much longer than its owner needs."""
 
 
 def add_on(kv: KvAtomic, key: str, times: int) -> list[int]:
-    """Add 1 so many times; all sums."""
+    """Increment `key` `times` times and return each new value."""
     return [kv.incr(key, 1, None) for _ in range(times)]
 
 
 def swap_on(kv: KvAtomic, key: str, times: int) -> int:
-    """Add 1 so many times by reading and swapping; how many swaps were refused. TimeoutError if it takes for ever."""
+    """Increment `key` `times` times with compare-and-set, and return the number of failed attempts.
+
+    Raises:
+        TimeoutError: The increments did not finish in time.
+    """
     ends_at = time.monotonic() + _BOUND_S
     done = refused = 0
     while done < times:
@@ -34,22 +38,26 @@ def swap_on(kv: KvAtomic, key: str, times: int) -> int:
 
 
 def lock_on(kv: KvAtomic, name: str, own: str, times: int) -> None:
-    """Add 1 to the value beside a lock so many times, each time within the lock. TimeoutError if it takes for ever."""
+    """Increment a value `times` times, each time under a lock.
+
+    Raises:
+        TimeoutError: The increments did not finish in time.
+    """
     ends_at = time.monotonic() + _BOUND_S
     lock, value, token = f"{name}:lock", f"{name}:value", own.encode()
     for _ in range(times):
         while not kv.add_if_absent(lock, token, _HELD_S):
-            time.sleep(_NAP_S)
+            time.sleep(_SLEEP_S)
             _check(ends_at)
         old = kv.get_many([value])[0]
-        time.sleep(_NAP_S)  # so that two within the lock meet here
+        time.sleep(_SLEEP_S)  # widens the race if the lock is not exclusive
         kv.set(value, b"%d" % (int(old or b"0") + 1), None)
         if not kv.compare_and_set(lock, token, None, None):
             raise AssertionError(f"{own} lost the lock it held")
 
 
 def win_on(kv: KvAtomic, prefix: str, own: str, count: int) -> list[str]:
-    """Try to be the one who adds each of so many keys; those that were won."""
+    """Try to add each of `count` keys and return those that this caller added."""
     return [
         key for key in (f"{prefix}{number}" for number in range(count)) if kv.add_if_absent(key, own.encode(), None)
     ]
@@ -57,4 +65,4 @@ def win_on(kv: KvAtomic, prefix: str, own: str, count: int) -> list[str]:
 
 def _check(ends_at: float) -> None:
     if time.monotonic() > ends_at:
-        raise TimeoutError(f"no turn within {_BOUND_S:g} s")
+        raise TimeoutError(f"the contended operation did not succeed within {_BOUND_S:g} s")

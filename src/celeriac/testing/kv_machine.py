@@ -1,4 +1,4 @@
-"""Random histories: a store of keys and a dictionary live through the same verbs and must agree after each."""
+"""Hypothesis state machine that applies the same operations to a key-value store and a dict, and compares them."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
 from celeriac.model.ports import KvAtomic
-from celeriac.testing.clients import let_pass
-from celeriac.testing.kv_bench import KvBench
+from celeriac.testing.clients import sleep_for
+from celeriac.testing.kv_bench import KvTestBase
 
 _KEYS = ("a", "ab", "b", "é")
 _a_key = st.sampled_from(_KEYS)
@@ -24,15 +24,15 @@ def _is_atomic(machine: KvMachine) -> bool:
 
 
 class KvMachine(RuleBasedStateMachine):
-    """One history on a fresh store."""
+    """One random operation sequence on a fresh store."""
 
-    bench: ClassVar[KvBench]
-    """Makes the stores."""
+    suite: ClassVar[KvTestBase]
+    """The suite instance that creates the stores."""
 
     def __init__(self) -> None:
         super().__init__()
-        # Its verbs are those of `KvAtomic` where the rules that use them apply, and of `Backend`.
-        self.kv: Any = self.bench.make_kv(self.bench.fresh_url())
+        # Typed as Any: it is a `Backend`, and also a `KvAtomic` in the rules that require it.
+        self.kv: Any = self.suite.make_kv(self.suite.fresh_url())
         self.kv.open()
         self.model: dict[str, bytes] = {}
 
@@ -42,40 +42,40 @@ class KvMachine(RuleBasedStateMachine):
 
     @rule(key=_a_key, value=_a_value, ttl_s=_a_life)
     def set(self, key: str, value: bytes, ttl_s: float | None) -> None:
-        """The last one wins."""
+        """Set a key. The last write wins."""
         self.kv.set(key, value, ttl_s)
         self.model[key] = value
 
     @rule(keys=st.lists(_a_key, max_size=3))
     def delete(self, keys: Sequence[str]) -> None:
-        """Absent."""
+        """Delete keys."""
         self.kv.delete_many(keys)
         for key in keys:
             self.model.pop(key, None)
 
     @rule(key=_a_key)
     def outlive(self, key: str) -> None:
-        """A key whose lifetime is over."""
+        """Set a key and let it expire."""
         self.kv.set(key, b"1", 0.001)
-        let_pass(0.003)
+        sleep_for(0.003)
         self.model.pop(key, None)
 
     @rule(prefix=st.sampled_from(("", "a", "ab", "b", "é", "c")))
     def scan(self, prefix: str) -> None:
-        """Those with the prefix."""
+        """Check that a scan returns exactly the keys with the prefix."""
         assert sorted(self.kv.scan(prefix)) == sorted(key for key in self.model if key.startswith(prefix))
 
     @precondition(_is_atomic)
     @rule(key=_a_key, value=_a_value, ttl_s=_a_life)
     def add_if_absent(self, key: str, value: bytes, ttl_s: float | None) -> None:
-        """Only if absent."""
+        """Check that a key is added only if it is absent."""
         assert self.kv.add_if_absent(key, value, ttl_s) == (key not in self.model)
         self.model.setdefault(key, value)
 
     @precondition(_is_atomic)
     @rule(key=_a_key, by=st.integers(-3, 3), ttl_s=_a_life)
     def incr(self, key: str, by: int, ttl_s: float | None) -> None:
-        """Of numbers."""
+        """Increment a key, if it is absent or holds a number."""
         old = self.model.get(key, b"0")
         if old.isdigit() or old[1:].isdigit():
             total = int(old) + by
@@ -85,7 +85,7 @@ class KvMachine(RuleBasedStateMachine):
     @precondition(_is_atomic)
     @rule(key=_a_key, old=_no_value_too, new=_no_value_too, ttl_s=_a_life)
     def compare_and_set(self, key: str, old: bytes | None, new: bytes | None, ttl_s: float | None) -> None:
-        """Only exactly the old one."""
+        """Check that a value is replaced only if it equals `old`."""
         fits = self.model.get(key) == old
         assert self.kv.compare_and_set(key, old, new, ttl_s) == fits
         if fits and new is None:
@@ -96,11 +96,11 @@ class KvMachine(RuleBasedStateMachine):
     @precondition(lambda self: self.kv.facts.durability != "none")
     @rule()
     def reopen(self) -> None:
-        """Close and open."""
+        """Close and reopen the store."""
         self.kv.close()
         self.kv.open()
 
     @invariant()
     def all_agree(self) -> None:
-        """Every key is what the model says."""
+        """Check that every key matches the model."""
         assert list(self.kv.get_many(_KEYS)) == [self.model.get(key) for key in _KEYS]

@@ -1,28 +1,28 @@
-"""The conformance suite of stores of keys and values: backends that are a `Kv`, and a `KvAtomic`.
+"""The conformance suite for key-value stores: backends that implement `Kv` and, optionally, `KvAtomic`.
 
 ::
 
     class TestMyKv(KvSuite):
-        adapter = MyBackend  # constructed as MyBackend(url, options), a Backend too
+        adapter = MyBackend  # constructed as MyBackend(url, options); also a Backend
 
         def new_url(self, folder: Path) -> str:
             return f"mine://localhost/{folder.name}"
 
-What is said in `celeriac.testing.broker_suite` about facts, scale, assertions and levels holds here too. Where a backend has the
-verbs of `Kv` alone, tests of the atomic ones are skipped.
+The notes in `celeriac.testing.broker_suite` on facts, time scaling, assertions and levels also apply here. Tests of
+atomic operations are skipped for a backend that implements only `Kv`.
 """
 
 from __future__ import annotations
 
 from celeriac.testing import needed as _needed  # first, for it says what to install
-from celeriac.testing.kv_atomic import Changing, Crowding
-from celeriac.testing.kv_costs import Costs
-from celeriac.testing.kv_histories import Histories
-from celeriac.testing.kv_keeping import Keeping
+from celeriac.testing.kv_atomic import KvAtomicTests, KvConcurrencyTests
+from celeriac.testing.kv_costs import KvCostTests
+from celeriac.testing.kv_histories import KvModelTests
+from celeriac.testing.kv_keeping import KvStorageTests
 
 
-class KvSuite(Keeping, Changing, Crowding, Histories, Costs):
-    """All of the contract: examples, model, concurrency, deaths and costs."""
+class KvSuite(KvStorageTests, KvAtomicTests, KvConcurrencyTests, KvModelTests, KvCostTests):
+    """All key-value tests: contract, model, concurrency, crashes and costs."""
 
     pytest_version = _needed.PYTEST
-    """Of the pytest that runs it."""
+    """The version of pytest that runs the suite."""

@@ -1,12 +1,12 @@
-"""Says what to install where pytest is missing: every suite imports this first.
+"""Dependency check that every suite imports first. Raises ImportError with instructions if pytest is missing.
 
-Hypothesis is needed by the model tests alone, and asked for when they run (`celeriac.testing.histories`).
+Only the model-based tests need Hypothesis; `celeriac.testing.histories` checks for it when they run.
 """
 
 from __future__ import annotations
 
 EXTRA = "celeriac[testing]"
-"""The extra of this distribution that has all the suites need."""
+"""The package extra that installs the dependencies of the suites."""
 
 try:
     import pytest

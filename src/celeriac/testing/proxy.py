@@ -1,4 +1,4 @@
-"""A TCP proxy that does what networks do: resets, stalls, black holes, delays, refusals; on all connections or one.
+"""A TCP proxy that injects network faults: resets, stalls, black holes, delays and refused connections.
 
 ```python
 with FaultyProxy(("127.0.0.1", 6379)) as proxy:
@@ -25,16 +25,16 @@ Direction = Literal["both", "to_server", "to_client"]
 
 _CHUNK_BYTES = 1 << 16
 _HELD_BYTES_MAX = 1 << 20
-"""What one direction of a connection holds back at most; then its sender is not read from."""
+"""Buffer limit per direction of a connection. When it is reached, the proxy stops reading from the sender."""
 _CONNECT_S = 5.0
 _COMMAND_S = 10.0
-"""The loop never waits for anything but its sockets, so it does what it is told at once."""
+"""Timeout for commands to the proxy thread. It blocks only on its sockets, so commands normally run at once."""
 _IDLE_S = 1.0
-_HARD = struct.pack("ii", 1, 0)  # SO_LINGER: on, for no time; closing resets
+_HARD = struct.pack("ii", 1, 0)  # SO_LINGER with a zero timeout: close() sends a reset
 
 
-class Pair:
-    """One connection through a proxy."""
+class ProxiedConnection:
+    """One connection through a `FaultyProxy`."""
 
     def __init__(self, proxy: FaultyProxy, client: socket.socket, server: socket.socket) -> None:
         self._proxy = proxy
@@ -43,19 +43,19 @@ class Pair:
         self.is_open = True
 
     def reset(self) -> None:
-        """End it as if a router had lost it: both ends get a reset."""
+        """Close the connection, sending a TCP reset to both ends."""
         self._proxy.do(lambda: self._proxy.end(self, hard=True))
 
     def stall(self, direction: Direction = "both") -> None:
-        """Nothing passes any more, and nothing is lost, until `heal`."""
+        """Stop forwarding data until `heal`. No data is lost."""
         self._proxy.do(lambda: self.set_stalled(direction, stalled=True))
 
     def heal(self) -> None:
-        """What was held back passes, and so does the rest."""
+        """Forward the stalled data and resume normal forwarding."""
         self._proxy.do(lambda: self.set_stalled("both", stalled=False))
 
     def flows(self, direction: Direction = "both") -> list[_Flow]:
-        """The flows of a direction. For the proxy's own thread."""
+        """Return the flows in `direction`. Call only on the proxy thread."""
         return [
             flow
             for name, flow in (("to_server", self.to_server), ("to_client", self.to_client))
@@ -63,13 +63,13 @@ class Pair:
         ]
 
     def set_stalled(self, direction: Direction, *, stalled: bool) -> None:
-        """For the proxy's own thread."""
+        """Stall or resume the flows in `direction`. Call only on the proxy thread."""
         for flow in self.flows(direction):
             flow.is_stalled = stalled
 
 
 class _Flow:
-    """Bytes on their way from one socket to the other."""
+    """One direction of a connection, with its buffered data."""
 
     def __init__(self, source: socket.socket, sink: socket.socket) -> None:
         self.source = source
@@ -87,7 +87,7 @@ class _Flow:
 
 
 class _Cut:
-    """A connection that is to be reset."""
+    """A pending reset, triggered after a number of bytes."""
 
     def __init__(self, direction: Direction, left_bytes: int) -> None:
         self.direction: Direction = direction
@@ -95,10 +95,15 @@ class _Cut:
 
 
 class FaultyProxy:
-    """Passes connections on to `target`, a host and port or the path of a Unix socket, and does harm on demand.
+    """A TCP proxy that injects faults on demand.
 
-    `start` listens on `host` and `port`; the port is free to choose at first and stays the same then. Every method may
-    be called from any thread, and has had its effect when it returns.
+    `start` listens on `host` and `port`. A free port is chosen on the first start and reused afterwards. The fault
+    methods
+    may be called from any thread and have taken effect when they return.
+
+    Args:
+        target: The server, as (host, port) or as the path of a Unix socket.
+        host: The address to listen on.
     """
 
     def __init__(self, target: tuple[str, int] | str, host: str = "127.0.0.1") -> None:
@@ -106,8 +111,8 @@ class FaultyProxy:
         self.host = host
         self.port = 0
         self.accepted = 0
-        """How many connections came so far."""
-        self._pairs: list[Pair] = []
+        """The number of connections accepted so far."""
+        self._pairs: list[ProxiedConnection] = []
         self._delay_s = 0.0
         self._stalled: Direction | None = None
         self._is_lossy = False
@@ -117,10 +122,10 @@ class FaultyProxy:
         self._thread: threading.Thread | None = None
         self._is_ending = False
 
-    # ---------------------------------------------------------------- life
+    # ---------------------------------------------------------------- lifecycle
 
     def start(self) -> FaultyProxy:
-        """Listen. Idempotent."""
+        """Start listening and return self. Idempotent."""
         if self._thread is None:
             self._wake_in, self._wake_out = socket.socketpair()
             self._wake_out.setblocking(False)
@@ -133,7 +138,7 @@ class FaultyProxy:
         return self
 
     def stop(self) -> None:
-        """End all connections and stop listening. Idempotent."""
+        """Close all connections and stop listening. Idempotent."""
         thread, self._thread = self._thread, None
         if thread is None:
             return
@@ -150,23 +155,23 @@ class FaultyProxy:
     def __exit__(self, *exc: object) -> None:
         self.stop()
 
-    # ---------------------------------------------------------------- harm
+    # ---------------------------------------------------------------- faults
 
     @property
-    def pairs(self) -> list[Pair]:
-        """The connections that are open now, oldest first."""
+    def pairs(self) -> list[ProxiedConnection]:
+        """The open connections, oldest first."""
         return list(self._pairs)
 
     def reset(self) -> None:
-        """All connections end with a reset; new ones are welcome."""
+        """Reset all connections. New connections are still accepted."""
         self.do(self._reset)
 
     def stall(self, direction: Direction = "both") -> None:
-        """Nothing passes, on no connection, old or new. All of it passes after `heal`: packets come late, not never."""
+        """Stop forwarding on all current and new connections. The data is forwarded after `heal`; none is lost."""
         self.do(lambda: self._stall(direction))
 
     def black_hole(self) -> None:
-        """As `stall`, but what comes is lost: `heal` resets all connections, as peers do that have forgotten them."""
+        """Like `stall`, but the data is lost: `heal` resets all connections, as a peer that dropped them would."""
 
         def swallow() -> None:
             self._is_lossy = True
@@ -175,7 +180,7 @@ class FaultyProxy:
         self.do(swallow)
 
     def refuse(self) -> None:
-        """All connections are reset, and nobody listens until `heal`."""
+        """Reset all connections and stop listening until `heal`."""
 
         def shut() -> None:
             self._reset()
@@ -184,22 +189,24 @@ class FaultyProxy:
         self.do(shut)
 
     def delay(self, seconds: float) -> None:
-        """Every byte that comes from now on arrives that much later, in both directions; 0 ends it."""
+        """Delay all further data by `seconds`, in both directions. Pass 0 to remove the delay."""
         self.do(lambda: setattr(self, "_delay_s", seconds))
 
     def cut_after(self, amount_bytes: int, direction: Direction = "to_client") -> None:
-        """After so many more bytes in that direction, the connection that passes them is reset at that very byte. With
-        0 to the client, a request arrives and its answer does not."""
+        """Reset a connection after exactly `amount_bytes` more bytes have passed in `direction`.
+
+        With 0 bytes to the client, a request reaches the server but its reply is lost.
+        """
         self.do(lambda: self._cuts.append(_Cut(direction, amount_bytes)))
 
     def heal(self) -> None:
-        """All harm is over: listen, pass on what was stalled, let go of what was lost."""
+        """Remove all faults: listen again, forward stalled data and reset black-holed connections."""
         self.do(self._heal)
 
-    # ---------------------------------------------------------------- the thread
+    # ---------------------------------------------------------------- event loop
 
     def do(self, what: Callable[[], None]) -> None:
-        """Call `what` on the proxy's own thread and return when it is done."""
+        """Call `what` on the proxy thread and wait until it returns."""
         if self._thread is None:
             raise RuntimeError("the proxy is not running; call start()")
         done = threading.Event()
@@ -213,10 +220,10 @@ class FaultyProxy:
         self._todo.append(call)
         self._wake()
         if not done.wait(_COMMAND_S):
-            raise RuntimeError("the proxy's thread does not answer")
+            raise RuntimeError("the proxy thread is not responding")
 
-    def end(self, pair: Pair, *, hard: bool) -> None:
-        """Close both ends of a connection. For the proxy's own thread."""
+    def end(self, pair: ProxiedConnection, *, hard: bool) -> None:
+        """Close both ends of a connection, with a reset if `hard`. Call only on the proxy thread."""
         if not pair.is_open:
             return
         pair.is_open = False
@@ -245,7 +252,7 @@ class FaultyProxy:
                 self._todo.popleft()()
 
     def _pause_s(self) -> float:
-        """Until the next delayed bytes are due."""
+        """Return the seconds until the next delayed data is due."""
         due = [flow.held[0][0] for pair in self._pairs for flow in pair.flows() if flow.held and not flow.is_stalled]
         return min(_IDLE_S, max(0.0, min(due) - time.monotonic())) if due else _IDLE_S
 
@@ -256,7 +263,7 @@ class FaultyProxy:
         elif key.fileobj is self._listener:
             self._accept()
         elif mask & selectors.EVENT_READ:
-            pair: Pair = key.data
+            pair: ProxiedConnection = key.data
             for flow in pair.flows():
                 if flow.source is key.fileobj and flow.wants_more and pair.is_open:
                     self._read(pair, flow)
@@ -278,14 +285,14 @@ class FaultyProxy:
             end.setblocking(False)
             with suppress(OSError):
                 end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        pair = Pair(self, client, server)
+        pair = ProxiedConnection(self, client, server)
         if self._stalled is not None:
             pair.set_stalled(self._stalled, stalled=True)
         self._pairs.append(pair)
         self._selector.register(client, selectors.EVENT_READ, pair)
         self._selector.register(server, selectors.EVENT_READ, pair)
 
-    def _read(self, pair: Pair, flow: _Flow) -> None:
+    def _read(self, pair: ProxiedConnection, flow: _Flow) -> None:
         try:
             data = flow.source.recv(_CHUNK_BYTES)
         except BlockingIOError:
@@ -310,8 +317,8 @@ class FaultyProxy:
         flow.held.append((time.monotonic() + self._delay_s, data))
         flow.held_bytes += len(data)
 
-    def _move(self, pair: Pair) -> None:
-        """Write what is due, end what has ended, and ask for what is wanted next."""
+    def _move(self, pair: ProxiedConnection) -> None:
+        """Write due data, close a finished connection and update the selector."""
         now = time.monotonic()
         for flow in pair.flows():
             while flow.held and not flow.is_stalled and flow.held[0][0] <= now:
@@ -331,11 +338,11 @@ class FaultyProxy:
                 self.end(pair, hard=False)
                 return
         for flow, back in ((pair.to_server, pair.to_client), (pair.to_client, pair.to_server)):
-            # A socket is read for its own flow, and written for the one that comes back.
+            # A socket is read for its own flow and written for the opposite flow.
             blocked = bool(back.held) and not back.is_stalled and back.held[0][0] <= now
             self._watch(flow.source, pair, flow.wants_more, blocked)
 
-    def _watch(self, end: socket.socket, pair: Pair, reads: bool, writes: bool) -> None:
+    def _watch(self, end: socket.socket, pair: ProxiedConnection, reads: bool, writes: bool) -> None:
         mask = selectors.EVENT_READ * reads | selectors.EVENT_WRITE * writes
         known = self._selector.get_map().get(end.fileno())
         if known is None and mask:
@@ -345,7 +352,7 @@ class FaultyProxy:
         elif known is not None and known.events != mask:
             self._selector.modify(end, mask, pair)
 
-    # ---------------------------------------------------------------- on the thread
+    # ---------------------------------------------------------------- commands run on the proxy thread
 
     def _reset(self) -> None:
         for pair in self.pairs:

@@ -1,8 +1,8 @@
-"""Whole clusters from a seed: real engines, everything else simulated, in one thread under a fake clock.
+"""Deterministic cluster simulation: real engines in a simulated environment, on one thread with a fake clock.
 
-`simulate(seed)` builds a cluster (store, nodes, children, tasks), lets crashes, hangs, stops, clock jumps, outages and
-operators loose on it, waits until nothing is left to do, and returns what the checkers found. A seed always gives the
-same run. To see one: ``python -m celeriac.testing.simulator SEED``.
+`simulate(seed)` builds a cluster (store, nodes, children, tasks) and injects crashes, hangs, shutdowns, clock jumps,
+outages and operator commands. It runs until no work is left and returns the checkers' findings. The same seed always
+gives the same run. To view one: ``python -m celeriac.testing.simulator SEED``.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import sys
 
 from msgspec import Struct
 
-from celeriac.core.engine.events import Cancelled, Resize
+from celeriac.core.engine.events import ResizeRequested, TasksCancelled
 from celeriac.model.message import Message
 from celeriac.testing.simulator_checks import safety_checkers
 from celeriac.testing.simulator_node import SimNode
@@ -31,7 +31,7 @@ _TURNS_MAX = 20_000
 
 
 class Report(Struct, frozen=True):
-    """What came of one simulation."""
+    """The result of one simulation."""
 
     seed: int
     violations: tuple[str, ...]
@@ -47,7 +47,7 @@ class Report(Struct, frozen=True):
 
 
 class Cluster:
-    """The nodes of one world, what is done to them, and its end."""
+    """The nodes of one simulation. Applies the planned faults and ends the run."""
 
     def __init__(self, world: World, promptness: Promptness) -> None:
         self.world = world
@@ -161,7 +161,7 @@ class Cluster:
         elif fault.kind == "resize":
             pool = self.plan.policy.pools[fault.a // 5 % len(self.plan.policy.pools)]
             node.targets[pool.name] = fault.a % 5
-            node.hear(Resize(fault.a % 5, pool.name))
+            node.hear(ResizeRequested(fault.a % 5, pool.name))
         elif fault.kind == "steal":
             claimed = [row for claims in world.store.claims.values() for row in claims.values()]
             if claimed:
@@ -188,7 +188,7 @@ class Cluster:
         for task in sorted(chosen):
             world.tell(Fact(world.now, "cancelled", task=task, flag=fault.kind == "terminate"))
         for node in self.nodes.values():
-            world.after(world.lag(0.001), node.hear, Cancelled(chosen, terminate=fault.kind == "terminate"))
+            world.after(world.lag(0.001), node.hear, TasksCancelled(chosen, terminate=fault.kind == "terminate"))
 
     def _heal(self) -> None:
         for node in list(self.nodes.values()):
@@ -197,7 +197,7 @@ class Cluster:
             for pool in self.plan.policy.pools:
                 if node.targets[pool.name] != pool.children:
                     node.targets[pool.name] = pool.children
-                    node.hear(Resize(pool.children, pool.name))
+                    node.hear(ResizeRequested(pool.children, pool.name))
         self._ring()
 
     # ------------------------------------------------------------ the end

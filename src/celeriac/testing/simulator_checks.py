@@ -1,4 +1,4 @@
-"""What must never happen: checkers of safety, each independent of the engine and of the others."""
+"""Safety checkers for the simulator, each independent of the engine and of the other checkers."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from celeriac.testing.simulator_world import Fact, Watcher, World
 
 
 class NothingLost:
-    """Every published task ends: with a final state, or among the dead or parked letters."""
+    """Checks that every published task reaches a final state or is dead-lettered or parked."""
 
     def __init__(self) -> None:
         self._published: set[str] = set()
@@ -57,7 +57,7 @@ class NothingLost:
 
 
 class OneOutcome:
-    """No task has two accepted outcomes, and no node settles one claim twice."""
+    """Checks that no task has two accepted outcomes and that no node settles a claim twice."""
 
     def __init__(self) -> None:
         self._outcomes: Counter[str] = Counter()
@@ -85,7 +85,7 @@ class OneOutcome:
 
 
 class AtMostOnce:
-    """What is acknowledged at its start begins once, and only after the acknowledgement was committed."""
+    """Checks that an early-acknowledged task starts at most once, and only after the acknowledgement is committed."""
 
     def __init__(self) -> None:
         self._acked: set[Receipt] = set()
@@ -108,7 +108,7 @@ class AtMostOnce:
 
 
 class JustVerdicts:
-    """Crashes are counted only for what was running, and the final states have their causes."""
+    """Checks that crashes are counted only for running tasks and that every final state has a cause."""
 
     def __init__(self) -> None:
         self._crashes: Counter[str] = Counter()
@@ -172,7 +172,7 @@ class JustVerdicts:
 
 
 class PatienceWithCrashes:
-    """A task whose process dies is not given up, nor tried for ever."""
+    """Checks that a task whose process dies is neither given up early nor retried forever."""
 
     def __init__(self) -> None:
         self._begun_crashes: Counter[str] = Counter()
@@ -191,7 +191,7 @@ class PatienceWithCrashes:
 
 
 class HandsOff:
-    """Nodes that stop take nothing new, nodes that are gone do nothing."""
+    """Checks that stopping nodes take no new messages and that exited nodes do nothing."""
 
     def __init__(self) -> None:
         self._stopping: set[int] = set()
@@ -224,7 +224,7 @@ class HandsOff:
 
 
 class Interrupts:
-    """A run is told once of its soft limit and once of its hard one."""
+    """Checks that a run is interrupted at most once for its soft limit and once for its hard limit."""
 
     def __init__(self) -> None:
         self._told: set[tuple[int, int, int, str]] = set()
@@ -242,7 +242,7 @@ class Interrupts:
 
 
 class CancelledStays:
-    """What was cancelled does not begin any more, once word has got round."""
+    """Checks that a cancelled task does not start once the cancellation has propagated."""
 
     _ROUND_S = 0.7
     """Word has got round: the slowest link, twice."""

@@ -1,4 +1,4 @@
-"""A simulated child: slots, a queue of jobs in order, bodies that end, crash, hang or do not listen."""
+"""A simulated child process: slots, an ordered job queue, and tasks that finish, crash, hang or ignore interrupts."""
 
 from __future__ import annotations
 
@@ -6,7 +6,16 @@ from collections import deque
 from typing import Protocol
 
 from celeriac.core.engine.effects import Job
-from celeriac.core.engine.events import ChildUp, Died, Event, Finished, Resumes, Returned, Started, Waits
+from celeriac.core.engine.events import (
+    ChildDied,
+    ChildUp,
+    Event,
+    JobFinished,
+    JobResumed,
+    JobsReturned,
+    JobStarted,
+    JobWaiting,
+)
 from celeriac.model.message import Ack, Bury, Message, Receipt, Record, Verdict
 from celeriac.model.policy import PoolPolicy
 from celeriac.model.states import FAILURE, RETRY, SUCCESS
@@ -21,7 +30,7 @@ _CLEAN_UP_S = 0.001
 
 
 class Parent(Protocol):
-    """Whom a child belongs to."""
+    """The node that owns a simulated child."""
 
     id: int
     alive: bool
@@ -45,7 +54,7 @@ class Body:
 
 
 class SimChild:
-    """One process with slots."""
+    """A simulated child process with one or more slots."""
 
     def __init__(self, world: World, parent: Parent, number: int, pool: PoolPolicy) -> None:
         self.world = world
@@ -108,7 +117,7 @@ class SimChild:
         kept = [entry for entry in self.queue if entry[0].seq not in asked]
         self.queue.clear()
         self.queue.extend(kept)
-        self._say(Returned(self.id, back))
+        self._say(JobsReturned(self.id, back))
 
     def interrupt(self, seq: int, how: str, slipped: bool) -> None:
         """Break into a body. `slipped`: the signal comes after it, whatever runs then."""
@@ -132,15 +141,15 @@ class SimChild:
         if self.alive and self.queue:
             back = tuple(job.seq for job, _ in self.queue)
             self.queue.clear()
-            self._say(Returned(self.id, back))
+            self._say(JobsReturned(self.id, back))
         self._leave_if_empty()
 
-    def marks(self) -> list[Started]:
+    def marks(self) -> list[JobStarted]:
         """What the shared page shows that it did not show before."""
         fresh = [body for body in self.running.values() if not body.shown]
         for body in fresh:
             body.shown = True
-        return [Started(self.id, body.job.seq, body.at) for body in fresh]
+        return [JobStarted(self.id, body.job.seq, body.at) for body in fresh]
 
     def die(self, reason: str, ordered: bool) -> None:
         """The process is gone. `ordered`: the node wanted it."""
@@ -153,7 +162,7 @@ class SimChild:
             self._tell(what, body.job, seq, company)
         self._tell_child("child_died")
         if self.parent.alive:
-            self._say(Died(self.id, tuple(self.running), reason))
+            self._say(ChildDied(self.id, tuple(self.running), reason))
 
     # ------------------------------------------------------------ bodies
 
@@ -218,7 +227,7 @@ class SimChild:
         if missing and not body.waiting:
             body.waiting = True
             self._tell("waits", body.job, seq)
-            self._say(Waits(self.id, seq))
+            self._say(JobWaiting(self.id, seq))
             self._advance()
         if missing:
             world.waiters.setdefault(missing[0], []).append(lambda: self._wait(seq, body))
@@ -226,7 +235,7 @@ class SimChild:
         if body.waiting:
             body.waiting = False
             self._tell("resumes", body.job, seq)
-            self._say(Resumes(self.id, seq))
+            self._say(JobResumed(self.id, seq))
         world.after(body.plan.duration_s / 2, self._end, seq, body, SUCCESS, _ACK)
 
     def _crash(self, seq: int, body: Body) -> None:
@@ -249,7 +258,7 @@ class SimChild:
             self.tasks_left -= 1
         retiring = self.tasks_left is not None and self.tasks_left <= 0 and not self.leaving
         self._say(
-            Finished(self.id, seq, state, verdict, self.world.now - body.at, records, follow_ups, retiring=retiring)
+            JobFinished(self.id, seq, state, verdict, self.world.now - body.at, records, follow_ups, retiring=retiring)
         )
         if retiring:
             self.retire()
@@ -264,7 +273,7 @@ class SimChild:
         if self.alive and not self.running:
             self.alive = False
             self._tell_child("child_died")
-            self._say(Died(self.id, (), "exit code 0"))
+            self._say(ChildDied(self.id, (), "exit code 0"))
 
     def free_slots(self) -> int:
         """How many slots could begin a job now."""

@@ -1,4 +1,4 @@
-"""A simulated node: the real engine in a shell of fake threads, sockets and commits."""
+"""A simulated node: the real engine with fake threads, sockets and commits."""
 
 from __future__ import annotations
 
@@ -9,19 +9,29 @@ from typing import Any
 from celeriac.core.engine import step as engine
 from celeriac.core.engine.effects import (
     Effect,
-    Exit,
-    Interrupt,
-    Kill,
-    Note,
-    Recall,
-    Retire,
-    Run,
+    ExitNode,
+    InterruptJob,
+    KillChild,
+    LogMessage,
+    RecallJobs,
+    RequestMessages,
+    RetireChild,
+    RunJobs,
     Settle,
     SettleItem,
-    Spawn,
-    Take,
+    SpawnChild,
 )
-from celeriac.core.engine.events import Arrival, Confirmed, Delivered, Event, LeaseLost, Now, Started, Stop, Tick
+from celeriac.core.engine.events import (
+    Arrival,
+    Confirmed,
+    Delivered,
+    Event,
+    JobStarted,
+    LeaseLost,
+    Now,
+    StopRequested,
+    Tick,
+)
 from celeriac.model.message import Delivery, Head, Receipt
 from celeriac.testing.simulator_child import SimChild
 from celeriac.testing.simulator_plan import TASKS
@@ -64,16 +74,16 @@ class SimNode:
         self._pump_at = float("inf")
         self.state = engine.new_state(world.plan.policy, TASKS)
         self._acts: dict[type[Effect], Callable[[Any], None]] = {
-            Take: self._take,
-            Spawn: self._spawn,
-            Run: self._run,
-            Recall: self._recall,
-            Interrupt: self._interrupt,
-            Kill: self._kill,
-            Retire: self._retire,
+            RequestMessages: self._take,
+            SpawnChild: self._spawn,
+            RunJobs: self._run,
+            RecallJobs: self._recall,
+            InterruptJob: self._interrupt,
+            KillChild: self._kill,
+            RetireChild: self._retire,
             Settle: self._settle,
-            Note: self._note,
-            Exit: self._exit,
+            LogMessage: self._note,
+            ExitNode: self._exit,
         }
         world.store.join(number, world.now)
         world.after(RENEW_S, self._renew)
@@ -107,7 +117,7 @@ class SimNode:
         now = self._time()
         wake = engine.wake_at(self.state, now)
         if wake is not None and wake <= now.monotonic:
-            marks: list[Started] = []
+            marks: list[JobStarted] = []
             for child in self.children.values():
                 marks += child.marks()
             events = [*events, *marks, Tick()]
@@ -117,7 +127,7 @@ class SimNode:
                 if isinstance(event, LeaseLost):
                     for receipt in event.receipts:
                         self._tell("knows_lost", receipt=receipt)
-                elif isinstance(event, Stop):
+                elif isinstance(event, StopRequested):
                     self._tell("stopping")
         wake = engine.wake_at(self.state, now)
         if wake is not None and self.alive:
@@ -130,11 +140,11 @@ class SimNode:
 
     # ------------------------------------------------------------ effects on children
 
-    def _spawn(self, effect: Spawn) -> None:
+    def _spawn(self, effect: SpawnChild) -> None:
         self._tell("spawn", child=effect.child, state=effect.pool)
         self.children[effect.child] = SimChild(self.world, self, effect.child, self.pools[effect.pool])
 
-    def _run(self, effect: Run) -> None:
+    def _run(self, effect: RunJobs) -> None:
         for job in effect.jobs:
             delivery = job.arrival.delivery
             task, concluding = delivery.message.id, job.conclude is not None
@@ -143,13 +153,13 @@ class SimNode:
         if child is not None:
             child.post("run", effect.jobs)
 
-    def _recall(self, effect: Recall) -> None:
+    def _recall(self, effect: RecallJobs) -> None:
         child = self.children.get(effect.child)
         self._tell("recall", child=effect.child)
         if child is not None:
             child.post("recall", effect.seqs)
 
-    def _interrupt(self, effect: Interrupt) -> None:
+    def _interrupt(self, effect: InterruptJob) -> None:
         child = self.children.get(effect.child)
         if child is None:
             return
@@ -159,13 +169,13 @@ class SimNode:
         slipped = self.world.rng.random() < 0.05
         self.world.after(self.world.lag(0.0003), child.interrupt, effect.seq, effect.how, slipped)
 
-    def _kill(self, effect: Kill) -> None:
+    def _kill(self, effect: KillChild) -> None:
         self._tell("kill", child=effect.child)
         child = self.children.get(effect.child)
         if child is not None:
             self.world.after(self.world.lag(0.0003), child.die, "signal 9 (SIGKILL)", True)
 
-    def _retire(self, effect: Retire) -> None:
+    def _retire(self, effect: RetireChild) -> None:
         self._tell("retire", child=effect.child)
         child = self.children.get(effect.child)
         if child is not None:
@@ -173,7 +183,7 @@ class SimNode:
 
     # ------------------------------------------------------------ effects on the store
 
-    def _take(self, effect: Take) -> None:
+    def _take(self, effect: RequestMessages) -> None:
         self._tell("take", number=float(effect.limit))
         self.hunger = effect.limit
         if effect.limit:
@@ -263,7 +273,7 @@ class SimNode:
                 del self.held[receipt]
             self.world.after(self.world.lag(0.0002), self.hear, LeaseLost(tuple(lost)))
 
-    def _note(self, effect: Note) -> None:
+    def _note(self, effect: LogMessage) -> None:
         self._tell("note", state=effect.action)
 
     # ------------------------------------------------------------ fate
@@ -273,9 +283,9 @@ class SimNode:
         if self.alive and not self.exiting:
             self.stopping = True
             self._tell("stop", number=-1.0 if grace_s is None else grace_s)
-            self.hear(Stop(grace_s))
+            self.hear(StopRequested(grace_s))
 
-    def _exit(self, effect: Exit) -> None:
+    def _exit(self, effect: ExitNode) -> None:
         self._tell("exit")
         self.exiting = True
         self.hunger = 0

@@ -1,4 +1,4 @@
-"""What happens in one simulated cluster: drawn from a seed, plain frozen values."""
+"""The scenario of one simulation, as frozen values generated from a seed."""
 
 from __future__ import annotations
 
@@ -83,7 +83,7 @@ class TaskPlan(Struct, frozen=True, gc=False):
 
 
 class Fault(Struct, frozen=True, gc=False):
-    """One thing that goes wrong, or that an operator does. `a` and `b` choose the victim and the extent."""
+    """One failure or operator action. `a` and `b` select its target and its extent."""
 
     at: float
     kind: FaultKind
@@ -92,7 +92,7 @@ class Fault(Struct, frozen=True, gc=False):
 
 
 class Plan(Struct, frozen=True, gc=False):
-    """One cluster and its fate."""
+    """The cluster configuration, tasks and faults of one simulation."""
 
     seed: int
     policy: EnginePolicy

@@ -1,4 +1,4 @@
-"""What must happen soon: nobody waits while somebody is idle, limits hold, stops end, the dead are replaced."""
+"""Liveness checks: no task waits while a slot is idle, limits hold, shutdowns finish and dead children are replaced."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ _LIMIT_MORE_S = 0.3
 
 
 class Promptness:
-    """All rules that bound a wait."""
+    """Checks all rules that bound a waiting time."""
 
     def __init__(self) -> None:
         self._idle_since: dict[tuple[int, str], float] = {}

@@ -1,4 +1,4 @@
-"""What must never happen where tasks share processes, pools, or a workflow: more checkers of safety."""
+"""Safety checkers for tasks that share a process, a pool or a workflow."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ _ASIDE_MORE = 256
 
 
 class LinkedEndsAreTold:
-    """A task with links ends in a child, which tells those who depend on it; never by its bare final state.
+    """Checks that a task with links ends in a child, which notifies its dependents, and not just with a final state.
 
-    But for those that were acknowledged at their start: once its node has to go, nobody may be given them again.
+    Early-acknowledged tasks are exempt: once their node has to stop, they must not be dispatched again.
     """
 
     def __init__(self) -> None:
@@ -37,7 +37,7 @@ class LinkedEndsAreTold:
 
 
 class NeighboursAreInnocent:
-    """Nothing becomes a dead letter by a crash in company: then another one may have done it."""
+    """Checks that no task is dead-lettered for a crash in a shared process, which another task may have caused."""
 
     def __init__(self) -> None:
         self._company: dict[str, float] = {}
@@ -57,7 +57,7 @@ class NeighboursAreInnocent:
 
 
 class InItsPool:
-    """A task runs in the pool that it wants, if there is one, and else in the default pool."""
+    """Checks that a task runs in its requested pool if that exists, and otherwise in the default pool."""
 
     def __init__(self) -> None:
         self._pools: dict[tuple[int, int], str] = {}
@@ -76,7 +76,7 @@ class InItsPool:
 
 
 class EndedAsTold:
-    """A run that the node told to end is SUCCESS, if it was through with it; else what the node ended it for."""
+    """Checks that a run the node terminated is SUCCESS if it had finished, and otherwise has the node's reason."""
 
     def __init__(self) -> None:
         self._told: dict[tuple[int, int, int], str] = {}
@@ -101,7 +101,7 @@ class EndedAsTold:
 
 
 class AsideWithinBudget:
-    """A node does not go in circles: what it hands back because a pool is full is bounded, and not put off for long."""
+    """Checks that a node releases a bounded number of messages because a pool is full, and only with short delays."""
 
     def __init__(self) -> None:
         self._crashes: dict[str, float] = {}
@@ -129,10 +129,13 @@ class AsideWithinBudget:
 
 
 class OneAtATime:
-    """In a pool of one child with one slot, no task begins while another one does something.
+    """Checks that, in a pool with one child and one slot, no task starts while another is active.
 
-    Those that wait do nothing. But nobody can keep one from going on whose result has come, nor take back at once what
-    was on its way to a child; and what a child holds in reserve it runs, so this is judged where nothing is reserved.
+    A task that waits for a result is not active. However, a task whose result has arrived cannot be kept from resuming,
+    a
+    job in transit to a child cannot be recalled at once, and a child runs its reserved jobs. The check therefore
+    applies
+    only when nothing is reserved.
     """
 
     def __init__(self) -> None:

@@ -1,7 +1,7 @@
-"""The simulated store: a broker of timed leases with nodes, delays, dead letters and crash counts.
+"""The simulated store: a broker with timed leases, nodes, delays, dead letters and crash counts.
 
-The rules are those of the ports: a receipt carries the attempt, a settlement by an old receipt is dropped and named, a
-settlement is one transaction with its records and follow-ups. Written without a look at any real adapter.
+It follows the port contracts: a receipt carries the attempt, a stale settlement is ignored and reported, and a
+settlement is one transaction with its records and follow-ups. It was written independently of the real adapters.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The ground under a simulated cluster: one fake clock, one queue of things to come, one list of what was."""
+"""The simulation environment: a fake clock, a queue of scheduled events and a history of past events."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ WALL = 1_700_000_000.0
 
 
 class Fact(Struct, gc=False):
-    """Something that truly happened. Engines never see these; checkers see nothing else."""
+    """An event that occurred in the simulation. Checkers see only these; engines never see them."""
 
     at: float
     what: str
@@ -34,7 +34,7 @@ class Fact(Struct, gc=False):
 
 
 class Watcher(Protocol):
-    """A checker: sees every fact as it happens, in the order of happening; complains by `World.violation`."""
+    """A checker. It receives every fact in order and reports problems through `World.violation`."""
 
     def see(self, world: World, fact: Fact) -> None:
         """Take in one fact."""
@@ -46,7 +46,7 @@ class Watcher(Protocol):
 
 
 class World:
-    """Clock, chance, store and history of one simulation."""
+    """The clock, random generator, store and history of one simulation."""
 
     def __init__(self, plan: Plan, watchers: list[Watcher]) -> None:
         self.plan = plan

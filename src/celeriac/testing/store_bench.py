@@ -1,6 +1,6 @@
-"""What the suites of all stores share: the hooks a subclass fills in, a fresh store for each test, and its clients.
+"""Base class of all conformance suites: subclass hooks, a fresh store per test, and client processes.
 
-Hooks are plain attributes and methods, and tests take no fixtures, so that a suite can also be run without pytest
+Hooks are plain attributes and methods, and tests take no fixtures, so a suite can also run outside a pytest session
 (`celeriac.testing.faults.run_test`).
 """
 
@@ -16,18 +16,20 @@ from typing import Any, ClassVar
 
 import pytest
 
-from celeriac.testing.client_program import Site
-from celeriac.testing.clients import Client, adapter_path, scale, wait_limit_s, wait_until
+from celeriac.testing.client_program import AdapterSpec
+from celeriac.testing.clients import ClientProcess, adapter_path, scale, wait_limit_s, wait_until
 
 LONG_LEASE_S = 30.0
-"""No lease ends by itself within a test that does not want it to."""
+"""A lease long enough not to expire during a test."""
 PROMPT_S = 2.0
-"""What happens "at once" or "promptly" happens within this, times the scale: far above any adapter's latency, far
-below the waits that would be the alternative."""
+"""Time limit, before scaling, for anything that must happen promptly.
+
+It is far above any adapter's latency and far below the timeouts that would otherwise end the wait.
+"""
 LONG_WAIT_S = 20.0
-"""A wait that only a wake-up ends within the bound of a test."""
+"""A timeout so long that only a wakeup ends the wait within a test's time limit."""
 NEVER_S = 3600.0
-"""A delay that is not over within any test."""
+"""A delay that outlasts any test."""
 _ROUNDS = 6
 
 
@@ -36,68 +38,71 @@ def prompt_s() -> float:
     return wait_limit_s(PROMPT_S * scale())
 
 
-class StoreBench:
-    """A suite's hooks. Set by a subclass: the adapter, and where a fresh store of it is."""
+class StoreTestBase:
+    """Base class of the suites. A subclass sets `adapter` and implements `new_url`."""
 
     adapter: ClassVar[type[Any]]
     """The class under test, constructed as ``adapter(url, options)``, importable by other processes."""
     options: ClassVar[Mapping[str, Any]] = {}
-    """Further options for the constructor; plain values. Override `options_for` where they depend on the address."""
+    """Additional constructor options, as plain values. Override `options_for` if they depend on the URL."""
     same_histories: ClassVar[bool] = False
-    """Whether the random histories are the same each time, and shown as they are: for tests of the suite itself."""
+    """Use the same random histories on every run and do not shrink failures. For testing the suite itself."""
     histories: ClassVar[int] = 50
-    """How many random histories are tried, where ``CELERIAC_TEST_EXAMPLES`` says nothing; fewer where a step costs much."""
+    """Number of random histories if ``CELERIAC_TEST_EXAMPLES`` is not set. Lower it if operations are slow."""
     bad_urls: ClassVar[Sequence[str]] = ()
-    """Addresses that cannot work; ``{folder}`` stands for an empty folder."""
+    """URLs that the adapter must refuse. ``{folder}`` is replaced with the test's temporary folder."""
 
     def new_url(self, folder: Path) -> str:
-        """The address of a fresh, empty store; `folder` is the test's own and goes away after it."""
-        raise NotImplementedError("say where a fresh store is: override new_url")
+        """Return the URL of a fresh, empty store.
+
+        Args:
+            folder: An empty temporary folder that is deleted after the test.
+        """
+        raise NotImplementedError("override new_url to return the URL of a fresh store")
 
     def cost_probe(self, adapter: Any) -> Any:
-        """What counts the round trips of this open adapter (`celeriac.testing.costs.CostProbe`); None: nothing does,
-        and tests of costs are skipped."""
+        """Return a `celeriac.testing.costs.CostProbe` for an open adapter, or None to skip the cost tests."""
         return None
 
     def setup_method(self) -> None:
-        """Make the address of a fresh store."""
+        """Create a temporary folder and the URL of a fresh store."""
         self._stack = ExitStack()
-        # A test that failed may leave threads at work in the folder: its own failure is what should be shown.
+        # A failed test may leave threads writing to the folder. A cleanup error must not mask that failure.
         folder = tempfile.TemporaryDirectory(prefix="celeriac-suite-", ignore_cleanup_errors=True)
         self.folder = Path(self._stack.enter_context(folder))
         self.url = self.fresh_url()
 
     def teardown_method(self) -> None:
-        """Close everything, the youngest first."""
+        """Close everything that the test opened, in reverse order."""
         self._stack.close()
 
     def fresh_url(self) -> str:
-        """The address of another fresh store."""
+        """Return the URL of another fresh store."""
         return self.new_url(Path(tempfile.mkdtemp(dir=self.folder)))
 
     def open_adapter(self, adapter: type[Any], url: str, lease_s: float = LONG_LEASE_S) -> Any:
-        """An adapter, open, closed after the test."""
+        """Return an open adapter that is closed after the test."""
         made = adapter(url, self.options_with(lease_s, url))
         made.open()
         self._stack.callback(made.close)
         return made
 
     def options_for(self, url: str) -> Mapping[str, Any]:
-        """Further options for the constructor of an adapter at this address; plain values."""
+        """Return additional constructor options, as plain values, for an adapter at `url`."""
         return self.options
 
     def options_with(self, lease_s: float, url: str = "") -> dict[str, Any]:
-        """What adapters at an address (by default, that of the test) are constructed with."""
+        """Return all constructor options for an adapter at `url`, by default the test's URL."""
         return {"lease_s": lease_s, "connect_timeout_s": 4.0, **self.options_for(url or self.url)}
 
-    def client(self, lease_s: float = LONG_LEASE_S, adapter: type[Any] | None = None) -> Client:
-        """Another process with an adapter on the same store, still starting; closed after the test."""
-        client = Client(Site(adapter_path(adapter or self.adapter), self.url, self.options_with(lease_s)))
+    def client(self, lease_s: float = LONG_LEASE_S, adapter: type[Any] | None = None) -> ClientProcess:
+        """Start a client process on the same store, without waiting for it. It is closed after the test."""
+        client = ClientProcess(AdapterSpec(adapter_path(adapter or self.adapter), self.url, self.options_with(lease_s)))
         self._stack.callback(client.close)
         return client
 
     def assert_releases(self, adapter: type[Any], use: Callable[[Any], object]) -> None:
-        """Opening, using and closing again and again leaves neither descriptors nor threads behind."""
+        """Assert that repeatedly opening, using and closing an adapter leaks no descriptors or threads."""
 
         def once() -> None:
             made = adapter(self.url, self.options_with(LONG_LEASE_S))
@@ -107,7 +112,7 @@ class StoreBench:
             finally:
                 made.close()
 
-        once()  # what is kept for the whole process comes with the first use
+        once()  # the first use allocates process-wide resources
         before = held_resources()
         for _ in range(_ROUNDS):
             once()
@@ -119,11 +124,11 @@ class StoreBench:
         )
 
     def needs(self, holds: bool, why: str) -> None:
-        """Skip the test, saying why, unless a condition holds."""
+        """Skip the test with the reason `why` unless `holds` is true."""
         if not holds:
             pytest.skip(f"{self.adapter.__name__}: {why}")
 
 
 def held_resources() -> tuple[int, int]:
-    """How many descriptors are open and how many threads run."""
+    """Return the number of open file descriptors and the number of running threads."""
     return len(os.listdir("/proc/self/fd")), threading.active_count()

@@ -1,1 +1,1 @@
-"""Bytes <-> model: message formats, serializers, compression, result records."""
+"""Serialization: message formats, serializers, compression and result records."""

@@ -13,7 +13,7 @@ from celeriac.wire.amqp.errors import ProtocolError
 from celeriac.wire.amqp.frames import Deliver
 from celeriac.wire.amqp.properties import Properties, decode_properties
 from celeriac.wire.amqp_headers import json_to_table_entries, table_to_json
-from celeriac.wire.envelope_parts import Parts, patient_parts
+from celeriac.wire.envelope_parts import EnvelopeFields, parse_envelope_lenient
 from celeriac.wire.fields import decode_mapping
 
 RAW_CONTENT_TYPE = "application/x-celeriac"
@@ -32,8 +32,8 @@ def encode_broadcast(data: bytes) -> tuple[Properties, bytes]:
     A broadcast envelope is written as Celery writes it, with its headers in the header table. Other data, and envelopes
     whose headers no table can represent, are sent as raw bytes.
     """
-    parts = patient_parts(data) if data.startswith(_ENVELOPE_PREFIX) else ""
-    if isinstance(parts, Parts):
+    parts = parse_envelope_lenient(data) if data.startswith(_ENVELOPE_PREFIX) else ""
+    if isinstance(parts, EnvelopeFields):
         try:
             return _properties(parts), parts.body
         except (EncodeError, DecodeError):
@@ -41,7 +41,7 @@ def encode_broadcast(data: bytes) -> tuple[Properties, bytes]:
     return Properties(content_type=RAW_CONTENT_TYPE, headers=bytes(_LENGTH_BYTES), delivery_mode=1, priority=0), data
 
 
-def _properties(parts: Parts) -> Properties:
+def _properties(parts: EnvelopeFields) -> Properties:
     entries = json_to_table_entries(parts.headers)
     others = decode_mapping("properties", parts.properties)
     mode = others.get("delivery_mode", _PERSISTENT)

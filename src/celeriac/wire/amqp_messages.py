@@ -31,9 +31,9 @@ from celeriac.wire.amqp_headers import (
 from celeriac.wire.amqp_marks import EXTRA_HEADER, NO_HISTORY, DeliveryHistory, format_app_id, parse_app_id
 from celeriac.wire.amqp_reading import decode_message_fast
 from celeriac.wire.amqp_writing import encode_properties_fast
-from celeriac.wire.envelope_parts import Parts, names_in, names_in_body
+from celeriac.wire.envelope_parts import EnvelopeFields, identity_from_headers, identity_from_body
 from celeriac.wire.fields import UNREADABLE, decode_mapping
-from celeriac.wire.times import posix_of
+from celeriac.wire.times import parse_header_timestamp
 
 PERSISTENT = 2
 _DEFAULT_MAX_PRIORITY = 10
@@ -201,7 +201,7 @@ def _encode_extra(message: Message, sent: Properties, app_id: str) -> bytes | No
 
     `app_id` is the caller's own `app_id` if it is kept, otherwise empty.
     """
-    task, task_id, eta = names_in(message.headers)
+    task, task_id, eta = identity_from_headers(message.headers)
     known = task_id or sent.correlation_id
     text = _properties_text(sent, message.id, app_id)
     number, priority = sent.priority or None, message.priority
@@ -284,7 +284,7 @@ def _build_message(
     content_encoding = sent.content_encoding or "utf-8"
     if task is None and extra.task is None:
         parts = _parts(headers, body, content_type, content_encoding)
-        task, own_id, eta_at = names_in_body(parts)
+        task, own_id, eta_at = identity_from_body(parts)
         task_id = task_id or own_id
     message_id = extra.id or task_id or sent.correlation_id
     if not message_id:
@@ -307,9 +307,9 @@ def _build_message(
     )
 
 
-def _parts(headers: bytes, body: bytes, content_type: str, content_encoding: str) -> Parts:
-    """Build the `Parts` that `names_in_body` needs."""
-    return Parts(body, content_type, content_encoding, headers, None, "", "", 0, "", "", False, None, None, None)
+def _parts(headers: bytes, body: bytes, content_type: str, content_encoding: str) -> EnvelopeFields:
+    """Build the `EnvelopeFields` that `identity_from_body` needs."""
+    return EnvelopeFields(body, content_type, content_encoding, headers, None, "", "", 0, "", "", False, None, None, None)
 
 
 def _priority(given: int | str | None, number: int | None) -> Priority:
@@ -332,7 +332,7 @@ def _parse_eta(eta: str | None) -> float | None:
     if eta is None:
         return None
     try:
-        return posix_of(eta, "eta")
+        return parse_header_timestamp(eta, "eta")
     except DecodeError:
         return None
 

@@ -18,7 +18,7 @@ from celeriac.model.errors import DecodeError, EncodeError
 from celeriac.wire.amqp.errors import ProtocolError
 from celeriac.wire.amqp.fields import decode_table
 from celeriac.wire.amqp_headers import DELIVERY_COUNT, json_to_table_entries, strip_broker_headers, table_to_json
-from celeriac.wire.times import posix_of
+from celeriac.wire.times import parse_header_timestamp
 
 _SEGMENTS_MAX = 1000
 _SEGMENT_BYTES_MAX = 1024
@@ -104,7 +104,7 @@ def _segment(text: bytes, fields: dict[str, Any]) -> Segment | None:
     if eta is None:
         return Segment(text, task or "", None, count)
     try:
-        return Segment(text, task or "", posix_of(eta, "eta"), count) if type(eta) is str else None
+        return Segment(text, task or "", parse_header_timestamp(eta, "eta"), count) if type(eta) is str else None
     except DecodeError:
         return None
 

@@ -1,7 +1,7 @@
-"""What is bound to an exchange where the server has none, as Celery writes it down: routing key, pattern, queue.
+"""Exchange bindings for brokers without native exchanges, in Celery's format: routing key, pattern, queue.
 
-The pattern is the key of a topic as a regular expression, for Celery's readers. It is written and never matched: it misses
-the words that ``#`` may leave out, and one that a stranger wrote could take for ever.
+The pattern is the topic key as a regular expression. It is written for Celery's readers but never matched here: it
+mishandles a ``#`` that matches zero words, and an untrusted pattern could take unbounded time.
 """
 
 from __future__ import annotations
@@ -9,41 +9,41 @@ from __future__ import annotations
 import re
 from typing import NamedTuple
 
-_WILD = {"*": r"[^\.]+", "#": r".*?"}
-_SIGN = re.compile(r"[\W_]")
+_WILDCARDS = {"*": r"[^\.]+", "#": r".*?"}
+_SPECIAL_CHAR = re.compile(r"[\W_]")
 _PARTS = 3
 
 
-class Bound(NamedTuple):
-    """One binding."""
+class StoredBinding(NamedTuple):
+    """A binding of a queue to an exchange."""
 
     key: str
     is_topic: bool
     queue: str
 
-    def takes(self, routing_key: str) -> bool:
-        """Whether the queue gets what is published with this key."""
+    def matches(self, routing_key: str) -> bool:
+        """Return whether a message with this routing key goes to the queue."""
         return matches_topic(self.key, routing_key) if self.is_topic else self.key == routing_key
 
 
 def encode_binding(key: str, queue: str, sep: str, *, is_topic: bool = False) -> str:
-    """A member of the set of an exchange's bindings."""
-    words = r"\.".join(_WILD.get(word) or _SIGN.sub(r"\\\g<0>", word) for word in key.split("."))
+    """Encode a binding as a member of an exchange's binding set."""
+    words = r"\.".join(_WILDCARDS.get(word) or _SPECIAL_CHAR.sub(r"\\\g<0>", word) for word in key.split("."))
     pattern = f"^{words}$" if is_topic else ""
     return f"{key}{sep}{pattern}{sep}{queue}"
 
 
-def decode_binding(member: bytes, sep: str) -> Bound | None:
-    """Such a member; None if it is something else."""
+def decode_binding(member: bytes, sep: str) -> StoredBinding | None:
+    """Decode a member of a binding set. Return None if it is malformed."""
     parts = member.decode("utf-8", "replace").split(sep)
-    return Bound(parts[0], bool(parts[1]), parts[2]) if len(parts) == _PARTS and parts[2] else None
+    return StoredBinding(parts[0], bool(parts[1]), parts[2]) if len(parts) == _PARTS and parts[2] else None
 
 
 def matches_topic(pattern: str, routing_key: str) -> bool:
-    """As AMQP has it: ``*`` is one word, ``#`` any number of them, none included."""
+    """Match a routing key against an AMQP topic pattern: ``*`` is one word, ``#`` is zero or more."""
     words = routing_key.split(".") if routing_key else []
     used = {0}
-    """How many words the pattern may have taken so far."""
+    """The possible numbers of words that the pattern has consumed so far."""
     for part in pattern.split(".") if pattern else ():
         if part == "#":
             used = set(range(min(used), len(words) + 1))

@@ -1,6 +1,6 @@
-"""Compressed bodies: by MIME type in the ``compression`` header, or by short name.
+"""Compression of message bodies. Methods are identified by MIME type (the ``compression`` header) or short name.
 
-Celery's ``gzip`` and ``zlib`` both mean the zlib format; nothing on the wire is real gzip.
+As in Celery, ``gzip`` and ``zlib`` both mean the zlib format; real gzip is never used.
 """
 
 from __future__ import annotations
@@ -17,40 +17,40 @@ from msgspec import Struct
 from celeriac.model.errors import DecodeError, EncodeError
 
 DECOMPRESSED_BYTES_MAX = 256 * 1024 * 1024
-"""A body may unfold to this much and no more: a few kilobytes could otherwise fill the memory."""
+"""Maximum size of a decompressed body. Without a limit, a few kilobytes could exhaust memory."""
 
 _LZMA_MEMORY_BYTES_MAX = 128 * 1024 * 1024
-"""Dictionary memory of xz; its strongest usual preset asks for 65 MiB."""
+"""Memory limit for the xz dictionary; the strongest standard preset needs 65 MiB."""
 
 _ZSTD = "compression.zstd" if sys.version_info >= (3, 14) else "backports.zstd"
 
 
-class _Unfolds(Protocol):
-    """What decompresses one body, piece by piece."""
+class _Decompressor(Protocol):
+    """An incremental decompressor for one body."""
 
     @property
     def eof(self) -> bool:
-        """True once the end of the compressed data was seen."""
+        """Whether the end of the compressed data has been reached."""
         ...
 
     def decompress(self, data: bytes, length_max: int, /) -> bytes:
-        """The first `length_max` bytes, or all if there are fewer."""
+        """Decompress `data`, returning at most `length_max` bytes."""
         ...
 
 
 class Compression(Struct, frozen=True):
-    """One method."""
+    """A compression method."""
 
     name: str
     content_type: str
     compress: Callable[[bytes], bytes]
-    new_decompressor: Callable[[], _Unfolds]
+    new_decompressor: Callable[[], _Decompressor]
     needs: str = ""
-    """The module that does it and, behind a space, the extra that brings it; empty: this Python has it."""
+    """The required module and the extra that installs it, separated by a space. Empty if none is needed."""
 
 
 class _BrotliStream:
-    """Brotli with the bound that the standard library's decompressors have."""
+    """A Brotli decompressor with an output limit, like those in the standard library."""
 
     def __init__(self) -> None:
         self._inner = importlib.import_module("brotli").Decompressor()
@@ -60,7 +60,7 @@ class _BrotliStream:
         parts: list[bytes] = []
         size = 0
         while size < length_max:
-            # The library's own limit is a hint: it ends at the next full buffer.
+            # The library's limit is approximate: it stops at the next full buffer.
             part = self._inner.process(data, output_buffer_limit=length_max - size)
             data = b""
             parts.append(part)
@@ -71,36 +71,35 @@ class _BrotliStream:
         return b"".join(parts)
 
 
-class _Whole:
-    """A registered function that unfolds all at once."""
+class _OneShotDecompressor:
+    """An adapter for a registered function that decompresses everything at once."""
 
     def __init__(self, decode: Callable[[bytes], bytes]) -> None:
         self._decode = decode
         self.eof = True
 
     def decompress(self, data: bytes, length_max: int, /) -> bytes:
-        del length_max  # what comes out is measured by the caller
+        del length_max  # the caller checks the size of the output
         return self._decode(data)
 
 
 def _call(module: str, name: str, *args: Any) -> Any:
-    """Call a function of a module that is loaded when it is needed. Some builds of Python lack bz2 or lzma."""
+    """Import a module lazily and call one of its functions. Some Python builds lack bz2 or lzma."""
     return getattr(importlib.import_module(module), name)(*args)
 
 
-def _new_lzma_decompressor() -> _Unfolds:
+def _new_lzma_decompressor() -> _Decompressor:
     import lzma
 
     return lzma.LZMADecompressor(format=lzma.FORMAT_AUTO, memlimit=_LZMA_MEMORY_BYTES_MAX)
 
 
 _COMPRESSIONS: dict[str, Compression] = {}
-"""By MIME type."""
+"""Compression methods by MIME type."""
 _ALIASES: dict[str, str] = {}
 """Short name to MIME type."""
-OTHERS: list[Callable[[str], None]] = []
-"""Each is asked for a name or MIME type that is not known here, and may `register` it: other registries of the process,
-which a program has been told of."""
+LOOKUP_HOOKS: list[Callable[[str], None]] = []
+"""Hooks called with an unknown name or MIME type. Each may `register` it from another registry in the process."""
 
 
 def _add(compression: Compression, aliases: Sequence[str]) -> None:
@@ -146,31 +145,34 @@ def register(
     content_type: str,
     aliases: Sequence[str] | None = None,
 ) -> None:
-    """Add a method, or replace one, in this process: `encoder` and `decoder` turn bytes into bytes.
+    """Add or replace a compression method in this process. Clients and workers must both register it.
 
-    Its name on the wire is `content_type`; `aliases` are names for ``compression=``. Clients and workers must both
-    register it. What `decoder` returns is measured when it has returned: bound it yourself against data that unfolds
-    to more than the memory holds.
+    Args:
+        encoder: A function that compresses bytes.
+        decoder: A function that decompresses bytes. The size of its output is checked only after it returns, so it
+            should protect itself against decompression bombs.
+        content_type: The MIME type that identifies the method in messages.
+        aliases: Short names for use with ``compression=``.
     """
     names = (aliases,) if isinstance(aliases, str) else tuple(aliases or ())
     name = names[0] if names else content_type
-    _add(Compression(name, content_type, encoder, partial(_Whole, decoder)), names)
+    _add(Compression(name, content_type, encoder, partial(_OneShotDecompressor, decoder)), names)
 
 
 def encoders() -> list[str]:
-    """The MIME types of all methods, also of those whose library is not installed."""
+    """Return the MIME types of all methods, including those whose library is not installed."""
     return list(_COMPRESSIONS)
 
 
-def _found(method: str) -> Compression | None:
+def _find_method(method: str) -> Compression | None:
     if _ALIASES.get(method, method) not in _COMPRESSIONS:
-        for ask in OTHERS:
-            ask(method)
+        for hook in LOOKUP_HOOKS:
+            hook(method)
     return _COMPRESSIONS.get(_ALIASES.get(method, method))
 
 
-def _missing(found: Compression) -> str:
-    """What to install before this method can be used; nothing if it can."""
+def _install_hint(found: Compression) -> str:
+    """Return installation instructions if the method's library is missing, else an empty string."""
     if not found.needs:
         return ""
     module, extra = found.needs.split()
@@ -181,46 +183,55 @@ def _missing(found: Compression) -> str:
     return ""
 
 
-def compression_named(method: str) -> Compression:
-    """The method of that name or MIME type, ready for use. Raises EncodeError naming those that exist, or what to
-    install."""
-    found = _found(method)
+def get_compression(method: str) -> Compression:
+    """Return the compression method with this name or MIME type.
+
+    Raises:
+        EncodeError: The method is unknown or its library is not installed.
+    """
+    found = _find_method(method)
     if found is None:
-        raise EncodeError(f"unknown compression {method!r}; known are: {', '.join(sorted(_ALIASES))}")
-    missing = _missing(found)
+        raise EncodeError(f"unknown compression {method!r}; available: {', '.join(sorted(_ALIASES))}")
+    missing = _install_hint(found)
     if missing:
         raise EncodeError(missing)
     return found
 
 
 def compress(data: bytes, method: str) -> tuple[bytes, str]:
-    """The compressed bytes, and the MIME type for the header. Raises EncodeError for methods that are unknown, not
-    installed, or fail."""
-    found = compression_named(method)
+    """Compress data and return it with the MIME type for the ``compression`` header.
+
+    Raises:
+        EncodeError: The method is unknown, is not installed, or failed.
+    """
+    found = get_compression(method)
     try:
         return found.compress(data), found.content_type
-    except Exception as exc:  # registered ones are user code
+    except Exception as exc:  # registered methods are user code
         raise EncodeError(f"compression {found.name!r} failed: {type(exc).__name__}: {exc}") from exc
 
 
 def decompress(data: bytes, method: str, bytes_max: int | None = None) -> bytes:
-    """The plain bytes. Raises DecodeError for unknown methods, damaged data, and data that unfolds to more than
-    `bytes_max` (by default `DECOMPRESSED_BYTES_MAX`)."""
+    """Decompress data to at most `bytes_max` bytes (by default `DECOMPRESSED_BYTES_MAX`).
+
+    Raises:
+        DecodeError: The method is unavailable, the data is corrupt, or the output is too large.
+    """
     if bytes_max is None:
         bytes_max = DECOMPRESSED_BYTES_MAX
-    found = _found(method)
+    found = _find_method(method)
     if found is None:
         raise DecodeError(f"unknown compression {method[:60]!r} in header 'compression'")
-    missing = _missing(found)
+    missing = _install_hint(found)
     if missing:
         raise DecodeError(missing)
     try:
         decompressor = found.new_decompressor()
         plain = decompressor.decompress(data, bytes_max + 1)
-    except Exception as exc:  # each library has errors of its own, and registered ones are user code
+    except Exception as exc:  # each library has its own errors, and registered methods are user code
         raise DecodeError(f"body is not valid {found.name} data: {exc}") from exc
     if len(plain) > bytes_max:
-        raise DecodeError(f"body unfolds to more than {bytes_max} bytes")
+        raise DecodeError(f"body decompresses to more than {bytes_max} bytes")
     if not decompressor.eof:
-        raise DecodeError(f"body is cut short: its {found.name} data has no end")
+        raise DecodeError(f"body is truncated: its {found.name} data is incomplete")
     return plain

@@ -1,4 +1,4 @@
-"""Which part of a value cannot be encoded: the difference between a puzzle and an error message."""
+"""Diagnosis of serialization errors: finds the element of a value that cannot be encoded."""
 
 from __future__ import annotations
 
@@ -6,23 +6,30 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 _STEPS_MAX = 10_000
-"""Looking for the culprit stops after so many parts; the error is then told without a place."""
+"""Maximum number of elements examined. After that, the error is reported without an exact location."""
 _DEPTH_MAX = 50
 _NESTED_SHOWN = 3
-"""So much of the place of a part that is nested too deeply is told: one argument, or one callback."""
+"""Number of path components shown for a value that is nested too deeply: enough for one argument or callback."""
 _KEY_SHOWN_MAX = 60
 
 
-def blame(value: Any, error: BaseException, try_encode: Callable[[Any], object], kind: str, root: str = "") -> str:
-    """One sentence: where in `value` the part lies that `try_encode` refuses, what it is, what to do.
+def describe_encode_error(
+    value: Any, error: BaseException, try_encode: Callable[[Any], object], kind: str, root: str = ""
+) -> str:
+    """Return an error message with the path and type of the element that cannot be encoded, and a fix.
 
-    `root` names the value itself, for example ``args``.
+    Args:
+        value: The value that failed to encode.
+        error: The exception that the encoder raised.
+        try_encode: The encoder, which is called on elements of `value`.
+        kind: The name of the format, such as ``JSON``.
+        root: The name of `value` in the path, such as ``args``.
     """
     if isinstance(error, RecursionError):
-        place, _ = _find(value, try_encode, root, _NESTED_SHOWN)
-        return f"{place or 'the value'} contains itself or is nested too deeply for {kind}; pass flat data"
-    place, part = _find(value, try_encode, root)
-    prefix = f"{place}: " if place else ""
+        path, _ = _find(value, try_encode, root, _NESTED_SHOWN)
+        return f"{path or 'the value'} contains itself or is nested too deeply for {kind}; pass flat data"
+    path, part = _find(value, try_encode, root)
+    prefix = f"{path}: " if path else ""
     if part is None:
         return f"{prefix}{_text(error)}; pass plain data or choose another serializer"
     name = type(part).__name__
@@ -36,34 +43,34 @@ def blame(value: Any, error: BaseException, try_encode: Callable[[Any], object],
 def _text(error: BaseException) -> str:
     try:
         return f"{type(error).__name__}: {error}"
-    except Exception:  # noqa: BLE001 - an exception of the user whose text cannot be had
+    except Exception:  # noqa: BLE001 - __str__ is user code
         return type(error).__name__
 
 
 def _find(value: Any, try_encode: Callable[[Any], object], root: str, depth_max: int = _DEPTH_MAX) -> tuple[str, Any]:
-    """Descend into the first refused part, until a part is refused that has no refused parts."""
-    place, steps = root, 0
+    """Descend into the first rejected element until one has no rejected children. Return its path and value."""
+    path, steps = root, 0
     for _ in range(depth_max):
         for step, child in _children(value):
             steps += 1
             if steps > _STEPS_MAX:
-                return place, None
+                return path, None
             if not _accepts(try_encode, child):
-                place, value = place + step, child
+                path, value = path + step, child
                 break
         else:
             break
     if isinstance(value, dict):
         for key in value:
             if not _accepts(try_encode, {key: None}):
-                return f"{place}: the key {_shown(key)}", key
-    return place, value
+                return f"{path}: the key {_shown(key)}", key
+    return path, value
 
 
 def _accepts(try_encode: Callable[[Any], object], part: Any) -> bool:
     try:
         try_encode(part)
-    except Exception:  # noqa: BLE001 - hooks of the user may raise anything
+    except Exception:  # noqa: BLE001 - user hooks may raise anything
         return False
     return True
 

@@ -1,14 +1,14 @@
-"""The envelope in which messages lie on stores without properties of their own, such as lists of Redis.
+"""The JSON envelope for messages in stores without native message properties, such as Redis lists.
 
-One JSON object, as Celery writes it: ``body`` (base64), ``content-encoding``, ``content-type``, ``headers``,
-``properties``. Ours begin with a marker that Celery's readers pass over and scripts in the store read without parsing
-the rest::
+The format is Celery's: one object with ``body`` (base64), ``content-encoding``, ``content-type``, ``headers`` and
+``properties``. Celeriac's envelopes start with a marker, which Celery ignores and server-side scripts can read without
+parsing the rest::
 
     {"celeriac": [1, <eta in POSIX seconds or null>, <deliveries>, <crashes>, <suspect 0 or 1>], "body": ...
 
-A message that came without one gets it when it is put back. Headers, and the caller's own properties, stand in the
-envelope as they are and come back byte for byte. What of a `Message` has no place in it (a task name that no header
-holds, a priority by name) stands among the properties under names that begin with ``celeriac_``.
+A message without a marker gets one when it is requeued. Headers and custom properties are preserved byte for byte.
+`Message` fields that the format cannot express (a task name that is in no header, a named priority) are stored as
+properties with the prefix ``celeriac_``.
 """
 
 from __future__ import annotations
@@ -28,22 +28,22 @@ from celeriac.model.message import Message, Priority
 from celeriac.wire.envelope_parts import (
     COUNT_MAX,
     RESERVED,
-    Parts,
+    EnvelopeFields,
     decode_names,
-    members_of,
-    names_in,
-    names_in_body,
-    patient_parts,
+    identity_from_body,
+    identity_from_headers,
+    parse_envelope_lenient,
+    split_json_object,
 )
 from celeriac.wire.fields import UNREADABLE
-from celeriac.wire.times import posix_of
+from celeriac.wire.times import parse_header_timestamp
 
 MARK = b'{"celeriac": [1, '
-"""How an envelope of ours begins."""
+"""The prefix of every envelope that Celeriac writes."""
 
 _NUMBER_OF = {"high": 0, "normal": 5, "low": 9}
-_SHAPES_MAX = 1000
-"""So many kinds of messages are remembered; a process sends few."""
+_TEMPLATES_MAX = 1000
+"""Maximum number of cached envelope templates; a process normally needs few."""
 PRIORITY_MAX = 9
 _DIGEST_CHARS = 24
 _TAG = b'"delivery_tag": "'
@@ -53,28 +53,31 @@ _encode = msgspec.json.Encoder().encode
 
 
 class Envelope(NamedTuple):
-    """What an envelope holds."""
+    """A decoded envelope."""
 
     message: Message
     attempts: int
-    """How often it was delivered before."""
+    """The number of previous deliveries."""
     crashes: int
     suspect: bool
     exchange: str
     routing_key: str
 
 
-def step_of(priority: Priority, steps: Sequence[int]) -> int:
-    """The step whose list takes a message of this priority; the lowest step goes first.
+def priority_step(priority: Priority, steps: Sequence[int]) -> int:
+    """Return the priority step whose list holds messages of this priority. Lower steps are delivered first.
 
-    A number means what it means to Celery on Redis: 0 goes first, and the message stands at the step below or equal.
-    The names stand at 0, 5 and 9; no priority stands at 0. Raises BrokerRejected.
+    As with Celery on Redis, 0 is the highest priority and a number is rounded down to a step. The names high, normal
+    and low mean 0, 5 and 9; None means 0.
+
+    Raises:
+        BrokerRejected: The priority is invalid.
     """
-    return _step_of(_number(priority), tuple(steps))
+    return _round_to_step(_number(priority), tuple(steps))
 
 
 @cache
-def _step_of(number: int, steps: tuple[int, ...]) -> int:
+def _round_to_step(number: int, steps: tuple[int, ...]) -> int:
     below = [step for step in steps if step <= number]
     return max(below) if below else min(steps)
 
@@ -85,62 +88,67 @@ def _number(priority: Priority) -> int:
     number = _NUMBER_OF.get(priority) if isinstance(priority, str) else priority
     if type(number) is int and 0 <= number <= PRIORITY_MAX:
         return number
-    raise BrokerRejected(f"priority is {priority!r}; it is a number from 0 to 9, 'high', 'normal' or 'low'")
+    raise BrokerRejected(f"priority is {priority!r}; it must be a number from 0 to 9, 'high', 'normal' or 'low'")
 
 
 # ------------------------------------------------------------------------------------------------------ writing
 
 
-class _Shape(NamedTuple):
-    """What all messages of one kind have in common, as it stands in the envelope."""
+class _Template(NamedTuple):
+    """Pre-encoded envelope fragments shared by all messages of one kind."""
 
     named: bytes
-    """How headers begin that name this task, up to the id."""
+    """The expected start of this task's headers, up to the id."""
     types: bytes
-    place: bytes
+    routing: bytes
 
 
 _Kind = tuple[str, str, Priority, type, str, str]
-_shapes: dict[_Kind, _Shape] = {}
+_templates: dict[_Kind, _Template] = {}
 
 
 def encode_envelope(message: Message, *, tag: str, reply_to: str = "") -> bytes:
-    """The envelope of a message; one that was unreadable is what it was. `tag` is a fresh text of plain letters,
-    digits and hyphens; `reply_to` stands for a message that has none.
+    """Encode a message as an envelope. A message that was unreadable is returned as its original bytes.
 
-    Raises BrokerRejected naming the field that no envelope can hold.
+    Args:
+        message: The message to encode.
+        tag: A new delivery tag, made of ASCII letters, digits and hyphens.
+        reply_to: The default for a message without `reply_to`.
+
+    Raises:
+        BrokerRejected: A field cannot be represented in an envelope.
     """
     priority, properties, eta = message.priority, message.properties, message.eta_at
     kind = (message.queue, message.task, priority, type(priority), message.content_type, message.content_encoding)
-    shape = _shapes.get(kind) or _shape_of(kind)
-    headers, place = message.headers, shape.place
+    template = _templates.get(kind) or _build_template(kind)
+    headers, routing = message.headers, template.routing
     task_id = _text("id", message.id)
     first = b'"correlation_id": ' + task_id + b", "
     own = b""
-    if properties or not headers.startswith(shape.named + task_id):
+    if properties or not headers.startswith(template.named + task_id):
         if message.content_type == UNREADABLE and not headers:
             return message.body
         headers = headers or b"{}"
-        own = _own(message, headers)
+        own = _celeriac_properties(message, headers)
         if properties:
-            first, place, properties = _mixed(first, place, properties)
+            first, routing, properties = _merge_properties(first, routing, properties)
     if message.exchange:
-        place = place.replace(_straight(message.queue), _over(message), 1)
+        routing = routing.replace(_direct_route(message.queue), _exchange_route(message), 1)
     if eta is not None and not math.isfinite(eta):
-        raise BrokerRejected(f"eta_at is {eta!r}, which is no moment")
+        raise BrokerRejected(f"eta_at is {eta!r}, which is not a valid time")
     return b"".join(
         (
             MARK,
             b"null" if eta is None else repr(float(eta)).encode("ascii"),
             b', 0, 0, 0], "body": "',
             b2a_base64(message.body, newline=False),
-            shape.types,
+            template.types,
             headers,
             b', "properties": {',
             first,
             b'"reply_to": ',
             _text("reply_to", message.reply_to or reply_to),
-            place,
+            routing,
             own,
             _TAG,
             tag.encode("ascii"),
@@ -151,46 +159,46 @@ def encode_envelope(message: Message, *, tag: str, reply_to: str = "") -> bytes:
     )
 
 
-def _straight(queue: str) -> bytes:
-    """How a message says that it went straight to its queue."""
+def _direct_route(queue: str) -> bytes:
+    """Encode the delivery info of a message sent directly to its queue."""
     return b'"exchange": "", "routing_key": %b' % _text("queue", queue)
 
 
-def _over(message: Message) -> bytes:
-    """The same of one that an exchange got."""
+def _exchange_route(message: Message) -> bytes:
+    """Encode the delivery info of a message published to an exchange."""
     exchange, key = _text("exchange", message.exchange), _text("routing_key", message.routing_key)
     return b'"exchange": %b, "routing_key": %b' % (exchange, key)
 
 
-def _shape_of(kind: _Kind) -> _Shape:
+def _build_template(kind: _Kind) -> _Template:
     queue, task, priority, _, content_type, content_encoding = kind
     number = _number(priority)
     stated = priority is not None and (priority != number or not number)
     own = b'"celeriac_priority": %b, ' % _encode(priority) if stated else b""
-    shape = _Shape(
+    template = _Template(
         b'{"lang":"py","task":%b,"id":' % _text("task", task),
         b'", "content-encoding": %b, "content-type": %b, "headers": '
         % (_text("content_encoding", content_encoding), _text("content_type", content_type)),
         b', %b"delivery_info": {%b}, "priority": %d, "body_encoding": "base64", %b'
-        % (_MODE, _straight(queue), number, own),
+        % (_MODE, _direct_route(queue), number, own),
     )
-    if len(_shapes) >= _SHAPES_MAX:
-        _shapes.clear()
-    _shapes[kind] = shape
-    return shape
+    if len(_templates) >= _TEMPLATES_MAX:
+        _templates.clear()
+    _templates[kind] = template
+    return template
 
 
 def _text(name: str, text: str) -> bytes:
-    """A JSON string. Raises BrokerRejected for half of a surrogate pair, which no store takes as a name."""
+    """Encode a JSON string. Raise `BrokerRejected` for a lone surrogate, which no store accepts in a name."""
     try:
         return _encode(text)
     except UnicodeEncodeError:
-        raise BrokerRejected(f"{name} is no text: {text!r}") from None
+        raise BrokerRejected(f"{name} is not valid Unicode text: {text!r}") from None
 
 
-def _own(message: Message, headers: bytes) -> bytes:
-    """Properties of ours that say what headers like these do not."""
-    task, task_id = names_in(headers)[:2]
+def _celeriac_properties(message: Message, headers: bytes) -> bytes:
+    """Encode the ``celeriac_`` properties for a task name or id that the headers do not carry."""
+    task, task_id = identity_from_headers(headers)[:2]
     own = b""
     if task != message.task:
         own += b'"celeriac_task": %b, ' % _text("task", message.task)
@@ -199,21 +207,21 @@ def _own(message: Message, headers: bytes) -> bytes:
     return own
 
 
-def _mixed(first: bytes, place: bytes, properties: bytes) -> tuple[bytes, bytes, bytes]:
-    """The two pieces of our properties without those that the caller gave, and the caller's."""
+def _merge_properties(first: bytes, routing: bytes, properties: bytes) -> tuple[bytes, bytes, bytes]:
+    """Remove the standard properties that the caller overrides. Return both fragments and the custom properties."""
     try:
-        given = members_of(properties, "the field 'properties'")
+        given = split_json_object(properties, "the field 'properties'")
     except DecodeError as exc:
         raise BrokerRejected(str(exc)) from exc
     for name in given:
         if name in RESERVED:
-            raise BrokerRejected(f"the property {name!r} is the broker's own; give another one")
+            raise BrokerRejected(f"the property {name!r} is reserved for the broker; use another name")
     if "correlation_id" in given:
         first = b""
     if "delivery_mode" in given:
-        place = place.replace(_MODE, b"", 1)
+        routing = routing.replace(_MODE, b"", 1)
     inner = properties.strip()[1:-1]
-    return first, place, b", " + inner if inner.strip() else b""
+    return first, routing, b", " + inner if inner.strip() else b""
 
 
 # ------------------------------------------------------------------------------------------------------ reading
@@ -230,7 +238,7 @@ class _Info(Struct, frozen=True, gc=False):
 
 
 class _Properties(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
-    """The properties that Celery writes, and ours. A message with others is read with patience."""
+    """The standard Celery and Celeriac properties. A message with any others needs the lenient decoder."""
 
     body_encoding: Literal["base64"]
     correlation_id: _NotEmpty
@@ -244,7 +252,7 @@ class _Properties(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
     celeriac_priority: Union[int, str, None] = None
 
 
-class _Quick(Struct, frozen=True, gc=False, rename="kebab"):
+class _StrictEnvelope(Struct, frozen=True, gc=False, rename="kebab"):
     body: bytes
     content_encoding: _NotEmpty
     content_type: _NotEmpty
@@ -253,32 +261,35 @@ class _Quick(Struct, frozen=True, gc=False, rename="kebab"):
     celeriac: Union[tuple[Literal[1], Union[float, None], _Count, _Count, _Count], None] = None
 
 
-_decode_quick = msgspec.json.Decoder(_Quick).decode
+_decode_strict = msgspec.json.Decoder(_StrictEnvelope).decode
 
 
 def decode_envelope(raw: bytes, queue: str) -> Envelope:
-    """What an envelope says that lay in `queue`, whoever wrote it. Never raises: what cannot be read is a message of
-    the content type `UNREADABLE` with the bytes as its body, and `decode_head` of it says why."""
+    """Decode an envelope from `queue`, written by any client. Never raises.
+
+    Unreadable data becomes a message with the content type `UNREADABLE` and the raw bytes as its body. `decode_head`
+    reports the reason for such a message.
+    """
     try:
-        quick = _decode_quick(raw)
-        headers = bytes(quick.headers)
+        strict = _decode_strict(raw)
+        headers = bytes(strict.headers)
         names = decode_names(headers)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
-        return _patient(raw, queue)
-    mark, sent = quick.celeriac, quick.properties
+        return _decode_lenient(raw, queue)
+    mark, sent = strict.celeriac, strict.properties
     if (sent.celeriac_id or names.id or sent.correlation_id) != sent.correlation_id:
-        return _patient(raw, queue)  # the caller gave another one, as a property of its own
+        return _decode_lenient(raw, queue)  # the caller set a custom correlation id
     info, number, task = sent.delivery_info, sent.priority, names.task
     if mark is None or task is None or sent.celeriac_id is not None or sent.celeriac_priority is not None:
-        return _envelope(_parts(quick, headers), raw, queue)
+        return _envelope(_parts(strict, headers), raw, queue)
     message = Message(
         names.id or sent.correlation_id,
         sent.celeriac_task or task,
         queue,
         headers,
-        quick.body,
-        quick.content_type,
-        quick.content_encoding,
+        strict.body,
+        strict.content_type,
+        strict.content_encoding,
         number if 0 < number <= PRIORITY_MAX else None,
         mark[1],
         sent.reply_to,
@@ -286,20 +297,20 @@ def decode_envelope(raw: bytes, queue: str) -> Envelope:
     return Envelope(message, mark[2] or int(info.redelivered), mark[3], bool(mark[4]), info.exchange, info.routing_key)
 
 
-def _patient(raw: bytes, queue: str) -> Envelope:
-    parts = patient_parts(raw)
+def _decode_lenient(raw: bytes, queue: str) -> Envelope:
+    parts = parse_envelope_lenient(raw)
     return _unreadable(raw, queue, parts) if isinstance(parts, str) else _envelope(parts, raw, queue)
 
 
-def _parts(quick: _Quick, headers: bytes) -> Parts:
-    sent = quick.properties
+def _parts(strict: _StrictEnvelope, headers: bytes) -> EnvelopeFields:
+    sent = strict.properties
     info = sent.delivery_info
-    return Parts(
-        quick.body,
-        quick.content_type,
-        quick.content_encoding,
+    return EnvelopeFields(
+        strict.body,
+        strict.content_type,
+        strict.content_encoding,
         headers,
-        quick.celeriac,
+        strict.celeriac,
         sent.correlation_id,
         sent.reply_to,
         sent.priority,
@@ -312,18 +323,18 @@ def _parts(quick: _Quick, headers: bytes) -> Parts:
     )
 
 
-def _envelope(parts: Parts, raw: bytes, queue: str) -> Envelope:
-    task, task_id, eta = names_in(parts.headers)
+def _envelope(parts: EnvelopeFields, raw: bytes, queue: str) -> Envelope:
+    task, task_id, eta = identity_from_headers(parts.headers)
     mark = parts.mark
     eta_at: float | None = None
     if task is None and parts.task is None:
-        task, task_id, eta_at = names_in_body(parts)
+        task, task_id, eta_at = identity_from_body(parts)
     if mark is not None:
         _, eta_at, attempts, crashes, suspect = mark
     else:
         attempts = crashes = suspect = 0
         if eta is not None:
-            eta_at = _moment(eta)
+            eta_at = _parse_eta(eta)
     known_as = parts.id or task_id or parts.correlation_id
     if not known_as:
         return _unreadable(raw, queue, "message has no id: header 'id' is missing and so is the correlation id")
@@ -349,18 +360,18 @@ def _envelope(parts: Parts, raw: bytes, queue: str) -> Envelope:
     )
 
 
-def _priority(parts: Parts) -> Priority:
-    """As it was given. 0 alone is none: that is how it is written."""
+def _priority(parts: EnvelopeFields) -> Priority:
+    """Return the priority as the sender gave it. A bare 0 is the encoding of "no priority"."""
     given, number = parts.given, parts.priority
     if (type(given) is str and given in _NUMBER_OF) or (type(given) is int and 0 <= given <= PRIORITY_MAX):
         return cast("Priority", given)
     return min(number, PRIORITY_MAX) if number > 0 else None
 
 
-def _moment(eta: str) -> float | None:
-    """A header that holds no moment is none here; whoever decodes the request is told."""
+def _parse_eta(eta: str) -> float | None:
+    """Parse an ETA header, or return None if it is invalid. The error is reported when the request is decoded."""
     try:
-        return posix_of(eta, "eta")
+        return parse_header_timestamp(eta, "eta")
     except DecodeError:
         return None
 

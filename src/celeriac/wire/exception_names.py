@@ -1,7 +1,7 @@
-"""Which of our exceptions has which name on the wire: the one that Celery and its parts write.
+"""The mapping between Celeriac's exceptions and the Celery, kombu and billiard names used on the wire.
 
-A class without a counterpart is written under its own name where that is data. In a pickle, which names what it
-imports, the nearest base class that has a counterpart stands for it.
+A class without a counterpart is written under its own name in data formats. A pickle must name an importable class, so
+it uses the nearest base class that has a counterpart.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from celeriac.model import errors
 
 Name = tuple[str, str]
-"""Module and qualified name."""
+"""A module name and a qualified class name."""
 
 OWN_MODULE = "celeriac.exceptions"
 
@@ -19,7 +19,7 @@ _CELERY = "celery.exceptions"
 _KOMBU = "kombu.exceptions"
 _BILLIARD = "billiard.exceptions"
 FOREIGN_MODULES = frozenset({_CELERY, _KOMBU, _BILLIARD})
-"""Their exceptions are read without them: as ours, or as new classes of the same name."""
+"""Modules that are never imported: their exceptions decode to Celeriac's or to placeholder classes."""
 
 WRITTEN_AS: Mapping[type[BaseException], Name] = {
     errors.CeleriacError: (_CELERY, "CeleryError"),
@@ -66,7 +66,7 @@ WRITTEN_AS: Mapping[type[BaseException], Name] = {
     },
 }
 
-OURS_ALONE = frozenset(
+CELERIAC_ONLY = frozenset(
     {
         errors.BackendMisconfigured,
         errors.BackendRejected,
@@ -82,10 +82,10 @@ OURS_ALONE = frozenset(
         errors.UnknownOption,
     }
 )
-"""What Celery has no counterpart of."""
+"""Exceptions without a counterpart in Celery."""
 
 _ALSO_READ: Mapping[Name, type[BaseException]] = {
-    # Celery offers these in its own module, too, and older releases wrote them under that name.
+    # Celery re-exports these from its own module, and older releases wrote them under that name.
     **{
         (_CELERY, cls.__name__): cls
         for cls in (
@@ -103,7 +103,7 @@ _ALSO_READ: Mapping[Name, type[BaseException]] = {
 }
 
 
-def _all_of_ours() -> dict[Name, type[BaseException]]:
+def _celeriac_exceptions() -> dict[Name, type[BaseException]]:
     ours: dict[Name, type[BaseException]] = {}
     for value in vars(errors).values():
         if isinstance(value, type) and issubclass(value, BaseException) and value.__module__ == OWN_MODULE:
@@ -113,21 +113,21 @@ def _all_of_ours() -> dict[Name, type[BaseException]]:
 
 
 READ_AS: Mapping[Name, type[BaseException]] = {
-    **_all_of_ours(),
+    **_celeriac_exceptions(),
     **{name: cls for cls, name in WRITTEN_AS.items()},
     **_ALSO_READ,
 }
-"""Our class for each name on the wire that means one of ours."""
+"""The Celeriac class for each known name on the wire."""
 
 
 def name_of(cls: type[BaseException]) -> Name:
-    """The name under which a class is written as data."""
+    """Return the name under which an exception class is written in data formats."""
     known = WRITTEN_AS.get(cls)
     return known if known is not None else (str(cls.__module__), cls.__qualname__)
 
 
 def name_to_import(cls: type[BaseException]) -> Name:
-    """The name under which a reader that knows Celery alone can import a class of ours, or the nearest to it."""
+    """Return the name of the class, or of its nearest base, that a reader with only Celery installed can import."""
     for base in cls.__mro__:
         known = WRITTEN_AS.get(base)
         if known is not None:

@@ -1,5 +1,8 @@
-"""Pickles name the classes of exceptions by where they are imported from: written so that a reader with Celery alone can
-import ours, and read so that Celery's are ours whether Celery is here or not."""
+"""Pickling with exception names that are compatible with Celery.
+
+Celeriac's exceptions are written under names that a reader with only Celery installed can import. Celery's exceptions
+are read as Celeriac's, whether or not Celery is installed.
+"""
 
 from __future__ import annotations
 
@@ -9,21 +12,20 @@ import sys
 from typing import Any
 
 from celeriac.wire.exception_names import FOREIGN_MODULES, OWN_MODULE, READ_AS, name_to_import
-from celeriac.wire.exceptions import stand_in
+from celeriac.wire.exceptions import placeholder_class
 
 _NAMES_MARK = OWN_MODULE.encode()
-"""Pickles without it name no exception of ours."""
+"""A pickle without these bytes contains no Celeriac exception."""
 
 _PROTOCOL = 4
-"""What every supported reader knows."""
+"""The pickle protocol that every supported reader understands."""
 
 _UNFRAMED_PROTOCOL = 3
-"""The last one that names a class in one piece of plain text, and the reader of which needs no lengths of frames."""
+"""The last protocol with plain-text class names and no frame lengths, so that names can be replaced in place."""
 
 
 def dump_pickle(value: Any) -> bytes:
-    """The pickle of `value` with our exceptions under the names that a reader with Celery alone can import. Raises whatever
-    hooks of the value raise."""
+    """Pickle a value, writing Celeriac's exceptions under Celery's names. Errors from pickle hooks propagate."""
     data = pickle.dumps(value, protocol=_PROTOCOL)
     return _with_foreign_names(value) if _NAMES_MARK in data else data
 
@@ -34,30 +36,30 @@ def _with_foreign_names(value: Any) -> bytes:
     data = pickle.dumps(value, protocol=_UNFRAMED_PROTOCOL)
     pieces: list[bytes] = []
     done = 0
-    for opcode, argument, place in pickletools.genops(data):
-        if opcode.name != "GLOBAL" or place is None:
+    for opcode, argument, offset in pickletools.genops(data):
+        if opcode.name != "GLOBAL" or offset is None:
             continue
         module, _, name = str(argument).partition(" ")
         cls = READ_AS.get((module, name)) if module == OWN_MODULE else None
         if cls is not None:
             written = f"{module}\n{name}\n".encode()
-            pieces += (data[done : place + 1], "{}\n{}\n".format(*name_to_import(cls)).encode())
-            done = place + 1 + len(written)
+            pieces += (data[done : offset + 1], "{}\n{}\n".format(*name_to_import(cls)).encode())
+            done = offset + 1 + len(written)
     return b"".join((*pieces, data[done:]))
 
 
 class _Unpickler(pickle.Unpickler):
-    """Finds our exceptions where Celery's are named."""
+    """An unpickler that maps Celery's exception names to Celeriac's classes."""
 
     def find_class(self, module: str, name: str) -> Any:
         ours = READ_AS.get((module, name))
         if ours is not None:
             return ours
         if module in FOREIGN_MODULES and module not in sys.modules:
-            return stand_in(module, name)
+            return placeholder_class(module, name)
         return super().find_class(module, name)
 
 
 def load_pickle(data: bytes) -> Any:
-    """The value of a pickle. It may run the sender's code; raises whatever that raises."""
+    """Unpickle data. This can run the sender's code, and any exception from it propagates."""
     return _Unpickler(io.BytesIO(data)).load()

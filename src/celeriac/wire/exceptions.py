@@ -1,6 +1,6 @@
-"""Exceptions as data: what a result record says of them, and back.
+"""Conversion of exceptions to and from their form in result records.
 
-Our own exceptions are written under the names Celery writes, and those names are read back to ours.
+Celeriac's exceptions are written under Celery's names, and those names are read back as Celeriac's classes.
 """
 
 from __future__ import annotations
@@ -20,9 +20,10 @@ _NAME_CHARS_MAX = 200
 
 
 def exception_record(exc: BaseException, encodable: Callable[[Any], object]) -> dict[str, Any]:
-    """The record of an exception: type, arguments, module. Arguments that `encodable` refuses become text.
+    """Return an exception's type, arguments and module as a dict. Never raises.
 
-    Never raises: an exception whose arguments cannot even be shown is recorded by its name.
+    Arguments that `encodable` rejects are replaced by their repr. If the arguments cannot be read at all, only the name
+    is recorded.
     """
     if isinstance(exc, UnpickleableExceptionWrapper):
         return {"exc_type": exc.exc_cls_name, "exc_message": [exc.text], "exc_module": exc.exc_module}
@@ -42,8 +43,8 @@ def _encodable_or_text(value: Any, encodable: Callable[[Any], object]) -> Any:
     return value
 
 
-def portable(exc: BaseException) -> BaseException:
-    """The exception if it survives pickling, else a stand-in that keeps its name and text."""
+def ensure_picklable(exc: BaseException) -> BaseException:
+    """Return the exception if it survives pickling, else a wrapper that keeps its name and text."""
     import pickle  # few programs need it
 
     try:
@@ -51,32 +52,33 @@ def portable(exc: BaseException) -> BaseException:
     except Exception:  # noqa: BLE001 - reduce hooks and constructors are user code
         args = [saferepr(arg, _TEXT_CHARS_MAX) for arg in _args_of(exc)]
         module, name = name_of(type(exc))
-        return UnpickleableExceptionWrapper(module, name, args, text_of(exc))
+        return UnpickleableExceptionWrapper(module, name, args, format_exception(exc))
     return exc
 
 
-def text_of(exc: BaseException) -> str:
-    """Name and arguments, for people. Never raises."""
+def format_exception(exc: BaseException) -> str:
+    """Format an exception's name and arguments. Never raises."""
     return f"{type(exc).__name__}({', '.join(saferepr(arg) for arg in _args_of(exc))})"
 
 
 def _args_of(exc: BaseException) -> tuple[Any, ...]:
     try:
         return tuple(exc.args)
-    except Exception:  # noqa: BLE001 - `args` may be a property of the user
+    except Exception:  # noqa: BLE001 - `args` may be a user-defined property
         return ()
 
 
 def exception_from(record: Any) -> BaseException:
-    """The exception that a record tells of.
+    """Rebuild an exception from its record, without importing anything.
 
-    If the module is loaded and has an exception class of that name, one of it is made from the arguments;
-    nothing is ever imported. If its constructor refuses the arguments (it wants others than it gave to
-    ``super().__init__``) it is left out: the exception can be caught by its class and has its text, but not
-    the attributes that the constructor would set. Otherwise a new class of that name stands for it.
+    If the module is loaded and has a class of that name, it is instantiated with the recorded arguments. If the
+    constructor rejects them (its signature differs from what it passed to ``super().__init__``), it is bypassed: the
+    exception has the right class and text, but lacks the attributes that the constructor sets. An unknown class is
+    replaced by a placeholder with the same name.
 
-    Raises SecurityError if the name is that of something else than an exception, DecodeError if the record
-    has no type.
+    Raises:
+        SecurityError: The name refers to something other than an exception class.
+        DecodeError: The record is malformed or has no type.
     """
     if isinstance(record, BaseException):
         return record
@@ -107,20 +109,20 @@ def _class_of(module: str, name: str) -> type[BaseException]:
         return ours
     found: Any = sys.modules.get(module or "builtins")
     for part in name.split("."):
-        # Looked up without `getattr`: a module's own hook could import something.
+        # Avoid `getattr`: a module's `__getattr__` could import something.
         space = vars(found) if isinstance(found, (ModuleType, type)) else {}
         if part not in space:
-            return stand_in(module, name[:_NAME_CHARS_MAX])
+            return placeholder_class(module, name[:_NAME_CHARS_MAX])
         found = space[part]
     if isinstance(found, type) and issubclass(found, BaseException):
         return found
     raise SecurityError(
-        f"refused a result whose exception is {module[:80]!r}.{name[:80]!r}, which is no exception class"
+        f"refused a result whose exception is {module[:80]!r}.{name[:80]!r}, which is not an exception class"
     )
 
 
 @lru_cache(maxsize=256)
-def stand_in(module: str, name: str) -> type[Exception]:
-    """A class of that name, the same each time as long as it is remembered."""
+def placeholder_class(module: str, name: str) -> type[Exception]:
+    """Return a placeholder exception class with this name. The class is reused while it stays in the cache."""
     plain = name.encode("utf-8", "replace").decode("utf-8").replace("\0", "?").rpartition(".")[2] or "Exception"
     return type(plain, (Exception,), {"__module__": module or __name__, "__qualname__": plain})

@@ -1,7 +1,7 @@
-"""JSON with typed values, as Celery writes it.
+"""Celery's JSON format with typed values.
 
-A mapping of exactly the keys ``__type__`` and ``__value__`` stands for a value that JSON lacks: dates,
-times, decimals, UUIDs, bytes. Tuples become arrays; ``NaN`` and ``Infinity`` are written bare.
+A mapping with exactly the keys ``__type__`` and ``__value__`` represents a type that JSON lacks: dates, times,
+decimals, UUIDs and bytes. Tuples become arrays; ``NaN`` and ``Infinity`` are written unquoted.
 """
 
 from __future__ import annotations
@@ -20,12 +20,12 @@ import msgspec
 
 from celeriac.model.errors import DecodeError, EncodeError
 from celeriac.model.iso import parse_iso
-from celeriac.wire.culprit import blame
+from celeriac.wire.culprit import describe_encode_error
 from celeriac.wire.models import is_model, plain_model
 
 _TYPE, _VALUE = "__type__", "__value__"
 TYPE_MARK = b'"__type__"'
-"""Bytes without it hold no typed value."""
+"""JSON without these bytes contains no typed value."""
 _TYPE_MARK_TEXT = TYPE_MARK.decode("ascii")
 _TYPED_KEYS = 2
 
@@ -60,18 +60,22 @@ _DECODERS: dict[str, Decoder] = {
 }
 
 
-OTHERS: list[Callable[[type | str], None]] = []
-"""Each is asked for a class or marker that is not known here, and may `register_type` it: other registries of the
-process, which a program has been told of."""
+LOOKUP_HOOKS: list[Callable[[type | str], None]] = []
+"""Hooks called with an unknown class or marker. Each may `register_type` it from another registry in the process."""
 
 
 def register_type(
     cls: type, marker: str | None, encode: Callable[[Any], Any], decode: Callable[[Any], Any] = lambda value: value
 ) -> None:
-    """Let values of `cls` (and its subclasses) travel in JSON under the name `marker`; under none, they arrive as what
-    `encode` makes of them.
+    """Make a type and its subclasses serializable as JSON.
 
-    Every process that reads them must have registered the same. The last registration wins.
+    Every process that reads such values must register the type too. The last registration wins.
+
+    Args:
+        cls: The type.
+        marker: The name of the type in messages. With None, values arrive as the output of `encode`.
+        encode: A function that converts an instance to JSON-serializable data.
+        decode: A function that converts that data back.
     """
     _ENCODERS[cls] = lambda value: (marker, encode(value))
     if marker is not None:
@@ -84,9 +88,9 @@ def _known_encoder(cls: type) -> Encoder | None:
 
 def _encoder_for(cls: type) -> Encoder | None:
     found = _known_encoder(cls)
-    if found is None and OTHERS:
-        for ask in OTHERS:
-            ask(cls)
+    if found is None and LOOKUP_HOOKS:
+        for hook in LOOKUP_HOOKS:
+            hook(cls)
         found = _known_encoder(cls)
     return found
 
@@ -95,13 +99,13 @@ def _decoder_for(marker: object) -> Decoder | None:
     if not isinstance(marker, str):
         return None
     if marker not in _DECODERS:
-        for ask in OTHERS:
-            ask(marker)
+        for hook in LOOKUP_HOOKS:
+            hook(marker)
     return _DECODERS.get(marker)
 
 
 _LAZY_TEXT = ("django.utils.functional", "Promise")
-"""The class of what `gettext_lazy` of Django gives: text that is chosen when it is wanted."""
+"""The class of Django's lazy strings, such as the result of `gettext_lazy`."""
 
 
 def _is_lazy_text(cls: type) -> bool:
@@ -109,7 +113,7 @@ def _is_lazy_text(cls: type) -> bool:
 
 
 def _default(value: Any) -> Any:
-    """Turn what JSON lacks into a typed mapping. Raises TypeError."""
+    """Convert a value that JSON lacks to a typed mapping or plain data, or raise `TypeError`."""
     reduce = getattr(type(value), "__json__", None)
     if reduce is not None:
         return reduce(value)
@@ -125,10 +129,9 @@ def _default(value: Any) -> Any:
 
 
 def _make_encoder() -> Callable[[Any], Iterable[str]]:
-    """The standard encoder, made once: `JSONEncoder.encode` makes its C half anew for each value.
+    """Build the standard encoder once; `JSONEncoder.encode` rebuilds its C encoder for each value.
 
-    No table of containers under way is kept (it would be shared by threads): a value that contains
-    itself ends in RecursionError.
+    Cycle detection is off because threads would share its state. A circular value raises `RecursionError`.
     """
     make = getattr(json_encoder, "c_make_encoder", None)
     escape = json_encoder.encode_basestring_ascii
@@ -143,11 +146,15 @@ _encode_chunks = _make_encoder()
 
 
 def encode_text(value: Any) -> str:
-    """JSON text, ASCII only, with Celery's separators. Raises EncodeError naming the part at fault."""
+    """Encode a value as ASCII JSON with Celery's separators.
+
+    Raises:
+        EncodeError: An element cannot be encoded. The message gives its path.
+    """
     try:
         text = "".join(_encode_chunks(value))
     except Exception as exc:  # hooks are user code and may raise anything
-        raise EncodeError(blame(value, exc, _encode_chunks, "JSON")) from exc
+        raise EncodeError(describe_encode_error(value, exc, _encode_chunks, "JSON")) from exc
     if _TYPE_MARK_TEXT in text:
         _refuse_lookalikes(value)
     return text
@@ -170,7 +177,7 @@ def _refuse_lookalikes(value: Any) -> None:
 
 
 def _hook(mapping: dict[str, Any]) -> Any:
-    """Turn a typed mapping back into its value; leave others alone. Raises ValueError for unknown types."""
+    """Decode a typed mapping and return other mappings unchanged. Raise `ValueError` for an unknown type."""
     if len(mapping) != _TYPED_KEYS or _TYPE not in mapping or _VALUE not in mapping:
         return mapping
     marker = mapping[_TYPE]
@@ -185,10 +192,12 @@ _decode_fast = msgspec.json.Decoder().decode
 
 
 def decode(data: bytes) -> Any:
-    """The value of JSON bytes in UTF-8, typed values restored. Raises DecodeError.
+    """Decode UTF-8 JSON and restore typed values.
 
-    Python's own bound on the digits of an integer (4300) holds here too: converting longer ones takes
-    time quadratic in their length.
+    Python's limit of 4300 digits per integer applies, because converting longer ones takes quadratic time.
+
+    Raises:
+        DecodeError: The data is invalid.
     """
     try:
         if TYPE_MARK not in data:
@@ -204,16 +213,16 @@ def decode(data: bytes) -> Any:
 
 
 class JsonSerializer:
-    """Celery's JSON. Use the one instance in `serializers.SERIALIZERS`."""
+    """The JSON serializer. Use the shared instance `celeriac.wire.serializers.JSON`."""
 
     name = "json"
     content_type = "application/json"
     content_encoding = "utf-8"
 
     def dumps(self, value: Any) -> bytes:
-        """Bytes of JSON. Raises EncodeError naming the part at fault."""
+        """Serialize a value, or raise `EncodeError` naming the offending element."""
         return encode_text(value).encode("ascii")
 
     def loads(self, data: bytes) -> Any:
-        """The value. Raises DecodeError."""
+        """Deserialize a value, or raise `DecodeError`."""
         return decode(data)

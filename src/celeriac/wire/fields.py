@@ -1,8 +1,8 @@
-"""The headers of protocol 2 as typed values: one strict and fast reading, one patient reading.
+"""Typed protocol 2 headers, with a fast strict decoder and a lenient fallback.
 
-Messages of current Celery and of ours pass the fast one. Those of other libraries and older releases
-leave headers out, send null, or numbers as text: the patient one takes what has one meaning, and names
-the header that has none.
+Messages from Celeriac and current Celery pass the strict decoder. Other libraries and older releases omit headers, send
+null, or send numbers as strings. The lenient decoder accepts any unambiguous value and otherwise names the invalid
+header.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from celeriac.model.message import Message
 from celeriac.wire.extended_json import decode, encode_text
 
 Seconds = Union[Annotated[int, Meta(ge=0, le=2**53)], Annotated[float, Meta(ge=0)], None]
-"""A whole number may have any length: one that is no float would end the node that adds it to a time."""
+"""A time limit. Integers are bounded because one too large for a float would crash the node's time arithmetic."""
 
 
 class HeaderFields(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
@@ -48,23 +48,23 @@ class HeaderFields(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
 
 STANDARD_HEADERS = frozenset(HeaderFields.__struct_fields__)
 NOT_CUSTOM_HEADERS = STANDARD_HEADERS | {"redelivered", "meth"}
-"""Headers that are not the caller's own; `redelivered` is set by brokers, `meth` by other languages."""
+"""Headers that are not custom headers. Brokers set `redelivered`; clients in other languages set `meth`."""
 
 
 UNREADABLE = "application/x-celeriac-unreadable"
-"""Content type of a message whose envelope could not be read: its body is the envelope as it came."""
+"""The content type of a message whose envelope could not be read. Its body is the raw envelope."""
 
 
-def refuse_unreadable(message: Message) -> None:
-    """Raise DecodeError, saying why, for a message whose envelope could not be read."""
+def check_readable(message: Message) -> None:
+    """Raise `DecodeError` with the recorded reason if the message's envelope was unreadable."""
     if message.content_type == UNREADABLE:
         raise DecodeError(
             str(decode_mapping("properties", message.properties).get("unreadable", "unreadable envelope"))
         )
 
 
-def patient_fields(headers: Mapping[str, Any]) -> HeaderFields:
-    """Typed headers from whatever a foreign library sent. Raises DecodeError naming the header."""
+def parse_headers_lenient(headers: Mapping[str, Any]) -> HeaderFields:
+    """Leniently convert headers from any client. Raise `DecodeError` naming an invalid header."""
     return HeaderFields(
         lang=_text(headers, "lang"),
         task=_name(headers, "task"),
@@ -73,7 +73,7 @@ def patient_fields(headers: Mapping[str, Any]) -> HeaderFields:
         eta=_text(headers, "eta"),
         expires=_text(headers, "expires"),
         group=_text(headers, "group"),
-        group_index=_whole(headers, "group_index"),
+        group_index=_integer(headers, "group_index"),
         retries=_count(headers, "retries"),
         timelimit=_limits(headers.get("timelimit")),
         root_id=_text(headers, "root_id"),
@@ -81,8 +81,8 @@ def patient_fields(headers: Mapping[str, Any]) -> HeaderFields:
         argsrepr=_text(headers, "argsrepr"),
         kwargsrepr=_text(headers, "kwargsrepr"),
         origin=_text(headers, "origin"),
-        ignore_result=_truth(headers, "ignore_result"),
-        replaced_task_nesting=_whole(headers, "replaced_task_nesting"),
+        ignore_result=_boolean(headers, "ignore_result"),
+        replaced_task_nesting=_integer(headers, "replaced_task_nesting"),
         stamped_headers=_stamp_names(headers.get("stamped_headers")),
         stamps=_stamps(headers.get("stamps")),
         compression=_text(headers, "compression"),
@@ -90,7 +90,7 @@ def patient_fields(headers: Mapping[str, Any]) -> HeaderFields:
 
 
 def _name(headers: Mapping[str, Any], name: str) -> str | None:
-    """Text that identifies: nothing else is taken for it, since other readers would not either."""
+    """Read an identifier header. Only strings are accepted, as in other readers."""
     value = headers.get(name)
     if value is None or isinstance(value, str):
         return value
@@ -108,7 +108,7 @@ def _text(headers: Mapping[str, Any], name: str) -> str | None:
     raise DecodeError(f"header {name!r} holds {type(value).__name__}, not text")
 
 
-def _whole(headers: Mapping[str, Any], name: str) -> int | None:
+def _integer(headers: Mapping[str, Any], name: str) -> int | None:
     value = headers.get(name)
     if value is None:
         return None
@@ -123,13 +123,13 @@ def _whole(headers: Mapping[str, Any], name: str) -> int | None:
 
 
 def _count(headers: Mapping[str, Any], name: str) -> int | None:
-    value = _whole(headers, name)
+    value = _integer(headers, name)
     if value is not None and value < 0:
         raise DecodeError(f"header {name!r} is negative")
     return value
 
 
-def _truth(headers: Mapping[str, Any], name: str) -> bool | None:
+def _boolean(headers: Mapping[str, Any], name: str) -> bool | None:
     value = headers.get(name)
     if value is None or isinstance(value, (bool, int)):
         return None if value is None else bool(value)
@@ -171,7 +171,7 @@ def _stamps(value: Any) -> Mapping[str, Any] | None:
 
 
 def check_links(links: Mapping[str, Any]) -> None:
-    """Raise DecodeError unless the links in a body are signatures, each of its kind or null."""
+    """Raise `DecodeError` unless the callbacks, errbacks, chain and chord of a body are signatures or null."""
     for name in ("callbacks", "errbacks", "chain"):
         value = links.get(name)
         if value is not None and not (isinstance(value, (list, tuple)) and all(isinstance(one, dict) for one in value)):
@@ -182,7 +182,7 @@ def check_links(links: Mapping[str, Any]) -> None:
 
 
 def encode_mapping(name: str, mapping: Mapping[str, Any]) -> bytes:
-    """JSON of headers or properties. Raises EncodeError naming the entry at fault."""
+    """Encode headers or properties as JSON, or raise `EncodeError` naming the offending entry."""
     try:
         return encode_text(dict(mapping)).encode("ascii")
     except EncodeError as exc:
@@ -191,7 +191,7 @@ def encode_mapping(name: str, mapping: Mapping[str, Any]) -> bytes:
 
 
 def decode_mapping(name: str, data: bytes) -> Mapping[str, Any]:
-    """Headers or properties from JSON; nothing and null are empty. Raises DecodeError."""
+    """Decode JSON headers or properties, or raise `DecodeError`. Empty input and null give an empty mapping."""
     if not data:
         return {}
     try:

@@ -1,10 +1,9 @@
-"""Frames between a node and its children: a length, a check word, then one msgpack value.
+"""The IPC protocol between a node and its children. A frame is a length, a check value and one msgpack value.
 
-Both words are 4 bytes, little-endian; the check word is the length with some bits turned. It tells at once when
-somebody else wrote to the socket, such as a task that wrote to a descriptor not its own.
+The length and the check value are 4 bytes each, little-endian. The check value is the length XOR a constant. It detects
+stray writes to the socket, such as a task writing to a descriptor that it does not own.
 
-Both ends are the same release, so that the layout may change freely. The body of a message travels as the
-bytes that came in.
+Both ends run the same release, so the layout can change freely. Message bodies are passed through undecoded.
 """
 
 from __future__ import annotations
@@ -17,16 +16,16 @@ from msgspec import Struct
 
 from celeriac.model.errors import DecodeError
 from celeriac.model.message import Message, Record, Verdict
-from celeriac.model.run import Said
+from celeriac.model.run import OutcomeSummary
 
 _HEAD = struct.Struct("<II")
-_TURNED = 0xC31E_41AC
+_CHECK_MASK = 0xC31E_41AC
 FRAME_BYTES_MAX = 1 << 31
-"""No frame is larger: what a length of 4 bytes leaves room for, with something to spare."""
+"""Maximum frame size in bytes, well within the range of the 4-byte length."""
 
 
 class JobFrame(Struct, frozen=True, gc=False, array_like=True):
-    """One job. `conclude` is (state, error name, error arguments) of a run whose process is gone."""
+    """A job for a child. `conclude` is ``(state, error name, error arguments)`` for a run whose process died."""
 
     seq: int
     key: int
@@ -36,43 +35,45 @@ class JobFrame(Struct, frozen=True, gc=False, array_like=True):
     redelivered: bool
     conclude: tuple[str, str, tuple[Any, ...]] | None = None
     tells: bool = False
-    """Somebody watches: its end is to be told as text, too."""
+    """Whether the outcome should also be reported as text, for monitors."""
 
 
-class Jobs(Struct, frozen=True, gc=False, array_like=True, tag="jobs"):
-    """Node to child: run these, in order."""
+class JobsFrame(Struct, frozen=True, gc=False, array_like=True, tag="jobs"):
+    """Node to child: run these jobs in order."""
 
     jobs: tuple[JobFrame, ...]
 
 
-class RecallJobs(Struct, frozen=True, gc=False, array_like=True, tag="recall"):
-    """Node to child, on the control socket: give back those you have not begun."""
+class RecallFrame(Struct, frozen=True, gc=False, array_like=True, tag="recall"):
+    """Node to child, on the control socket: return these jobs if they have not started."""
 
     seqs: tuple[int, ...]
 
 
-class Leave(Struct, frozen=True, gc=False, array_like=True, tag="leave"):
-    """Node to child, on the control socket: give back what you have not begun, and end."""
+class ExitFrame(Struct, frozen=True, gc=False, array_like=True, tag="leave"):
+    """Node to child, on the control socket: return all jobs that have not started, then exit."""
 
 
-class Break(Struct, frozen=True, gc=False, array_like=True, tag="break"):
-    """Node to child, on the control socket: break into this job, and no other. For children of many slots; a process
-    that a job has to itself gets a signal instead."""
+class InterruptFrame(Struct, frozen=True, gc=False, array_like=True, tag="break"):
+    """Node to child, on the control socket: interrupt this job only.
+
+    Used for children with several slots. A child that runs one job at a time gets a signal instead.
+    """
 
     seq: int
     how: Literal["soft", "hard", "terminate"]
     signum: int = 15
-    """What `terminate` was asked to send; the exception carries it."""
+    """The signal requested with `terminate`, which the exception reports."""
 
 
-class Hello(Struct, frozen=True, gc=False, array_like=True, tag="hello"):
-    """Child to node: up."""
+class HelloFrame(Struct, frozen=True, gc=False, array_like=True, tag="hello"):
+    """Child to node: the child is ready."""
 
     pid: int
 
 
-class Done(Struct, frozen=True, gc=False, array_like=True, tag="done"):
-    """Child to node: what became of a job."""
+class DoneFrame(Struct, frozen=True, gc=False, array_like=True, tag="done"):
+    """Child to node: the outcome of a job."""
 
     seq: int
     state: str
@@ -81,36 +82,36 @@ class Done(Struct, frozen=True, gc=False, array_like=True, tag="done"):
     records: tuple[Record, ...] = ()
     follow_ups: tuple[Message, ...] = ()
     retiring: bool = False
-    said: Said | None = None
+    said: OutcomeSummary | None = None
     passed: tuple[str, ...] = ()
 
 
-class Keep(Struct, frozen=True, gc=False, array_like=True, tag="keep"):
-    """Child to node: write this record now (STARTED)."""
+class RecordFrame(Struct, frozen=True, gc=False, array_like=True, tag="keep"):
+    """Child to node: store this record (STARTED) immediately."""
 
     record: Record
 
 
-class Back(Struct, frozen=True, gc=False, array_like=True, tag="back"):
-    """Child to node: not begun, yours again."""
+class ReturnedFrame(Struct, frozen=True, gc=False, array_like=True, tag="back"):
+    """Child to node: these jobs were not started and are returned."""
 
     seqs: tuple[int, ...]
 
 
-class Waits(Struct, frozen=True, gc=False, array_like=True, tag="waits"):
-    """Child to node: this running job waits for the result of another one, and needs no slot meanwhile."""
+class WaitingFrame(Struct, frozen=True, gc=False, array_like=True, tag="waits"):
+    """Child to node: this job is waiting for another task's result and does not need its slot meanwhile."""
 
     seq: int
 
 
-class Resumes(Struct, frozen=True, gc=False, array_like=True, tag="resumes"):
-    """Child to node: this job, which has waited, goes on."""
+class ResumedFrame(Struct, frozen=True, gc=False, array_like=True, tag="resumes"):
+    """Child to node: this job has finished waiting and is running again."""
 
     seq: int
 
 
-ToChild = Union[Jobs, RecallJobs, Leave, Break]
-FromChild = Union[Hello, Done, Keep, Back, Waits, Resumes]
+ToChild = Union[JobsFrame, RecallFrame, ExitFrame, InterruptFrame]
+FromChild = Union[HelloFrame, DoneFrame, RecordFrame, ReturnedFrame, WaitingFrame, ResumedFrame]
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode_to_child = msgspec.msgpack.Decoder(ToChild)
@@ -118,23 +119,23 @@ _decode_from_child = msgspec.msgpack.Decoder(FromChild)
 
 
 def pack(frame: ToChild | FromChild) -> bytes:
-    """A frame as bytes, length first. Raises ValueError for what cannot be put into one."""
+    """Encode a frame with its length prefix. Raise `ValueError` if it is too large or cannot be encoded."""
     data = _encode(frame)
     length = len(data)
     if length > FRAME_BYTES_MAX:
-        raise ValueError(f"a frame of {length} bytes; at most {FRAME_BYTES_MAX} can travel between processes")
-    return _HEAD.pack(length, length ^ _TURNED) + data
+        raise ValueError(f"a frame of {length} bytes exceeds the limit of {FRAME_BYTES_MAX} between processes")
+    return _HEAD.pack(length, length ^ _CHECK_MASK) + data
 
 
 class FrameReader:
-    """Cuts a byte stream into frames. `feed` what was received, get the frames it completes."""
+    """An incremental parser that splits a byte stream into frames."""
 
     def __init__(self, *, from_child: bool) -> None:
         self._decoder: Any = _decode_from_child if from_child else _decode_to_child
         self._buffer = bytearray()
 
     def feed(self, data: bytes) -> list[Any]:
-        """The frames that are complete now, in order. Raises DecodeError when the stream is broken."""
+        """Add received bytes and return the completed frames in order. Raise `DecodeError` if the stream is corrupt."""
         buffer = self._buffer
         buffer += data
         frames: list[Any] = []
@@ -144,8 +145,8 @@ class FrameReader:
         try:
             while end - start >= _HEAD.size:
                 length, check = _HEAD.unpack_from(view, start)
-                if length ^ _TURNED != check:
-                    raise DecodeError("somebody else wrote to the socket between this process and its child")
+                if length ^ _CHECK_MASK != check:
+                    raise DecodeError("unexpected data was written to the socket between the node and its child")
                 if end - start - _HEAD.size < length:
                     break
                 begin = start + _HEAD.size

@@ -1,4 +1,4 @@
-"""Letters: what is broadcast or answered, in the same envelope as messages (see `wire.envelope`), without its marker."""
+"""Broadcast messages and replies, in the envelope of `celeriac.wire.envelope` without its marker."""
 
 from __future__ import annotations
 
@@ -9,17 +9,17 @@ from uuid import uuid4
 
 from celeriac.model.errors import DecodeError
 from celeriac.model.ports import Serializer
-from celeriac.wire.envelope_parts import patient_parts
+from celeriac.wire.envelope_parts import parse_envelope_lenient
 from celeriac.wire.extended_json import encode_text
 from celeriac.wire.fields import decode_mapping
 from celeriac.wire.serializers import ACCEPT_DEFAULT, JSON, load_body
 
-_UNFOLDED_MAX = 4 * 1024 * 1024
-"""Of a compressed body: whoever hears letters bounds their length, which must mean something."""
+_DECOMPRESSED_MAX = 4 * 1024 * 1024
+"""Maximum decompressed body size. Receivers limit the message size, and compression must not defeat that limit."""
 
 
-class Letter(NamedTuple):
-    """What is broadcast or answered: control requests, replies, events."""
+class BroadcastMessage(NamedTuple):
+    """A control request, a reply or an event."""
 
     body: Any
     headers: Mapping[str, Any]
@@ -27,7 +27,7 @@ class Letter(NamedTuple):
     routing_key: str
 
 
-def encode_letter(
+def encode_broadcast_envelope(
     body: Any,
     headers: Mapping[str, Any],
     *,
@@ -37,9 +37,20 @@ def encode_letter(
     persistent: bool = False,
     serializer: Serializer = JSON,
 ) -> bytes:
-    """The envelope of a letter, its headers in JSON; a body of bytes is written already. `tag` as in
-    `encode_envelope`, a fresh one if not given. Requests are sent as persistent, replies and events are not. Raises
-    EncodeError naming the part at fault."""
+    """Encode a broadcast message as an envelope.
+
+    Args:
+        body: The value to send. Bytes are treated as already serialized.
+        headers: The headers, which are always encoded as JSON.
+        exchange: The exchange recorded in the delivery info.
+        routing_key: The routing key recorded in the delivery info.
+        tag: The delivery tag, as in `encode_envelope`. Generated if empty.
+        persistent: True for requests; False for replies and events.
+        serializer: The serializer for the body.
+
+    Raises:
+        EncodeError: The body or a header cannot be serialized.
+    """
     data = body if isinstance(body, bytes) else serializer.dumps(body)
     text = b2a_base64(data, newline=False).decode("ascii")
     tag = tag or str(uuid4())
@@ -52,14 +63,14 @@ def encode_letter(
     ).encode("ascii")
 
 
-def decode_letter(raw: bytes, accept: Collection[str] = ACCEPT_DEFAULT) -> Letter:
-    """What a letter says, whoever wrote it. Raises DecodeError, ContentDisallowed."""
-    parts = patient_parts(raw)
+def decode_broadcast_envelope(raw: bytes, accept: Collection[str] = ACCEPT_DEFAULT) -> BroadcastMessage:
+    """Decode a broadcast message from any client. May raise `DecodeError` or `ContentDisallowed`."""
+    parts = parse_envelope_lenient(raw)
     if isinstance(parts, str):
         raise DecodeError(parts)
     headers = decode_mapping("headers", parts.headers)
     compression = headers.get("compression")
     if compression is not None and not isinstance(compression, str):
         raise DecodeError("header 'compression' is not text")
-    body = load_body(parts.body, parts.content_type, parts.content_encoding, compression, accept, _UNFOLDED_MAX)
-    return Letter(body, headers, parts.exchange, parts.routing_key)
+    body = load_body(parts.body, parts.content_type, parts.content_encoding, compression, accept, _DECOMPRESSED_MAX)
+    return BroadcastMessage(body, headers, parts.exchange, parts.routing_key)

@@ -1,8 +1,8 @@
-"""Calls that say nothing but their arguments, and maybe their place in a group, a chord or a chain: what is the same in all
-their messages is written once.
+"""Message templates: a fast path that encodes the constant parts of a task's messages once.
 
-Most calls are such: `delay` of a task, members of wide groups, and steps of chains. Their messages are those that
-`encode_call` makes, to the byte, in a third of the time.
+A template covers calls with only arguments and, optionally, a position in a group, chord or chain. That is most calls:
+`delay`, members of large groups, and chain steps. The output is byte-identical to that of `encode_call` and takes a
+third of the time.
 """
 
 from __future__ import annotations
@@ -21,16 +21,16 @@ from celeriac.model.ids import new_id
 from celeriac.model.message import Message
 from celeriac.wire.extended_json import encode_text
 from celeriac.wire.plans import MARK
-from celeriac.wire.protocol2 import NO_LINKS, encode_call, named
+from celeriac.wire.protocol2 import NO_LINKS, encode_call, name_body_path
 from celeriac.wire.saferepr import saferepr
 from celeriac.wire.serializers import JSON
 from celeriac.wire.signatures import plain, plain_list
 
 _escape = json.encoder.encode_basestring_ascii
-_NOTHING = b"[[], {}"
+_NO_ARGUMENTS = b"[[], {}"
 _NO_GROUP = '"group":null,"group_index":null'
 _NO_PARENT = '"parent_id":null'
-_OF_PLACES = frozenset(
+_SUPPORTED_OPTIONS = frozenset(
     {
         "task_id",
         "group_id",
@@ -44,15 +44,15 @@ _OF_PLACES = frozenset(
         "add_to_parent",
     }
 )
-"""Options that are known here, if the last four say nothing."""
+"""Options that a template supports. `link`, `link_error` and `shadow` must be empty."""
 _LISTS = (tuple, list)
-_MARKS = ("id-of-the-call", "text-of-args", "text-of-kwargs")
-_PLACES = 6
-"""The id, the group, the root's id, which is the same as the first, the parent, and both texts."""
+_PLACEHOLDERS = ("id-of-the-call", "text-of-args", "text-of-kwargs")
+_VARIABLE_FIELDS = 6
+"""Number of variable fields in the headers: id, group, root id, parent, argsrepr and kwargsrepr."""
 
 
-class _Place(NamedTuple):
-    """What a call says beside its id and its arguments, as it is written."""
+class _WorkflowFields(NamedTuple):
+    """The pre-encoded workflow fields of a call."""
 
     group: str = _NO_GROUP
     links: bytes = NO_LINKS
@@ -61,11 +61,11 @@ class _Place(NamedTuple):
     reply_to: str | None = None
 
 
-_NOWHERE = _Place()
+_NO_WORKFLOW = _WorkflowFields()
 
 
-class PlainForm:
-    """Encodes plain calls of one task. Made by `plain_form`."""
+class MessageTemplate:
+    """An encoder for simple calls of one task. Created by `make_template`."""
 
     __slots__ = ("_chord", "_message", "_parts")
 
@@ -73,24 +73,24 @@ class PlainForm:
         self._message = message
         self._parts = tuple(parts)
         self._chord: tuple[Any, bytes] = (None, NO_LINKS)
-        """The body of the last chord, which all parts of its header carry, and how it is written."""
+        """The most recent chord body and its encoding, cached because every header task carries it."""
 
     def __call__(
         self,
         task_id: str,
         args: Sequence[Any],
         kwargs: Mapping[str, Any],
-        place: _Place = _NOWHERE,
+        workflow: _WorkflowFields = _NO_WORKFLOW,
     ) -> Message:
-        """The message of a call with these arguments, a tuple or list and a dict. Raises EncodeError."""
-        group, links, parent, root_id, reply_to = place
+        """Encode a call. `args` must be a tuple or list and `kwargs` a dict. May raise `EncodeError`."""
+        group, links, parent, root_id, reply_to = workflow
         if args or kwargs:
             try:
                 body = encode_text((args, kwargs)).encode("ascii")[:-1] + links
             except EncodeError as exc:
-                raise named(exc) from exc.__cause__
+                raise name_body_path(exc) from exc.__cause__
         else:
-            body = _NOTHING + links
+            body = _NO_ARGUMENTS + links
         shown = _escape(saferepr(args)) if args else '"[]"' if type(args) is list else '"()"'
         named_ones = _escape(saferepr(kwargs)) if kwargs else '"{}"'
         begin, to_group, to_root, to_parent, to_args, to_kwargs, end = self._parts
@@ -118,10 +118,22 @@ class PlainForm:
     def placed(
         self, args: Sequence[Any], kwargs: Mapping[str, Any], options: Mapping[str, Any], sender: Context | None = None
     ) -> Message | None:
-        """The message of a call whose options say its id and its place in a group, a chain, or the header of a chord; None if
-        they say anything else. `sender`: the request of the run it is sent from. Raises EncodeError."""
+        """Encode a call whose options set only its id and its position in a group, chain or chord header.
+
+        Args:
+            args: The positional arguments.
+            kwargs: The keyword arguments.
+            options: The call options.
+            sender: The request of the running task that sends this call, if any.
+
+        Returns:
+            The message, or None if the template does not support the options.
+
+        Raises:
+            EncodeError: An argument or a signature cannot be serialized.
+        """
         get = options.get
-        if not options.keys() <= _OF_PLACES or get("link") or get("link_error") or get("shadow"):
+        if not options.keys() <= _SUPPORTED_OPTIONS or get("link") or get("link_error") or get("shadow"):
             return None
         task_id, group_id, index = get("task_id") or new_id(), get("group_id"), get("group_index")
         if not _is_safe(task_id):
@@ -149,14 +161,14 @@ class PlainForm:
             links = _links_of(None, chain)
         elif chord is not known:
             if chord is not None and not isinstance(chord, NODES) and not (type(chord) is dict and MARK in chord):
-                return None  # somebody else's, who may change it
+                return None  # the caller may mutate it, so it cannot be cached
             links = _links_of(chord)
             self._chord = (chord, links)
-        return self(task_id, args, kwargs, _Place(group, links, parent, root_id, reply_to))
+        return self(task_id, args, kwargs, _WorkflowFields(group, links, parent, root_id, reply_to))
 
 
 def _is_safe(task_id: object) -> bool:
-    """True for an id that is written as it is. Others may have to be escaped, or refused."""
+    """Return whether an id can be written verbatim. Other ids may need escaping or be invalid."""
     return type(task_id) is str and task_id.isascii() and task_id.replace("-", "").isalnum()
 
 
@@ -165,7 +177,7 @@ def _is_signature(step: object) -> bool:
 
 
 def _links_of(chord: Any, chain: Sequence[Any] | None = None) -> bytes:
-    """The end of a body whose call has this chord or this chain behind it."""
+    """Encode the end of a message body for a call with this chord or chain."""
     if chord is None and chain is None:
         return NO_LINKS
     links = {
@@ -180,9 +192,12 @@ def _links_of(chord: Any, chain: Sequence[Any] | None = None) -> bytes:
         raise EncodeError(f"links{exc}") from exc.__cause__
 
 
-def plain_form(sample: Call) -> PlainForm | None:
-    """The form of all calls that differ from this one in their ids and arguments alone; None if they differ in more, or
-    are not JSON."""
+def make_template(sample: Call) -> MessageTemplate | None:
+    """Build a template for calls that differ from `sample` only in id and arguments.
+
+    Returns:
+        The template, or None if the sample does not use JSON or has options that a template cannot express.
+    """
     linked = sample.callbacks or sample.errbacks or sample.chain or sample.chord
     timed = sample.eta is not None or sample.expires is not None
     if (
@@ -194,10 +209,10 @@ def plain_form(sample: Call) -> PlainForm | None:
         or sample.parent_id
     ):
         return None
-    task_id, args, kwargs = _MARKS
+    task_id, args, kwargs = _PLACEHOLDERS
     message = encode_call(structs.replace(sample, id=task_id, args=(), kwargs={}, argsrepr=args, kwargsrepr=kwargs))
     text = message.headers.decode()
     for mark in (f'"{args}"', f'"{kwargs}"', _NO_GROUP, _NO_PARENT):
         text = text.replace(mark, task_id)
     parts = text.split(task_id)
-    return PlainForm(message, parts) if len(parts) == _PLACES + 1 else None
+    return MessageTemplate(message, parts) if len(parts) == _VARIABLE_FIELDS + 1 else None

@@ -1,5 +1,8 @@
-"""How plans are written: pages of signatures in a serializer of messages, and the bookmark that stands for the rest of
-one among the signatures of a message: ``{"task": "celeriac.plan", "celeriac_plan": {...}}``."""
+"""Encoding of plans, the stored remainders of long workflows.
+
+A plan is stored as pages of signatures, written with a message serializer. A message refers to the rest of a plan with
+a bookmark among its signatures: ``{"task": "celeriac.plan", "celeriac_plan": {...}}``.
+"""
 
 from __future__ import annotations
 
@@ -15,90 +18,94 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from celeriac.model.canvas import Node
-from celeriac.model.derived_ids import are_counted, is_derived
+from celeriac.model.derived_ids import in_same_block, is_derived
 from celeriac.model.errors import DecodeError
-from celeriac.model.plans import Following, Page
+from celeriac.model.plans import Following, PlanPage
 from celeriac.model.ports import Serializer
 from celeriac.wire.serializers import load_body
-from celeriac.wire.signatures import ids_named, plain
+from celeriac.wire.signatures import iter_task_ids, plain
 
 PREFIX = "celeriac-plan-"
-"""What the keys of all pages begin with."""
+"""The prefix of all page keys."""
 MARK = "celeriac_plan"
 _TASK = "celeriac.plan"
-"""No task has this name. A worker that knows no bookmarks takes one for a signature, and sends a task that is parked: what
-follows is not lost without a word."""
+"""A task name that is never registered. A worker without bookmark support sends the bookmark as a task, which is
+parked, so the rest of the workflow is not lost silently.
+"""
 _STEPS_PER_PAGE = 32
 _PAGE_BYTES_MAX = 256 * 1024
-"""A page of more bytes is divided: each process that runs a step reads its page."""
+"""Larger pages are split, because every process that runs a step reads its whole page."""
 _NAMED_MAX = 16
-"""So many ids that are not counted up are noted there."""
+"""Maximum number of non-sequential task ids in a bookmark."""
 _PARTS_MAX = 8
-"""So many parts of chords that end with a plan are noted in its bookmark, in case its pages are lost."""
+"""Maximum number of chord header tasks at the end of a plan that a bookmark records in case the pages are lost."""
 KEEP_S = 30 * 24 * 3600
-"""How long a plan is kept after its last use, beside the delays that are known in it."""
+"""Seconds that a plan is kept after its last use, in addition to the known delays of its steps."""
 
 
 class Bookmark(Struct, frozen=True, omit_defaults=True):
-    """A place in a plan: all from there on is meant."""
+    """A position in a plan, which represents all steps from there on."""
 
     plan: str
     pages: int
-    """How many there are."""
+    """The total number of pages."""
     first: str
-    """The ids count up from this one, whose task may have begun already,"""
+    """The first of the sequential task ids. Its task may already have started."""
     last: str
-    """to this one."""
+    """The last of the sequential task ids."""
     keep_s: int
     until: int
-    """When its pages will be gone, if nobody renews them."""
+    """The POSIX time at which the pages expire unless they are renewed."""
     page: int = 0
     line: int = 0
     named: tuple[str, ...] = ()
-    """Ids beside these, which somebody has chosen; some, if they are many."""
+    """Explicitly chosen task ids outside the sequence; only the last few if there are many."""
     parts: tuple[dict[str, Any], ...] = ()
-    """Options of tasks at its end that are parts of chords."""
+    """The options of the plan's final tasks that belong to a chord header."""
 
     @property
     def key(self) -> str:
-        """Where its page lies."""
+        """The key of the current page."""
         return f"{PREFIX}{self.plan}-{self.page}"
 
     @property
     def keys(self) -> list[str]:
-        """Where its page lies, and all behind it."""
+        """The keys of the current page and all later pages."""
         return [f"{PREFIX}{self.plan}-{page}" for page in range(self.page, self.pages)]
 
-    def written(self) -> dict[str, Any]:
-        """As it travels."""
+    def to_signature(self) -> dict[str, Any]:
+        """Return the bookmark as a signature dict for a message."""
         return {"task": _TASK, MARK: msgspec.to_builtins(self)}
 
 
 def bookmark_of(follower: Any) -> Bookmark | None:
-    """The bookmark that travels as this; None for any other signature. Raises DecodeError."""
+    """Return the bookmark in a signature, or None for other signatures. Raise `DecodeError` if it is invalid."""
     if type(follower) is not dict or MARK not in follower:
         return None
     try:
         bookmark = msgspec.convert(follower[MARK], Bookmark)
     except (msgspec.ValidationError, RecursionError) as exc:
-        raise DecodeError(f"the reference to what follows cannot be read: {exc}") from None
+        raise DecodeError(f"the reference to the rest of the workflow cannot be read: {exc}") from None
     if not 0 <= bookmark.page < bookmark.pages or bookmark.line < 0 or bookmark.keep_s < 1:
-        raise DecodeError("the reference to what follows names no page of it")
+        raise DecodeError("the reference to the rest of the workflow names an invalid page")
     return bookmark
 
 
-def onward(bookmark: Bookmark, step: Any, page: int, line: int) -> Bookmark:
-    """The place behind a step, which is sent now."""
-    ids = [] if MARK in step else [task_id for task_id, _ in ids_named(step)]
-    counted = [task_id for task_id in ids if are_counted(task_id, bookmark.last)]
+def advance_bookmark(bookmark: Bookmark, step: Any, page: int, line: int) -> Bookmark:
+    """Return the bookmark for the position after `step`, which is being sent."""
+    ids = [] if MARK in step else [task_id for task_id, _ in iter_task_ids(step)]
+    counted = [task_id for task_id in ids if in_same_block(task_id, bookmark.last)]
     return replace(bookmark, page=page, line=line, first=max(counted, default=bookmark.first))
 
 
 class PlanBinder:
-    """`Binder` in this form.
+    """A `Binder` that encodes the rest of a workflow as pages.
 
-    :param new_id: makes ids of plans
-    :param serializer_of: in which what follows this node is written: that of its message
+    Args:
+        new_id: A function that generates plan ids.
+        serializer_of: A function that returns the serializer of a node's message, used for the steps after it.
+        now: The current POSIX time.
+        steps_min: The minimum number of steps that is stored as a plan.
     """
 
     def __init__(
@@ -108,10 +115,10 @@ class PlanBinder:
         self._serializer_of = serializer_of
         self._now = now
         self.steps_min = steps_min
-        self.pages: dict[str, Page] = {}
+        self.pages: dict[str, PlanPage] = {}
 
     def bind(self, following: Following, first: Node) -> Following:
-        """What follows as a bookmark, its pages being added to those to write."""
+        """Replace the following steps with a bookmark, and add their pages to `pages` for the caller to store."""
         if len(following) == 1 and bookmark_of(following[0]) is not None:
             return following
         steps = [plain(each) for each in reversed(following)]
@@ -126,16 +133,16 @@ class PlanBinder:
                 half = len(lines) // 2
                 waiting.extendleft((lines[half:], lines[:half]))
                 continue
-            self.pages[f"{PREFIX}{plan}-{count}"] = Page(data, keep_s)
+            self.pages[f"{PREFIX}{plan}-{count}"] = PlanPage(data, keep_s)
             count += 1
         first_id, last_id, named = _ids_of(steps)
         until, parts = math.floor(self._now + keep_s), _parts_of(steps[-1])
         bookmark = Bookmark(plan, count, first_id, last_id, keep_s, until, named=named, parts=parts)
-        return (bookmark.written(),)
+        return (bookmark.to_signature(),)
 
     def _delay_s(self, step: Mapping[str, Any]) -> float:
-        """How long a step waits before it begins, as far as its options say."""
-        return max((self._delay_of(options) for _, options in ids_named(step)), default=0.0)
+        """Return the start delay in seconds that a step's options specify."""
+        return max((self._delay_of(options) for _, options in iter_task_ids(step)), default=0.0)
 
     def _delay_of(self, options: Mapping[str, Any]) -> float:
         countdown, eta = options.get("countdown"), options.get("eta")
@@ -145,46 +152,46 @@ class PlanBinder:
 
 
 def _ids_of(steps: Sequence[Any]) -> tuple[str, str, tuple[str, ...]]:
-    """The first and the last of the ids that count up, and others."""
+    """Return the first and last sequential ids, and the ids outside the sequence."""
     ids: list[str] = []
     for step in steps:
         bookmark = bookmark_of(step)
         if bookmark is not None:
             ids += (bookmark.first, bookmark.last, *bookmark.named)
         else:
-            ids += (task_id for task_id, _ in ids_named(step))
+            ids += (task_id for task_id, _ in iter_task_ids(step))
     last = next(filter(is_derived, reversed(ids)), ids[-1] if ids else "")
-    counted = [task_id for task_id in ids if are_counted(task_id, last)] or [last]
+    counted = [task_id for task_id in ids if in_same_block(task_id, last)] or [last]
     known = set(counted)
     return min(counted), max(counted), tuple(task_id for task_id in ids if task_id not in known)[-_NAMED_MAX:]
 
 
 def _parts_of(step: Any) -> tuple[dict[str, Any], ...]:
-    """The options of tasks in the last step that are parts of chords."""
+    """Return the options of the tasks in the last step that belong to a chord header."""
     bookmark = bookmark_of(step)
     if bookmark is not None:
         return bookmark.parts
-    parts = ({name: options[name] for name in _OF_PARTS if name in options} for _, options in ids_named(step))
+    parts = ({name: options[name] for name in _CHORD_OPTIONS if name in options} for _, options in iter_task_ids(step))
     return tuple(islice((part for part in parts if part.get("chord") is not None), _PARTS_MAX))
 
 
-_OF_PARTS = ("task_id", "group_id", "group_index", "chord", "reply_to")
+_CHORD_OPTIONS = ("task_id", "group_id", "group_index", "chord", "reply_to")
 
 
 def encode_page(serializer: Serializer, plan: str, number: int, lines: Sequence[Any]) -> bytes:
-    """One page. It says which one it is, so that a signed one cannot take another's place. Raises EncodeError."""
+    """Encode a page with its plan id and number, so that signed pages cannot be swapped. May raise `EncodeError`."""
     head = f"{serializer.content_type} {serializer.content_encoding}\n"
     return head.encode("ascii") + serializer.dumps([plan, number, lines])
 
 
 def decode_page(data: bytes, bookmark: Bookmark, accept: Collection[str]) -> Sequence[Any]:
-    """The signatures on the page of this bookmark. Raises DecodeError, ContentDisallowed."""
+    """Return the signatures on a bookmark's page. May raise `DecodeError` or `ContentDisallowed`."""
     head, _, body = data.partition(b"\n")
     content_type, _, encoding = head.decode("ascii", "replace").partition(" ")
-    told = load_body(body, content_type, encoding, None, accept)
-    if not isinstance(told, (list, tuple)) or len(told) != 3 or not isinstance(told[2], (list, tuple)):
-        raise DecodeError("a page of what follows is not written as [plan, number, signatures]")
-    if (told[0], told[1]) != (bookmark.plan, bookmark.page) or not 0 <= bookmark.line < len(told[2]):
-        raise DecodeError("a page of what follows is another one than its reference names")
-    lines: Sequence[Any] = told[2]
+    decoded = load_body(body, content_type, encoding, None, accept)
+    if not isinstance(decoded, (list, tuple)) or len(decoded) != 3 or not isinstance(decoded[2], (list, tuple)):
+        raise DecodeError("a stored workflow page is not in the form [plan, number, signatures]")
+    if (decoded[0], decoded[1]) != (bookmark.plan, bookmark.page) or not 0 <= bookmark.line < len(decoded[2]):
+        raise DecodeError("a stored workflow page does not match its reference")
+    lines: Sequence[Any] = decoded[2]
     return lines

@@ -1,4 +1,4 @@
-"""Celery's message protocol 1: one mapping as the body, no headers. Read, and written on request."""
+"""Celery's message protocol 1, in which all fields are in the body. Always read; written only if configured."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Collection, Mapping
 from typing import Any
 
 from celeriac.model.call import Call, RequestFields
-from celeriac.model.canvas import listed
+from celeriac.model.canvas import as_signatures
 from celeriac.model.errors import ContentDisallowed, DecodeError, EncodeError
 from celeriac.model.iso import parse_iso
 from celeriac.model.message import Head, Message
@@ -15,21 +15,29 @@ from celeriac.wire.compression import compress
 from celeriac.wire.fields import (
     HeaderFields,
     check_links,
+    check_readable,
     decode_mapping,
     encode_mapping,
-    patient_fields,
-    refuse_unreadable,
+    parse_headers_lenient,
 )
-from celeriac.wire.serializers import ACCEPT_DEFAULT, NODE_UNFOLDED_MAX, by_content_type, load_body, serializer_named
+from celeriac.wire.serializers import (
+    ACCEPT_DEFAULT,
+    NODE_DECOMPRESSED_MAX,
+    by_content_type,
+    load_body,
+    serializer_named,
+)
 from celeriac.wire.signatures import plain, plain_list
-from celeriac.wire.times import aware, moment_of, posix_of
+from celeriac.wire.times import aware, parse_header_datetime, parse_header_timestamp
 
 _NOT_HEADERS = frozenset({"task", "id", "compression"})
 
 
 def encode_call(call: Call, serializer: Serializer | None = None) -> Message:
-    """The message of protocol 1 for `call`. It has no field for what came later: stamps, whose child a task is, the call's
-    own `ignore_result`. Raises EncodeError."""
+    """Encode a call as a protocol 1 message. May raise `EncodeError`.
+
+    Protocol 1 has no fields for stamps, the parent task or a per-call `ignore_result`, so these are dropped.
+    """
     if serializer is None:
         serializer = serializer_named(call.serializer)
     body = serializer.dumps(
@@ -73,7 +81,7 @@ def encode_call(call: Call, serializer: Serializer | None = None) -> Message:
 
 
 def _callbacks(call: Call) -> list[Mapping[str, Any]] | None:
-    """Those of the call, and the next step of its chain, whose callback is the one after it, and so on."""
+    """Return the call's callbacks plus its chain, with each step nested as a callback of the previous one."""
     callbacks = plain_list(call.callbacks)
     if not call.chain:
         return callbacks
@@ -83,27 +91,27 @@ def _callbacks(call: Call) -> list[Mapping[str, Any]] | None:
         if step is not None:
             if before.get("subtask_type") == "group":
                 raise EncodeError(
-                    "chain: a step after a group cannot be written with task_protocol=1; use a chord, or 2"
+                    "chain: a step after a group cannot be written with task_protocol=1; use a chord or protocol 2"
                 )
             options = dict(before.get("options") or {})
-            options["link"] = [*listed(options.get("link")), step]
+            options["link"] = [*as_signatures(options.get("link")), step]
             before["options"] = options
         step = before
     return [*(callbacks or ()), *([] if step is None else [step])]
 
 
 def decode_head(message: Message, accept: Collection[str] = ACCEPT_DEFAULT) -> Head:
-    """What a node must know. Raises DecodeError, ContentDisallowed; never reads pickle."""
-    refuse_unreadable(message)
+    """Decode the fields that a node needs. Never reads pickle. May raise `DecodeError` or `ContentDisallowed`."""
+    check_readable(message)
     if by_content_type(message.content_type).name == "pickle":
-        raise ContentDisallowed("a message of protocol 1 in pickle is not read outside a child process")
-    fields, body = _read(message, accept, NODE_UNFOLDED_MAX)
+        raise ContentDisallowed("a pickled protocol 1 message cannot be read outside a child process")
+    fields, body = _read(message, accept, NODE_DECOMPRESSED_MAX)
     limits = fields.timelimit or (None, None)
     return Head(
         id=fields.id or message.id,
         task=fields.task or "",
         shadow=fields.shadow,
-        expires_at=posix_of(_expires(body, fields), "expires"),
+        expires_at=parse_header_timestamp(_expires(body, fields), "expires"),
         retries=fields.retries or 0,
         time_limit_s=limits[0],
         soft_time_limit_s=limits[1],
@@ -116,8 +124,8 @@ def decode_head(message: Message, accept: Collection[str] = ACCEPT_DEFAULT) -> H
 
 
 def decode_request(message: Message, accept: Collection[str] = ACCEPT_DEFAULT) -> RequestFields:
-    """All that a message says. Raises DecodeError, ContentDisallowed."""
-    refuse_unreadable(message)
+    """Decode the whole message. May raise `DecodeError` or `ContentDisallowed`."""
+    check_readable(message)
     fields, body = _read(message, accept)
     limits = fields.timelimit or (None, None)
     args, kwargs = body.get("args"), body.get("kwargs")
@@ -132,8 +140,8 @@ def decode_request(message: Message, accept: Collection[str] = ACCEPT_DEFAULT) -
         queue=message.queue,
         args=args or [],
         kwargs=kwargs or {},
-        eta=moment_of(_local(fields.eta, body, "eta"), "eta"),
-        expires=moment_of(_expires(body, fields), "expires"),
+        eta=parse_header_datetime(_local(fields.eta, body, "eta"), "eta"),
+        expires=parse_header_datetime(_expires(body, fields), "expires"),
         priority=message.priority,
         content_type=message.content_type,
         content_encoding=message.content_encoding,
@@ -157,21 +165,23 @@ def decode_request(message: Message, accept: Collection[str] = ACCEPT_DEFAULT) -
 
 
 def _read(
-    message: Message, accept: Collection[str], unfolded_max: int | None = None
+    message: Message, accept: Collection[str], decompressed_max: int | None = None
 ) -> tuple[HeaderFields, Mapping[str, Any]]:
-    """The mapping of the body, and its fields typed."""
+    """Decode the body and return its typed fields and its raw mapping."""
     compression = decode_mapping("headers", message.headers).get("compression")
     if compression is not None and not isinstance(compression, str):
         raise DecodeError("header 'compression' is not text")
-    body = load_body(message.body, message.content_type, message.content_encoding, compression, accept, unfolded_max)
+    body = load_body(
+        message.body, message.content_type, message.content_encoding, compression, accept, decompressed_max
+    )
     if not isinstance(body, dict) or not isinstance(body.get("task"), str):
-        raise DecodeError("unknown message: no header 'task', and the body is no mapping with 'task'")
+        raise DecodeError("unknown message: no header 'task', and the body is not a mapping with 'task'")
     named: dict[str, Any] = {name: body[name] for name in HeaderFields.__struct_fields__ if name in body}
     if body.get("taskset"):
         named["group"] = body["taskset"]
     if compression:
         named["compression"] = compression
-    fields = patient_fields(named)
+    fields = parse_headers_lenient(named)
     if not fields.id and not message.id:
         raise DecodeError("message has no id: 'id' is missing in the body and so is the correlation id")
     return fields, body
@@ -182,16 +192,16 @@ def _expires(body: Mapping[str, Any], fields: HeaderFields) -> object:
 
 
 def eta_in(body: Mapping[str, Any]) -> float | None:
-    """The earliest start that a body names, in POSIX seconds; one that is no moment is told by `decode_request`."""
+    """Return a body's ETA in POSIX seconds. An invalid ETA gives None; `decode_request` reports it later."""
     try:
         eta = body.get("eta")
-        return posix_of(_local(eta, body, "eta") if isinstance(eta, str) else eta, "eta")
+        return parse_header_timestamp(_local(eta, body, "eta") if isinstance(eta, str) else eta, "eta")
     except DecodeError:
         return None
 
 
 def _local(text: str | None, body: Mapping[str, Any], name: str) -> object:
-    """The moment; with ``"utc": false`` one without a zone is in the local time of sender and reader."""
+    """Interpret a timestamp. With ``"utc": false``, a naive one is in the local time of sender and reader."""
     if text is None or body.get("utc", True):
         return text
     try:

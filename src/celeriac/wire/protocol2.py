@@ -1,4 +1,4 @@
-"""Celery's message protocol 2: a `Call` to a `Message`, a `Message` to `Head` or `RequestFields`."""
+"""Celery's message protocol 2: encodes a `Call` as a `Message`, and decodes that to `Head` or `RequestFields`."""
 
 from __future__ import annotations
 
@@ -21,22 +21,22 @@ from celeriac.wire.fields import (
     check_links,
     decode_mapping,
     encode_mapping,
-    patient_fields,
+    parse_headers_lenient,
 )
 from celeriac.wire.saferepr import saferepr
 from celeriac.wire.seal import SEAL, check_seal, seal_of
 from celeriac.wire.serializers import ACCEPT_DEFAULT, JSON, by_content_type, load_body, serializer_named
 from celeriac.wire.signatures import plain, plain_list
 from celeriac.wire.signing import SIGNED, SignedSerializer
-from celeriac.wire.times import aware, moment_of, posix_of
+from celeriac.wire.times import aware, parse_header_datetime, parse_header_timestamp
 
 NO_LINKS = b', {"callbacks": null, "errbacks": null, "chain": null, "chord": null}]'
 """The end of a JSON body whose call has no callbacks, as Celery writes it."""
 HEADERS_BYTES_MAX = 1024 * 1024
-"""Every process on the way reads the headers, logs and events repeat them; what is large belongs into the body."""
+"""Maximum header size. Every process reads the headers, and logs and events repeat them."""
 _PLAIN_PARTS = [list, dict, dict]
-_OURS_ALONE = frozenset({"task", "id", "compression"})
-"""Headers that the caller's own cannot replace: with others there, the message could not be read."""
+_RESERVED_HEADERS = frozenset({"task", "id", "compression"})
+"""Headers that custom headers cannot override, because the message would become unreadable."""
 _BODY_PARTS = ("args", "kwargs", "links")
 
 _LISTS = (tuple, list)
@@ -46,10 +46,15 @@ _decode_fields = msgspec.json.Decoder(HeaderFields).decode
 
 
 def encode_call(call: Call, serializer: Serializer | None = None, protocol: int = 2) -> Message:
-    """The message that says what `call` says. `serializer` saves the look-up of `call.serializer`. With `protocol` 1 it is
-    one that workers of Celery 3 read, too.
+    """Encode a call as a message.
 
-    Raises EncodeError naming the argument at fault, an unknown serializer, or an unknown compression.
+    Args:
+        call: The call to encode.
+        serializer: The serializer for `call.serializer`, if the caller has already looked it up.
+        protocol: The message protocol. Celery 3 workers need 1.
+
+    Raises:
+        EncodeError: An argument cannot be serialized, or the serializer or compression is unknown.
     """
     if serializer is None:
         serializer = JSON if call.serializer == JSON.name else serializer_named(call.serializer)
@@ -62,7 +67,7 @@ def encode_call(call: Call, serializer: Serializer | None = None, protocol: int 
         try:
             body = encode_text((args, kwargs)).encode("ascii")[:-1] + NO_LINKS
         except EncodeError as exc:
-            raise named(exc) from exc.__cause__
+            raise name_body_path(exc) from exc.__cause__
     else:
         body = _encode_body(call, serializer)
     if call.compression:
@@ -86,7 +91,7 @@ def encode_call(call: Call, serializer: Serializer | None = None, protocol: int 
 
 
 def _encode_headers(call: Call, compression: str | None) -> bytes:
-    """JSON of all headers, in Celery's order."""
+    """Encode all headers as JSON, in Celery's order."""
     eta, expires, argsrepr, kwargsrepr = call.eta, call.expires, call.argsrepr, call.kwargsrepr
     fields = HeaderFields(
         "py",
@@ -112,18 +117,18 @@ def _encode_headers(call: Call, compression: str | None) -> bytes:
     )
     if not call.headers and not call.stamps:
         try:
-            return _fitting(_encode_fields(fields))
+            return _check_header_size(_encode_fields(fields))
         except (ValueError, TypeError):
-            pass  # lone surrogates, which JSON escapes can carry; or a mistake, which is named below
+            pass  # lone surrogates, which JSON escapes can carry, or an invalid value, reported below
     headers = msgspec.structs.asdict(fields)
     if compression is None:
         del headers["compression"]
-    headers.update((name, value) for name, value in call.headers.items() if name not in _OURS_ALONE)
-    return _fitting(encode_mapping("headers", headers))
+    headers.update((name, value) for name, value in call.headers.items() if name not in _RESERVED_HEADERS)
+    return _check_header_size(encode_mapping("headers", headers))
 
 
-def _fitting(data: bytes) -> bytes:
-    """These headers. Raises EncodeError if nobody would read them."""
+def _check_header_size(data: bytes) -> bytes:
+    """Return the encoded headers, or raise `EncodeError` if they exceed the size that readers accept."""
     if len(data) > HEADERS_BYTES_MAX:
         raise EncodeError(
             f"headers have {len(data)} bytes, over the limit of {HEADERS_BYTES_MAX}: pass large data as arguments"
@@ -132,7 +137,7 @@ def _fitting(data: bytes) -> bytes:
 
 
 def _encode_body(call: Call, serializer: Serializer) -> bytes:
-    """The serialized ``[args, kwargs, links]``, of any kind of call."""
+    """Serialize ``[args, kwargs, links]`` for any kind of call."""
     args = call.args if isinstance(call.args, (list, tuple)) else tuple(call.args)
     kwargs = call.kwargs if isinstance(call.kwargs, dict) else dict(call.kwargs)
     try:
@@ -146,11 +151,11 @@ def _encode_body(call: Call, serializer: Serializer) -> bytes:
             links[SEAL] = seal_of(call)
         return serializer.dumps((args, kwargs, links))
     except EncodeError as exc:
-        raise named(exc) from exc.__cause__
+        raise name_body_path(exc) from exc.__cause__
 
 
-def named(error: EncodeError) -> EncodeError:
-    """The error of a body with its three parts called by name: ``args[0]`` for ``[0][0]``."""
+def name_body_path(error: EncodeError) -> EncodeError:
+    """Rewrite the path in a body's encoding error to use names: ``args[0]`` instead of ``[0][0]``."""
     text = str(error)
     for index, part in enumerate(_BODY_PARTS):
         prefix = f"[{index}]"
@@ -160,16 +165,20 @@ def named(error: EncodeError) -> EncodeError:
 
 
 def decode_head(message: Message, accept: Collection[str] = ACCEPT_DEFAULT) -> Head:
-    """What a node must know of a message. The body is decoded only for protocol 1, which has no headers.
+    """Decode the fields that a node needs. The body is decoded only for protocol 1, which has no headers.
 
-    Bodies of pickle are never decoded here, whatever `accept` says. Raises DecodeError, ContentDisallowed.
+    Pickle bodies are never decoded here, regardless of `accept`.
+
+    Raises:
+        DecodeError: The message is malformed.
+        ContentDisallowed: The body is needed but its serializer is not accepted.
     """
     if len(message.headers) > HEADERS_BYTES_MAX:
         raise DecodeError(f"its headers have {len(message.headers)} bytes; at most {HEADERS_BYTES_MAX} are read")
     try:
         fields = _decode_fields(message.headers)
     except (msgspec.DecodeError, UnicodeDecodeError):
-        fields, _ = _read_patiently(message.headers)
+        fields, _ = _read_headers_lenient(message.headers)
     except RecursionError:
         raise DecodeError("headers are nested too deeply") from None
     if fields.task is None:
@@ -178,13 +187,13 @@ def decode_head(message: Message, accept: Collection[str] = ACCEPT_DEFAULT) -> H
         _require_text(fields.id)
     limits = fields.timelimit
     expires = fields.expires
-    # Cheap and never wrong towards "none": another spelling of the same, or a compressed body, counts as linked.
+    # A cheap, conservative test: a differently formatted or compressed body counts as linked.
     linked = not message.body.endswith(NO_LINKS) or bool(fields.compression)
     return Head(
         fields.id or _id_of(message),
         fields.task,
         fields.shadow,
-        None if expires is None else posix_of(expires, "expires"),
+        None if expires is None else parse_header_timestamp(expires, "expires"),
         fields.retries or 0,
         None if limits is None else limits[0],
         None if limits is None else limits[1],
@@ -199,25 +208,25 @@ def decode_head(message: Message, accept: Collection[str] = ACCEPT_DEFAULT) -> H
 
 
 def decode_stamps(message: Message) -> Mapping[str, Any]:
-    """The stamps that a message bears; none with protocol 1. Raises DecodeError."""
+    """Return a message's stamps, which are empty for protocol 1. May raise `DecodeError`."""
     try:
         fields = _decode_fields(message.headers)
     except (msgspec.DecodeError, UnicodeDecodeError):
-        fields, _ = _read_patiently(message.headers)
+        fields, _ = _read_headers_lenient(message.headers)
     except RecursionError:
         raise DecodeError("headers are nested too deeply") from None
     return fields.stamps or {}
 
 
 def decode_request(message: Message, accept: Collection[str] = ACCEPT_DEFAULT) -> RequestFields:
-    """All that a message says, with its body decoded. Raises DecodeError, ContentDisallowed."""
+    """Decode the whole message, including its body. May raise `DecodeError` or `ContentDisallowed`."""
     custom: Mapping[str, Any] = {}
     try:
         fields = _decode_fields(message.headers)
         if fields.stamps and TYPE_MARK in message.headers:
-            fields, custom = _read_patiently(message.headers)
+            fields, custom = _read_headers_lenient(message.headers)
     except (msgspec.DecodeError, UnicodeDecodeError):
-        fields, custom = _read_patiently(message.headers)
+        fields, custom = _read_headers_lenient(message.headers)
     except RecursionError:
         raise DecodeError("headers are nested too deeply") from None
     if fields.task is None:
@@ -229,7 +238,7 @@ def decode_request(message: Message, accept: Collection[str] = ACCEPT_DEFAULT) -
         body = load_body(message.body, message.content_type, message.content_encoding, compression, accept)
     if isinstance(body, dict):
         if "args" not in body:
-            raise DecodeError("body is a mapping without 'args'; protocol 2 wants [args, kwargs, links]")
+            raise DecodeError("body is a mapping without 'args'; protocol 2 expects [args, kwargs, links]")
         fields = _hybrid(fields, body)
         body = [body.get("args"), body.get("kwargs"), body]
     if type(body) is not list or len(body) != len(_BODY_PARTS) or [*map(type, body)] != _PLAIN_PARTS:
@@ -261,8 +270,8 @@ def _request(
         queue=message.queue,
         args=args,
         kwargs=kwargs,
-        eta=None if fields.eta is None else moment_of(fields.eta, "eta"),
-        expires=None if fields.expires is None else moment_of(fields.expires, "expires"),
+        eta=None if fields.eta is None else parse_header_datetime(fields.eta, "eta"),
+        expires=None if fields.expires is None else parse_header_datetime(fields.expires, "expires"),
         priority=message.priority,
         content_type=message.content_type,
         content_encoding=message.content_encoding,
@@ -293,22 +302,22 @@ def _request(
     )
 
 
-def _read_patiently(data: bytes) -> tuple[HeaderFields, Mapping[str, Any]]:
-    """Typed headers, and the caller's own ones."""
+def _read_headers_lenient(data: bytes) -> tuple[HeaderFields, Mapping[str, Any]]:
+    """Leniently decode headers into the standard fields and the custom headers."""
     headers = decode_mapping("headers", data)
     custom = {name: value for name, value in headers.items() if name not in NOT_CUSTOM_HEADERS}
-    return patient_fields(headers), custom
+    return parse_headers_lenient(headers), custom
 
 
 def _hybrid(fields: HeaderFields, body: Mapping[str, Any]) -> HeaderFields:
-    """Headers of protocol 2 over a body of protocol 1: where both speak, the headers are right."""
+    """Merge protocol 2 headers with a protocol 1 body. The headers take precedence."""
     merged = {name: body[name] for name in HeaderFields.__struct_fields__ if name in body}
     merged.update({name: value for name, value in msgspec.structs.asdict(fields).items() if value not in (None, UNSET)})
-    return patient_fields(merged)
+    return parse_headers_lenient(merged)
 
 
 def _body_parts(body: Any) -> tuple[Sequence[Any], Mapping[str, Any], Mapping[str, Any]]:
-    """Args, kwargs and links, with null for each taken as empty. Raises DecodeError."""
+    """Validate and return args, kwargs and links, treating null as empty. May raise `DecodeError`."""
     if not isinstance(body, (list, tuple)) or len(body) != len(_BODY_PARTS):
         raise DecodeError("body is not [args, kwargs, links]")
     args, kwargs, links = body
@@ -328,15 +337,15 @@ def _body_parts(body: Any) -> tuple[Sequence[Any], Mapping[str, Any], Mapping[st
 
 
 def _require_text(task_id: str) -> None:
-    """Ids are keys of stores, which take text alone. Raises DecodeError for half of a surrogate pair."""
+    """Raise `DecodeError` if an id contains a lone surrogate, because stores need valid text as keys."""
     try:
         task_id.encode()
     except UnicodeEncodeError as exc:
-        raise DecodeError(f"header 'id' is no text: {exc}") from None
+        raise DecodeError(f"header 'id' is not valid Unicode text: {exc}") from None
 
 
 def _id_of(message: Message) -> str:
-    """The id that the broker knows (the correlation id, with most libraries) for a message without one."""
+    """Return the broker's id (usually the correlation id) for a message without an id header."""
     if not message.id:
         raise DecodeError("message has no id: header 'id' is missing and so is the correlation id")
     return message.id

@@ -1,4 +1,4 @@
-"""Result records: Celery's meta record, to bytes and back."""
+"""Encoding and decoding of result records in Celery's task meta format."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from celeriac.model.message import Record
 from celeriac.model.ports import Serializer
 from celeriac.model.states import EXCEPTION_STATES, FAILURE, READY_STATES, RETRY, SUCCESS
 from celeriac.wire.compression import compress, decompress
-from celeriac.wire.exceptions import exception_from, exception_record, portable
+from celeriac.wire.exceptions import ensure_picklable, exception_from, exception_record
 from celeriac.wire.extended_json import decode, encode_text
 from celeriac.wire.saferepr import saferepr
 from celeriac.wire.serializers import ACCEPT_DEFAULT, JSON, load_body
 
 
-class Extended(Struct, frozen=True, gc=False):
-    """What ``result_extended`` adds to a record."""
+class ExtendedFields(Struct, frozen=True, gc=False):
+    """The fields that ``result_extended`` adds to a record."""
 
     name: str
     args: Sequence[Any] = ()
@@ -34,22 +34,22 @@ class Extended(Struct, frozen=True, gc=False):
 
 
 class RecordHead(Struct, frozen=True, gc=False):
-    """What records of one run have in common, whatever became of it."""
+    """The fields shared by all records of one task run, regardless of its outcome."""
 
     task_id: str
     group_id: str | None = None
     parent_id: str | None = None
     children: Sequence[Any] | None = ()
-    """Result tuples of the tasks that this run sent; None when there was no run."""
-    extended: Extended | None = None
+    """Result tuples of the tasks that this run sent, or None if the task did not run."""
+    extended: ExtendedFields | None = None
     expires_s: float | None = None
     reply_to: str = ""
     serializer: Serializer = JSON
     compression: str | None = None
-    """Name or MIME type; readers see by the data itself that it is compressed."""
+    """The compression method's name or MIME type. Readers detect compression from the data."""
 
 
-class Meta(Struct, frozen=True, gc=False, kw_only=True):
+class ResultMeta(Struct, frozen=True, gc=False, kw_only=True):
     """A decoded record. `result` is an exception where `status` is FAILURE, RETRY or REVOKED."""
 
     task_id: str
@@ -72,9 +72,9 @@ class Meta(Struct, frozen=True, gc=False, kw_only=True):
 
 
 def encode_success(head: RecordHead, result: Any, done_at: float) -> Record:
-    """The final record of a run that returned `result`. Raises EncodeError if it cannot be encoded."""
+    """Encode the SUCCESS record of a run that returned `result`. May raise `EncodeError`."""
     if head.serializer is JSON and head.extended is None:
-        # By template: a fifth of the time of encoding a mapping.
+        # A string template takes a fifth of the time of encoding a mapping.
         done = datetime.fromtimestamp(done_at, timezone.utc).isoformat()
         tail = "" if head.group_id is None else f'"group_id": {escape(head.group_id)}, '
         if head.parent_id is not None:
@@ -94,9 +94,10 @@ def encode_success(head: RecordHead, result: Any, done_at: float) -> Record:
 def encode_state(
     head: RecordHead, state: str, meta: Any = None, done_at: float | None = None, traceback: str | None = None
 ) -> Record:
-    """The record of a state that is not an exception's: STARTED, SUCCESS, or one of the user's.
+    """Encode the record of a state without an exception: STARTED, SUCCESS or a custom state.
 
-    Raises EncodeError if `meta` cannot be encoded.
+    Raises:
+        EncodeError: `meta` cannot be serialized.
     """
     return _record(head, state, meta, traceback, done_at)
 
@@ -108,21 +109,21 @@ def encode_failure(
     done_at: float | None,
     state: str = FAILURE,
 ) -> Record:
-    """The record of an exception: FAILURE, REVOKED or RETRY. An exception is always representable.
+    """Encode the record of an exception state: FAILURE, REVOKED or RETRY. Any exception can be encoded.
 
-    For RETRY of a `Retry` the exception behind it is recorded, as Celery does.
+    For RETRY, the cause of a `Retry` exception is recorded instead of the `Retry` itself, as in Celery.
     """
     if state == RETRY and isinstance(exc, Retry) and isinstance(exc.exc, BaseException):
         exc = exc.exc
     dumps = head.serializer.dumps
-    told = portable(exc) if head.serializer.name == "pickle" else exception_record(exc, dumps)
+    encoded = ensure_picklable(exc) if head.serializer.name == "pickle" else exception_record(exc, dumps)
     if traceback is not None:  # source lines may hold lone surrogates, which only JSON can carry
         traceback = traceback.encode("utf-8", "backslashreplace").decode("utf-8")
-    return _record(head, state, told, traceback, done_at)
+    return _record(head, state, encoded, traceback, done_at)
 
 
 COMPRESSED_MARK = b"\0celery-compressed\0"
-"""Starts a compressed record; the MIME type of the method and another zero byte follow."""
+"""The prefix of a compressed record. The method's MIME type and another zero byte follow."""
 
 
 def _compressed(payload: bytes, method: str | None) -> bytes:
@@ -132,8 +133,8 @@ def _compressed(payload: bytes, method: str | None) -> bytes:
     return COMPRESSED_MARK + content_type.encode("ascii") + b"\0" + data
 
 
-def uncompressed(payload: bytes) -> bytes:
-    """The plain form of a payload that begins with `COMPRESSED_MARK`. Raises DecodeError."""
+def decompress_record(payload: bytes) -> bytes:
+    """Decompress a payload that starts with `COMPRESSED_MARK`. May raise `DecodeError`."""
     method, _, data = payload[len(COMPRESSED_MARK) :].partition(b"\0")
     return decompress(data, method.decode("ascii", "replace"))
 
@@ -154,7 +155,7 @@ def _record(head: RecordHead, state: str, result: Any, traceback: str | None, do
     if head.parent_id is not None:
         meta["parent_id"] = head.parent_id
     if head.extended is not None:
-        # In this order, and no stamp may hide what became of the task.
+        # Keep this key order, and do not let a stamp overwrite the task's outcome.
         meta = {**meta, **_extended(head.extended), **meta}
     meta["task_id"] = head.task_id
     try:
@@ -162,14 +163,14 @@ def _record(head: RecordHead, state: str, result: Any, traceback: str | None, do
     except EncodeError:
         if head.extended is None:
             raise
-        # The arguments came in another serializer than the one for results, and it cannot carry them.
+        # The arguments were sent with another serializer, and the result serializer cannot encode them.
         meta.update(args=[saferepr(head.extended.args)], kwargs={"repr": saferepr(head.extended.kwargs)})
         payload = head.serializer.dumps(meta)
     payload = _compressed(payload, head.compression)
     return Record(head.task_id, state, payload, head.expires_s, head.reply_to, head.serializer.content_type)
 
 
-def _extended(extended: Extended) -> dict[str, Any]:
+def _extended(extended: ExtendedFields) -> dict[str, Any]:
     fields: dict[str, Any] = {
         "name": extended.name,
         "args": extended.args,
@@ -185,40 +186,50 @@ def _extended(extended: Extended) -> dict[str, Any]:
 
 
 SAVED_GROUP = "celery-taskset-meta-"
-"""Begins the id of the record of a saved group: no task has it, and Celery's readers find it by that name."""
+"""The id prefix of saved group records. It cannot collide with a task id, and Celery looks groups up by it."""
 _GROUP = "GROUP"
-_HANDLE_PARTS = 2
+_RESULT_TUPLE_LENGTH = 2
 
 
 def encode_group(head: RecordHead, form: Any) -> Record:
-    """The record of a saved group; `form` is its result tuple. It says no state, as Celery's does not."""
+    """Encode the record of a saved group from its result tuple `form`. As in Celery, the payload has no state."""
     payload = _compressed(head.serializer.dumps({"result": form}), head.compression)
     return Record(head.task_id, _GROUP, payload, head.expires_s, head.reply_to, head.serializer.content_type)
 
 
-def _handles(value: Any) -> Sequence[Any] | None:
-    """Result tuples, or None for what are none."""
-    return value if isinstance(value, (list, tuple)) and all(map(_is_handle, value)) else None
+def _result_tuples(value: Any) -> Sequence[Any] | None:
+    """Return the value if it is a sequence of result tuples, else None."""
+    return value if isinstance(value, (list, tuple)) and all(map(_is_result_tuple, value)) else None
 
 
-def _is_handle(value: Any) -> bool:
-    """Whether it is ``[id, members]`` or ``[[id, parent], members]``, as `as_tuple` of results writes it."""
-    if not isinstance(value, (list, tuple)) or len(value) != _HANDLE_PARTS:
+def _is_result_tuple(value: Any) -> bool:
+    """Return whether a value is a result tuple from `as_tuple`: ``[id, members]`` or ``[[id, parent], members]``."""
+    if not isinstance(value, (list, tuple)) or len(value) != _RESULT_TUPLE_LENGTH:
         return hasattr(type(value), "as_tuple")
     head, members = value
     if isinstance(head, (list, tuple)):
-        if len(head) != _HANDLE_PARTS or not isinstance(head[0], str) or (head[1] and not _is_handle(head[1])):
+        if (
+            len(head) != _RESULT_TUPLE_LENGTH
+            or not isinstance(head[0], str)
+            or (head[1] and not _is_result_tuple(head[1]))
+        ):
             return False
     elif not isinstance(head, str):
         return False
-    return members is None or _handles(members) is not None
+    return members is None or _result_tuples(members) is not None
 
 
-def decode_record(record: Record, accept: Collection[str] = ACCEPT_DEFAULT) -> Meta:
-    """The meaning of a record. Raises DecodeError, ContentDisallowed, SecurityError."""
+def decode_record(record: Record, accept: Collection[str] = ACCEPT_DEFAULT) -> ResultMeta:
+    """Decode a result record.
+
+    Raises:
+        DecodeError: The record is malformed.
+        ContentDisallowed: Its serializer is not in `accept`.
+        SecurityError: It names an exception type that is not an exception class.
+    """
     payload = record.payload
     if payload.startswith(COMPRESSED_MARK):
-        payload = uncompressed(payload)
+        payload = decompress_record(payload)
     if record.content_type == JSON.content_type and "json" in accept:
         meta = decode(payload)
     else:
@@ -235,12 +246,12 @@ def decode_record(record: Record, accept: Collection[str] = ACCEPT_DEFAULT) -> M
         result = exception_from(result)
     children, names = meta.get("children"), meta.get("stamped_headers")
     stamped = names if isinstance(names, (list, tuple)) else None
-    return Meta(
+    return ResultMeta(
         task_id=str(meta.get("task_id") or record.id),
         status=status,
         result=result,
         traceback=meta.get("traceback"),
-        children=_handles(children) if children else [] if children == [] else None,
+        children=_result_tuples(children) if children else [] if children == [] else None,
         date_done=meta.get("date_done"),
         group_id=meta.get("group_id"),
         parent_id=meta.get("parent_id"),

@@ -1,6 +1,6 @@
-"""The serializers of this process, by name and by content type: ours, and those that users register.
+"""The registry of built-in and user-defined serializers, by name and by content type.
 
-Registering is for the process, as in kombu; what an app reads is told by its accept lists.
+As in kombu, registration applies to the whole process. Each app's accept lists control what that app reads.
 """
 
 from __future__ import annotations
@@ -11,30 +11,29 @@ from typing import Any
 
 from celeriac.model.errors import CeleriacWarning, ContentDisallowed, DecodeError, EncodeError, ImproperlyConfigured
 from celeriac.model.ports import Serializer
-from celeriac.wire.culprit import blame
+from celeriac.wire.culprit import describe_encode_error
 
 SERIALIZERS: dict[str, Serializer] = {}
-"""By name. Change it with `register` and `unregister`."""
+"""Serializers by name. Modify with `register` and `unregister`."""
 
 BY_CONTENT_TYPE: dict[str, Serializer] = {}
-"""By content type."""
+"""Serializers by content type."""
 
 ENTRY_POINTS = ("celeriac.serializers", "kombu.serializers")
-"""Groups of entry points whose names are serializers; each value is a tuple of what `register` takes behind the name."""
+"""Entry point groups for serializers. Each entry point is a tuple of the arguments of `register` after the name."""
 
 _INSECURE = frozenset({"pickle", "yaml", "msgpack"})
-"""What kombu calls so."""
+"""The serializers that kombu considers insecure."""
 
 _disabled: set[str] = set()
-OTHERS: list[Callable[[str], None]] = []
-"""Each is asked for a name or content type that is not known here, and may `register` it: other registries of the
-process, which a program has been told of."""
+LOOKUP_HOOKS: list[Callable[[str], None]] = []
+"""Hooks called with an unknown name or content type. Each may `register` it from another registry in the process."""
 _looked_up: list[str] = []
-"""Groups of entry points that were read: a look goes through all that is installed, so it is for unknown names only."""
+"""Entry point groups already scanned. A scan reads every installed package, so only unknown names trigger it."""
 
 
-class Registered:
-    """A serializer made of two functions of the user's."""
+class CustomSerializer:
+    """A serializer built from a user's encoder and decoder functions."""
 
     def __init__(
         self,
@@ -51,32 +50,32 @@ class Registered:
         self._decoder = decoder
 
     def dumps(self, value: Any) -> bytes:
-        """Raises EncodeError naming the part at fault."""
+        """Serialize a value, or raise `EncodeError` naming the offending element."""
         encoder = self._encoder
         if encoder is None:
-            raise EncodeError(f"serializer {self.name!r} was registered without an encoder: it only reads")
+            raise EncodeError(f"serializer {self.name!r} was registered without an encoder, so it cannot encode")
         try:
             data = encoder(value)
             return data.encode("utf-8") if isinstance(data, str) else bytes(data)
         except EncodeError:
             raise
-        except Exception as exc:  # code of the user
-            raise EncodeError(blame(value, exc, encoder, self.name)) from exc
+        except Exception as exc:  # user code
+            raise EncodeError(describe_encode_error(value, exc, encoder, self.name)) from exc
 
     def loads(self, data: bytes) -> Any:
-        """Raises DecodeError."""
+        """Deserialize a value, or raise `DecodeError`."""
         if self._decoder is None:
-            raise DecodeError(f"serializer {self.name!r} was registered without a decoder: it only writes")
+            raise DecodeError(f"serializer {self.name!r} was registered without a decoder, so it cannot decode")
         try:
             return self._decoder(data)
         except DecodeError:
             raise
-        except Exception as exc:  # code of the user, on data of strangers
+        except Exception as exc:  # user code running on untrusted data
             raise DecodeError(f"not valid {self.name}: {type(exc).__name__}: {exc}") from exc
 
 
 def add(serializer: Serializer) -> None:
-    """Know a serializer, in place of the one that had its name."""
+    """Add a serializer object, replacing any with the same name."""
     SERIALIZERS[serializer.name] = serializer
     BY_CONTENT_TYPE[serializer.content_type] = serializer
 
@@ -88,49 +87,63 @@ def register(
     content_type: str,
     content_encoding: str = "utf-8",
 ) -> None:
-    """Add a serializer to this process, or replace one: ``serializer="name"`` writes it, ``accept_content`` lists it.
+    """Add or replace a serializer in this process. Clients and workers must both register it.
 
-    `encoder` makes text or bytes of a value, `decoder` a value of bytes; None for one direction that is not wanted.
-    Text is UTF-8; name anything but text ``binary``. Clients and workers must both register it. Raises
-    ImproperlyConfigured for JSON, which cannot be replaced.
+    Args:
+        name: The name used in ``serializer="name"`` and ``accept_content``.
+        encoder: A function that converts a value to text or bytes, or None for a read-only serializer.
+        decoder: A function that converts bytes to a value, or None for a write-only serializer.
+        content_type: The MIME type that identifies the serializer in messages.
+        content_encoding: ``utf-8`` for text, ``binary`` for anything else.
+
+    Raises:
+        ImproperlyConfigured: The name or content type is that of JSON, which cannot be replaced.
     """
     if "json" in SERIALIZERS and (name == "json" or content_type == SERIALIZERS["json"].content_type):
         raise ImproperlyConfigured(
-            f"serializer {name!r} ({content_type}): JSON is built in and cannot be replaced; give yours a name and a "
-            "content type of its own, or teach JSON a type with celeriac.serialization.register_type"
+            f"serializer {name!r} ({content_type}): JSON is built in and cannot be replaced; use a different name and "
+            "content type, or add a type to JSON with celeriac.serialization.register_type"
         )
-    add(Registered(name, encoder, decoder, content_type, content_encoding))
+    add(CustomSerializer(name, encoder, decoder, content_type, content_encoding))
 
 
 def unregister(name: str) -> None:
-    """Forget a serializer, by name or content type. Raises KeyError if there is none."""
+    """Remove a serializer by name or content type.
+
+    Raises:
+        KeyError: There is no such serializer.
+        ImproperlyConfigured: The serializer is JSON, which cannot be removed.
+    """
     found = SERIALIZERS.get(name) or BY_CONTENT_TYPE[name]
     if found.name == "json":
-        raise ImproperlyConfigured("JSON is built in and cannot be taken away")
+        raise ImproperlyConfigured("JSON is built in and cannot be unregistered")
     del SERIALIZERS[found.name]
     BY_CONTENT_TYPE.pop(found.content_type, None)
 
 
 def disable_insecure_serializers(allowed: Iterable[str] | None = None) -> None:
-    """Neither write nor read pickle, yaml and msgpack in this process, whatever an accept list says, but for those
-    `allowed`."""
+    """Disable pickle, yaml and msgpack in this process, for reading and writing, regardless of accept lists.
+
+    Args:
+        allowed: Names of serializers to leave enabled.
+    """
     _disabled.update(_INSECURE - set(allowed or ()))
 
 
 def enable_insecure_serializers(choices: Iterable[str] | None = None) -> None:
-    """Undo `disable_insecure_serializers`, for all or for `choices`."""
+    """Undo `disable_insecure_serializers` for the names in `choices`, or for all serializers by default."""
     _disabled.difference_update(_INSECURE if choices is None else choices)
 
 
 def serializer_named(name: str) -> Serializer:
-    """The serializer of that name or content type. Raises EncodeError naming those that exist."""
+    """Return the serializer with this name or content type. Raise `EncodeError` if it is unknown or disabled."""
     found = SERIALIZERS.get(name) or BY_CONTENT_TYPE.get(name)
     if found is None:
         _look_up(name)
         found = SERIALIZERS.get(name) or BY_CONTENT_TYPE.get(name)
     if found is None:
         raise EncodeError(
-            f"unknown serializer {name!r}; known are: {', '.join(sorted(SERIALIZERS))}{_HINTS.get(name, '')}"
+            f"unknown serializer {name!r}; available: {', '.join(sorted(SERIALIZERS))}{_HINTS.get(name, '')}"
         )
     if found.name in _disabled:
         raise EncodeError(f"serializer {found.name!r} is disabled in this process (disable_insecure_serializers)")
@@ -139,12 +152,12 @@ def serializer_named(name: str) -> Serializer:
 
 _HINTS = {
     "auth": "; call app.setup_security() first",
-    "raw": "; a call is more than bytes: pass them as an argument, which every serializer carries",
+    "raw": "; a task message cannot be raw bytes: pass the bytes as an argument instead",
 }
 
 
 def known(content_type: str) -> Serializer | None:
-    """The serializer of this content type, if there is one."""
+    """Return the serializer for a content type, or None."""
     found = BY_CONTENT_TYPE.get(content_type)
     if found is None:
         _look_up(content_type)
@@ -153,8 +166,12 @@ def known(content_type: str) -> Serializer | None:
 
 
 def by_content_type(content_type: str) -> Serializer:
-    """The serializer that wrote this content type. Raises DecodeError if there is none, ContentDisallowed if it is
-    disabled."""
+    """Return the serializer that reads a content type.
+
+    Raises:
+        DecodeError: There is no such serializer.
+        ContentDisallowed: The serializer is disabled.
+    """
     found = known(content_type)
     if found is None:
         raise DecodeError(f"no serializer reads content type {content_type[:80]!r}")
@@ -164,10 +181,9 @@ def by_content_type(content_type: str) -> Serializer:
 
 
 def _look_up(wanted: str) -> None:
-    """Add what others know under this name or content type and, once, what installed distributions declare. What was
-    registered by hand stays."""
-    for ask in OTHERS:
-        ask(wanted)
+    """Run the lookup hooks for an unknown name, and load entry points once. Explicit registrations are kept."""
+    for hook in LOOKUP_HOOKS:
+        hook(wanted)
     if _looked_up:
         return
     from importlib.metadata import entry_points
@@ -177,8 +193,8 @@ def _look_up(wanted: str) -> None:
             if one.name not in SERIALIZERS:
                 try:
                     register(one.name, *one.load())
-                except Exception as exc:  # noqa: BLE001 - code of another distribution; the others are still wanted
-                    words = f"serializer {one.name!r}, an entry point of {group}, is left out: {exc!r}"
-                    warnings.warn(words, CeleriacWarning, stacklevel=4)
-    # Last: a thread that comes meanwhile looks, too, and is not told that there is none.
+                except Exception as exc:  # noqa: BLE001 - third-party code; still load the other entry points
+                    text = f"serializer {one.name!r}, an entry point of {group}, could not be loaded: {exc!r}"
+                    warnings.warn(text, CeleriacWarning, stacklevel=4)
+    # Set this last, so that a concurrent thread also scans instead of wrongly finding nothing.
     _looked_up.extend(ENTRY_POINTS)

@@ -1,4 +1,4 @@
-"""A short `repr` for logs and headers: bounded in length, depth and time, and never raising."""
+"""A `repr` for logs and headers that is bounded in length, depth and time, and never raises."""
 
 from __future__ import annotations
 
@@ -6,21 +6,21 @@ from collections.abc import Iterator
 from typing import Any
 
 CHARS_MAX = 1024
-"""Length of the text, give or take the closing brackets."""
+"""The approximate maximum length of the output."""
 DEPTH_MAX = 3
 """Containers nested deeper are shown as ``...``."""
 
 _FAST_ITEMS_MAX = 16
 _FAST_CHARS_MAX = 64
 _INT_BITS_MAX = 4096
-"""Longer integers are described: printing them takes time quadratic in their length."""
+"""Larger integers are summarized, because printing them takes quadratic time."""
 _SIZED_MODULES = frozenset({"builtins", "collections", "array"})
 _SIZED_ITEMS_MAX = 256
-"""Library containers over this size are described: their `repr` would print every item."""
+"""Larger standard library containers are summarized, because their `repr` would print every item."""
 
 
 def saferepr(value: Any, chars_max: int = CHARS_MAX, depth_max: int = DEPTH_MAX) -> str:
-    """`repr(value)`, cut at about `chars_max` characters and `depth_max` levels. Never raises an Exception."""
+    """Return `repr(value)`, truncated to about `chars_max` characters and `depth_max` levels. Never raises."""
     cls = type(value)
     if chars_max == CHARS_MAX and (cls is tuple or cls is list or cls is dict) and len(value) <= _FAST_ITEMS_MAX:
         for item in (*value, *value.values()) if cls is dict else value:
@@ -34,15 +34,15 @@ def saferepr(value: Any, chars_max: int = CHARS_MAX, depth_max: int = DEPTH_MAX)
             elif kind is not float and kind is not bool and item is not None:
                 break
         else:
-            return repr(value)  # short, flat and plain: shown at once
+            return repr(value)  # fast path for short, flat containers
     pieces: list[str] = []
-    room = chars_max
+    remaining = chars_max
     for piece in _pieces(value, depth_max, chars_max):
-        if len(piece) > room:
-            pieces.append(piece[: max(room, 0)])
+        if len(piece) > remaining:
+            pieces.append(piece[: max(remaining, 0)])
             pieces.append("...")
             break
-        room -= len(piece)
+        remaining -= len(piece)
         pieces.append(piece)
     return "".join(pieces)
 
@@ -53,11 +53,11 @@ _BRACKETS: dict[Any, tuple[str, str]] = {
     set.__repr__: ("{", "}"),
     frozenset.__repr__: ("frozenset({", "})"),
 }
-"""By the `repr` in force, so that a subclass with its own is asked itself."""
+"""Brackets keyed by `__repr__` method, so that a subclass that overrides it uses its own."""
 
 
 def _pieces(value: Any, depth: int, chars_max: int) -> Iterator[str]:
-    """The text in parts, made only as far as they are asked for."""
+    """Yield the repr lazily, in fragments."""
     shape: Any = type(value).__repr__
     brackets = _BRACKETS.get(shape)
     if brackets is None and shape is not dict.__repr__:
@@ -80,7 +80,7 @@ def _pieces(value: Any, depth: int, chars_max: int) -> Iterator[str]:
             if brackets is None:
                 yield ": "
                 yield from _pieces(value[item], depth - 1, chars_max)
-    except (RuntimeError, KeyError):  # changed by another thread while we look
+    except (RuntimeError, KeyError):  # another thread modified the container
         yield ", ..."
     if shape is tuple.__repr__ and len(value) == 1:
         yield ","

@@ -1,7 +1,7 @@
-"""The seal of a signed message: what its headers said when it was written, inside the signed body.
+"""Header seals: a copy of a message's headers inside its signed body.
 
-Celery signs no headers, so whoever can write to the broker could put another task's name over a good signature. Celery's
-readers pass over the seal; ours refuse a message whose headers say something else.
+Celery does not sign headers, so anyone with write access to the broker could attach another task name to a validly
+signed body. Celery ignores the seal. Celeriac rejects a message whose headers differ from it.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from celeriac.wire.fields import STANDARD_HEADERS
 from celeriac.wire.times import aware
 
 SEAL = "celeriac-seal"
-"""Its place in the body, beside what follows the task."""
+"""The key of the seal in the body's links mapping."""
 
 _SEALED = (
     "id",
@@ -39,41 +39,46 @@ _SEALED = (
     "stamps",
     "reply_to",
 )
-"""Fields that a call and what is read of it have in common. Texts for logs are not among them, nor where it is sent:
-operators move messages."""
+"""The sealed fields, common to `Call` and `RequestFields`. Log texts are excluded, and so is routing, because operators
+move messages.
+"""
 
 
-def _facts(said: Union[Call, RequestFields], headers: Mapping[str, Any]) -> dict[str, Any]:
+def _facts(source: Union[Call, RequestFields], headers: Mapping[str, Any]) -> dict[str, Any]:
     facts: dict[str, Any] = {}
     for name in _SEALED:
-        value = getattr(said, name)
+        value = getattr(source, name)
         facts[name] = aware(value).timestamp() if isinstance(value, datetime) else value
-    facts["root_id"] = said.root_id or said.id
+    facts["root_id"] = source.root_id or source.id
     facts["headers"] = dict(headers)
     return facts
 
 
 def seal_of(call: Call) -> str:
-    """The seal for the message of this call. Raises EncodeError."""
+    """Return the seal for a call's message. May raise `EncodeError`."""
     taken = STANDARD_HEADERS.intersection(call.headers)
     if taken:
-        raise EncodeError(f"headers: {min(taken)!r} is a header of the message itself, which cannot be signed twice")
+        raise EncodeError(
+            f"headers: {min(taken)!r} is a standard header and cannot be set as a custom header of a signed message"
+        )
     facts = _facts(call, call.headers)
     if not call.reply_to:
-        del facts["reply_to"]  # where none is wanted, brokers may put one of their own
+        del facts["reply_to"]  # brokers may fill in an empty reply_to
     return encode_text(facts)
 
 
 def check_seal(fields: RequestFields, links: Mapping[str, Any], is_required: bool) -> RequestFields:
-    """What a signed message says, without headers of the user's that nobody signed.
+    """Verify the seal of a signed message and return its fields without any unsigned custom headers.
 
-    Raises SignatureError naming the header that was changed, or if there is no seal and one `is_required`.
+    Raises:
+        SignatureError: A header was changed, or the seal is missing and `is_required` is true.
+        DecodeError: The seal is malformed.
     """
     text = links.get(SEAL)
     if text is None:
         if is_required:
             raise SignatureError(
-                "its headers are not signed, as Celery's never are; security_signed_headers=False accepts that"
+                "its headers are not signed (Celery never signs them); set security_signed_headers=False to accept it"
             )
         return fields
     sealed = decode(text.encode()) if isinstance(text, str) else None
@@ -85,7 +90,7 @@ def check_seal(fields: RequestFields, links: Mapping[str, Any], is_required: boo
     for name, value in sealed.items():
         if value != came.get(name):
             raise SignatureError(
-                f"{name} was changed on the way: signed was {_shown(value)}, it came as {_shown(came.get(name))}"
+                f"{name} was changed in transit: signed as {_shown(value)}, received as {_shown(came.get(name))}"
             )
     return replace(fields, headers=own)
 

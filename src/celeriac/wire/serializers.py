@@ -1,4 +1,4 @@
-"""Serializers by name and content type, and the list of those that a reader accepts."""
+"""The built-in serializers, and decoding of message bodies subject to an accept list."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ import msgspec
 from celeriac.model.errors import ContentDisallowed, DecodeError, EncodeError
 from celeriac.model.ports import Serializer
 from celeriac.wire.compression import decompress
-from celeriac.wire.culprit import blame
+from celeriac.wire.culprit import describe_encode_error
 from celeriac.wire.extended_json import JsonSerializer, register_type
 from celeriac.wire.models import is_model, plain_model
 from celeriac.wire.registry import BY_CONTENT_TYPE, SERIALIZERS, add, by_content_type, known, serializer_named
@@ -29,37 +29,38 @@ __all__ = [
     "SERIALIZERS",
     "by_content_type",
     "load_body",
+    "preferred_serializer",
     "register_type",
     "require_accepted",
     "serializer_named",
-    "spoken",
 ]
 
 ACCEPT_DEFAULT: frozenset[str] = frozenset({"json"})
-"""What is read when nothing else is configured: never code (pickle), never what needs an extra."""
-NODE_UNFOLDED_MAX = 16 * 1024 * 1024
-"""What a compressed body may unfold to in a process that runs no tasks: there nobody counts a crash, and a body of some
-kilobytes that becomes gigabytes of small objects would end one node after the other."""
+"""The default accept list. It excludes formats that run code (pickle) or need an extra."""
+NODE_DECOMPRESSED_MAX = 16 * 1024 * 1024
+"""Maximum decompressed body size in a process that runs no tasks. Crashes are not counted there, so a small body that
+expands to gigabytes of objects would kill one node after another.
+"""
 
 
 class PickleSerializer:
-    """Python objects. Reading it runs the sender's code, so it is refused unless listed."""
+    """The pickle serializer. Unpickling runs the sender's code, so it must be in the accept list."""
 
     name = "pickle"
     content_type = "application/x-python-serialize"
     content_encoding = "binary"
 
     def dumps(self, value: Any) -> bytes:
-        """Raises EncodeError naming the part at fault."""
+        """Serialize a value, or raise `EncodeError` naming the offending element."""
         from celeriac.wire.exception_pickles import dump_pickle  # few programs need it
 
         try:
             return dump_pickle(value)
         except Exception as exc:  # reduce hooks are user code
-            raise EncodeError(blame(value, exc, dump_pickle, "pickle")) from exc
+            raise EncodeError(describe_encode_error(value, exc, dump_pickle, "pickle")) from exc
 
     def loads(self, data: bytes) -> Any:
-        """Raises DecodeError."""
+        """Deserialize a value, or raise `DecodeError`."""
         from celeriac.wire.exception_pickles import load_pickle  # as above
 
         try:
@@ -69,14 +70,18 @@ class PickleSerializer:
 
 
 _UNPLAIN = (datetime, date, time, Decimal, UUID)
-"""What the msgpack library would turn into text or timestamps silently; refused, so that nothing
-changes its type on the way."""
+"""Types that the msgpack library would silently convert to text or timestamps. They are rejected instead."""
 
 
-def _has_speaking(value: Any) -> bool:
-    """True if there are dictionaries in it that say what they are by ``__json__``, as signatures do: the library looks into
-    their memory instead. Raises TypeError for what msgpack does not carry as it is, RecursionError for what contains
-    itself."""
+def _contains_json_hook(value: Any) -> bool:
+    """Return whether a value contains dict subclasses with ``__json__``, such as signatures.
+
+    The msgpack library would read their dict storage directly and bypass that method.
+
+    Raises:
+        TypeError: msgpack cannot carry an element unchanged.
+        RecursionError: The value contains itself.
+    """
     if value is None or isinstance(value, (str, bytes, int, float)):
         return False
     if isinstance(value, dict):
@@ -84,27 +89,27 @@ def _has_speaking(value: Any) -> bool:
     elif isinstance(value, (list, tuple)):
         parts = value
     else:
-        parts = (_reduced(value),)
-    found = isinstance(value, dict) and _speaks(value)
-    for part in parts:  # all of them: one that cannot be carried may come last
-        found = _has_speaking(part) or found
+        parts = (_to_plain_data(value),)
+    found = isinstance(value, dict) and _has_json_hook(value)
+    for part in parts:  # check all of them: an unsupported one may come last
+        found = _contains_json_hook(part) or found
     return found
 
 
-def _speaks(item: dict[Any, Any]) -> bool:
+def _has_json_hook(item: dict[Any, Any]) -> bool:
     return type(item) is not dict and hasattr(type(item), "__json__")
 
 
-def _said(value: Any) -> Any:
-    """The value with such dictionaries exchanged for what they say."""
+def _apply_json_hooks(value: Any) -> Any:
+    """Replace each dict subclass that has ``__json__`` with the result of that method."""
     if isinstance(value, dict):
-        plain = _reduced(value) if _speaks(value) else value
-        return {key: _said(item) for key, item in plain.items()}
-    return [_said(item) for item in value] if isinstance(value, (list, tuple)) else value
+        plain = _to_plain_data(value) if _has_json_hook(value) else value
+        return {key: _apply_json_hooks(item) for key, item in plain.items()}
+    return [_apply_json_hooks(item) for item in value] if isinstance(value, (list, tuple)) else value
 
 
-def _reduced(item: Any) -> Any:
-    """What an object says that it is as plain data, as in JSON. Raises TypeError for one that says nothing."""
+def _to_plain_data(item: Any) -> Any:
+    """Convert an object with ``__json__``, or a model, to plain data. Raise `TypeError` for other objects."""
     reduce = getattr(type(item), "__json__", None)
     if reduce is not None:
         return reduce(item)
@@ -113,29 +118,29 @@ def _reduced(item: Any) -> Any:
     raise TypeError(f"object of type {type(item).__name__} is not msgpack serializable")
 
 
-_msgpack_encoder = msgspec.msgpack.Encoder(enc_hook=_reduced)
+_msgpack_encoder = msgspec.msgpack.Encoder(enc_hook=_to_plain_data)
 
 
 def _encode_msgpack(value: Any) -> bytes:
-    return _msgpack_encoder.encode(_said(value) if _has_speaking(value) else value)
+    return _msgpack_encoder.encode(_apply_json_hooks(value) if _contains_json_hook(value) else value)
 
 
 class MsgpackSerializer:
-    """Compact binary data: like JSON, plus bytes."""
+    """The msgpack serializer: a compact binary format with JSON's types plus bytes."""
 
     name = "msgpack"
     content_type = "application/x-msgpack"
     content_encoding = "binary"
 
     def dumps(self, value: Any) -> bytes:
-        """Raises EncodeError naming the part at fault."""
+        """Serialize a value, or raise `EncodeError` naming the offending element."""
         try:
             return _encode_msgpack(value)
         except Exception as exc:  # subclasses of plain types may raise anything
-            raise EncodeError(blame(value, exc, _encode_msgpack, "msgpack")) from exc
+            raise EncodeError(describe_encode_error(value, exc, _encode_msgpack, "msgpack")) from exc
 
     def loads(self, data: bytes) -> Any:
-        """Raises DecodeError."""
+        """Deserialize a value, or raise `DecodeError`."""
         try:
             return msgspec.msgpack.decode(data)
         except (ValueError, TypeError, RecursionError, OverflowError) as exc:
@@ -151,7 +156,7 @@ def _yaml() -> Any:
 
 @cache
 def _yaml_dumper(yaml: Any) -> Any:
-    """The safe dumper, for which objects that tell their plain data are that data."""
+    """Return a safe dumper that also writes models, and mappings with ``__json__``, as plain data."""
 
     def represent(dumper: Any, item: Any) -> Any:
         reduce = getattr(type(item), "__json__", None)
@@ -168,33 +173,35 @@ def _yaml_dumper(yaml: Any) -> Any:
 
 
 _YAML_PARTS_MAX = 1_000_000
-"""So many parts a value may have, those counted again that are there by reference."""
+"""Maximum number of elements in a YAML value, with aliases expanded."""
 
 
 def _count_parts(value: Any, known: dict[int, int]) -> int:
-    """How many parts a value has when it is written out. Raises ValueError if they are too many, or it contains itself:
-    a few lines of references to references stand for more than any memory holds."""
+    """Count a value's elements with aliases expanded. Raise `ValueError` if it is too large or circular.
+
+    A few lines of nested aliases can expand to more than fits in memory.
+    """
     if not isinstance(value, (dict, list, tuple, set)):
         return 1
     count = known.get(id(value))
     if count is None:
-        known[id(value)] = _YAML_PARTS_MAX  # seen again before it is counted, it contains itself
+        known[id(value)] = _YAML_PARTS_MAX  # reached again before it is counted, the value is circular
         inner = (*value, *value.values()) if isinstance(value, dict) else value
         count = known[id(value)] = 1 + sum(_count_parts(part, known) for part in inner)
     if count > _YAML_PARTS_MAX:
-        raise ValueError(f"references in it stand for more than {_YAML_PARTS_MAX} parts")
+        raise ValueError(f"its aliases expand to more than {_YAML_PARTS_MAX} elements")
     return count
 
 
 class YamlSerializer:
-    """YAML, safe subset. Needs PyYAML, which ``pip install celeriac[yaml]`` brings."""
+    """The YAML serializer (safe subset). Requires PyYAML: ``pip install celeriac[yaml]``."""
 
     name = "yaml"
     content_type = "application/x-yaml"
     content_encoding = "utf-8"
 
     def dumps(self, value: Any) -> bytes:
-        """Raises EncodeError naming the part at fault."""
+        """Serialize a value, or raise `EncodeError` naming the offending element."""
         yaml = _yaml()
         if yaml is None:
             raise EncodeError("serializer 'yaml' needs PyYAML; run: pip install 'celeriac[yaml]'")
@@ -202,8 +209,10 @@ class YamlSerializer:
         try:
             data = bytes(yaml.dump(value, Dumper=dumper).encode("utf-8"))
         except Exception as exc:  # representers meet user objects
-            raise EncodeError(blame(value, TypeError(), partial(yaml.dump, Dumper=dumper), "YAML")) from exc
-        if b"*" in data:  # no reader takes more than this
+            raise EncodeError(
+                describe_encode_error(value, TypeError(), partial(yaml.dump, Dumper=dumper), "YAML")
+            ) from exc
+        if b"*" in data:  # enforce the same alias limit as readers
             try:
                 _count_parts(value, {})
             except ValueError as exc:
@@ -211,7 +220,7 @@ class YamlSerializer:
         return data
 
     def loads(self, data: bytes) -> Any:
-        """Raises DecodeError."""
+        """Deserialize a value, or raise `DecodeError`."""
         yaml = _yaml()
         if yaml is None:
             raise DecodeError("content type 'application/x-yaml' needs PyYAML; run: pip install 'celeriac[yaml]'")
@@ -230,9 +239,9 @@ for _one in (JSON, PickleSerializer(), MsgpackSerializer(), YamlSerializer()):
 
 
 def require_accepted(content_type: str, accept: Collection[str]) -> None:
-    """Return if `accept` lists the content type, by name or MIME type. Raises ContentDisallowed.
+    """Raise `ContentDisallowed` unless `accept` lists the content type, by name or MIME type.
 
-    Raw data (``application/data``, ``application/text``) gets no exception: it is refused unless listed.
+    Raw data (``application/data``, ``application/text``) is not exempt: it must be listed too.
     """
     if content_type in accept:
         return
@@ -246,16 +255,19 @@ def require_accepted(content_type: str, accept: Collection[str]) -> None:
     )
 
 
-def spoken(accept: Collection[str]) -> Serializer:
-    """What somebody who accepts these writes, so that those who are configured alike can read it: JSON, if that is
-    among them. Raises EncodeError if none of them is known."""
+def preferred_serializer(accept: Collection[str]) -> Serializer:
+    """Return a serializer that peers with the same accept list can read, preferring JSON.
+
+    Raises:
+        EncodeError: The chosen serializer is unknown.
+    """
     if not accept or "json" in accept or JSON.content_type in accept:
         return JSON
     return serializer_named(min(accept))
 
 
 _CHARSETS = frozenset({"utf-8", "ascii", "iso8859-1", "utf-8-sig", "utf-16", "utf-32"})
-"""Charsets read besides UTF-8. Others are refused: some codecs of Python take quadratic time."""
+"""The supported charsets. Others are rejected because some Python codecs take quadratic time."""
 _SAME_AS_UTF8 = frozenset({"utf-8", "utf8", "UTF-8", "binary", "", "us-ascii", "ascii"})
 
 
@@ -265,17 +277,20 @@ def load_body(
     content_encoding: str = "utf-8",
     compression: str | None = None,
     accept: Collection[str] = ACCEPT_DEFAULT,
-    unfolded_max: int | None = None,
+    decompressed_max: int | None = None,
 ) -> Any:
-    """The value of a message body: check that it is accepted, decompress, decode. A compressed one may have so many bytes
-    (by default what `decompress` allows).
+    """Check a body's content type against `accept`, then decompress and deserialize it.
 
-    Raises ContentDisallowed, DecodeError.
+    `decompressed_max` limits the decompressed size in bytes; the default is that of `decompress`.
+
+    Raises:
+        ContentDisallowed: The content type is not accepted.
+        DecodeError: The body is malformed or too large.
     """
     require_accepted(content_type, accept)
     serializer = by_content_type(content_type)
     if compression:
-        data = decompress(data, compression, unfolded_max)
+        data = decompress(data, compression, decompressed_max)
     if content_encoding not in _SAME_AS_UTF8 and serializer.content_encoding == "utf-8":
         data = _to_utf8(data, content_encoding)
     return serializer.loads(data)

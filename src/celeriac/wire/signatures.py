@@ -1,8 +1,8 @@
-"""Signatures: the nodes of a workflow to the mappings that travel, and back.
+"""Conversion between workflow nodes and the signature dicts sent in messages.
 
-A mapping has six keys, ``task, args, kwargs, options, subtask_type, immutable``. Chains and groups have their parts in
-``kwargs["tasks"]``, chords in ``kwargs["header"]`` and ``kwargs["body"]``; callbacks are in the options ``link`` and
-``link_error``.
+A signature dict has six keys: ``task, args, kwargs, options, subtask_type, immutable``. Chains and groups keep their
+members in ``kwargs["tasks"]``, and chords in ``kwargs["header"]`` and ``kwargs["body"]``. Callbacks are in the options
+``link`` and ``link_error``.
 """
 
 from __future__ import annotations
@@ -11,26 +11,39 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import islice
 from typing import Any, Union
 
-from celeriac.model.canvas import E_NESTED, NODES, Chain, Chord, Group, Leaf, Node, applied, errlinked, linked, listed
+from celeriac.model.canvas import (
+    E_NESTED,
+    NODES,
+    Chain,
+    Chord,
+    Group,
+    Leaf,
+    Node,
+    add_error_link,
+    add_link,
+    apply_partial,
+    as_signatures,
+)
 from celeriac.model.errors import DecodeError, EncodeError
 
 KEYS = ("task", "args", "kwargs", "options", "subtask_type", "immutable")
-"""Of every signature, in this order."""
+"""The keys of a signature dict, in order."""
 
 _NOT_OPTIONS = frozenset({"link", "link_error", "immutable"})
-"""What travels among the options and is none: callbacks, and a mark that newer senders leave on error callbacks."""
+"""Keys in ``options`` that are not call options: callbacks, and a flag that newer senders set on errbacks."""
 
 _PARTS_MAX = 1_000_000
-"""So many parts of one signature are looked at: one that holds itself, as pickle can carry, has no end."""
+"""Maximum number of elements visited in one signature, because a pickled signature can be circular."""
 
 _KINDS = {"celery.map": "xmap", "celery.starmap": "xstarmap"}
-"""Tasks whose signatures are of a type of their own."""
+"""The `subtask_type` of tasks that have their own signature type."""
 
 
 def mapping_of(node: Node) -> dict[str, Any]:
-    """The mapping that stands for a node, of plain dictionaries and lists but for the user's own values.
+    """Convert a node to a signature dict made of plain dicts and lists, apart from the user's own values.
 
-    Raises EncodeError if it is nested too deeply.
+    Raises:
+        EncodeError: The node is nested too deeply.
     """
     try:
         return _mapping_of(node)
@@ -66,7 +79,7 @@ def _mapping(*values: Any) -> dict[str, Any]:
 
 
 def plain(signature: Union[Node, Mapping[str, Any]]) -> Mapping[str, Any]:
-    """A signature in whatever form as one that every serializer takes. A dictionary is taken as it is."""
+    """Convert a signature in any form to one that every serializer accepts. A plain dict is returned as is."""
     if isinstance(signature, NODES):
         return mapping_of(signature)
     return _plain(signature)
@@ -82,15 +95,12 @@ def _plain(signature: Union[Node, Mapping[str, Any]]) -> Mapping[str, Any]:
 
 
 def plain_list(signatures: Sequence[Union[Node, Mapping[str, Any]]] | None) -> list[Mapping[str, Any]] | None:
-    """Signatures as every serializer takes them."""
+    """Convert a list of signatures to a form that every serializer accepts."""
     return None if signatures is None else [plain(signature) for signature in signatures]
 
 
 def node_of(signature: object) -> Node:
-    """The node that a mapping stands for.
-
-    Raises DecodeError for what is no signature.
-    """
+    """Convert a signature to a node. Raise `DecodeError` if it is not a valid signature."""
     node = getattr(signature, "node", None)
     if isinstance(node, NODES):
         return node
@@ -98,7 +108,7 @@ def node_of(signature: object) -> Node:
         return _node_of(signature)
     except RecursionError:
         raise DecodeError("a signature is nested too deeply") from None
-    except (TypeError, ValueError) as exc:  # values of odd types within: only the message is wrong, not this process
+    except (TypeError, ValueError) as exc:  # unexpected types inside: the message is at fault, not this process
         raise DecodeError(f"a signature cannot be understood: {exc}") from None
 
 
@@ -116,15 +126,15 @@ def _node_of(signature: object) -> Node:
     if kind is None or kind in _KINDS.values():
         name = signature.get("task")
         if not isinstance(name, str) or not name:
-            raise DecodeError(f"a signature has no name of a task under 'task', but {str(name)[:60]!r}")
+            raise DecodeError(f"a signature needs a task name under 'task', got {str(name)[:60]!r}")
         node = Leaf(name, tuple(args), kwargs, own, immutable)
     elif kind in ("chain", "group"):
         parts = tuple(node_of(part) for part in _part(kwargs, "tasks", Sequence))
         node = Chain(parts, own, immutable) if kind == "chain" else Group(parts, own, immutable)
-        # Arguments that were given to the whole are those of its first step, or of its members.
+        # Arguments of the whole signature apply to a chain's first step, or to each member of a group.
         more = {name: value for name, value in kwargs.items() if name != "tasks"}
         if args or more:
-            node = applied(node, tuple(args), more)
+            node = apply_partial(node, tuple(args), more)
     elif kind == "chord":
         node = _chord_of(args, kwargs, own, immutable)
     elif kind == "chunks":
@@ -139,37 +149,37 @@ def _chord_of(args: Sequence[Any], kwargs: Mapping[str, Any], options: dict[str,
     group = Group(tuple(node_of(part) for part in header)) if isinstance(header, (list, tuple)) else node_of(header)
     if not isinstance(group, Group):
         group = Group((group,))
-    if options.get("task_id") == group.options.get("task_id"):  # it names the header, not the body
+    if options.get("task_id") == group.options.get("task_id"):  # the id belongs to the header, not the body
         options.pop("task_id", None)
     node = Chord(group, Chain() if body is None else node_of(body), options, immutable)
-    return applied(node, tuple(args), _part(kwargs, "kwargs", Mapping))
+    return apply_partial(node, tuple(args), _part(kwargs, "kwargs", Mapping))
 
 
 def _chunks_of(kwargs: Mapping[str, Any], options: Mapping[str, Any]) -> Node:
     size = kwargs.get("n")
     if not isinstance(size, int) or size < 1:
-        raise DecodeError(f"chunks have no size under 'n', but {str(size)[:60]!r}")
+        raise DecodeError(f"chunks need a positive size under 'n', got {str(size)[:60]!r}")
     return chunked(node_of(kwargs.get("task")), _part(kwargs, "it", Sequence), size, options)
 
 
 def mapped(task: Node, it: Iterable[Any], *, starred: bool, options: Mapping[str, Any]) -> Leaf:
-    """One call that runs a task with each item, one after the other; `starred`: with the parts of each item."""
+    """Build one call that runs `task` on each item in turn. If `starred`, each item is unpacked as arguments."""
     kwargs = {"task": mapping_of(task), "it": list(it)}
     return Leaf("celery.starmap" if starred else "celery.map", (), kwargs, options, immutable=True)
 
 
 def chunked(task: Node, it: Iterable[Any], size: int, options: Mapping[str, Any]) -> Group:
-    """Such calls of at most `size` items each, with the parts of each item, side by side."""
+    """Build a group of starmap calls with at most `size` items each."""
     items = iter(it)
     chunks = iter(lambda: list(islice(items, size)), [])
     return Group(tuple(mapped(task, chunk, starred=True, options={}) for chunk in chunks), options)
 
 
 def _with_links(node: Node, options: Mapping[str, Any]) -> Node:
-    for callback in listed(options.get("link")):
-        node = linked(node, node_of(callback))
-    for errback in listed(options.get("link_error")):
-        node = errlinked(node, node_of(errback))
+    for callback in as_signatures(options.get("link")):
+        node = add_link(node, node_of(callback))
+    for errback in as_signatures(options.get("link_error")):
+        node = add_error_link(node, node_of(errback))
     return node
 
 
@@ -177,21 +187,23 @@ def _part(signature: Mapping[str, Any], name: str, kind: Any) -> Any:
     value: Any = signature.get(name)
     if value is None:
         return () if kind is Sequence else {}
-    if type(value) is list and kind is Sequence:  # asking for abstract kinds takes its time
+    if type(value) is list and kind is Sequence:  # avoids the slower ABC check
         return value
     if not isinstance(value, kind) or isinstance(value, (str, bytes)):
         raise DecodeError(f"{name!r} of a signature is a {type(value).__name__}")
     if kind is Mapping:
         for key in value:
             if not isinstance(key, str):
-                raise DecodeError(f"{name!r} of a signature have {str(key)[:60]!r} as a name, which is no text")
+                raise DecodeError(f"{name!r} of a signature has the key {str(key)[:60]!r}, which is not a string")
     return value
 
 
-def ids_named(signature: object) -> Iterator[tuple[str, Mapping[str, Any]]]:
-    """The ids of all tasks in a signature of any kind, known here or not, with the options of each: whoever waits for
-    them can be told, even if the signature cannot be run."""
-    if type(signature) is dict and signature.get("subtask_type", "") is None:  # as most are
+def iter_task_ids(signature: object) -> Iterator[tuple[str, Mapping[str, Any]]]:
+    """Yield the id and options of every task in a signature of any type, including unknown types.
+
+    This allows clients that wait for those tasks to be notified even if the signature cannot be run.
+    """
+    if type(signature) is dict and signature.get("subtask_type", "") is None:  # the common case
         own: Any = signature.get("options")
         own_id = own.get("task_id") if type(own) is dict else None
         if type(own_id) is str and own_id:

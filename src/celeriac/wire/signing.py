@@ -1,5 +1,7 @@
-"""Signed bodies, in the form of Celery's serializer ``auth``. What is signed is the body alone; `wire.seal` adds the
-headers to it."""
+"""Message signing in the format of Celery's ``auth`` serializer.
+
+Only the body is signed. `celeriac.wire.seal` copies the headers into it.
+"""
 
 from __future__ import annotations
 
@@ -32,36 +34,38 @@ def _library(name: str) -> Any:
 
 
 class Certificate(Struct, frozen=True):
-    """Who signs, and how to check it."""
+    """A signer's identity and public key."""
 
     name: str
-    """Issuer and serial number, as it travels."""
+    """The issuer and serial number, as written in messages."""
     key: Any
     ends_at: datetime
 
     def is_expired(self) -> bool:
-        """True from its last moment on."""
+        """Return whether the certificate has expired."""
         return datetime.now(timezone.utc) >= self.ends_at
 
 
 def read_certificate(data: bytes, place: str) -> Certificate:
-    """The certificate in PEM text. Raises SecurityError naming `place`."""
+    """Parse a PEM certificate. Raise `SecurityError`, naming the source `place`, if it is invalid."""
     try:
         read = _library("x509").load_pem_x509_certificate(data)
         key = read.public_key()
     except ValueError as exc:
-        raise SecurityError(f"{place} is no X.509 certificate in PEM form: {exc}") from exc
+        raise SecurityError(f"{place} is not an X.509 certificate in PEM format: {exc}") from exc
     if not isinstance(key, _library("hazmat.primitives.asymmetric.rsa").RSAPublicKey):
-        raise SecurityError(f"{place}: the key of the certificate is not RSA, which is what Celery's format knows")
+        raise SecurityError(f"{place}: the key of the certificate is not RSA, which Celery's format requires")
     issuer = " ".join(str(each.value) for each in read.issuer)
     return Certificate(f"{issuer} {read.serial_number}", key, read.not_valid_after_utc)
 
 
 def read_store(pattern: str) -> dict[str, Certificate]:
-    """The trusted certificates: the files of a folder, or those a pattern such as ``/etc/certs/*.pem`` finds.
+    """Load the trusted certificates from a directory or a glob pattern such as ``/etc/certs/*.pem``.
 
-    One that has expired is told as a warning and kept, so that messages it signed are refused for that. Raises
-    SecurityError for files that are no certificates, and for two of one name.
+    An expired certificate causes a warning but is kept, so that its messages are rejected with that reason.
+
+    Raises:
+        SecurityError: No file matches, a file is not a certificate, or two certificates have the same name.
     """
     import glob  # few programs sign
     from pathlib import Path
@@ -77,8 +81,8 @@ def read_store(pattern: str) -> dict[str, Certificate]:
                 f"{path}: another certificate in the store has the same issuer and number: {one.name!r}"
             )
         if one.is_expired():
-            words = f"certificate {one.name!r} in {path} has expired: what it signs is refused"
-            warnings.warn(words, CeleriacWarning, stacklevel=3)
+            text = f"certificate {one.name!r} in {path} has expired: messages signed with it are rejected"
+            warnings.warn(text, CeleriacWarning, stacklevel=3)
         found[one.name], seen[one.name] = one, data
     if not found:
         raise SecurityError(f"security_cert_store: no certificate matches {pattern!r}")
@@ -86,26 +90,27 @@ def read_store(pattern: str) -> dict[str, Certificate]:
 
 
 def read_key(data: bytes, place: str, password: bytes | None = None) -> Any:
-    """The private key in PEM text. Raises SecurityError naming `place`."""
+    """Parse a PEM private key. Raise `SecurityError`, naming the source `place`, if it is invalid."""
     try:
         key = _library("hazmat.primitives.serialization").load_pem_private_key(data, password)
-    except (ValueError, TypeError) as exc:  # TypeError: a password is missing, or there is none to be given
+    except (ValueError, TypeError) as exc:  # TypeError: the password is missing or unexpected
         raise SecurityError(f"{place} cannot be read as a private key: {exc}") from exc
     if not isinstance(key, _library("hazmat.primitives.asymmetric.rsa").RSAPrivateKey):
-        raise SecurityError(f"{place} is no RSA key, which is what Celery's format knows")
+        raise SecurityError(f"{place} is not an RSA key, which Celery's format requires")
     return key
 
 
 class SignedSerializer:
-    """The serializer ``auth``.
+    """The ``auth`` serializer.
 
-    :param key: private key that signs
-    :param own: the certificate that belongs to it
-    :param trusted: certificates by name, whose signatures are good
-    :param digest: name of the hash, such as ``sha256``
-    :param inner: what the signed body is written in
-    :param accept: what a signed body may be written in
-    :param requires_seal: refuse messages whose headers are not signed
+    Args:
+        key: The private key to sign with.
+        own: The certificate for that key.
+        trusted: The trusted certificates, by name.
+        digest: The name of the hash function, such as ``sha256``.
+        inner: The name of the serializer for the signed body.
+        accept: The serializers accepted inside a signed body.
+        requires_seal: Whether to reject messages whose headers are not signed.
     """
 
     name = "auth"
@@ -131,13 +136,13 @@ class SignedSerializer:
         hashes, padding = _library("hazmat.primitives.hashes"), _library("hazmat.primitives.asymmetric.padding")
         kind = getattr(hashes, digest.upper(), None)
         if kind is None:
-            raise ImproperlyConfigured(f"security_digest: no hash is named {digest!r}; take sha256")
+            raise ImproperlyConfigured(f"security_digest: unknown hash {digest!r}; use sha256")
         self._hash = kind()
         self._padding = padding.PSS(mgf=padding.MGF1(self._hash), salt_length=padding.PSS.MAX_LENGTH)
         self._invalid = _library("exceptions").InvalidSignature
 
     def dumps(self, value: Any) -> bytes:
-        """Raises EncodeError naming the part at fault."""
+        """Serialize and sign a value, or raise `EncodeError` naming the offending element."""
         inner = self._inner
         body = inner.dumps(value)
         signature = self._key.sign(body, self._padding, self._hash)
@@ -146,7 +151,12 @@ class SignedSerializer:
         return b64encode(_SEPARATOR.join((signer, b64encode(signature), kind, charset, body)))
 
     def loads(self, data: bytes) -> Any:
-        """Raises SignatureError for what no trusted and valid certificate has signed, DecodeError."""
+        """Verify the signature and deserialize the body.
+
+        Raises:
+            SignatureError: The body is not signed by a trusted, unexpired certificate.
+            DecodeError: The body is malformed.
+        """
         try:
             parts = b64decode(data).split(_SEPARATOR, _PARTS - 1)
             signer, signature = b64decode(parts[0]).decode(), b64decode(parts[1])
@@ -164,6 +174,6 @@ class SignedSerializer:
             certificate.key.verify(signature, body, self._padding, self._hash)
         except self._invalid:
             raise SignatureError(
-                f"the signature of {signer!r} does not fit the body: it was changed on the way"
+                f"the signature of {signer!r} does not match the body: the message was changed in transit"
             ) from None
         return load_body(body, kind, charset, accept=self._accept)

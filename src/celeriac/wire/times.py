@@ -1,4 +1,4 @@
-"""Moments in the headers of messages."""
+"""Parsing of timestamps in message headers."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ _TEXT_SHOWN_MAX = 60
 
 
 def aware(moment: datetime) -> datetime:
-    """The moment with a zone; one without is UTC, as message formats have it."""
+    """Return an aware datetime. A naive one is treated as UTC, as the message protocols specify."""
     return moment if moment.tzinfo is not None else moment.replace(tzinfo=timezone.utc)
 
 
-def moment_of(value: object, name: str) -> datetime | None:
-    """The moment a header holds, with a zone. Raises DecodeError naming the header."""
+def parse_header_datetime(value: object, name: str) -> datetime | None:
+    """Parse a header value as an aware datetime, or None if it is empty. Raise `DecodeError` if it is invalid."""
     if value is None or value == "":
         return None
     if isinstance(value, datetime):
@@ -29,12 +29,12 @@ def moment_of(value: object, name: str) -> datetime | None:
         raise DecodeError(f"header {name!r} holds {value[:_TEXT_SHOWN_MAX]!r}: {exc}") from None
 
 
-def posix_of(value: object, name: str) -> float | None:
-    """The same as POSIX seconds. Raises DecodeError naming the header."""
-    moment = moment_of(value, name)
+def parse_header_timestamp(value: object, name: str) -> float | None:
+    """Parse a header value as POSIX seconds, or None if it is empty. Raise `DecodeError` if it is invalid."""
+    moment = parse_header_datetime(value, name)
     if moment is None:
         return None
     try:
         return moment.timestamp()
     except (ValueError, OverflowError) as exc:
-        raise DecodeError(f"header {name!r} holds a moment out of range: {exc}") from None
+        raise DecodeError(f"header {name!r} holds a time out of range: {exc}") from None

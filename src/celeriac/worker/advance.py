@@ -16,7 +16,7 @@ from msgspec import Struct, field
 
 from celeriac.core.workflow.advance import Links, after_success, errback_starts
 from celeriac.core.workflow.joining import first_tasks
-from celeriac.core.workflow.start import Handle, Join, Send, Start, options_of
+from celeriac.core.workflow.start import Handle, BeginChord, SendCall, StartAction, options_of
 from celeriac.model import states
 from celeriac.model.call import RequestFields
 from celeriac.model.canvas import Leaf, Node
@@ -25,12 +25,12 @@ from celeriac.model.derived_ids import DerivedIds
 from celeriac.model.errors import CeleriacError, DecodeError, EncodeError
 from celeriac.model.joining import Header, Part, Whole
 from celeriac.model.message import Message, Record
-from celeriac.model.plans import Binder, Following, Page, Turned
-from celeriac.model.run import CountsParts, Outcome, Runnable
-from celeriac.wire.exceptions import text_of
+from celeriac.model.plans import PlanBuilder, Following, PlanPage, NextStep
+from celeriac.model.run import ChordCounter, Outcome, Runnable
+from celeriac.wire.exceptions import format_exception
 from celeriac.wire.plans import MARK
 from celeriac.wire.records import RecordHead
-from celeriac.wire.signatures import ids_named, node_of, plain
+from celeriac.wire.signatures import iter_task_ids, node_of, plain
 from celeriac.worker import task_log
 from celeriac.worker.coroutines import CoroutineRunner
 from celeriac.worker.failures import failure_record
@@ -76,7 +76,7 @@ class Workflow(Struct, eq=False):
     """What was added to the run's children for what follows."""
     headers: list[Header] = field(default_factory=list[Header])
     """Of chords that begin with these messages."""
-    binders: list[Binder] = field(default_factory=list[Binder])
+    binders: list[PlanBuilder] = field(default_factory=list[PlanBuilder])
     """Of the plans that these messages refer to."""
     passed: tuple[str, ...] = ()
     """Pages of plans that nobody needs once this end is committed."""
@@ -175,14 +175,14 @@ class Workflow(Struct, eq=False):
 
     # what `worker.joining` asks for
 
-    def _counter(self) -> CountsParts:
+    def _counter(self) -> ChordCounter:
         return self.run.task if self.env.counter is None else self.env.counter
 
     def count(self, part: Part) -> Whole | None:
         """Count a part of a chord."""
         return self._counter().join(part)
 
-    def binder(self, end: str) -> Binder | None:
+    def binder(self, end: str) -> PlanBuilder | None:
         """What makes plans of what follows after this end."""
         if self.env.counter is not None:  # run in place: nothing is stored
             return None
@@ -192,7 +192,7 @@ class Workflow(Struct, eq=False):
             self.binders.append(binder)
         return binder
 
-    def pages(self) -> Mapping[str, Page]:
+    def pages(self) -> Mapping[str, PlanPage]:
         """Those of plans that are to be written before this end is committed."""
         return {key: page for binder in self.binders for key, page in binder.pages.items()}
 
@@ -224,13 +224,13 @@ class Workflow(Struct, eq=False):
             context = Context(id=task_id, task=leaf.task, args=list(leaf.args), kwargs=dict(leaf.kwargs))
             yield from self._failed(leaf.errlinks, task_id, context, error, told)
 
-    def messages_of(self, begun: Iterable[Start]) -> list[Message]:
+    def messages_of(self, begun: Iterable[StartAction]) -> list[Message]:
         """The messages of what begins; chords among it are noted when the run has ended. Raises CeleriacError,
         NotImplementedError."""
         messages: list[Message] = []
         headers: list[Header] = []
         for start in begun:
-            if isinstance(start, Join):
+            if isinstance(start, BeginChord):
                 if not self._counter().can_join():
                     raise NotImplementedError(E_CANNOT_JOIN)
                 headers.append(header_of(start, self.env.serializer, self.env.results.expires_s))
@@ -239,13 +239,13 @@ class Workflow(Struct, eq=False):
         self.headers += headers
         return messages
 
-    def _encoded(self, send: Send) -> Sequence[Message]:
+    def _encoded(self, send: SendCall) -> Sequence[Message]:
         leaf = send.leaf
         try:
             return self.run.task.follow_ups(leaf.task, leaf.args, leaf.kwargs, options_of(send))
         except Exception as exc:
             cls = EncodeError if isinstance(exc, EncodeError) else CeleriacError
-            raise cls(f"{leaf.task}, which follows, cannot be sent: {text_of(exc)}") from exc
+            raise cls(f"{leaf.task}, which follows, cannot be sent: {format_exception(exc)}") from exc
 
     def _ended(
         self, signatures: Sequence[Any], state: str, error: BaseException, traceback: str | None
@@ -254,7 +254,7 @@ class Workflow(Struct, eq=False):
         results, now = self.env.results, self.env.clock.wall()
         seen = {self.fields.id}
         for signature in signatures:
-            for task_id, options in ids_named(signature):
+            for task_id, options in iter_task_ids(signature):
                 if task_id not in seen:
                     seen.add(task_id)
                     group, reply_to = options.get("group_id"), options.get("reply_to")
@@ -293,7 +293,7 @@ class Workflow(Struct, eq=False):
             try:
                 messages = self.messages_of([start])
             except Exception as exc:  # noqa: BLE001 - as above; the others are sent
-                name = start.leaf.task if isinstance(start, Send) else "a chord"
+                name = start.leaf.task if isinstance(start, SendCall) else "a chord"
                 task_log.errback_failed(self.fields, name, exc)
             else:
                 yield from messages
@@ -361,7 +361,7 @@ def read_workflow(
     return Workflow(env, tasks, run, fields, links, place=place)
 
 
-def _turned(env: Around, task: Runnable, following: Following, *, is_patient: bool) -> Turned:
+def _turned(env: Around, task: Runnable, following: Following, *, is_patient: bool) -> NextStep:
     turn = partial(task.plans().turn, following, env.accept, env.clock.wall())
     return patiently(turn) if is_patient else turn()
 

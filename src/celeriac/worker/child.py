@@ -13,7 +13,7 @@ from types import FrameType
 
 from msgspec import Struct
 
-from celeriac.model.context import Place
+from celeriac.model.context import RunEnvironment
 from celeriac.model.ports import Clock
 from celeriac.model.run import Runnable
 from celeriac.pools.host import SOFT_SIGNAL, Allowance, Host, MarkOf, Sockets
@@ -32,7 +32,7 @@ _ENDING = (signal.SIGINT, signal.SIGTERM, signal.SIGQUIT, signal.SIGHUP)
 
 def make_env(config: WorkerConfig, tasks: Mapping[str, Runnable], clock: Clock | None = None) -> Env:
     """What all runs of this process share."""
-    place = Place(
+    place = RunEnvironment(
         hostname=config.hostname,
         loglevel=getattr(logging, config.loglevel.upper(), logging.WARNING),
         logfile=config.logfile,

@@ -12,8 +12,8 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Protocol
 
 from celeriac.control.commands import BadArguments
-from celeriac.core.engine.effects import Final
-from celeriac.core.engine.events import Cancelled, Limits
+from celeriac.core.engine.effects import FinalState
+from celeriac.core.engine.events import TasksCancelled, TimeLimitsChanged
 from celeriac.model.entities import Exchange, Queue
 from celeriac.model.errors import CeleriacError
 from celeriac.model.message import Head, Message
@@ -202,7 +202,7 @@ class Commands:
         signal_number(arguments["signal"])
         if not arguments["stored"]:
             self._cancel_in_store(ids, sight)
-            self.post(Cancelled(tuple(ids), arguments["terminate"], arguments["signal"]))
+            self.post(TasksCancelled(tuple(ids), arguments["terminate"], arguments["signal"]))
         self.note_revoked(ids)
         if not arguments["terminate"]:
             return {"ok": f"tasks {set(ids)} flagged as revoked"}
@@ -222,7 +222,7 @@ class Commands:
             broker = self._broker
             if isinstance(broker, BrokerAdmin):
                 broker.cancel(news)
-            self.post(Cancelled(tuple(news)))
+            self.post(TasksCancelled(tuple(news)))
             self.note_revoked(news)
         known = list(self._revoked)
         at = time.monotonic()
@@ -245,7 +245,7 @@ class Commands:
         name = arguments["task_name"]
         if name not in self._tasks:
             return {"error": "unknown task"}
-        self.post(Limits(name, arguments["soft"] or None, arguments["hard"] or None))
+        self.post(TimeLimitsChanged(name, arguments["soft"] or None, arguments["hard"] or None))
         return {"ok": "time limits set successfully"}
 
     def _rate_limit(self, arguments: Arguments, _sight: Sight) -> dict[str, str]:
@@ -320,7 +320,7 @@ class Commands:
             return
         here = {held.head.id for held in (*sight.running, *sight.waiting)}
         wall = time.time()
-        final = Final(REVOKED, "TaskRevokedError", ("revoked",))
+        final = FinalState(REVOKED, "TaskRevokedError", ("revoked",))
         backend.write(
             [
                 final_record(final, Head(task_id, ""), "", self._config.results, wall)

@@ -13,10 +13,10 @@ from typing import Any
 from msgspec import Struct
 from msgspec.structs import replace
 
-from celeriac.control.asking import Voice
+from celeriac.control.asking import ControlChannel
 from celeriac.control.commands import BadArguments, checked_arguments, find_command
 from celeriac.control.words import Reply, Request, encode_reply
-from celeriac.core.engine.events import Cancelled
+from celeriac.core.engine.events import TasksCancelled
 from celeriac.model.errors import CeleriacError
 from celeriac.worker.commands import Commands
 from celeriac.worker.sight import Sight
@@ -40,7 +40,7 @@ class Asked(Struct, frozen=True):
     """In the node's mailbox: a request that concerns this node."""
 
     request: Request
-    cancelled: Cancelled | None = None
+    cancelled: TasksCancelled | None = None
     """What the engine is told with it."""
     refused: str = ""
     """Why it is answered with an error, whatever it asks."""
@@ -89,7 +89,7 @@ class Desk(threading.Thread):
         self,
         name: str,
         commands: Commands,
-        voice: Voice,
+        voice: ControlChannel,
         shut_down: Callable[[], object],
         wall: Callable[[], float],
     ) -> None:

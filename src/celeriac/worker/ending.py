@@ -15,14 +15,14 @@ from msgspec import Struct, field
 from celeriac.core.execute import raised_outcome, release
 from celeriac.model import states
 from celeriac.model.call import RequestFields
-from celeriac.model.context import LINKS, Run, Started, amended, get_current_run
+from celeriac.model.context import LINKS, Run, DeferredStart, amend_fields, get_current_run
 from celeriac.model.errors import BackendError, BackendUnavailable, EncodeError, ImproperlyConfigured, Reject, Replaced
 from celeriac.model.message import Ack, Bury, Message, Record, Release, Verdict
 from celeriac.model.policy import TaskPolicy
-from celeriac.model.run import Outcome, Performed, Said
-from celeriac.wire.exceptions import text_of
+from celeriac.model.run import Outcome, JobResult, OutcomeSummary
+from celeriac.wire.exceptions import format_exception
 from celeriac.wire.protocol2 import encode_call
-from celeriac.wire.records import Extended, RecordHead, encode_state, encode_success
+from celeriac.wire.records import ExtendedFields, RecordHead, encode_state, encode_success
 from celeriac.wire.saferepr import saferepr
 from celeriac.worker import task_log
 from celeriac.worker.advance import Workflow, read_workflow
@@ -101,7 +101,7 @@ class Ending(Struct, eq=False):
         """Read what follows anew: the task may have changed it. What cannot be understood makes a success a failure."""
         tasks = self.env.tasks if self.workflow is None else self.workflow.tasks
         try:
-            fields = amended(self.fields, self.run.context)
+            fields = amend_fields(self.fields, self.run.context)
             self.workflow = read_workflow(self.env, tasks, self.run, fields, is_patient=True)
         except Exception as error:  # noqa: BLE001 - it may have put anything there
             if outcome.state == states.SUCCESS:
@@ -224,14 +224,14 @@ class Ending(Struct, eq=False):
         on_started = self.env.on_started
         if on_started is not None and not self.ignored:
             meta = {"pid": os.getpid(), "hostname": self.env.place.hostname}
-            self.run.started = Started(encode_state(self._head(), states.STARTED, meta), on_started)
+            self.run.started = DeferredStart(encode_state(self._head(), states.STARTED, meta), on_started)
             on_started(self.run.started.record)
 
     def hook_failed(self, hook: str, error: BaseException) -> None:
         """A hook raised: say so, and go on."""
         task_log.hook_failed(self.fields, hook, error)
 
-    def performed(self, outcome: Outcome) -> Performed:
+    def performed(self, outcome: Outcome) -> JobResult:
         """All that is to be committed, after `end_workflow`. The run is over; the frames that its exception holds are let
         go."""
         state = outcome.state
@@ -253,7 +253,7 @@ class Ending(Struct, eq=False):
             records, messages = self._lightened(records, messages)
         # A repetition begins where this run began.
         passed = () if self.workflow is None or self.run.retry_calls else self.workflow.passed
-        return Performed(state, verdict, outcome.runtime_s, records, messages, said, passed)
+        return JobResult(state, verdict, outcome.runtime_s, records, messages, said, passed)
 
     def is_heavy(self) -> bool:
         """True if `performed` may block: it puts large bodies away."""
@@ -275,14 +275,14 @@ class Ending(Struct, eq=False):
             task_log.bodies_not_put_away(self.fields, error)
             return records, messages
 
-    def _said(self, outcome: Outcome) -> Said:
+    def _said(self, outcome: Outcome) -> OutcomeSummary:
         """The end as text. Before the exception's frames are let go."""
         if outcome.state == states.SUCCESS:
-            return Said(_writable(saferepr(outcome.value, self.run.task.resultrepr_maxsize)))
+            return OutcomeSummary(_writable(saferepr(outcome.value, self.run.task.resultrepr_maxsize)))
         error = outcome.raised if outcome.error is None else outcome.error
         text = None if error is None else _writable(saferepr(error))
         traceback = None if outcome.traceback is None else _writable(outcome.traceback[-_SAID_CHARS_MAX:])
-        return Said(text, traceback, outcome.state == states.REJECTED)
+        return OutcomeSummary(text, traceback, outcome.state == states.REJECTED)
 
     def records(self) -> tuple[Record, ...]:
         """All records that are committed with this end."""
@@ -326,7 +326,7 @@ def broken_off(outcome: Outcome, error: BaseException) -> Outcome:
 def _refused(error: Exception, runtime_s: float) -> Outcome:
     """The failure of a run whose end cannot be encoded."""
     if not isinstance(error, EncodeError):
-        wrapped = EncodeError(text_of(error))
+        wrapped = EncodeError(format_exception(error))
         wrapped.__cause__ = error
         error = wrapped
     return raised_outcome(error, runtime_s)
@@ -336,7 +336,7 @@ def reason_of(error: BaseException | None) -> str:
     """Why a message is a dead letter, bounded."""
     if isinstance(error, Reject):
         return _writable(str(error.reason)[:_REASON_CHARS_MAX])
-    return "" if error is None else text_of(error)[:_REASON_CHARS_MAX]
+    return "" if error is None else format_exception(error)[:_REASON_CHARS_MAX]
 
 
 def _writable(text: str) -> str:
@@ -344,8 +344,8 @@ def _writable(text: str) -> str:
     return text if text.isascii() else text.encode("utf-8", "backslashreplace").decode("utf-8")
 
 
-def _extended(fields: RequestFields, hostname: str) -> Extended:
-    return Extended(
+def _extended(fields: RequestFields, hostname: str) -> ExtendedFields:
+    return ExtendedFields(
         fields.shadow or fields.task,
         fields.args,
         fields.kwargs,

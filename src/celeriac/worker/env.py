@@ -6,11 +6,11 @@ from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager
 
 from celeriac.model.clock import SystemClock
-from celeriac.model.context import Place, Run
+from celeriac.model.context import RunEnvironment, Run
 from celeriac.model.errors import SoftTimeLimitExceeded, TimeLimitExceeded
 from celeriac.model.message import Record
 from celeriac.model.ports import Clock
-from celeriac.model.run import CountsParts, ResultPolicy, Runnable
+from celeriac.model.run import ChordCounter, ResultPolicy, Runnable
 from celeriac.model.shield import Guard, shield
 from celeriac.wire.serializers import serializer_named
 from celeriac.worker.coroutines import CoroutineRunner
@@ -27,7 +27,7 @@ class Env:
 
     def __init__(
         self,
-        place: Place,
+        place: RunEnvironment,
         results: ResultPolicy,
         *,
         tasks: Mapping[str, Runnable] | None = None,
@@ -41,7 +41,7 @@ class Env:
         self.clock: Clock = SystemClock() if clock is None else clock
         self.accept = frozenset(results.accept)
         self.serializer = serializer_named(results.serializer)
-        self.counter: CountsParts | None = None
+        self.counter: ChordCounter | None = None
         """Counts the parts of chords; None: the result store of the task's app."""
 
 

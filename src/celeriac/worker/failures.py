@@ -5,7 +5,7 @@ from __future__ import annotations
 from celeriac.model.errors import EncodeError, UnpickleableExceptionWrapper
 from celeriac.model.message import Record
 from celeriac.wire.exception_names import name_of
-from celeriac.wire.exceptions import text_of
+from celeriac.wire.exceptions import format_exception
 from celeriac.wire.records import RecordHead, encode_failure
 
 _TEXT_CHARS_MAX = 1000
@@ -25,7 +25,7 @@ def failure_record(
         require_fit(len(record.payload), bytes_max, "the exception")
     except Exception:  # noqa: BLE001 - whatever its parts do when they are encoded
         module, name = name_of(type(error))
-        short = UnpickleableExceptionWrapper(module, name, (), text_of(error)[:_TEXT_CHARS_MAX])
+        short = UnpickleableExceptionWrapper(module, name, (), format_exception(error)[:_TEXT_CHARS_MAX])
         bare = RecordHead(head.task_id, expires_s=head.expires_s, reply_to=head.reply_to)
         return encode_failure(bare, short, traceback[-_TEXT_CHARS_MAX:] if traceback else None, done_at, state)
     return record

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from celeriac.core.engine.effects import Final
+from celeriac.core.engine.effects import FinalState
 from celeriac.model import errors
 from celeriac.model.message import Head, Record
 from celeriac.model.run import ResultPolicy
@@ -10,14 +10,14 @@ from celeriac.wire.records import RecordHead, encode_failure
 from celeriac.wire.serializers import serializer_named
 
 
-def exception_of(final: Final) -> BaseException:
+def exception_of(final: FinalState) -> BaseException:
     """The exception that a final names."""
     cls = getattr(errors, final.error)
     exc: BaseException = cls(*final.args)
     return exc
 
 
-def final_record(final: Final, head: Head, reply_to: str, results: ResultPolicy, wall: float) -> Record:
+def final_record(final: FinalState, head: Head, reply_to: str, results: ResultPolicy, wall: float) -> Record:
     """The encoded record of `final` for the task of `head`."""
     record_head = RecordHead(
         task_id=head.id,

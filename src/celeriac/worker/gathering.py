@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from celeriac.core.engine.state import Pool
+from celeriac.core.engine.state import PoolState
 
 GATHER_S = 0.0007
 """While every child has much to do, outcomes are gathered for so long, to be committed together. A child of small tasks
@@ -15,11 +15,11 @@ _GATHER_EVENTS = 16
 """Many jobs of a child of many slots may all be waiting for something: it is busy if a turn brings so much news."""
 
 
-def is_worth_gathering(pools: Sequence[Pool], gathered: int) -> bool:
+def is_worth_gathering(pools: Sequence[PoolState], gathered: int) -> bool:
     """True if some pool has work, and no child of such a pool is short of it."""
     is_busy = False
     for pool in pools:
-        in_flight = [len(child.flights) for child in pool.hosts if child.up]
+        in_flight = [len(child.in_flight) for child in pool.hosts if child.up]
         if any(in_flight):
             if min(in_flight) < _GATHER_DEPTH or (pool.shared and gathered < _GATHER_EVENTS):
                 return False

@@ -13,7 +13,7 @@ import time
 from collections.abc import Collection
 from typing import Any
 
-from celeriac.control.asking import Voice, ask
+from celeriac.control.asking import ControlChannel, request_replies
 from celeriac.control.words import Request
 from celeriac.events.receiver import Receiver
 from celeriac.events.state import State, Worker
@@ -43,7 +43,7 @@ def introduce(
         return None
     emitter = Emitter(config.hostname, config.events, broker, home.clock, clock)
     if config.events.mingle and config.control_name is not None:
-        told = mingle(config, Voice(broker, home.clock, config.control_name, frozenset(config.results.accept)))
+        told = mingle(config, ControlChannel(broker, home.clock, config.control_name, frozenset(config.results.accept)))
         if told and reception is not None:
             reception.take_over(told)
     if config.events.gossip:
@@ -51,10 +51,10 @@ def introduce(
     return emitter
 
 
-def mingle(config: WorkerConfig, voice: Voice) -> list[str]:
+def mingle(config: WorkerConfig, voice: ControlChannel) -> list[str]:
     """What others know as revoked, marked as such in the store. What goes wrong is said, and no reason not to start."""
     try:
-        answers = ask(voice, Request("hello", {"from_node": config.hostname, "revoked": {}}), _MINGLE_S)
+        answers = request_replies(voice, Request("hello", {"from_node": config.hostname, "revoked": {}}), _MINGLE_S)
         replies = [reply.answer for reply in answers.replies if isinstance(reply.answer, dict)]
         # A list of ids, or with older ones an object whose keys they are.
         ids = {task_id for answer in replies for task_id in answer.get("revoked") or () if isinstance(task_id, str)}

@@ -16,21 +16,21 @@ from typing import Any, Protocol, TypeVar
 from msgspec import Struct
 from msgspec.structs import replace
 
-from celeriac.core.workflow.build import chained, ends_wide
-from celeriac.core.workflow.joining import Entry, body_starts, results_of
-from celeriac.core.workflow.start import Handle, Join, Start
+from celeriac.core.workflow.build import concatenate, ends_in_group
+from celeriac.core.workflow.joining import HeaderEntry, body_starts, results_of
+from celeriac.core.workflow.start import Handle, BeginChord, StartAction
 from celeriac.model import states
 from celeriac.model.canvas import NODES, Node
 from celeriac.model.derived_ids import DerivedIds
 from celeriac.model.errors import BackendUnavailable, ChordError, EncodeError
 from celeriac.model.joining import Header, Part, Whole
 from celeriac.model.message import Message, Record
-from celeriac.model.plans import Binder, Following, Turned
+from celeriac.model.plans import PlanBuilder, Following, NextStep
 from celeriac.model.ports import Clock, Serializer
-from celeriac.model.run import CountsParts, ResultPolicy
-from celeriac.wire.chords import decode_part, decode_saved, encode_part, encode_saved
+from celeriac.model.run import ChordCounter, ResultPolicy
+from celeriac.wire.chords import decode_part, decode_saved_group, encode_part, encode_saved_group
 from celeriac.wire.plans import bookmark_of
-from celeriac.wire.signatures import ids_named, node_of
+from celeriac.wire.signatures import iter_task_ids, node_of
 
 R = TypeVar("R")
 
@@ -67,7 +67,7 @@ class Around(Protocol):
         ...
 
     @property
-    def counter(self) -> CountsParts | None:
+    def counter(self) -> ChordCounter | None:
         """Counts the parts of chords; None: the result store of the task's app."""
         ...
 
@@ -84,7 +84,7 @@ class Joiner(Protocol):
         """As `model.joining.Joins`."""
         ...
 
-    def binder(self, end: str) -> Binder | None:
+    def binder(self, end: str) -> PlanBuilder | None:
         """What makes plans of what follows; None if all of it travels."""
         ...
 
@@ -96,7 +96,7 @@ class Joiner(Protocol):
         """All that follow, as signatures, as far as it can be told."""
         ...
 
-    def messages_of(self, begun: Iterable[Start]) -> list[Message]:
+    def messages_of(self, begun: Iterable[StartAction]) -> list[Message]:
         """What is to be sent. Raises CeleriacError."""
         ...
 
@@ -149,14 +149,14 @@ def place_of(task_id: str, group_id: str, index: object, chord: Any, reply_to: s
     return Place(task_id, group_id, index if isinstance(index, int) else None, following, reply_to)
 
 
-def next_of(following: Following, turn: Callable[[Following], Turned]) -> Next:
+def next_of(following: Following, turn: Callable[[Following], NextStep]) -> Next:
     """The next step, with so much of what follows it as must be known when it begins: what ends in a group is joined by
     what is next. Other clients may not have put this together. Raises DecodeError, and what `turn` raises."""
     turned = turn(following)
     node, rest, passed = _node(turned.step), turned.rest, turned.passed
-    while rest and ends_wide(node):
+    while rest and ends_in_group(node):
         turned = turn(rest)
-        node, rest, passed = chained(node, _node(turned.step)), turned.rest, (*passed, *turned.passed)
+        node, rest, passed = concatenate(node, _node(turned.step)), turned.rest, (*passed, *turned.passed)
     return Next(node, rest, passed)
 
 
@@ -167,7 +167,7 @@ def _node(step: Any) -> Node:
 def lost_places(signatures: Iterable[Any], reply_to: str) -> Iterator[Place]:
     """The parts of chords among tasks that will not run: whoever waits for them there must be told."""
     for signature in signatures:
-        for task_id, options in ids_named(signature):
+        for task_id, options in iter_task_ids(signature):
             chord, group_id = options.get("chord"), options.get("group_id")
             if isinstance(chord, Mapping) and isinstance(group_id, str):
                 with suppress(Exception):  # it cannot be told what follows, so nothing does
@@ -239,8 +239,8 @@ def _part(joiner: Joiner, end: End) -> Part:
 
 def _results(joiner: Joiner, whole: Whole) -> list[Any]:
     accepted = joiner.env.accept | {joiner.env.serializer.name}
-    entries = [Entry(*decode_part(entry, accepted)) for entry in whole.entries]
-    return results_of(entries, decode_saved(whole.saved, accepted) if whole.saved else None)
+    entries = [HeaderEntry(*decode_part(entry, accepted)) for entry in whole.entries]
+    return results_of(entries, decode_saved_group(whole.saved, accepted) if whole.saved else None)
 
 
 def chord_life_s(expires_s: float | None) -> float | None:
@@ -248,9 +248,9 @@ def chord_life_s(expires_s: float | None) -> float | None:
     return None if expires_s is None else max(expires_s, _CHORD_S_MIN)
 
 
-def header_of(join: Join, serializer: Serializer, expires_s: float | None) -> Header:
+def header_of(join: BeginChord, serializer: Serializer, expires_s: float | None) -> Header:
     """What the result store must know of a chord that begins, where results expire so."""
-    saved = b"" if join.header is None else encode_saved(_tree_of(join.header), serializer)
+    saved = b"" if join.header is None else encode_saved_group(_tree_of(join.header), serializer)
     return Header(join.group_id, join.size, saved, chord_life_s(expires_s))
 
 

@@ -10,14 +10,14 @@ from collections.abc import Collection, Mapping, Sequence
 from datetime import datetime, timezone
 from typing import Any
 
-from celeriac.core.engine.effects import Final, SettleItem
-from celeriac.core.engine.state import Flight, State
+from celeriac.core.engine.effects import FinalState, SettleItem
+from celeriac.core.engine.state import InFlightJob, EngineState
 from celeriac.model.message import Bury, Delivery, Head, Release
 from celeriac.model.ports import Clock
 from celeriac.model.process_signals import signal_number
-from celeriac.model.run import Said
+from celeriac.model.run import OutcomeSummary
 from celeriac.model.states import FAILURE, RETRY, REVOKED, SUCCESS
-from celeriac.wire.frames import Done
+from celeriac.wire.frames import DoneFrame
 from celeriac.wire.saferepr import saferepr
 from celeriac.worker.emitter import Emitter
 from celeriac.worker.finals import exception_of
@@ -33,7 +33,7 @@ _SIGNALS_MAX = 1000
 class Narrator:
     """Notes the events of one node, on its thread. Ask `emitter.task_events` first."""
 
-    def __init__(self, emitter: Emitter, state: State, clock: Clock, totals: Mapping[str, int]) -> None:
+    def __init__(self, emitter: Emitter, state: EngineState, clock: Clock, totals: Mapping[str, int]) -> None:
         self.emitter = emitter
         self._state = state
         self._clock = clock
@@ -48,7 +48,7 @@ class Narrator:
     def _active(self) -> int:
         """How many jobs run. On any thread."""
         children = list(self._state.children.values())
-        return sum(min(len(child.flights), child.slots) for child in children)
+        return sum(min(len(child.in_flight), child.slots) for child in children)
 
     def _tells_of(self, task: str) -> bool:
         policy = self._state.tasks.get(task)
@@ -79,18 +79,18 @@ class Narrator:
         wall, monotonic = self._clock.wall(), self._clock.monotonic()
         for child_id, seq, at in seen:
             child = self._state.children.get(child_id)
-            flight = child.flights.get(seq) if child is not None else None
+            flight = child.in_flight.get(seq) if child is not None else None
             if flight is not None:
                 self._begins(flight, wall - (monotonic - at))
 
-    def _begins(self, flight: Flight, at: float) -> None:
+    def _begins(self, flight: InFlightJob, at: float) -> None:
         if flight.seq not in self._begun and flight.task.send_events and not flight.concluding:
             if len(self._begun) >= _BEGUN_MAX:
                 self._begun.clear()
             self._begun.add(flight.seq)
             self._note("task-started", at, {"uuid": flight.head.id})
 
-    def ended(self, flight: Flight, done: Done) -> None:
+    def ended(self, flight: InFlightJob, done: DoneFrame) -> None:
         """A job has ended in its child."""
         now, task_id = self._clock.wall(), flight.head.id
         tells = flight.task.send_events and not flight.lost and not flight.confirming
@@ -103,7 +103,7 @@ class Narrator:
         self._begun.discard(flight.seq)
         if not tells or (flight.broken and flight.final is not None and done.state in (FAILURE, RETRY)):
             return  # what was broken off is concluded elsewhere, by what it was broken off for
-        said, verdict = done.said or Said(), done.verdict
+        said, verdict = done.said or OutcomeSummary(), done.verdict
         if done.state == SUCCESS:
             self._signals.pop(task_id, None)
             self._note("task-succeeded", now, {"uuid": task_id, "result": said.text, "runtime": done.runtime_s})
@@ -127,7 +127,7 @@ class Narrator:
             if final is not None and head is not None and self._tells_of(head.task):
                 self._final(head, final, self._clock.wall())
 
-    def _final(self, head: Head, final: Final, now: float) -> None:
+    def _final(self, head: Head, final: FinalState, now: float) -> None:
         fields: dict[str, Any] = {"uuid": head.id}
         if final.state == REVOKED:
             terminated = "terminated" in final.args
@@ -144,7 +144,7 @@ class Narrator:
     def told_to_end(self, child_id: int, seq: int, signal: str) -> None:
         """A running job is being terminated."""
         child = self._state.children.get(child_id)
-        flight = child.flights.get(seq) if child is not None else None
+        flight = child.in_flight.get(seq) if child is not None else None
         if flight is None:
             return
         if len(self._signals) >= _SIGNALS_MAX:
@@ -164,7 +164,7 @@ class Narrator:
         if child is None:
             return
         now = self._clock.wall()
-        for seq, flight in child.flights.items():
+        for seq, flight in child.in_flight.items():
             self._begun.discard(seq)
             # The node ends and takes what runs with it: others run it again.
             is_handed_on = seq in running and flight.final is None and not flight.acked and not flight.lost

@@ -24,7 +24,7 @@ from celeriac.model.policy import TaskPolicy
 from celeriac.model.ports import Backend, Clock, Pollable
 from celeriac.pools.hosted import HostedPool
 from celeriac.pools.spawner import Exited, Spawned
-from celeriac.wire.frames import Back, Done, FromChild, Hello, JobFrame, Keep, Resumes, Waits
+from celeriac.wire.frames import ReturnedFrame, DoneFrame, FromChild, HelloFrame, JobFrame, RecordFrame, ResumedFrame, WaitingFrame
 from celeriac.wire.protocol2 import decode_head
 from celeriac.worker import task_log
 from celeriac.worker.config import WorkerConfig
@@ -202,7 +202,7 @@ class Node:
         seen = self._pool.begun()
         if self._watched is not None:
             self._watched.begun(seen)
-        return [ev.Started(child, seq, at) for child, seq, at in seen]
+        return [ev.JobStarted(child, seq, at) for child, seq, at in seen]
 
     def _gather(self, ready: Sequence[tuple[selectors.SelectorKey, int]], events: list[ev.Event]) -> None:
         for key, mask in ready:
@@ -233,22 +233,22 @@ class Node:
             elif isinstance(event, TakeFrom):
                 self._link.take_from(event.queues)
                 continue
-            if isinstance(event, (ev.Cancelled, StampsRevoked)):
+            if isinstance(event, (ev.TasksCancelled, StampsRevoked)):
                 event = self._barred.note(event, self._state)  # noqa: PLW2901 - what was said, and what it means here
             events.append(event)
 
     def _from_child(self, child: int, frames: Sequence[FromChild], events: list[ev.Event]) -> None:
         known = self._state.children.get(child)
-        flights, totals, watched = known.flights if known is not None else {}, self._totals, self._watched
+        in_flight, totals, watched = known.in_flight if known is not None else {}, self._totals, self._watched
         for frame in frames:
-            if isinstance(frame, Done):
-                flight = flights.get(frame.seq)
+            if isinstance(frame, DoneFrame):
+                flight = in_flight.get(frame.seq)
                 if flight is not None and flight.head.task in totals:
                     totals[flight.head.task] += 1
                 if watched is not None and flight is not None:
                     watched.ended(flight, frame)
                 events.append(
-                    ev.Finished(
+                    ev.JobFinished(
                         child,
                         frame.seq,
                         frame.state,
@@ -260,16 +260,16 @@ class Node:
                         frame.passed,
                     )
                 )
-            elif isinstance(frame, Back):
+            elif isinstance(frame, ReturnedFrame):
                 if watched is not None:
                     watched.gave_back(frame.seqs)
-                events.append(ev.Returned(child, frame.seqs))
-            elif isinstance(frame, Keep):
+                events.append(ev.JobsReturned(child, frame.seqs))
+            elif isinstance(frame, RecordFrame):
                 self._records.append(frame.record)
-            elif isinstance(frame, Waits):
-                events.append(ev.Waits(child, frame.seq))
-            elif isinstance(frame, Resumes):
-                events.append(ev.Resumes(child, frame.seq))
+            elif isinstance(frame, WaitingFrame):
+                events.append(ev.JobWaiting(child, frame.seq))
+            elif isinstance(frame, ResumedFrame):
+                events.append(ev.JobResumed(child, frame.seq))
             else:
                 events.append(ev.ChildUp(child, self._pool.slots(child)))
 
@@ -286,10 +286,10 @@ class Node:
             elif isinstance(item, Exited):
                 gone = self._pool.gone(item)
                 # One that came up and died at once is told of by its death.
-                self._from_child(gone.child, [word for word in gone.last_words if not isinstance(word, Hello)], events)
+                self._from_child(gone.child, [word for word in gone.last_words if not isinstance(word, HelloFrame)], events)
                 if self._watched is not None:
                     self._watched.died(gone.child, gone.running)
-                events.append(ev.Died(gone.child, gone.running, gone.status))
+                events.append(ev.ChildDied(gone.child, gone.running, gone.status))
             else:
                 events.append(self._stops.heard(item))
 
@@ -320,7 +320,7 @@ class Node:
     def _carry(self, effects: Sequence[fx.Effect]) -> None:
         is_watched = self._watched is not None
         for effect in effects:
-            if isinstance(effect, fx.Run):
+            if isinstance(effect, fx.RunJobs):
                 frames: list[JobFrame] = []
                 for job in effect.jobs:
                     delivery, final = job.arrival.delivery, job.conclude
@@ -340,29 +340,29 @@ class Node:
                 self._pool.submit(effect.child, frames)
             elif isinstance(effect, fx.Settle):
                 self._settle(effect)
-            elif isinstance(effect, fx.Take):
+            elif isinstance(effect, fx.RequestMessages):
                 self._link.want(effect.limit)
             else:
                 self._carry_rare(effect)
 
     def _carry_rare(self, effect: fx.Effect) -> None:
-        if isinstance(effect, fx.Recall):
+        if isinstance(effect, fx.RecallJobs):
             self._pool.recall(effect.child, effect.seqs)
-        elif isinstance(effect, fx.Interrupt):
+        elif isinstance(effect, fx.InterruptJob):
             if self._watched is not None and effect.how == "terminate":
                 self._watched.told_to_end(effect.child, effect.seq, effect.signal)
             self._pool.interrupt(effect.child, effect.seq, effect.how, effect.signal)
-        elif isinstance(effect, fx.Secure):
+        elif isinstance(effect, fx.SecureDelivery):
             self._link.secure(effect.receipt)
-        elif isinstance(effect, fx.Spawn):
+        elif isinstance(effect, fx.SpawnChild):
             self._pool.start(effect.child, effect.pool)
-        elif isinstance(effect, fx.Kill):
+        elif isinstance(effect, fx.KillChild):
             self._pool.kill(effect.child)
-        elif isinstance(effect, fx.Retire):
+        elif isinstance(effect, fx.RetireChild):
             self._pool.retire(effect.child)
-        elif isinstance(effect, fx.Note):
+        elif isinstance(effect, fx.LogMessage):
             write_note(effect, self._pool)
-        elif isinstance(effect, fx.Exit):
+        elif isinstance(effect, fx.ExitNode):
             self._exit = effect.code
 
     def _settle(self, effect: fx.Settle) -> None:

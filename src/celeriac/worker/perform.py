@@ -24,7 +24,7 @@ from collections.abc import Callable, Coroutine, Mapping
 from contextlib import AbstractContextManager
 from typing import Any
 
-from celeriac.core.engine.effects import Final
+from celeriac.core.engine.effects import FinalState
 from celeriac.core.execute import call_hooks, execute, execute_async, raised_outcome
 from celeriac.model import states
 from celeriac.model.call import RequestFields
@@ -40,7 +40,7 @@ from celeriac.model.errors import (
 from celeriac.model.large import BLOB
 from celeriac.model.message import Bury, Head, Message, Record, Release
 from celeriac.model.policy import TaskPolicy
-from celeriac.model.run import ExceptionInfo, Outcome, Performed, Runnable
+from celeriac.model.run import ExceptionInfo, Outcome, JobResult, Runnable
 from celeriac.model.shield import Guard
 from celeriac.pools.steered import plain
 from celeriac.wire.frames import JobFrame
@@ -63,14 +63,14 @@ def perform(
     seat: Seat,
     *,
     redelivered: bool = False,
-    conclude: Final | None = None,
-) -> Performed:
+    conclude: FinalState | None = None,
+) -> JobResult:
     """Run what `message` asks for. With `conclude`, only say that the run ended so: hooks and record, no body.
 
     Raises only what must end the process: MemoryError, SystemExit, KeyboardInterrupt.
     """
     ending = _begin(tasks, message, seat, redelivered, conclude)
-    if isinstance(ending, Performed):
+    if isinstance(ending, JobResult):
         return ending
     run, fields = ending.run, ending.fields
     run.guard = seat.guard
@@ -96,15 +96,15 @@ def perform(
 
 async def perform_async(
     tasks: Mapping[str, Runnable], message: Message, seat: Seat, *, redelivered: bool = False
-) -> Performed:
+) -> JobResult:
     """`perform` for a coroutine task, on the running loop, in an `asyncio.Task` of its own."""
 
-    def begin(message: Message) -> Ending | Performed:
+    def begin(message: Message) -> Ending | JobResult:
         return _begin(tasks, message, seat, redelivered, None)
 
     # Large bodies come and go beside the loop, on which others run.
     ending = await beside(begin, message) if message.content_type == BLOB else begin(message)
-    if isinstance(ending, Performed):
+    if isinstance(ending, JobResult):
         return ending
     seat.run = ending.run
     try:
@@ -141,24 +141,24 @@ class JobSeat(Seat):
         super().__init__(env, guard, waiting)
         self._tasks = tasks
 
-    def perform(self, job: JobFrame) -> Performed:
+    def perform(self, job: JobFrame) -> JobResult:
         """Run one job. Raises only what must end the process."""
-        conclude = None if job.conclude is None else Final(*job.conclude)
+        conclude = None if job.conclude is None else FinalState(*job.conclude)
         self.tells = job.tells
         try:
             return perform(self._tasks, job.message, self, redelivered=job.redelivered, conclude=conclude)
         finally:
             self.early = None
 
-    def perform_async(self, job: JobFrame) -> Coroutine[Any, Any, Performed]:
+    def perform_async(self, job: JobFrame) -> Coroutine[Any, Any, JobResult]:
         """Run one job of a coroutine task, in an `asyncio.Task` of its own."""
         self.tells = job.tells
         return perform_async(self._tasks, job.message, self, redelivered=job.redelivered)
 
 
 def _begin(
-    tasks: Mapping[str, Runnable], message: Message, seat: Seat, redelivered: bool, conclude: Final | None
-) -> Ending | Performed:
+    tasks: Mapping[str, Runnable], message: Message, seat: Seat, redelivered: bool, conclude: FinalState | None
+) -> Ending | JobResult:
     """All that comes before the body; what became of it, if there is no body to run."""
     env = seat.env
     try:
@@ -173,7 +173,7 @@ def _begin(
     if task is None:
         if conclude is not None:
             return _conclude_unknown(tasks, message, env, fields, conclude)
-        return Performed(states.REJECTED, Bury(f"task {fields.task!r} is not registered here", parked=True))
+        return JobResult(states.REJECTED, Bury(f"task {fields.task!r} is not registered here", parked=True))
     policy = task.policy
     run = Run(task, context_of(fields, policy, env.place, redelivered), collects=True, waiting=seat.waiting)
     ignored = policy.ignore_result if fields.ignore_result is None else fields.ignore_result
@@ -209,18 +209,18 @@ def _with_body(tasks: Mapping[str, Runnable], message: Message) -> Message:
 
 
 def _put_off(
-    tasks: Mapping[str, Runnable], message: Message, env: Env, error: BackendUnavailable, conclude: Final | None
-) -> Performed:
+    tasks: Mapping[str, Runnable], message: Message, env: Env, error: BackendUnavailable, conclude: FinalState | None
+) -> JobResult:
     """A message whose large body cannot be had now goes back to its queue; a FAILURE if it is acknowledged already, of
     which the node knows for a run that is only concluded."""
     task = tasks.get(message.task)
     if conclude is None and task is not None and task.policy.acks_late is False:
         return _unreadable(tasks, message, env, DecodeError(f"its arguments cannot be had: {error}"), conclude)
     task_log.message_put_off(message.id, message.task, error)
-    return Performed(states.REJECTED, Release(_AWAY_S))
+    return JobResult(states.REJECTED, Release(_AWAY_S))
 
 
-def _conclude(ending: Ending, final: Final) -> Performed:
+def _conclude(ending: Ending, final: FinalState) -> JobResult:
     """Hooks, record and workflow of a run whose own process is gone."""
     outcome = _outcome_of(final)
     token = enter_run(ending.run)
@@ -231,25 +231,25 @@ def _conclude(ending: Ending, final: Final) -> Performed:
     finally:
         leave_run(token)
     if ending.goes_back_after_s:  # nothing of this end is told yet
-        return Performed(states.REJECTED, Release(ending.goes_back_after_s))
+        return JobResult(states.REJECTED, Release(ending.goes_back_after_s))
     passed = () if ending.workflow is None else ending.workflow.passed
-    return Performed(final.state, ACK, 0.0, ending.records(), ending.messages(), passed=passed)
+    return JobResult(final.state, ACK, 0.0, ending.records(), ending.messages(), passed=passed)
 
 
-def _outcome_of(final: Final) -> Outcome:
+def _outcome_of(final: FinalState) -> Outcome:
     error = exception_of(final)
     einfo = ExceptionInfo(error, f"{type(error).__name__}: {error}\n")
     return Outcome(final.state, error=error, raised=error, einfo=einfo)
 
 
 def _conclude_unknown(
-    tasks: Mapping[str, Runnable], message: Message, env: Env, fields: RequestFields, final: Final
-) -> Performed:
+    tasks: Mapping[str, Runnable], message: Message, env: Env, fields: RequestFields, final: FinalState
+) -> JobResult:
     """Record and workflow of a task that is not known here: any other task of the app knows how to send."""
     records = _bare_records(message, env, exception_of(final), final.state)
     sender = next(iter(tasks.values()), None)
     if sender is None or not fields.is_linked:
-        return Performed(final.state, ACK, 0.0, records)
+        return JobResult(final.state, ACK, 0.0, records)
     run = Run(sender, context_of(fields, TaskPolicy(fields.task), env.place), collects=True)
     try:
         workflow = read_workflow(env, tasks, run, fields, is_patient=True)
@@ -262,11 +262,11 @@ def _conclude_unknown(
     except BackendError as error:
         task_log.part_uncounted(fields, error)
         if isinstance(error, BackendUnavailable):
-            return Performed(states.REJECTED, Release(_AWAY_S))
-    return Performed(final.state, ACK, 0.0, (*records, *workflow.records), workflow.messages, passed=workflow.passed)
+            return JobResult(states.REJECTED, Release(_AWAY_S))
+    return JobResult(final.state, ACK, 0.0, (*records, *workflow.records), workflow.messages, passed=workflow.passed)
 
 
-def _refuse(ending: Ending, error: Exception) -> Performed:
+def _refuse(ending: Ending, error: Exception) -> JobResult:
     """Something follows this task that is not understood: to run it and drop that would lose work without a word."""
     refused = CeleriacError(f"not run: {error}")
     outcome = raised_outcome(refused)
@@ -279,18 +279,18 @@ def _refuse(ending: Ending, error: Exception) -> Performed:
         except BackendError as away:
             task_log.part_uncounted(ending.fields, away)
     task_log.message_refused(ending.fields, refused)
-    return Performed(states.FAILURE, Bury(reason_of(refused)), 0.0, ending.records(), ending.messages())
+    return JobResult(states.FAILURE, Bury(reason_of(refused)), 0.0, ending.records(), ending.messages())
 
 
 def _unreadable(
-    tasks: Mapping[str, Runnable], message: Message, env: Env, error: DecodeError, conclude: Final | None
-) -> Performed:
+    tasks: Mapping[str, Runnable], message: Message, env: Env, error: DecodeError, conclude: FinalState | None
+) -> JobResult:
     """A message whose body cannot be decoded: no run, no hooks; a dead letter, and FAILURE for those who wait."""
     task = tasks.get(message.task)
     state, cause = (states.FAILURE, error) if conclude is None else (conclude.state, exception_of(conclude))
     records = _bare_records(message, env, cause, state, None if task is None else task.policy)
     task_log.message_unreadable(message.id, message.task, error)
-    return Performed(state, Bury(f"cannot be decoded: {reason_of(error)}"), 0.0, records)
+    return JobResult(state, Bury(f"cannot be decoded: {reason_of(error)}"), 0.0, records)
 
 
 def _bare_records(

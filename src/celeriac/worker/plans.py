@@ -14,9 +14,9 @@ from msgspec.structs import replace
 
 from celeriac.model.derived_ids import ids_between
 from celeriac.model.errors import DecodeError
-from celeriac.model.plans import Behind, Following, Page, Turned
+from celeriac.model.plans import RemainingSteps, Following, PlanPage, NextStep
 from celeriac.model.ports import Kv
-from celeriac.wire.plans import Bookmark, bookmark_of, decode_page, onward
+from celeriac.wire.plans import Bookmark, bookmark_of, decode_page, advance_bookmark
 
 _PAGES_KEPT = 16
 _RENEWED_AT_ONCE = 16
@@ -35,20 +35,20 @@ class StoredPlans:
         self._until: dict[str, int] = {}
         """Until when plans are kept that this process has renewed: other messages do not know of it."""
 
-    def write(self, pages: Mapping[str, Page]) -> None:
+    def write(self, pages: Mapping[str, PlanPage]) -> None:
         """Have these pages there."""
         keys = self._keys()
         for key, page in pages.items():
             keys.set(key, page.data, page.keep_s)
 
-    def turn(self, following: Following, accept: frozenset[str], now: float) -> Turned:
+    def turn(self, following: Following, accept: frozenset[str], now: float) -> NextStep:
         """The next of the steps that follow."""
         passed: tuple[str, ...] = ()
         while True:
             step, before = following[-1], following[:-1]
             bookmark = bookmark_of(step)
             if bookmark is None:
-                return Turned(step, before, passed)
+                return NextStep(step, before, passed)
             lines = self._lines(bookmark, accept)
             now_at, line = lines[bookmark.line], bookmark.line + 1
             page = bookmark.page
@@ -56,10 +56,10 @@ class StoredPlans:
                 passed = (*passed, bookmark.key)
                 page, line = page + 1, 0
             if page < bookmark.pages:
-                before = (*before, self._renewed(onward(bookmark, now_at, page, line), now).written())
+                before = (*before, self._renewed(advance_bookmark(bookmark, now_at, page, line), now).to_signature())
             following = (*before, now_at)
 
-    def behind(self, following: Following, accept: frozenset[str]) -> Behind:
+    def behind(self, following: Following, accept: frozenset[str]) -> RemainingSteps:
         """All that follow, and the pages they were read from."""
         found: list[Any] = []
         keys: list[str] = []
@@ -81,13 +81,13 @@ class StoredPlans:
                 found += inner.signatures
                 keys += inner.pages
                 page = bookmark.page + 1
-                bookmark = None if page == bookmark.pages else onward(bookmark, lines[-1], page, 0)
-        return Behind(found, tuple(keys))
+                bookmark = None if page == bookmark.pages else advance_bookmark(bookmark, lines[-1], page, 0)
+        return RemainingSteps(found, tuple(keys))
 
     def renew(self, following: Following, now: float) -> Following:
         """Let pages live on."""
         bookmark = bookmark_of(following[-1]) if following else None
-        return following if bookmark is None else (*following[:-1], self._renewed(bookmark, now).written())
+        return following if bookmark is None else (*following[:-1], self._renewed(bookmark, now).to_signature())
 
     def _lines(self, bookmark: Bookmark, accept: frozenset[str]) -> Sequence[Any]:
         known = self._pages.get(bookmark.key)

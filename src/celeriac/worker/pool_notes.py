@@ -6,7 +6,7 @@ import logging
 from collections.abc import Sequence
 from typing import Any
 
-from celeriac.core.engine.effects import Note
+from celeriac.core.engine.effects import LogMessage
 from celeriac.model.policy import EnginePolicy, TaskPolicy
 from celeriac.pools.hosted import HostedPool
 from celeriac.worker.log_format import on_one_line
@@ -40,7 +40,7 @@ def tell_of_pools(policy: EnginePolicy, tasks: Sequence[TaskPolicy]) -> None:
         )
 
 
-def write_note(note: Note, pool: HostedPool) -> None:
+def write_note(note: LogMessage, pool: HostedPool) -> None:
     """Log what the engine has to say. A child, which it knows by a running number, is told by the name that the child
     has in its own log lines, and by its process id."""
     fields: dict[str, Any] = {}

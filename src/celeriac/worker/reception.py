@@ -10,10 +10,10 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
-from celeriac.control.asking import Voice
+from celeriac.control.asking import ControlChannel
 from celeriac.control.words import control_topic
-from celeriac.core.engine.events import Cancelled, Now
-from celeriac.core.engine.state import State
+from celeriac.core.engine.events import TasksCancelled, Now
+from celeriac.core.engine.state import EngineState
 from celeriac.model.ports import Backend, Bus, Clock, Subscription
 from celeriac.model.run import Runnable
 from celeriac.worker.commands import Commands, Emitter
@@ -32,7 +32,7 @@ class Reception:
     """Both threads of one node. Nothing runs before `start`."""
 
     def __init__(
-        self, node: str, voice: Voice, commands: Commands, clock: Clock, shut_down: Callable[[], object]
+        self, node: str, voice: ControlChannel, commands: Commands, clock: Clock, shut_down: Callable[[], object]
     ) -> None:
         self._node = node
         self._voice = voice
@@ -66,12 +66,12 @@ class Reception:
         """Hear and answer from now on."""
         self._commands.post = mailbox.post
         if self._revoked:
-            mailbox.post(Cancelled(self._revoked))
+            mailbox.post(TasksCancelled(self._revoked))
         self._ear = Ear(self._voice, self._node, mailbox, self._clock, trouble, self._subscription)
         self._ear.start()
         self._desk.start()
 
-    def answer(self, asked: Sequence[Asked], state: State, pids: Mapping[int, int], totals: Mapping[str, int]) -> None:
+    def answer(self, asked: Sequence[Asked], state: EngineState, pids: Mapping[int, int], totals: Mapping[str, int]) -> None:
         """Have these requests answered by what the node is at now. Quick; on the node's own thread."""
         now = Now(self._clock.monotonic(), self._clock.wall())
         self._desk.hand_over(asked, look(state, pids, totals, now))
@@ -106,7 +106,7 @@ def make_reception(
     name = config.control_name
     if name is None or not isinstance(broker, Bus):
         return None
-    voice = Voice(broker, home.clock, name, frozenset(config.results.accept))
+    voice = ControlChannel(broker, home.clock, name, frozenset(config.results.accept))
     commands = Commands(config, home, tasks, broker, backend)
     reception = Reception(config.hostname, voice, commands, clock, shut_down)
     reception.listen()

@@ -191,7 +191,7 @@ class Sender:
         try:
             try:
                 if guard.threat is not None:
-                    guard.look()
+                    guard.raise_if_sent()
                 broker = self._broker or self.broker()
                 if self.on_sending is not None:
                     self.on_sending()

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 from msgspec import Struct
 
 from celeriac.core.engine.events import Now
-from celeriac.core.engine.state import Flight, State
+from celeriac.core.engine.state import InFlightJob, EngineState
 from celeriac.model.entities import Exchange, Queue
 from celeriac.model.message import Delivery, Head, Message, Waiting
 from celeriac.model.policy import EnginePolicy
@@ -59,7 +59,7 @@ class Sight(Struct, frozen=True):
     """How many messages it would hold if it could get them."""
 
 
-def look(state: State, pids: Mapping[int, int], totals: Mapping[str, int], now: Now) -> Sight:
+def look(state: EngineState, pids: Mapping[int, int], totals: Mapping[str, int], now: Now) -> Sight:
     """Copy what the engine holds; on the node's own thread, so quick."""
     running: list[Held] = []
     waiting: list[Held] = []
@@ -67,9 +67,9 @@ def look(state: State, pids: Mapping[int, int], totals: Mapping[str, int], now: 
     for child in state.children.values():
         pid = pids.get(child.id)
         running_count += child.seen
-        waiting_count += len(child.flights) - child.seen
+        waiting_count += len(child.in_flight) - child.seen
         if len(running) < SHOWN_MAX or len(waiting) < SHOWN_MAX:
-            for flight in child.flights.values():
+            for flight in child.in_flight.values():
                 if flight.started_at is not None:
                     running.append(_held(flight, pid))
                 else:
@@ -90,7 +90,7 @@ def look(state: State, pids: Mapping[int, int], totals: Mapping[str, int], now: 
     )
 
 
-def _held(flight: Flight, pid: int | None) -> Held:
+def _held(flight: InFlightJob, pid: int | None) -> Held:
     return Held(flight.arrival.delivery, flight.head, flight.started_at, flight.acked, pid)
 
 

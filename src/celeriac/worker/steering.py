@@ -11,8 +11,8 @@ from typing import Any
 
 from msgspec import Struct
 
-from celeriac.core.engine.events import Cancelled
-from celeriac.core.engine.state import State
+from celeriac.core.engine.events import TasksCancelled
+from celeriac.core.engine.state import EngineState
 from celeriac.model.errors import CeleriacError
 from celeriac.model.message import Message
 from celeriac.wire.protocol2 import decode_stamps
@@ -74,7 +74,7 @@ class Barred:
         self.any = False
         """Whether anything was ever barred."""
 
-    def note(self, word: Cancelled | StampsRevoked, state: State) -> Cancelled:
+    def note(self, word: TasksCancelled | StampsRevoked, state: EngineState) -> TasksCancelled:
         """Remember what must not run from now on; what it means for the tasks in a node's hands."""
         self.any = True
         if isinstance(word, StampsRevoked):
@@ -104,10 +104,10 @@ def stamps_of(message: Message) -> Mapping[str, Any]:
         return {}
 
 
-def cancelled_in(state: State, revoked: StampsRevoked) -> Cancelled:
+def cancelled_in(state: EngineState, revoked: StampsRevoked) -> TasksCancelled:
     """Of the tasks in a node's hands, those that bear the stamps."""
     wanted = RevokedStamps()
     wanted.add(revoked.headers)
-    flights = [flight for child in state.children.values() for flight in child.flights.values()] + state.backlog
-    found = (flight.head.id for flight in flights if wanted.cover(stamps_of(flight.arrival.delivery.message)))
-    return Cancelled(tuple(found), revoked.terminate, revoked.signal)
+    in_flight = [flight for child in state.children.values() for flight in child.in_flight.values()] + state.backlog
+    found = (flight.head.id for flight in in_flight if wanted.cover(stamps_of(flight.arrival.delivery.message)))
+    return TasksCancelled(tuple(found), revoked.terminate, revoked.signal)

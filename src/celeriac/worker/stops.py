@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 
-from celeriac.core.engine.events import Stop
+from celeriac.core.engine.events import StopRequested
 from celeriac.pools.spawner import Signalled
 
 log = logging.getLogger("celeriac.worker")
@@ -20,10 +20,10 @@ class Stops:
         self._grace_s = grace_s
         self._count = 0
 
-    def heard(self, signalled: Signalled) -> Stop:
+    def heard(self, signalled: Signalled) -> StopRequested:
         """TERM and INT end warmly, QUIT and any second signal at once."""
         self._count += 1
         at_once = self._count > 1 or signalled.name == "SIGQUIT"
         code = 0 if signalled.name == "SIGTERM" else 1
         log.info("%s shutdown", "cold" if at_once else "warm", extra={"action": "shutdown", "signal": signalled.name})
-        return Stop(0.0 if at_once else self._grace_s, code)
+        return StopRequested(0.0 if at_once else self._grace_s, code)

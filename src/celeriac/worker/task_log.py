@@ -15,7 +15,7 @@ from celeriac.model import states
 from celeriac.model.call import RequestFields
 from celeriac.model.message import Head
 from celeriac.model.run import Outcome, Runnable
-from celeriac.wire.exceptions import text_of
+from celeriac.wire.exceptions import format_exception
 from celeriac.wire.saferepr import saferepr
 from celeriac.worker.log_format import on_one_line
 
@@ -100,7 +100,7 @@ def _failed(task: Runnable, fields: RequestFields, outcome: Outcome) -> None:
     data = _data(
         fields,
         runtime=outcome.runtime_s,
-        exc=text_of(outcome.error) if outcome.error is not None else "",
+        exc=format_exception(outcome.error) if outcome.error is not None else "",
         traceback=(outcome.traceback or "").rstrip(),
     )
     if expected:
@@ -112,14 +112,14 @@ def _failed(task: Runnable, fields: RequestFields, outcome: Outcome) -> None:
 def hook_failed(fields: RequestFields, hook: str, error: BaseException) -> None:
     """A hook of the task raised; that changes nothing for the task."""
     if logger.isEnabledFor(logging.ERROR):
-        data = _data(fields, hook=hook, exc=text_of(error))
+        data = _data(fields, hook=hook, exc=format_exception(error))
         _write(logging.ERROR, "task.hook_failed", LOG_HOOK, data, error)
 
 
 def errback_failed(fields: RequestFields, errback: str, error: BaseException) -> None:
     """An error callback raised, or cannot be sent; the task is a failure all the same."""
     if logger.isEnabledFor(logging.ERROR):
-        data = _data(fields, errback=errback, exc=text_of(error))
+        data = _data(fields, errback=errback, exc=format_exception(error))
         _write(logging.ERROR, "task.errback_failed", LOG_ERRBACK, data, error)
 
 
@@ -131,13 +131,13 @@ def part_uncounted(fields: RequestFields, error: BaseException) -> None:
 def message_unreadable(message_id: str, task: str, error: BaseException) -> None:
     """The body of a message cannot be decoded."""
     if logger.isEnabledFor(logging.ERROR):
-        data = {"id": message_id, "name": task, "exc": text_of(error)}
+        data = {"id": message_id, "name": task, "exc": format_exception(error)}
         _write(logging.ERROR, "task.unreadable", LOG_UNREADABLE, data)
 
 
 def message_put_off(message_id: str, task: str, error: BaseException) -> None:
     """The store of large bodies is away."""
-    data = {"id": message_id, "name": task, "exc": text_of(error)}
+    data = {"id": message_id, "name": task, "exc": format_exception(error)}
     _write(logging.WARNING, "task.put_off", LOG_PUT_OFF, data)
 
 

@@ -13,10 +13,10 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from celeriac.control.asking import Voice
+from celeriac.control.asking import ControlChannel
 from celeriac.control.commands import BadArguments, checked_arguments, find_command
-from celeriac.control.words import Malformed, Request, control_topic, decode_request
-from celeriac.core.engine.events import Cancelled, LeaseLost
+from celeriac.control.words import MalformedMessage, Request, control_topic, decode_request
+from celeriac.core.engine.events import TasksCancelled, LeaseLost
 from celeriac.model.message import Receipt
 from celeriac.model.ports import Clock, Nodes, Running, Subscription, Swept
 from celeriac.worker.desk import Asked
@@ -205,7 +205,7 @@ class Ear(threading.Thread):
 
     def __init__(
         self,
-        voice: Voice,
+        voice: ControlChannel,
         node: str,
         mailbox: Mailbox,
         clock: Clock,
@@ -260,7 +260,7 @@ class Ear(threading.Thread):
     def _heard(self, data: bytes) -> None:
         try:
             request = decode_request(data, self._voice.accept)
-        except Malformed as exc:
+        except MalformedMessage as exc:
             self._trouble("control_unreadable", f"a control message cannot be read and is ignored: {exc}")
             return
         self._voice.clock.adjust(request.clock)
@@ -269,7 +269,7 @@ class Ear(threading.Thread):
             if not request.concerns(self._node):
                 return
             cancelled = cancelled_by(request)
-        except Malformed as exc:
+        except MalformedMessage as exc:
             # Whoever asked learns from us why we do nothing; others than those that were meant may say so, too.
             refused = str(exc)
         # A node that stood still for a while must not do now what somebody gave up on.
@@ -279,7 +279,7 @@ class Ear(threading.Thread):
             self._mailbox.post(Asked(request, cancelled, refused))
 
 
-def cancelled_by(request: Request) -> Cancelled | None:
+def cancelled_by(request: Request) -> TasksCancelled | None:
     """What the engine is told at once: tasks that the sender has marked in the store as revoked. What is wrong with the
     request is told by who answers it."""
     command = find_command(request.command)
@@ -290,4 +290,4 @@ def cancelled_by(request: Request) -> Cancelled | None:
     except BadArguments:
         return None
     terminate = command.name == "terminate" or arguments["terminate"]
-    return Cancelled(tuple(arguments["task_id"]), terminate, arguments["signal"])
+    return TasksCancelled(tuple(arguments["task_id"]), terminate, arguments["signal"])

@@ -18,7 +18,7 @@ from celeriac.events.words import decode_events, encode_events
 from celeriac.model.errors import BrokerUnavailable
 from celeriac.model.ports import Subscription
 from celeriac.stores import amqp_bus
-from celeriac.testing.clients import Call
+from celeriac.testing.clients import BackgroundCall
 from celeriac.testing.proxy import FaultyProxy
 from celeriac.wire.amqp import methods, replies
 from servers.rabbit import PATIENT, Vhost
@@ -174,8 +174,8 @@ def test_a_lost_connection_is_told_to_who_listens_and_a_new_subscription_hears_a
 ) -> None:
     broker = made(rabbit_vhost.url(port=proxy.port))
     ear = broker.subscribe(["t"])
-    call = Call(lambda: ear.receive(WAIT_S))
-    call.settle_in()
+    call = BackgroundCall(lambda: ear.receive(WAIT_S))
+    call.allow_to_block()
     proxy.reset()
     with pytest.raises(BrokerUnavailable):
         call.result(WAIT_S)
@@ -191,8 +191,8 @@ def test_a_lost_connection_is_told_to_who_listens_and_a_new_subscription_hears_a
 def test_a_queue_that_somebody_deletes_is_told_to_who_listens(broker: AmqpBroker, rabbit_vhost: Vhost) -> None:
     ear = broker.subscribe(["t"])
     (name,) = rabbit_vhost.names()
-    call = Call(lambda: ear.receive(WAIT_S))
-    call.settle_in()
+    call = BackgroundCall(lambda: ear.receive(WAIT_S))
+    call.allow_to_block()
     # Nobody else may; a node of a cluster that goes down does the same.
     channel = broker._queues.work.open_channel(lambda event: None)
     channel.call(methods.queue_delete(channel.number, name), replies.QUEUE_DELETE_OK)
@@ -216,11 +216,11 @@ def test_where_a_node_attends_the_connection_a_listener_only_waits(broker: AmqpB
     link = broker._queues.work
     link.has_reader = True
     link.last_beat_at = float("inf")  # as by the node; else a thread of the process would read in its place
-    call = Call(lambda: ear.receive(WAIT_S))
-    call.settle_in()
+    call = BackgroundCall(lambda: ear.receive(WAIT_S))
+    call.allow_to_block()
     broker.publish_topic("t", b"1")
     assert select.select([link.fileno()], [], [], WAIT_S)[0], "it has come"
-    call.settle_in()
+    call.allow_to_block()
     assert call.running, "nobody has read it"
     eventually(link.poll_events)
     assert list(call.result(WAIT_S)) == [("t", b"1")]

@@ -19,12 +19,12 @@ from celeriac import Celeriac
 from celeriac.backends.rpc import RpcBackend
 from celeriac.brokers.amqp import AmqpBroker
 from celeriac.cli import main
-from celeriac.model.context import Place
+from celeriac.model.context import RunEnvironment
 from celeriac.model.errors import BackendMisconfigured, BackendUnavailable, Ignore
 from celeriac.model.message import Record
 from celeriac.result import GroupResult
 from celeriac.stores import rpc_ear
-from celeriac.testing.clients import Call
+from celeriac.testing.clients import BackgroundCall
 from celeriac.testing.proxy import FaultyProxy
 from celeriac.wire.records import RecordHead, encode_success
 from celeriac.worker.env import Env, Seat
@@ -74,11 +74,11 @@ def success(task_id: str, reply_to: str) -> Record:
     return encode_success(RecordHead(task_id, reply_to=reply_to), 1, 1.0)
 
 
-def waiting(backend: RpcBackend, *ids: str) -> Call[Sequence[Record]]:
+def waiting(backend: RpcBackend, *ids: str) -> BackgroundCall[Sequence[Record]]:
     # What is sent to a queue that is not there yet is lost, and who has sent a task has seen to that.
     backend.reach()
-    call: Call[Sequence[Record]] = Call(lambda: backend.wait(ids, WAIT_S, True))
-    call.settle_in()
+    call: BackgroundCall[Sequence[Record]] = BackgroundCall(lambda: backend.wait(ids, WAIT_S, True))
+    call.allow_to_block()
     assert call.running
     return call
 
@@ -189,7 +189,7 @@ def test_what_comes_while_the_connection_is_lost_is_there_when_it_is_back(
     proxy.refuse()
     proxy.reset()
     writer.write([success("a", proxied.address)])
-    call.settle_in()
+    call.allow_to_block()
     assert call.running
     proxy.heal()
     assert [record.id for record in call.result(WAIT_S)] == ["a"]
@@ -201,7 +201,7 @@ def test_what_was_on_its_way_when_the_connection_was_lost_comes_again(
     call = waiting(proxied, "a")
     proxy.stall("to_client")
     writer.write([success("a", proxied.address)])
-    call.settle_in()
+    call.allow_to_block()
     assert call.running
     proxy.reset()
     proxy.heal()
@@ -304,7 +304,7 @@ def test_states_of_a_tasks_own_never_overtake_its_start(rabbit_url: str) -> None
         result = own.delay()
         (delivery,) = app.sender.broker().take(["celery"], 1, WAIT_S)
         with_the_node: list[Record] = []
-        seat = Seat(Env(Place("celery@test"), app.worker_config().results, on_started=with_the_node.append))
+        seat = Seat(Env(RunEnvironment("celery@test"), app.worker_config().results, on_started=with_the_node.append))
         perform(app.load_tasks(), delivery.message, seat)
         seat.close()
         assert [record.state for record in with_the_node] == ["STARTED", "FAILURE"]

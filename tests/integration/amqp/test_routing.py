@@ -13,7 +13,7 @@ import pytest
 from celeriac import Broadcast, Celeriac, Exchange, Queue
 from celeriac.brokers.amqp import AmqpBroker
 from celeriac.core.engine.events import Now
-from celeriac.core.engine.state import State
+from celeriac.core.engine.state import EngineState
 from celeriac.exceptions import BrokerRejected
 from celeriac.model.message import Delivery
 from celeriac.worker.commands import Commands
@@ -158,7 +158,7 @@ def commands(app: Celeriac) -> Commands:
 
 
 def ask(commands: Commands, name: str, **arguments):
-    sight = look(State(commands._config.policy, {}), {}, {}, Now(0.0, time.time()))
+    sight = look(EngineState(commands._config.policy, {}), {}, {}, Now(0.0, time.time()))
     return commands.answer(name, arguments, sight)
 
 

@@ -18,7 +18,7 @@ from celeriac.stores.redis_janitor import RedisJanitor
 from celeriac.stores.redis_keys import RedisKeys, claim_tag
 from celeriac.stores.redis_line import SharedRedisConnection
 from celeriac.stores.redis_scripts import script, register_script
-from celeriac.wire.envelope import encode_envelope, step_of
+from celeriac.wire.envelope import encode_envelope, priority_step
 from celeriac.wire.records import COMPRESSED_MARK
 
 SEP = "\x06\x16"
@@ -43,7 +43,7 @@ class Store:
         return encode_envelope(Message(name, "t", queue, b"{}", b"[]", **fields), tag=f"tag-of-{name}")
 
     def push(self, name, queue="q", **fields):
-        step = step_of(fields.get("priority"), self.keys.steps)
+        step = priority_step(fields.get("priority"), self.keys.steps)
         self.client.sadd(self.keys.queues, queue)
         self.client.lpush(self.keys.list_of(queue, step), self.envelope(name, queue, **fields))
 

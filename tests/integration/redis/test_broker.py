@@ -22,7 +22,7 @@ from celeriac.model.errors import BrokerUnavailable
 from celeriac.model.message import Ack, Claim, Delivery, Message, Record, Release, Settlement
 from celeriac.stores import redis_broker, redis_leases, redis_publish
 from celeriac.stores.redis_step import StepBatch
-from celeriac.testing.clients import ever_longer, scale, wait_until
+from celeriac.testing.clients import growing_durations, scale, wait_until
 from celeriac.testing.proxy import FaultyProxy
 from celeriac.wire.records import RecordHead, encode_state, encode_success
 from waiting import limit_s
@@ -299,7 +299,7 @@ class TestClaims:
 
 class TestMoments:
     def test_a_foreign_message_with_a_time_waits_for_it_uncounted_and_hinders_nobody(self, broker, outside):
-        for delay_s in ever_longer(0.5, "two messages are stored and one is taken"):
+        for delay_s in growing_durations(0.5, "two messages are stored and one is taken"):
             due = datetime.now(timezone(timedelta(hours=5, minutes=30))) + timedelta(seconds=delay_s)
             outside.lpush("q", foreign("later", eta=due.isoformat()), foreign("now"))
             early = broker.take(["q"], 10, 0.0)
@@ -323,7 +323,7 @@ class TestMoments:
 
     def test_a_message_of_the_first_protocol_waits_for_its_time_too(self, broker, outside):
         told = json.loads(foreign("a"))
-        for delay_s in ever_longer(0.5, "a message is stored and looked at"):
+        for delay_s in growing_durations(0.5, "a message is stored and looked at"):
             due = datetime.now(timezone.utc) + timedelta(seconds=delay_s)
             body = {"id": "a", "task": "t", "args": [], "kwargs": {}, "retries": 0, "eta": due.isoformat()}
             told["headers"] = {}
@@ -341,7 +341,7 @@ class TestMoments:
             break
 
     def test_what_is_due_goes_before_what_waits_the_earliest_first(self, broker):
-        for delay_s in ever_longer(0.3, "two messages are published and looked at"):
+        for delay_s in growing_durations(0.3, "two messages are published and looked at"):
             first = time.time() + delay_s
             second = first + 0.1
             broker.publish([message("second", eta_at=second), message("first", eta_at=first)])

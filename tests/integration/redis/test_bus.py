@@ -13,7 +13,7 @@ import pytest
 import redis
 
 from celeriac.brokers.redis import RedisBroker
-from celeriac.control.asking import Voice, ask, tell
+from celeriac.control.asking import ControlChannel, request_replies, send_request
 from celeriac.control.words import CONTROL_TOPIC, Reply, Request, decode_request, encode_reply, reply_topic
 from celeriac.model.clock import SystemClock
 from celeriac.model.logical_clock import LogicalClock
@@ -23,7 +23,7 @@ from celeriac.stores.redis_bus import RedisBus
 from celeriac.stores.redis_keys import RedisKeys
 from celeriac.stores.redis_line import SharedRedisConnection
 from celeriac.testing.proxy import FaultyProxy
-from celeriac.wire.letters import encode_letter
+from celeriac.wire.letters import encode_broadcast_envelope
 from celeriac.worker.threads import Ear, Mailbox
 from servers.redis import RedisServer
 from waiting import SCALE
@@ -93,7 +93,7 @@ def test_the_number_of_the_database_is_in_the_channel(open_bus: Open, outside: r
 )
 def test_channels_follow_celerys_options(open_bus: Open, outside: redis.Redis, options: dict[str, Any], channel: str):
     bus = open_bus(**options)
-    letter = encode_letter({}, {}, exchange="celeryev", routing_key="a")
+    letter = encode_broadcast_envelope({}, {}, exchange="celeryev", routing_key="a")
     assert heard(outside, "*", lambda: bus.publish("celeryev/a", letter)) == [(channel, letter)]
     ear = bus.subscribe(["celeryev/*"])
     other = bus.subscribe(["celeryev/b*"])
@@ -200,7 +200,7 @@ def test_a_node_on_redis_is_asked_and_answers(open_bus: Open, outside: redis.Red
 
     thread = threading.Thread(target=answer)
     thread.start()
-    answers = ask(Voice(Adapted(client), LogicalClock()), Request("ping"), 10.0)
+    answers = request_replies(ControlChannel(Adapted(client), LogicalClock()), Request("ping"), 10.0)
     thread.join()
     assert [(reply.node, reply.answer) for reply in answers.replies] == [("w1@h", "ping")]
     assert answers.listeners == 1
@@ -287,12 +287,12 @@ def test_a_node_hears_again_once_the_way_is_free(
     with FaultyProxy(("127.0.0.1", redis_server.port)) as proxy:
         broker = RedisBroker(f"redis://{proxy.host}:{proxy.port}/0", {"connect_timeout_s": 1.0 * SCALE})
         broker.open()
-        voice = Voice(broker, LogicalClock())
+        voice = ControlChannel(broker, LogicalClock())
         ear = Ear(voice, "w1@h", heard, SystemClock(), lambda action, text: troubles.append((action, text)))
         ear.start()
 
         def is_heard() -> bool:
-            tell(Voice(asker, LogicalClock()), Request("ping"))
+            send_request(ControlChannel(asker, LogicalClock()), Request("ping"))
             return bool(heard.collect())
 
         eventually(is_heard)

@@ -8,8 +8,8 @@ import threading
 import pytest
 
 from celeriac import Celeriac, chord
-from celeriac.core.engine.effects import Final
-from celeriac.model.context import Place
+from celeriac.core.engine.effects import FinalState
+from celeriac.model.context import RunEnvironment
 from celeriac.model.errors import BackendUnavailable, ChordError
 from celeriac.model.joining import Part
 from celeriac.model.message import Ack, Release
@@ -72,7 +72,7 @@ def perform_next(app):
     """Run the next message of the queue, without settling it."""
     broker = app.make_broker()
     broker.open()
-    seat = Seat(Env(Place("n"), app.worker_config().results))
+    seat = Seat(Env(RunEnvironment("n"), app.worker_config().results))
 
     def run(conclude=None, times=1):
         (delivery,) = broker.take(["celery"], 1, 1.0)
@@ -281,7 +281,7 @@ def test_the_body_of_an_inner_chord_is_a_part_of_the_outer_one(app, outsider, dr
 
 def test_a_part_that_is_ended_without_being_run_counts_as_it_ended(app, outsider, perform_next):
     send_header(outsider, "g", signature("t.tsum", task_id="b"), ("t.add", 1, 1))
-    (ended,) = perform_next(Final("REVOKED", "TaskRevokedError", ("revoked",)))
+    (ended,) = perform_next(FinalState("REVOKED", "TaskRevokedError", ("revoked",)))
     assert [(record.id, record.state) for record in ended.records] == [("g-0", "REVOKED"), ("b", "FAILURE")]
 
 

@@ -13,8 +13,8 @@ from celeriac.brokers.redis import RedisBroker
 from celeriac.model.errors import BrokerUnavailable
 from celeriac.model.message import Ack, Message, Settlement
 from celeriac.stores import redis_janitor
-from celeriac.testing.client_program import Site
-from celeriac.testing.clients import Client, adapter_path, ever_longer, scale
+from celeriac.testing.client_program import AdapterSpec
+from celeriac.testing.clients import ClientProcess, adapter_path, growing_durations, scale
 
 LEASE_S = 0.8
 LONG_S = 30.0
@@ -33,8 +33,8 @@ def client(redis_url):
     made = []
 
     def make():
-        site = Site(adapter_path(RedisBroker), redis_url, {"lease_s": LEASE_S * scale()})
-        made.append(Client(site).ready())
+        site = AdapterSpec(adapter_path(RedisBroker), redis_url, {"lease_s": LEASE_S * scale()})
+        made.append(ClientProcess(site).ready())
         return made[-1]
 
     yield make
@@ -126,7 +126,7 @@ def test_of_many_workers_one_looks_after_the_store_and_the_others_hardly_ask(ope
 
 def test_a_delayed_message_is_delivered_though_nobody_but_a_sweeping_worker_lives(opened, eventually):
     broker = opened()
-    for delay_s in ever_longer(0.3, "a message is published and looked at"):
+    for delay_s in growing_durations(0.3, "a message is published and looked at"):
         due_at = time.time() + delay_s
         broker.publish([message("later", eta_at=due_at)])
         early = broker.take(["q"], 1, 0.0)

@@ -10,7 +10,7 @@ import pytest
 from celeriac import Celeriac
 from celeriac.brokers.redis import RedisBroker
 from celeriac.core.engine.events import Now
-from celeriac.core.engine.state import State
+from celeriac.core.engine.state import EngineState
 from celeriac.model.errors import BrokerRejected
 from celeriac.model.message import Ack, Message, Settlement
 from celeriac.worker.commands import Commands
@@ -60,7 +60,7 @@ def message(name, queue):
 
 def add(commands, queue):
     arguments = {"queue": queue, "exchange": None, "exchange_type": "direct", "routing_key": None}
-    sight = look(State(commands._config.policy, {}), {}, {}, Now(0.0, time.time()))
+    sight = look(EngineState(commands._config.policy, {}), {}, {}, Now(0.0, time.time()))
     return commands.answer("add_consumer", arguments, sight)
 
 

@@ -228,7 +228,7 @@ def test_a_running_worker_takes_what_an_older_one_has_parked(jobs: ModuleType, s
     result = jobs.app.send_task("jobs.later", (1,))
     broker = jobs.app.make_broker()
     broker.open()
-    eventually(lambda: broker.depth(["celery"])[0].parked == 1 or "No task of this name" in old.output())
+    eventually(lambda: broker.depth(["celery"])[0].parked == 1 or "Received an unregistered task" in old.output())
     assert old.stop() == 0
     jobs.let_go("trace")
     assert result.get(timeout=10) == 2

@@ -117,7 +117,7 @@ def hostile() -> dict[str, tuple[dict[str, Any], str]]:
             {"body": SERIALIZERS["pickle"].dumps([[Trap()], {}, {}]), "content_type": "application/x-python-serialize"},
             "refused to read content type 'pickle'.*accept_content",
         ),
-        "bomb": ({"body": bomb(257), **packed}, "unfolds to more than 268435456 bytes"),
+        "bomb": ({"body": bomb(257), **packed}, "decompresses to more than 268435456 bytes"),
         "bomb-in-a-bomb": ({"body": zlib.compress(bomb(257)), **packed}, "not valid JSON"),
         "deep": ({"body": body(b"[" * 100_000 + b"]" * 100_000)}, "nested too deeply"),
         "huge-integer": ({"body": body(b"9" * 100_000)}, "not valid JSON.*4300 digits"),
@@ -205,7 +205,7 @@ def test_what_a_stranger_signs_is_a_dead_letter(make_site: Callable[..., Site], 
         site.app.setup_security()
         site.app.send_task("t.same", ["strange"], task_id="strange")
         reasons = site.reasons(2)
-        assert "task was changed on the way: signed was 't.again', it came as 't.same'" in reasons["changed"]
+        assert "task was changed in transit: signed as 't.again', received as 't.same'" in reasons["changed"]
         assert re.search("signed by 'stranger .*security_cert_store", reasons["strange"])
     finally:
         unregister("auth")

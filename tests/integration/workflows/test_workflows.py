@@ -77,7 +77,7 @@ def test_an_error_callback_that_overruns_the_limit_of_its_task_is_given_up(flows
     with pytest.raises(TimeLimitExceeded):
         result.get(timeout=WAIT_S)
     assert len(lines(folder / "late")) == 4, "once where the task failed, and three tries more"
-    assert "given up" in worker.log.read_text()
+    assert "giving up" in worker.log.read_text()
 
 
 def test_a_step_whose_process_dies_is_run_again_and_the_chain_goes_on(flows, start, folder):

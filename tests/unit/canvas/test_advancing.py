@@ -8,10 +8,10 @@ import threading
 import pytest
 
 from celeriac.canvas import chain, group, signature
-from celeriac.core.engine.effects import Final
+from celeriac.core.engine.effects import FinalState
 from celeriac.exceptions import CeleriacError, EncodeError, TaskRevokedError
 from celeriac.model.call import Call
-from celeriac.model.context import Place
+from celeriac.model.context import RunEnvironment
 from celeriac.model.message import Bury
 from celeriac.result import result_from_tuple
 from celeriac.stores.blob_folder import BlobFolder
@@ -24,7 +24,7 @@ from celeriac.worker.perform import perform, perform_async
 @pytest.fixture
 def perform_message(app):
     """What becomes of one message, without settling it."""
-    seat = Seat(Env(Place("n"), app.worker_config().results))
+    seat = Seat(Env(RunEnvironment("n"), app.worker_config().results))
     yield lambda message, conclude=None: perform(app.tasks, message, seat, conclude=conclude)
     seat.close()
 
@@ -155,7 +155,7 @@ def test_an_error_callback_of_a_coroutine_does_not_hold_up_the_loop(app, tasks, 
     result = fails.apply_async(link_error=[on_error.s(), later.s(), tasks.on_error.s()])
 
     async def main():
-        seat = Seat(Env(Place("n"), app.worker_config().results))
+        seat = Seat(Env(RunEnvironment("n"), app.worker_config().results))
         performing = asyncio.ensure_future(perform_async(app.tasks, peek(app)[0], seat))
         assert await asyncio.to_thread(begun.wait, 10)
         performing.cancel()  # as one who ends all tasks of the loop does
@@ -273,7 +273,7 @@ def test_a_retry_that_a_hook_asks_for_carries_the_workflow_on(app, tasks, peek, 
 def test_a_hook_that_asks_for_a_retry_of_a_lost_run_gets_it(app, tasks, peek, perform_message):
     work = chain(hooked(app, tasks, "on_failure").s(1), tasks.add.s(1))
     result = work.apply_async(link_error=tasks.on_error.s())
-    told = perform_message(peek(app)[0], Final("FAILURE", "WorkerLostError", ("gone",)))
+    told = perform_message(peek(app)[0], FinalState("FAILURE", "WorkerLostError", ("gone",)))
     assert ([record.id for record in told.records], told.state) == ([result.parent.id], "FAILURE")
     assert [(message.id, message.task) for message in told.follow_ups] == [(result.parent.id, "t.on_failure")]
 
@@ -286,7 +286,7 @@ def test_a_coroutine_whose_hook_asks_for_a_retry_carries_its_workflow_on(app, ta
     result = (fails.s() | tasks.add.s(1)).apply_async(link_error=tasks.on_error3.s())
 
     async def main():
-        seat = Seat(Env(Place("n"), app.worker_config().results))
+        seat = Seat(Env(RunEnvironment("n"), app.worker_config().results))
         ended = await perform_async(app.tasks, peek(app)[0], seat)
         seat.close()
         return ended
@@ -385,7 +385,7 @@ ODD = [[], ["chain"], {}, {"x": 1}, 0, -1, 1.5, True, "", "chain", "group", None
 
 @pytest.mark.parametrize("field", ["callbacks", "errbacks", "chain"])
 @pytest.mark.parametrize("part", ["task", "args", "kwargs", "options", "subtask_type", "immutable", "tasks", "task_id"])
-@pytest.mark.parametrize("conclude", [None, Final("FAILURE", "WorkerLostError", ("gone",))])
+@pytest.mark.parametrize("conclude", [None, FinalState("FAILURE", "WorkerLostError", ("gone",))])
 def test_what_follows_may_be_of_any_shape_and_harms_nobody_but_its_task(tasks, perform_message, field, part, conclude):
     for odd in ODD:
         follower: dict[str, object] = {"task": "t.add", "args": [], "kwargs": {}, "options": {}, "subtask_type": None}
@@ -416,7 +416,7 @@ def test_a_task_that_was_cancelled_or_expired_revokes_what_follows(app, tasks, p
         link_error=tasks.on_error3.s()
     )
     (message,) = peek(app)
-    ended = perform_message(message, Final("REVOKED", "TaskRevokedError", ("expired",)))
+    ended = perform_message(message, FinalState("REVOKED", "TaskRevokedError", ("expired",)))
     metas = {record.id: decode_record(record) for record in ended.records}
     members = [member.id for member in result.results]
     assert list(metas) == [message.id, *members, result.parent.id]
@@ -430,7 +430,7 @@ def test_an_unregistered_task_that_has_failed_for_good_has_its_error_callbacks(a
 
     chain(signature("elsewhere", app=app), tasks.add.s(1)).apply_async(link_error=tasks.on_error.s())
     (message,) = peek(app)
-    ended = perform_message(message, Final("FAILURE", "NotRegistered", ("elsewhere",)))
+    ended = perform_message(message, FinalState("FAILURE", "NotRegistered", ("elsewhere",)))
     assert [message.task for message in ended.follow_ups] == ["t.on_error"]
     assert [record.state for record in ended.records] == ["FAILURE", "FAILURE"]
 
@@ -453,7 +453,7 @@ def test_large_bodies_of_a_coroutine_come_and_go_beside_its_event_loop(app, peek
     threads.clear()
 
     async def run():
-        return await perform_async(app.tasks, message, Seat(Env(Place("n"), app.worker_config().results)))
+        return await perform_async(app.tasks, message, Seat(Env(RunEnvironment("n"), app.worker_config().results)))
 
     ended = asyncio.run(run())
     assert (ended.state, len(ended.records[0].payload) < 1000) == ("SUCCESS", True)

@@ -304,7 +304,7 @@ def test_what_is_no_signature_is_refused(tasks, wrong):
 @pytest.mark.parametrize("part", ["options", "kwargs"])
 def test_a_mapping_of_odd_types_is_refused_with_what_is_wrong(kind, part):
     names_odd = {"task": "x", "subtask_type": kind, part: {1: 2}}
-    with pytest.raises(TypeError, match=r"no signature: .*(no text|unknown type)"):
+    with pytest.raises(TypeError, match=r"no signature: .*(not a string|unknown type)"):
         signature(names_odd)
 
 

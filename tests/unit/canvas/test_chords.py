@@ -6,9 +6,9 @@ import pytest
 
 from celeriac.canvas import chain, chord, group
 from celeriac.contrib.testing.sandbox import Sandbox
-from celeriac.core.engine.effects import Final
+from celeriac.core.engine.effects import FinalState
 from celeriac.exceptions import BackendUnavailable, ChordError, Ignore, Reject
-from celeriac.model.context import Place
+from celeriac.model.context import RunEnvironment
 from celeriac.model.message import Release, Settlement
 from celeriac.wire.protocol2 import decode_request
 from celeriac.worker import joining
@@ -27,7 +27,7 @@ def t(app, tasks):
 @pytest.fixture
 def run_next(app):
     """Perform the next message as often as asked, and settle it; with `final`, only conclude it."""
-    seat = Seat(Env(Place("n"), app.worker_config().results))
+    seat = Seat(Env(RunEnvironment("n"), app.worker_config().results))
 
     def run_next(times=1, final=None):
         (delivery,) = app.sender.broker().take(("celery",), 1, 0)
@@ -133,9 +133,9 @@ def test_the_failure_of_an_inner_chord_fails_the_outer_one_whatever_stands_behin
 @pytest.mark.parametrize(
     "final",
     [
-        Final("REVOKED", "TaskRevokedError", ("expired",)),
-        Final("FAILURE", "WorkerLostError", ("gone",)),
-        Final("FAILURE", "TimeLimitExceeded", (1,)),
+        FinalState("REVOKED", "TaskRevokedError", ("expired",)),
+        FinalState("FAILURE", "WorkerLostError", ("gone",)),
+        FinalState("FAILURE", "TimeLimitExceeded", (1,)),
     ],
     ids=lambda final: final.error,
 )
@@ -217,7 +217,7 @@ def test_the_end_of_a_part_that_cannot_be_counted_now_is_not_told_in_part(app, t
     monkeypatch.setattr(joining, "_UNAVAILABLE_S_MAX", 0.0)
     with monkeypatch.context() as patch:
         patch.setattr(app.watcher, "join", away)
-        (ended,) = run_next(final=Final("REVOKED", "TaskRevokedError", ("expired",)))
+        (ended,) = run_next(final=FinalState("REVOKED", "TaskRevokedError", ("expired",)))
     assert (ended.records, ended.follow_ups) == ((), ())
     assert isinstance(ended.verdict, Release)
     assert result.state == "PENDING"

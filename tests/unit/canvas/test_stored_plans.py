@@ -9,9 +9,9 @@ import pytest
 
 from celeriac import Task
 from celeriac.canvas import chain, chord, group
-from celeriac.core.engine.effects import Final
+from celeriac.core.engine.effects import FinalState
 from celeriac.exceptions import BackendRejected, CeleriacError, ChordError, TaskRevokedError
-from celeriac.model.context import Place
+from celeriac.model.context import RunEnvironment
 from celeriac.model.message import Bury, Settlement
 from celeriac.wire.plans import PREFIX
 from celeriac.worker.env import Env, Seat
@@ -39,7 +39,7 @@ def work(app):
 
     def run(lose=False, conclude=None):
         done = []
-        seat = Seat(Env(Place("n"), app.worker_config().results))
+        seat = Seat(Env(RunEnvironment("n"), app.worker_config().results))
         while deliveries := broker.take(("celery",), 64, 0):
             for delivery in deliveries:
                 if lose:
@@ -209,7 +209,7 @@ def test_a_replacement_is_followed_by_what_followed_the_task(tasks, work, pages)
 
 def test_a_step_that_was_cancelled_revokes_all_behind_it(tasks, work, pages):
     result = chain(tasks.add.s(0, 1), *(tasks.add.s(1) for _ in range(40))).delay()
-    work(conclude=Final("REVOKED", "TaskRevokedError", ("revoked",)))
+    work(conclude=FinalState("REVOKED", "TaskRevokedError", ("revoked",)))
     assert {handle.state for handle in (result, *result.parents())} == {"REVOKED"}
     assert isinstance(result.result, TaskRevokedError)
     assert pages() == []

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 from msgspec import structs
 
-from celeriac.cli.banner import DURABILITY_IN_WORDS, WIDTH, BannerFacts, Look, compose, database_file
+from celeriac.cli.banner import DURABILITY_DESCRIPTIONS, WIDTH, BannerFacts, BannerStyle, format_banner, database_file
 from celeriac.model.policy import EnginePolicy, PoolPolicy
 from celeriac.model.run import ResultPolicy
 from celeriac.worker.config import WorkerConfig
@@ -25,11 +25,11 @@ FACTS = BannerFacts(
     backend="redis://user:secret@host/1",
     tasks=("proj.add", "proj.mail"),
 )
-PLAIN = Look(color=False)
+PLAIN = BannerStyle(color=False)
 
 
-def banner(look: Look = PLAIN, config: WorkerConfig = CONFIG, **changes: Any) -> str:
-    return compose(config, structs.replace(FACTS, **changes), look)
+def banner(look: BannerStyle = PLAIN, config: WorkerConfig = CONFIG, **changes: Any) -> str:
+    return format_banner(config, structs.replace(FACTS, **changes), look)
 
 
 def test_it_tells_who_where_and_what():
@@ -57,12 +57,12 @@ def test_it_never_shows_a_password():
 
 
 def test_it_says_in_words_what_an_accepted_task_survives():
-    for durability, words in DURABILITY_IN_WORDS.items():
+    for durability, words in DURABILITY_DESCRIPTIONS.items():
         assert words in banner(durability=durability, database="/srv/celeriac.db")
 
 
 def test_what_a_server_keeps_is_its_own_setting():
-    assert "what a server keeps when it dies is its own setting" in " ".join(banner().split())
+    assert "surviving a server crash depends on the server's settings" in " ".join(banner().split())
     assert "broker_durability" not in banner()
 
 
@@ -90,7 +90,7 @@ def test_an_address_longer_than_a_line_stays_whole():
 
 
 def test_colour_changes_nothing_but_the_colour():
-    colored = banner(Look(color=True))
+    colored = banner(BannerStyle(color=True))
     assert "\x1b[" in colored
     for code in ("\x1b[0m", "\x1b[1m", "\x1b[2m", "\x1b[32m"):
         colored = colored.replace(code, "")
@@ -108,5 +108,5 @@ def test_a_sqlite_broker_shows_where_its_file_is(tmp_path: Path, monkeypatch: py
 
 
 def test_results_beside_the_messages_are_said_to_be_so():
-    assert "one commit" in banner(backend=FACTS.broker)
+    assert "committed with the acknowledgement" in banner(backend=FACTS.broker)
     assert "disabled" in banner(backend=None)

@@ -43,27 +43,27 @@ def test_arguments_by_name_are_an_object():
 
 
 def test_a_moment_has_a_zone_whether_or_not_one_is_written():
-    assert convert(fields.MOMENT, "2030-01-01T08:00:00Z") == datetime(2030, 1, 1, 8, tzinfo=timezone.utc)
-    assert convert(fields.MOMENT, "2030-01-01T08:00:00+02:00") == datetime(2030, 1, 1, 6, tzinfo=timezone.utc)
-    local = convert(fields.MOMENT, "2030-01-01T08:00:00")
+    assert convert(fields.DATETIME, "2030-01-01T08:00:00Z") == datetime(2030, 1, 1, 8, tzinfo=timezone.utc)
+    assert convert(fields.DATETIME, "2030-01-01T08:00:00+02:00") == datetime(2030, 1, 1, 6, tzinfo=timezone.utc)
+    local = convert(fields.DATETIME, "2030-01-01T08:00:00")
     assert isinstance(local, datetime)
     assert local.utcoffset() is not None
     assert local.replace(tzinfo=None) == datetime(2030, 1, 1, 8)  # noqa: DTZ001 - the local reading
 
 
 def test_expires_is_seconds_or_a_moment():
-    assert convert(fields.SECONDS_OR_MOMENT, "90.5") == pytest.approx(90.5)
-    assert isinstance(convert(fields.SECONDS_OR_MOMENT, "2030-01-01"), datetime)
+    assert convert(fields.SECONDS_OR_DATETIME, "90.5") == pytest.approx(90.5)
+    assert isinstance(convert(fields.SECONDS_OR_DATETIME, "2030-01-01"), datetime)
     for text in ("soon", "inf", "nan"):
         with pytest.raises(click.BadParameter, match="seconds"):
-            convert(fields.SECONDS_OR_MOMENT, text)
+            convert(fields.SECONDS_OR_DATETIME, text)
 
 
 def test_the_example_moment_is_itself_valid_and_in_the_future():
     with pytest.raises(click.BadParameter) as caught:
-        convert(fields.MOMENT, "tomorrow")
+        convert(fields.DATETIME, "tomorrow")
     example = caught.value.message.rpartition(" ")[2]
-    moment = fields.moment_of(example)
+    moment = fields.parse_datetime(example)
     assert moment is not None
     assert moment > datetime.now(timezone.utc) + timedelta(minutes=30)
 
@@ -89,11 +89,11 @@ def test_a_mistyped_log_level_gets_the_near_one():
 
 
 def test_priorities_are_numbers_or_names():
-    assert convert(fields.IMPORTANCE, "0") == 0
-    assert convert(fields.IMPORTANCE, "HIGH") == "high"
+    assert convert(fields.PRIORITY, "0") == 0
+    assert convert(fields.PRIORITY, "HIGH") == "high"
     for text in ("256", "-1", "urgent", "1.5"):
         with pytest.raises(click.BadParameter, match="0 to 9"):
-            convert(fields.IMPORTANCE, text)
+            convert(fields.PRIORITY, text)
 
 
 def test_pools_are_taken_by_our_names_by_celerys_and_as_a_list():

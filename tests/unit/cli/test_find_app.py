@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from celeriac import Celeriac
-from celeriac.cli.find_app import AppNotFound, find_app, here_first
+from celeriac.cli.find_app import AppNotFound, find_app, cwd_in_path
 
 Project = Callable[..., None]
 
@@ -78,7 +78,7 @@ def test_an_app_of_another_kind_does_not_hide_the_real_one(project: Project):
 
 def test_the_stand_in_of_the_current_app_is_not_taken_for_one(project: Project):
     project(p8="from celeriac import current_app\nx = 1\n")
-    assert "holds no Celeriac app" in refusal("p8").message
+    assert "contains no Celeriac app" in refusal("p8").message
 
 
 def test_a_missing_module_says_where_it_was_looked_for(project: Project, tmp_path: Path):
@@ -93,7 +93,7 @@ def test_a_missing_import_inside_the_module_is_told_apart_with_its_traceback(pro
     project(p9="import no_such_library.part\n", p10__celery="import no_such_library\n")
     for name in ("p9", "p10"):
         error = refusal(name)
-        assert "is there, but it imports 'no_such_library" in error.message
+        assert "was found, but it imports 'no_such_library" in error.message
         assert "Install 'no_such_library'" in error.hint
         assert "import no_such_library" in error.details
         assert "importlib" not in error.details
@@ -103,7 +103,7 @@ def test_a_part_of_celerys_that_is_still_to_come_is_not_to_be_installed(project:
     project(p17="from celeriac.no_such_part import crontab\n")
     error = refusal("p17")
     assert "it imports 'celeriac.no_such_part'" in error.message
-    assert "This version has no such part yet" in error.hint
+    assert "This version does not have that module yet" in error.hint
 
 
 def test_an_import_that_fails_or_exits_shows_the_line(project: Project):
@@ -120,7 +120,7 @@ def test_a_missing_attribute_lists_what_the_module_has(project: Project):
         error = refusal(name)
         assert "'ap'" in error.message
         assert "Celeriac, host, queue" in error.message
-        assert error.hint == "Write -A p14:queue"
+        assert error.hint == "Use -A p14:queue"
     assert "no sub-module 'b'" in refusal("p15.b").message
 
 
@@ -143,13 +143,13 @@ def test_the_name_of_a_file_is_answered_with_the_name_of_its_module(project: Pro
 
 @pytest.mark.parametrize("name", ["", ":", ".", ".proj", "proj..app", ":app"])
 def test_what_cannot_be_a_name_is_refused(name: str):
-    assert "no name of a module" in refusal(name).message
+    assert "not a valid module name" in refusal(name).message
 
 
 def test_the_working_directory_is_first_on_the_path_only_while_looking(project: Project, tmp_path: Path):
     here = str(tmp_path)
     assert here not in sys.path
-    with here_first():
+    with cwd_in_path():
         assert sys.path[0] == os.getcwd()  # noqa: PTH109 - sys.path holds text
     assert here not in sys.path
     project(p18=APP + "app = Celeriac('app')\n")

@@ -9,7 +9,7 @@ import pytest
 
 from celeriac import Celeriac, group, signature
 from celeriac.cli.followers import forget_failures
-from celeriac.cli.letters import LETTERS_MAX
+from celeriac.cli.letters import DEAD_LETTERS_MAX
 from celeriac.exceptions import Reject
 from celeriac.model.call import Call
 from celeriac.wire.protocol2 import encode_call
@@ -47,7 +47,7 @@ def tasks(app):
 def revive(app):
     """What the command does."""
     broker = app.sender.broker()
-    letters = broker.dead(None, LETTERS_MAX)
+    letters = broker.dead(None, DEAD_LETTERS_MAX)
     forget_failures(app, letters)
     return broker.revive([letter.message.id for letter in letters])
 

@@ -11,7 +11,7 @@ import pytest
 ASKED = """
 import os, signal, sys
 from celeriac import Celeriac
-from celeriac.cli.failure import Failure
+from celeriac.cli.failure import CommandError
 from celeriac.cli.probe import Probe
 
 deaths, forks, fork = int(sys.argv[1]), [], os.fork
@@ -29,7 +29,7 @@ os.fork = short_lived
 probe = Probe(Celeriac("app", broker="sqlite:///q.db"))
 try:
     print(len(forks), probe.answer().shared, len(forks))
-except Failure as failure:
+except CommandError as failure:
     print(len(forks), failure.message, failure.exit_code)
 try:
     os.waitpid(-1, 0)
@@ -43,7 +43,7 @@ except ChildProcessError:
     [
         (0, "1 True 1"),
         (1, "1 True 2"),
-        (9, "2 What asks the broker was killed twice, by signal 9. 69"),
+        (9, "2 The process that checks the broker was killed twice, by signal 9. 69"),
     ],
 )
 def test_when_the_process_that_asks_is_killed_another_one_asks_once(tmp_path: Path, deaths: int, said: str) -> None:

@@ -60,8 +60,8 @@ def test_version(capsys: pytest.CaptureFixture[str]):
     ("words", "hint"),
     [
         (["workr"], "Did you mean `worker`?"),
-        (["frobnicate"], "The verbs are worker, call"),
-        (["beat"], "not there yet"),
+        (["frobnicate"], "Available commands: worker, call"),
+        (["beat"], "not supported yet"),
         (["queues", "pek", "q"], "Did you mean `peek`?"),
     ],
 )
@@ -74,7 +74,7 @@ def test_an_unknown_verb_ends_with_a_hint(words: list[str], hint: str, capsys: p
 def test_a_global_option_after_the_verb_is_explained(option: str, capsys: pytest.CaptureFixture[str]):
     assert main(["worker", option, "x"]) == 2
     error = capsys.readouterr().err
-    assert f"{option} belongs before the verb" in error
+    assert f"{option} must come before the command" in error
     assert f"celeriac {option} " in error
     assert main(["queues", "peek", option, "x"]) == 2
     assert "queues peek" in capsys.readouterr().err
@@ -89,7 +89,7 @@ def test_a_global_option_after_the_verb_is_explained(option: str, capsys: pytest
         (["worker", "-c", "0"], "x>=1"),
         (["worker", "nonsense"], "name=value"),
         (["call", "x", "--eta", "2030-01-01", "--countdown", "3"], "--countdown"),
-        (["call", "x", "--eta", "2030-01-02", "--expires", "2030-01-01"], "before it may start"),
+        (["call", "x", "--eta", "2030-01-02", "--expires", "2030-01-01"], "before its start time"),
         (["queues", "revive"], "--all"),
         (["queues", "revive", "--all", "some-id"], "either"),
     ],

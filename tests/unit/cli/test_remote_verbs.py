@@ -12,7 +12,7 @@ from celeriac import Celeriac
 from celeriac.cli import main
 from celeriac.cli.inspect import _lines
 from celeriac.cli.invocation import Invocation
-from celeriac.cli.remote import Asking, Heard, tell_missing
+from celeriac.cli.remote import RemoteOptions, NodeReplies, warn_missing_replies
 from celeriac.cli.status import _node
 from celeriac.control.commands import COMMANDS, commands_of
 
@@ -35,7 +35,7 @@ def asked(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
         raise KeyboardInterrupt
 
     for module in ("inspect", "control"):
-        monkeypatch.setattr(f"celeriac.cli.{module}.asked", note)
+        monkeypatch.setattr(f"celeriac.cli.{module}.broadcast_command", note)
     return said
 
 
@@ -109,7 +109,7 @@ def test_words_become_a_request(words: list[str], expected: Any, asked: list[Any
         (["control", "revoke"], "ID"),
         (["inspect", "ping", "extra"], "extra"),
         (["inspect", "ping", "-t", "-1"], "-1"),
-        (["inspect", "ping", "-A", "proj"], "before the verb"),
+        (["inspect", "ping", "-A", "proj"], "before the command"),
     ],
 )
 def test_words_that_cannot_be_meant_are_refused(words: list[str], said: str, capsys: pytest.CaptureFixture[str]):
@@ -138,21 +138,21 @@ def test_nested_answers_are_shown_a_line_per_value():
 
 
 def test_what_is_odd_about_the_answers_is_told(capsys: pytest.CaptureFixture[str]):
-    fine = Heard({"a": {"ok": "pong"}, "b": {"ok": "pong"}}, 2, 2)
-    tell_missing(Invocation(), fine, Asking())
+    fine = NodeReplies({"a": {"ok": "pong"}, "b": {"ok": "pong"}}, 2, 2)
+    warn_missing_replies(Invocation(), fine, RemoteOptions())
     assert capsys.readouterr().err == ""
-    tell_missing(Invocation(), Heard({"a": 1}, 1, 3), Asking(timeout_s=2.5))
+    warn_missing_replies(Invocation(), NodeReplies({"a": 1}, 1, 3), RemoteOptions(timeout_s=2.5))
     assert "2 nodes did not answer within 2.5 s" in capsys.readouterr().err
-    tell_missing(Invocation(), Heard({"a": 1}, 2, 2), Asking())
+    warn_missing_replies(Invocation(), NodeReplies({"a": 1}, 2, 2), RemoteOptions())
     assert "same name" in capsys.readouterr().err
-    tell_missing(Invocation(), Heard({"a": 1}, 1, 9), Asking(destination=("a",)))
-    tell_missing(Invocation(quiet=True), Heard({"a": 1}, 1, 9), Asking())
+    warn_missing_replies(Invocation(), NodeReplies({"a": 1}, 1, 9), RemoteOptions(destination=("a",)))
+    warn_missing_replies(Invocation(quiet=True), NodeReplies({"a": 1}, 1, 9), RemoteOptions())
     assert capsys.readouterr().err == ""
 
 
 def test_a_node_that_could_not_makes_the_program_end_with_1():
-    assert Heard({"a": {"ok": "pong"}, "b": [1]}, 2, 2).exit_code == 0
-    assert Heard({"a": {"ok": "pong"}, "b": {"error": "no such thing"}}, 2, 2).exit_code == 1
+    assert NodeReplies({"a": {"ok": "pong"}, "b": [1]}, 2, 2).exit_code == 0
+    assert NodeReplies({"a": {"ok": "pong"}, "b": {"error": "no such thing"}}, 2, 2).exit_code == 1
 
 
 @pytest.mark.parametrize(

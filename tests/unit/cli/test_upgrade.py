@@ -114,9 +114,9 @@ def test_all_that_is_refused_is_told_at_once_with_what_to_write(capsys):
 def test_people_read_what_differs_where_nothing_is_set_and_how_to_have_it_as_before(capsys):
     assert main(["upgrade", "settings", "conf_of_upgrade:Good"]) == 0
     text = capsys.readouterr().out
-    assert "As in Celery: 'fail'" in text
+    assert "To match Celery: 'fail'" in text
     assert "result_backend  " not in text.partition("different from Celery")[2]
-    assert "can move as it is" in text
+    assert "works unchanged" in text
 
 
 def test_the_settings_of_an_app_are_looked_at_without_a_source(folder: Path, capsys):

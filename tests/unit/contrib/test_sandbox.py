@@ -96,7 +96,7 @@ def test_a_task_that_waits_for_another_one_gives_it_a_slot(app, sandbox):
 def test_a_wait_that_nothing_can_end_says_so(app, sandbox):
     with pytest.raises(exceptions.TimeoutError):
         app.AsyncResult("unknown").get(timeout=3600)
-    with pytest.raises(RuntimeError, match="waits for ever"):
+    with pytest.raises(RuntimeError, match="would never end"):
         app.AsyncResult("unknown").get()
 
 
@@ -262,7 +262,7 @@ def test_a_task_over_its_hard_limit_fails(app, sandbox):
 
 @pytest.mark.parametrize("said", ["", "3 fortnights", "soon", "3", -1, "1 day ago"])
 def test_what_is_no_duration_is_refused(sandbox, said):
-    with pytest.raises(ValueError, match=r"duration|forward"):
+    with pytest.raises(ValueError, match="duration"):
         sandbox.advance(said)
 
 

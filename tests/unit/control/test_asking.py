@@ -11,9 +11,9 @@ from typing import Any
 import pytest
 
 from celeriac.brokers.memory import MemoryBroker
-from celeriac.control.asking import Answers, Voice
-from celeriac.control.asking import ask as ask_by
-from celeriac.control.asking import tell as tell_by
+from celeriac.control.asking import ControlReplies, ControlChannel
+from celeriac.control.asking import request_replies as ask_by
+from celeriac.control.asking import send_request as tell_by
 from celeriac.control.words import CONTROL_TOPIC, Reply, Request, decode_request, encode_reply
 from celeriac.model.errors import EncodeError
 from celeriac.model.logical_clock import LogicalClock
@@ -25,12 +25,12 @@ LONG_S = 30.0
 Answer = Callable[[Request], Any]
 
 
-def ask(bus: MemoryBroker, request: Request, timeout_s: float, **options: Any) -> Answers:
-    return ask_by(Voice(bus, LogicalClock()), request, timeout_s, **options)
+def ask(bus: MemoryBroker, request: Request, timeout_s: float, **options: Any) -> ControlReplies:
+    return ask_by(ControlChannel(bus, LogicalClock()), request, timeout_s, **options)
 
 
 def tell(bus: MemoryBroker, request: Request) -> int | None:
-    return tell_by(Voice(bus, LogicalClock()), request)
+    return tell_by(ControlChannel(bus, LogicalClock()), request)
 
 
 class Node(threading.Thread):
@@ -169,14 +169,14 @@ def test_every_request_ends_some_time_also_one_that_wants_no_reply(bus: MemoryBr
 def test_clocks_go_past_what_was_heard(bus: MemoryBroker, node: Callable[..., Node]):
     one = node("a")
     clock = LogicalClock(6)
-    ask_by(Voice(bus, clock), Request("ping"), LONG_S)
+    ask_by(ControlChannel(bus, clock), Request("ping"), LONG_S)
     assert one.heard[0].clock == 7
     assert clock.value == 42
 
 
 def test_nodes_of_another_control_exchange_hear_nothing(bus: MemoryBroker, node: Callable[..., Node]):
     one = node("a")
-    answers = ask_by(Voice(bus, LogicalClock(), "other"), Request("ping"), LONG_S)
+    answers = ask_by(ControlChannel(bus, LogicalClock(), "other"), Request("ping"), LONG_S)
     assert (answers.replies, answers.listeners, one.heard) == ((), 0, [])
 
 

@@ -16,10 +16,10 @@ import pytest
 
 from celeriac import Celeriac
 from celeriac.brokers.memory import MemoryBroker
-from celeriac.control.asking import Voice
+from celeriac.control.asking import ControlChannel
 from celeriac.control.words import Request, control_topic, decode_reply, encode_request
-from celeriac.core.engine.events import Cancelled, Limits, Now
-from celeriac.core.engine.state import State
+from celeriac.core.engine.events import TasksCancelled, TimeLimitsChanged, Now
+from celeriac.core.engine.state import EngineState
 from celeriac.model.clock import SystemClock
 from celeriac.worker.commands import Commands
 from celeriac.worker.desk import Asked, Desk, Sparing
@@ -45,8 +45,8 @@ class Office:
         self.posted: list[Any] = []
         self.commands.post = self.posted.append
         self.ended = 0
-        self.desk = Desk("w1@h", self.commands, Voice(self.broker, self.app.clock), self.end, time.time)
-        self.state = State(config.policy, {})
+        self.desk = Desk("w1@h", self.commands, ControlChannel(self.broker, self.app.clock), self.end, time.time)
+        self.state = EngineState(config.policy, {})
         self.ear = self.broker.subscribe([REPLY_TO])
         self.desk.start()
 
@@ -213,7 +213,7 @@ def test_a_worker_that_ends_already_is_not_hastened(office: Office):
 def test_revoke_by_another_client_is_marked_in_the_store_and_told_to_the_node(office: Office):
     sent = office.app.send_task("proj.add", (1,))
     assert office.ask("revoke", task_id=[sent.id]) == {"ok": f"tasks {{'{sent.id}'}} flagged as revoked"}
-    assert office.posted == [Cancelled((sent.id,), False, "SIGTERM")]
+    assert office.posted == [TasksCancelled((sent.id,), False, "SIGTERM")]
     assert sent.state == "REVOKED"
     assert office.broker.take(["celery"], 1, 0.0)[0].cancelled
     assert office.ask("revoked") == [sent.id]
@@ -236,13 +236,13 @@ def test_revoke_by_our_own_client_is_not_marked_again(office: Office):
 
 def test_terminating_what_is_not_here_says_so_and_a_bad_signal_is_refused(office: Office):
     assert office.ask("terminate", task_id=["x"], signal="KILL") == {"ok": "terminate: tasks unknown"}
-    assert "no signal" in office.ask("revoke", task_id=["x"], terminate=True, signal="SIGNONSENSE")["error"]
+    assert "not a signal" in office.ask("revoke", task_id=["x"], terminate=True, signal="SIGNONSENSE")["error"]
 
 
 def test_the_engine_is_told_at_once_what_the_store_has_already():
     told = cancelled_by(Request("revoke", {"task_id": ["a"], "terminate": True, "stored": True}))
-    assert told == Cancelled(("a",), True, "SIGTERM")
-    assert cancelled_by(Request("terminate", {"task_id": "a", "signal": "9", "stored": True})) == Cancelled(
+    assert told == TasksCancelled(("a",), True, "SIGTERM")
+    assert cancelled_by(Request("terminate", {"task_id": "a", "signal": "9", "stored": True})) == TasksCancelled(
         ("a",), True, "9"
     )
     for other in (
@@ -259,7 +259,7 @@ def test_a_node_that_starts_learns_what_is_revoked_and_tells(office: Office):
     answer = office.ask("hello", from_node="other@h", revoked=[waiting.id, 7])
     assert answer["revoked"] == [waiting.id]
     assert answer["clock"] > 0
-    assert office.posted == [Cancelled((waiting.id,))]
+    assert office.posted == [TasksCancelled((waiting.id,))]
     assert office.broker.take(["celery"], 1, 0.0)[0].cancelled
     assert office.ask("revoked") == [waiting.id]
     assert office.ask("hello", from_node="w1@h", revoked=["mine"]) is None
@@ -281,7 +281,7 @@ def test_clocks_of_nodes_go_on_with_each_answer(office: Office):
 
 def test_who_asks_by_a_pattern_that_cannot_be_used_is_told_so_and_nothing_is_done(office: Office):
     mailbox = Mailbox()
-    voice = Voice(office.broker, office.app.clock)
+    voice = ControlChannel(office.broker, office.app.clock)
     ear = Ear(voice, "w1@h", mailbox, SystemClock(), lambda *_: None)
     endless = Request("shutdown", pattern=".*" * 60 + "!", matcher="pcre", ticket="t", reply_to=REPLY_TO)
     ear.start()
@@ -326,7 +326,7 @@ def test_queues_are_added_and_cancelled_and_shown(office: Office):
 def test_time_limits_are_told_to_the_engine(office: Office):
     assert office.ask("time_limit", task_name="proj.add", soft=60, hard=120) == {"ok": "time limits set successfully"}
     assert office.ask("time_limit", task_name="proj.add") == {"ok": "time limits set successfully"}
-    assert office.posted == [Limits("proj.add", 60, 120), Limits("proj.add", None, None)]
+    assert office.posted == [TimeLimitsChanged("proj.add", 60, 120), TimeLimitsChanged("proj.add", None, None)]
     assert office.ask("time_limit", task_name="nope", soft=1) == {"error": "unknown task"}
 
 
@@ -339,7 +339,7 @@ def test_stamps_are_told_to_the_node(office: Office):
         StampsRevoked({"tenant": ["acme", "other"]}),
         StampsRevoked({"tenant": ["acme"]}, True, "KILL"),
     ]
-    assert "no signal" in office.ask("revoke_by_stamped_headers", headers={"a": "b"}, signal="SIGNONSENSE")["error"]
+    assert "not a signal" in office.ask("revoke_by_stamped_headers", headers={"a": "b"}, signal="SIGNONSENSE")["error"]
 
 
 class Emits:
@@ -410,7 +410,7 @@ def test_every_request_that_celery_sends_is_understood(office: Office, case: str
         if case.startswith(("control-unknown", "control-bad-arguments")):
             assert text
         else:
-            assert not any(sign in text for sign in ("KeyError", "has no argument", " is no ", "needs '")), text
+            assert not any(sign in text for sign in ("KeyError", "has no argument", " is not a ", " is not text", "needs '")), text
 
 
 def test_a_flood_of_requests_is_dropped_not_kept(

@@ -6,8 +6,8 @@ import json
 from collections.abc import Iterable
 from pathlib import Path
 
-from celeriac.core.engine.events import Arrival, ChildUp, Delivered, Event, Now, Started
-from celeriac.core.engine.state import State
+from celeriac.core.engine.events import Arrival, ChildUp, Delivered, Event, Now, JobStarted
+from celeriac.core.engine.state import EngineState
 from celeriac.core.engine.step import new_state, start, step
 from celeriac.model.entities import Exchange, Queue
 from celeriac.model.message import Delivery, Head, Message, Receipt
@@ -42,7 +42,7 @@ def arrivals(count: int) -> tuple[Arrival, ...]:
     )
 
 
-def node(slots: int, *events: Event, multiplier: int | None = None) -> State:
+def node(slots: int, *events: Event, multiplier: int | None = None) -> EngineState:
     policy = EnginePolicy(pools=(PoolPolicy("threads", 1, slots, kills=False),), prefetch_multiplier=multiplier)
     state = new_state(policy, {"t": TaskPolicy("t")})
     start(state, now(0.0))
@@ -52,7 +52,7 @@ def node(slots: int, *events: Event, multiplier: int | None = None) -> State:
     return state
 
 
-def seen(state: State, pids: dict[int, int] | None = None) -> Sight:
+def seen(state: EngineState, pids: dict[int, int] | None = None) -> Sight:
     return look(state, pids or {1: 4711}, {}, now(5.0))
 
 
@@ -62,8 +62,8 @@ def ids(infos: Iterable[dict[str, object]]) -> set[object]:
 
 def test_what_has_begun_runs_and_what_has_not_waits():
     state = node(2, Delivered(arrivals(4)), multiplier=2)
-    first = next(iter(state.children[1].flights))
-    step(state, [Started(1, first, 2.0)], now(2.0))
+    first = next(iter(state.children[1].in_flight))
+    step(state, [JobStarted(1, first, 2.0)], now(2.0))
     sight = seen(state)
     assert (sight.running_count, sight.waiting_count) == (1, 3)
     (running,) = [task_info(held, "w1@h", sight.now) for held in sight.running]
@@ -93,8 +93,8 @@ def test_tasks_are_found_by_their_ids():
 def test_what_is_shown_has_a_bound_and_what_is_counted_has_none():
     count = SHOWN_MAX + 500
     state = node(count, Delivered(arrivals(count)))
-    for seq in tuple(state.children[1].flights)[: SHOWN_MAX + 100]:
-        step(state, [Started(1, seq, 2.0)], now(2.0))
+    for seq in tuple(state.children[1].in_flight)[: SHOWN_MAX + 100]:
+        step(state, [JobStarted(1, seq, 2.0)], now(2.0))
     sight = seen(state)
     assert len(sight.running) == SHOWN_MAX
     assert sight.running_count == SHOWN_MAX + 100
@@ -103,9 +103,9 @@ def test_what_is_shown_has_a_bound_and_what_is_counted_has_none():
 
 def test_looking_changes_nothing():
     state = node(2, Delivered(arrivals(4)), multiplier=2)
-    flights = dict(state.children[1].flights)
+    in_flight = dict(state.children[1].in_flight)
     seen(state)
-    assert state.children[1].flights == flights
+    assert state.children[1].in_flight == in_flight
 
 
 def test_pools_are_summed_and_told_one_by_one():

@@ -7,8 +7,8 @@ from typing import Any
 import msgspec
 import pytest
 
-from celeriac.core.engine.events import Cancelled
-from celeriac.core.engine.state import State
+from celeriac.core.engine.events import TasksCancelled
+from celeriac.core.engine.state import EngineState
 from celeriac.model.message import Message
 from celeriac.model.policy import EnginePolicy
 from celeriac.worker.steering import IDS_MAX, STAMPS_MAX, Barred, RevokedStamps, StampsRevoked, stamps_of
@@ -58,22 +58,22 @@ def test_the_newest_are_remembered():
 
 
 def test_where_no_store_keeps_cancellations_a_node_remembers_the_newest_ids():
-    barred, empty = Barred(keeps_ids=True), State(EnginePolicy(), {})
-    word = Cancelled(("id", "other"), terminate=True)
+    barred, empty = Barred(keeps_ids=True), EngineState(EnginePolicy(), {})
+    word = TasksCancelled(("id", "other"), terminate=True)
     assert barred.note(word, empty) is word
     assert barred.covers(message())
-    barred.note(Cancelled(tuple(f"n{number}" for number in range(IDS_MAX))), empty)
+    barred.note(TasksCancelled(tuple(f"n{number}" for number in range(IDS_MAX))), empty)
     assert not barred.covers(message())
 
 
 def test_where_a_store_keeps_cancellations_a_node_remembers_no_ids():
     barred = Barred(keeps_ids=False)
-    barred.note(Cancelled(("id",)), State(EnginePolicy(), {}))
+    barred.note(TasksCancelled(("id",)), EngineState(EnginePolicy(), {}))
     assert not barred.covers(message())
 
 
 def test_messages_with_a_revoked_stamp_are_barred():
     barred = Barred(keeps_ids=False)
-    barred.note(StampsRevoked({"tenant": ["acme"]}), State(EnginePolicy(), {}))
+    barred.note(StampsRevoked({"tenant": ["acme"]}), EngineState(EnginePolicy(), {}))
     assert barred.covers(message(stamps={"tenant": ["acme"]}))
     assert not barred.covers(message(stamps={"tenant": ["x"]}))

@@ -15,8 +15,8 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from celeriac.control.words import (
-    WORD_BYTES_MAX,
-    Malformed,
+    REQUEST_BYTES_MAX,
+    MalformedMessage,
     Reply,
     Request,
     decode_reply,
@@ -58,13 +58,13 @@ def test_a_request_arrives_as_it_was_said(request: Request, pattern: str | None,
 def test_a_request_whose_end_is_no_moment_is_malformed(expires: float):
     body = base64.b64encode(b'{"method": "ping"}').decode()
     word = {"body": body, "headers": {"expires": expires}, "properties": {"body_encoding": "base64"}}
-    with pytest.raises(Malformed, match="expires"):
+    with pytest.raises(MalformedMessage, match="expires"):
         decode_request(json.dumps(word).encode())
 
 
 def test_a_pattern_that_could_take_for_ever_concerns_nobody():
     asked = Request("ping", pattern=".*" * 60 + "!", matcher="pcre")
-    with pytest.raises(Malformed, match="too long"):
+    with pytest.raises(MalformedMessage, match="too long"):
         asked.concerns("celery@some.host.example.com")
 
 
@@ -73,7 +73,7 @@ def test_bytes_that_are_no_word_are_malformed_and_nothing_else(data: bytes):
     for decode in (decode_request, decode_reply):
         try:
             decode(data)
-        except Malformed:
+        except MalformedMessage:
             continue
 
 
@@ -113,14 +113,14 @@ PING: dict[str, Any] = {"method": "ping", "arguments": {}}
         word({**PING, "pattern": "*" * 300, "matcher": "glob"}),
         word({**PING, "pattern": "*", "matcher": "pcre"}),
         word({**PING, "pattern": "*", "matcher": "magic"}),
-        word({"method": "x" * WORD_BYTES_MAX}),
+        word({"method": "x" * REQUEST_BYTES_MAX}),
         word(PING, serializer="pickle"),
         b"[" * 100_000,
         b"\xff\xfe",
     ],
 )
 def test_a_malformed_request_is_refused_with_a_reason(data: bytes):
-    with pytest.raises(Malformed, match=r"."):
+    with pytest.raises(MalformedMessage, match=r"."):
         decode_request(data)
 
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from celeriac.core.engine.effects import Run, Settle, Take
-from celeriac.core.engine.events import Arrival, ChildUp, Delivered, Finished, Now, Started, Tick
+from celeriac.core.engine.effects import RunJobs, Settle, RequestMessages
+from celeriac.core.engine.events import Arrival, ChildUp, Delivered, JobFinished, Now, JobStarted, Tick
 from celeriac.core.engine.step import new_state, start, step, wake_at
 from celeriac.model.message import Ack, Delivery, Head, Message, Receipt, Record
 from celeriac.model.policy import EnginePolicy, PoolPolicy, TaskPolicy
@@ -56,12 +56,12 @@ class Desk:
     def up(self, *children, slots=1):
         return self.step(*(ChildUp(child, slots) for child in children or (1,)))
 
-    def arrival(self, task="late", crashes=0, cancelled=False, fault=None, unsecured=False, **head):
+    def arrival(self, task="late", crashes=0, cancelled=False, decode_error=None, unsecured=False, **head):
         self.keys += 1
         name = f"id{self.keys}"
         message = Message(name, task, "q", b"{}", b"", reply_to="me")
         delivery = Delivery(message, Receipt(self.keys, 1), crashes, cancelled=cancelled, unsecured=unsecured)
-        return Arrival(delivery, None if fault else Head(name, task, **head), fault)
+        return Arrival(delivery, None if decode_error else Head(name, task, **head), decode_error)
 
     def deliver(self, *tasks, **options):
         """Deliver one message per task name; the jobs that are run for it."""
@@ -69,11 +69,11 @@ class Desk:
         return self.jobs()
 
     def started(self, job, child=1):
-        return self.step(Started(child, job.seq, self.t))
+        return self.step(JobStarted(child, job.seq, self.t))
 
     def finished(self, job, child=1, state="SUCCESS", verdict=None, **more):
         record = Record(job.arrival.delivery.message.id, state, b"r")
-        return self.step(Finished(child, job.seq, state, verdict or Ack(), 0.001, (record,), **more))
+        return self.step(JobFinished(child, job.seq, state, verdict or Ack(), 0.001, (record,), **more))
 
     # what it said last
 
@@ -81,7 +81,7 @@ class Desk:
         return [effect for effect in self.said if isinstance(effect, kind)]
 
     def jobs(self, child=None):
-        return [job for run in self.of(Run) if child in (None, run.child) for job in run.jobs]
+        return [job for run in self.of(RunJobs) if child in (None, run.child) for job in run.jobs]
 
     def items(self):
         return [item for settle in self.of(Settle) for item in settle.items]
@@ -91,7 +91,7 @@ class Desk:
         return item
 
     def asked(self):
-        takes = self.of(Take)
+        takes = self.of(RequestMessages)
         return takes[-1].limit if takes else None
 
 

@@ -8,17 +8,17 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from celeriac.core.engine.events import (
-    Cancelled,
+    TasksCancelled,
     ChildUp,
     Confirmed,
     Delivered,
-    Died,
-    Finished,
+    ChildDied,
+    JobFinished,
     LeaseLost,
-    Resize,
-    Returned,
-    Started,
-    Stop,
+    ResizeRequested,
+    JobsReturned,
+    JobStarted,
+    StopRequested,
 )
 from celeriac.core.engine.step import wake_at
 from celeriac.model.message import Ack, Receipt
@@ -33,16 +33,16 @@ happenings = st.one_of(
     st.tuples(st.just("deliver"), tasks, st.booleans()),
     st.tuples(st.just("wait"), st.sampled_from([0.0, 0.001, 0.06, 0.5, 2.0, 6.0])),
     st.builds(ChildUp, children, st.just(2)),
-    st.builds(Started, children, seqs, st.just(1000.0)),
-    st.builds(Finished, children, seqs, st.just("SUCCESS"), st.just(Ack()), st.just(0.1), retiring=st.booleans()),
-    st.builds(Returned, children, some_seqs),
-    st.builds(Died, children, some_seqs, st.just("signal 9")),
+    st.builds(JobStarted, children, seqs, st.just(1000.0)),
+    st.builds(JobFinished, children, seqs, st.just("SUCCESS"), st.just(Ack()), st.just(0.1), retiring=st.booleans()),
+    st.builds(JobsReturned, children, some_seqs),
+    st.builds(ChildDied, children, some_seqs, st.just("signal 9")),
     st.builds(Confirmed, receipts, st.just(())),
     st.builds(Confirmed, st.just(()), receipts),
     st.builds(LeaseLost, receipts),
-    st.builds(Cancelled, names, st.booleans()),
-    st.builds(Resize, st.integers(0, 3)),
-    st.builds(Stop, st.sampled_from([None, 0.0, 3.0])),
+    st.builds(TasksCancelled, names, st.booleans()),
+    st.builds(ResizeRequested, st.integers(0, 3)),
+    st.builds(StopRequested, st.sampled_from([None, 0.0, 3.0])),
 )
 
 
@@ -50,8 +50,8 @@ def places(state):
     """How many places hold each claim."""
     held = Counter(flight.arrival.delivery.receipt for flight in state.backlog)
     for child in state.children.values():
-        held.update(flight.arrival.delivery.receipt for flight in child.flights.values())
-    in_children = {seq for child in state.children.values() for seq in child.flights}
+        held.update(flight.arrival.delivery.receipt for flight in child.in_flight.values())
+    in_children = {seq for child in state.children.values() for seq in child.in_flight}
     held.update(receipt for receipt, flight in state.confirming.items() if flight.seq not in in_children)
     return held
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from celeriac.core.engine.effects import Final, Note
+from celeriac.core.engine.effects import FinalState, LogMessage
 from celeriac.model.message import Ack, Bury, Receipt
 from celeriac.model.states import FAILURE, REVOKED
 
@@ -19,10 +19,10 @@ def node(desk):
 
 
 def test_an_unreadable_message_is_buried_with_a_final_failure_under_the_id_of_the_message(node):
-    node.deliver("late", fault="not JSON")
+    node.deliver("late", decode_error="not JSON")
     item = node.item()
     assert item.verdict == Bury("not JSON")
-    assert item.final == Final(FAILURE, "DecodeError", ("not JSON",))
+    assert item.final == FinalState(FAILURE, "DecodeError", ("not JSON",))
     assert item.head.id == "id1"
     assert item.reply_to == "me"
     assert not node.jobs()
@@ -31,13 +31,13 @@ def test_an_unreadable_message_is_buried_with_a_final_failure_under_the_id_of_th
 def test_a_cancelled_message_is_acknowledged_as_revoked(node):
     node.deliver("late", cancelled=True)
     assert node.item().verdict == Ack()
-    assert node.item().final == Final(REVOKED, "TaskRevokedError", ("revoked",))
+    assert node.item().final == FinalState(REVOKED, "TaskRevokedError", ("revoked",))
 
 
 def test_an_expired_message_is_acknowledged_as_revoked(node):
     node.deliver("late", expires_at=WALL + node.t)
     assert node.item().verdict == Ack()
-    assert node.item().final == Final(REVOKED, "TaskRevokedError", ("expired",))
+    assert node.item().final == FinalState(REVOKED, "TaskRevokedError", ("expired",))
 
 
 def test_a_message_that_has_not_expired_runs(node):
@@ -48,10 +48,10 @@ def test_a_message_of_unknown_name_is_parked_without_a_record_and_noted_once_a_m
     node.deliver("who", "who")
     assert [item.verdict.parked for item in node.items()] == [True, True]
     assert [item.final for item in node.items()] == [None, None]
-    assert len(node.of(Note)) == 1
+    assert len(node.of(LogMessage)) == 1
     node.t += 61
     node.deliver("who")
-    assert len(node.of(Note)) == 1
+    assert len(node.of(LogMessage)) == 1
 
 
 def test_the_memory_of_unknown_names_is_bounded(node):
@@ -62,7 +62,7 @@ def test_the_memory_of_unknown_names_is_bounded(node):
 
 def test_an_unknown_name_is_shown_and_kept_shortened_however_long_it_is(node):
     node.deliver("who" * 100_000)
-    (note,) = node.of(Note)
+    (note,) = node.of(LogMessage)
     assert len(str(note.fields)) < 1000
     assert len(node.item().verdict.reason) < 1000
     assert all(len(name) < 1000 for name in node.state.unknown_noted)
@@ -73,7 +73,7 @@ def test_a_message_of_unknown_name_fails_at_once_where_that_is_set(desk):
     node.up()
     node.deliver("who")
     assert node.item().verdict == Ack()
-    assert node.item().final == Final(FAILURE, "NotRegistered", ("who",))
+    assert node.item().final == FinalState(FAILURE, "NotRegistered", ("who",))
 
 
 def test_a_message_that_has_crashed_too_often_is_concluded_and_buried(node):

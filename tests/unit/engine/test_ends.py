@@ -5,15 +5,15 @@ from __future__ import annotations
 import pytest
 
 from celeriac.core.engine.events import (
-    Cancelled,
+    TasksCancelled,
     Confirmed,
     Delivered,
-    Died,
-    Finished,
+    ChildDied,
+    JobFinished,
     LeaseLost,
-    Resize,
-    Returned,
-    Stop,
+    ResizeRequested,
+    JobsReturned,
+    StopRequested,
 )
 from celeriac.core.engine.state import CONCLUDE_TRIES_MAX
 from celeriac.model.message import Ack, Bury, Receipt, Release
@@ -53,7 +53,7 @@ def test_a_run_that_was_ended_for_its_limit_is_concluded_as_such(node, state):
 def test_a_run_that_was_terminated_is_revoked(node):
     (job,) = node.deliver("late")
     node.started(job)
-    node.step(Cancelled(("id1",), terminate=True))
+    node.step(TasksCancelled(("id1",), terminate=True))
     node.finished(job, state=FAILURE)
     (conclusion,) = node.jobs(1)
     assert conclusion.conclude.state == REVOKED
@@ -111,7 +111,7 @@ def test_the_end_of_a_linked_message_that_never_ran_is_concluded_in_a_child(node
 
 def test_a_linked_end_that_cannot_be_told_now_goes_back_and_is_told_later(node):
     (conclusion,) = node.deliver("late", linked=True, cancelled=True)
-    node.step(Finished(1, conclusion.seq, "REJECTED", Release(5.0), 0.0))
+    node.step(JobFinished(1, conclusion.seq, "REJECTED", Release(5.0), 0.0))
     assert (node.item().verdict, node.item().final) == (Release(5.0), None)
 
 
@@ -126,8 +126,8 @@ def test_a_linked_job_that_is_cancelled_before_it_begins_is_concluded_in_a_child
     node = desk(prefetch_multiplier=2)
     node.up()
     first, second = node.deliver("late", "late", linked=True)
-    node.step(Cancelled(("id2",)))
-    node.step(Returned(1, (second.seq,)))
+    node.step(TasksCancelled(("id2",)))
+    node.step(JobsReturned(1, (second.seq,)))
     assert not node.items()
     (conclusion,) = node.jobs()
     assert conclusion.conclude.state == REVOKED
@@ -143,7 +143,7 @@ def test_a_linked_end_waits_for_a_child_as_long_as_it_takes(desk):
     node = desk()
     node.up()
     (job,) = node.deliver("late", crashes=2, linked=True)
-    node.step(Died(1, (job.seq,), KILLED))
+    node.step(ChildDied(1, (job.seq,), KILLED))
     node.tick(60.0)
     assert not node.items()
     node.up(2)
@@ -164,8 +164,8 @@ def test_at_the_end_a_linked_end_goes_back_with_its_crash(desk):
     node = desk()
     node.up()
     (job,) = node.deliver("late", crashes=2, linked=True)
-    node.step(Stop(10.0))
-    node.step(Died(1, (job.seq,), KILLED))
+    node.step(StopRequested(10.0))
+    node.step(ChildDied(1, (job.seq,), KILLED))
     assert node.item().verdict == Release(crashed=True)
     assert node.item().final is None
 
@@ -177,8 +177,8 @@ def test_at_the_end_a_linked_end_of_what_is_acknowledged_is_bare(desk):
     node.step(Confirmed((Receipt(1, 1),), ()))
     (job,) = node.jobs()
     node.started(job)
-    node.step(Stop(0.0))
-    node.step(Died(1, (job.seq,), KILLED))
+    node.step(StopRequested(0.0))
+    node.step(ChildDied(1, (job.seq,), KILLED))
     assert node.item().final.error == "WorkerLostError"
 
 
@@ -186,8 +186,8 @@ def test_without_any_child_to_come_a_linked_end_goes_back(desk):
     node = desk()
     node.up()
     (job,) = node.deliver("late", crashes=2, linked=True)
-    node.step(Resize(0))
-    node.step(Died(1, (job.seq,), KILLED))
+    node.step(ResizeRequested(0))
+    node.step(ChildDied(1, (job.seq,), KILLED))
     assert node.item().verdict == Release(crashed=True)
 
 
@@ -195,12 +195,12 @@ def test_a_linked_end_that_kills_its_children_is_bare_after_some_tries(desk):
     node = desk()
     node.up()
     (job,) = node.deliver("late", crashes=2, linked=True)
-    node.step(Died(1, (job.seq,), KILLED))
+    node.step(ChildDied(1, (job.seq,), KILLED))
     settled = []
     for child in range(2, 2 + CONCLUDE_TRIES_MAX):
         node.up(child)
         (conclusion,) = node.jobs(child)
-        node.step(Died(child, (conclusion.seq,), KILLED))
+        node.step(ChildDied(child, (conclusion.seq,), KILLED))
         settled += node.items()
         if child + 1 not in node.state.children:
             node.tick_when_due()
@@ -210,12 +210,12 @@ def test_a_linked_end_that_kills_its_children_is_bare_after_some_tries(desk):
 
 
 def test_a_linked_message_that_comes_while_it_stops_goes_back(node):
-    node.step(Stop(None))
+    node.step(StopRequested(None))
     node.step(Delivered((node.arrival("late", linked=True, cancelled=True),)))
     assert node.item().verdict == Release()
 
 
 def test_a_finished_conclusion_is_settled_by_the_verdict_that_was_reached_before(node):
     (job,) = node.deliver("late", crashes=3, linked=True)
-    node.step(Finished(1, job.seq, FAILURE, Ack(), 0.0))
+    node.step(JobFinished(1, job.seq, FAILURE, Ack(), 0.0))
     assert isinstance(node.item().verdict, Bury)

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from celeriac.core.engine.effects import Recall, Run, Settle, Take
-from celeriac.core.engine.events import Cancelled, Confirmed, Delivered, Finished, LeaseLost, Returned
+from celeriac.core.engine.effects import RecallJobs, RunJobs, Settle, RequestMessages
+from celeriac.core.engine.events import TasksCancelled, Confirmed, Delivered, JobFinished, LeaseLost, JobsReturned
 from celeriac.core.engine.step import wake_at
 from celeriac.model.message import Ack, Receipt, Release
 from celeriac.model.states import REVOKED
@@ -14,7 +14,7 @@ from celeriac.model.states import REVOKED
 def work_off(node, jobs, each_s):
     """Let child 1 finish these jobs at this pace, in one batch."""
     node.t += each_s * len(jobs)
-    node.step(*(Finished(1, job.seq, "SUCCESS", Ack(), each_s) for job in jobs))
+    node.step(*(JobFinished(1, job.seq, "SUCCESS", Ack(), each_s) for job in jobs))
 
 
 def reserve(node, each_s, rounds=12):
@@ -72,7 +72,7 @@ def test_the_reserve_is_bounded_by_depth_and_batch(desk):
     for _ in range(12):
         reserve(node, 1e-6)
     assert node.state.children[1].depth == 40
-    assert len(node.state.children[1].flights) <= 40
+    assert len(node.state.children[1].in_flight) <= 40
 
 
 def test_a_pinned_prefetch_is_exact(desk):
@@ -95,10 +95,10 @@ def test_a_job_that_overruns_gets_those_behind_it_recalled_once(desk):
     node.up()
     jobs = reserve(node, 0.01)
     node.tick(0.051)
-    (recall,) = node.of(Recall)
+    (recall,) = node.of(RecallJobs)
     assert recall.seqs == tuple(job.seq for job in jobs[1:])
     node.tick(0.2)
-    assert not node.of(Recall)
+    assert not node.of(RecallJobs)
 
 
 def test_hunger_is_withdrawn_while_every_child_is_blocked(desk):
@@ -117,7 +117,7 @@ def test_what_comes_back_goes_to_idle_slots_of_other_children_at_once(desk):
     jobs = reserve(node, 0.01)
     node.tick(0.051)
     node.up(2)
-    node.step(Returned(1, tuple(job.seq for job in jobs[1:])))
+    node.step(JobsReturned(1, tuple(job.seq for job in jobs[1:])))
     assert [job.seq for job in node.jobs(2)] == [jobs[1].seq]
 
 
@@ -128,7 +128,7 @@ def test_what_finds_no_slot_goes_back_to_the_broker_un_penalised_in_time(desk):
     began_at = node.t
     node.tick(0.05)
     node.t += 0.002
-    node.step(Returned(1, tuple(job.seq for job in jobs[1:])))
+    node.step(JobsReturned(1, tuple(job.seq for job in jobs[1:])))
     assert not node.of(Settle)
     node.tick_when_due()
     assert node.t == pytest.approx(began_at + 0.08)
@@ -141,7 +141,7 @@ def test_with_a_pinned_prefetch_what_comes_back_waits_here(desk):
     node.up()
     jobs = node.deliver(*["late"] * 4)
     node.tick(0.05)
-    node.step(Returned(1, tuple(job.seq for job in jobs[1:])))
+    node.step(JobsReturned(1, tuple(job.seq for job in jobs[1:])))
     node.tick(10.0)
     assert not node.items()
     node.finished(jobs[0])
@@ -162,10 +162,10 @@ def test_a_settlement_comes_after_the_work_and_before_the_next_claim(desk):
     node = desk()
     node.up()
     (first,) = node.deliver("late", "late")
-    assert [type(effect) for effect in node.finished(first)] == [Run, Settle]
+    assert [type(effect) for effect in node.finished(first)] == [RunJobs, Settle]
     node.t += 0.001
-    (second,) = node.state.children[1].flights.values()
-    assert [type(effect) for effect in node.finished(second)] == [Settle, Take]
+    (second,) = node.state.children[1].in_flight.values()
+    assert [type(effect) for effect in node.finished(second)] == [Settle, RequestMessages]
 
 
 def test_a_reservation_that_waits_too_long_is_recalled_though_nobody_overruns(desk):
@@ -177,9 +177,9 @@ def test_a_reservation_that_waits_too_long_is_recalled_though_nobody_overruns(de
     for job in jobs[:10]:
         node.t += 0.04
         node.finished(job)
-        recalled = recalled or bool(node.of(Recall))
+        recalled = recalled or bool(node.of(RecallJobs))
         node.tick()
-        recalled = recalled or bool(node.of(Recall))
+        recalled = recalled or bool(node.of(RecallJobs))
     assert recalled
 
 
@@ -259,7 +259,7 @@ def test_where_all_tasks_promise_at_most_once_nothing_is_reserved(desk):
         receipt = node.item().receipt
         node.step(Confirmed((receipt,), ()))
         (job,) = node.jobs()
-        child = next(child.id for child in node.state.children.values() if job.seq in child.flights)
+        child = next(child.id for child in node.state.children.values() if job.seq in child.in_flight)
         node.t += 0.0001
         node.finished(job, child=child)
     assert node.asked() == 2
@@ -274,7 +274,7 @@ def test_at_most_once_tasks_are_forgotten_when_no_more_come(desk):
     node.finished(node.jobs()[0])
     for _ in range(200):
         reserve(node, 0.0001, rounds=1)
-    assert node.state.home.once_share == 0.0
+    assert node.state.default_pool.once_share == 0.0
 
 
 def test_losing_the_lease_while_an_acknowledgement_is_under_way_says_nothing(desk):
@@ -305,7 +305,7 @@ def test_cancelled_while_its_acknowledgement_is_under_way_it_is_revoked(desk):
     node.up()
     node.deliver("once")
     receipt = node.item().receipt
-    node.step(Cancelled(("id1",)))
+    node.step(TasksCancelled(("id1",)))
     node.step(Confirmed((receipt,), ()))
     assert not node.jobs()
     assert node.item().receipt is None

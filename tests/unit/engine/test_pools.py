@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from celeriac.core.engine.effects import Note, Retire, Spawn
-from celeriac.core.engine.events import Delivered, Died, LeaseLost, Resize, Returned, Stop, Waits
+from celeriac.core.engine.effects import LogMessage, RetireChild, SpawnChild
+from celeriac.core.engine.events import Delivered, ChildDied, LeaseLost, ResizeRequested, JobsReturned, StopRequested, JobWaiting
 from celeriac.core.engine.step import wake_at
 from celeriac.model.message import Receipt, Release
 from celeriac.model.policy import PoolPolicy
@@ -45,7 +45,7 @@ def released(node):
 
 def test_each_pool_is_started_with_its_children(desk):
     node = desk(pools=BOTH)
-    assert [(spawn.child, spawn.pool) for spawn in node.of(Spawn)] == [(1, "prefork"), (2, "prefork"), (3, "asyncio")]
+    assert [(spawn.child, spawn.pool) for spawn in node.of(SpawnChild)] == [(1, "prefork"), (2, "prefork"), (3, "asyncio")]
 
 
 def test_a_task_runs_in_the_pool_that_it_wants(node):
@@ -63,14 +63,14 @@ def test_children_say_which_pool_they_are_of(node):
 
 
 def test_a_dead_child_is_replaced_in_its_own_pool(node):
-    node.step(Died(3, (), "signal 9 (SIGKILL)"))
-    assert [spawn.pool for spawn in node.of(Spawn)] == ["asyncio"]
+    node.step(ChildDied(3, (), "signal 9 (SIGKILL)"))
+    assert [spawn.pool for spawn in node.of(SpawnChild)] == ["asyncio"]
 
 
 def test_resizing_concerns_the_pool_that_is_named_and_else_the_default_one(node):
-    node.step(Resize(2, "asyncio"), Resize(3))
-    assert [spawn.pool for spawn in node.of(Spawn)] == ["asyncio", "prefork"]
-    node.step(Resize(5, "gevent"))
+    node.step(ResizeRequested(2, "asyncio"), ResizeRequested(3))
+    assert [spawn.pool for spawn in node.of(SpawnChild)] == ["asyncio", "prefork"]
+    node.step(ResizeRequested(5, "gevent"))
     assert not node.said
 
 
@@ -80,15 +80,15 @@ def test_resizing_concerns_the_pool_that_is_named_and_else_the_default_one(node)
 def test_a_pool_on_demand_is_started_by_the_first_task_that_wants_it_and_stays(sleeping):
     assert len(sleeping.state.children) == 1
     sleeping.deliver("late")
-    assert not sleeping.of(Spawn)
+    assert not sleeping.of(SpawnChild)
     sleeping.deliver("await")
-    assert [(spawn.child, spawn.pool) for spawn in sleeping.of(Spawn)] == [(2, "asyncio")]
+    assert [(spawn.child, spawn.pool) for spawn in sleeping.of(SpawnChild)] == [(2, "asyncio")]
     assert not sleeping.items(), "it waits here for its child"
     sleeping.t += 0.5
     sleeping.up(2, slots=20)
     assert len(sleeping.jobs(2)) == 1
-    sleeping.step(Died(2, (), "signal 9 (SIGKILL)"))
-    assert sleeping.of(Spawn)
+    sleeping.step(ChildDied(2, (), "signal 9 (SIGKILL)"))
+    assert sleeping.of(SpawnChild)
 
 
 def test_what_started_a_pool_does_not_wait_for_ever_for_its_child(sleeping):
@@ -104,26 +104,26 @@ def test_a_pool_that_sleeps_is_asked_for_although_the_others_are_full(sleeping):
     sleeping.tick(0.1)
     assert sleeping.state.asked > 0
     sleeping.deliver("await")
-    assert sleeping.of(Spawn)
+    assert sleeping.of(SpawnChild)
 
 
 def test_a_pool_is_not_started_by_a_node_that_ends(sleeping):
-    sleeping.step(Stop(10.0))
+    sleeping.step(StopRequested(10.0))
     sleeping.step(Delivered((sleeping.arrival("await"),)))
-    assert not sleeping.of(Spawn)
+    assert not sleeping.of(SpawnChild)
     assert released(sleeping) == [Release()]
 
 
 def test_resizing_a_pool_that_sleeps_does_not_wake_it(sleeping):
-    sleeping.step(Resize(3, "asyncio"))
-    assert not sleeping.of(Spawn)
+    sleeping.step(ResizeRequested(3, "asyncio"))
+    assert not sleeping.of(SpawnChild)
     sleeping.deliver("await")
-    assert len(sleeping.of(Spawn)) == 3
+    assert len(sleeping.of(SpawnChild)) == 3
 
 
 def test_the_default_pool_is_never_on_demand(desk):
     node = desk(pools=(PoolPolicy("asyncio", 1, 20, kills=False, on_demand=True),))
-    assert node.of(Spawn)
+    assert node.of(SpawnChild)
 
 
 # ---------------------------------------------------------------- a full pool
@@ -231,7 +231,7 @@ def test_a_node_that_waits_for_its_budget_does_not_wake_for_it_once_it_stops(des
     while not node.items():
         node.tick_when_due()
     assert wake_at(node.state, node.now()) is not None
-    node.step(Stop(None))
+    node.step(StopRequested(None))
     wake = wake_at(node.state, node.now())
     assert wake is None or wake > node.t
 
@@ -273,12 +273,12 @@ def test_a_promise_of_at_most_once_keeps_a_slot_in_its_own_pool(node):
     assert [len(node.jobs(child)) for child in (1, 2, 3)] == [1, 0, 0]
     assert node.state.children[3].awaiting == 1
     assert node.state.pools["asyncio"].once_share > 0
-    assert node.state.home.once_share == 0
+    assert node.state.default_pool.once_share == 0
 
 
 def test_losing_a_lease_and_coming_back_find_the_right_line(node):
     (job,) = node.deliver("await")
-    node.step(Returned(3, (job.seq,)))
+    node.step(JobsReturned(3, (job.seq,)))
     assert [again.seq for again in node.jobs(3)] == [job.seq]
     fill_prefork(node)
     node.deliver("late")
@@ -288,9 +288,9 @@ def test_losing_a_lease_and_coming_back_find_the_right_line(node):
 
 
 def test_a_pool_without_children_keeps_nothing(node):
-    node.step(Resize(0, "asyncio"))
-    assert [retire.child for retire in node.of(Retire)] == [3]
-    node.step(Died(3, (), "exit code 0"))
+    node.step(ResizeRequested(0, "asyncio"))
+    assert [retire.child for retire in node.of(RetireChild)] == [3]
+    node.step(ChildDied(3, (), "exit code 0"))
     node.deliver("await")
     assert released(node) == [Release()]
 
@@ -308,7 +308,7 @@ def shared(desk):
 
 def test_each_job_that_ran_counts_a_crash_when_a_shared_child_dies_by_itself(shared):
     jobs = shared.deliver("late", "late", "late")
-    shared.step(Died(1, (jobs[0].seq, jobs[1].seq), "signal 11 (SIGSEGV)"))
+    shared.step(ChildDied(1, (jobs[0].seq, jobs[1].seq), "signal 11 (SIGSEGV)"))
     assert {(item.receipt.key, item.verdict) for item in shared.items()} == {
         (1, Release(0.0, crashed=True)),
         (2, Release(0.0, crashed=True)),
@@ -317,15 +317,15 @@ def test_each_job_that_ran_counts_a_crash_when_a_shared_child_dies_by_itself(sha
 
 def test_the_last_run_before_the_crash_limit_is_a_run_alone(shared):
     shared.deliver("late", crashes=2)
-    (spawn,) = shared.of(Spawn)
+    (spawn,) = shared.of(SpawnChild)
     shared.up(spawn.child, slots=4)
     (suspect,) = shared.jobs(spawn.child)
     shared.deliver("late", "late")
     assert [len(shared.jobs(child)) for child in (1, spawn.child)] == [2, 0]
-    shared.step(Died(spawn.child, (suspect.seq,), "signal 11 (SIGSEGV)"))
+    shared.step(ChildDied(spawn.child, (suspect.seq,), "signal 11 (SIGSEGV)"))
     (conclusion,) = shared.jobs(1)
     assert conclusion.conclude.error == "WorkerLostError"
-    assert not shared.of(Spawn), "nobody needs another one"
+    assert not shared.of(SpawnChild), "nobody needs another one"
 
 
 @pytest.mark.parametrize("crashes", [0, 1])
@@ -343,7 +343,7 @@ def test_where_each_child_has_one_slot_every_run_is_alone_anyway(desk):
 
 def test_suspects_run_in_a_few_children_one_after_the_other(shared):
     shared.deliver(*["late"] * 6, crashes=2)
-    spawned = [spawn.child for spawn in shared.of(Spawn)]
+    spawned = [spawn.child for spawn in shared.of(SpawnChild)]
     assert len(spawned) == 4
     shared.up(*spawned, slots=4)
     jobs = {child: shared.jobs(child) for child in spawned}
@@ -354,10 +354,10 @@ def test_suspects_run_in_a_few_children_one_after_the_other(shared):
 
 def test_a_suspect_that_waits_for_others_does_not_keep_them_from_a_child(shared):
     shared.deliver(*["late"] * 5, crashes=2)
-    spawned = [spawn.child for spawn in shared.of(Spawn)]
+    spawned = [spawn.child for spawn in shared.of(SpawnChild)]
     shared.up(*spawned, slots=4)
-    shared.step(Waits(spawned[0], shared.jobs(spawned[0])[0].seq))
-    assert len(shared.of(Spawn)) == 1
+    shared.step(JobWaiting(spawned[0], shared.jobs(spawned[0])[0].seq))
+    assert len(shared.of(SpawnChild)) == 1
 
 
 def test_a_suspect_that_finds_no_child_in_time_is_put_off_for_longer_each_time(shared):
@@ -368,26 +368,26 @@ def test_a_suspect_that_finds_no_child_in_time_is_put_off_for_longer_each_time(s
 
 def test_a_child_for_suspects_goes_when_there_are_none(shared):
     shared.deliver("late", crashes=2)
-    (spawn,) = shared.of(Spawn)
+    (spawn,) = shared.of(SpawnChild)
     shared.up(spawn.child, slots=4)
     (job,) = shared.jobs(spawn.child)
     shared.finished(job, spawn.child)
     shared.tick(4.9)
-    assert not shared.of(Retire)
+    assert not shared.of(RetireChild)
     shared.tick(0.2)
-    assert [retire.child for retire in shared.of(Retire)] == [spawn.child]
-    shared.step(Died(spawn.child, (), "exit code 0"))
-    assert not shared.of(Spawn)
+    assert [retire.child for retire in shared.of(RetireChild)] == [spawn.child]
+    shared.step(ChildDied(spawn.child, (), "exit code 0"))
+    assert not shared.of(SpawnChild)
 
 
 def test_a_child_for_suspects_that_dies_at_its_start_is_started_with_growing_pauses(shared):
     shared.deliver("late", crashes=2)
     spawned = 0
     for _ in range(3):
-        for spawn in shared.of(Spawn):
+        for spawn in shared.of(SpawnChild):
             spawned += 1
-            shared.step(Died(spawn.child, (), "could not import proj.tasks"))
-            if shared.of(Spawn):
+            shared.step(ChildDied(spawn.child, (), "could not import proj.tasks"))
+            if shared.of(SpawnChild):
                 break
     assert spawned == 2, "at once the first time, then after a pause"
 
@@ -402,7 +402,7 @@ def test_who_dies_of_a_job_that_was_broken_off_leaves_innocent_neighbours(desk):
     node.started(bad)
     node.started(good)
     node.tick(2.0)
-    node.step(Died(1, (bad.seq, good.seq), "signal 11 (SIGSEGV)"))
+    node.step(ChildDied(1, (bad.seq, good.seq), "signal 11 (SIGSEGV)"))
     assert node.item().verdict == Release()
 
 
@@ -414,14 +414,14 @@ def test_once_the_job_that_was_broken_off_has_ended_a_death_has_another_cause(de
     node.started(good)
     node.tick(2.0)
     node.finished(bad, state="FAILURE")
-    node.step(Died(1, (good.seq,), "signal 11 (SIGSEGV)"))
+    node.step(ChildDied(1, (good.seq,), "signal 11 (SIGSEGV)"))
     assert [item.verdict for item in node.items() if item.receipt.key == 2] == [Release(0.0, crashed=True)]
 
 
 def test_notes_of_deaths_name_the_tasks(shared):
     (job,) = shared.deliver("late")
-    shared.step(Died(1, (job.seq,), "signal 11 (SIGSEGV)"))
-    (note,) = shared.of(Note)
+    shared.step(ChildDied(1, (job.seq,), "signal 11 (SIGSEGV)"))
+    (note,) = shared.of(LogMessage)
     assert note.fields["tasks"] == ["late"]
 
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from celeriac.core.engine.effects import Final, Interrupt, Kill, Note, Recall, Run, Settle, Spawn
-from celeriac.core.engine.events import Cancelled, Confirmed, Died, Finished, LeaseLost, Limits, Returned, Started
+from celeriac.core.engine.effects import FinalState, InterruptJob, KillChild, LogMessage, RecallJobs, RunJobs, Settle, SpawnChild
+from celeriac.core.engine.events import TasksCancelled, Confirmed, ChildDied, JobFinished, LeaseLost, TimeLimitsChanged, JobsReturned, JobStarted
 from celeriac.core.engine.step import wake_at
 from celeriac.model.message import Ack, Receipt, Release
 from celeriac.model.states import FAILURE, REVOKED
@@ -19,7 +19,7 @@ def node(desk):
 
 
 def interrupts(node):
-    return [(effect.seq, effect.how) for effect in node.of(Interrupt)]
+    return [(effect.seq, effect.how) for effect in node.of(InterruptJob)]
 
 
 # ---------------------------------------------------------------- limits
@@ -38,7 +38,7 @@ def test_the_soft_limit_interrupts_once(node):
 
 def test_limits_count_from_the_moment_the_job_was_seen_in_its_body(node):
     (job,) = node.deliver("limited")
-    node.step(Started(1, job.seq, node.t - 0.4))
+    node.step(JobStarted(1, job.seq, node.t - 0.4))
     node.tick(0.6)
     assert interrupts(node) == [(job.seq, "soft")]
 
@@ -56,10 +56,10 @@ def test_the_hard_limit_ends_the_job_and_its_failure_path_runs_elsewhere(node):
     node.started(job)
     node.tick(2.0)
     assert (job.seq, "hard") in interrupts(node)
-    assert [note.action for note in node.of(Note)] == ["time_limit_exceeded"]
-    node.step(Died(1, (job.seq,), "signal 9 (SIGKILL)"))
+    assert [note.action for note in node.of(LogMessage)] == ["time_limit_exceeded"]
+    node.step(ChildDied(1, (job.seq,), "signal 9 (SIGKILL)"))
     (conclusion,) = node.jobs(2)
-    assert conclusion.conclude == Final(FAILURE, "TimeLimitExceeded", (2.0,))
+    assert conclusion.conclude == FinalState(FAILURE, "TimeLimitExceeded", (2.0,))
     node.finished(conclusion, child=2, state=FAILURE)
     assert node.item().verdict == Ack()
     assert node.item().receipt == Receipt(1, 1)
@@ -72,7 +72,7 @@ def test_a_job_that_finishes_before_it_is_killed_wins(node):
     node.finished(job)
     assert node.item().records[0].state == "SUCCESS"
     node.tick(2.0)
-    assert not node.of(Kill)
+    assert not node.of(KillChild)
 
 
 def test_a_child_that_does_not_obey_a_hard_interrupt_is_killed(node):
@@ -80,9 +80,9 @@ def test_a_child_that_does_not_obey_a_hard_interrupt_is_killed(node):
     node.started(job)
     node.tick(2.0)
     node.tick(0.99)
-    assert not node.of(Kill)
+    assert not node.of(KillChild)
     node.tick(0.01)
-    assert [kill.child for kill in node.of(Kill)] == [1]
+    assert [kill.child for kill in node.of(KillChild)] == [1]
 
 
 @pytest.mark.parametrize(
@@ -111,7 +111,7 @@ def test_a_task_whose_timeouts_are_not_acknowledged_goes_back(node):
     (job,) = node.deliver("back")
     node.started(job)
     node.tick(1.0)
-    node.step(Died(1, (job.seq,), "signal 9 (SIGKILL)"))
+    node.step(ChildDied(1, (job.seq,), "signal 9 (SIGKILL)"))
     assert node.item().verdict == Release()
     assert node.item().final is None
 
@@ -124,19 +124,19 @@ def test_neighbours_of_a_job_that_does_not_end_may_finish_while_a_replacement_st
         node.started(job)
     node.tick(2.0)
     node.tick(1.0)
-    assert node.of(Spawn)
-    assert not node.of(Kill)
+    assert node.of(SpawnChild)
+    assert not node.of(KillChild)
     node.finished(good)
     assert node.item().verdict == Ack()
     node.tick(4.0)
-    assert not node.of(Kill)
+    assert not node.of(KillChild)
     node.tick(1.0)
-    assert [kill.child for kill in node.of(Kill)] == [1]
+    assert [kill.child for kill in node.of(KillChild)] == [1]
     node.up(2, slots=3)
-    node.step(Died(1, (bad.seq, slow.seq), "signal 9 (SIGKILL)"))
+    node.step(ChildDied(1, (bad.seq, slow.seq), "signal 9 (SIGKILL)"))
     assert node.item().verdict == Release(), "an innocent neighbour is not penalised"
     assert [job.conclude.error for job in node.jobs(2)] == ["TimeLimitExceeded"]
-    assert not node.of(Spawn)
+    assert not node.of(SpawnChild)
 
 
 def test_a_condemned_child_is_killed_as_soon_as_its_neighbours_are_through(desk):
@@ -148,7 +148,7 @@ def test_a_condemned_child_is_killed_as_soon_as_its_neighbours_are_through(desk)
     node.tick(2.0)
     node.tick(1.0)
     node.finished(good)
-    assert [kill.child for kill in node.of(Kill)] == [1]
+    assert [kill.child for kill in node.of(KillChild)] == [1]
 
 
 def test_what_a_condemned_child_has_not_begun_is_asked_back(desk):
@@ -158,9 +158,9 @@ def test_what_a_condemned_child_has_not_begun_is_asked_back(desk):
     node.started(bad)
     node.started(good)
     node.tick(2.0)
-    node.step(Returned(1, ()))
+    node.step(JobsReturned(1, ()))
     node.tick(1.0)
-    asked = [seq for recall in node.of(Recall) for seq in recall.seqs]
+    asked = [seq for recall in node.of(RecallJobs) for seq in recall.seqs]
     assert asked in ([waiting.seq], [])
 
 
@@ -171,16 +171,16 @@ def test_what_waits_here_is_revoked_at_once(desk):
     node = desk()
     node.up()
     node.deliver("late", "late")
-    node.step(Cancelled(("id2",)))
+    node.step(TasksCancelled(("id2",)))
     assert node.item().receipt == Receipt(2, 1)
-    assert node.item().final == Final(REVOKED, "TaskRevokedError", ("revoked",))
+    assert node.item().final == FinalState(REVOKED, "TaskRevokedError", ("revoked",))
 
 
 def test_what_a_child_has_not_begun_is_recalled_and_revoked(node):
     (job,) = node.deliver("late")
-    node.step(Cancelled(("id1",)))
-    assert node.of(Recall)[0].seqs == (job.seq,)
-    node.step(Returned(1, (job.seq,)))
+    node.step(TasksCancelled(("id1",)))
+    assert node.of(RecallJobs)[0].seqs == (job.seq,)
+    node.step(JobsReturned(1, (job.seq,)))
     assert node.item().final.state == REVOKED
     assert not node.jobs()
 
@@ -188,7 +188,7 @@ def test_what_a_child_has_not_begun_is_recalled_and_revoked(node):
 def test_a_running_task_goes_on_unless_it_is_to_be_terminated(node):
     (job,) = node.deliver("late")
     node.started(job)
-    assert not node.step(Cancelled(("id1",)))
+    assert not node.step(TasksCancelled(("id1",)))
     node.finished(job)
     assert node.item().records[0].state == "SUCCESS"
 
@@ -196,23 +196,23 @@ def test_a_running_task_goes_on_unless_it_is_to_be_terminated(node):
 def test_a_running_task_is_terminated_by_the_given_signal_and_revoked_when_its_child_is_gone(node):
     (job,) = node.deliver("late")
     node.started(job)
-    node.step(Cancelled(("id1",), terminate=True, signal="SIGKILL"))
-    (interrupt,) = node.of(Interrupt)
+    node.step(TasksCancelled(("id1",), terminate=True, signal="SIGKILL"))
+    (interrupt,) = node.of(InterruptJob)
     assert (interrupt.how, interrupt.signal) == ("terminate", "SIGKILL")
-    node.step(Cancelled(("id1",), terminate=True))
-    assert not node.of(Interrupt), "once is enough"
-    node.step(Died(1, (job.seq,), "signal 9 (SIGKILL)"))
+    node.step(TasksCancelled(("id1",), terminate=True))
+    assert not node.of(InterruptJob), "once is enough"
+    node.step(ChildDied(1, (job.seq,), "signal 9 (SIGKILL)"))
     (conclusion,) = node.jobs(2)
-    assert conclusion.conclude == Final(REVOKED, "TaskRevokedError", ("terminated",))
+    assert conclusion.conclude == FinalState(REVOKED, "TaskRevokedError", ("terminated",))
     node.finished(conclusion, child=2, state=REVOKED)
     assert node.item().verdict == Ack()
 
 
 def test_a_task_that_turns_out_to_run_after_all_is_terminated(node):
     (job,) = node.deliver("late")
-    node.step(Cancelled(("id1",), terminate=True))
-    assert node.of(Recall)
-    node.step(Returned(1, ()))
+    node.step(TasksCancelled(("id1",), terminate=True))
+    assert node.of(RecallJobs)
+    node.step(JobsReturned(1, ()))
     assert interrupts(node) == [(job.seq, "terminate")]
 
 
@@ -221,9 +221,9 @@ def test_a_terminated_job_in_a_shared_process_costs_the_process_if_it_does_not_o
     node.up(slots=4)
     (job,) = node.deliver("late")
     node.started(job)
-    node.step(Cancelled(("id1",), terminate=True))
+    node.step(TasksCancelled(("id1",), terminate=True))
     node.tick(1.0)
-    assert node.of(Kill)
+    assert node.of(KillChild)
 
 
 # ---------------------------------------------------------------- leases
@@ -241,8 +241,8 @@ def test_what_waits_here_and_is_no_longer_ours_is_forgotten(desk):
 def test_what_has_not_begun_and_is_no_longer_ours_is_recalled_and_forgotten(node):
     (job,) = node.deliver("late")
     node.step(LeaseLost((Receipt(1, 1),)))
-    assert node.of(Recall)
-    node.step(Returned(1, (job.seq,)))
+    assert node.of(RecallJobs)
+    node.step(JobsReturned(1, (job.seq,)))
     assert not node.items()
     assert node.state.idle()
 
@@ -260,7 +260,7 @@ def test_what_died_and_was_no_longer_ours_is_not_counted(node):
     (job,) = node.deliver("late")
     node.started(job)
     node.step(LeaseLost((Receipt(1, 1),)))
-    node.step(Died(1, (job.seq,), "signal 9 (SIGKILL)"))
+    node.step(ChildDied(1, (job.seq,), "signal 9 (SIGKILL)"))
     assert not node.of(Settle)
 
 
@@ -276,15 +276,15 @@ def test_a_job_that_is_seen_to_begin_after_its_lease_was_lost_is_ended(node):
 
 def test_events_of_children_and_jobs_that_are_gone_change_nothing(node):
     for event in (
-        Finished(9, 9, "SUCCESS", Ack(), 0.0),
-        Finished(1, 9, "SUCCESS", Ack(), 0.0),
-        Started(9, 9, node.t),
-        Returned(9, (9,)),
-        Returned(1, (9,)),
-        Died(9, (9,), "exit code 0"),
+        JobFinished(9, 9, "SUCCESS", Ack(), 0.0),
+        JobFinished(1, 9, "SUCCESS", Ack(), 0.0),
+        JobStarted(9, 9, node.t),
+        JobsReturned(9, (9,)),
+        JobsReturned(1, (9,)),
+        ChildDied(9, (9,), "exit code 0"),
         Confirmed((), ()),
         LeaseLost((Receipt(9, 9),)),
-        Cancelled(("nobody",), terminate=True),
+        TasksCancelled(("nobody",), terminate=True),
     ):
         assert not node.step(event)
 
@@ -298,10 +298,10 @@ def test_a_retiring_child_gets_nothing_new_and_what_it_returns_runs_elsewhere(de
     one, two = node.deliver("late", "late")
     node.finished(one, retiring=True)
     node.up(2)
-    node.step(Returned(1, (two.seq,)))
-    assert [(run.child, run.jobs[0].seq) for run in node.of(Run)] == [(2, two.seq)]
-    node.step(Died(1, (), "exit code 0"))
-    assert node.of(Spawn)
+    node.step(JobsReturned(1, (two.seq,)))
+    assert [(run.child, run.jobs[0].seq) for run in node.of(RunJobs)] == [(2, two.seq)]
+    node.step(ChildDied(1, (), "exit code 0"))
+    assert node.of(SpawnChild)
     assert not node.items()
 
 
@@ -309,10 +309,10 @@ def test_a_retiring_child_that_does_not_go_is_killed(node):
     (job,) = node.deliver("late")
     node.finished(job, retiring=True)
     while node.t < 1004.9:
-        assert not node.of(Kill)
+        assert not node.of(KillChild)
         node.tick(0.1)
     node.tick(0.2)
-    assert node.of(Kill)
+    assert node.of(KillChild)
 
 
 def test_everything_is_at_rest_in_the_end(node):
@@ -337,7 +337,7 @@ def test_the_limits_of_running_jobs_survive_the_clearing_of_stale_alarms(node):
     node.started(first)
     for _ in range(3000):
         (job,) = node.deliver("limited", time_limit_s=3600.0)
-        node.step(Started(2, job.seq, node.t))
+        node.step(JobStarted(2, job.seq, node.t))
         node.finished(job, child=2)
     node.tick(50.0)
     assert interrupts(node) == [(first.seq, "soft")]
@@ -347,10 +347,10 @@ def test_a_child_gives_back_a_job_that_was_taken_for_begun(node):
     """The mark was read between two jobs: what comes back has not begun, whatever was seen."""
     (job,) = node.deliver("limited")
     node.started(job)
-    node.step(Returned(1, (job.seq,)))
+    node.step(JobsReturned(1, (job.seq,)))
     assert [again.seq for again in node.jobs()] == [job.seq]
     node.tick(5.0)
-    assert not node.of(Interrupt)
+    assert not node.of(InterruptJob)
 
 
 def test_a_hard_limit_after_a_lost_lease_adds_nothing(node):
@@ -360,7 +360,7 @@ def test_a_hard_limit_after_a_lost_lease_adds_nothing(node):
     node.tick(0.99)
     assert not node.said
     node.tick(1.01)
-    assert not node.of(Interrupt)
+    assert not node.of(InterruptJob)
 
 
 def test_a_leaving_child_with_long_jobs_is_not_killed_for_being_late(desk):
@@ -370,21 +370,21 @@ def test_a_leaving_child_with_long_jobs_is_not_killed_for_being_late(desk):
     node.started(short)
     node.started(long)
     node.finished(short, retiring=True)
-    assert node.of(Spawn), "its replacement does not wait for the long job"
+    assert node.of(SpawnChild), "its replacement does not wait for the long job"
     for _ in range(10):
         node.tick(5.0)
-        assert not node.of(Kill)
+        assert not node.of(KillChild)
     node.finished(long)
-    node.step(Died(1, (), "exit code 0"))
-    assert not node.of(Spawn)
+    node.step(ChildDied(1, (), "exit code 0"))
+    assert not node.of(SpawnChild)
 
 
 def test_a_child_cannot_report_what_it_was_never_given(desk):
     node = desk()
     node.up()
     node.deliver("once")
-    seq = next(iter(node.state.children[1].flights))
-    for event in (Started(1, seq, node.t), Finished(1, seq, "SUCCESS", Ack(), 0.0), Returned(1, (seq,))):
+    seq = next(iter(node.state.children[1].in_flight))
+    for event in (JobStarted(1, seq, node.t), JobFinished(1, seq, "SUCCESS", Ack(), 0.0), JobsReturned(1, (seq,))):
         node.step(event)
         assert not node.items()
     node.step(Confirmed((Receipt(1, 1),), ()))
@@ -394,9 +394,9 @@ def test_a_child_cannot_report_what_it_was_never_given(desk):
 def test_a_terminated_job_that_ignores_the_signal_costs_its_process(node):
     (job,) = node.deliver("late")
     node.started(job)
-    node.step(Cancelled(("id1",), terminate=True))
+    node.step(TasksCancelled(("id1",), terminate=True))
     node.tick(1.0)
-    assert [kill.child for kill in node.of(Kill)] == [1]
+    assert [kill.child for kill in node.of(KillChild)] == [1]
 
 
 def test_what_was_on_its_way_to_a_child_that_ends_is_asked_back(desk):
@@ -406,7 +406,7 @@ def test_what_was_on_its_way_to_a_child_that_ends_is_asked_back(desk):
     node.started(short)
     node.started(long)
     node.finished(short, retiring=True)
-    assert [recall.seqs for recall in node.of(Recall)] == [tuple(job.seq for job in waiting)]
+    assert [recall.seqs for recall in node.of(RecallJobs)] == [tuple(job.seq for job in waiting)]
 
 
 def test_other_limits_hold_for_what_comes_and_what_has_not_begun(desk):
@@ -414,34 +414,34 @@ def test_other_limits_hold_for_what_comes_and_what_has_not_begun(desk):
     node.up(slots=2)
     first, second = node.deliver("late", "late")
     node.started(first)
-    node.step(Limits("late", 1.0, 2.0))
+    node.step(TimeLimitsChanged("late", 1.0, 2.0))
     node.started(second)
     (third,) = node.deliver("late")
     node.tick(1.0)
-    assert [(one.seq, one.how) for one in node.of(Interrupt)] == [(second.seq, "soft")]
+    assert [(one.seq, one.how) for one in node.of(InterruptJob)] == [(second.seq, "soft")]
     node.finished(second)
     node.started(third)
     node.tick(2.5)
-    assert {one.seq for one in node.of(Interrupt)} == {third.seq}
+    assert {one.seq for one in node.of(InterruptJob)} == {third.seq}
 
 
 def test_limits_of_a_message_stand_above_those_that_were_told(node):
-    node.step(Limits("late", 1.0, None))
+    node.step(TimeLimitsChanged("late", 1.0, None))
     (job,) = node.deliver("late", soft_time_limit_s=5.0)
     node.started(job)
     node.tick(4.0)
-    assert not node.of(Interrupt)
+    assert not node.of(InterruptJob)
     node.tick(1.5)
-    assert [one.how for one in node.of(Interrupt)] == ["soft"]
+    assert [one.how for one in node.of(InterruptJob)] == ["soft"]
 
 
 def test_limits_that_are_taken_back_are_the_workers_own(desk):
     node = desk(soft_time_limit_s=3.0)
     node.up()
-    node.step(Limits("limited"), Limits("nobody", 1.0, 1.0))
+    node.step(TimeLimitsChanged("limited"), TimeLimitsChanged("nobody", 1.0, 1.0))
     (job,) = node.deliver("limited")
     node.started(job)
     node.tick(2.5)
-    assert not node.of(Interrupt)
+    assert not node.of(InterruptJob)
     node.tick(1.0)
-    assert [one.how for one in node.of(Interrupt)] == ["soft"]
+    assert [one.how for one in node.of(InterruptJob)] == ["soft"]

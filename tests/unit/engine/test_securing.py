@@ -2,8 +2,8 @@
 
 import pytest
 
-from celeriac.core.engine.effects import Secure
-from celeriac.core.engine.events import Confirmed, Died, Stop
+from celeriac.core.engine.effects import SecureDelivery
+from celeriac.core.engine.events import Confirmed, ChildDied, StopRequested
 from celeriac.model.message import Ack, Release
 
 
@@ -12,7 +12,7 @@ def test_it_runs_when_it_is_secured_and_is_acknowledged_after_its_run(desk, cras
     node = desk()
     node.up()
     assert not node.deliver("late", unsecured=True, crashes=crashes)
-    (asked,) = node.of(Secure)
+    (asked,) = node.of(SecureDelivery)
     assert not node.items()
     node.step(Confirmed((asked.receipt,), ()))
     (job,) = node.jobs()
@@ -25,9 +25,9 @@ def test_what_is_only_reserved_is_not_secured(desk):
     node.up()
     node.deliver("late", "late", "late", unsecured=True)
     for _ in range(3):
-        (asked,) = node.of(Secure)
+        (asked,) = node.of(SecureDelivery)
         node.step(Confirmed((asked.receipt,), ()))
-        assert not node.of(Secure)
+        assert not node.of(SecureDelivery)
         (job,) = node.jobs()
         node.finished(job)
     assert node.state.idle()
@@ -37,17 +37,17 @@ def test_what_is_found_to_be_another_s_does_not_run(desk):
     node = desk()
     node.up()
     node.deliver("late", unsecured=True)
-    node.step(Confirmed((), (node.of(Secure)[0].receipt,)))
+    node.step(Confirmed((), (node.of(SecureDelivery)[0].receipt,)))
     assert not node.jobs()
     assert node.state.idle()
 
 
-@pytest.mark.parametrize("meanwhile", [Died(1, (), "signal 9"), Stop(10.0)], ids=["its child dies", "the node stops"])
+@pytest.mark.parametrize("meanwhile", [ChildDied(1, (), "signal 9"), StopRequested(10.0)], ids=["its child dies", "the node stops"])
 def test_what_loses_its_slot_meanwhile_goes_back_without_a_crash(desk, meanwhile):
     node = desk()
     node.up()
     node.deliver("late", unsecured=True)
-    (asked,) = node.of(Secure)
+    (asked,) = node.of(SecureDelivery)
     node.step(meanwhile, Confirmed((asked.receipt,), ()))
     assert not node.jobs()
     assert (node.item().receipt, node.item().verdict) == (asked.receipt, Release())
@@ -57,5 +57,5 @@ def test_what_runs_at_most_once_needs_no_count(desk):
     node = desk()
     node.up()
     node.deliver("once", unsecured=True)
-    assert not node.of(Secure)
+    assert not node.of(SecureDelivery)
     assert node.item().confirm

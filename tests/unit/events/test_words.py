@@ -14,14 +14,14 @@ from hypothesis import strategies as st
 from celeriac.events.state import State
 from celeriac.events.words import Origin, decode_events, encode_events, matches, topics_for, utcoffset_h
 from celeriac.model.errors import DecodeError, EncodeError
-from celeriac.wire.letters import encode_letter
+from celeriac.wire.letters import encode_broadcast_envelope
 
 ORIGIN = Origin("w1@h", 7)
 VECTORS = Path(__file__).parents[2] / "golden" / "vectors"
 
 
 def letter(body: object) -> bytes:
-    return encode_letter(json.dumps(body).encode(), {}, exchange="celeryev", routing_key="x")
+    return encode_broadcast_envelope(json.dumps(body).encode(), {}, exchange="celeryev", routing_key="x")
 
 
 def test_an_event_has_celerys_common_fields_beside_its_own():

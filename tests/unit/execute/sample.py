@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from celeriac.model.call import Call
-from celeriac.model.context import Place
+from celeriac.model.context import RunEnvironment
 from celeriac.model.policy import TaskPolicy
 from celeriac.model.run import ResultPolicy
 from celeriac.wire.protocol2 import encode_call
@@ -62,7 +62,7 @@ def no_keys():
 
 
 def seat_of(**options):
-    return Seat(Env(Place("node@here"), ResultPolicy(**options)))
+    return Seat(Env(RunEnvironment("node@here"), ResultPolicy(**options)))
 
 
 def message_of(task="sample", args=(), kwargs=None, **more):

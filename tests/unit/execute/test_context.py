@@ -9,7 +9,7 @@ import pytest
 from celeriac.model.call import RequestFields
 from celeriac.model.context import (
     Context,
-    Place,
+    RunEnvironment,
     Run,
     context_for,
     context_of,
@@ -66,7 +66,7 @@ ATTRIBUTES = [
 
 def received(policy=None, place=None, redelivered=False, **fields):
     fields = RequestFields(**{"id": "id-1", "task": "proj.add", "queue": "celery"} | fields)
-    return context_of(fields, policy or TaskPolicy("proj.add"), place or Place("node@here"), redelivered)
+    return context_of(fields, policy or TaskPolicy("proj.add"), place or RunEnvironment("node@here"), redelivered)
 
 
 @pytest.mark.parametrize("name", ATTRIBUTES)
@@ -97,7 +97,7 @@ def test_delivery_info_names_queue_priority_and_whether_it_came_before():
 
 
 def test_limits_fall_back_from_message_to_task_to_worker():
-    place = Place("node", time_limit_s=30, soft_time_limit_s=20)
+    place = RunEnvironment("node", time_limit_s=30, soft_time_limit_s=20)
     policy = TaskPolicy("proj.add", time_limit_s=10)
     context = received(policy, place)
     assert (context.timelimit, context.time_limit, context.soft_time_limit) == ([None, None], 10, 20)

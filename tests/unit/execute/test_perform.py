@@ -11,7 +11,7 @@ import time
 import msgspec
 import pytest
 
-from celeriac.core.engine.effects import Final
+from celeriac.core.engine.effects import FinalState
 from celeriac.model.call import Call
 from celeriac.model.context import get_current_run
 from celeriac.model.errors import (
@@ -317,7 +317,7 @@ def test_wrong_arguments_are_a_failure():
 
 def test_concluding_calls_the_hooks_with_the_rebuilt_exception_and_never_the_body():
     task = SampleTask(lambda: 1 / 0)
-    final = Final("FAILURE", "WorkerLostError", ("signal 9 (SIGKILL)",))
+    final = FinalState("FAILURE", "WorkerLostError", ("signal 9 (SIGKILL)",))
     performed = perform({"sample": task}, message_of(args=(1,)), seat_of(), conclude=final)
     meta = decode_record(performed.records[0])
     assert performed.state == "FAILURE"
@@ -330,26 +330,26 @@ def test_concluding_calls_the_hooks_with_the_rebuilt_exception_and_never_the_bod
 
 def test_concluding_a_revoked_task_records_it_and_calls_no_hook():
     task = SampleTask(lambda: 1)
-    final = Final("REVOKED", "TaskRevokedError", ("terminated",))
+    final = FinalState("REVOKED", "TaskRevokedError", ("terminated",))
     performed = perform({"sample": task}, message_of(), seat_of(), conclude=final)
     meta = decode_record(performed.records[0])
     assert (meta.status, type(meta.result), task.hooks) == ("REVOKED", TaskRevokedError, [])
 
 
 def test_concluding_an_ignored_task_leaves_no_record():
-    final = Final("FAILURE", "WorkerLostError", ("x",))
+    final = FinalState("FAILURE", "WorkerLostError", ("x",))
     performed = perform({"sample": SampleTask(None)}, message_of(ignore_result=True), seat_of(), conclude=final)
     assert performed.records == ()
 
 
 def test_concluding_an_unknown_task_records_why_it_ended():
-    performed = perform({}, message_of(), seat_of(), conclude=Final("FAILURE", "WorkerLostError", ("x",)))
+    performed = perform({}, message_of(), seat_of(), conclude=FinalState("FAILURE", "WorkerLostError", ("x",)))
     assert isinstance(decode_record(performed.records[0]).result, WorkerLostError)
 
 
 def test_concluding_what_cannot_be_decoded_records_why_it_ended():
     message = msgspec.structs.replace(message_of(), body=b"?")
-    final = Final("FAILURE", "WorkerLostError", ("x",))
+    final = FinalState("FAILURE", "WorkerLostError", ("x",))
     performed = perform({"sample": SampleTask(None)}, message, seat_of(), conclude=final)
     assert isinstance(decode_record(performed.records[0]).result, WorkerLostError)
 
@@ -564,7 +564,7 @@ def test_a_message_of_protocol_1_is_run_too():
     [
         ({"chord": {"task": "body"}}, "chord"),
         ({"callbacks": [{"task": "celery.chord", "subtask_type": "chord"}]}, "a signature is a mapping"),
-        ({"errbacks": [{"args": []}]}, "no name of a task"),
+        ({"errbacks": [{"args": []}]}, "needs a task name"),
         ({"chain": [{"task": "x", "subtask_type": "braid"}]}, "unknown type 'braid'"),
     ],
 )

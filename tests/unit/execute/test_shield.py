@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from celeriac.model.shield import Aim, Guard, shield
+from celeriac.model.shield import InterruptPhase, Guard, shield
 from celeriac.pools.thread_guard import ThreadGuard
 
 
@@ -96,7 +96,7 @@ def test_what_was_sent_before_is_raised_by_entering_which_then_was_not_done():
 
 def test_what_was_sent_and_raised_elsewhere_does_not_keep_anybody_from_entering():
     guard = Guard()
-    guard.threat = Aim.SENT
+    guard.threat = InterruptPhase.SENT
     guard.enter()
     assert (guard.inside, guard.threat) == (1, None)
 

@@ -8,14 +8,14 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from celeriac import Celeriac
-from celeriac.model.context import Place
+from celeriac.model.context import RunEnvironment
 from celeriac.model.message import Ack, Settlement
 from celeriac.worker.env import Env, Seat
-from celeriac.worker.perform import Performed, perform
+from celeriac.worker.perform import JobResult, perform
 
 _numbers = itertools.count()
 
-Drain = Callable[..., list[Performed]]
+Drain = Callable[..., list[JobResult]]
 
 
 @pytest.fixture(autouse=True)
@@ -36,9 +36,9 @@ def app() -> Iterator[Celeriac]:
 def drain() -> Drain:
     """Run what waits in the queues of an app until nothing is ready, as a worker would; return what became of each."""
 
-    def run(app: Celeriac, *queues: str) -> list[Performed]:
+    def run(app: Celeriac, *queues: str) -> list[JobResult]:
         config = app.worker_config()
-        seat = Seat(Env(Place("celery@test"), config.results))
+        seat = Seat(Env(RunEnvironment("celery@test"), config.results))
         tasks = app.load_tasks()
         broker = app.make_broker()
         broker.open()

@@ -7,7 +7,7 @@ import json
 import pytest
 
 from celeriac import Binding, Broadcast, Celeriac, Exchange, Queue
-from celeriac.core.prepare import prepare, prepare_again
+from celeriac.core.prepare import prepare, prepare_retry
 from celeriac.exceptions import ImproperlyConfigured, QueueNotFound
 from celeriac.model.call import RequestFields
 from celeriac.queues_of import make_entities
@@ -240,9 +240,9 @@ def test_a_retry_goes_to_the_queue_it_came_from_and_not_through_an_exchange():
     app = make_app(task_queues=[Broadcast("news", queue="news.mine"), Queue("orders", TASKS, routing_key="orders.#")])
     for queue in ("news.mine", "orders", "gone"):
         fields = RequestFields(id="id", task="task", queue=queue)
-        again = prepare_again(fields, app.router(), "json", {"countdown": 1}, (), {}, 1_700_000_000.0)
+        again = prepare_retry(fields, app.router(), "json", {"countdown": 1}, (), {}, 1_700_000_000.0)
         assert (again.queue, again.exchange, again.routing_key) == (queue, "", "")
-    again = prepare_again(fields, app.router(), "json", {"queue": "orders"}, (), {}, 1_700_000_000.0)
+    again = prepare_retry(fields, app.router(), "json", {"queue": "orders"}, (), {}, 1_700_000_000.0)
     assert (again.queue, again.exchange) == ("orders", "tasks")
 
 

@@ -95,7 +95,7 @@ def test_a_signed_call_comes_back_as_it_was_said(signers, secure):
 def test_a_header_that_was_changed_on_the_way_is_named(signers, secure, header, value):
     secure(signers["ada"])
     named = {"timelimit": "time_limit_s", "trace": "headers"}.get(header, header)
-    with pytest.raises(SecurityError, match=f"^{named} was changed on the way: signed was"):
+    with pytest.raises(SecurityError, match=f"^{named} was changed in transit: signed as"):
         decode_request(changed(encode_call(CALL), **{header: value}), {"auth"})
 
 
@@ -108,7 +108,7 @@ def test_headers_of_nobody_are_not_shown_to_the_task(signers, secure):
 def test_a_body_that_was_changed_is_refused(signers, secure):
     secure(signers["ada"])
     body = b64encode(b64decode(encode_call(CALL).body).replace(b"Wien", b"Graz"))
-    with pytest.raises(SecurityError, match=r"signature of 'ada .*' does not fit the body"):
+    with pytest.raises(SecurityError, match=r"signature of 'ada .*' does not match the body"):
         load_body(body, "application/data", accept={"auth"})
 
 
@@ -150,7 +150,7 @@ def test_an_expired_certificate_is_told_and_what_it_signed_is_refused(signers, s
     with pytest.raises(SecurityError, match=r"signed by 'brief .*', whose certificate expired on"):
         decode_request(message, {"auth"})
     reader.trusts(old)
-    with pytest.warns(CeleriacWarning, match=r"certificate 'old .*has expired: what it signs is refused"):
+    with pytest.warns(CeleriacWarning, match=r"certificate 'old .*has expired: messages signed with it are rejected"):
         secure(reader)
 
 
@@ -177,7 +177,7 @@ def test_the_signed_body_is_read_by_the_accept_list_of_the_setup(signers, secure
 
 def test_a_header_that_would_stand_for_one_of_the_message_is_refused(signers, secure):
     secure(signers["ada"])
-    with pytest.raises(EncodeError, match=r"headers: 'eta' is a header of the message itself"):
+    with pytest.raises(EncodeError, match=r"headers: 'eta' is a standard header"):
         encode_call(replace(CALL, headers={"eta": "2040-01-01"}))
 
 
@@ -197,11 +197,11 @@ def test_what_the_setup_lacks_is_named(signers, tmp_path):
         setup(**ada.settings(security_certificate=str(eve.certificate)))
     with pytest.raises(SecurityError, match=r"cannot be read as a private key"):
         setup(**ada.settings(security_key=str(ada.certificate)))
-    with pytest.raises(SecurityError, match=r"no X.509 certificate"):
+    with pytest.raises(SecurityError, match=r"not an X.509 certificate"):
         setup(**ada.settings(security_cert_store=str(ada.key)))
     with pytest.raises(SecurityError, match=r"no certificate matches"):
         setup(**ada.settings(security_cert_store=str(tmp_path / "*.crt")))
-    with pytest.raises(ImproperlyConfigured, match=r"no hash is named 'sha13'"):
+    with pytest.raises(ImproperlyConfigured, match=r"unknown hash 'sha13'"):
         setup(**ada.settings(security_digest="sha13"))
 
 

@@ -158,9 +158,9 @@ def test_a_countdown_of_nothing_is_at_once(app, add, peek, countdown):
         ({"countdown": 5, "eta": datetime(2099, 1, 1)}, TypeError, "both given"),  # noqa: DTZ001 - without a zone on purpose
         ({"eta": 5}, TypeError, "eta=5 is not a datetime"),
         ({"expires": "soon"}, TypeError, "expires"),
-        ({"priority": 10}, ValueError, "priority=10 is out of 0 to 9"),
+        ({"priority": 10}, ValueError, "priority=10 is outside the range 0 to 9"),
         ({"priority": -1}, ValueError, "priority"),
-        ({"priority": "urgent"}, ValueError, "'urgent' is none of"),
+        ({"priority": "urgent"}, ValueError, "'urgent' is not one of"),
         ({"priority": 1.5}, TypeError, "priority"),
         ({"queue": 5}, TypeError, "queue"),
         ({"headers": [1]}, TypeError, "headers"),

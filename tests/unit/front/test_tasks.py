@@ -415,10 +415,10 @@ def test_an_attribute_that_a_task_lacks_is_named(app):
 def test_a_priority_that_only_rabbitmq_has_is_refused_at_the_call_wherever_it_was_said(app, peek):
     own, plain = app.task(lambda: None, name="own", priority=11), app.task(lambda: None, name="plain")
     for send in (own.delay, (plain.si() | plain.si().set(priority=11)).delay):
-        with pytest.raises(ValueError, match="priority=11 is out of 0 to 9"):
+        with pytest.raises(ValueError, match="priority=11 is outside the range 0 to 9"):
             send()
     app.conf.task_default_priority = 10
-    with pytest.raises(ValueError, match="priority=10 is out of 0 to 9"):
+    with pytest.raises(ValueError, match="priority=10 is outside the range 0 to 9"):
         plain.delay()
     assert peek(app) == []
 

@@ -7,7 +7,7 @@ import pytest
 from celeriac import Celeriac
 from celeriac.backends.memory import MemoryBackend
 from celeriac.brokers.memory import MemoryBroker
-from celeriac.cli.worker import without_effect
+from celeriac.cli.worker import ineffective_options
 from celeriac.exceptions import BackendMisconfigured, ImproperlyConfigured
 from celeriac.model.policy import TaskPolicy
 from celeriac.worker.config import Home, WorkerConfig, with_pools_of
@@ -94,10 +94,10 @@ def test_the_name_of_a_node_can_be_printed(name: str):
 )
 def test_options_that_the_chosen_pools_have_no_use_for_are_told(pools, concurrency, async_slots, without):
     config = make().worker_config(pool=pools, concurrency=concurrency, async_slots=async_slots)
-    assert [option for option, _ in without_effect(config, concurrency, async_slots)] == without
+    assert [option for option, _ in ineffective_options(config, concurrency, async_slots)] == without
     if pools is not None:
         in_settings = make(worker_pool=pools).worker_config(concurrency=concurrency, async_slots=async_slots)
-        assert [option for option, _ in without_effect(in_settings, concurrency, async_slots)] == without
+        assert [option for option, _ in ineffective_options(in_settings, concurrency, async_slots)] == without
 
 
 def shape(config: WorkerConfig) -> list[tuple[str, int, int]]:

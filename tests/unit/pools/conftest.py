@@ -25,7 +25,7 @@ from celeriac.pools.hosted import Gone, HostedPool
 from celeriac.pools.kinds import facts_of
 from celeriac.pools.marks import RECORD_BYTES, Marks
 from celeriac.pools.spawner import Exited, Spawned
-from celeriac.wire.frames import Back, Done, Hello, JobFrame
+from celeriac.wire.frames import ReturnedFrame, DoneFrame, HelloFrame, JobFrame
 from celeriac.wire.protocol2 import encode_call
 from celeriac.wire.records import decode_record
 from celeriac.worker.child import Post, be_child
@@ -135,7 +135,7 @@ class Hosting:
         self._seqs = itertools.count(1)
         self.pool.start(CHILD, mode.pool)
         try:
-            self.until(lambda: self.said(Hello))
+            self.until(lambda: self.said(HelloFrame))
         except BaseException:
             self.close()
             raise
@@ -194,10 +194,10 @@ class Hosting:
         """The frames of this kind, in the order heard."""
         return [frame for frame in self.frames if isinstance(frame, kind) and (seq is None or frame.seq == seq)]
 
-    def done(self) -> dict[int, Done]:
+    def done(self) -> dict[int, DoneFrame]:
         """Outcomes by job; fails if there are two of one."""
-        found: dict[int, Done] = {}
-        for frame in self.said(Done):
+        found: dict[int, DoneFrame] = {}
+        for frame in self.said(DoneFrame):
             assert frame.seq not in found, f"two outcomes of job {frame.seq}"
             found[frame.seq] = frame
         return found
@@ -226,10 +226,10 @@ class Hosting:
 
     def recalled(self, seqs: Sequence[int]) -> set[int]:
         """Recall these; those that have not begun."""
-        before = len(self.said(Back))
+        before = len(self.said(ReturnedFrame))
         self.pool.recall(CHILD, seqs)
-        self.until(lambda: len(self.said(Back)) > before)
-        return set(self.said(Back)[before].seqs)
+        self.until(lambda: len(self.said(ReturnedFrame)) > before)
+        return set(self.said(ReturnedFrame)[before].seqs)
 
     def left(self, within_s: float | None = None) -> Gone:
         """Wait until the child is gone."""

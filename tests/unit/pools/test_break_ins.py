@@ -8,7 +8,7 @@ import time
 import pytest
 
 from celeriac.model.errors import SoftTimeLimitExceeded, Terminated, TimeLimitExceeded
-from celeriac.wire.frames import Done
+from celeriac.wire.frames import DoneFrame
 from unit.pools.bodies import CAUGHT, INNER, WRITES, WRITTEN, board
 from unit.pools.conftest import CHILD, LIMIT_S, MODES, Mode
 
@@ -147,7 +147,7 @@ class Volley:
         self.body = body
         self.asked: dict[int, set[str]] = {}
 
-    def fire(self, rounds: int) -> dict[int, Done]:
+    def fire(self, rounds: int) -> dict[int, DoneFrame]:
         """Outcomes of all jobs, when they have ended."""
         hosting, seqs = self.hosting, []
         for _ in range(rounds):
@@ -180,7 +180,7 @@ class Volley:
 def _fire(hosting, seed: int, body: str, break_ins: int, within_s: float) -> None:
     volley = Volley(hosting, seed, body)
     deadline = time.monotonic() + within_s
-    done: dict[int, Done] = {}
+    done: dict[int, DoneFrame] = {}
     states: set[str] = set()
     while (sum(map(len, volley.asked.values())) < break_ins or len(states) < 2) and time.monotonic() < deadline:
         done = volley.fire(10)

@@ -17,7 +17,7 @@ from celeriac.pools.kinds import records_of
 from celeriac.pools.marks import RECORD_BYTES, Marks
 from celeriac.pools.spawner import Exited, Spawned
 from celeriac.wire import frames
-from celeriac.wire.frames import Break, FrameReader, JobFrame, RecallJobs
+from celeriac.wire.frames import InterruptFrame, FrameReader, JobFrame, RecallFrame
 
 KINDS = {
     "prefork": PoolFacts("prefork", 1, kills=True),
@@ -165,8 +165,8 @@ def test_orders_wait_for_a_child_that_does_not_hear_and_keep_their_order(made):
             assert mask == selectors.EVENT_WRITE
             pool.writable(key.data[1])
     assert [order.seq for order in orders[:-1]] == list(range(1, 20_001))
-    assert isinstance(orders[0], Break)
-    assert isinstance(orders[-1], RecallJobs)
+    assert isinstance(orders[0], InterruptFrame)
+    assert isinstance(orders[-1], RecallFrame)
     assert not pool.selector.select(0)
 
 

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from msgspec import Struct
 
-from celeriac.model.shield import Aim, Guard
+from celeriac.model.shield import InterruptPhase, Guard
 from celeriac.pools import thread_guard
 from celeriac.pools.asyncio_host import AsyncioHost
 from celeriac.pools.crew import Crew
@@ -21,7 +21,7 @@ from celeriac.pools.roster import Roster
 from celeriac.pools.steered import Steered
 from celeriac.pools.thread_guard import ThreadGuard, _send
 from celeriac.pools.waiting import Waits
-from celeriac.wire.frames import Back
+from celeriac.wire.frames import ReturnedFrame
 from celeriac.worker.child import be_child
 from celeriac.worker.env import Seat
 from unit.pools import conftest, test_break_ins, test_running
@@ -51,7 +51,7 @@ def _set(owner: type, name: str, value: object) -> Callable[[], None]:
 
 
 def _gives_back_all(self: Any, seqs: frozenset[int] | None) -> None:
-    self._line.tell(Back(tuple(seqs or ())))
+    self._line.tell(ReturnedFrame(tuple(seqs or ())))
 
 
 def _sends_whatever(self: ThreadGuard, error: BaseException, is_open: Callable[[], bool]) -> bool:
@@ -64,7 +64,7 @@ def _ignores_the_shield(self: Guard, error: BaseException, is_open: Callable[[],
     if not is_open():
         return False
     send()
-    self.threat = Aim.SENT
+    self.threat = InterruptPhase.SENT
     return True
 
 

@@ -9,9 +9,9 @@ import pytest
 
 from celeriac.model.errors import EncodeError, WorkerLostError
 from celeriac.model.message import Ack, Bury, Message
-from celeriac.model.run import Performed
+from celeriac.model.run import JobResult
 from celeriac.pools.crew import pack_done
-from celeriac.wire.frames import Done, FrameReader, JobFrame, Keep, Resumes, Waits
+from celeriac.wire.frames import DoneFrame, FrameReader, JobFrame, RecordFrame, ResumedFrame, WaitingFrame
 from unit.pools.bodies import CLEANED, GO, HOOKS, LEFT, app, board
 from unit.pools.conftest import CHILD, MODES, Mode
 
@@ -43,7 +43,7 @@ def test_jobs_begin_in_order(host, mode):
     hosting = host(mode, slots=1)
     seqs = hosting.jobs(30, "note")
     hosting.ended(*seqs)
-    assert [frame.seq for frame in hosting.said(Done)] == seqs
+    assert [frame.seq for frame in hosting.said(DoneFrame)] == seqs
 
 
 def test_marks_show_what_runs_and_nothing_when_all_is_done(host, mode):
@@ -160,15 +160,15 @@ def test_starts_are_told_before_the_end(host, mode):
         hosting.ended(hosting.job("note"))
     finally:
         app.conf.task_track_started = False
-    kinds = [type(frame) for frame in hosting.frames if isinstance(frame, (Keep, Done))]
-    assert kinds == [Keep, Done]
+    kinds = [type(frame) for frame in hosting.frames if isinstance(frame, (RecordFrame, DoneFrame))]
+    assert kinds == [RecordFrame, DoneFrame]
 
 
 def test_a_job_that_waits_is_told_once_however_often_it_waits_and_lets_another_one_run(host, mode):
     hosting = host(mode)
     waiting = hosting.jobs(mode.slots, "wait")
     hosting.begun(*waiting)
-    hosting.until(lambda: len(hosting.said(Waits)) == mode.slots)
+    hosting.until(lambda: len(hosting.said(WaitingFrame)) == mode.slots)
     others = hosting.jobs(5, "note")
     if mode.slots > 1:
         # The child has room for as many more; where it has one slot, another child runs them.
@@ -176,9 +176,9 @@ def test_a_job_that_waits_is_told_once_however_often_it_waits_and_lets_another_o
         assert hosting.running() >= set(waiting)
     hosting.go()
     assert hosting.ended(*waiting, *others) == [*waiting, *others]
-    told = [(type(frame), frame.seq) for frame in hosting.frames if isinstance(frame, (Waits, Resumes, Done))]
+    told = [(type(frame), frame.seq) for frame in hosting.frames if isinstance(frame, (WaitingFrame, ResumedFrame, DoneFrame))]
     for seq in waiting:
-        assert [kind for kind, of in told if of == seq] == [Waits, Resumes, Done]
+        assert [kind for kind, of in told if of == seq] == [WaitingFrame, ResumedFrame, DoneFrame]
 
 
 def test_what_has_no_slot_begins_when_another_one_waits(host, many):
@@ -194,7 +194,7 @@ def test_what_has_no_slot_begins_when_another_one_waits(host, many):
 def test_when_all_that_waited_goes_on_no_more_than_the_slots_begin(host, many):
     hosting = host(many)
     waiting = hosting.jobs(many.slots, "wait")
-    hosting.until(lambda: len(hosting.said(Waits)) == many.slots)
+    hosting.until(lambda: len(hosting.said(WaitingFrame)) == many.slots)
     hosting.go()
     hosting.ended(*waiting)
     board[GO] = 0
@@ -393,8 +393,8 @@ def test_what_follows_the_failure_of_a_run_whose_outcome_cannot_be_told_is_sent(
 
     def perform(job):
         if job.conclude is None:
-            return Performed("SUCCESS", Bury("half of a pair: \udcff"))
-        return Performed("FAILURE", Ack(), follow_ups=(message,))
+            return JobResult("SUCCESS", Bury("half of a pair: \udcff"))
+        return JobResult("FAILURE", Ack(), follow_ups=(message,))
 
     job = JobFrame(1, 1, message, 1, 0, False)
     (done,) = FrameReader(from_child=True).feed(pack_done(job, perform(job), False, perform))

@@ -157,7 +157,7 @@ def test_slots_are_those_of_the_servers():
     ("url", "options", "says"),
     [
         ("redis://box/zero", {}, r"'zero' is not a database number"),
-        ("redis://box:port/0", {}, r"no valid address"),
+        ("redis://box:port/0", {}, r"not a valid URL"),
         ("redis://box", {"db": "x"}, r"'x' is not a database number"),
         ("redis://a;redis://b", {}, r"several servers"),
         ("redis://a;rediss://b", {}, r"unsupported or mixed with another scheme"),

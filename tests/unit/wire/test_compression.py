@@ -125,7 +125,7 @@ def test_real_gzip_is_no_format_of_the_wire():
 
 
 def test_unknown_methods_are_named():
-    with pytest.raises(EncodeError, match=r"'zipp'; known are: .*bzip2.*gzip.*lzma.*zlib"):
+    with pytest.raises(EncodeError, match=r"'zipp'; available: .*bzip2.*gzip.*lzma.*zlib"):
         compress(DATA, "zipp")
     with pytest.raises(DecodeError, match="unknown compression 'zipp'"):
         decompress(DATA, "zipp")

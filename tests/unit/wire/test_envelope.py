@@ -14,10 +14,10 @@ from celeriac.model.errors import BrokerRejected, DecodeError
 from celeriac.model.message import Message
 from celeriac.wire import protocol1, protocol2
 from celeriac.wire.compression import compress
-from celeriac.wire.envelope import MARK, decode_envelope, encode_envelope, step_of
+from celeriac.wire.envelope import MARK, decode_envelope, encode_envelope, priority_step
 from celeriac.wire.envelope_parts import COUNT_MAX, RESERVED
-from celeriac.wire.letters import decode_letter, encode_letter
-from celeriac.wire.serializers import NODE_UNFOLDED_MAX, SERIALIZERS
+from celeriac.wire.letters import decode_broadcast_envelope, encode_broadcast_envelope
+from celeriac.wire.serializers import NODE_DECOMPRESSED_MAX, SERIALIZERS
 
 STEPS = (0, 3, 6, 9)
 
@@ -53,19 +53,19 @@ def foreign(headers=None, body="[[2,3],{},{}]", properties=None, **more):
     ],
 )
 def test_a_priority_stands_at_the_step_below_or_equal(priority, step):
-    assert step_of(priority, STEPS) == step_of(priority, list(STEPS)) == step
+    assert priority_step(priority, STEPS) == priority_step(priority, list(STEPS)) == step
 
 
 def test_other_steps_may_be_agreed_upon():
-    assert [step_of(number, range(10)) for number in range(10)] == list(range(10))
-    assert [step_of(number, (0,)) for number in (0, 9)] == [0, 0]
-    assert [step_of(number, (2, 5)) for number in (0, 1, 2, 4, 5)] == [2, 2, 2, 2, 5]
+    assert [priority_step(number, range(10)) for number in range(10)] == list(range(10))
+    assert [priority_step(number, (0,)) for number in (0, 9)] == [0, 0]
+    assert [priority_step(number, (2, 5)) for number in (0, 1, 2, 4, 5)] == [2, 2, 2, 2, 5]
 
 
 @pytest.mark.parametrize("priority", [-1, 10, True, 2.5, "urgent", b"high"])
 def test_what_is_no_priority_is_refused_by_name(priority):
     with pytest.raises(BrokerRejected, match="priority is"):
-        step_of(priority, STEPS)
+        priority_step(priority, STEPS)
     with pytest.raises(BrokerRejected, match="priority is"):
         encode_envelope(a_message(priority=priority), tag="t")
 
@@ -233,35 +233,35 @@ def test_a_body_that_came_as_text_is_those_bytes():
 
 
 def test_a_letter_in_a_serializer_that_is_not_listed_is_refused_unread():
-    told = json.loads(encode_letter({"a": 1}, {}, exchange="x", tag="t"))
+    told = json.loads(encode_broadcast_envelope({"a": 1}, {}, exchange="x", tag="t"))
     told["content-type"] = SERIALIZERS["pickle"].content_type
     with pytest.raises(DecodeError, match="pickle"):
-        decode_letter(json.dumps(told).encode())
+        decode_broadcast_envelope(json.dumps(told).encode())
 
 
 def test_a_letter_has_a_fresh_tag_unless_one_is_given():
-    tags = {json.loads(encode_letter(1, {}, exchange="x"))["properties"]["delivery_tag"] for _ in range(3)}
+    tags = {json.loads(encode_broadcast_envelope(1, {}, exchange="x"))["properties"]["delivery_tag"] for _ in range(3)}
     assert len(tags) == 3
 
 
 @pytest.mark.parametrize("raw", [b"", b"[]", b"null", b'{"body": 5}', b'{"body": "x", "headers": [1]}'])
 def test_what_is_no_letter_is_refused_with_a_decode_error(raw):
     with pytest.raises(DecodeError):
-        decode_letter(raw)
+        decode_broadcast_envelope(raw)
 
 
 @pytest.mark.parametrize("compression", ["zlib", "bzip2"])
 def test_what_unfolds_to_a_multiple_is_not_read_where_no_crash_is_counted(compression):
-    body = {"task": "t", "id": "i", "args": ["x" * NODE_UNFOLDED_MAX], "kwargs": {}}
+    body = {"task": "t", "id": "i", "args": ["x" * NODE_DECOMPRESSED_MAX], "kwargs": {}}
     packed, method = compress(json.dumps(body).encode(), compression)
     properties = {"correlation_id": "c", "body_encoding": "base64"}
     raw = foreign({"compression": method}, b64encode(packed).decode(), properties)
     found = decode_envelope(raw, "q").message
     assert (found.id, found.task) == ("c", "")
-    with pytest.raises(DecodeError, match="unfolds"):
+    with pytest.raises(DecodeError, match="decompresses"):
         protocol2.decode_head(found)
-    with pytest.raises(DecodeError, match="unfolds"):
-        decode_letter(raw)
+    with pytest.raises(DecodeError, match="decompresses"):
+        decode_broadcast_envelope(raw)
 
 
 def test_long_yaml_is_not_looked_into():

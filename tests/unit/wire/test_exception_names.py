@@ -7,7 +7,7 @@ import pickletools
 import pytest
 
 from celeriac import exceptions
-from celeriac.wire.exception_names import OURS_ALONE, OWN_MODULE, READ_AS, WRITTEN_AS, name_to_import
+from celeriac.wire.exception_names import CELERIAC_ONLY, OWN_MODULE, READ_AS, WRITTEN_AS, name_to_import
 from celeriac.wire.exceptions import exception_from, exception_record
 from celeriac.wire.records import RecordHead, decode_record, encode_failure
 from celeriac.wire.serializers import SERIALIZERS
@@ -81,7 +81,7 @@ def test_a_failure_record_comes_back_as_the_same_exception(name, serializer):
     assert [*meta.result.args] == [*an(name).args]
 
 
-@pytest.mark.parametrize("cls", sorted(OURS_ALONE, key=lambda cls: cls.__name__))
+@pytest.mark.parametrize("cls", sorted(CELERIAC_ONLY, key=lambda cls: cls.__name__))
 def test_what_celery_lacks_keeps_its_name_as_data_and_is_the_nearest_in_a_pickle(cls):
     record = exception_record(cls("why"), json.dumps)
     assert (record["exc_module"], record["exc_type"]) == (OWN_MODULE, cls.__name__)
@@ -95,8 +95,8 @@ def test_what_celery_lacks_keeps_its_name_as_data_and_is_the_nearest_in_a_pickle
 
 def test_every_exception_of_ours_is_in_the_table():
     ours = {cls for (module, _), cls in READ_AS.items() if module == OWN_MODULE}
-    assert ours == set(WRITTEN_AS) | OURS_ALONE
-    assert not set(WRITTEN_AS) & OURS_ALONE
+    assert ours == set(WRITTEN_AS) | CELERIAC_ONLY
+    assert not set(WRITTEN_AS) & CELERIAC_ONLY
     assert {name for name in WRITTEN_AS.values() if name[0] in CELERYS} == set(NAMES)
 
 

@@ -37,8 +37,8 @@ def references(levels: int) -> bytes:
         (b"\xdd\xff\xff\xff\xff", "application/x-msgpack", "not valid msgpack"),
         (b'"\xff"', "application/json", "not valid JSON"),
         (b"\xff\xfe", "application/x-yaml", "not valid YAML"),
-        (references(9), "application/x-yaml", "stand for more than 1000000 parts"),
-        (b"&a [*a]", "application/x-yaml", "stand for more than 1000000 parts"),
+        (references(9), "application/x-yaml", "expand to more than 1000000 elements"),
+        (b"&a [*a]", "application/x-yaml", "expand to more than 1000000 elements"),
         (b"!!python/object/apply:os.system [ls]", "application/x-yaml", "not valid YAML"),
     ],
     ids=[

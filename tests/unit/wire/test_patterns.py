@@ -55,7 +55,7 @@ def test_patterns_that_could_take_for_ever_are_refused(pattern):
 
 @pytest.mark.parametrize("pattern", ["(", "*", "[", "(?P<a", "\\", "(" * 5000, "a{99999999999999999999}"])
 def test_what_is_no_pattern_is_refused(pattern):
-    with pytest.raises(ValueError, match="no regular expression"):
+    with pytest.raises(ValueError, match="not a valid regular expression"):
         matches(pattern, NODE)
 
 

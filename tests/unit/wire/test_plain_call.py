@@ -15,7 +15,7 @@ from celeriac.exceptions import EncodeError
 from celeriac.model.call import Call
 from celeriac.model.canvas import Leaf
 from celeriac.model.context import Context
-from celeriac.wire.plain_call import plain_form
+from celeriac.wire.plain_call import make_template
 from celeriac.wire.plans import MARK
 from celeriac.wire.protocol2 import encode_call
 
@@ -29,7 +29,7 @@ _values = st.recursive(
 
 @given(st.lists(_values, max_size=4), st.dictionaries(st.text(min_size=1), _values, max_size=3), st.booleans())
 def test_a_plain_call_is_encoded_to_the_byte_as_any_call_is(args: list[Any], kwargs: dict[str, Any], as_list: bool):
-    form = plain_form(_SAMPLE)
+    form = make_template(_SAMPLE)
     assert form is not None
     given_args = args if as_list else tuple(args)
     call = structs.replace(_SAMPLE, id="some-id", args=given_args, kwargs=kwargs)
@@ -52,7 +52,7 @@ def test_a_plain_call_is_encoded_to_the_byte_as_any_call_is(args: list[Any], kwa
 )
 @pytest.mark.parametrize("args", [(), [1, "ä"]])
 def test_a_member_of_a_group_or_header_is_encoded_to_the_byte_as_any_call_is(args: Any, chord: Any):
-    form = plain_form(_SAMPLE)
+    form = make_template(_SAMPLE)
     assert form is not None
     place = {"task_id": "id-1", "group_id": 'g "1"', "group_index": 7, "chord": chord, "add_to_parent": False}
     call = structs.replace(_SAMPLE, id="id-1", args=args, kwargs={}, group='g "1"', group_index=7, chord=chord)
@@ -70,7 +70,7 @@ _BOOKMARK = {"task": "t", MARK: {"plan": "p"}}
 @pytest.mark.parametrize("chain", [(), (_BOOKMARK,), [Leaf("shop.läst", ("x",), {}, {"task_id": "c"}), _BOOKMARK]])
 @pytest.mark.parametrize("root_id", [None, "root-1"])
 def test_a_step_of_a_chain_is_encoded_to_the_byte_as_any_call_is(chain: Any, root_id: str | None):
-    form = plain_form(_SAMPLE)
+    form = make_template(_SAMPLE)
     assert form is not None
     options = {"task_id": "id-1", "chain": chain, "reply_to": "who waits"}
     sender = Context(id="id-0", root_id=root_id)
@@ -83,7 +83,7 @@ def test_a_step_of_a_chain_is_encoded_to_the_byte_as_any_call_is(chain: Any, roo
 
 
 def test_what_an_odd_task_sends_is_left_to_others():
-    form = plain_form(_SAMPLE)
+    form = make_template(_SAMPLE)
     assert form is not None
     assert form.placed((), {}, {}, Context(id="id-0", root_id='a "root"')) is None
 
@@ -104,7 +104,7 @@ def test_what_an_odd_task_sends_is_left_to_others():
     ],
 )
 def test_a_place_that_says_more_is_left_to_others(more: dict[str, Any]):
-    form = plain_form(_SAMPLE)
+    form = make_template(_SAMPLE)
     assert form is not None
     assert form.placed((), {}, {"task_id": "id-1", "group_id": "g", "group_index": 7, **more}) is None
 
@@ -120,11 +120,11 @@ def test_a_place_that_says_more_is_left_to_others(more: dict[str, Any]):
     ],
 )
 def test_calls_that_say_more_have_no_plain_form(more: dict[str, Any]):
-    assert plain_form(structs.replace(_SAMPLE, **more)) is None
+    assert make_template(structs.replace(_SAMPLE, **more)) is None
 
 
 def test_what_cannot_be_encoded_is_named():
-    form = plain_form(_SAMPLE)
+    form = make_template(_SAMPLE)
     assert form is not None
     with pytest.raises(EncodeError, match=r"args\[1\]"):
         form("some-id", (1, object()), {})

@@ -112,8 +112,8 @@ def test_text_that_is_no_unicode_travels():
         ({"args": (object(),), "serializer": "yaml"}, r"^args\[0\]: object of type object is not YAML"),
         ({"args": (lambda: 0,), "serializer": "pickle"}, r"^args\[0\]: object of type function is not pickle"),
         ({"argsrepr": "x" * protocol2.HEADERS_BYTES_MAX}, "headers have .* over the limit"),
-        ({"serializer": "xml"}, "unknown serializer 'xml'; known are"),
-        ({"compression": "rar"}, "unknown compression 'rar'; known are"),
+        ({"serializer": "xml"}, "unknown serializer 'xml'; available"),
+        ({"compression": "rar"}, "unknown compression 'rar'; available"),
     ],
 )
 def test_what_cannot_be_sent_is_named_by_its_place(fields, message):

@@ -13,7 +13,7 @@ from celeriac.model import errors, states
 from celeriac.model.errors import ContentDisallowed, DecodeError, EncodeError, SecurityError
 from celeriac.model.message import Record
 from celeriac.wire import records
-from celeriac.wire.exceptions import exception_from, exception_record, name_of, portable
+from celeriac.wire.exceptions import exception_from, exception_record, name_of, ensure_picklable
 from celeriac.wire.serializers import JSON, SERIALIZERS
 
 HEAD = records.RecordHead("i1", expires_s=60.0, reply_to="me")
@@ -59,7 +59,7 @@ def test_the_template_writes_what_the_serializer_would(children, ids):
 
 
 def test_a_result_that_cannot_be_encoded_is_an_encode_error_with_its_place():
-    for head in (HEAD, records.RecordHead("i1", extended=records.Extended("t"))):
+    for head in (HEAD, records.RecordHead("i1", extended=records.ExtendedFields("t"))):
         with pytest.raises(EncodeError, match=r"object of type object is not JSON serializable"):
             records.encode_success(head, [object()], 1.0)
 
@@ -114,14 +114,14 @@ def test_a_record_is_read_only_if_its_content_is_accepted():
 
 def test_a_stamp_hides_nothing_of_what_became_of_the_task():
     stamps = {"status": "gold", "result": "none", "name": "Ann"}
-    extended = records.Extended("t.add", (1,), {}, "n@h", 0, "q", list(stamps), stamps)
+    extended = records.ExtendedFields("t.add", (1,), {}, "n@h", 0, "q", list(stamps), stamps)
     head = records.RecordHead("i1", extended=extended)
     meta = records.decode_record(records.encode_success(head, 5, 1.0))
     assert (meta.status, meta.result, meta.name) == ("SUCCESS", 5, "t.add")
 
 
 def test_extended_records_carry_the_call_and_its_stamps():
-    extended = records.Extended("t", [1], {"a": 2}, "w@h", 3, "q", ["tenant"], {"tenant": "acme"})
+    extended = records.ExtendedFields("t", [1], {"a": 2}, "w@h", 3, "q", ["tenant"], {"tenant": "acme"})
     record = records.encode_success(records.RecordHead("i1", extended=extended), 5, 1.0)
     fields = list(json.loads(record.payload))
     assert fields[5:] == [
@@ -156,7 +156,7 @@ def test_extended_records_carry_the_call_and_its_stamps():
     ],
 )
 def test_every_state_is_recorded_even_if_the_calls_arguments_cannot_be(encode):
-    extended = records.Extended("t", (object(),), {"f": object()})
+    extended = records.ExtendedFields("t", (object(),), {"f": object()})
     meta = records.decode_record(encode(records.RecordHead("i1", extended=extended)))
     assert "x" in (meta.result, *getattr(meta.result, "args", ()))
     assert "object object" in meta.args[0]
@@ -264,7 +264,7 @@ def test_an_exception_whose_class_refuses_everything_is_told_as_text():
     [("os", "system"), ("builtins", "eval"), ("builtins", "int"), ("", "print"), ("os", "path.join")],
 )
 def test_a_name_that_is_no_exception_class_is_refused_as_an_attack(module, name):
-    with pytest.raises(SecurityError, match="no exception class"):
+    with pytest.raises(SecurityError, match="not an exception class"):
         exception_from({"exc_type": name, "exc_module": module, "exc_message": ["true"]})
 
 
@@ -324,8 +324,8 @@ def test_an_exception_that_pickle_refuses_is_carried_by_a_stand_in(exc):
 
 def test_an_exception_that_pickle_carries_is_left_as_it_is():
     exc = ValueError("x")
-    assert portable(exc) is exc
-    assert pickle.loads(pickle.dumps(portable(LocalState("x")))).exc_cls_name == "LocalState"
+    assert ensure_picklable(exc) is exc
+    assert pickle.loads(pickle.dumps(ensure_picklable(LocalState("x")))).exc_cls_name == "LocalState"
 
 
 def test_an_exception_with_broken_arguments_is_recorded_by_name():

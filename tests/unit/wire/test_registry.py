@@ -50,9 +50,9 @@ def test_what_a_registered_serializer_raises_names_it_and_the_part(commas):
 def test_a_serializer_may_have_one_direction():
     serialization.register("reads", None, bytes.decode, "application/x-reads")
     serialization.register("writes", str, None, "application/x-writes")
-    with pytest.raises(EncodeError, match=r"only reads"):
+    with pytest.raises(EncodeError, match=r"cannot encode"):
         serializer_named("reads").dumps("a")
-    with pytest.raises(DecodeError, match=r"only writes"):
+    with pytest.raises(DecodeError, match=r"cannot decode"):
         load_body(b"a", "application/x-writes", accept={"writes"})
     serialization.unregister("reads")
     serialization.unregister("application/x-writes")
@@ -103,7 +103,7 @@ def test_installed_distributions_declare_serializers_as_for_kombu(monkeypatch):
     }
     monkeypatch.setattr(importlib.metadata, "entry_points", lambda group: entries.get(group, []))
     monkeypatch.setattr(registry, "_looked_up", [])
-    with pytest.warns(CeleriacWarning, match=r"'damaged'.*left out.*no such module"):
+    with pytest.warns(CeleriacWarning, match=r"'damaged'.*could not be loaded.*no such module"):
         assert load_body(b"a", "application/x-declared", accept={"declared"}) == "a"
     serialization.unregister("declared")
 

@@ -235,12 +235,12 @@ def test_an_accepted_type_without_a_serializer_is_a_decode_error():
 
 
 def test_who_wants_to_send_bytes_is_told_how():
-    with pytest.raises(EncodeError, match=r"unknown serializer 'raw'.*pass them as an argument"):
+    with pytest.raises(EncodeError, match=r"unknown serializer 'raw'.*pass the bytes as an argument"):
         serializer_named("raw")
 
 
 def test_an_unknown_serializer_is_named_with_the_known_ones():
-    with pytest.raises(EncodeError, match=r"'jsno'; known are: json, msgpack, pickle, yaml"):
+    with pytest.raises(EncodeError, match=r"'jsno'; available: json, msgpack, pickle, yaml"):
         serializer_named("jsno")
     assert serializer_named("application/json") is by_content_type("application/json") is JSON
 

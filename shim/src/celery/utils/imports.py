@@ -8,7 +8,7 @@ from typing import Any
 
 from kombu.utils.imports import symbol_by_name
 
-from celeriac.cli.find_app import here_first
+from celeriac.cli.find_app import cwd_in_path
 
 __all__ = [
     "gen_task_name",
@@ -39,7 +39,7 @@ def instantiate(name: Any, *args: Any, **kwargs: Any) -> Any:
 
 def import_from_cwd(module: str) -> ModuleType:
     """Import a module, from the working folder if it is there."""
-    with here_first():
+    with cwd_in_path():
         return importlib.import_module(module)
 
 

@@ -1,1 +1,1 @@
-"""For the tests of programs that use Celeriac: an app in a sandbox, and a worker inside the test's process."""
+"""Tools for testing applications that use Celeriac: a sandbox and an in-process worker."""

@@ -1,4 +1,4 @@
-"""Apps for tests, and a trap for code that uses an app it was not given. Celery's names."""
+"""Test apps, and a trap for code that relies on the current app. Compatible with Celery's module of the same name."""
 
 from __future__ import annotations
 
@@ -11,19 +11,26 @@ from celeriac.app import Celeriac
 from celeriac.current import standing
 
 DEFAULT_TEST_CONFIG: Mapping[str, Any] = {"worker_log_color": False, "enable_utc": True, "timezone": "UTC"}
-"""What a `TestApp` begins with, beside a broker and a result store of its own in memory."""
+"""Default settings of a `TestApp`, in addition to its private in-memory broker and result backend."""
 
 _names = itertools.count(1)
 
 
 class TestApp(Celeriac):
-    """An app for tests: its broker and results are in memory and nobody else's, unless `config` names others.
+    """An app for tests, with a private in-memory broker and result backend unless others are configured.
 
-    :param enable_logging: a worker of this app sets up logging as it does elsewhere
+    Args:
+        name: The app's name.
+        config: Settings that override `DEFAULT_TEST_CONFIG`.
+        enable_logging: Let `start_worker` apply its `loglevel`.
+        set_as_current: Make this the current app.
+        broker: The broker URL.
+        backend: The result backend URL.
+        **kwargs: Further arguments for `Celeriac`.
     """
 
     __test__ = False
-    """It is none of pytest's classes."""
+    """Keeps pytest from collecting this class."""
 
     def __init__(
         self,
@@ -50,22 +57,22 @@ class TestApp(Celeriac):
 
 
 class Trap:
-    """Stands where the current app is looked for, when there should be none, and says so at any use."""
+    """Stand-in for the current app that raises RuntimeError on any attribute access."""
 
     def __getattr__(self, name: str) -> Any:
         raise RuntimeError(
-            f"something uses {name!r} of the current app, and this test has none: pass the app on, or make it current "
+            f"{name!r} of the current app was used, but this test has none: pass the app explicitly, or make it current "
             "(fixture depends_on_current_app)"
         )
 
 
 def set_trap(app: Any = None) -> AbstractContextManager[None]:  # noqa: ARG001 - Celery's signature
-    """Inside, there is no current app, and code that uses it fails."""
+    """Return a context manager in which any use of the current app raises RuntimeError."""
     return standing(Trap())
 
 
 @contextmanager
 def setup_default_app(app: Celeriac, use_trap: bool = False) -> Iterator[None]:
-    """Inside, `app` is the current one everywhere; with `use_trap` none is. Afterwards all is as before."""
+    """Make `app` the current app in all threads for the duration of the block. With `use_trap`, install a `Trap`."""
     with standing(Trap() if use_trap else app):
         yield

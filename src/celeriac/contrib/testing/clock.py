@@ -1,4 +1,4 @@
-"""The virtual clock of a sandbox, and durations as people say them."""
+"""The sandbox's virtual clock, and parsing of human-readable durations."""
 
 from __future__ import annotations
 
@@ -10,15 +10,15 @@ from datetime import datetime, timedelta
 from typing import Any, Union
 
 Duration = Union[float, timedelta, str]
-"""Seconds, a timedelta, or words such as ``"3 days"`` and ``"1h 30m"``."""
+"""Seconds, a timedelta, or text such as ``"3 days"`` or ``"1h 30m"``."""
 
-_GRAIN_S = 0.01
-"""A point in time that was computed a moment ago is as far ahead as it was then, to the next multiple of this."""
-_MOMENT_S = 0.1
-"""So long may lie between computing a point that is whole seconds ahead and the call, as on a busy machine."""
+_RESOLUTION_S = 0.01
+"""Offsets to a future datetime are rounded up to a multiple of this, to cancel the time since it was computed."""
+_CALL_LAG_S = 0.1
+"""An offset this close below a whole number of seconds is rounded up to it, to allow for a busy machine."""
 
-_DUST = 0.001
-"""Thousandths of a millisecond come from sums of seconds, and mean nothing."""
+_ROUNDING_ERROR_MS = 0.001
+"""Floating-point error in sums of seconds, ignored when rounding up to milliseconds."""
 
 _UNITS_S = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0, "w": 604800.0}
 _NAMES = {
@@ -29,38 +29,40 @@ _PART = re.compile(r"\s*(\d+(?:\.\d+)?)\s*([a-z]+)\s*(?:,|and\b)?", re.IGNORECAS
 
 
 def seconds_of(duration: Duration) -> float:
-    """A duration in seconds. Raises ValueError for one that is negative or cannot be understood."""
+    """Convert a duration to seconds. Raises ValueError if it is negative, infinite or cannot be parsed."""
     if isinstance(duration, timedelta):
         seconds = duration.total_seconds()
     elif isinstance(duration, str):
-        seconds = _seconds_said(duration)
+        seconds = _parse_duration(duration)
     else:
         seconds = float(duration)
     if not 0 <= seconds < math.inf:
-        raise ValueError(f"time goes forward only, not by {duration!r}")
+        raise ValueError(f"a duration must be finite and not negative, got {duration!r}")
     return seconds
 
 
-def _seconds_said(words: str) -> float:
+def _parse_duration(duration: str) -> float:
     seconds, at = 0.0, 0
-    text = words.strip()
+    text = duration.strip()
     while at < len(text):
         part = _PART.match(text, at)
         unit = None if part is None else _NAMES.get(part[2].lower()) or _NAMES.get(part[2].lower().removesuffix("s"))
         if part is None or unit is None:
-            raise ValueError(f"{words!r} is no duration; say it like '3 days', '1h 30m' or '90 seconds'")
+            raise ValueError(
+                f"{duration!r} is not a valid duration; use a form like '3 days', '1h 30m' or '90 seconds'"
+            )
         seconds += float(part[1]) * _UNITS_S[unit]
         at = part.end()
     if not text:
-        raise ValueError("an empty text is no duration; say it like '3 days', '1h 30m' or '90 seconds'")
+        raise ValueError("an empty string is not a valid duration; use a form like '3 days', '1h 30m' or '90 seconds'")
     return seconds
 
 
 class SandboxClock:
-    """Stands still until it is moved, so that a slow machine changes nothing. It begins at the present time.
+    """A virtual clock that starts at the current time and only moves on request, regardless of machine speed.
 
-    It moves in whole milliseconds, from a whole second: so what is due at the same moment is, whatever sums of seconds
-    led there.
+    It starts on a whole second and moves in whole milliseconds, so that rounding errors cannot separate two events that
+    are due at the same time.
     """
 
     def __init__(self) -> None:
@@ -68,34 +70,33 @@ class SandboxClock:
         self._passed_s = 0.0
 
     def wall(self) -> float:
-        """POSIX seconds."""
+        """Return the virtual time as a POSIX timestamp."""
         return self._began_at + self._passed_s
 
     def monotonic(self) -> float:
-        """Seconds since it began."""
+        """Return the virtual seconds since the clock was created."""
         return self._passed_s
 
     def move_to(self, at: float) -> None:
-        """Let time pass until `monotonic` says so; what lies between two milliseconds is over at the later one."""
-        self._passed_s = max(self._passed_s, math.ceil(at * 1000 - _DUST) / 1000)
+        """Advance the clock to the monotonic time `at`, rounded up to a whole millisecond."""
+        self._passed_s = max(self._passed_s, math.ceil(at * 1000 - _ROUNDING_ERROR_MS) / 1000)
 
     def placed(self, options: Mapping[str, Any]) -> Mapping[str, Any]:
-        """Options of a call with `eta` and `expires` as this clock has them.
+        """Return the call options with `eta` and `expires` translated to this clock.
 
-        The code under test computes them from the machine's clock, which is neither moved nor stands still: what
-        counts is how far ahead they are.
+        The code under test computes these datetimes from the real clock, so only their offset from now is preserved.
         """
-        moved = {name: self._placed(options[name]) for name in ("eta", "expires") if _is_point(options.get(name))}
+        moved = {name: self._placed(options[name]) for name in ("eta", "expires") if _is_datetime(options.get(name))}
         return {**options, **moved} if moved else options
 
     def _placed(self, moment: datetime) -> datetime:
         here = datetime.now(moment.tzinfo)
         left_s = (moment - here).total_seconds()
         ahead_s = float(math.ceil(left_s))
-        if ahead_s - left_s > _MOMENT_S:
-            ahead_s = _GRAIN_S * math.ceil(left_s / _GRAIN_S)
+        if ahead_s - left_s > _CALL_LAG_S:
+            ahead_s = _RESOLUTION_S * math.ceil(left_s / _RESOLUTION_S)
         return datetime.fromtimestamp(self.wall(), moment.tzinfo) + timedelta(seconds=ahead_s)
 
 
-def _is_point(value: Any) -> bool:
+def _is_datetime(value: Any) -> bool:
     return isinstance(value, datetime)

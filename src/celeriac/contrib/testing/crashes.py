@@ -1,4 +1,4 @@
-"""Where a sandbox's processes are killed: the points that a test has named."""
+"""Simulated process crashes at points that a sandbox test selects."""
 
 from __future__ import annotations
 
@@ -12,11 +12,13 @@ from msgspec import Struct
 from celeriac.model.message import Message
 
 Point = Literal["before_body", "in_body", "after_body", "before_commit", "after_commit"]
-"""Where a process may die.
+"""A point at which a process can be killed.
 
-``before_body``: it has begun the task, and nothing of the body has run. ``in_body``: as the body calls something.
-``after_body``: the body is through, hooks too, and nobody has been told. ``before_commit``: the worker knows how it ended,
-and has not committed that. ``after_commit``: all is committed; nothing is to be repeated.
+- ``before_body``: the task has started, but none of its body has run.
+- ``in_body``: when the body calls a given function.
+- ``after_body``: the body and its hooks have finished, but the outcome has not been reported.
+- ``before_commit``: the worker knows the outcome but has not committed it.
+- ``after_commit``: the outcome is committed, so nothing should be repeated.
 """
 
 _ABSENT = object()
@@ -24,49 +26,52 @@ _ABSENT = object()
 POINTS: tuple[Point, ...] = get_args(Point)
 
 
-class Killed(SystemExit):
-    """Stands for `kill -9` inside a body: nothing that the body does on its way out counts."""
+class SandboxKill(SystemExit):
+    """Simulates `kill -9` inside a task body. The run counts as crashed even if the body catches it."""
 
 
-class _Order(Struct, eq=False):
-    """One order to kill."""
+class _CrashRule(Struct, eq=False):
+    """One crash requested with `Sandbox.crash_at`."""
 
     point: Point
     task: str | None
     times: int
     after: int = 0
-    """So many pass it first."""
+    """The number of runs that pass the point before the first crash."""
     reached: bool = False
     undo: Callable[[], None] | None = None
 
 
-class Crashes:
-    """What is to be killed, and where."""
+class CrashInjector:
+    """Holds the requested crashes and decides when one occurs."""
 
     def __init__(self) -> None:
-        self._orders: list[_Order] = []
+        self._rules: list[_CrashRule] = []
         self._inside: list[Message | None] = []
         self._killed = False
 
-    def order(self, point: Point, task: str | None, times: int, calling: str | None, after: int = 0) -> None:
-        """Kill at this point, so many times, once so many have passed it. Raises ValueError for what is no point, or
-        cannot be called."""
-        if point not in POINTS:
-            raise ValueError(f"{point!r} is no point to crash at; there are {', '.join(map(repr, POINTS))}")
-        if (point == "in_body") != (calling is not None):
-            raise ValueError("crash_at('in_body', calling='module.function') names what the body calls as it dies")
-        order = _Order(point, task, times, after)
-        if calling is not None:
-            self._watch(order, calling)
-        self._orders.append(order)
+    def add_rule(self, point: Point, task: str | None, times: int, calling: str | None, after: int = 0) -> None:
+        """Request `times` crashes at `point`, after `after` runs have passed it.
 
-    def strikes(self, point: Point, message: Message) -> bool:
-        """Whether the process dies here; that is used up by it."""
-        return any(order.point == point and _spend(order, message) for order in self._orders)
+        Raises:
+            ValueError: `point` is unknown, or `calling` is missing, not applicable or cannot be resolved.
+        """
+        if point not in POINTS:
+            raise ValueError(f"{point!r} is not a crash point; valid points are {', '.join(map(repr, POINTS))}")
+        if (point == "in_body") != (calling is not None):
+            raise ValueError("calling='module.function' is required for crash_at('in_body') and invalid elsewhere")
+        rule = _CrashRule(point, task, times, after)
+        if calling is not None:
+            self._watch(rule, calling)
+        self._rules.append(rule)
+
+    def should_crash(self, point: Point, message: Message) -> bool:
+        """Return whether the process crashes at this point, and if so count the crash against its rule."""
+        return any(rule.point == point and _consume(rule, message) for rule in self._rules)
 
     @contextmanager
     def inside(self, message: Message | None) -> Iterator[None]:
-        """A body runs for this message; None: no body, but what follows its failure."""
+        """Mark the body of `message` as running. Pass None for failure handling, which runs without a body."""
         self._inside.append(message)
         try:
             yield
@@ -74,58 +79,58 @@ class Crashes:
             self._inside.pop()
 
     def kill(self) -> None:
-        """Kill the process that runs the present body."""
+        """Kill the simulated process that runs the current task body."""
         self._killed = True
-        raise Killed("killed in the sandbox")
+        raise SandboxKill("killed in the sandbox")
 
-    def forget_kill(self) -> bool:
-        """Whether a body was killed since the last call, even if it has caught that."""
+    def pop_killed(self) -> bool:
+        """Return whether a body was killed since the last call, even if it caught the exception."""
         killed, self._killed = self._killed, False
         return killed
 
     def unreached(self) -> list[str]:
-        """Orders that nothing came of, in words."""
+        """Describe the requested crashes that never occurred."""
         return [
-            f"crash_at({order.point!r}{'' if order.task is None else f', {order.task!r}'})"
-            for order in self._orders
-            if not order.reached
+            f"crash_at({rule.point!r}{'' if rule.task is None else f', {rule.task!r}'})"
+            for rule in self._rules
+            if not rule.reached
         ]
 
     def clear(self) -> None:
-        """Forget all orders."""
-        for order in self._orders:
-            if order.undo is not None:
-                order.undo()
-        self._orders.clear()
+        """Remove all rules and restore the patched functions."""
+        for rule in self._rules:
+            if rule.undo is not None:
+                rule.undo()
+        self._rules.clear()
 
-    def _watch(self, order: _Order, calling: str) -> None:
-        """Have a function kill who calls it from within a body, as often as was ordered."""
-        place, _, name = calling.rpartition(".")
+    def _watch(self, rule: _CrashRule, calling: str) -> None:
+        """Patch the function `calling` so that calling it from a task body crashes, as the rule specifies."""
+        owner_path, _, name = calling.rpartition(".")
         try:
-            owner = pkgutil.resolve_name(place)
+            owner = pkgutil.resolve_name(owner_path)
             original = getattr(owner, name)
         except (ValueError, ImportError, AttributeError) as exc:
             raise ValueError(f"calling={calling!r} cannot be found: {exc}") from exc
 
         def dies(*args: Any, **kwargs: Any) -> Any:
             message = self._inside[-1] if self._inside else None
-            if message is not None and _spend(order, message):
+            if message is not None and _consume(rule, message):
                 self.kill()
             return original(*args, **kwargs)
 
-        # On a class it may be a static method, or inherited.
+        # On a class, the attribute may be a static method or inherited.
         was = vars(owner).get(name, _ABSENT)
         setattr(owner, name, staticmethod(dies) if isinstance(was, staticmethod) else dies)
-        order.undo = lambda: delattr(owner, name) if was is _ABSENT else setattr(owner, name, was)
+        rule.undo = lambda: delattr(owner, name) if was is _ABSENT else setattr(owner, name, was)
 
 
-def _spend(order: _Order, message: Message) -> bool:
-    """Whether this order is for that message, and not used up; it is carried out then."""
-    if order.times <= 0 or order.task not in (None, message.task):
+def _consume(rule: _CrashRule, message: Message) -> bool:
+    """Return whether the rule triggers a crash for `message`, and update its counters."""
+    if rule.times <= 0 or rule.task not in (None, message.task):
         return False
-    if order.after > 0:
-        order.after -= 1
+    if rule.after > 0:
+        rule.after -= 1
         return False
-    order.times -= 1
-    order.reached = True
+    rule.times -= 1
+    rule.reached = True
     return True

@@ -1,9 +1,8 @@
-"""A worker's node and its children in one thread, driven from outside: the engine decides, as in every worker, and a turn
-carries out one thing.
+"""The sandbox's worker: a node and its children on one thread, advanced one step at a time.
 
-Everything that a worker does to a message is the worker's own code: taking, deciding (`core.engine`), running
-(`worker.perform`), committing. Only processes, sockets and waiting are missing: a "child" is a seat on the caller's
-thread, and its death an exception.
+Messages go through the production code for taking, deciding (`celeriac.core.engine`), executing
+(`celeriac.worker.perform`) and committing. Only processes, sockets and waiting are simulated: a child is a slot on the
+caller's thread, and its death is an exception.
 """
 
 from __future__ import annotations
@@ -16,7 +15,7 @@ from typing import Any, NamedTuple
 
 from msgspec import Struct, field
 
-from celeriac.contrib.testing.crashes import Crashes, Killed, Point
+from celeriac.contrib.testing.crashes import CrashInjector, Point, SandboxKill
 from celeriac.core.engine import effects as fx
 from celeriac.core.engine import events as ev
 from celeriac.core.engine.step import new_state, start, step
@@ -35,63 +34,68 @@ from celeriac.worker.once import trouble
 from celeriac.worker.perform import JobSeat
 
 CRASHED = "CRASHED"
-"""The state of a run whose process died in it."""
+"""The state of a run during which the process died."""
 
 
-class Ran(Struct, frozen=True):
+class SandboxRun(Struct, frozen=True):
     """One run of a task."""
 
     task: str
     id: str
     state: str
-    """SUCCESS, FAILURE, RETRY, IGNORED, REJECTED; or CRASHED: its process died in it."""
+    """SUCCESS, FAILURE, RETRY, IGNORED, REJECTED, or CRASHED if the process died during the run."""
     at: float
     """When it ended, on the sandbox's clock."""
 
 
-class Ground(NamedTuple):
-    """What a node stands on."""
+class SandboxResources(NamedTuple):
+    """The broker, backend, clock and queues that a sandbox node uses."""
 
     broker: Any
     backend: Backend
     clock: Clock
     queues: Callable[[], Sequence[str]]
-    """Those that there are now."""
+    """Returns the current names of the queues to consume from."""
 
 
 class _Child(Struct, eq=False):
-    """A place where one job runs after another."""
+    """A simulated child process that runs one job at a time."""
 
     id: int
-    seat: JobSeat
+    slot: JobSeat
     jobs: deque[fx.Job] = field(default_factory=deque[fx.Job])
     running: int = 0
-    """The job it is in, 0 for none."""
+    """Sequence number of the running job, or 0 if idle."""
     began_at: float = 0.0
-    is_shown: bool = False
-    """The engine knows that it runs."""
-    strike: BaseException | None = None
-    """What the engine wants to break into it with."""
+    start_reported: bool = False
+    """Whether the engine has received the start event of the running job."""
+    pending_interrupt: BaseException | None = None
+    """The exception that the engine wants raised in the running job."""
 
 
 class SandboxNode:
-    """One worker of a sandbox.
+    """The worker node of a sandbox.
 
-    :param on_ran: told of each run
+    Args:
+        config: The worker configuration.
+        tasks: The registered tasks, by name.
+        resources: The broker, backend, clock and queues.
+        crashes: The crashes that the test requested.
+        on_ran: Called after each run.
     """
 
     def __init__(
         self,
         config: WorkerConfig,
         tasks: Mapping[str, Runnable],
-        ground: Ground,
-        crashes: Crashes,
-        on_ran: Callable[[Ran], object],
+        resources: SandboxResources,
+        crashes: CrashInjector,
+        on_ran: Callable[[SandboxRun], object],
     ) -> None:
         self._config = config
         self._tasks = tasks
-        self._ground = ground
-        self._broker, self._backend, self._clock = ground.broker, ground.backend, ground.clock
+        self._resources = resources
+        self._broker, self._backend, self._clock = resources.broker, resources.backend, resources.clock
         self._crashes = crashes
         self._on_ran = on_ran
         self._committer = Committer(self._broker, self._backend, trouble)
@@ -99,15 +103,15 @@ class SandboxNode:
         self._children: dict[int, _Child] = {}
         self._events: list[ev.Event] = []
         self._held: dict[Receipt, Message] = {}
-        self._wants = 0
+        self._demand = 0
         self.is_dead = False
-        """True after a crash of the node itself: another one must go on."""
-        self._carry(start(self._state, self._now()))
+        """True after the node itself has crashed. The sandbox must then replace it."""
+        self._apply_effects(start(self._state, self._now()))
 
-    # ------------------------------------------------------------ from outside
+    # ------------------------------------------------------------ public interface
 
     def turn(self) -> bool:
-        """Do the next thing that can be done now; False if there is none."""
+        """Perform the next step that is possible now. Return False if there is none."""
         if not self._events:
             for child in self._children.values():
                 if child.jobs and not child.running:
@@ -116,47 +120,47 @@ class SandboxNode:
         events, self._events = self._events, []
         due_at = self._state.wake_at
         if due_at is not None and due_at <= self._clock.monotonic():
-            events += [*self._begun(), ev.Tick()]
-        if not events and self._wants:
-            deliveries = self._broker.take(self._ground.queues(), self._wants, 0.0)
+            events += [*self._started_events(), ev.Tick()]
+        if not events and self._demand:
+            deliveries = self._broker.take(self._resources.queues(), self._demand, 0.0)
             if deliveries:
-                self._wants = 0
+                self._demand = 0
                 events.append(ev.Delivered(tuple(self._arrived(one) for one in deliveries)))
         if events:
-            self._carry(step(self._state, events, self._now()))
+            self._apply_effects(step(self._state, events, self._now()))
         return bool(events)
 
     def next_at(self) -> float | None:
-        """When, on the monotonic clock, time alone lets something happen here; None: never."""
+        """Return the monotonic time of the next timer or due message, or None if there is none."""
         at = self._state.wake_at
-        due_at = self._broker.next_due_at(self._ground.queues())
+        due_at = self._broker.next_due_at(self._resources.queues())
         if due_at is not None:
             due_at = self._clock.monotonic() + max(0.0, due_at - self._clock.wall())
         return min((moment for moment in (at, due_at) if moment is not None), default=None)
 
-    def strike(self) -> None:
-        """Time has passed in the body that runs now: break into it, if it is over one of its limits."""
+    def raise_pending_interrupt(self) -> None:
+        """Interrupt the innermost running task if it has exceeded a time limit. Called after the clock advances."""
         child = max((one for one in self._children.values() if one.running), key=lambda one: one.running, default=None)
-        if child is not None and child.strike is not None:
-            error, child.strike = child.strike, None
-            child.seat.break_in(error)
+        if child is not None and child.pending_interrupt is not None:
+            error, child.pending_interrupt = child.pending_interrupt, None
+            child.slot.break_in(error)
 
     def close(self) -> None:
-        """Let go of the loops of coroutines."""
+        """Close the children's event loops."""
         for child in self._children.values():
-            child.seat.close()
+            child.slot.close()
 
-    # ------------------------------------------------------------ what happened
+    # ------------------------------------------------------------ events
 
     def _now(self) -> ev.Now:
         return ev.Now(self._clock.monotonic(), self._clock.wall())
 
-    def _begun(self) -> list[ev.Event]:
+    def _started_events(self) -> list[ev.Event]:
         seen: list[ev.Event] = []
         for child in self._children.values():
-            if child.running and not child.is_shown:
-                child.is_shown = True
-                seen.append(ev.Started(child.id, child.running, child.began_at))
+            if child.running and not child.start_reported:
+                child.start_reported = True
+                seen.append(ev.JobStarted(child.id, child.running, child.began_at))
         return seen
 
     def _arrived(self, delivery: Delivery) -> ev.Arrival:
@@ -167,7 +171,7 @@ class SandboxNode:
             return ev.Arrival(delivery, None, str(exc))
 
     def _run(self, child: _Child, job: fx.Job) -> None:
-        """Run one job to its end, or to the death of its process."""
+        """Run one job until it finishes or its simulated process dies."""
         delivery, final = job.arrival.delivery, job.conclude
         message = delivery.message
         frame = JobFrame(
@@ -179,31 +183,31 @@ class SandboxNode:
             delivery.redelivered,
             None if final is None else (final.state, final.error, final.args),
         )
-        child.running, child.is_shown, child.began_at = job.seq, False, self._clock.monotonic()
-        died = final is None and self._crashes.strikes("before_body", message)
+        child.running, child.start_reported, child.began_at = job.seq, False, self._clock.monotonic()
+        died = final is None and self._crashes.should_crash("before_body", message)
         performed = None
         if not died:
             try:
                 with self._crashes.inside(message if final is None else None):
-                    # In a context of its own, as in a process of its own.
-                    performed = Context().run(child.seat.perform, frame)
+                    # A fresh context isolates context variables, as a separate process would.
+                    performed = Context().run(child.slot.perform, frame)
             except (SystemExit, MemoryError) as exc:
-                # What ends the process of a worker.
+                # These exceptions would end a real child process.
                 died = True
-                if isinstance(exc, Killed):
-                    self._crashes.forget_kill()
-            died = died or self._crashes.forget_kill()
-            died = died or (final is None and self._crashes.strikes("after_body", message))
+                if isinstance(exc, SandboxKill):
+                    self._crashes.pop_killed()
+            died = died or self._crashes.pop_killed()
+            died = died or (final is None and self._crashes.should_crash("after_body", message))
         child.running = 0
         if self.is_dead:
-            return  # and this child with it
+            return  # the child died with its node
         if died or performed is None:
             self._died(child, (job.seq,), "killed in the sandbox")
             state = CRASHED
         else:
             state = performed.state
             self._events.append(
-                ev.Finished(
+                ev.JobFinished(
                     child.id,
                     job.seq,
                     state,
@@ -215,48 +219,48 @@ class SandboxNode:
                 )
             )
         if final is None:
-            self._on_ran(Ran(message.task, message.id, state, self._clock.wall()))
+            self._on_ran(SandboxRun(message.task, message.id, state, self._clock.wall()))
 
     def _died(self, child: _Child, running: tuple[int, ...], reason: str) -> None:
         if self._children.pop(child.id, None) is not None:
-            child.seat.close()
-            self._events.append(ev.Died(child.id, running, reason))
+            child.slot.close()
+            self._events.append(ev.ChildDied(child.id, running, reason))
 
     @contextmanager
     def _waiting(self, child: _Child) -> Iterator[None]:
-        """The job of this child waits for another one: its slot is free meanwhile."""
+        """Free the child's slot while its job waits for another task."""
         seq = child.running
-        self._events += [*self._begun(), ev.Waits(child.id, seq)]
+        self._events += [*self._started_events(), ev.JobWaiting(child.id, seq)]
         try:
             yield
         finally:
-            self._events.append(ev.Resumes(child.id, seq))
+            self._events.append(ev.JobResumed(child.id, seq))
 
-    # ------------------------------------------------------------ what to do
+    # ------------------------------------------------------------ effects
 
-    def _carry(self, effects: Sequence[fx.Effect]) -> None:
+    def _apply_effects(self, effects: Sequence[fx.Effect]) -> None:
         for effect in effects:
             if self.is_dead:
                 return
-            if isinstance(effect, fx.Run):
+            if isinstance(effect, fx.RunJobs):
                 self._children[effect.child].jobs.extend(effect.jobs)
             elif isinstance(effect, fx.Settle):
                 self._settle(effect)
-            elif isinstance(effect, fx.Take):
-                self._wants = effect.limit
-            elif isinstance(effect, fx.Spawn):
+            elif isinstance(effect, fx.RequestMessages):
+                self._demand = effect.limit
+            elif isinstance(effect, fx.SpawnChild):
                 self._spawn(effect.child)
-            elif isinstance(effect, fx.Recall):
+            elif isinstance(effect, fx.RecallJobs):
                 self._recall(effect)
-            elif isinstance(effect, fx.Interrupt):
+            elif isinstance(effect, fx.InterruptJob):
                 self._interrupt(effect)
-            elif isinstance(effect, (fx.Kill, fx.Retire)):
+            elif isinstance(effect, (fx.KillChild, fx.RetireChild)):
                 child = self._children[effect.child]
                 if child.running:
-                    child.strike = Killed()
+                    child.pending_interrupt = SandboxKill()
                 else:
                     self._died(child, (), "ended")
-            # Notes are for the log of a worker; a sandbox is never told to exit.
+            # Other effects are ignored: log notes are not needed, and a sandbox node is never asked to exit.
 
     def _spawn(self, number: int) -> None:
         def waiting() -> AbstractContextManager[None]:
@@ -267,16 +271,16 @@ class SandboxNode:
         child = self._children[number] = _Child(number, JobSeat(self._tasks, env, waiting=waiting))
         self._events.append(ev.ChildUp(number, 1))
 
-    def _recall(self, effect: fx.Recall) -> None:
+    def _recall(self, effect: fx.RecallJobs) -> None:
         child = self._children[effect.child]
         back = tuple(job.seq for job in child.jobs if job.seq in effect.seqs)
         child.jobs = deque(job for job in child.jobs if job.seq not in back)
-        self._events.append(ev.Returned(child.id, back))
+        self._events.append(ev.JobsReturned(child.id, back))
 
-    def _interrupt(self, effect: fx.Interrupt) -> None:
+    def _interrupt(self, effect: fx.InterruptJob) -> None:
         child = self._children[effect.child]
         if child.running == effect.seq:
-            child.strike = SoftTimeLimitExceeded() if effect.how == "soft" else Killed()
+            child.pending_interrupt = SoftTimeLimitExceeded() if effect.how == "soft" else SandboxKill()
 
     def _settle(self, effect: fx.Settle) -> None:
         settlements: list[Settlement] = []
@@ -302,6 +306,6 @@ class SandboxNode:
             self._events.append(ev.Confirmed(done, settled.stale))
 
     def _dies(self, point: Point, messages: Sequence[Message]) -> bool:
-        """Whether the node, and its children with it, is killed here."""
-        self.is_dead = self.is_dead or any(self._crashes.strikes(point, message) for message in messages)
+        """Return whether the node, together with its children, crashes at this point."""
+        self.is_dead = self.is_dead or any(self._crashes.should_crash(point, message) for message in messages)
         return self.is_dead

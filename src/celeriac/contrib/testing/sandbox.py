@@ -1,5 +1,4 @@
-"""`Sandbox`: an app with its worker inside one test. The same engine as in production, in memory, on a clock that the
-test moves."""
+"""`Sandbox`: run an app's tasks inside a test, with the production engine, an in-memory store and a virtual clock."""
 
 from __future__ import annotations
 
@@ -15,12 +14,12 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 from celeriac.brokers.memory import MemoryBroker
 from celeriac.contrib.testing.clock import Duration, SandboxClock, seconds_of
-from celeriac.contrib.testing.crashes import Crashes, Killed, Point
-from celeriac.contrib.testing.node import Ground, Ran, SandboxNode
-from celeriac.contrib.testing.sent import SentMessage, Wanted
-from celeriac.contrib.testing.waiting import DrivingBackend, DrivingWatcher, Patience
+from celeriac.contrib.testing.crashes import CrashInjector, Point, SandboxKill
+from celeriac.contrib.testing.node import SandboxNode, SandboxResources, SandboxRun
+from celeriac.contrib.testing.sent import MessageMatcher, SentMessage
+from celeriac.contrib.testing.waiting import SandboxBackend, SandboxResultConsumer, WaitMode
 from celeriac.current import standing
-from celeriac.model.clock import CallersClock
+from celeriac.model.clock import AppClock
 from celeriac.model.message import DeadLetter, Message
 from celeriac.stores.memory import discard_memory_store, get_memory_store
 from celeriac.worker.holding import revive_known
@@ -34,23 +33,23 @@ T = TypeVar("T")
 R = TypeVar("R")
 
 _RUNS_MAX = 10_000
-"""More runs than this in one `drain`, and something sends itself again and again."""
+"""Maximum runs in one `drain`. More indicate a task that keeps sending itself."""
 _SOON_S = 0.001
-"""What is due so soon after a moment belongs to it: points in time have microseconds, sums of seconds a little more."""
+"""Events due this soon after a time count as due at that time. This absorbs rounding errors."""
 _OTHERS_S = 0.005
-"""So long other coroutines may go on before it is looked again whether one of them has sent something."""
+"""Real time that other coroutines get to send a task before the sandbox polls again."""
 _LEASE_S = 1e12
-"""The worker of a sandbox renews its lease in time, always."""
+"""Effectively infinite, so that advancing the clock never expires the worker's lease."""
 
 _names = itertools.count(1)
 
 
-class _Before(NamedTuple):
-    """What the app had outside."""
+class _SavedAppState(NamedTuple):
+    """The app state that the sandbox replaces and restores on exit."""
 
     sender: Sender
     watcher: Watcher
-    times: CallersClock
+    times: AppClock
     always_eager: Any
     current: AbstractContextManager[None]
 
@@ -58,50 +57,59 @@ class _Before(NamedTuple):
 class Sandbox:
     """Runs the tasks of an app inside a test: ``with Sandbox(app) as sandbox:``.
 
-    Inside, all that the app sends stays in memory, whatever its settings and the environment say. Nothing runs by
-    itself: `drain` runs what is ready, `advance` lets time pass, and who waits for a result (`result.get()`) has the
-    tasks run that it needs.
+    Inside the block, all messages stay in memory, regardless of the app's settings and the environment. Tasks run only
+    on
+    request: `drain` runs the ready tasks, `advance` moves the clock, and `result.get()` runs tasks until the result is
+    available.
 
-    :param worker: options of the worker, as for `app.worker_config`
+    Args:
+        app: The app under test.
+        **worker: Worker options, as for `app.worker_config`.
     """
 
     def __init__(self, app: Celeriac, **worker: Any) -> None:
         self.app = app
         self.clock = SandboxClock()
         self.sent: list[SentMessage] = []
-        """All messages that the broker got, in order: calls, what follows in workflows, and repetitions."""
-        self.ran: list[Ran] = []
+        """All messages that the broker received, in order: calls, workflow steps and retries."""
+        self.ran: list[SandboxRun] = []
         """All runs, in order."""
         self._worker = worker
         self._url = f"memory://sandbox-{next(_names)}"
         self._store = get_memory_store(self._url.partition("://")[2], self.clock)
-        self._store.on_messages = self._note
-        self._crashes = Crashes()
+        self._store.on_messages = self._record_sent
+        self._crashes = CrashInjector()
         self._lock = threading.RLock()
         self._depth = 0
-        """How many bodies are under way: one may wait for another."""
+        """The number of task bodies in progress. They nest when a task waits for another."""
         self._broker: MemoryBroker | None = None
         self._node: SandboxNode | None = None
-        self._before: _Before | None = None
+        self._before: _SavedAppState | None = None
 
-    # ------------------------------------------------------------ around a test
+    # ------------------------------------------------------------ context manager
 
-    def __enter__(self) -> Sandbox:  # noqa: PYI034 - typing has Self from 3.11 only
+    def __enter__(self) -> Sandbox:  # noqa: PYI034 - typing.Self needs Python 3.11
         if self._before is not None:
             raise RuntimeError("this sandbox is open already")
         app = self.app
         current = standing(app)
         current.__enter__()
-        self._before = _Before(app.sender, app.watcher, app.times, app.conf.changes.get("task_always_eager"), current)
+        self._before = _SavedAppState(
+            app.sender, app.watcher, app.times, app.conf.changes.get("task_always_eager"), current
+        )
         app.sender = Sender(lambda: MemoryBroker(self._url, {}))
-        app.watcher = DrivingWatcher(lambda: DrivingBackend(self._url, self), self.clock)
+        app.watcher = SandboxResultConsumer(lambda: SandboxBackend(self._url, self), self.clock)
         app.times = self.clock
-        # A change of settings also makes forget what was settled with the sender before.
+        # Changing a setting also clears the resolved options that were cached for the previous producer.
         app.conf["task_always_eager"] = False
         return self
 
     def __exit__(self, kind: object, error: object, trace: object) -> None:
-        """Leave. Raises AssertionError for a `crash_at` that was never reached: such a test proves nothing."""
+        """Restore the app.
+
+        Raises:
+            AssertionError: A `crash_at` point was never reached, so the test did not exercise it.
+        """
         if self._before is None:
             return
         unreached = self._crashes.unreached()
@@ -119,44 +127,54 @@ class Sandbox:
             self._node.close()
         discard_memory_store(self._store.name)
         if unreached and error is None:
-            raise AssertionError(f"no run has come to where it was to die: {', '.join(unreached)}")
+            raise AssertionError(f"no run reached the requested crash point: {', '.join(unreached)}")
 
     # ------------------------------------------------------------ running
 
-    def drain(self) -> list[Ran]:
-        """Run all that is ready now, and what follows from it, until nothing is; the runs, in order.
+    def drain(self) -> list[SandboxRun]:
+        """Run all ready tasks, and the tasks that they send, until none is ready.
 
-        Raises RuntimeError if that does not end.
+        Returns:
+            The runs, in order.
+
+        Raises:
+            RuntimeError: Tasks are still ready after 10,000 runs.
         """
-        return self._apart(self._drain)
+        return self._call_outside_loop(self._drain)
 
-    def _drain(self) -> list[Ran]:
+    def _drain(self) -> list[SandboxRun]:
         with self._lock:
             first = len(self.ran)
             while self._turn():
                 if len(self.ran) - first > _RUNS_MAX:
                     raise RuntimeError(
-                        f"more than {_RUNS_MAX} runs without an end, the last of {self.ran[-1].task}: does it send itself "
-                        "again each time? Give the repetition a countdown, and use advance()"
+                        f"more than {_RUNS_MAX} runs in one drain; the last was {self.ran[-1].task}. If it sends itself "
+                        "on every run, give that call a countdown and use advance()"
                     )
             return self.ran[first:]
 
-    def advance(self, duration: Duration) -> list[Ran]:
-        """Let time pass, ``advance("3 days")``: all that becomes due runs at its time, in order; the runs.
+    def advance(self, duration: Duration) -> list[SandboxRun]:
+        """Advance the virtual clock, running each task at the time when it becomes due.
 
-        Called within a task, the task takes that long: over one of its time limits it is broken off.
+        When called inside a task, it simulates the task taking that long, and the task's time limits apply.
+
+        Args:
+            duration: Seconds, a timedelta, or text such as ``"3 days"``.
+
+        Returns:
+            The runs, in order.
         """
         seconds = seconds_of(duration)
-        return self._apart(lambda: self._advance(seconds))
+        return self._call_outside_loop(lambda: self._advance(seconds))
 
-    def _advance(self, seconds: float) -> list[Ran]:
+    def _advance(self, seconds: float) -> list[SandboxRun]:
         with self._lock:
             first = len(self.ran)
             until = self.clock.monotonic() + seconds
             while True:
                 self._drain()
                 if self._depth:
-                    self._worker_node().strike()
+                    self._worker_node().raise_pending_interrupt()
                 at = self._next_at()
                 if at is None or at > until + _SOON_S:
                     break
@@ -167,27 +185,34 @@ class Sandbox:
     def crash_at(
         self, point: Point, task: Any = None, *, calling: str | None = None, times: int = 1, after: int = 0
     ) -> None:
-        """Have the process die at this point of the next run, as by `kill -9`: of `task`, or of any.
+        """Simulate `kill -9` at a point of an upcoming run.
 
-        The points: ``before_body``, ``in_body`` (as the body calls `calling`, a function by its dotted name),
-        ``after_body``, ``before_commit``, ``after_commit``. With `times`, also in the runs after it; with `after`, so many
-        get past this point first. What becomes of the task is up to the worker: it runs again, or after too many crashes is
-        a dead letter.
+        The worker handles the crash as in production: the task runs again, or is dead-lettered after too many crashes.
+
+        Args:
+            point: ``before_body``, ``in_body``, ``after_body``, ``before_commit`` or ``after_commit``.
+            task: The task, or its name. None matches any task.
+            calling: For ``in_body``, the dotted name of the function whose call triggers the crash.
+            times: The number of runs to crash.
+            after: The number of runs that pass the point before the first crash.
+
+        Raises:
+            ValueError: `point` is unknown, or `calling` is missing, not applicable or cannot be resolved.
         """
-        self._crashes.order(point, _name_of(task), times, calling, after)
+        self._crashes.add_rule(point, _name_of(task), times, calling, after)
 
     def kill(self, *_args: Any, **_kwargs: Any) -> None:
-        """Kill the process of the task that calls this. It takes any arguments, to stand for a function of yours."""
+        """Simulate `kill -9` of the calling task. Accepts any arguments, so that it can replace any function."""
         self._crashes.kill()
 
-    # ------------------------------------------------------------ looking
+    # ------------------------------------------------------------ inspection
 
     def dead(self, queue: str | None = None) -> Sequence[DeadLetter]:
-        """Dead letters, and messages that wait for a task of their name, newest first."""
+        """Return the dead letters, including messages parked because their task is unknown, newest first."""
         return self._worker_broker().dead(queue, _RUNS_MAX)
 
     def sent_of(self, task: Any) -> list[SentMessage]:
-        """What was sent of one task."""
+        """Return the sent messages of one task, given as a task or a name."""
         name = _name_of(task)
         return [one for one in self.sent if one.task == name]
 
@@ -200,19 +225,28 @@ class Sandbox:
         times: int | None = None,
         **options: Any,
     ) -> SentMessage:
-        """Fail unless such a message was sent (with `times`: exactly so often); the first one.
+        """Assert that a matching message was sent. Only the given criteria are compared.
 
-        What is not named does not matter. Options are those of `apply_async`: queue, countdown, eta, expires, priority,
-        headers, task_id, ... Values as `mock.ANY` may stand in `args` and `kwargs`.
+        Args:
+            task: The task, or its name.
+            args: The positional arguments. They may contain matchers such as `mock.ANY`.
+            kwargs: The keyword arguments. They may contain matchers too.
+            times: The exact number of matching messages. By default, at least one.
+            **options: Options of `apply_async`, such as queue, countdown, eta, expires, priority, headers or task_id.
+
+        Returns:
+            The first matching message.
         """
-        wanted = Wanted(_name_of(task), args, kwargs, options)
+        wanted = MessageMatcher(_name_of(task), args, kwargs, options)
         found = [one for one in self.sent if not wanted.differences(one)]
         if times is not None and times < 1:
-            raise ValueError("times counts from 1; for none there is assert_not_sent()")
+            raise ValueError("times must be at least 1; use assert_not_sent() to expect no message")
         if not found:
-            raise AssertionError(f"{wanted} was not sent. {wanted.told(self.sent)}")
+            raise AssertionError(f"{wanted} was not sent. {wanted.describe_sent(self.sent)}")
         if times is not None and len(found) != times:
-            raise AssertionError(f"{wanted} was sent {len(found)} times, not {times}. {wanted.told(self.sent)}")
+            raise AssertionError(
+                f"{wanted} was sent {len(found)} times, not {times}. {wanted.describe_sent(self.sent)}"
+            )
         return found[0]
 
     def assert_not_sent(
@@ -222,59 +256,62 @@ class Sandbox:
         kwargs: Mapping[str, Any] | None = None,
         **options: Any,
     ) -> None:
-        """Fail if such a message was sent; without arguments, if anything was."""
-        wanted = Wanted(_name_of(task), args, kwargs, options)
+        """Assert that no matching message was sent (see `assert_sent`). Without arguments, any message matches."""
+        wanted = MessageMatcher(_name_of(task), args, kwargs, options)
         found = [one for one in self.sent if not wanted.differences(one)]
         if found:
             listed = "\n".join(f"  {one!r}" for one in found)
             raise AssertionError(f"{wanted} was sent:\n{listed}")
 
-    # ------------------------------------------------------------ for who waits
+    # ------------------------------------------------------------ waiting for results
 
-    def await_news(self, look: Callable[[], Sequence[T]], wait_s: float, patience: Patience) -> Sequence[T]:
-        """What `look` finds, as soon as that is something: until then tasks run and time passes, at most `wait_s`.
+    def run_until(self, poll: Callable[[], Sequence[T]], wait_s: float, mode: WaitMode) -> Sequence[T]:
+        """Run tasks and advance the clock until `poll` returns something, for at most `wait_s` virtual seconds.
 
-        Raises RuntimeError if nothing can ever come.
+        Raises:
+            RuntimeError: The wait has no timeout and no message is left that could end it.
         """
-        return self._apart(lambda: self._await_news(look, wait_s, patience))
+        return self._call_outside_loop(lambda: self._run_until(poll, wait_s, mode))
 
-    def _await_news(self, look: Callable[[], Sequence[T]], wait_s: float, patience: Patience) -> Sequence[T]:
+    def _run_until(self, poll: Callable[[], Sequence[T]], wait_s: float, mode: WaitMode) -> Sequence[T]:
         with self._lock:
             ends_at = self.clock.monotonic() + wait_s
             while True:
-                found = look()
+                found = poll()
                 if found or wait_s <= 0:
                     return found
                 if self._turn():
                     continue
                 at = self._next_at()
-                if at is not None and (at <= ends_at or patience is Patience.SHARED):
+                if at is not None and (at <= ends_at or mode is WaitMode.SHARED):
                     self.clock.move_to(at)
                     continue
-                if at is None and patience is Patience.ENDLESS:
+                if at is None and mode is WaitMode.NO_TIMEOUT:
                     raise RuntimeError(
-                        "this waits for ever: no message is left that could bring the result. Look at sandbox.sent, "
+                        "this wait would never end: no message is left that could produce the result. Check sandbox.sent, "
                         "sandbox.ran and sandbox.dead(), or give the wait a timeout"
                     )
-                if patience is not Patience.SHARED:
+                if mode is not WaitMode.SHARED:
                     self.clock.move_to(ends_at)
                     return ()
                 break
         time.sleep(_OTHERS_S)
         return ()
 
-    # ------------------------------------------------------------ inside
+    # ------------------------------------------------------------ internals
 
-    def _apart(self, call: Callable[[], R]) -> R:
-        """What `call` returns. On an event loop it is called on a thread of its own, and waited for: tasks may need
-        loops, and a thread runs one at a time."""
+    def _call_outside_loop(self, call: Callable[[], R]) -> R:
+        """Return `call()`, running it on another thread if this thread has a running event loop.
+
+        Tasks may need their own event loops, and a thread can run only one at a time.
+        """
         asyncio = sys.modules.get("asyncio")
-        if asyncio is None or asyncio._get_running_loop() is None:  # noqa: SLF001 - its public form raises
+        if asyncio is None or asyncio._get_running_loop() is None:  # noqa: SLF001 - the public function raises
             return call()
         with ThreadPoolExecutor(1) as pool:
             return pool.submit(copy_context().run, call).result()
 
-    def _note(self, messages: Sequence[Message]) -> None:
+    def _record_sent(self, messages: Sequence[Message]) -> None:
         accept = frozenset(self.app.conf["accept_content"])
         self.sent += [SentMessage(message, self.clock.wall(), accept) for message in messages]
 
@@ -286,13 +323,13 @@ class Sandbox:
         finally:
             self._depth -= 1
         if node.is_dead:
-            self._bury(node)
+            self._discard_node(node)
             if self._depth:
-                raise Killed("killed in the sandbox, with the worker that ran it")
+                raise SandboxKill("killed in the sandbox, with the worker that ran it")
         return moved
 
-    def _bury(self, node: SandboxNode) -> None:
-        """A worker was killed: what it had goes to the next one."""
+    def _discard_node(self, node: SandboxNode) -> None:
+        """Discard a crashed node and end its lease, so that the next node receives its messages."""
         if self._node is node:
             self._node = None
             node.close()
@@ -300,7 +337,7 @@ class Sandbox:
             self._broker = None
 
     def _next_at(self) -> float | None:
-        """When time alone lets something happen, which is not now; None: never."""
+        """Return the monotonic time of the next timed event, always in the future, or None if there is none."""
         at = self._worker_node().next_at()
         return None if at is None else max(at, self.clock.monotonic() + _SOON_S)
 
@@ -321,18 +358,18 @@ class Sandbox:
             queues = config.queues if "queues" in self._worker else None
             broker = self._worker_broker()
             revive_known(broker, tasks)
-            ground = Ground(
+            resources = SandboxResources(
                 broker,
                 app.watcher.backend(),
                 self.clock,
                 lambda: tuple(self._store.queues_by_name) if queues is None else queues,
             )
-            self._node = SandboxNode(config, tasks, ground, self._crashes, self.ran.append)
+            self._node = SandboxNode(config, tasks, resources, self._crashes, self.ran.append)
         return self._node
 
 
 def _name_of(task: Any) -> str | None:
     name = task if task is None or isinstance(task, str) else getattr(task, "name", None) or getattr(task, "task", None)
     if name is not None and not isinstance(name, str):
-        raise TypeError(f"{task!r} is no task, nor the name of one")
+        raise TypeError(f"{task!r} is neither a task nor a task name")
     return name

@@ -1,4 +1,4 @@
-"""What was sent, as it lies on the wire, and how to find it there."""
+"""Messages sent in a sandbox, and matching them against a test's expectations."""
 
 from __future__ import annotations
 
@@ -16,24 +16,25 @@ from celeriac.wire.protocol2 import decode_request
 from celeriac.wire.serializers import by_content_type
 
 _SHOWN_MAX = 20
-"""So many messages are listed when the one that was looked for is not there."""
+"""Maximum number of messages listed in a failed assertion."""
 _NEAR_S = 2.0
-"""Points in time are compared this closely: the machine's clock goes on between a call and its message."""
+"""Tolerance for comparing datetimes, because real time passes between a call and its message."""
 
 
 class SentMessage:
-    """One message as the broker got it.
+    """A message as the broker received it.
 
-    :param message: its bytes
-    :param at: when it came, POSIX seconds on the sandbox's clock
-    :param accept: content types that may be read
+    Args:
+        message: The encoded message.
+        at: When it was sent, as a POSIX timestamp on the sandbox's clock.
+        accept: The content types that may be decoded.
     """
 
     def __init__(self, message: Message, at: float, accept: frozenset[str]) -> None:
         self.message = message
         self.at = at
         self.machine_at = time.time()
-        """The same on the machine's clock, which callers read."""
+        """When it was sent, on the real clock that the code under test reads."""
         self._accept = accept
 
     @property
@@ -48,12 +49,12 @@ class SentMessage:
 
     @property
     def queue(self) -> str:
-        """Where it went."""
+        """The queue that the message was sent to."""
         return self.message.queue
 
     @property
     def body(self) -> bytes:
-        """The body as bytes: arguments and what follows, serialized, maybe compressed."""
+        """The serialized, possibly compressed body: the arguments and any workflow data."""
         return self.message.body
 
     @cached_property
@@ -64,7 +65,7 @@ class SentMessage:
 
     @cached_property
     def fields(self) -> RequestFields:
-        """All that it says, decoded as a worker does it. Raises DecodeError."""
+        """The request, decoded as a worker would decode it. Raises DecodeError."""
         return decode_request(self.message, self._accept)
 
     @property
@@ -79,17 +80,17 @@ class SentMessage:
 
     @property
     def countdown(self) -> float | None:
-        """How many seconds after its sending it is due; None: at once."""
+        """Seconds from sending until the task is due, or None if it has no ETA."""
         return None if self.message.eta_at is None else round(self.message.eta_at - self.at, 3)
 
     @property
     def expires(self) -> float | None:
-        """How many seconds after its sending it expires; None: never."""
+        """Seconds from sending until the task expires, or None if it never does."""
         expires = self.fields.expires
         return None if expires is None else round(expires.timestamp() - self.at, 3)
 
     def option(self, name: str) -> Any:
-        """What it says about an option of `apply_async`. Raises TypeError for a name that is none."""
+        """Return the message's value for an `apply_async` option. Raises TypeError for an unknown option."""
         if name in _OF_MESSAGE:
             return getattr(self.message, name)
         if name in _OF_FIELDS:
@@ -97,20 +98,20 @@ class SentMessage:
         if name in {"countdown", "expires", "headers"}:
             return getattr(self, name)
         known = ", ".join(sorted({*_OF_MESSAGE, *_OF_FIELDS, "countdown", "eta", "expires", "headers"}))
-        raise TypeError(f"assert_sent() knows no option {name!r}; there are {known}")
+        raise TypeError(f"assert_sent() has no option {name!r}; valid options are {known}")
 
     def __repr__(self) -> str:
         values = [repr(value) for value in self.args] + [f"{name}={value!r}" for name, value in self.kwargs.items()]
-        told = [f"queue={self.queue!r}"]
+        parts = [f"queue={self.queue!r}"]
         for name in ("countdown", "expires"):
             seconds = getattr(self, name)
             if seconds is not None:
-                told.append(f"{name}={seconds:g}")
+                parts.append(f"{name}={seconds:g}")
         if self.message.priority is not None:
-            told.append(f"priority={self.message.priority!r}")
+            parts.append(f"priority={self.message.priority!r}")
         if self.fields.retries:
-            told.append(f"retries={self.fields.retries}")
-        return f"{self.task}({', '.join(values)})  {' '.join(told)}"
+            parts.append(f"retries={self.fields.retries}")
+        return f"{self.task}({', '.join(values)})  {' '.join(parts)}"
 
 
 _OF_MESSAGE = frozenset({"queue", "priority", "exchange", "routing_key", "reply_to", "content_type"})
@@ -128,11 +129,14 @@ _OF_FIELDS = {
 }
 
 
-class Wanted:
-    """What a test expects to be sent.
+class MessageMatcher:
+    """A description of a message that a test expects.
 
-    :param task: its name; None: any
-    :param options: as for `apply_async`; only those named count
+    Args:
+        task: The task name, or None for any task.
+        args: The positional arguments, or None for any.
+        kwargs: The keyword arguments, or None for any.
+        options: Options as for `apply_async`. Only the given options are compared.
     """
 
     def __init__(
@@ -148,7 +152,7 @@ class Wanted:
         self._options = dict(options)
 
     def differences(self, sent: SentMessage) -> list[str]:
-        """How this message is not what is wanted, in words; empty if it is."""
+        """Describe how `sent` differs from the expectation. Return an empty list if it matches."""
         found: list[str] = []
         if self._task not in (None, sent.task):
             return [f"task is {sent.task!r}"]
@@ -176,31 +180,34 @@ class Wanted:
         return actual, bool(wanted == actual)
 
     def __str__(self) -> str:
-        told = [] if self._args is None else [f"args={self._args!r}"]
+        parts = [] if self._args is None else [f"args={self._args!r}"]
         if self._kwargs is not None:
-            told.append(f"kwargs={self._kwargs!r}")
-        told += [f"{name}={value!r}" for name, value in self._options.items()]
-        return f"{self._task or 'a task'}{' with ' if told else ''}{', '.join(told)}"
+            parts.append(f"kwargs={self._kwargs!r}")
+        parts += [f"{name}={value!r}" for name, value in self._options.items()]
+        return f"{self._task or 'a task'}{' with ' if parts else ''}{', '.join(parts)}"
 
-    def told(self, sent: Iterable[SentMessage]) -> str:
-        """What was sent instead: the nearest first, and why it does not fit."""
+    def describe_sent(self, sent: Iterable[SentMessage]) -> str:
+        """List the sent messages for an assertion error: those of the expected task first, with their differences."""
         near: list[str] = []
         others: list[str] = []
         for one in sent:
             if self._task in (None, one.task):
-                near.append(f"  {one!r}\n      not this one: {'; '.join(self.differences(one)) or 'it fits'}")
+                near.append(f"  {one!r}\n      differences: {'; '.join(self.differences(one)) or 'none'}")
             else:
                 others.append(f"  {one!r}")
         lines = near + others
         if not lines:
             return "Nothing was sent."
         more = [f"  ... and {len(lines) - _SHOWN_MAX} more"] if len(lines) > _SHOWN_MAX else []
-        return "\n".join(["Sent were:", *lines[:_SHOWN_MAX], *more])
+        return "\n".join(["Sent messages:", *lines[:_SHOWN_MAX], *more])
 
 
 def _is_same(wanted: Any, actual: Any, sent: SentMessage) -> bool:
-    """Whether a value arrived as `actual`: JSON makes lists of tuples, and text of dates. Values that compare equal to
-    many (`mock.ANY`, `pytest.approx`) may stand anywhere in it."""
+    """Return whether `wanted` matches the received value `actual`, allowing for serialization.
+
+    For example, JSON turns tuples into lists and dates into text. Matchers such as `mock.ANY` and `pytest.approx` may
+    appear at any depth.
+    """
     if isinstance(wanted, (list, tuple)) and isinstance(actual, (list, tuple)):
         return len(wanted) == len(actual) and all(map(_is_same, wanted, actual, [sent] * len(actual)))
     if isinstance(wanted, Mapping) and isinstance(actual, Mapping):

@@ -1,4 +1,4 @@
-"""The task that shows that a worker of a test works."""
+"""The ping task that checks whether a test worker is running."""
 
 from __future__ import annotations
 
@@ -7,5 +7,5 @@ from celeriac.shared import shared_task
 
 @shared_task(name="celery.ping")
 def ping() -> str:
-    """The answer is ``pong``."""
+    """Return ``"pong"``."""
     return "pong"

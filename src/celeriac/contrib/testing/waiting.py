@@ -1,4 +1,4 @@
-"""Results in a sandbox: who waits for one has the tasks run that bring it."""
+"""Waiting for results in a sandbox. A wait runs the pending tasks instead of blocking."""
 
 from __future__ import annotations
 
@@ -16,37 +16,37 @@ from celeriac.worker.watcher import Watcher
 T = TypeVar("T")
 
 
-class Patience(Enum):
-    """How a wait goes on when no message is left that could end it."""
+class WaitMode(Enum):
+    """How a wait behaves when no message is left that could produce its result."""
 
-    ENDS = "it has a timeout: time passes until then"
-    ENDLESS = "it would never end: that is an error"
-    SHARED = "it is that of coroutines: another one may still send something"
-
-
-_patience: ContextVar[Patience] = ContextVar("celeriac_sandbox_patience", default=Patience.SHARED)
+    TIMEOUT = "the wait has a timeout: advance the clock to it"
+    NO_TIMEOUT = "the wait would never end: raise an error"
+    SHARED = "the wait serves coroutines: another one may still send a task"
 
 
-class Driver(Protocol):
-    """What lets tasks run, and time pass."""
+_wait_mode: ContextVar[WaitMode] = ContextVar("celeriac_sandbox_patience", default=WaitMode.SHARED)
 
-    def await_news(self, look: Callable[[], Sequence[T]], wait_s: float, patience: Patience) -> Sequence[T]:
-        """What `look` finds, as soon as that is something; empty after `wait_s`."""
+
+class SandboxDriver(Protocol):
+    """Runs tasks and advances the clock on behalf of a wait."""
+
+    def run_until(self, poll: Callable[[], Sequence[T]], wait_s: float, mode: WaitMode) -> Sequence[T]:
+        """Return the first non-empty result of `poll`, or an empty sequence after `wait_s` seconds."""
         ...
 
 
-class DrivingWatcher(Watcher):
-    """Waits by the clock of the sandbox, and tells it how long."""
+class SandboxResultConsumer(Watcher):
+    """Result consumer that waits on the sandbox's clock and records whether each wait has a timeout."""
 
     def wait(self, task_id: str, timeout_s: float | None, *args: Any, **kwargs: Any) -> Record | None:
-        """The final record of a task; None after `timeout_s`."""
+        """Return the final record of a task, or None after `timeout_s`."""
         with _waiting(timeout_s):
             return super().wait(task_id, timeout_s, *args, **kwargs)
 
     def wait_many(
         self, ids: Sequence[str], timeout_s: float | None, *args: Any, **kwargs: Any
     ) -> Generator[list[Record], None, None]:
-        """The final records of many tasks, as they come."""
+        """Yield the final records of many tasks as they arrive."""
         with closing(super().wait_many(ids, timeout_s, *args, **kwargs)) as arriving:
             while True:
                 with _waiting(timeout_s):
@@ -58,59 +58,59 @@ class DrivingWatcher(Watcher):
 
 @contextmanager
 def _waiting(timeout_s: float | None) -> Iterator[None]:
-    token = _patience.set(Patience.ENDLESS if timeout_s is None else Patience.ENDS)
+    token = _wait_mode.set(WaitMode.NO_TIMEOUT if timeout_s is None else WaitMode.TIMEOUT)
     try:
         yield
     finally:
-        _patience.reset(token)
+        _wait_mode.reset(token)
 
 
-class DrivingBackend(MemoryBackend):
-    """The memory backend, whose waits let the sandbox go on instead of blocking."""
+class SandboxBackend(MemoryBackend):
+    """Memory backend whose waits run the sandbox instead of blocking."""
 
-    def __init__(self, url: str, driver: Driver) -> None:
+    def __init__(self, url: str, driver: SandboxDriver) -> None:
         super().__init__(url, {})
         self._driver = driver
 
     def wait(self, ids: Sequence[str], wait_s: float, final: bool = False) -> Sequence[Record]:
-        """Run tasks until one of `ids` has a record (with `final`: its last one); empty after `wait_s`."""
-        look = super().wait
-        return self._driver.await_news(lambda: look(ids, 0.0, final), wait_s, _patience.get())
+        """Run tasks until one of `ids` has a record (a final one if `final`). Return empty after `wait_s`."""
+        poll = super().wait
+        return self._driver.run_until(lambda: poll(ids, 0.0, final), wait_s, _wait_mode.get())
 
     def watch(self) -> Watch:
-        """A standing wait that does the same."""
-        return _DrivingWatch(super().watch(), self._driver)
+        """Return a watch whose waits also run the sandbox."""
+        return _SandboxWatch(super().watch(), self._driver)
 
 
-class _DrivingWatch:
-    """A watch whose `wait` lets the sandbox go on."""
+class _SandboxWatch:
+    """A watch whose `wait` runs the sandbox instead of blocking."""
 
-    def __init__(self, watch: Watch, driver: Driver) -> None:
+    def __init__(self, watch: Watch, driver: SandboxDriver) -> None:
         self._watch = watch
         self._driver = driver
         self._ids: set[str] = set()
 
     def add(self, ids: Sequence[str]) -> None:
-        """Wait for these too."""
+        """Start watching `ids`."""
         self._ids.update(ids)
         self._watch.add(ids)
 
     def discard(self, ids: Sequence[str]) -> None:
-        """Wait for these no longer."""
+        """Stop watching `ids`."""
         self._ids.difference_update(ids)
         self._watch.discard(ids)
 
     def wait(self, wait_s: float) -> Sequence[Record]:
-        """Run tasks until there is news; empty after `wait_s`."""
+        """Run tasks until a watched record changes. Return empty after `wait_s`."""
         if not self._ids:
-            return ()  # nobody waits: time must not pass for that
-        return self._driver.await_news(lambda: self._watch.wait(0.0), wait_s, _patience.get())
+            return ()  # nothing is watched, so the clock must not advance
+        return self._driver.run_until(lambda: self._watch.wait(0.0), wait_s, _wait_mode.get())
 
     def wake(self) -> None:
-        """Have `wait` return soon."""
+        """Make `wait` return soon."""
         self._watch.wake()
 
     def close(self) -> None:
-        """Wait for nothing any more."""
+        """Stop watching all ids."""
         self._ids.clear()
         self._watch.close()

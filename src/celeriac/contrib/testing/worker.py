@@ -1,4 +1,4 @@
-"""A worker inside the process of a test. Celery's names."""
+"""A worker that runs inside the test process. Compatible with Celery's module of the same name."""
 
 from __future__ import annotations
 
@@ -17,17 +17,17 @@ from celeriac.results.joining import allow_join_result
 from celeriac.worker.embedded import EmbeddedWorker
 
 _GRACE_PART = 0.8
-"""The part of the time for its end in which a worker lets tasks run on."""
+"""Fraction of the shutdown timeout during which running tasks may finish."""
 
 _WITHOUT = ("without_heartbeat", "without_mingle", "without_gossip")
-"""Options of Celery's worker that say what this one does not do in any case."""
+"""Celery worker options that are ignored, because this worker does not use the features they disable."""
 
 
 @contextmanager
 def start_worker(
     app: Celeriac,
     concurrency: int = 1,
-    pool: str = "solo",  # noqa: ARG001 - tasks run on threads, whatever it says
+    pool: str = "solo",  # noqa: ARG001 - tasks always run on threads
     loglevel: str | int | None = None,
     logfile: str | None = None,
     perform_ping_check: bool = True,
@@ -35,13 +35,22 @@ def start_worker(
     shutdown_timeout: float = 10.0,
     **worker: Any,
 ) -> Iterator[EmbeddedWorker]:
-    """Inside, a worker of `app` runs on threads of this process, `concurrency` tasks at once; `app` is the current one.
+    """Context manager that runs a worker on threads of this process and makes `app` the current app.
 
-    :param pool: as for the command line; whatever it says, tasks run on threads
-    :param perform_ping_check: wait until the worker has answered the task ``celery.ping``
-    :param worker: further options, as for `app.worker_config`
+    Args:
+        app: The app whose tasks to run.
+        concurrency: The number of tasks that run at once.
+        pool: Ignored; tasks always run on threads.
+        loglevel: The level of the ``celeriac`` logger, unless the app has logging disabled.
+        logfile: Passed to `app.worker_config`.
+        perform_ping_check: Wait until the worker has run the ``celery.ping`` task.
+        ping_task_timeout: Seconds to wait for the ping.
+        shutdown_timeout: Seconds to wait for the worker to stop.
+        **worker: Further options, as for `app.worker_config`.
 
-    Raises RuntimeError if the worker does not answer in time, or does not end in time.
+    Raises:
+        TimeoutError: The worker did not answer the ping in time (`celeriac.exceptions.TimeoutError`).
+        RuntimeError: The worker failed, or did not stop in time.
     """
     importlib.import_module("celeriac.contrib.testing.tasks")
     for name in _WITHOUT:
@@ -62,10 +71,10 @@ def start_worker(
         finally:
             ended = embedded.stop(shutdown_timeout)
         if embedded.error is not None:
-            raise RuntimeError("the worker of this test has failed") from embedded.error
+            raise RuntimeError("the test worker failed") from embedded.error
         if not ended:
             raise RuntimeError(
-                f"the worker did not end within {shutdown_timeout:g} s: a task still runs. Let it end, or raise "
+                f"the worker did not stop within {shutdown_timeout:g} s: a task is still running. Let it finish, or raise "
                 "shutdown_timeout"
             )
 
@@ -78,7 +87,7 @@ def _check(app: Celeriac, queue: str, timeout_s: float) -> None:
 
 @contextmanager
 def _logging(app: Celeriac, loglevel: str | int | None) -> Iterator[None]:
-    """The level of the worker's log, if the app is to log; handlers are the test's business."""
+    """Set the worker's log level temporarily, if the app has logging enabled. Handlers are left to the test."""
     log = logging.getLogger("celeriac")
     before = log.level
     if loglevel is not None and getattr(app, "enable_logging", True):

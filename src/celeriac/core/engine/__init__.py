@@ -1,1 +1,1 @@
-"""The worker's brain: `step(state, events, now) -> effects`, without I/O, clock or chance."""
+"""The worker's state machine, `step(state, events, now) -> effects`. It uses no I/O, clock or randomness."""

@@ -1,36 +1,44 @@
-"""What becomes of a message on its arrival."""
+"""Handling of newly delivered messages."""
 
 from __future__ import annotations
 
 from math import inf
 
-from celeriac.core.engine.effects import Final, Note, SettleItem
+from celeriac.core.engine.effects import FinalState, LogMessage, SettleItem
 from celeriac.core.engine.events import Arrival, Delivered, Now
 from celeriac.core.engine.settling import ACK, BACK, REVOKED_FINAL, conclude, settle_arrival
-from celeriac.core.engine.state import ALONE_WAIT_S, UNKNOWN_NAMES_MAX, UNKNOWN_NOTE_S, Flight, Out, Pool, State
+from celeriac.core.engine.state import (
+    ALONE_WAIT_S,
+    UNKNOWN_NAMES_MAX,
+    UNKNOWN_NOTE_S,
+    EngineState,
+    InFlightJob,
+    PoolState,
+    StepOutput,
+)
 from celeriac.model.message import Bury, Head
 from celeriac.model.policy import TaskPolicy
 from celeriac.model.states import FAILURE, REVOKED
 
-_EXPIRED = Final(REVOKED, "TaskRevokedError", ("expired",))
+_EXPIRED = FinalState(REVOKED, "TaskRevokedError", ("expired",))
 _ONCE_MEMORY = 16.0
-"""About so many arrivals back the share of at-most-once tasks is remembered."""
+"""The approximate number of arrivals over which the share of at-most-once tasks is averaged."""
 _PINNED_HOLD_S = 0.5
-"""With a pinned prefetch, so long is kept what finds no slot: it is wanted here, but other pools must get through."""
+"""How long a job without a slot is held under a fixed prefetch. It is limited so that other pools get messages."""
 _NAME_CHARS_MAX = 255
-"""Of a name that no task has: whoever sends it chooses its length, and it is kept and shown."""
+"""Unknown task names are cut to this length, because the sender controls them and they are stored and logged."""
 _ONCE_RARE = 0.001
-"""A share below this is none."""
+"""A smaller share is rounded to zero."""
 
 
-def on_delivered(state: State, event: Delivered, now: Now, out: Out) -> None:
-    """The broker gave messages: refuse what must not run, queue the rest."""
+def on_delivered(state: EngineState, event: Delivered, now: Now, out: StepOutput) -> None:
+    """Refuse the delivered messages that must not run, and add the others to the backlog."""
     state.asked = 0
     if state.stopping:
         out.items.extend(SettleItem(arrival.delivery.receipt, BACK) for arrival in event.arrivals)
         return
     tasks = state.tasks
-    backlog, mixed = state.home.backlog, state.mixed
+    backlog, mixed = state.default_pool.backlog, state.mixed
     wall = now.wall
     release_at = inf
     if not state.pinned:
@@ -42,56 +50,62 @@ def on_delivered(state: State, event: Delivered, now: Now, out: Out) -> None:
     for arrival in event.arrivals:
         head = arrival.head
         delivery = arrival.delivery
-        if head is None or arrival.fault is not None:
-            _faulty(arrival, out)
+        if head is None or arrival.decode_error is not None:
+            _bury_undecodable(arrival, out)
             continue
         task = tasks.get(head.task)
         expires_at = head.expires_at
         if task is None or delivery.crashes or delivery.cancelled or (expires_at is not None and expires_at <= wall):
             state.next_seq = seq
-            _unusual(state, arrival, head, task, now, release_at, out)
+            _handle_special(state, arrival, head, task, now, release_at, out)
             seq = state.next_seq
             continue
-        flight = Flight(seq, arrival, head, task, task.acks_late is False, release_at=release_at)
+        job = InFlightJob(seq, arrival, head, task, task.acks_late is False, release_at=release_at)
         seq += 1
-        if flight.once or delivery.unsecured:
-            flight.unsecured = not flight.once
+        if job.once or delivery.unsecured:
+            job.unsecured = not job.once
             once += 1
         if mixed:
             backlog = state.pool_of(task).backlog
-        backlog.append(flight)
+        backlog.append(job)
     state.next_seq = seq
     if mixed:
         for pool in state.pools.values():
             _learn_once_mixed(state, pool, first)
-    elif once or state.home.once_share:
-        _learn_once(state, state.home, once, len(event.arrivals), first)
+    elif once or state.default_pool.once_share:
+        _learn_once(state, state.default_pool, once, len(event.arrivals), first)
 
 
-def _learn_once_mixed(state: State, pool: Pool, first: int) -> None:
-    new = [flight.once or flight.unsecured for flight in pool.backlog if flight.seq >= first]
+def _learn_once_mixed(state: EngineState, pool: PoolState, first: int) -> None:
+    new = [job.once or job.unsecured for job in pool.backlog if job.seq >= first]
     once = sum(new)
     if once or (new and pool.once_share):
         _learn_once(state, pool, once, len(new), first)
 
 
-def _learn_once(state: State, pool: Pool, once: int, arrivals: int, first: int) -> None:
+def _learn_once(state: EngineState, pool: PoolState, once: int, arrivals: int, first: int) -> None:
     if not arrivals:
         return
     share = pool.once_share
     share += (once / arrivals - share) * arrivals / (arrivals + _ONCE_MEMORY)
     pool.once_share = share if share > _ONCE_RARE else 0.0
     if once and not state.pinned:
-        # They wait until a slot is empty, and what came with them waits behind them: as long as a reserve lasts.
-        for flight in pool.backlog:
-            if flight.seq >= first and not flight.concluding:
-                flight.release_at += state.policy.reserve_s
+        # At-most-once jobs need an empty slot and delay the rest of their batch, so hold all for `reserve_s` longer.
+        for job in pool.backlog:
+            if job.seq >= first and not job.concluding:
+                job.release_at += state.policy.reserve_s
 
 
-def _unusual(
-    state: State, arrival: Arrival, head: Head, task: TaskPolicy | None, now: Now, release_at: float, out: Out
+def _handle_special(
+    state: EngineState,
+    arrival: Arrival,
+    head: Head,
+    task: TaskPolicy | None,
+    now: Now,
+    release_at: float,
+    out: StepOutput,
 ) -> None:
-    """A message that was cancelled, has expired, has crashed before, or whose task is not known here."""
+    """Handle a message that is cancelled, expired, has crashed before, or names an unknown task."""
     if arrival.delivery.cancelled:
         _end(state, arrival, head, task, REVOKED_FINAL, now, out)
     elif head.expires_at is not None and head.expires_at <= now.wall:
@@ -99,45 +113,55 @@ def _unusual(
     elif task is None:
         _unknown(state, arrival, head, now, out)
     else:
-        flight = Flight(state.take_seq(), arrival, head, task, task.acks_late is False, release_at=release_at)
-        flight.unsecured = arrival.delivery.unsecured and not flight.once
+        job = InFlightJob(state.take_seq(), arrival, head, task, task.acks_late is False, release_at=release_at)
+        job.unsecured = arrival.delivery.unsecured and not job.once
         if arrival.delivery.crashes >= state.policy.crash_limit:
-            _poison(state, flight, now, out)
-        elif state.is_suspect(flight, state.pool_of(task)):
-            flight.release_at = now.monotonic + ALONE_WAIT_S
-            state.line_of(flight).append(flight)
+            _poison(state, job, now, out)
+        elif state.is_suspect(job, state.pool_of(task)):
+            job.release_at = now.monotonic + ALONE_WAIT_S
+            state.backlog_of(job).append(job)
         else:
-            state.line_of(flight).append(flight)
+            state.backlog_of(job).append(job)
 
 
-def _end(state: State, arrival: Arrival, head: Head, task: TaskPolicy | None, final: Final, now: Now, out: Out) -> None:
-    """End a message before its run."""
+def _end(
+    state: EngineState,
+    arrival: Arrival,
+    head: Head,
+    task: TaskPolicy | None,
+    final: FinalState,
+    now: Now,
+    out: StepOutput,
+) -> None:
+    """Give a message a final state without running it."""
     if head.linked:
-        flight = Flight(state.take_seq(), arrival, head, task or TaskPolicy(head.task))
-        conclude(state, out, now, flight, ACK, final, again=True)
+        job = InFlightJob(state.take_seq(), arrival, head, task or TaskPolicy(head.task))
+        conclude(state, out, now, job, ACK, final, again=True)
     else:
         settle_arrival(out, arrival, ACK, final, task)
 
 
-def _faulty(arrival: Arrival, out: Out) -> None:
-    reason = arrival.fault or "the head of the message could not be read"
-    settle_arrival(out, arrival, Bury(reason), Final(FAILURE, "DecodeError", (reason,)), None)
+def _bury_undecodable(arrival: Arrival, out: StepOutput) -> None:
+    reason = arrival.decode_error or "the head of the message could not be read"
+    settle_arrival(out, arrival, Bury(reason), FinalState(FAILURE, "DecodeError", (reason,)), None)
     message = arrival.delivery.message
     fields = {"id": message.id, "queue": message.queue, "reason": reason}
-    out.effects.append(Note("error", "message_buried", "A message cannot be read: it is a dead letter now.", fields))
+    out.effects.append(
+        LogMessage("error", "message_buried", "A message cannot be decoded and was moved to the dead letters.", fields)
+    )
 
 
-def _poison(state: State, flight: Flight, now: Now, out: Out) -> None:
-    crashes = flight.arrival.delivery.crashes
+def _poison(state: EngineState, job: InFlightJob, now: Now, out: StepOutput) -> None:
+    crashes = job.arrival.delivery.crashes
     reason = f"{crashes} runs of this task ended with the death of their process"
-    conclude(state, out, now, flight, Bury(reason), Final(FAILURE, "WorkerLostError", (reason,)), again=True)
+    conclude(state, out, now, job, Bury(reason), FinalState(FAILURE, "WorkerLostError", (reason,)), again=True)
 
 
-def _unknown(state: State, arrival: Arrival, head: Head, now: Now, out: Out) -> None:
+def _unknown(state: EngineState, arrival: Arrival, head: Head, now: Now, out: StepOutput) -> None:
     name = head.task
     shown = name if len(name) <= _NAME_CHARS_MAX else f"{name[:_NAME_CHARS_MAX]}..."
     if state.policy.task_unknown == "fail":
-        _end(state, arrival, head, TaskPolicy(name), Final(FAILURE, "NotRegistered", (name,)), now, out)
+        _end(state, arrival, head, TaskPolicy(name), FinalState(FAILURE, "NotRegistered", (name,)), now, out)
     else:
         reason = f"no task {shown!r} is registered in this worker"
         out.items.append(SettleItem(arrival.delivery.receipt, Bury(reason, parked=True), head=head))
@@ -147,5 +171,7 @@ def _unknown(state: State, arrival: Arrival, head: Head, now: Now, out: Out) -> 
             noted.clear()
         noted[shown] = now.monotonic
         fields = {"task": shown, "id": head.id[:_NAME_CHARS_MAX], "queue": arrival.delivery.message.queue}
-        text = "No task of this name is registered: its messages are parked, or failed if so set, until it is."
-        out.effects.append(Note("warning", "task_unknown", text, fields))
+        text = (
+            "Received an unregistered task; its messages are parked (or failed, if configured) until it is registered."
+        )
+        out.effects.append(LogMessage("warning", "task_unknown", text, fields))

@@ -1,32 +1,32 @@
-"""Jobs in their bodies: their limits, and how they are broken off."""
+"""Time limits and interruption of running jobs."""
 
 from __future__ import annotations
 
-from celeriac.core.engine.effects import Final, Interrupt, Note
+from celeriac.core.engine.effects import FinalState, InterruptJob, LogMessage
 from celeriac.core.engine.events import Now
-from celeriac.core.engine.state import HARD, KILL, SOFT, Child, Flight, Out, State
+from celeriac.core.engine.state import HARD, KILL, SOFT, ChildState, EngineState, InFlightJob, StepOutput
 from celeriac.model.states import FAILURE, REVOKED
 
 
-def begun(state: State, child: Child, flight: Flight, at: float, now: Now, out: Out) -> None:
-    """A job has been in its body since `at`."""
-    flight.started_at = at
+def mark_started(state: EngineState, child: ChildState, job: InFlightJob, at: float, now: Now, out: StepOutput) -> None:
+    """Record that a job started at monotonic time `at`, and set the alarms for its time limits."""
+    job.started_at = at
     child.seen += 1
-    if flight.lost:
-        break_off(state, child, flight, now, out)
+    if job.lost:
+        interrupt_job(state, child, job, now, out)
         return
-    if flight.cancel and not flight.concluding:
-        terminate(state, child, flight, flight.cancel, now, out)
-    soft, hard = limits_of(state, flight)
+    if job.cancel and not job.concluding:
+        terminate(state, child, job, job.cancel, now, out)
+    soft, hard = limits_of(state, job)
     if soft is not None:
-        state.alarm(at + soft, SOFT, child.id, flight.seq)
+        state.alarm(at + soft, SOFT, child.id, job.seq)
     if hard is not None:
-        state.alarm(at + hard, HARD, child.id, flight.seq)
+        state.alarm(at + hard, HARD, child.id, job.seq)
 
 
-def limits_of(state: State, flight: Flight) -> tuple[float | None, float | None]:
-    """The soft and the hard limit of a job: the message's own, else the task's, else the worker's."""
-    head, task, policy = flight.head, flight.task, state.policy
+def limits_of(state: EngineState, job: InFlightJob) -> tuple[float | None, float | None]:
+    """Return a job's soft and hard limit in seconds: the message's, else the task's, else the worker's."""
+    head, task, policy = job.head, job.task, state.policy
     soft, hard = head.soft_time_limit_s, head.time_limit_s
     if soft is None:
         soft = task.soft_time_limit_s if task.soft_time_limit_s is not None else policy.soft_time_limit_s
@@ -35,34 +35,36 @@ def limits_of(state: State, flight: Flight) -> tuple[float | None, float | None]
     return soft, hard
 
 
-def over_hard_limit(state: State, child: Child, flight: Flight, limit_s: float, now: Now, out: Out) -> None:
-    """End a job that has run too long."""
-    if flight.final is None:
-        flight.final = Final(FAILURE, "TimeLimitExceeded", (limit_s,))
-    fields = {"id": flight.head.id, "task": flight.head.task, "limit_s": limit_s, "child": child.id}
+def enforce_hard_limit(
+    state: EngineState, child: ChildState, job: InFlightJob, limit_s: float, now: Now, out: StepOutput
+) -> None:
+    """Interrupt a job that has exceeded its hard time limit, and log it."""
+    if job.final is None:
+        job.final = FinalState(FAILURE, "TimeLimitExceeded", (limit_s,))
+    fields = {"id": job.head.id, "task": job.head.task, "limit_s": limit_s, "child": child.id}
     out.effects.append(
-        Note("error", "time_limit_exceeded", "A task ran over its hard time limit: it is ended.", fields)
+        LogMessage("error", "time_limit_exceeded", "A task exceeded its hard time limit and is being stopped.", fields)
     )
-    break_off(state, child, flight, now, out)
+    interrupt_job(state, child, job, now, out)
 
 
-def break_off(state: State, child: Child, flight: Flight, now: Now, out: Out) -> None:
-    """End a running job by force; its child too if it does not obey."""
-    if flight.broken:
+def interrupt_job(state: EngineState, child: ChildState, job: InFlightJob, now: Now, out: StepOutput) -> None:
+    """Send a hard interrupt to a running job, and schedule the kill of its child in case the job continues."""
+    if job.broken:
         return
-    flight.broken = True
+    job.broken = True
     child.broken_at = now.monotonic
-    out.effects.append(Interrupt(child.id, flight.seq, "hard"))
-    state.alarm(now.monotonic + state.policy.interrupt_wait_s, KILL, child.id, flight.seq)
+    out.effects.append(InterruptJob(child.id, job.seq, "hard"))
+    state.alarm(now.monotonic + state.policy.interrupt_wait_s, KILL, child.id, job.seq)
 
 
-def terminate(state: State, child: Child, flight: Flight, signal: str, now: Now, out: Out) -> None:
-    """End a running job because somebody asked for it."""
-    if flight.final is not None or flight.lost:
+def terminate(state: EngineState, child: ChildState, job: InFlightJob, signal: str, now: Now, out: StepOutput) -> None:
+    """Terminate a running job on request."""
+    if job.final is not None or job.lost:
         return
-    flight.final = Final(REVOKED, "TaskRevokedError", ("terminated",))
-    flight.broken = True
+    job.final = FinalState(REVOKED, "TaskRevokedError", ("terminated",))
+    job.broken = True
     child.broken_at = now.monotonic
-    out.effects.append(Interrupt(child.id, flight.seq, "terminate", signal))
-    # A job may ignore the signal; then its process ends.
-    state.alarm(now.monotonic + state.policy.interrupt_wait_s, KILL, child.id, flight.seq)
+    out.effects.append(InterruptJob(child.id, job.seq, "terminate", signal))
+    # If the job ignores the signal, its process is killed.
+    state.alarm(now.monotonic + state.policy.interrupt_wait_s, KILL, child.id, job.seq)

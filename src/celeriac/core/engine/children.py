@@ -1,106 +1,116 @@
-"""The children of a node: started, up, asked to leave, killed."""
+"""The life cycle of a node's children: starting, retiring and killing them."""
 
 from __future__ import annotations
 
-from celeriac.core.engine.dispatch import not_begun, recall
-from celeriac.core.engine.effects import Kill, Retire, Spawn
+from celeriac.core.engine.dispatch import recall, unstarted_jobs
+from celeriac.core.engine.effects import KillChild, RetireChild, SpawnChild
 from celeriac.core.engine.events import ChildUp, Now
 from celeriac.core.engine.prefetch import first_depth
-from celeriac.core.engine.state import END, LINGER_S, NEIGHBOURS_S, RETIRE_WAIT_S, SPARE, Child, Out, Pool, State
+from celeriac.core.engine.state import (
+    END,
+    LINGER_S,
+    NEIGHBOURS_S,
+    RETIRE_WAIT_S,
+    SPARE,
+    ChildState,
+    EngineState,
+    PoolState,
+    StepOutput,
+)
 
 _RESPAWN_FIRST_S = 0.5
-"""Pause before the second attempt to start a child that dies at its start; it doubles from there."""
+"""The delay before the second restart of a child that dies during startup. It doubles after that."""
 _DOUBLINGS_MAX = 20
 """Keeps the power of two finite."""
 
 
 def respawn_delay_s(failures: int, most_s: float) -> float:
-    """Pause before starting a child anew after so many that died at their start: 0, 0.5, 1, 2, ..."""
+    """Return the restart delay in seconds after `failures` failed starts: 0, 0.5, 1, 2, ..."""
     if failures <= 1:
         return 0.0
     return min(most_s, _RESPAWN_FIRST_S * 2.0 ** min(failures - 2, _DOUBLINGS_MAX))
 
 
-def spawn(state: State, out: Out, pool: Pool, failures: int = 0, *, alone: bool = False) -> None:
+def spawn(state: EngineState, out: StepOutput, pool: PoolState, failures: int = 0, *, alone: bool = False) -> None:
     """Start one child."""
-    child = Child(state.next_child, pool, failures, alone=alone)
+    child = ChildState(state.next_child, pool, failures, alone=alone)
     state.next_child += 1
     state.children[child.id] = child
     (pool.alone if alone else pool.hosts).append(child)
-    out.effects.append(Spawn(child.id, pool.name))
+    out.effects.append(SpawnChild(child.id, pool.name))
 
 
-def spawn_due(state: State, now: Now, out: Out) -> None:
-    """Start the children whose time has come."""
+def spawn_due(state: EngineState, now: Now, out: StepOutput) -> None:
+    """Start the children whose restart delay has passed."""
     due = [start for start in state.spawns if start.at <= now.monotonic]
     state.spawns = [start for start in state.spawns if start.at > now.monotonic]
     for start in due:
         spawn(state, out, start.pool, start.failures, alone=start.alone)
 
 
-def kill(child: Child, out: Out) -> None:
-    """End a child at once. What runs in it and has no final state of its own is innocent."""
+def kill(child: ChildState, out: StepOutput) -> None:
+    """Kill a child. Its running jobs do not count a crash."""
     if child.killed:
         return
     child.killed = True
     child.leaving = True
-    out.effects.append(Kill(child.id))
+    out.effects.append(KillChild(child.id))
 
 
-def condemn(state: State, child: Child, now: Now, out: Out) -> None:
-    """A job in this child does not end: replace the child, let the neighbours finish, then kill it."""
+def condemn(state: EngineState, child: ChildState, now: Now, out: StepOutput) -> None:
+    """Replace a child whose job ignores an interrupt, and kill it once its other running jobs finish."""
     if child.condemned or child.killed:
         return
-    if all(flight.broken or flight.started_at is None for flight in child.flights.values()):
+    if all(job.broken or job.started_at is None for job in child.in_flight.values()):
         kill(child, out)
         return
     child.condemned = True
     child.leaving = True
     if child.replace and not state.stopping:
         child.replace = False
-        spawn(state, out, child.home)
-    flights = not_begun(child)
-    if flights:
-        recall(child, flights, out)
+        spawn(state, out, child.pool_state)
+    in_flight = unstarted_jobs(child)
+    if in_flight:
+        recall(child, in_flight, out)
     state.alarm(now.monotonic + NEIGHBOURS_S, END, child.id)
 
 
-def leave_if_empty(state: State, child: Child, now: Now, out: Out) -> None:
-    """Let a leaving child go when nothing is left in it, or nothing that ends by itself."""
-    if child.condemned and all(flight.broken for flight in child.flights.values()):
+def leave_if_empty(state: EngineState, child: ChildState, now: Now, out: StepOutput) -> None:
+    """Retire a leaving child that is empty, or kill a condemned one that has only interrupted jobs left."""
+    if child.condemned and all(job.broken for job in child.in_flight.values()):
         kill(child, out)
-    elif child.up and not child.flights and not child.retired and not child.killed:
+    elif child.up and not child.in_flight and not child.retired and not child.killed:
         child.retired = True
-        out.effects.append(Retire(child.id))
+        out.effects.append(RetireChild(child.id))
         state.alarm(now.monotonic + RETIRE_WAIT_S, END, child.id)
 
 
-def retiring(state: State, child: Child, now: Now, out: Out) -> None:
-    """A child ends by itself. Where other jobs still run in it, that can take long: its replacement starts already."""
+def begin_retirement(state: EngineState, child: ChildState, now: Now, out: StepOutput) -> None:
+    """Handle a child that has decided to exit. If it still has jobs, start its replacement now."""
     child.leaving = True
     child.retired = True
     state.alarm(now.monotonic + RETIRE_WAIT_S, END, child.id)
-    if not child.home.shared:
+    if not child.pool_state.shared:
         return
-    # It gives back what it had when it decided to end; what was on its way then must be asked for.
-    flights = not_begun(child)
-    if flights:
-        recall(child, flights, out)
-    if child.flights and child.replace and not state.stopping:
+    # The child returns the jobs that it had when it decided. Those still in transit must be recalled.
+    in_flight = unstarted_jobs(child)
+    if in_flight:
+        recall(child, in_flight, out)
+    if child.in_flight and child.replace and not state.stopping:
         child.replace = False
-        spawn(state, out, child.home)
+        spawn(state, out, child.pool_state)
 
 
-def rest(state: State, child: Child, now: Now) -> None:
-    """From now on, a child stays only if it finds a purpose before long."""
+def start_idle_timer(state: EngineState, child: ChildState, now: Now) -> None:
+    """Start the timer after which an unneeded child is retired."""
     child.rests_from = now.monotonic
     if not child.resting:
         child.resting = True
         state.alarm(now.monotonic + LINGER_S, SPARE, child.id)
 
 
-def on_child_up(state: State, event: ChildUp, now: Now, out: Out) -> None:
-    """A child can work."""
+def on_child_up(state: EngineState, event: ChildUp, now: Now, out: StepOutput) -> None:
+    """Mark a child as ready for jobs."""
     child = state.children.get(event.child)
     if child is None or child.up:
         return
@@ -109,6 +119,6 @@ def on_child_up(state: State, event: ChildUp, now: Now, out: Out) -> None:
     child.depth = first_depth(state, child)
     child.progress_at = now.monotonic
     if child.alone:
-        rest(state, child, now)
+        start_idle_timer(state, child, now)
     if child.leaving:
         leave_if_empty(state, child, now, out)

@@ -1,4 +1,4 @@
-"""Which child runs what."""
+"""Assignment of jobs to children."""
 
 from __future__ import annotations
 
@@ -6,23 +6,23 @@ from collections.abc import Sequence
 from itertools import islice
 from math import inf
 
-from celeriac.core.engine.effects import Job, Recall, Run, Secure, SettleItem
+from celeriac.core.engine.effects import Job, RecallJobs, RunJobs, SecureDelivery, SettleItem
 from celeriac.core.engine.events import Confirmed, Now
 from celeriac.core.engine.settling import ACK, hand_back, revoke
-from celeriac.core.engine.state import Child, Flight, Out, Pool, State
+from celeriac.core.engine.state import ChildState, EngineState, InFlightJob, PoolState, StepOutput
 
 
-def fill(state: State, pool: Pool, now: Now, out: Out) -> None:
-    """Give a pool's backlog to its children: idle slots first, spread evenly, then up to each child's depth."""
+def dispatch_backlog(state: EngineState, pool: PoolState, now: Now, out: StepOutput) -> None:
+    """Dispatch a pool's backlog evenly to idle slots first, and then up to each child's prefetch depth."""
     backlog, t = pool.backlog, now.monotonic
-    look_at = t + state.policy.overrun_s
+    check_at = t + state.policy.overrun_s
     runs: dict[int, list[Job]] = {}
     ready = [child for child in pool.hosts if child.up and not child.leaving]
     for deep in (False, True):
         if deep:
-            open_ = [c for c in ready if len(c.flights) < c.depth and not c.blocked and not c.awaiting]
+            open_ = [c for c in ready if len(c.in_flight) < c.depth and not c.blocked and not c.awaiting]
         else:
-            open_ = [c for c in ready if len(c.flights) < c.slots]
+            open_ = [c for c in ready if len(c.in_flight) < c.slots]
         if len(open_) > 1:
             open_.sort(key=_load)
         while open_ and backlog:
@@ -31,120 +31,120 @@ def fill(state: State, pool: Pool, now: Now, out: Out) -> None:
                 if not backlog or (deep and (backlog[0].once or backlog[0].unsecured)):
                     open_ = []
                     break
-                flight = backlog.popleft()
-                flights = child.flights
-                if len(flights) < child.slots:
+                held = backlog.popleft()
+                in_flight = child.in_flight
+                if len(in_flight) < child.slots:
                     child.progress_at = t
                     child.blocked = False
-                flights[flight.seq] = flight
-                flight.sent_at = t
-                if look_at < child.look_at:  # noqa: PLR1730 - once per job: no call
-                    child.look_at = look_at
-                some_full |= len(flights) >= (child.depth if deep else child.slots)
-                if flight.unsecured or (flight.once and not flight.acked):
-                    _ask_first(state, child, flight, out)
+                in_flight[held.seq] = held
+                held.sent_at = t
+                if check_at < child.check_at:  # noqa: PLR1730 - once per job: no call
+                    child.check_at = check_at
+                some_full |= len(in_flight) >= (child.depth if deep else child.slots)
+                if held.unsecured or (held.once and not held.acked):
+                    _request_confirmation(state, child, held, out)
                     continue
-                job = Job(flight.seq, flight.arrival, flight.final if flight.verdict is not None else None)
+                job = Job(held.seq, held.arrival, held.final if held.verdict is not None else None)
                 jobs = runs.get(child.id)
                 if jobs is None:
                     runs[child.id] = [job]
                 else:
                     jobs.append(job)
             if some_full:
-                open_ = [c for c in open_ if len(c.flights) < (c.depth if deep else c.slots)]
+                open_ = [c for c in open_ if len(c.in_flight) < (c.depth if deep else c.slots)]
         if not backlog:
             break
     for child_id, jobs in runs.items():
-        out.effects.append(Run(child_id, tuple(jobs)))
+        out.effects.append(RunJobs(child_id, tuple(jobs)))
 
 
-def give_alone(state: State, child: Child, flight: Flight, now: Now, out: Out) -> None:
-    """Give an idle child the one job that it is there for."""
-    child.progress_at = flight.sent_at = now.monotonic
+def dispatch_isolated(state: EngineState, child: ChildState, held: InFlightJob, now: Now, out: StepOutput) -> None:
+    """Dispatch a suspect job to an idle child that is reserved for isolated runs."""
+    child.progress_at = held.sent_at = now.monotonic
     child.blocked = False
-    child.look_at = now.monotonic + state.policy.overrun_s
-    child.flights[flight.seq] = flight
-    if flight.unsecured or (flight.once and not flight.acked):
-        _ask_first(state, child, flight, out)
+    child.check_at = now.monotonic + state.policy.overrun_s
+    child.in_flight[held.seq] = held
+    if held.unsecured or (held.once and not held.acked):
+        _request_confirmation(state, child, held, out)
     else:
-        out.effects.append(Run(child.id, (Job(flight.seq, flight.arrival),)))
+        out.effects.append(RunJobs(child.id, (Job(held.seq, held.arrival),)))
 
 
-def _load(child: Child) -> float:
-    """How much each slot of a child has to do."""
-    return len(child.flights) / child.slots
+def _load(child: ChildState) -> float:
+    """Return the number of jobs per slot of a child."""
+    return len(child.in_flight) / child.slots
 
 
-def _ask_first(state: State, child: Child, flight: Flight, out: Out) -> None:
-    """The slot is kept for it; it runs when the broker has confirmed that nobody else will, or that a death would count."""
-    flight.confirming = True
+def _request_confirmation(state: EngineState, child: ChildState, held: InFlightJob, out: StepOutput) -> None:
+    """Reserve the slot until the broker confirms the job's early acknowledgement, or that the job is secured."""
+    held.confirming = True
     child.awaiting += 1
-    receipt = flight.arrival.delivery.receipt
-    assert receipt not in state.confirming, "a message is acknowledged at its start once"
-    state.confirming[receipt] = flight
-    if flight.unsecured:
-        out.effects.append(Secure(receipt))
+    receipt = held.arrival.delivery.receipt
+    assert receipt not in state.confirming, "a message must not await two confirmations"
+    state.confirming[receipt] = held
+    if held.unsecured:
+        out.effects.append(SecureDelivery(receipt))
     else:
         out.items.append(SettleItem(receipt, ACK, confirm=True))
 
 
-def on_confirmed(state: State, event: Confirmed, now: Now, out: Out) -> None:
-    """The broker has committed acknowledgements at start and secured suspects, or found them stale."""
+def on_confirmed(state: EngineState, event: Confirmed, now: Now, out: StepOutput) -> None:
+    """Run the jobs that the broker has acknowledged early or secured, and drop the stale ones."""
     for receipt in event.stale:
-        flight = state.confirming.pop(receipt, None)
-        if flight is not None:
-            _stop_awaiting(state, flight, keep=False)
+        held = state.confirming.pop(receipt, None)
+        if held is not None:
+            _stop_awaiting(state, held, keep=False)
     for receipt in event.done:
-        flight = state.confirming.pop(receipt, None)
-        if flight is None:
+        held = state.confirming.pop(receipt, None)
+        if held is None:
             continue
-        flight.acked, flight.unsecured = flight.once, False
-        runs = flight.cancel is None and not (state.over if flight.acked else state.stopping)
-        child = _stop_awaiting(state, flight, keep=runs)
-        if flight.cancel is not None:
-            revoke(state, out, now, flight)
-        elif state.over or (child is None and not flight.acked):
-            hand_back(out, flight)
+        held.acked, held.unsecured = held.once, False
+        runs = held.cancel is None and not (state.over if held.acked else state.stopping)
+        child = _stop_awaiting(state, held, keep=runs)
+        if held.cancel is not None:
+            revoke(state, out, now, held)
+        elif state.over or (child is None and not held.acked):
+            hand_back(out, held)
         elif child is None:
-            flight.release_at = inf
-            state.line_of(flight).appendleft(flight)
+            held.release_at = inf
+            state.backlog_of(held).appendleft(held)
         else:
-            child.progress_at = flight.sent_at = now.monotonic
-            child.look_at = min(child.look_at, now.monotonic + state.policy.overrun_s)
-            out.effects.append(Run(child.id, (Job(flight.seq, flight.arrival),)))
+            child.progress_at = held.sent_at = now.monotonic
+            child.check_at = min(child.check_at, now.monotonic + state.policy.overrun_s)
+            out.effects.append(RunJobs(child.id, (Job(held.seq, held.arrival),)))
 
 
-def _stop_awaiting(state: State, flight: Flight, *, keep: bool) -> Child | None:
-    """The child whose slot was kept for it, if it can still run it; else the slot is free again."""
-    flight.confirming = False
+def _stop_awaiting(state: EngineState, held: InFlightJob, *, keep: bool) -> ChildState | None:
+    """Return the child that reserved a slot for the job. If it cannot run the job, free the slot and return None."""
+    held.confirming = False
     for child in state.children.values():
-        if flight.seq in child.flights:
+        if held.seq in child.in_flight:
             child.awaiting -= 1
             if keep and not child.leaving:
                 return child
-            del child.flights[flight.seq]
+            del child.in_flight[held.seq]
             return None
     return None
 
 
-def recall(child: Child, flights: Sequence[Flight], out: Out) -> None:
-    """Ask a child for those of these jobs that it has not begun."""
-    for flight in flights:
-        flight.recalled = True
-    seqs = tuple(flight.seq for flight in flights)
+def recall(child: ChildState, in_flight: Sequence[InFlightJob], out: StepOutput) -> None:
+    """Ask a child to return those of these jobs that it has not started."""
+    for held in in_flight:
+        held.recalled = True
+    seqs = tuple(held.seq for held in in_flight)
     child.recalls.append(seqs)
-    out.effects.append(Recall(child.id, seqs))
+    out.effects.append(RecallJobs(child.id, seqs))
 
 
-def not_begun(child: Child) -> list[Flight]:
-    """All that this child has been given, was not seen to begin, and has not been asked back."""
-    return [f for f in child.flights.values() if f.started_at is None and not f.recalled and not f.confirming]
+def unstarted_jobs(child: ChildState) -> list[InFlightJob]:
+    """Return the jobs that were sent to the child and are neither known to have started nor recalled."""
+    return [f for f in child.in_flight.values() if f.started_at is None and not f.recalled and not f.confirming]
 
 
-def waiting(child: Child) -> list[Flight]:
-    """What a child has been given beyond its slots and can still be asked back."""
+def queued_jobs(child: ChildState) -> list[InFlightJob]:
+    """Return the jobs that are queued in a child beyond its slots and can still be recalled."""
     return [
-        flight
-        for flight in islice(child.flights.values(), child.slots, None)
-        if flight.started_at is None and not flight.recalled and not flight.confirming
+        held
+        for held in islice(child.in_flight.values(), child.slots, None)
+        if held.started_at is None and not held.recalled and not held.confirming
     ]

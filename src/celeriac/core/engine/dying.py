@@ -1,46 +1,62 @@
-"""The death of a child: what it ran has crashed, what it had not begun has not, and who takes its place."""
+"""Handling of a child's death: crashed jobs, unstarted jobs and the replacement child."""
 
 from __future__ import annotations
 
 from collections.abc import Collection
 
 from celeriac.core.engine.children import respawn_delay_s
-from celeriac.core.engine.effects import Final, Note, SettleItem
-from celeriac.core.engine.events import Died, Now
-from celeriac.core.engine.settling import ACK, BACK, conclude, end_broken, is_owed, settle_final, take_back
-from celeriac.core.engine.staffing import missing, staff
-from celeriac.core.engine.state import CONCLUDE_TRIES_MAX, INNOCENT_S, Child, Flight, Out, Start, State
+from celeriac.core.engine.effects import FinalState, LogMessage, SettleItem
+from celeriac.core.engine.events import ChildDied, Now
+from celeriac.core.engine.settling import (
+    ACK,
+    BACK,
+    conclude,
+    finish_interrupted,
+    needs_failure_path,
+    requeue_jobs,
+    settle_final,
+)
+from celeriac.core.engine.staffing import adjust_children, count_missing
+from celeriac.core.engine.state import (
+    CONCLUDE_TRIES_MAX,
+    INNOCENT_S,
+    ChildState,
+    EngineState,
+    InFlightJob,
+    PendingSpawn,
+    StepOutput,
+)
 from celeriac.model.message import Bury, Release, Verdict
 from celeriac.model.states import FAILURE
 
 
-def on_died(state: State, event: Died, now: Now, out: Out) -> None:
-    """A child is gone: what it ran has crashed, what it had not begun has not."""
+def on_died(state: EngineState, event: ChildDied, now: Now, out: StepOutput) -> None:
+    """Treat a dead child's running jobs as crashed, requeue its unstarted jobs, and replace it."""
     child = state.children.pop(event.child, None)
     if child is None:
         return
-    pool = child.home
+    pool = child.pool_state
     was_host = child in pool.hosts
     for children in (pool.hosts, pool.spares, pool.alone):
         if child in children:
             children.remove(child)
     running = set(event.running)
-    unbegun: list[Flight] = []
-    crashed: list[Flight] = []
-    for flight in child.flights.values():
-        if flight.confirming or flight.lost:
-            continue  # the former waits for its confirmation alone, the latter is no longer ours
-        # What was seen to begin but is not in its body any more was about to report: that is no crash. But it cannot
-        # be run again if it promised to run once, nor if it was being ended.
-        begun = flight.started_at is not None and (flight.acked or flight.final is not None)
-        if begun or flight.seq in running:
-            crashed.append(flight)
+    unbegun: list[InFlightJob] = []
+    crashed: list[InFlightJob] = []
+    for job in child.in_flight.values():
+        if job.confirming or job.lost:
+            continue  # the former only awaits its confirmation, and the latter's lease is lost
+        # A job that started but has left its body was about to report, so it did not crash. It still cannot run again
+        # if it is at-most-once or was being interrupted.
+        begun = job.started_at is not None and (job.acked or job.final is not None)
+        if begun or job.seq in running:
+            crashed.append(job)
         else:
-            unbegun.append(flight)
-    innocent = child.killed or _broken_off(child, now)
-    for flight in crashed:
-        _crash(state, flight, event.reason, now, out, innocent=innocent)
-    take_back(state, out, now, unbegun)
+            unbegun.append(job)
+    innocent = child.killed or _died_of_interrupt(child, now)
+    for job in crashed:
+        _crash(state, job, event.reason, now, out, innocent=innocent)
+    requeue_jobs(state, out, now, unbegun)
     _note_death(state, child, event, crashed, out)
     failures = 0 if child.proven or crashed else child.failures + 1
     again_at = now.monotonic + respawn_delay_s(failures, state.policy.respawn_max_s)
@@ -48,95 +64,103 @@ def on_died(state: State, event: Died, now: Now, out: Out) -> None:
         pass
     elif child.alone:
         if failures and pool.suspects:
-            state.spawns.append(Start(again_at, pool, failures, alone=True))
-    elif was_host and child.replace and missing(state, pool) > 0:
+            state.spawns.append(PendingSpawn(again_at, pool, failures, alone=True))
+    elif was_host and child.replace and count_missing(state, pool) > 0:
         if pool.spares:
-            staff(state, pool, now, out)
+            adjust_children(state, pool, now, out)
         else:
-            state.spawns.append(Start(again_at, pool, failures))
+            state.spawns.append(PendingSpawn(again_at, pool, failures))
 
 
-def _broken_off(child: Child, now: Now) -> bool:
-    """True if a child died of being told to break off a job.
+def _died_of_interrupt(child: ChildState, now: Now) -> bool:
+    """Return whether a child died because one of its jobs was interrupted.
 
-    Where that is told by a signal to the process, the signal can come when the job is over, and hit the next one. Where
-    it is told to the child by the number of the job, only the job itself can be the cause.
+    A process signal can arrive after the job has finished and hit the next one. An interrupt that names the job by its
+    number can affect only that job.
     """
-    if child.home.shared:
-        return any(flight.broken for flight in child.flights.values())
+    if child.pool_state.shared:
+        return any(job.broken for job in child.in_flight.values())
     return now.monotonic - child.broken_at <= INNOCENT_S
 
 
-def _crash(state: State, flight: Flight, reason: str, now: Now, out: Out, *, innocent: bool) -> None:
-    """A job was running when its child died."""
+def _crash(state: EngineState, job: InFlightJob, reason: str, now: Now, out: StepOutput, *, innocent: bool) -> None:
+    """Retry, fail or bury a job that was running when its child died."""
     policy = state.policy
-    task = flight.task
-    if flight.verdict is not None and flight.final is not None:
-        _crash_concluding(state, flight, flight.verdict, flight.final, now, out, innocent=innocent)
+    task = job.task
+    if job.verdict is not None and job.final is not None:
+        _crash_concluding(state, job, job.verdict, job.final, now, out, innocent=innocent)
         return
-    if flight.final is not None:
-        end_broken(state, out, now, flight, flight.final)
+    if job.final is not None:
+        finish_interrupted(state, out, now, job, job.final)
         return
-    lost = Final(FAILURE, "WorkerLostError", (f"the process that ran the task ended: {reason}",))
-    if flight.acked:
-        conclude(state, out, now, flight, ACK, lost)
+    lost = FinalState(FAILURE, "WorkerLostError", (f"the process that ran the task ended: {reason}",))
+    if job.acked:
+        conclude(state, out, now, job, ACK, lost)
     elif innocent:
-        out.items.append(SettleItem(flight.receipt, BACK))
+        out.items.append(SettleItem(job.receipt, BACK))
     elif task.acks_late is True and task.reject_on_worker_lost is False:
-        conclude(state, out, now, flight, ACK, lost)
+        conclude(state, out, now, job, ACK, lost)
     else:
-        before = flight.arrival.delivery.crashes
+        before = job.arrival.delivery.crashes
         if before + 1 >= policy.crash_limit:
-            conclude(state, out, now, flight, Bury(str(lost.args[0]), crashed=True), lost)
+            conclude(state, out, now, job, Bury(str(lost.args[0]), crashed=True), lost)
         else:
             delays = policy.crash_delays_s
             after_s = delays[min(before, len(delays) - 1)] if delays else 0.0
-            out.items.append(SettleItem(flight.receipt, Release(after_s, crashed=True)))
+            out.items.append(SettleItem(job.receipt, Release(after_s, crashed=True)))
 
 
 def _crash_concluding(
-    state: State, flight: Flight, verdict: Verdict, final: Final, now: Now, out: Out, *, innocent: bool
+    state: EngineState,
+    job: InFlightJob,
+    verdict: Verdict,
+    final: FinalState,
+    now: Now,
+    out: StepOutput,
+    *,
+    innocent: bool,
 ) -> None:
-    """Settle it bare; but others depend on the failure path of what is linked, so that it gets some tries more."""
-    # What was told to end itself is what its child died of, whoever else is innocent: else it would be tried for ever.
-    flight.tries += flight.broken or not innocent
-    if is_owed(flight) and flight.tries < CONCLUDE_TRIES_MAX:
-        conclude(state, out, now, flight, verdict, final)
+    """Handle a crash in a failure path. Retry it a few times if other tasks depend on it, else just settle."""
+    # An interrupted job caused its child's death, so it always counts a try. Otherwise it would be retried forever.
+    job.tries += job.broken or not innocent
+    if needs_failure_path(job) and job.tries < CONCLUDE_TRIES_MAX:
+        conclude(state, out, now, job, verdict, final)
         return
-    if is_owed(flight):
-        text = (
-            "The failure path of a task ended its process each time: it is given up, error callbacks may not have run."
-        )
-        fields = {"id": flight.head.id, "task": flight.head.task, "tries": flight.tries, "state": final.state}
-        out.effects.append(Note("error", "failure_path_given_up", text, fields))
-    settle_final(out, flight, verdict, final)
+    if needs_failure_path(job):
+        text = "A task's failure handling killed its process on every attempt; giving up. Error callbacks may not have run."
+        fields = {"id": job.head.id, "task": job.head.task, "tries": job.tries, "state": final.state}
+        out.effects.append(LogMessage("error", "failure_path_given_up", text, fields))
+    settle_final(out, job, verdict, final)
 
 
-def _note_death(state: State, child: Child, event: Died, crashed: Collection[Flight], out: Out) -> None:
+def _note_death(
+    state: EngineState, child: ChildState, event: ChildDied, crashed: Collection[InFlightJob], out: StepOutput
+) -> None:
     expected = child.retired or child.killed or (child.leaving and not crashed)
     fields = {
         "child": child.id,
         "reason": event.reason,
-        "running": [flight.head.id for flight in crashed],
-        "tasks": sorted({flight.head.task for flight in crashed}),
+        "running": [job.head.id for job in crashed],
+        "tasks": sorted({job.head.task for job in crashed}),
     }
     if expected and not crashed:
-        out.effects.append(Note("debug", "child_ended", "A child has ended.", fields))
-    elif child.up and _as_we_wanted(child, crashed):
-        text = "A child was ended with what ran in it, which is given back or over."
-        out.effects.append(Note("info", "child_ended", text, fields))
+        out.effects.append(LogMessage("debug", "child_ended", "A child process exited.", fields))
+    elif child.up and _was_intended(child, crashed):
+        text = "A child process was killed; its running tasks are requeued or marked as finished."
+        out.effects.append(LogMessage("info", "child_ended", text, fields))
     elif child.up:
-        out.effects.append(Note("error", "child_died", "A child died; what it ran is retried or failed.", fields))
+        out.effects.append(
+            LogMessage("error", "child_died", "A child process died; its running tasks are retried or failed.", fields)
+        )
     elif state.stopping:
-        out.effects.append(Note("debug", "child_ended", "A child was stopped at its start.", fields))
+        out.effects.append(LogMessage("debug", "child_ended", "A child process was stopped during startup.", fields))
     else:
-        text = "A child died at its start; it is started again, with growing pauses."
-        out.effects.append(Note("error", "child_start_failed", text, fields))
+        text = "A child process died during startup; restarting it with backoff."
+        out.effects.append(LogMessage("error", "child_start_failed", text, fields))
 
 
-def _as_we_wanted(child: Child, crashed: Collection[Flight]) -> bool:
-    """True if a child died because it was killed from here, or of the signal that was to end the job it ran; and no
-    other job fails by that."""
-    if any(flight.acked and not flight.broken for flight in crashed):
+def _was_intended(child: ChildState, crashed: Collection[InFlightJob]) -> bool:
+    """Return whether the node caused the child's death, by a kill or an interrupt, and no other job fails from it."""
+    if any(job.acked and not job.broken for job in crashed):
         return False
-    return child.killed or (not child.home.shared and bool(crashed) and all(flight.broken for flight in crashed))
+    return child.killed or (not child.pool_state.shared and bool(crashed) and all(job.broken for job in crashed))

@@ -1,4 +1,4 @@
-"""What a node is asked to do. The shell carries effects out in the given order."""
+"""The effects that the engine returns. The node carries them out in order."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from celeriac.core.engine.events import Arrival
 from celeriac.model.message import Head, Message, Receipt, Record, Verdict
 
 
-class Final(Struct, frozen=True, gc=False):
-    """A final state that no child reported: the shell encodes the record.
+class FinalState(Struct, frozen=True, gc=False):
+    """A final task state that the engine decided and no child reported. The node encodes its record.
 
-    `error` is a name of `model.errors` (WorkerLostError, TimeLimitExceeded, TaskRevokedError, NotRegistered,
-    DecodeError); `args` its arguments.
+    `error` names a class in `celeriac.model.errors` (WorkerLostError, TimeLimitExceeded, TaskRevokedError,
+    NotRegistered or DecodeError), and `args` are its arguments.
     """
 
     state: str
@@ -23,69 +23,77 @@ class Final(Struct, frozen=True, gc=False):
 
 
 class Job(Struct, frozen=True, gc=False):
-    """One run of a task in a child; or, with `conclude`, the run of its failure path there: hooks, error
-    callbacks, record, for a task whose own process is gone."""
+    """One run of a task in a child.
+
+    With `conclude`, the child runs only the failure path (hooks, error callbacks and the result record) of a task whose
+    own process is gone.
+    """
 
     seq: int
     arrival: Arrival
-    conclude: Final | None = None
+    conclude: FinalState | None = None
 
 
 class SettleItem(Struct, frozen=True, gc=False):
-    """One settlement to commit. With `final`, the shell adds the record of that state for `head`."""
+    """One settlement to commit. If `final` is set, the node adds a record of that state for `head`."""
 
     receipt: Receipt | None
     verdict: Verdict
     records: tuple[Record, ...] = ()
     follow_ups: tuple[Message, ...] = ()
-    final: Final | None = None
+    final: FinalState | None = None
     head: Head | None = None
     reply_to: str = ""
     confirm: bool = False
-    """Answer with `Confirmed` when it is committed."""
-    ended: Final | None = None
-    """The final state that no child reported, whether it is recorded (`final`) or not: what watchers are told."""
+    """Whether the node must report the commit with a `Confirmed` event."""
+    ended: FinalState | None = None
+    """The final state that the engine decided, for task events. Unlike `final`, it is set even if it is not stored."""
     passed: tuple[str, ...] = ()
-    """As `Settlement.passed`."""
+    """See `Settlement.passed`."""
 
 
-class Secure(Struct, frozen=True, gc=False):
-    """Have the broker note that this delivery is about to run; `Confirmed` follows."""
+class SecureDelivery(Struct, frozen=True, gc=False):
+    """Record in the broker that a delivery is about to run. A `Confirmed` event follows."""
 
     receipt: Receipt
 
 
-class Take(Struct, frozen=True, gc=False):
-    """The node is hungry for so many messages. Replaces the Take before; 0 withdraws it. Deliveries that
-    were under way all the same are accepted."""
+class RequestMessages(Struct, frozen=True, gc=False):
+    """Request up to `limit` messages from the broker.
+
+    This replaces the previous request, and 0 withdraws it. Deliveries that are already in transit are still accepted.
+    """
 
     limit: int
 
 
-class Spawn(Struct, frozen=True, gc=False):
-    """Start a child of this pool; `ChildUp` or `Died` follows, however long its imports last."""
+class SpawnChild(Struct, frozen=True, gc=False):
+    """Start a child of a pool. `ChildUp` or `ChildDied` follows, however long its imports take."""
 
     child: int
     pool: str
 
 
-class Run(Struct, frozen=True, gc=False):
-    """Hand these jobs to a child; it runs them in order."""
+class RunJobs(Struct, frozen=True, gc=False):
+    """Send jobs to a child, which runs them in order."""
 
     child: int
     jobs: tuple[Job, ...]
 
 
-class Recall(Struct, frozen=True, gc=False):
-    """Ask a child for those jobs it has not begun; it answers with `Returned`."""
+class RecallJobs(Struct, frozen=True, gc=False):
+    """Ask a child to return those of these jobs that it has not started. `JobsReturned` follows."""
 
     child: int
     seqs: tuple[int, ...]
 
 
-class Interrupt(Struct, frozen=True, gc=False):
-    """Break into one running job. `soft`: raise SoftTimeLimitExceeded in it. `hard` (time limit, lost lease)
-    and `terminate`: end it; a pool of one slot per child may kill the child at once."""
+class InterruptJob(Struct, frozen=True, gc=False):
+    """Interrupt one running job.
+
+    `soft` raises SoftTimeLimitExceeded in it. `hard` (time limit or lost lease) and `terminate` end it, and a pool with
+    one slot per child may do so by killing the child.
+    """
 
     child: int
     seq: int
@@ -93,26 +101,26 @@ class Interrupt(Struct, frozen=True, gc=False):
     signal: str = "SIGTERM"
 
 
-class Kill(Struct, frozen=True, gc=False):
-    """End a child at once; `Died` follows."""
+class KillChild(Struct, frozen=True, gc=False):
+    """Kill a child immediately. `ChildDied` follows."""
 
     child: int
 
 
-class Retire(Struct, frozen=True, gc=False):
-    """Ask an idle child to end; `Died` follows."""
+class RetireChild(Struct, frozen=True, gc=False):
+    """Ask an idle child to exit. `ChildDied` follows."""
 
     child: int
 
 
 class Settle(Struct, frozen=True, gc=False):
-    """Commit. The shell retries while the broker is away, and drops what has become stale."""
+    """Commit settlements. The node retries while the broker is unavailable, and drops stale ones."""
 
     items: tuple[SettleItem, ...]
 
 
-class Note(Struct, frozen=True, gc=False):
-    """Something people should read. `action` is a stable name; `fields` are structured."""
+class LogMessage(Struct, frozen=True, gc=False):
+    """Write a log record. `action` is a stable identifier, and `fields` are structured data."""
 
     level: Literal["debug", "info", "warning", "error", "critical"]
     action: str
@@ -120,10 +128,22 @@ class Note(Struct, frozen=True, gc=False):
     fields: dict[str, Any]
 
 
-class Exit(Struct, frozen=True, gc=False):
-    """All is settled and every child is gone: end the node with this code."""
+class ExitNode(Struct, frozen=True, gc=False):
+    """Exit the node with this code. All jobs are settled and all children are gone."""
 
     code: int
 
 
-Effect = Union[Take, Spawn, Run, Recall, Interrupt, Kill, Retire, Settle, Secure, Note, Exit]
+Effect = Union[
+    RequestMessages,
+    SpawnChild,
+    RunJobs,
+    RecallJobs,
+    InterruptJob,
+    KillChild,
+    RetireChild,
+    Settle,
+    SecureDelivery,
+    LogMessage,
+    ExitNode,
+]

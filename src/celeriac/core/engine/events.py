@@ -1,4 +1,4 @@
-"""What can happen to a node. The shell feeds these to `step`, in batches, in the order it saw them."""
+"""The events that the engine consumes. The node passes them to `step` in batches, in the order they occurred."""
 
 from __future__ import annotations
 
@@ -10,43 +10,43 @@ from celeriac.model.message import Delivery, Head, Message, Receipt, Record, Ver
 
 
 class Now(Struct, frozen=True, gc=False):
-    """The time of a step."""
+    """The time of a step, on the monotonic clock and the wall clock."""
 
     monotonic: float
     wall: float
 
 
 class Arrival(Struct, frozen=True, gc=False):
-    """A delivery with its decoded head, or with the reason why it cannot be decoded."""
+    """A delivery with its decoded head, or with the reason why the head cannot be decoded."""
 
     delivery: Delivery
     head: Head | None = None
-    fault: str | None = None
+    decode_error: str | None = None
 
 
 class Delivered(Struct, frozen=True, gc=False):
-    """What the broker gave. Answers the last `Take`, which is spent by it (also when empty)."""
+    """The broker delivered messages. This completes the last `RequestMessages`, even if it is empty."""
 
     arrivals: tuple[Arrival, ...]
 
 
 class ChildUp(Struct, frozen=True, gc=False):
-    """A child has imported what it needs and takes work."""
+    """A child has finished its imports and accepts jobs."""
 
     child: int
     slots: int
 
 
-class Started(Struct, frozen=True, gc=False):
-    """A child was seen inside this job's body since `at` (monotonic). Short jobs may finish unseen."""
+class JobStarted(Struct, frozen=True, gc=False):
+    """A job was observed running since monotonic time `at`. Short jobs may finish without this event."""
 
     child: int
     seq: int
     at: float
 
 
-class Finished(Struct, frozen=True, gc=False):
-    """A job ended in its child. All that must be committed with it is encoded already."""
+class JobFinished(Struct, frozen=True, gc=False):
+    """A job finished in its child. The records and messages to commit with it are already encoded."""
 
     child: int
     seq: int
@@ -56,81 +56,85 @@ class Finished(Struct, frozen=True, gc=False):
     records: tuple[Record, ...] = ()
     follow_ups: tuple[Message, ...] = ()
     retiring: bool = False
-    """The child takes nothing more and ends (tasks or memory per child); it returns what it has not begun."""
+    """Whether the child has reached its task or memory limit. It then returns its unstarted jobs and exits."""
     passed: tuple[str, ...] = ()
-    """As `Settlement.passed`."""
+    """See `Settlement.passed`."""
 
 
-class Waits(Struct, frozen=True, gc=False):
-    """A running job waits for the result of another task: until it resumes, its slot is free for others."""
-
-    child: int
-    seq: int
-
-
-class Resumes(Struct, frozen=True, gc=False):
-    """A job that waited goes on."""
+class JobWaiting(Struct, frozen=True, gc=False):
+    """A running job is waiting for another task's result. Its slot is free until it resumes."""
 
     child: int
     seq: int
 
 
-class Returned(Struct, frozen=True, gc=False):
-    """Jobs that a child gave back without beginning them (answer to `Recall`, or at its end)."""
+class JobResumed(Struct, frozen=True, gc=False):
+    """A waiting job has resumed."""
+
+    child: int
+    seq: int
+
+
+class JobsReturned(Struct, frozen=True, gc=False):
+    """A child returned unstarted jobs, in reply to `RecallJobs` or because it is exiting."""
 
     child: int
     seqs: tuple[int, ...]
 
 
-class Died(Struct, frozen=True, gc=False):
-    """A child is gone and all it sent has been read. `running` are the jobs whose bodies it was in."""
+class ChildDied(Struct, frozen=True, gc=False):
+    """A child has exited and all its output has been read. `running` lists the jobs that it was executing."""
 
     child: int
     running: tuple[int, ...]
     reason: str
-    """For people: "signal 9 (SIGKILL)", "exit code 3", "could not import proj.tasks: ..."."""
+    """A readable cause, such as "signal 9 (SIGKILL)", "exit code 3" or "could not import proj.tasks: ..."."""
 
 
 class Confirmed(Struct, frozen=True, gc=False):
-    """The fate of settlements that asked for it (`SettleItem.confirm`), and of what was to be secured (`Secure`)."""
+    """The result of settlements with `SettleItem.confirm` and of `SecureDelivery` effects."""
 
     done: tuple[Receipt, ...]
     stale: tuple[Receipt, ...]
 
 
 class LeaseLost(Struct, frozen=True, gc=False):
-    """These claims are no longer ours: others may run them."""
+    """The node no longer holds these claims, so other nodes may run them."""
 
     receipts: tuple[Receipt, ...]
 
 
-class Cancelled(Struct, frozen=True, gc=False):
-    """Somebody cancelled these tasks; with `terminate`, running ones too."""
+class TasksCancelled(Struct, frozen=True, gc=False):
+    """Tasks were cancelled. With `terminate`, running ones are ended too."""
 
     ids: tuple[str, ...]
     terminate: bool = False
     signal: str = "SIGTERM"
 
 
-class Limits(Struct, frozen=True, gc=False):
-    """Other time limits for this task, in what has not begun. None: the worker's own. A message's own ones stand above
-    both."""
+class TimeLimitsChanged(Struct, frozen=True, gc=False):
+    """The time limits of a task changed, for jobs that have not started.
+
+    None means the worker's limit. A message's own limits override both.
+    """
 
     task: str
     soft_s: float | None = None
     hard_s: float | None = None
 
 
-class Resize(Struct, frozen=True, gc=False):
-    """So many children from now on, in this pool. None: in the default one."""
+class ResizeRequested(Struct, frozen=True, gc=False):
+    """A pool should have this number of children. ``pool=None`` means the default pool."""
 
     children: int
     pool: str | None = None
 
 
-class Stop(Struct, frozen=True, gc=False):
-    """End: finish what runs within `grace_s` (None: as long as it takes), hand back the rest, exit with
-    `code`. A later Stop may shorten the grace, never lengthen it."""
+class StopRequested(Struct, frozen=True, gc=False):
+    """The node should finish running jobs within `grace_s`, hand back the rest, and exit with `code`.
+
+    ``grace_s=None`` waits without limit. A later event can shorten the grace period but never extend it.
+    """
 
     grace_s: float | None
     code: int = 0
@@ -143,17 +147,17 @@ class Tick(Struct, frozen=True, gc=False):
 Event = Union[
     Delivered,
     ChildUp,
-    Started,
-    Finished,
-    Waits,
-    Resumes,
-    Returned,
-    Died,
+    JobStarted,
+    JobFinished,
+    JobWaiting,
+    JobResumed,
+    JobsReturned,
+    ChildDied,
     Confirmed,
     LeaseLost,
-    Cancelled,
-    Limits,
-    Resize,
-    Stop,
+    TasksCancelled,
+    TimeLimitsChanged,
+    ResizeRequested,
+    StopRequested,
     Tick,
 ]

@@ -1,25 +1,25 @@
-"""How jobs leave the node's hands: settled, handed back, or concluded in another child."""
+"""The ways in which a job leaves the node: settled, handed back, or concluded in another child."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from math import inf
 
-from celeriac.core.engine.effects import Final, SettleItem
+from celeriac.core.engine.effects import FinalState, SettleItem
 from celeriac.core.engine.events import Arrival, Now
-from celeriac.core.engine.state import CONCLUDE_WAIT_S, Flight, Out, State
+from celeriac.core.engine.state import CONCLUDE_WAIT_S, EngineState, InFlightJob, StepOutput
 from celeriac.model.message import Ack, Bury, Head, Receipt, Release, Verdict
 from celeriac.model.policy import TaskPolicy
 from celeriac.model.states import FAILURE, REVOKED
 
 ACK = Ack()
 BACK = Release()
-"""Back to the queue at once, un-penalised."""
-REVOKED_FINAL = Final(REVOKED, "TaskRevokedError", ("revoked",))
+"""The verdict that requeues a message immediately, without counting a crash."""
+REVOKED_FINAL = FinalState(REVOKED, "TaskRevokedError", ("revoked",))
 
 
-def stored(final: Final, head: Head, task: TaskPolicy | None) -> bool:
-    """True if a record of this final state is wanted."""
+def should_store(final: FinalState, head: Head, task: TaskPolicy | None) -> bool:
+    """Return whether a result record must be written for this final state."""
     ignored = head.ignore_result
     if ignored is None:
         ignored = task is not None and task.ignore_result
@@ -28,113 +28,126 @@ def stored(final: Final, head: Head, task: TaskPolicy | None) -> bool:
     return final.state == FAILURE and task is not None and task.store_errors_even_if_ignored
 
 
-def settle_arrival(out: Out, arrival: Arrival, verdict: Verdict, final: Final, task: TaskPolicy | None) -> None:
-    """End a message that was never dispatched."""
+def settle_arrival(
+    out: StepOutput, arrival: Arrival, verdict: Verdict, final: FinalState, task: TaskPolicy | None
+) -> None:
+    """Settle a message that was never dispatched."""
     message = arrival.delivery.message
     head = arrival.head or Head(id=message.id, task=message.task)
     out.items.append(_item(arrival.delivery.receipt, verdict, final, head, task, message.reply_to))
 
 
-def settle_final(out: Out, flight: Flight, verdict: Verdict, final: Final) -> None:
-    """End a flight with a state that no child reported."""
-    reply_to = flight.arrival.delivery.message.reply_to
-    out.items.append(_item(flight.receipt, verdict, final, flight.head, flight.task, reply_to))
+def settle_final(out: StepOutput, job: InFlightJob, verdict: Verdict, final: FinalState) -> None:
+    """Settle a job with a final state that no child reported."""
+    reply_to = job.arrival.delivery.message.reply_to
+    out.items.append(_item(job.receipt, verdict, final, job.head, job.task, reply_to))
 
 
 def _item(
-    receipt: Receipt | None, verdict: Verdict, final: Final, head: Head, task: TaskPolicy | None, reply_to: str
+    receipt: Receipt | None, verdict: Verdict, final: FinalState, head: Head, task: TaskPolicy | None, reply_to: str
 ) -> SettleItem:
-    kept = final if stored(final, head, task) else None
+    kept = final if should_store(final, head, task) else None
     return SettleItem(receipt, verdict, final=kept, head=head, reply_to=reply_to, ended=final)
 
 
-def hand_back(out: Out, flight: Flight) -> None:
-    """Give a job that has not begun back to the broker, un-penalised.
+def hand_back(out: StepOutput, job: InFlightJob) -> None:
+    """Return an unstarted job to the broker without counting a crash.
 
-    One that is acknowledged already is published anew: it never began, so at most once still holds.
+    A job that is already acknowledged is published again. It never started, so at-most-once still holds.
     """
-    if flight.acked:
-        out.items.append(SettleItem(None, ACK, follow_ups=(flight.arrival.delivery.message,)))
+    if job.acked:
+        out.items.append(SettleItem(None, ACK, follow_ups=(job.arrival.delivery.message,)))
     else:
-        out.items.append(SettleItem(flight.arrival.delivery.receipt, BACK))
+        out.items.append(SettleItem(job.arrival.delivery.receipt, BACK))
 
 
-def revoke(state: State, out: Out, now: Now, flight: Flight) -> None:
-    """End a job that was cancelled before it began."""
-    if flight.head.linked:
-        conclude(state, out, now, flight, ACK, REVOKED_FINAL, again=True)
+def revoke(state: EngineState, out: StepOutput, now: Now, job: InFlightJob) -> None:
+    """Mark a job as revoked that was cancelled before it started."""
+    if job.head.linked:
+        conclude(state, out, now, job, ACK, REVOKED_FINAL, again=True)
     else:
-        settle_final(out, flight, ACK, REVOKED_FINAL)
+        settle_final(out, job, ACK, REVOKED_FINAL)
 
 
 def conclude(
-    state: State, out: Out, now: Now, flight: Flight, verdict: Verdict, final: Final, *, again: bool = False
+    state: EngineState,
+    out: StepOutput,
+    now: Now,
+    job: InFlightJob,
+    verdict: Verdict,
+    final: FinalState,
+    *,
+    again: bool = False,
 ) -> None:
-    """Run a task's failure path in a child, then settle by `verdict`; when none can, settle at once.
+    """Queue a task's failure path to run in a child, and settle with `verdict` afterwards.
 
-    What is linked is never settled at once: others depend on its failure path. It waits for a child, or goes back to
-    the broker: at the end, and if it would wait long here while the next delivery comes to the same end (`again`).
+    If no child is available, an unlinked task is settled without its failure path. A linked task is not, because other
+    tasks depend on that path. It waits for a child, and returns to the broker at shutdown or, if its next delivery
+    would end the same way (`again`), after a timeout.
     """
-    concluding = Flight(
+    concluding = InFlightJob(
         state.take_seq(),
-        flight.arrival,
-        flight.head,
-        flight.task,
-        acked=flight.acked,
-        release_at=inf if is_owed(flight) and not again else now.monotonic + CONCLUDE_WAIT_S,
+        job.arrival,
+        job.head,
+        job.task,
+        acked=job.acked,
+        release_at=inf if needs_failure_path(job) and not again else now.monotonic + CONCLUDE_WAIT_S,
         final=final,
         verdict=verdict,
-        tries=flight.tries,
+        tries=job.tries,
     )
     if state.over:
-        settle_bare(out, concluding)
+        settle_without_child(out, concluding)
     else:
-        state.pool_of(flight.task).backlog.appendleft(concluding)
+        state.pool_of(job.task).backlog.appendleft(concluding)
 
 
-def is_owed(flight: Flight) -> bool:
-    """True if others depend on the failure path of this task, and it can still go back to the broker to be run."""
-    return flight.head.linked and not flight.acked
+def needs_failure_path(job: InFlightJob) -> bool:
+    """Return whether other tasks depend on the job's failure path and the job can still return to the broker."""
+    return job.head.linked and not job.acked
 
 
-def settle_bare(out: Out, flight: Flight, after_s: float = 0.0) -> None:
-    """End a concluding flight that no child concludes: by its final state alone, or back to the broker if it is owed
-    its failure path. At most once allows no second delivery: then the bare state it is."""
-    verdict, final = flight.verdict, flight.final
-    assert verdict is not None, "only a concluding flight is settled bare"
-    assert final is not None, "a concluding flight knows its final state"
-    if is_owed(flight):
+def settle_without_child(out: StepOutput, job: InFlightJob, after_s: float = 0.0) -> None:
+    """Settle a concluding job for which no child is available.
+
+    The job returns to the broker if other tasks depend on its failure path. Otherwise, and always for at-most-once
+    jobs, only its final state is recorded.
+    """
+    verdict, final = job.verdict, job.final
+    assert verdict is not None, "only a concluding job can be settled without a child"
+    assert final is not None, "a concluding job must have a final state"
+    if needs_failure_path(job):
         crashed = isinstance(verdict, Bury) and verdict.crashed
-        out.items.append(SettleItem(flight.receipt, Release(after_s, crashed=crashed)))
+        out.items.append(SettleItem(job.receipt, Release(after_s, crashed=crashed)))
     else:
-        settle_final(out, flight, verdict, final)
+        settle_final(out, job, verdict, final)
 
 
-def end_broken(state: State, out: Out, now: Now, flight: Flight, final: Final) -> None:
-    """End a run that was ended from here, by a limit or by request."""
-    again = final.error == "TimeLimitExceeded" and flight.task.acks_on_timeout is False
-    if again and not flight.acked:
-        out.items.append(SettleItem(flight.receipt, BACK))
+def finish_interrupted(state: EngineState, out: StepOutput, now: Now, job: InFlightJob, final: FinalState) -> None:
+    """Requeue or conclude a job that the node interrupted because of a time limit or a request."""
+    again = final.error == "TimeLimitExceeded" and job.task.acks_on_timeout is False
+    if again and not job.acked:
+        out.items.append(SettleItem(job.receipt, BACK))
     else:
-        conclude(state, out, now, flight, ACK, final)
+        conclude(state, out, now, job, ACK, final)
 
 
-def take_back(state: State, out: Out, now: Now, flights: Sequence[Flight]) -> None:
-    """These jobs have not begun and are in no child any more: find them another place, in their old order."""
+def requeue_jobs(state: EngineState, out: StepOutput, now: Now, in_flight: Sequence[InFlightJob]) -> None:
+    """Put unstarted jobs that have left their child back in the backlog, in their original order."""
     policy = state.policy
-    for flight in reversed(flights):
-        flight.recalled = False
-        if flight.lost:
+    for job in reversed(in_flight):
+        job.recalled = False
+        if job.lost:
             continue
-        if flight.cancel is not None and not flight.concluding:
-            revoke(state, out, now, flight)
-        elif state.stopping and not flight.acked and not flight.concluding:
-            hand_back(out, flight)
+        if job.cancel is not None and not job.concluding:
+            revoke(state, out, now, job)
+        elif state.stopping and not job.acked and not job.concluding:
+            hand_back(out, job)
         else:
-            if flight.concluding:
-                pass  # its time counts from when it became necessary
-            elif state.pinned or flight.acked:
-                flight.release_at = inf
-            elif flight.release_at == inf:
-                flight.release_at = now.monotonic + policy.hand_back_s - policy.overrun_s
-            state.line_of(flight).appendleft(flight)
+            if job.concluding:
+                pass  # its deadline was set when the failure path was queued
+            elif state.pinned or job.acked:
+                job.release_at = inf
+            elif job.release_at == inf:
+                job.release_at = now.monotonic + policy.hand_back_s - policy.overrun_s
+            state.backlog_of(job).appendleft(job)

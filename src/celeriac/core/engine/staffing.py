@@ -1,20 +1,20 @@
-"""How many children a pool should have: as many as it was told to, and stand-ins for those whose jobs wait.
+"""The number of children in a pool: the configured number plus replacements for children whose jobs wait.
 
-Where a child has one slot and its own process, a job that waits for the result of another one keeps the whole child.
-Another child takes its place meanwhile; when the job goes on, one of them becomes spare: it is given nothing more, and
-ends unless it is wanted again soon.
+In a pool with one slot per process, a job that waits for another task's result occupies the whole child, so an extra
+child is started. When the job resumes, one child becomes a spare: it gets no more jobs, and exits unless it is needed
+again soon.
 """
 
 from __future__ import annotations
 
-from celeriac.core.engine.children import kill, leave_if_empty, rest, spawn
-from celeriac.core.engine.dispatch import give_alone, not_begun, recall
-from celeriac.core.engine.events import Now, Resize
-from celeriac.core.engine.state import ALONE_MAX, LINGER_S, SPARE, Child, Out, Pool, State
+from celeriac.core.engine.children import kill, leave_if_empty, spawn, start_idle_timer
+from celeriac.core.engine.dispatch import dispatch_isolated, recall, unstarted_jobs
+from celeriac.core.engine.events import Now, ResizeRequested
+from celeriac.core.engine.state import ALONE_MAX, LINGER_S, SPARE, ChildState, EngineState, PoolState, StepOutput
 
 
-def missing(state: State, pool: Pool) -> int:
-    """How many children this pool has too few, negative if too many. Spare ones, and those that leave, count as none."""
+def count_missing(state: EngineState, pool: PoolState) -> int:
+    """Return how many children the pool lacks, negative if it has too many. Spare and leaving ones do not count."""
     staying = waiting = 0
     for child in pool.hosts:
         if child.replace:
@@ -25,48 +25,47 @@ def missing(state: State, pool: Pool) -> int:
     return pool.target + stand_ins - staying - coming
 
 
-def staff(state: State, pool: Pool, now: Now, out: Out) -> None:
-    """Put children in place of those whose jobs wait, or make those spare that are too many."""
+def adjust_children(state: EngineState, pool: PoolState, now: Now, out: StepOutput) -> None:
+    """Add children in place of those whose jobs wait, or turn surplus children into spares."""
     if state.stopping:
         return
-    # What a spare one runs may wait, too: then it is no help.
-    while pool.spares and missing(state, pool) > 0:
+    # A spare does not help if its own job is waiting too, so count again after each one.
+    while pool.spares and count_missing(state, pool) > 0:
         pool.hosts.append(pool.spares.pop())
-    lacking = missing(state, pool)
+    lacking = count_missing(state, pool)
     for _ in range(lacking):
         spawn(state, out, pool)
     if lacking >= 0:
         return
-    lacking += _call_off(state, pool, -lacking)
-    # Who has least to do goes first; a job that waits holds its child.
+    lacking += _cancel_spawns(state, pool, -lacking)
+    # The least busy children go first. A child with a waiting job stays.
     idle_first = sorted(
-        (child for child in pool.hosts if child.replace and not child.waits), key=lambda child: len(child.flights)
+        (child for child in pool.hosts if child.replace and not child.waits), key=lambda child: len(child.in_flight)
     )
     for child in idle_first[: max(0, -lacking)]:
         pool.hosts.remove(child)
         pool.spares.append(child)
-        rest(state, child, now)
-        flights = not_begun(child)
-        if flights:
-            recall(child, flights, out)
+        start_idle_timer(state, child, now)
+        in_flight = unstarted_jobs(child)
+        if in_flight:
+            recall(child, in_flight, out)
 
 
-def relieve(state: State, child: Child, now: Now) -> None:
-    """A child has nothing to do, while a spare one of its pool does: it becomes the spare one, so that not more run
-    than should."""
-    pool = child.home
-    busy = next((spare for spare in pool.spares if spare.flights and not spare.waits), None)
+def swap_with_spare(state: EngineState, child: ChildState, now: Now) -> None:
+    """Swap an idle child with a busy spare of its pool, so that concurrency does not exceed the target."""
+    pool = child.pool_state
+    busy = next((spare for spare in pool.spares if spare.in_flight and not spare.waits), None)
     if busy is None or child not in pool.hosts or child.leaving or not child.replace:
         return
     pool.spares.remove(busy)
     pool.hosts.remove(child)
     pool.hosts.append(busy)
     pool.spares.append(child)
-    rest(state, child, now)
+    start_idle_timer(state, child, now)
 
 
-def _call_off(state: State, pool: Pool, most: int) -> int:
-    """Drop starts of children that are not needed any more; how many."""
+def _cancel_spawns(state: EngineState, pool: PoolState, most: int) -> int:
+    """Cancel up to `most` pending starts of children, and return how many were cancelled."""
     dropped = 0
     for start in [start for start in state.spawns if start.pool is pool and not start.alone][:most]:
         state.spawns.remove(start)
@@ -74,13 +73,13 @@ def _call_off(state: State, pool: Pool, most: int) -> int:
     return dropped
 
 
-def retire_spare(state: State, child: Child, now: Now, out: Out) -> None:
-    """A child may have had no purpose for long enough: then it goes."""
+def retire_spare(state: EngineState, child: ChildState, now: Now, out: StepOutput) -> None:
+    """Retire a spare or isolation child if it has been idle for long enough, else check again later."""
     child.resting = False
-    if child not in child.home.spares and not child.alone:
+    if child not in child.pool_state.spares and not child.alone:
         return
     goes_at = max(child.progress_at, child.rests_from) + LINGER_S
-    if child.flights or not child.up or goes_at > now.monotonic:
+    if child.in_flight or not child.up or goes_at > now.monotonic:
         child.resting = True
         state.alarm(goes_at if goes_at > now.monotonic else now.monotonic + LINGER_S, SPARE, child.id)
     else:
@@ -89,52 +88,52 @@ def retire_spare(state: State, child: Child, now: Now, out: Out) -> None:
         leave_if_empty(state, child, now, out)
 
 
-def on_resize(state: State, event: Resize, now: Now, out: Out) -> None:
-    """Start more children, or let the idle ones go first and the others when they have nothing left."""
-    pool = state.home if event.pool is None else state.pools.get(event.pool)
+def on_resize(state: EngineState, event: ResizeRequested, now: Now, out: StepOutput) -> None:
+    """Grow a pool, or shrink it by retiring idle children first and the others once they are empty."""
+    pool = state.default_pool if event.pool is None else state.pools.get(event.pool)
     if pool is None:
         return
     pool.target = max(0, event.children)
     if state.stopping or pool.dormant:
         return
-    lacking = missing(state, pool)
+    lacking = count_missing(state, pool)
     if lacking >= 0:
-        staff(state, pool, now, out)
+        adjust_children(state, pool, now, out)
         return
-    lacking += _call_off(state, pool, -lacking)
+    lacking += _cancel_spawns(state, pool, -lacking)
     staying = [child for child in pool.hosts if child.replace and not child.waits]
-    staying.sort(key=lambda child: (child.up, len(child.flights)))
+    staying.sort(key=lambda child: (child.up, len(child.in_flight)))
     for child in staying[: max(0, -lacking)]:
         child.replace = False
         child.leaving = True
-        flights = not_begun(child)
+        in_flight = unstarted_jobs(child)
         if not child.up:
             kill(child, out)
-        elif flights:
-            recall(child, flights, out)
+        elif in_flight:
+            recall(child, in_flight, out)
         leave_if_empty(state, child, now, out)
 
 
-def awaken(state: State, pool: Pool, now: Now, out: Out) -> None:
-    """Start a pool that waited for its first task."""
+def start_dormant_pool(state: EngineState, pool: PoolState, now: Now, out: StepOutput) -> None:
+    """Start an on-demand pool that has received its first task."""
     pool.dormant = False
     pool.started_at = now.monotonic
     for _ in range(pool.target):
         spawn(state, out, pool)
 
 
-def fill_alone(state: State, pool: Pool, now: Now, out: Out) -> None:
-    """Give each suspect a child to itself; start some, but few."""
+def dispatch_suspects(state: EngineState, pool: PoolState, now: Now, out: StepOutput) -> None:
+    """Give each suspect job its own child, starting up to `ALONE_MAX` of them."""
     suspects = pool.suspects
     for child in pool.alone:
-        if suspects and child.up and not child.leaving and not child.flights:
-            give_alone(state, child, suspects.popleft(), now, out)
+        if suspects and child.up and not child.leaving and not child.in_flight:
+            dispatch_isolated(state, child, suspects.popleft(), now, out)
     if not suspects or state.stopping or not pool.target:
         return
-    # One whose job waits is not counted: what it waits for may be a suspect, too.
+    # A child whose job waits is not counted, because the awaited task may be a suspect too.
     waiting = min(state.policy.extra_max, sum(1 for child in pool.alone if child.waits))
     there = sum(1 for child in pool.alone if not child.leaving) - waiting
     there += sum(1 for start in state.spawns if start.pool is pool and start.alone)
-    busy = sum(1 for child in pool.alone if child.flights and not child.waits)
+    busy = sum(1 for child in pool.alone if child.in_flight and not child.waits)
     for _ in range(min(ALONE_MAX, busy + len(suspects)) - there):
         spawn(state, out, pool, alone=True)

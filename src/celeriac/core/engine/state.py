@@ -1,8 +1,8 @@
-"""What a node knows: its children, the jobs it holds, and its clock of alarms.
+"""The engine's state: children, pools, claimed jobs and alarms.
 
-Plain mutable data that `step` alone touches. A job that this node has claimed is a `Flight`, and is at any moment in
-exactly one place: in the flights of a child, in a line of its pool, or (at most once, its child gone) among those
-awaiting the confirmation of their acknowledgement.
+This is plain mutable data that only `step` changes. Each claimed job is an `InFlightJob` and is always in exactly one
+location: in a child, in a backlog of its pool, or (for an at-most-once job whose child is gone) among the jobs that
+await the confirmation of their acknowledgement.
 """
 
 from __future__ import annotations
@@ -16,97 +16,96 @@ from typing import NamedTuple
 
 from msgspec import Struct, field
 
-from celeriac.core.engine.effects import Effect, Exit, Final, SettleItem, Take
+from celeriac.core.engine.effects import Effect, ExitNode, FinalState, RequestMessages, SettleItem
 from celeriac.core.engine.events import Arrival
 from celeriac.model.message import Head, Receipt, Verdict
 from celeriac.model.policy import EnginePolicy, PoolPolicy, TaskPolicy
 
 INNOCENT_S = 5.0
-"""A child that was told to break off one job and dies within this time died of that: what else ran in it is innocent."""
+"""A child that dies this soon after an interrupt is assumed to have died of it, so its other jobs count no crash."""
 NEIGHBOURS_S = 5.0
-"""How long the neighbours of a job that does not end may finish before their child is killed."""
+"""How long the other jobs of a child may run before the child is killed because one job ignores an interrupt."""
 RETIRE_WAIT_S = 5.0
-"""How long an empty child may take to end by itself before it is killed."""
+"""How long an empty child may take to exit before it is killed."""
 CONCLUDE_WAIT_S = 5.0
-"""How long a failure path may wait for a child to run it before the bare final state is settled."""
+"""How long a failure path may wait for a child before the job is settled without it."""
 CONCLUDE_TRIES_MAX = 3
-"""So many children may die over the failure path of one linked task before the bare final state is settled."""
+"""How many children may die in the failure path of a linked task before only its final state is recorded."""
 ALONE_MAX = 4
-"""So many children of a pool may run tasks alone that have killed their children before: one after the other is slow,
-and each is a process."""
+"""The maximum number of children per pool for isolated runs. One would be slow, but each costs a process."""
 ALONE_WAIT_S = 1.0
-"""How long such a task may wait here for a child of its own: as long as one takes to start, and some runs."""
+"""How long a suspect job may wait for its own child: enough for a child to start and run a few jobs."""
 START_WAIT_S = 1.0
-"""How long messages may wait here for the first child of a pool that is started by them."""
+"""How long messages may wait for the first child of an on-demand pool."""
 LINGER_S = 5.0
-"""How long a child without a purpose stays, in case there is one again: starting one for each wait would cost more."""
+"""How long an unneeded child is kept for reuse, which is cheaper than starting one for every wait."""
 CONFIRM_WAIT_S = 1.0
-"""How long an ending node waits for acknowledgements under way once its grace is over."""
+"""How long a stopping node waits for pending acknowledgements after its grace period."""
 UNKNOWN_NOTE_S = 60.0
-"""A task name that nobody here knows is noted this often."""
+"""The interval between log messages about the same unknown task name."""
 UNKNOWN_NAMES_MAX = 1000
-"""So many unknown names are remembered; beyond it the memory of having noted them starts anew."""
+"""The number of unknown task names that are remembered for log throttling before the set is cleared."""
 
 EPSILON_S = 1e-6
-"""Sums of floats may miss by less than this."""
+"""The tolerance for rounding errors in sums of times."""
 
 SOFT = 0
 HARD = 1
 KILL = 2
-"""A hard interrupt had no effect in time."""
+"""The alarm for a hard interrupt that had no effect in time."""
 END = 3
-"""A child that should be gone is not."""
+"""The alarm for a child that should have exited."""
 SPARE = 4
-"""A child may have had no purpose for long enough."""
+"""The alarm for a child that may have been unneeded for long enough to retire."""
 
 
-class Flight(Struct, gc=False):
-    """One job in this node's hands."""
+class InFlightJob(Struct, gc=False):
+    """A job that this node has claimed and not yet settled."""
 
     seq: int
     arrival: Arrival
     head: Head
     task: TaskPolicy
     once: bool = False
-    """At most once: acknowledged before it begins."""
+    """Whether the job runs at most once, and so is acknowledged before it starts."""
     acked: bool = False
-    """Acknowledged: nothing is left to settle but its result."""
+    """Whether the message is already acknowledged, so that only the result remains to be committed."""
     unsecured: bool = False
-    """Somebody may have died of it: the broker is told before it begins, which is when it has a slot and no sooner."""
+    """Whether the message may have crashed a worker. It is secured in the broker once it has a slot, not earlier."""
     confirming: bool = False
     sent_at: float = 0.0
     started_at: float | None = None
     recalled: bool = False
     release_at: float = inf
-    """When it goes back to the broker (or, concluding, is settled bare) if it is still in the backlog."""
+    """When the job is handed back, or settled without its failure path, if it is still in the backlog."""
     lost: bool = False
-    """The claim is no longer ours: whatever comes of it is dropped."""
+    """Whether the lease is lost, in which case the outcome is discarded."""
     broken: bool = False
-    """It was told to end."""
+    """Whether the job was interrupted."""
     cancel: str | None = None
-    """Cancelled before it was seen to begin: "" means only if it has not begun; else the signal to end it by."""
-    final: Final | None = None
-    """What becomes of it when its child dies; for a concluding flight what it concludes with."""
+    """Set if the job was cancelled before it was seen to start: the signal to terminate it with, or "" for none."""
+    final: FinalState | None = None
+    """The state to record if the child dies. For a concluding job, the state that it concludes with."""
     verdict: Verdict | None = None
-    """Set for a concluding flight: the verdict that was reached before."""
+    """For a concluding job, the verdict that was already decided."""
     waiting: bool = False
-    """It runs, but only waits for the result of another task: its slot is free for others."""
+    """Whether the job is waiting for another task's result, which frees its slot."""
     tries: int = 0
-    """Concluding: how many children have died over it."""
+    """For a concluding job, the number of children that died while running it."""
 
     @property
     def concluding(self) -> bool:
-        """True for the failure path of a task whose own child is gone."""
+        """Whether this job is the failure path of a task whose own child is gone."""
         return self.verdict is not None
 
     @property
     def receipt(self) -> Receipt | None:
-        """What to settle it by; None when it is acknowledged already."""
+        """The receipt to settle the job with, or None if it is already acknowledged."""
         return None if self.acked else self.arrival.delivery.receipt
 
 
-class Child:
-    """A process that runs jobs, in order, in one or more slots."""
+class ChildState:
+    """The state of a child, which runs jobs in order in one or more slots."""
 
     __slots__ = (
         "alone",
@@ -115,16 +114,16 @@ class Child:
         "base",
         "blocked",
         "broken_at",
+        "check_at",
         "condemned",
         "depth",
         "done",
         "failures",
-        "flights",
-        "home",
         "id",
+        "in_flight",
         "killed",
         "leaving",
-        "look_at",
+        "pool_state",
         "progress_at",
         "proven",
         "recalls",
@@ -138,65 +137,65 @@ class Child:
         "waits",
     )
 
-    def __init__(self, child: int, home: Pool, failures: int, *, alone: bool = False) -> None:
+    def __init__(self, child: int, pool_state: PoolState, failures: int, *, alone: bool = False) -> None:
         self.id = child
-        self.home = home
+        self.pool_state = pool_state
         self.alone = alone
-        """It runs one job at a time, of those that have killed their children before."""
+        """Whether the child runs only suspect jobs, one at a time."""
         self.base = 0
-        """Its slots while no job in it waits."""
+        """The number of slots while no job is waiting."""
         self.slots = 0
-        """How many of its flights can run: jobs that wait for results occupy none."""
+        """The number of jobs that can run at once. Jobs that wait for results do not occupy a slot."""
         self.waits = 0
-        """How many of its jobs wait for the results of others."""
+        """The number of jobs that are waiting for results."""
         self.up = False
         self.leaving = False
-        """It is given nothing more."""
+        """Whether the child gets no more jobs."""
         self.replace = not alone
-        """Another is started when it dies."""
+        """Whether a replacement is started when the child dies."""
         self.resting = False
-        """Whether it still has a purpose is looked at from time to time."""
+        """Whether an alarm is set to check if the child is still needed."""
         self.rests_from = -inf
-        """Since when it is one that nobody needs, while it has nothing to do."""
+        """When the child became unneeded."""
         self.retired = False
-        """It was asked to end."""
+        """Whether the child was asked to exit."""
         self.killed = False
         self.condemned = False
-        """A job in it does not end: it is killed as soon as its neighbours are through."""
+        """Whether a job ignores an interrupt. The child is then killed once its other jobs finish."""
         self.proven = False
-        """It has finished something."""
+        """Whether the child has finished at least one job."""
         self.failures = failures
-        """How many children before it, in its place, died without proving anything."""
-        self.flights: dict[int, Flight] = {}
-        """In the order of dispatch: the first `slots` of them run, the others wait."""
+        """The number of consecutive predecessors that died without finishing a job."""
+        self.in_flight: dict[int, InFlightJob] = {}
+        """The jobs by sequence number, in dispatch order. The first `slots` of them run and the rest are queued."""
         self.awaiting = 0
-        """How many flights keep a slot until their acknowledgement is confirmed."""
+        """The number of jobs that reserve a slot until the broker confirms them."""
         self.seen = 0
-        """How many flights were seen to begin."""
+        """The number of jobs that were seen to start."""
         self.done = 0
-        """How many have finished in this step."""
+        """The number of jobs that finished in this step."""
         self.avg_s: float | None = None
-        """Seconds per job, smoothed, while it had work."""
+        """The moving average of seconds per job while the child had work."""
         self.depth = 1
         self.blocked = False
-        """All its slots are in jobs that overrun."""
+        """Whether all slots are occupied by jobs that overrun."""
         self.progress_at = 0.0
-        """When it last finished a job, or was given one while a slot was idle."""
-        self.look_at = inf
-        """When to look at it again."""
+        """When the child last finished a job, or received one while a slot was idle."""
+        self.check_at = inf
+        """When to check the child for overruns."""
         self.broken_at = -inf
-        """When it was last told to break off a job."""
+        """When a job in the child was last interrupted."""
         self.recalls: deque[tuple[int, ...]] = deque()
-        """Recalls that it has not answered."""
+        """The recalls that the child has not yet answered."""
 
     @property
     def pool(self) -> str:
-        """The name of its pool."""
-        return self.home.name
+        """The name of the child's pool."""
+        return self.pool_state.name
 
 
-class Pool:
-    """Children of one kind, and what waits for them."""
+class PoolState:
+    """The state of a pool: its children and the jobs that wait for them."""
 
     __slots__ = (
         "alone",
@@ -218,55 +217,55 @@ class Pool:
         self.policy = policy
         self.name = policy.name
         self.shared = not policy.kills and policy.name != "solo"
-        """Several jobs may be in one process: that of a solo pool is the node's own, and runs one at a time."""
+        """Whether one process runs several jobs at once. The solo pool runs one at a time, in the node's process."""
         self.target = policy.children
         self.dormant = on_demand
-        """True until the first task wants this pool."""
+        """True until the first task needs this on-demand pool."""
         self.started_at = -inf
-        """When it awoke."""
-        self.hosts: list[Child] = []
-        """The children that take what comes."""
-        self.spares: list[Child] = []
-        """Those that stood in for children whose jobs waited; they finish what they have, and are given nothing."""
-        self.alone: list[Child] = []
-        """Those that run suspects, one at a time each."""
-        self.backlog: deque[Flight] = deque()
-        """Held, but in no child; mostly empty."""
-        self.suspects: deque[Flight] = deque()
-        """Like the backlog, for jobs that must have a process to themselves."""
+        """When the on-demand pool was started."""
+        self.hosts: list[ChildState] = []
+        """The children that receive ordinary jobs."""
+        self.spares: list[ChildState] = []
+        """Surplus children left over from replacing those whose jobs waited. They finish their jobs and get no more."""
+        self.alone: list[ChildState] = []
+        """The children that run suspect jobs, one at a time each."""
+        self.backlog: deque[InFlightJob] = deque()
+        """Claimed jobs that are not in any child. Usually empty."""
+        self.suspects: deque[InFlightJob] = deque()
+        """The backlog of jobs that must run in a process of their own."""
         self.once_share = 0.0
-        """Which part of the latest arrivals needs an idle slot (at most once, or unsecured), smoothed."""
+        """The moving average of the share of arrivals that need an idle slot (at-most-once or unsecured)."""
         self.noted_at = -inf
-        """When it was last noted that more jobs wait than others can stand in for."""
+        """When the node last warned that more jobs are waiting than can be replaced."""
 
 
-class Start(NamedTuple):
-    """A child that is to be started."""
+class PendingSpawn(NamedTuple):
+    """A scheduled start of a child."""
 
     at: float
-    pool: Pool
+    pool: PoolState
     failures: int
-    """So far, in that place."""
+    """The number of consecutive failed starts so far."""
     alone: bool = False
 
 
-class State:
-    """Everything one node's engine knows."""
+class EngineState:
+    """The complete state of one node's engine."""
 
     __slots__ = (
         "alarms",
         "aside",
         "aside_at",
         "asked",
+        "backlogs",
+        "check_at",
         "children",
         "code",
         "confirming",
+        "default_pool",
         "ends_at",
         "exited",
-        "home",
         "learning",
-        "lines",
-        "look_at",
         "mixed",
         "next_child",
         "next_seq",
@@ -289,41 +288,45 @@ class State:
         self.policy = policy
         self.tasks = tasks
         self.pinned = policy.prefetch_multiplier is not None
-        # The default pool is never started on demand: it is by its hunger that anything comes.
-        self.pools = {pool.name: Pool(pool, on_demand=pool.on_demand and n > 0) for n, pool in enumerate(policy.pools)}
-        assert len(self.pools) == len(policy.pools) > 0, "a worker has pools of different names"
-        self.home = next(iter(self.pools.values()))
+        # The default pool is never started on demand, because its demand is what brings in the first messages.
+        self.pools = {
+            pool.name: PoolState(pool, on_demand=pool.on_demand and n > 0) for n, pool in enumerate(policy.pools)
+        }
+        assert len(self.pools) == len(policy.pools) > 0, (
+            "a worker needs at least one pool, and pool names must be unique"
+        )
+        self.default_pool = next(iter(self.pools.values()))
         """The default pool."""
         self.mixed = len(self.pools) > 1
-        self.lines = tuple(line for pool in self.pools.values() for line in (pool.backlog, pool.suspects))
-        """All places where jobs wait that are in no child."""
-        self.children: dict[int, Child] = {}
-        self.spawns: list[Start] = []
+        self.backlogs = tuple(queue for pool in self.pools.values() for queue in (pool.backlog, pool.suspects))
+        """The backlog and the suspect queue of every pool."""
+        self.children: dict[int, ChildState] = {}
+        self.spawns: list[PendingSpawn] = []
         """Children to start."""
-        self.confirming: dict[Receipt, Flight] = {}
+        self.confirming: dict[Receipt, InFlightJob] = {}
         self.alarms: list[tuple[float, int, int, int]] = []
         """A heap of (when, kind, child, seq)."""
-        self.learning: list[Child] = []
-        """Children that have finished something in this step."""
-        self.look_at = inf
-        """When to look at children again: the earliest of theirs."""
+        self.learning: list[ChildState] = []
+        """The children that finished a job in this step."""
+        self.check_at = inf
+        """The earliest `check_at` of all children."""
         self.asked = 0
-        """The limit of the Take that is out."""
+        """The limit of the outstanding `RequestMessages`, or 0."""
         self.aside = policy.aside_max / 2
         """How many messages may be set aside now, as of `aside_at`."""
         self.aside_at = -inf
         self.rest_at = -inf
-        """Before this, nothing is asked for past a full pool."""
+        """The earliest time to request messages past those of a full pool."""
         self.refill_at = inf
-        """When enough of them may be set aside again to ask for more, if that is what the node waits for."""
+        """When the set-aside budget allows another request, if the node is waiting for that."""
         self.next_seq = 1
         self.next_child = 1
         self.stopping = False
         self.over = False
-        """The grace is over."""
+        """Whether the grace period has expired."""
         self.ends_at = inf
         self.waits_note_at = inf
-        """When to say that all that still runs waits for others, if that is so until then."""
+        """When to warn that all running jobs are waiting for results, if that is still true then."""
         self.waits_noted = False
         self.code = 0
         self.exited = False
@@ -331,49 +334,49 @@ class State:
         self.wake_at: float | None = None
 
     @property
-    def backlog(self) -> list[Flight]:
-        """All that is held, but in no child."""
-        return list(chain.from_iterable(self.lines))
+    def backlog(self) -> list[InFlightJob]:
+        """All claimed jobs that are not in any child."""
+        return list(chain.from_iterable(self.backlogs))
 
-    def pool_of(self, task: TaskPolicy) -> Pool:
-        """Where a task runs: in the pool that it wants, or, where there is none of that name, in the default one."""
+    def pool_of(self, task: TaskPolicy) -> PoolState:
+        """Return the pool that a task requests, or the default pool if there is none with that name."""
         name = task.pool
-        return self.home if name is None else self.pools.get(name, self.home)
+        return self.default_pool if name is None else self.pools.get(name, self.default_pool)
 
-    def line_of(self, flight: Flight) -> deque[Flight]:
-        """Where a job waits that is in no child."""
-        pool = self.pool_of(flight.task)
-        return pool.suspects if flight.verdict is None and self.is_suspect(flight, pool) else pool.backlog
+    def backlog_of(self, job: InFlightJob) -> deque[InFlightJob]:
+        """Return the queue in which a job waits for a child."""
+        pool = self.pool_of(job.task)
+        return pool.suspects if job.verdict is None and self.is_suspect(job, pool) else pool.backlog
 
-    def is_suspect(self, flight: Flight, pool: Pool) -> bool:
-        """True if this job must have a process to itself.
+    def is_suspect(self, job: InFlightJob, pool: PoolState) -> bool:
+        """Return whether the job must run in a process of its own.
 
-        When a process that hosts many jobs dies by itself, nobody knows which of them did it, and each that ran counts
-        a crash. So that this never makes a dead letter of an innocent one, the last run that a task is granted is a run
-        alone: what dies then has killed itself. (With a crash limit of 1 there is no run to spare for that.)
+        When a process with many jobs dies, the cause is unknown and every running job counts a crash. So that this
+        never makes a dead letter of a harmless task, a task's last allowed run is isolated, and a crash then is its
+        own. With a crash limit of 1 there is no run to spare for that.
         """
-        return pool.shared and flight.arrival.delivery.crashes >= max(1, self.policy.crash_limit - 1)
+        return pool.shared and job.arrival.delivery.crashes >= max(1, self.policy.crash_limit - 1)
 
     def take_seq(self) -> int:
-        """The next number of a job."""
+        """Return the next job sequence number."""
         seq = self.next_seq
         self.next_seq = seq + 1
         return seq
 
     def alarm(self, at: float, kind: int, child: int, seq: int = 0) -> None:
-        """Look at this job or child at that time."""
+        """Schedule an alarm for a job or child at monotonic time `at`."""
         heapq.heappush(self.alarms, (at, kind, child, seq))
 
     def idle(self) -> bool:
-        """True if the node holds no job at all."""
-        held = any(self.lines) or any(child.flights for child in self.children.values())
+        """Return whether the node holds no jobs."""
+        held = any(self.backlogs) or any(child.in_flight for child in self.children.values())
         return not held and not self.confirming
 
 
-class Out(Struct):
-    """The effects of one step, collected."""
+class StepOutput(Struct):
+    """The effects collected during one step."""
 
     effects: list[Effect] = field(default_factory=list[Effect])
     items: list[SettleItem] = field(default_factory=list[SettleItem])
-    take: Take | None = None
-    exit: Exit | None = None
+    take: RequestMessages | None = None
+    exit: ExitNode | None = None

@@ -1,7 +1,7 @@
-"""The engine: `step(state, events, now) -> effects`.
+"""The engine's entry point: `step(state, events, now) -> effects`.
 
-A node's shell feeds it batches of events and carries out the effects it returns, in order. Between two steps the shell
-waits for events, at most until `wake_at`; then it looks at the marks of its children (`Started`) and sends `Tick`.
+The node passes batches of events and carries out the returned effects in order. Between steps it waits for events, at
+most until `wake_at`. It then reads its children's slot table, reports new starts as `JobStarted`, and sends `Tick`.
 """
 
 from __future__ import annotations
@@ -13,79 +13,79 @@ from typing import Any
 from celeriac.core.engine.arrive import on_delivered
 from celeriac.core.engine.aside import release_overdue
 from celeriac.core.engine.children import on_child_up, spawn, spawn_due
-from celeriac.core.engine.dispatch import fill, on_confirmed
+from celeriac.core.engine.dispatch import dispatch_backlog, on_confirmed
 from celeriac.core.engine.drain import drain, on_stop
 from celeriac.core.engine.dying import on_died
 from celeriac.core.engine.effects import Effect, Settle, SettleItem
 from celeriac.core.engine.events import (
-    Cancelled,
+    ChildDied,
     ChildUp,
     Confirmed,
     Delivered,
-    Died,
     Event,
-    Finished,
+    JobFinished,
+    JobResumed,
+    JobsReturned,
+    JobStarted,
+    JobWaiting,
     LeaseLost,
-    Limits,
     Now,
-    Resize,
-    Resumes,
-    Returned,
-    Started,
-    Stop,
+    ResizeRequested,
+    StopRequested,
+    TasksCancelled,
     Tick,
-    Waits,
+    TimeLimitsChanged,
 )
-from celeriac.core.engine.hunger import hunger
-from celeriac.core.engine.prefetch import learn, look
+from celeriac.core.engine.hunger import request_messages
+from celeriac.core.engine.prefetch import check_overruns, update_prefetch
 from celeriac.core.engine.running import (
     ALARMS_MANY,
+    fire_alarms,
     on_cancelled,
     on_finished,
     on_lease_lost,
     on_limits,
     on_returned,
     on_started,
-    ring,
 )
 from celeriac.core.engine.settling import BACK
-from celeriac.core.engine.staffing import awaken, fill_alone, on_resize
-from celeriac.core.engine.state import CONFIRM_WAIT_S, EPSILON_S, Out, State
+from celeriac.core.engine.staffing import dispatch_suspects, on_resize, start_dormant_pool
+from celeriac.core.engine.state import CONFIRM_WAIT_S, EPSILON_S, EngineState, StepOutput
 from celeriac.core.engine.waits import on_resumes, on_waits
 from celeriac.model.policy import EnginePolicy, TaskPolicy
 
 
-def _nothing(state: State, event: Tick, now: Now, out: Out) -> None:
-    """Time alone: what is due is done after the events."""
+def _nothing(state: EngineState, event: Tick, now: Now, out: StepOutput) -> None:
+    """Do nothing. `step` handles due timers after all events."""
 
 
-_HANDLERS: dict[type[Event], Callable[[State, Any, Now, Out], None]] = {
+_HANDLERS: dict[type[Event], Callable[[EngineState, Any, Now, StepOutput], None]] = {
     Delivered: on_delivered,
     ChildUp: on_child_up,
-    Started: on_started,
-    Finished: on_finished,
-    Waits: on_waits,
-    Resumes: on_resumes,
-    Returned: on_returned,
-    Died: on_died,
+    JobStarted: on_started,
+    JobFinished: on_finished,
+    JobWaiting: on_waits,
+    JobResumed: on_resumes,
+    JobsReturned: on_returned,
+    ChildDied: on_died,
     Confirmed: on_confirmed,
     LeaseLost: on_lease_lost,
-    Cancelled: on_cancelled,
-    Limits: on_limits,
-    Resize: on_resize,
-    Stop: on_stop,
+    TasksCancelled: on_cancelled,
+    TimeLimitsChanged: on_limits,
+    ResizeRequested: on_resize,
+    StopRequested: on_stop,
     Tick: _nothing,
 }
 
 
-def new_state(policy: EnginePolicy, tasks: Mapping[str, TaskPolicy]) -> State:
-    """The state of a node that has done nothing yet. `tasks` are the registered ones, by name."""
-    return State(policy, tasks)
+def new_state(policy: EnginePolicy, tasks: Mapping[str, TaskPolicy]) -> EngineState:
+    """Return the initial engine state. `tasks` maps the names of registered tasks to their policies."""
+    return EngineState(policy, tasks)
 
 
-def start(state: State, now: Now) -> list[Effect]:  # noqa: ARG001 - every step knows the time, this one needs it not
-    """What a node does first: start its children."""
-    out = Out()
+def start(state: EngineState, now: Now) -> list[Effect]:  # noqa: ARG001 - every step knows the time, this one needs it not
+    """Return a node's first effects, which start its children."""
+    out = StepOutput()
     for pool in state.pools.values():
         if not pool.dormant:
             for _ in range(pool.target):
@@ -94,42 +94,42 @@ def start(state: State, now: Now) -> list[Effect]:  # noqa: ARG001 - every step 
     return out.effects
 
 
-def step(state: State, events: Sequence[Event], now: Now) -> list[Effect]:
-    """Take in what has happened, in this order, and say what to do about it.
+def step(state: EngineState, events: Sequence[Event], now: Now) -> list[Effect]:
+    """Apply events to the state in order, and return the resulting effects.
 
-    After `Exit` only late deliveries are answered: they go back to the broker.
+    After `ExitNode`, only late deliveries are handled: they are returned to the broker.
     """
-    out = Out()
+    out = StepOutput()
     if state.exited:
         _refuse(events, out)
     else:
         for event in events:
             _HANDLERS[type(event)](state, event, now, out)
-        # What has nothing to do is not called: this runs several times for each task of an idle worker.
+        # Avoid calls that have nothing to do, because this runs several times per task on an idle worker.
         t, alarms = now.monotonic, state.alarms
         if state.learning:
-            learn(state, now)
+            update_prefetch(state, now)
         if alarms and (alarms[0][0] <= t or len(alarms) > ALARMS_MANY):
-            ring(state, now, out)
+            fire_alarms(state, now, out)
         if state.spawns:
             spawn_due(state, now, out)
-        if state.look_at <= t + EPSILON_S:
-            look(state, now, out)
+        if state.check_at <= t + EPSILON_S:
+            check_overruns(state, now, out)
         for pool in state.pools.values():
             if pool.backlog or pool.suspects:
                 if pool.dormant and not state.stopping:
-                    awaken(state, pool, now, out)
+                    start_dormant_pool(state, pool, now, out)
                 if pool.backlog:
-                    fill(state, pool, now, out)
+                    dispatch_backlog(state, pool, now, out)
                 if pool.suspects:
-                    fill_alone(state, pool, now, out)
+                    dispatch_suspects(state, pool, now, out)
                 if pool.backlog or pool.suspects:
                     release_overdue(state, pool, out, now)
-        hunger(state, now, out)
+        request_messages(state, now, out)
         if state.stopping:
             drain(state, now, out)
         state.wake_at = _next_wake(state)
-    # Work for children first, so that they run while the node commits; then the commit, then the next claim.
+    # Dispatch first, so that children work while the node commits. Then commit, and then claim more.
     effects = out.effects
     if out.items:
         effects.append(Settle(tuple(out.items)))
@@ -140,37 +140,37 @@ def step(state: State, events: Sequence[Event], now: Now) -> list[Effect]:
     return effects
 
 
-def wake_at(state: State, now: Now) -> float | None:
-    """The monotonic time by which `step` wants a `Tick`, or None while only events can change something.
+def wake_at(state: EngineState, now: Now) -> float | None:
+    """Return the monotonic time by which `step` needs a `Tick`, or None if no timer is pending.
 
-    Before that Tick the shell looks at its children's marks and reports what it sees as `Started`.
+    Before that `Tick`, the node must read its children's slot table and report new starts as `JobStarted`.
     """
     at = state.wake_at
     return None if at is None else max(at, now.monotonic)
 
 
-def _refuse(events: Sequence[Event], out: Out) -> None:
+def _refuse(events: Sequence[Event], out: StepOutput) -> None:
     for event in events:
         if isinstance(event, Delivered):
             out.items.extend(SettleItem(arrival.delivery.receipt, BACK) for arrival in event.arrivals)
 
 
-def _next_wake(state: State) -> float | None:
-    """When time alone changes something; and what must hold between any two steps."""
-    assert 0 <= state.asked <= state.policy.batch_max, "a Take is out that asks for more than a batch"
-    assert not (state.exited and not state.idle()), "the node ends while it holds jobs"
-    look_at = inf
+def _next_wake(state: EngineState) -> float | None:
+    """Check the invariants that hold between steps, and return the time of the next timer."""
+    assert 0 <= state.asked <= state.policy.batch_max, "the outstanding message request exceeds batch_max"
+    assert not (state.exited and not state.idle()), "the node exited while it holds jobs"
+    check_at = inf
     for child in state.children.values():
-        assert 0 <= child.seen <= len(child.flights), "more jobs were seen to begin than the child holds"
-        assert child.up or not child.flights, "a child that is not up holds jobs"
-        look_at = min(look_at, child.look_at)
-    state.look_at = look_at
+        assert 0 <= child.seen <= len(child.in_flight), "more jobs were seen to begin than the child holds"
+        assert child.up or not child.in_flight, "a child that is not up holds jobs"
+        check_at = min(check_at, child.check_at)
+    state.check_at = check_at
     if state.exited:
         return None
-    at = min(look_at, state.alarms[0][0]) if state.alarms else look_at
-    for line in state.lines:
-        for flight in line:
-            at = min(at, flight.release_at)
+    at = min(check_at, state.alarms[0][0]) if state.alarms else check_at
+    for queue in state.backlogs:
+        for job in queue:
+            at = min(at, job.release_at)
     for due in state.spawns:
         at = min(at, due.at)
     at = min(at, state.refill_at)

@@ -1,70 +1,71 @@
-"""Jobs that wait for the results of others: meanwhile their slots are free, so that what they wait for finds one.
+"""Jobs that wait for other tasks' results. Their slots are freed so that the awaited tasks can run.
 
-A child that hosts many jobs gets one more in flight for each that waits. Where the child is the slot, another child
-stands in for it (`staffing`). Both are bounded: beyond that, what is waited for waits for a slot like everything else.
+A child with many slots gains one slot for each waiting job. A child with one slot is replaced by an extra child (see
+`celeriac.core.engine.staffing`). Both are bounded, and beyond the bound an awaited task waits for a slot like any
+other.
 """
 
 from __future__ import annotations
 
-from celeriac.core.engine.breaking import begun
-from celeriac.core.engine.effects import Note
-from celeriac.core.engine.events import Now, Resumes, Waits
-from celeriac.core.engine.prefetch import take_back_waiting
-from celeriac.core.engine.staffing import staff
-from celeriac.core.engine.state import Child, Flight, Out, Pool, State
+from celeriac.core.engine.breaking import mark_started
+from celeriac.core.engine.effects import LogMessage
+from celeriac.core.engine.events import JobResumed, JobWaiting, Now
+from celeriac.core.engine.prefetch import recall_queued
+from celeriac.core.engine.staffing import adjust_children
+from celeriac.core.engine.state import ChildState, EngineState, InFlightJob, PoolState, StepOutput
 
 _NOTE_S = 60.0
-"""That more jobs wait than others can stand in for is noted this often."""
+"""The interval between warnings that more jobs are waiting than can be replaced."""
 
 
-def on_waits(state: State, event: Waits, now: Now, out: Out) -> None:
-    """A job waits from now on."""
+def on_waits(state: EngineState, event: JobWaiting, now: Now, out: StepOutput) -> None:
+    """Free the slot of a job that has begun to wait."""
     child = state.children.get(event.child)
-    flight = child.flights.get(event.seq) if child is not None else None
-    if child is None or flight is None or flight.waiting or flight.confirming:
+    job = child.in_flight.get(event.seq) if child is not None else None
+    if child is None or job is None or job.waiting or job.confirming:
         return
-    if flight.started_at is None:
-        begun(state, child, flight, now.monotonic, now, out)
-    flight.waiting = True
+    if job.started_at is None:
+        mark_started(state, child, job, now.monotonic, now, out)
+    job.waiting = True
     child.waits += 1
-    pool = child.home
+    pool = child.pool_state
     if pool.shared:
         _widen(state, child)
         bounded = child.slots < child.base + child.waits
     else:
-        # What stands behind it in its child is perhaps what it waits for.
+        # The awaited task may be queued behind this job in the same child.
         child.blocked = True
-        take_back_waiting(state, child, now.monotonic, out)
-        staff(state, pool, now, out)
+        recall_queued(state, child, now.monotonic, out)
+        adjust_children(state, pool, now, out)
         bounded = sum(1 for host in pool.hosts if host.waits) > state.policy.extra_max
     if bounded:
         _note(pool, now, out)
 
 
-def on_resumes(state: State, event: Resumes, now: Now, out: Out) -> None:
-    """A job goes on."""
+def on_resumes(state: EngineState, event: JobResumed, now: Now, out: StepOutput) -> None:
+    """Handle a job that has resumed."""
     child = state.children.get(event.child)
-    flight = child.flights.get(event.seq) if child is not None else None
-    if child is not None and flight is not None and flight.waiting:
-        stop_waiting(state, child, flight, now, out)
+    job = child.in_flight.get(event.seq) if child is not None else None
+    if child is not None and job is not None and job.waiting:
+        stop_waiting(state, child, job, now, out)
 
 
-def stop_waiting(state: State, child: Child, flight: Flight, now: Now, out: Out) -> None:
-    """A job that waited goes on, or is over: it needs its slot again, or none."""
-    flight.waiting = False
+def stop_waiting(state: EngineState, child: ChildState, job: InFlightJob, now: Now, out: StepOutput) -> None:
+    """Remove the extra capacity for a waiting job that has resumed or ended."""
+    job.waiting = False
     child.waits -= 1
-    if child.home.shared:
+    if child.pool_state.shared:
         _widen(state, child)
     else:
-        staff(state, child.home, now, out)
+        adjust_children(state, child.pool_state, now, out)
 
 
-def _widen(state: State, child: Child) -> None:
+def _widen(state: EngineState, child: ChildState) -> None:
     child.slots = child.base + min(child.waits, max(state.policy.extra_max, child.base))
 
 
-def _note(pool: Pool, now: Now, out: Out) -> None:
+def _note(pool: PoolState, now: Now, out: StepOutput) -> None:
     if now.monotonic - pool.noted_at >= _NOTE_S:
         pool.noted_at = now.monotonic
-        text = "More tasks wait for the results of others than can be stood in for: they may wait for each other."
-        out.effects.append(Note("warning", "waits_unserved", text, {"pool": pool.name}))
+        text = "More tasks are waiting for results of other tasks than the pool can add slots for; they may deadlock."
+        out.effects.append(LogMessage("warning", "waits_unserved", text, {"pool": pool.name}))

@@ -1,1 +1,1 @@
-"""What a workflow means: building one, giving it its ids, and what follows when one of its tasks has ended. Pure."""
+"""Workflow semantics as pure functions: building a workflow, assigning its ids, and advancing it after each task."""

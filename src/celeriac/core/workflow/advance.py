@@ -1,12 +1,12 @@
-"""What follows when a task of a workflow has ended. Pure: from its links and what became of it to what is sent.
+"""The messages to send after a task of a workflow has finished.
 
-| the task ended with | its callbacks | the rest of its chain | its error callbacks |
+| Outcome | Callbacks | Rest of the chain | Error callbacks |
 |---|---|---|---|
-| SUCCESS | sent, with the result | the next step is sent, with the result | - |
-| FAILURE, final REJECTED | - | every step is FAILURE, with the same exception | called or sent |
+| SUCCESS | sent with the result | next step is sent with the result | - |
+| FAILURE, final REJECTED | - | every step is FAILURE with the same exception | called or sent |
 | REVOKED (cancelled, expired, terminated) | - | every step is REVOKED | - |
-| RETRY, or a retry beside another end | with the repetition | with the repetition | with the repetition |
-| back to its queue | with the next run | with the next run | with the next run |
+| RETRY, or another outcome after a retry was sent | move to the retry | moves to the retry | move to the retry |
+| requeued | left to the next run | left to the next run | left to the next run |
 | IGNORED | - | - | - |
 """
 
@@ -17,45 +17,46 @@ from typing import Any
 
 from msgspec import Struct
 
-from celeriac.core.workflow.start import Handle, NewId, Start, freeze, handle_of, starts
+from celeriac.core.workflow.start import Handle, NewId, StartAction, freeze, handle_of, starts
 from celeriac.model.canvas import Chain, Group, Node
-from celeriac.model.plans import Binder, Following
+from celeriac.model.plans import Following, PlanBuilder
 
 
 class Links(Struct, frozen=True):
-    """What a message says about what follows its task."""
+    """The workflow links of a message."""
 
     callbacks: tuple[Node, ...] = ()
     errbacks: tuple[Node, ...] = ()
     next_step: tuple[Node, ...] = ()
-    """The next step of its chain; empty if it is in none, or the last."""
+    """The next step of the chain. Empty if the task is the last step or not in a chain."""
     rest: Following | None = None
-    """What follows the next step, in reverse order, as it came in."""
+    """The steps after the next one, in reverse order, as they were received."""
     passed: tuple[str, ...] = ()
-    """Pages of plans that nobody needs once the next step is sent."""
+    """The keys of plan pages that are obsolete once the next step is sent."""
     reply_to: str = ""
 
 
-class Followed(Struct, frozen=True):
-    """What a success leads to."""
+class SuccessActions(Struct, frozen=True):
+    """The actions that follow a task's success."""
 
-    starts: tuple[Start, ...] = ()
+    starts: tuple[StartAction, ...] = ()
     children: tuple[Handle, ...] = ()
     """Results to record as children of the task."""
 
 
-def after_success(links: Links, value: Any, new_id: NewId, binder: Binder | None = None) -> Followed:
-    """What is sent when the task has returned `value`.
+def after_success(links: Links, value: Any, new_id: NewId, binder: PlanBuilder | None = None) -> SuccessActions:
+    """Return the actions to take after a task has returned `value`.
 
-    A single callback leaves alone; several leave as one group, groups among them as groups of their own.
+    A single callback is sent by itself. Several are sent as one group, except that callbacks that are groups stay
+    separate.
     """
-    begun: list[Start] = []
+    begun: list[StartAction] = []
     children: list[Handle] = []
 
     def begin(node: Node, rest: Following | None = None) -> None:
         frozen = freeze(node, new_id, None, links.reply_to)
         begun.extend(starts(frozen, (value,), rest=rest, binder=binder))
-        # The rest of a chain is found from its first step.
+        # The later steps of a chain are reachable from its first step.
         child = handle_of(frozen.steps[0] if isinstance(frozen, Chain) and frozen.steps else frozen)
         if child is not None:
             children.append(child)
@@ -68,13 +69,13 @@ def after_success(links: Links, value: Any, new_id: NewId, binder: Binder | None
         begin(Group(tuple(together)))
     for step in links.next_step:
         begin(step, links.rest if links.rest is not None else ())
-    return Followed(tuple(begun), tuple(children))
+    return SuccessActions(tuple(begun), tuple(children))
 
 
 def errback_starts(
-    errbacks: Sequence[Node], failed_id: str, reply_to: str, new_id: NewId, binder: Binder | None = None
-) -> tuple[Start, ...]:
-    """The error callbacks that are sent: as one group, with the id of the failed task in front."""
+    errbacks: Sequence[Node], failed_id: str, reply_to: str, new_id: NewId, binder: PlanBuilder | None = None
+) -> tuple[StartAction, ...]:
+    """Return the actions that send error callbacks as one group, with the failed task's id as first argument."""
     if not errbacks:
         return ()
     group = freeze(Group(tuple(errbacks)), new_id, None, reply_to)

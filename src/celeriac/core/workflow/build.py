@@ -1,4 +1,4 @@
-"""Building workflows: every function returns a new node and leaves its arguments as they were."""
+"""Construction of workflows. Every function returns a new node and leaves its arguments unchanged."""
 
 from __future__ import annotations
 
@@ -7,30 +7,33 @@ from typing import Any, overload
 
 from msgspec.structs import replace
 
-from celeriac.model.canvas import E_NESTED, Chain, Chord, Group, Leaf, Node, applied, is_empty, set_immutable
+from celeriac.model.canvas import E_NESTED, Chain, Chord, Group, Leaf, Node, apply_partial, is_empty, set_immutable
 from celeriac.model.errors import EncodeError
 
 _OF_THE_END = frozenset({"task_id", "group_id", "group_index", "chord"})
-"""Options of a chain or chord that belong to its last task; all others are for what begins it."""
+"""The options of a chain or chord that belong to its last task. All others belong to its first tasks."""
 _OF_THE_START = frozenset({"countdown", "eta"})
-"""Options of a chord that say when its header begins: the body begins when that has ended."""
+"""The options of a chord that delay only its header, because the body starts when the header has finished."""
 
 
 def chain_of(nodes: Iterable[Node]) -> Chain:
-    """The nodes as one chain: chains among them are flattened, groups of one replaced by their member, empty ones left
-    out, and groups that something follows made chords."""
+    """Combine nodes into one chain.
+
+    Nested chains are flattened, groups of one are replaced by their member, empty nodes are dropped, and a group with a
+    successor becomes a chord.
+    """
     steps: list[Node] = []
     for node in nodes:
         steps.extend(_as_steps(node))
-    return Chain(tuple(steps) if not any(map(ends_wide, steps[:-1])) else _joined(steps))
+    return Chain(tuple(steps) if not any(map(ends_in_group, steps[:-1])) else _joined(steps))
 
 
 def _joined(steps: list[Node]) -> tuple[Node, ...]:
-    """The steps with what follows a group taken in as the body of a chord."""
+    """Return the steps with each group and its successor combined into a chord."""
     done: list[Node] = []  # in reverse
     for step in reversed(steps):
         node = step
-        if done and ends_wide(node):
+        if done and ends_in_group(node):
             follower = done.pop()
             if isinstance(node, Chord):
                 node = replace(node, body=_whole((node.body, follower)))
@@ -42,35 +45,35 @@ def _joined(steps: list[Node]) -> tuple[Node, ...]:
 
 
 def _whole(nodes: Iterable[Node]) -> Node:
-    """The nodes as one chain, or as what that is made of alone."""
+    """Return the nodes as one chain, or its only step if it has just one."""
     chain = chain_of(nodes)
     return chain.steps[0] if len(chain.steps) == 1 else chain
 
 
-def ends_wide(node: Node) -> bool:
-    """True for what ends in a group: something that follows needs a chord to wait for all."""
+def ends_in_group(node: Node) -> bool:
+    """Return whether the node ends in a group, so that a successor needs a chord to wait for all members."""
     while not isinstance(node, (Leaf, Group)):
         if isinstance(node, Chord):
             node = node.header if is_empty(node.body) else node.body
         else:
-            steps = closed(node).steps
+            steps = strip_empty_group(node).steps
             if not steps:
                 return False
             node = steps[-1]
     return isinstance(node, Group)
 
 
-def chained(left: Node, right: Node) -> Node:
-    """`right` after `left`: a chain, or, if it begins with a group, a chord whose body is all that follows.
+def concatenate(left: Node, right: Node) -> Node:
+    """Return `left` followed by `right`: a chain, or a chord with the rest as its body if it starts with a group.
 
-    What follows a group that has turned out to have no members gets the empty list. So a chain made here keeps such a
-    group at its end, in case that more will follow; to all others it is as if it were not there.
+    The successor of an empty group receives an empty list. The returned chain therefore keeps a trailing empty group in
+    case more steps are appended. All other functions ignore that group.
     """
     if isinstance(left, Chain) and isinstance(right, Leaf) and not left.options and not left.immutable:
         steps = left.steps
-        if steps and isinstance(steps[-1], Leaf):  # so that a long chain can be built step by step
+        if steps and isinstance(steps[-1], Leaf):  # fast path for building a long chain step by step
             return Chain((*steps, right))
-    before, after = closed(left), closed(right)
+    before, after = strip_empty_group(left), strip_empty_group(right)
     is_open = after is not right or (before is not left and is_empty(after))
     if before is not left and not is_empty(after):
         after = Chord(Group(), after)
@@ -84,11 +87,11 @@ def chained(left: Node, right: Node) -> Node:
 
 
 @overload
-def closed(node: Chain) -> Chain: ...
+def strip_empty_group(node: Chain) -> Chain: ...
 @overload
-def closed(node: Node) -> Node: ...
-def closed(node: Node) -> Node:
-    """The node without the empty group at its end, if `chained` has kept one there; an empty group is an empty chain."""
+def strip_empty_group(node: Node) -> Node: ...
+def strip_empty_group(node: Node) -> Node:
+    """Remove the trailing empty group that `concatenate` may keep. An empty group becomes an empty chain."""
     if isinstance(node, Group) and is_empty(node):
         return Chain()
     if isinstance(node, Chain) and node.steps and isinstance(node.steps[-1], Group) and is_empty(node.steps[-1]):
@@ -97,38 +100,38 @@ def closed(node: Node) -> Node:
 
 
 def _as_steps(node: Node) -> tuple[Node, ...]:
-    """What the node is as a part of a chain."""
+    """Return the steps that the node contributes to a chain."""
     if isinstance(node, Leaf):
         return (node,)
     if isinstance(node, Group):
         members = flat_members(node)
         return (node,) if len(members) > 1 else tuple(step for member in members for step in _as_steps(member))
     if isinstance(node, Chord):
-        # What follows the first task of its body follows the chord: so no header has to carry it twice.
-        header, body = opened(node)
+        # Move the steps after the body's first task out of the chord, so that no header carries them twice.
+        header, body = split_chord(node)
         if is_empty(body):
             return _as_steps(header)
         first, *more = _as_steps(body)
         return (Chord(header, first, immutable=node.immutable), *more)
-    node = closed(node)
+    node = strip_empty_group(node)
     if not node.steps:
         return ()
-    # What was said of the chain as a whole holds on in a longer one.
-    steps = (applied(node.steps[0], options=_but(node.options, _OF_THE_END)), *node.steps[1:])
+    # The options of the nested chain still apply within the longer one.
+    steps = (apply_partial(node.steps[0], options=_but(node.options, _OF_THE_END)), *node.steps[1:])
     if node.immutable:
         steps = (set_immutable(steps[0], True), *steps[1:])
-    return (*steps[:-1], applied(steps[-1], options=_only(node.options, _OF_THE_END)))
+    return (*steps[:-1], apply_partial(steps[-1], options=_only(node.options, _OF_THE_END)))
 
 
-def opened(chord: Chord) -> tuple[Group, Node]:
-    """Header and body of a chord, each with what was said of the whole."""
+def split_chord(chord: Chord) -> tuple[Group, Node]:
+    """Return the header and the body of a chord, each with the chord's options applied."""
     if not chord.options:
         return chord.header, chord.body
     options = _but(chord.options, _OF_THE_END)
-    header, body = applied(chord.header, options=options), chord.body
+    header, body = apply_partial(chord.header, options=options), chord.body
     assert isinstance(header, Group)
     options = {**_but(options, _OF_THE_START), **_only(chord.options, _OF_THE_END)}
-    return header, applied(body, options=options)
+    return header, apply_partial(body, options=options)
 
 
 def _but(options: Mapping[str, Any], names: frozenset[str]) -> dict[str, Any]:
@@ -140,16 +143,18 @@ def _only(options: Mapping[str, Any], names: frozenset[str]) -> dict[str, Any]:
 
 
 def _with_options(member: Node, options: Mapping[str, Any]) -> Node:
-    """A member with what was said of its group; the group's own id is not the member's."""
-    said = {name: value for name, value in options.items() if name not in _OF_THE_END and value is not None}
-    return applied(member, options=said)
+    """Return a member with its group's options applied, except the group's own id."""
+    explicit = {name: value for name, value in options.items() if name not in _OF_THE_END and value is not None}
+    return apply_partial(member, options=explicit)
 
 
 def flat_members(group: Group) -> tuple[Node, ...]:
-    """The members of a group, those of groups within it in their place, each with what was said of its group.
+    """Return the members of a group with nested groups flattened and group options applied.
 
-    A chain of nothing but a group counts as that group, and so does a chord without a body; empty parts are left out.
-    Raises EncodeError if they are nested too deeply.
+    A chain that contains only a group counts as that group, as does a chord without a body. Empty members are dropped.
+
+    Raises:
+        EncodeError: The groups are nested too deeply.
     """
     try:
         return _flat_members(group)
@@ -168,7 +173,7 @@ def _flat_members(group: Group) -> tuple[Node, ...]:
                     continue
                 node = node.steps[0]
         if isinstance(node, Chord) and is_empty(node.body):
-            node = opened(node)[0]
+            node = split_chord(node)[0]
         if isinstance(node, Group):
             found.extend(_flat_members(node))
         else:

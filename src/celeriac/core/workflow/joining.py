@@ -1,9 +1,9 @@
-"""What follows when all parts of a chord's header have ended. Pure.
+"""The actions to take when all header tasks of a chord have finished.
 
-| the header ended with | the body | its error callbacks, and what follows it |
+| Header results | Body | The body's error callbacks and successors |
 |---|---|---|
-| SUCCESS alone | sent, with the list of results | with the body |
-| a FAILURE or REVOKED among them | FAILURE: ChordError, naming the first of them | called or sent; FAILURE likewise |
+| all SUCCESS | sent with the list of results | sent along with the body |
+| any FAILURE or REVOKED | FAILURE with a ChordError that names the first one | called or sent; successors fail too |
 """
 
 from __future__ import annotations
@@ -13,26 +13,34 @@ from typing import Any
 
 from msgspec import Struct
 
-from celeriac.core.workflow.start import NewId, Start, freeze, starts
+from celeriac.core.workflow.start import NewId, StartAction, freeze, starts
 from celeriac.model.canvas import Chain, Chord, Leaf, Node, parts_of
 from celeriac.model.errors import ChordError, DecodeError
-from celeriac.model.plans import Binder, Following
+from celeriac.model.plans import Following, PlanBuilder
 from celeriac.model.states import PROPAGATE_STATES
 
 
-class Entry(Struct, frozen=True):
-    """How one part has ended."""
+class HeaderEntry(Struct, frozen=True):
+    """The outcome of one header task."""
 
     task_id: str
-    """Of a part that never ran: the task that has failed in its place."""
+    """The task's id or, if it never ran, the id of the task whose failure prevented that."""
     state: str
     value: Any
     """The result, or the exception."""
 
 
-def results_of(entries: Sequence[Entry], saved: Any = None) -> list[Any]:
-    """The results in the order of the header, groups within it as lists. `saved` is the tuple of the header's result,
-    if it has such groups. Raises ChordError if a part has failed, DecodeError."""
+def results_of(entries: Sequence[HeaderEntry], saved: Any = None) -> list[Any]:
+    """Return the header's results in order, with nested groups as nested lists.
+
+    Args:
+        entries: The outcomes of all header tasks.
+        saved: The tuple form of the header's result if it has nested groups, else None.
+
+    Raises:
+        ChordError: A header task failed or was revoked.
+        DecodeError: `saved` is malformed or does not match the entries.
+    """
     for entry in entries:
         if entry.state in PROPAGATE_STATES:
             raise ChordError(f"Dependency {entry.task_id} raised {entry.value!r}")
@@ -50,8 +58,8 @@ def results_of(entries: Sequence[Entry], saved: Any = None) -> list[Any]:
     return found
 
 
-def _nested(told: Any, values: Mapping[str, Any]) -> Any:
-    (task_id, _parent), members = told
+def _nested(saved_node: Any, values: Mapping[str, Any]) -> Any:
+    (task_id, _parent), members = saved_node
     return values[task_id] if members is None else [_nested(member, values) for member in members]
 
 
@@ -61,15 +69,17 @@ def body_starts(
     new_id: NewId,
     reply_to: str,
     rest: Following | None,
-    binder: Binder | None = None,
-) -> tuple[Start, ...]:
-    """What begins the body of a chord, and is followed by `rest`."""
+    binder: PlanBuilder | None = None,
+) -> tuple[StartAction, ...]:
+    """Return the actions that start a chord's body, followed by `rest`."""
     return tuple(starts(freeze(body, new_id, None, reply_to), (results,), rest=rest, binder=binder))
 
 
 def first_tasks(body: Node) -> Iterator[Leaf]:
-    """The tasks that have failed when a body cannot begin: the first of a chain, all of a group. Those behind them are
-    told, and their error callbacks are not called, as after any other failure."""
+    """Yield the tasks that fail when a body cannot start: the first of a chain, or all of a group.
+
+    As after any other failure, later tasks are marked as failed but their error callbacks are not called.
+    """
     if isinstance(body, Leaf):
         yield body
     elif isinstance(body, Chord):  # its error callbacks are those of its own body

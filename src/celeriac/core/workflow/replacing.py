@@ -1,4 +1,4 @@
-"""What a task is replaced by takes its place: its id, what follows it, and its part of a chord. Pure."""
+"""Task replacement. The replacement inherits the task's id, its successors and its chord membership."""
 
 from __future__ import annotations
 
@@ -8,43 +8,48 @@ from typing import Any
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from celeriac.core.workflow.build import chained, ends_wide
-from celeriac.core.workflow.start import NewId, Start, as_part, freeze, starts
-from celeriac.model.canvas import Leaf, Node, errlinked, is_empty, linked, with_tasks
-from celeriac.model.plans import Binder, Following
+from celeriac.core.workflow.build import concatenate, ends_in_group
+from celeriac.core.workflow.start import NewId, StartAction, as_part, freeze, starts
+from celeriac.model.canvas import Leaf, Node, add_error_link, add_link, is_empty, with_tasks
+from celeriac.model.plans import Following, PlanBuilder
 
 E_EMPTY = "a task cannot be replaced by an empty chain: nothing would give its result; return it instead"
 
 
-class Standing(Struct, frozen=True):
-    """What is taken over from the task that is replaced."""
+class ReplacedTask(Struct, frozen=True):
+    """The values that a replacement inherits from the replaced task."""
 
     task_id: str
     nesting: int = 0
-    """How often it was replaced before."""
+    """The number of earlier replacements."""
     callbacks: tuple[Node, ...] = ()
     errbacks: tuple[Node, ...] = ()
     rest: Following | None = None
-    """What follows in its chain, in reverse order."""
+    """The remaining chain steps in reverse order."""
     place: Mapping[str, Any] = field(default_factory=dict[str, Any])
-    """Its group, its number there, and the body of the chord whose part it is."""
+    """The task's group id, its index in the group, and the body of its chord."""
     stamps: Mapping[str, Any] = field(default_factory=dict[str, Any])
     reply_to: str = ""
 
 
-def replacement(node: Node, standing: Standing, new_id: NewId, binder: Binder | None = None) -> Iterator[Start]:
-    """What begins a node in the place of a task. What ends in a group gives the list of its results.
+def replacement(
+    node: Node, standing: ReplacedTask, new_id: NewId, binder: PlanBuilder | None = None
+) -> Iterator[StartAction]:
+    """Return the actions that start `node` in place of a task.
 
-    Raises ValueError for an empty chain.
+    A node that ends in a group produces the list of the group's results.
+
+    Raises:
+        ValueError: The node is an empty chain.
     """
-    if ends_wide(node):
-        node = chained(node, Leaf("celery.accumulate", (), {"index": 0}))
+    if ends_in_group(node):
+        node = concatenate(node, Leaf("celery.accumulate", (), {"index": 0}))
     elif is_empty(node):
         raise ValueError(E_EMPTY)
     for callback in standing.callbacks:
-        node = linked(node, callback)
+        node = add_link(node, callback)
     for errback in standing.errbacks:
-        node = errlinked(node, errback)
+        node = add_error_link(node, errback)
     node = with_tasks(node, lambda leaf: _in_place(leaf, standing))
     frozen = freeze(node, new_id, standing.task_id, standing.reply_to)
     if standing.place:
@@ -52,8 +57,8 @@ def replacement(node: Node, standing: Standing, new_id: NewId, binder: Binder | 
     return starts(frozen, rest=standing.rest, binder=binder)
 
 
-def _in_place(leaf: Leaf, standing: Standing) -> Leaf:
-    """A task of the replacement with what is carried on: the depth of replacement, and stamps, unless it has its own."""
+def _in_place(leaf: Leaf, standing: ReplacedTask) -> Leaf:
+    """Return a task of the replacement with the nesting depth and the inherited stamps. Its own stamps win."""
     own = leaf.options
     names = [name for name in standing.stamps if name not in (own.get("stamped_headers") or ())]
     options = {**own, "replaced_task_nesting": standing.nesting + 1}

@@ -1,4 +1,4 @@
-"""From a workflow to what is sent for it now: its ids first, so that its results are known before anything runs."""
+"""Starting a workflow: assign all ids, so that results are known in advance, and find the first calls to send."""
 
 from __future__ import annotations
 
@@ -8,47 +8,49 @@ from typing import Any, Union
 from msgspec import Struct
 from msgspec.structs import replace
 
-from celeriac.core.workflow.build import chain_of, closed, flat_members, opened
-from celeriac.model.canvas import Chain, Chord, Group, Leaf, Node, applied, is_empty
-from celeriac.model.plans import Binder, Following
+from celeriac.core.workflow.build import chain_of, flat_members, split_chord, strip_empty_group
+from celeriac.model.canvas import Chain, Chord, Group, Leaf, Node, apply_partial, is_empty
+from celeriac.model.plans import Following, PlanBuilder
 
 NewId = Callable[[], str]
 
 
-class Send(Struct, frozen=True):
-    """One call to send now."""
+class SendCall(Struct, frozen=True):
+    """The action of sending one call."""
 
     leaf: Leaf
     rest: Following | None = None
-    """What follows in its chain, in reverse order; None if it is in none."""
+    """The remaining chain steps in reverse order, or None outside a chain."""
 
 
 class Handle(Struct, frozen=True):
-    """The result that a node will have: of one task, or of a group."""
+    """A reference to the future result of a task or group."""
 
     id: str
     task: str | None = None
     parent: Handle | None = None
     members: tuple[Handle, ...] | None = None
-    """None for one task."""
+    """The members of a group, or None for a single task."""
 
 
-class Join(Struct, frozen=True):
-    """A chord that begins: its parts will be counted. To be noted before any of them is sent."""
+class BeginChord(Struct, frozen=True):
+    """The action of registering a chord in the chord store. It must precede the sending of any header task."""
 
     group_id: str
     size: int
     header: Handle | None = None
-    """The results of the header, if there are groups within it: so they will be within the list, too."""
+    """The result structure of a header with nested groups, which the body's list of results mirrors."""
 
 
-Start = Union[Send, Join]
-"""What is to be done so that something begins."""
+StartAction = Union[SendCall, BeginChord]
+"""One of the actions that start a workflow."""
 
 
 def freeze(node: Node, new_id: NewId, task_id: str | None = None, reply_to: str = "") -> Node:
-    """The node with an id for every task and group in it; ids that are there are kept. `task_id` is the last step's, the
-    chord's body's, or the group's. The members of a group are numbered, groups within groups made one.
+    """Return the node with an id for every task and group, keeping existing ids.
+
+    `task_id` goes to the last step of a chain, the body of a chord, or the group itself. Nested groups are flattened
+    and group members are numbered.
     """
     if isinstance(node, Leaf):
         options = {**node.options, "task_id": task_id or node.options.get("task_id") or new_id()}
@@ -57,12 +59,12 @@ def freeze(node: Node, new_id: NewId, task_id: str | None = None, reply_to: str 
         return replace(node, options=options)
     chosen = task_id or node.options.get("task_id")
     if isinstance(node, Chain):
-        node = closed(node)
+        node = strip_empty_group(node)
         steps = [freeze(step, new_id, None, reply_to) for step in node.steps[:-1]]
         steps += (freeze(step, new_id, chosen, reply_to) for step in node.steps[-1:])
         return replace(node, steps=tuple(steps), options=_without_id(node.options))
     if isinstance(node, Chord):
-        header, body = opened(node)
+        header, body = split_chord(node)
         if is_empty(body):
             return freeze(header, new_id, chosen, reply_to)
         frozen = freeze(header, new_id, None, reply_to)
@@ -72,7 +74,7 @@ def freeze(node: Node, new_id: NewId, task_id: str | None = None, reply_to: str 
         _placed(freeze(member, new_id, None, reply_to), {"group_index": index})
         for index, member in enumerate(flat_members(node))
     )
-    # Members have been told what was said of the group.
+    # The group's options have already been applied to its members.
     return Group(members, {"task_id": chosen or new_id(), "root_id": None, "parent_id": None})
 
 
@@ -81,8 +83,10 @@ def _without_id(options: Mapping[str, Any]) -> Mapping[str, Any]:
 
 
 def _placed(member: Node, place: Mapping[str, Any]) -> Node:
-    """The member knowing its place: in a chain it is the last step that belongs to the group, in a chord the body. A group
-    at its end has members with places of their own."""
+    """Return a group member with the options in `place` set on its last step or chord body.
+
+    A trailing group is left unchanged, because its members have their own positions.
+    """
     if isinstance(member, Leaf):
         return replace(member, options={**member.options, **place})
     if isinstance(member, Chain) and member.steps:
@@ -93,7 +97,7 @@ def _placed(member: Node, place: Mapping[str, Any]) -> Node:
 
 
 def as_part(member: Node, place: Mapping[str, Any]) -> Node:
-    """A member of a header knowing what it is a part of. A group at its end is counted one by one."""
+    """Return a header member with its chord options set. The members of a trailing group are counted individually."""
     if isinstance(member, Leaf):
         return replace(member, options={**member.options, **place})
     if isinstance(member, Group):
@@ -104,7 +108,7 @@ def as_part(member: Node, place: Mapping[str, Any]) -> Node:
 
 
 def part_ids(node: Node) -> Iterator[str]:
-    """The tasks by which a frozen member of a header is counted."""
+    """Yield the ids of the tasks by which a frozen header member is counted."""
     if isinstance(node, Leaf):
         yield node.options["task_id"]
     elif isinstance(node, Group):
@@ -115,7 +119,7 @@ def part_ids(node: Node) -> Iterator[str]:
 
 
 def _is_part(node: Node) -> bool:
-    """True for a part of a chord's header, which is counted in the group it came with, however deep it is in it."""
+    """Return whether the node belongs to a chord header. It then keeps that group id however deeply it is nested."""
     if isinstance(node, Chain):
         return bool(node.steps) and _is_part(node.steps[-1])
     if isinstance(node, Chord):
@@ -124,7 +128,10 @@ def _is_part(node: Node) -> bool:
 
 
 def handle_of(node: Node, parent: Handle | None = None) -> Handle | None:
-    """The result of a frozen node; None for an empty chain. A chord's is its body's, whose parent is the header's."""
+    """Return the result handle of a frozen node, or None for an empty chain.
+
+    A chord's handle is that of its body, with the header as its parent.
+    """
     if isinstance(node, Leaf):
         return Handle(node.options["task_id"], node.task, parent)
     if isinstance(node, Group):
@@ -144,16 +151,22 @@ def starts(
     kwargs: Mapping[str, Any] | None = None,
     options: Mapping[str, Any] | None = None,
     rest: Following | None = None,
-    binder: Binder | None = None,
-) -> Iterator[Start]:
-    """What is to be done so that a frozen node begins, with these arguments in front. `options` are for the first step of
-    a chain, for every member of a group, and for all of a chord. `rest` follows the node, in reverse order; nothing may
-    follow what ends in a group. With a `binder` messages do not carry much of what follows them, but a bookmark.
+    binder: PlanBuilder | None = None,
+) -> Iterator[StartAction]:
+    """Yield the actions that start a frozen node.
+
+    Args:
+        node: The frozen node.
+        args: Arguments to prepend.
+        kwargs: Keyword arguments that override the node's own.
+        options: Options for the first step of a chain, every member of a group, or the whole of a chord.
+        rest: The steps after the node, in reverse order. Must be empty if the node ends in a group.
+        binder: If given, messages carry a bookmark instead of a long list of remaining steps.
     """
-    node = applied(node, args, kwargs, options)
+    node = apply_partial(node, args, kwargs, options)
     if isinstance(node, Leaf):
         is_long = binder is not None and rest and len(rest) >= binder.steps_min
-        yield Send(node, binder.bind(rest, node) if is_long and binder is not None and rest else rest)
+        yield SendCall(node, binder.bind(rest, node) if is_long and binder is not None and rest else rest)
     elif isinstance(node, Chain):
         steps = chain_of((node,)).steps
         if steps:
@@ -162,16 +175,16 @@ def starts(
     elif isinstance(node, Chord):
         yield from _begin_chord(node, rest, binder)
     else:
-        assert not rest, "a group that something follows is a chord"
+        assert not rest, "a group with a successor must be a chord"
         group_id = node.options["task_id"]
         for member in flat_members(node):
             part = member if _is_part(member) else _placed(member, {"group_id": group_id})
             yield from starts(part, binder=binder)
 
 
-def _begin_chord(chord: Chord, rest: Following | None, binder: Binder | None) -> Iterator[Start]:
-    """Every part of the header knows the body, and all that follows it: whoever ends last begins it."""
-    header, body = opened(chord)
+def _begin_chord(chord: Chord, rest: Following | None, binder: PlanBuilder | None) -> Iterator[StartAction]:
+    """Start a chord. Every header task carries the body and its successors, and the last to finish sends it."""
+    header, body = split_chord(chord)
     members = flat_members(header)
     if not members:
         yield from starts(body, ([],), rest=rest, binder=binder)
@@ -184,13 +197,13 @@ def _begin_chord(chord: Chord, rest: Following | None, binder: Binder | None) ->
     whole = Handle(group_id, members=tuple(handles)) if is_deep else None
     size = sum(1 for member in members for _ in part_ids(member))
     place = {"group_id": group_id, "chord": _behind_header(body, rest, members[0], size, binder)}
-    yield Join(group_id, size, whole)
+    yield BeginChord(group_id, size, whole)
     for member in members:
         yield from starts(as_part(member, place), binder=binder)
 
 
-def _behind_header(body: Node, rest: Following | None, first: Node, size: int, binder: Binder | None) -> Any:
-    """What the parts of a header carry: the body, which knows what follows it, or a bookmark for both."""
+def _behind_header(body: Node, rest: Following | None, first: Node, size: int, binder: PlanBuilder | None) -> Any:
+    """Return the value that header tasks carry: the body with its successors, or a bookmark for both."""
     if binder is not None:
         steps = chain_of((body,)).steps if isinstance(body, Chain) else (body,)
         following = (*(rest or ()), *reversed(steps))
@@ -200,8 +213,8 @@ def _behind_header(body: Node, rest: Following | None, first: Node, size: int, b
     return body if rest is None else replace(body, options={**body.options, "chain": rest})
 
 
-def options_of(send: Send) -> dict[str, Any]:
-    """The call options that say all of a call but its arguments."""
+def options_of(send: SendCall) -> dict[str, Any]:
+    """Return all call options for a `SendCall`, including its links and its chain."""
     leaf = send.leaf
     options: dict[str, Any] = dict(leaf.options)
     if leaf.links:
