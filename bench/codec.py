@@ -86,7 +86,7 @@ def take_celeriac(url: str, count: int) -> tuple[float, float]:
 
     from celeriac.model.message import Message
     from celeriac.wire.amqp import methods, replies
-    from celeriac.wire.amqp.frames import Deliver, Method, FrameParser
+    from celeriac.wire.amqp.frames import Deliver, FrameParser, Method
     from celeriac.wire.amqp.publishing import publish_frames
     from celeriac.wire.amqp_messages import decode_message, encode_message
 

@@ -19,7 +19,7 @@ from urllib.parse import unquote, urlsplit
 
 from celeriac.wire.amqp import methods
 from celeriac.wire.amqp.fields import encode_table
-from celeriac.wire.amqp.frames import PublisherConfirm, Deliver, Method, FrameParser
+from celeriac.wire.amqp.frames import Deliver, FrameParser, Method, PublisherConfirm
 from celeriac.wire.amqp.properties import Properties, encode_properties
 from celeriac.wire.amqp.publishing import publish_frames
 

@@ -6,7 +6,7 @@ import re
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from celeriac.control.asking import ControlReplies, ControlChannel, request_replies, send_request
+from celeriac.control.asking import ControlChannel, ControlReplies, request_replies, send_request
 from celeriac.control.words import Reply, Request
 from celeriac.model.ids import one_or_many
 from celeriac.model.ports import BrokerAdmin, Bus

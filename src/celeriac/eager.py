@@ -19,7 +19,7 @@ from celeriac.core.prepare import prepare
 from celeriac.model import states
 from celeriac.model.call import RequestFields
 from celeriac.model.clock import SystemClock
-from celeriac.model.context import LINKS, RunEnvironment, Run, amend_fields, context_of, get_worker_run
+from celeriac.model.context import LINKS, Run, RunEnvironment, amend_fields, context_of, get_worker_run
 from celeriac.model.errors import EncodeError, Replaced
 from celeriac.model.ids import new_id
 from celeriac.model.joining import Header, Part, Whole
@@ -28,7 +28,7 @@ from celeriac.model.run import Outcome, ResultPolicy
 from celeriac.result import EagerResult
 from celeriac.settled import Settled
 from celeriac.wire.protocol2 import decode_request, encode_call
-from celeriac.wire.records import ResultMeta, RecordHead, decode_record, encode_failure, encode_success
+from celeriac.wire.records import RecordHead, ResultMeta, decode_record, encode_failure, encode_success
 from celeriac.wire.serializers import serializer_named
 from celeriac.worker.advance import Workflow, read_workflow
 from celeriac.worker.coroutines import CoroutineRunner

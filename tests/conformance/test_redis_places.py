@@ -21,7 +21,7 @@ from celeriac.testing.backend_suite import BackendSuite
 from celeriac.testing.backend_waiting import BackendWaitTests
 from celeriac.testing.broker_bench import record
 from celeriac.testing.broker_deaths import BrokerCrashTests
-from celeriac.testing.broker_suite import BrokerSuite, BrokerContractTests
+from celeriac.testing.broker_suite import BrokerContractTests, BrokerSuite
 from celeriac.testing.bus_hearing import BusDeliveryTests
 from celeriac.testing.bus_suite import BusSuite
 from celeriac.testing.kv_atomic import KvAtomicTests

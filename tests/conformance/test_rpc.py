@@ -18,7 +18,11 @@ class RepliesProbe:
 
     def __init__(self, monkeypatch):
         self._count = 0
-        for owner, name in ((SharedAmqpConnection, "exchange"), (AmqpPublisher, "publish"), (RpcResultListener, "_send_fence")):
+        for owner, name in (
+            (SharedAmqpConnection, "exchange"),
+            (AmqpPublisher, "publish"),
+            (RpcResultListener, "_send_fence"),
+        ):
             self._watch(monkeypatch, owner, name)
 
     def _watch(self, monkeypatch, owner, name):

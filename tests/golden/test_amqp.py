@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from celeriac.wire import protocol2
 from celeriac.wire.amqp import methods
 from celeriac.wire.amqp.fields import decode_table, encode_table
-from celeriac.wire.amqp.frames import FRAME_MAX_DEFAULT, PublisherConfirm, Deliver, GetOk, Method, FrameParser
+from celeriac.wire.amqp.frames import FRAME_MAX_DEFAULT, Deliver, FrameParser, GetOk, Method, PublisherConfirm
 from celeriac.wire.amqp.properties import decode_properties, encode_properties
 from celeriac.wire.amqp.publishing import publish_frames
 from celeriac.wire.amqp.replies import read_method
@@ -165,7 +165,9 @@ def test_most_captured_messages_are_read_and_written_the_quick_way():
         header, body = bytes_of(case.values[1])
         found = decode_message_fast(header, body, "q")
         if found is not None:
-            written = encode_properties_fast(found[0], None, 1 if found[0].properties else 2, "", found[0].priority or 0)
+            written = encode_properties_fast(
+                found[0], None, 1 if found[0].properties else 2, "", found[0].priority or 0
+            )
             quick.append(written is not None and content_of(written) == content_of(header[12:]))
     assert all(quick)
     assert len(quick) > QUICK_SHARE_MIN * len(CELERYS)

@@ -82,7 +82,10 @@ def test_levels_are_declared_in_celerys_order():
 def test_a_delay_is_said_by_celerys_key_at_the_level_where_celerys_message_first_waits(name, delay_s):
     decoded = load(f"{name}.amqp.json")["decoded"]
     (published,) = decoded["published"] if isinstance(decoded, dict) else decoded
-    assert (published["exchange"], published["routing_key"]) == (entry_exchange(DELAY_S_MAX), delay_key("celery", delay_s))
+    assert (published["exchange"], published["routing_key"]) == (
+        entry_exchange(DELAY_S_MAX),
+        delay_key("celery", delay_s),
+    )
     first_wait = 27 - published["routing_key"].split(".").index("1")
     assert entry_exchange(delay_s) == f"celery_delayed_{first_wait}"
 

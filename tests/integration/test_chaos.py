@@ -204,7 +204,9 @@ def test_who_is_interrupted_while_he_starts_workers_leaves_none(
 
     monkeypatch.setattr(ChaosCluster, "_start", interrupted)
     with pytest.raises(KeyboardInterrupt):
-        ChaosCluster(ChaosWorkerConfig("", "q", str(tmp_path), (), (sys.executable, "-c", "import time; time.sleep(60)")), 2)
+        ChaosCluster(
+            ChaosWorkerConfig("", "q", str(tmp_path), (), (sys.executable, "-c", "import time; time.sleep(60)")), 2
+        )
     assert started[0].returncode == -signal.SIGKILL
 
 

@@ -139,7 +139,16 @@ def test_two_nodes_are_shown_asked_and_told(celeriac: Program, node: Node, folde
     first, second = node("w1@h"), node("w2@h", "-Q", "other")
     shown = celeriac("status")
     assert shown.returncode == 0
-    assert shown.stdout.splitlines()[0].split() == ["node", "pid", "up", "pool", "running", "reserved", "done", "queues"]
+    assert shown.stdout.splitlines()[0].split() == [
+        "node",
+        "pid",
+        "up",
+        "pool",
+        "running",
+        "reserved",
+        "done",
+        "queues",
+    ]
     assert [line.split()[0] for line in shown.stdout.splitlines()[1:3]] == ["w1@h", "w2@h"]
     assert "2 nodes online." in shown.stdout
     nodes = data(celeriac("status", "--json"))

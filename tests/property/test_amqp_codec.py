@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from celeriac.wire.amqp.errors import ProtocolError
 from celeriac.wire.amqp.fields import decode_table, encode_table
-from celeriac.wire.amqp.frames import HeartbeatFrame, PublisherConfirm, Deliver, GetOk, Method, FrameParser, BasicReturn
+from celeriac.wire.amqp.frames import BasicReturn, Deliver, FrameParser, GetOk, HeartbeatFrame, Method, PublisherConfirm
 from celeriac.wire.amqp.properties import Properties, decode_properties, encode_properties
 from celeriac.wire.amqp.publishing import publish_frames
 from celeriac.wire.amqp.replies import read_method

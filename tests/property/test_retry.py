@@ -7,10 +7,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from celeriac.core.retry import (
-    RetryLater,
     Attempt,
     Backoff,
     GiveUp,
+    RetryLater,
     automatic_delay_s,
     backoff_s,
     decide_retry,

@@ -21,18 +21,18 @@ from celeriac.core.engine import (
     step,
     waits,
 )
-from celeriac.core.engine.effects import InterruptJob, Job, RunJobs, RequestMessages
+from celeriac.core.engine.effects import InterruptJob, Job, RequestMessages, RunJobs
 from celeriac.core.engine.events import (
-    TasksCancelled,
+    ChildDied,
     Confirmed,
     Delivered,
-    ChildDied,
     JobFinished,
-    LeaseLost,
-    ResizeRequested,
     JobResumed,
     JobStarted,
+    LeaseLost,
+    ResizeRequested,
     StopRequested,
+    TasksCancelled,
 )
 from celeriac.core.engine.state import EngineState
 from celeriac.model.message import Release
@@ -217,7 +217,9 @@ def never_ends(patch):
 
 
 def ignores_the_grace(patch):
-    handle(patch, StopRequested, lambda original, state, event, now, out: original(state, StopRequested(None), now, out))
+    handle(
+        patch, StopRequested, lambda original, state, event, now, out: original(state, StopRequested(None), now, out)
+    )
 
 
 def settles_what_it_has_lost(patch):
@@ -300,7 +302,11 @@ def forgets_when_the_budget_is_there_again(patch):
 
 def never_asks_again_for_the_others_once_that_brought_nothing(patch):
     def gives_up(original, state, now, total, least, surplus, has_demand):
-        return min(total, least) if state.rest_at > -inf else original(state, now, total, least, surplus, has_demand=has_demand)
+        return (
+            min(total, least)
+            if state.rest_at > -inf
+            else original(state, now, total, least, surplus, has_demand=has_demand)
+        )
 
     wrap(patch, hunger, "limit_request", gives_up)
 
@@ -332,7 +338,11 @@ def replaces_children_in_the_default_pool(patch):
 
 
 def resizes_the_default_pool_alone(patch):
-    handle(patch, ResizeRequested, lambda original, state, event, now, out: original(state, ResizeRequested(event.children), now, out))
+    handle(
+        patch,
+        ResizeRequested,
+        lambda original, state, event, now, out: original(state, ResizeRequested(event.children), now, out),
+    )
 
 
 def lets_tasks_that_wait_keep_their_child(patch):
@@ -353,7 +363,9 @@ def keeps_who_stood_in(patch):
 
 def gives_work_to_who_stood_in(patch):
     patch.setattr(running, "swap_with_spare", nothing)
-    wrap(patch, waits, "adjust_children", lambda original, state, pool, *args: original(state, pool, *args) or fold(pool))
+    wrap(
+        patch, waits, "adjust_children", lambda original, state, pool, *args: original(state, pool, *args) or fold(pool)
+    )
 
     def fold(pool):
         pool.hosts.extend(pool.spares)

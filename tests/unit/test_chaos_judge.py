@@ -4,7 +4,16 @@ from __future__ import annotations
 
 from msgspec import structs
 
-from celeriac.testing.chaos_judge import ClaimInterval, Completion, Evidence, FinalResult, ProcessKill, Recovery, judge, recoveries
+from celeriac.testing.chaos_judge import (
+    ClaimInterval,
+    Completion,
+    Evidence,
+    FinalResult,
+    ProcessKill,
+    Recovery,
+    judge,
+    recoveries,
+)
 from celeriac.testing.chaos_tasks import ChaosTaskRun
 
 _MAIN, _CHILD, _SIBLING, _OTHER_MAIN, _OTHER_CHILD = 10, 11, 12, 20, 21

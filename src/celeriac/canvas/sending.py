@@ -25,11 +25,11 @@ from celeriac.model.canvas import (
     Group,
     Leaf,
     Node,
-    apply_partial,
     add_error_link,
-    is_empty,
     add_link,
+    apply_partial,
     as_signatures,
+    is_empty,
     merge_node_options,
     parts_of,
 )

@@ -19,7 +19,17 @@ from celeriac.canvas.sending import aapply_node, apply_node, send_node
 from celeriac.core.workflow.build import concatenate
 from celeriac.core.workflow.start import NewId, freeze, handle_of
 from celeriac.current import get_current_app
-from celeriac.model.canvas import Leaf, Node, apply_partial, add_error_link, has_chord, add_link, as_signatures, parts_of, set_immutable
+from celeriac.model.canvas import (
+    Leaf,
+    Node,
+    add_error_link,
+    add_link,
+    apply_partial,
+    as_signatures,
+    has_chord,
+    parts_of,
+    set_immutable,
+)
 from celeriac.model.ids import new_id
 from celeriac.result import AsyncResult
 from celeriac.wire.signatures import KEYS

@@ -27,7 +27,7 @@ from celeriac.pools.line import Line
 from celeriac.pools.places import Bench, LoopStrike, Place
 from celeriac.pools.roster import Roster, Stand
 from celeriac.pools.steered import Steered
-from celeriac.wire.frames import ReturnedFrame, InterruptFrame, HelloFrame, JobFrame, RecordFrame
+from celeriac.wire.frames import HelloFrame, InterruptFrame, JobFrame, RecordFrame, ReturnedFrame
 
 log = logging.getLogger("celeriac.worker")
 

@@ -22,7 +22,7 @@ from celeriac.pools.line import Line
 from celeriac.pools.roster import Roster
 from celeriac.pools.steered import BREAK_INS
 from celeriac.pools.thread_guard import ThreadGuard
-from celeriac.wire.frames import InterruptFrame, DoneFrame, JobFrame, pack
+from celeriac.wire.frames import DoneFrame, InterruptFrame, JobFrame, pack
 
 log = logging.getLogger("celeriac.worker")
 

@@ -30,17 +30,17 @@ from celeriac.model.run import JobResult
 from celeriac.pools.marks import Marks
 from celeriac.pools.waiting import Wait, Waits
 from celeriac.wire.frames import (
-    ReturnedFrame,
     DoneFrame,
+    ExitFrame,
     FrameReader,
     FromChild,
     HelloFrame,
     JobFrame,
     JobsFrame,
-    RecordFrame,
-    ExitFrame,
     RecallFrame,
+    RecordFrame,
     ResumedFrame,
+    ReturnedFrame,
     pack,
 )
 from celeriac.wire.frames import WaitingFrame as Waiting

@@ -10,7 +10,16 @@ from collections.abc import Callable
 from typing import Protocol
 
 from celeriac.pools.host import Sockets
-from celeriac.wire.frames import InterruptFrame, FrameReader, FromChild, JobFrame, JobsFrame, ExitFrame, RecallFrame, pack
+from celeriac.wire.frames import (
+    ExitFrame,
+    FrameReader,
+    FromChild,
+    InterruptFrame,
+    JobFrame,
+    JobsFrame,
+    RecallFrame,
+    pack,
+)
 
 _RECEIVE_BYTES = 65536
 

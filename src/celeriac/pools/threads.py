@@ -11,7 +11,7 @@ from celeriac.pools.crew import SOON_S, Crew, MakeSeat, take_out
 from celeriac.pools.host import Allowance, Sockets
 from celeriac.pools.line import Line
 from celeriac.pools.roster import Roster, Stand
-from celeriac.wire.frames import ReturnedFrame, InterruptFrame, HelloFrame, RecordFrame
+from celeriac.wire.frames import HelloFrame, InterruptFrame, RecordFrame, ReturnedFrame
 
 _WAIT_MS = 1000
 _SWITCH_S = 0.001

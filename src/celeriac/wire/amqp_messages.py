@@ -31,7 +31,7 @@ from celeriac.wire.amqp_headers import (
 from celeriac.wire.amqp_marks import EXTRA_HEADER, NO_HISTORY, DeliveryHistory, format_app_id, parse_app_id
 from celeriac.wire.amqp_reading import decode_message_fast
 from celeriac.wire.amqp_writing import encode_properties_fast
-from celeriac.wire.envelope_parts import EnvelopeFields, identity_from_headers, identity_from_body
+from celeriac.wire.envelope_parts import EnvelopeFields, identity_from_body, identity_from_headers
 from celeriac.wire.fields import UNREADABLE, decode_mapping
 from celeriac.wire.times import parse_header_timestamp
 
@@ -309,7 +309,9 @@ def _build_message(
 
 def _parts(headers: bytes, body: bytes, content_type: str, content_encoding: str) -> EnvelopeFields:
     """Build the `EnvelopeFields` that `identity_from_body` needs."""
-    return EnvelopeFields(body, content_type, content_encoding, headers, None, "", "", 0, "", "", False, None, None, None)
+    return EnvelopeFields(
+        body, content_type, content_encoding, headers, None, "", "", 0, "", "", False, None, None, None
+    )
 
 
 def _priority(given: int | str | None, number: int | None) -> Priority:

@@ -16,7 +16,7 @@ from msgspec import Struct, field
 
 from celeriac.core.workflow.advance import Links, after_success, errback_starts
 from celeriac.core.workflow.joining import first_tasks
-from celeriac.core.workflow.start import Handle, BeginChord, SendCall, StartAction, options_of
+from celeriac.core.workflow.start import BeginChord, Handle, SendCall, StartAction, options_of
 from celeriac.model import states
 from celeriac.model.call import RequestFields
 from celeriac.model.canvas import Leaf, Node
@@ -25,7 +25,7 @@ from celeriac.model.derived_ids import DerivedIds
 from celeriac.model.errors import CeleriacError, DecodeError, EncodeError
 from celeriac.model.joining import Header, Part, Whole
 from celeriac.model.message import Message, Record
-from celeriac.model.plans import PlanBuilder, Following, PlanPage, NextStep
+from celeriac.model.plans import Following, NextStep, PlanBuilder, PlanPage
 from celeriac.model.run import ChordCounter, Outcome, Runnable
 from celeriac.wire.exceptions import format_exception
 from celeriac.wire.plans import MARK

@@ -15,11 +15,11 @@ from msgspec import Struct, field
 from celeriac.core.execute import raised_outcome, release
 from celeriac.model import states
 from celeriac.model.call import RequestFields
-from celeriac.model.context import LINKS, Run, DeferredStart, amend_fields, get_current_run
+from celeriac.model.context import LINKS, DeferredStart, Run, amend_fields, get_current_run
 from celeriac.model.errors import BackendError, BackendUnavailable, EncodeError, ImproperlyConfigured, Reject, Replaced
 from celeriac.model.message import Ack, Bury, Message, Record, Release, Verdict
 from celeriac.model.policy import TaskPolicy
-from celeriac.model.run import Outcome, JobResult, OutcomeSummary
+from celeriac.model.run import JobResult, Outcome, OutcomeSummary
 from celeriac.wire.exceptions import format_exception
 from celeriac.wire.protocol2 import encode_call
 from celeriac.wire.records import ExtendedFields, RecordHead, encode_state, encode_success

@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager
 
 from celeriac.model.clock import SystemClock
-from celeriac.model.context import RunEnvironment, Run
+from celeriac.model.context import Run, RunEnvironment
 from celeriac.model.errors import SoftTimeLimitExceeded, TimeLimitExceeded
 from celeriac.model.message import Record
 from celeriac.model.ports import Clock

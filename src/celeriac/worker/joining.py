@@ -18,14 +18,14 @@ from msgspec.structs import replace
 
 from celeriac.core.workflow.build import concatenate, ends_in_group
 from celeriac.core.workflow.joining import HeaderEntry, body_starts, results_of
-from celeriac.core.workflow.start import Handle, BeginChord, StartAction
+from celeriac.core.workflow.start import BeginChord, Handle, StartAction
 from celeriac.model import states
 from celeriac.model.canvas import NODES, Node
 from celeriac.model.derived_ids import DerivedIds
 from celeriac.model.errors import BackendUnavailable, ChordError, EncodeError
 from celeriac.model.joining import Header, Part, Whole
 from celeriac.model.message import Message, Record
-from celeriac.model.plans import PlanBuilder, Following, NextStep
+from celeriac.model.plans import Following, NextStep, PlanBuilder
 from celeriac.model.ports import Clock, Serializer
 from celeriac.model.run import ChordCounter, ResultPolicy
 from celeriac.wire.chords import decode_part, decode_saved_group, encode_part, encode_saved_group

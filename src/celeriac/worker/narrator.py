@@ -11,7 +11,7 @@ from datetime import datetime, timezone
 from typing import Any
 
 from celeriac.core.engine.effects import FinalState, SettleItem
-from celeriac.core.engine.state import InFlightJob, EngineState
+from celeriac.core.engine.state import EngineState, InFlightJob
 from celeriac.model.message import Bury, Delivery, Head, Release
 from celeriac.model.ports import Clock
 from celeriac.model.process_signals import signal_number

@@ -24,7 +24,16 @@ from celeriac.model.policy import TaskPolicy
 from celeriac.model.ports import Backend, Clock, Pollable
 from celeriac.pools.hosted import HostedPool
 from celeriac.pools.spawner import Exited, Spawned
-from celeriac.wire.frames import ReturnedFrame, DoneFrame, FromChild, HelloFrame, JobFrame, RecordFrame, ResumedFrame, WaitingFrame
+from celeriac.wire.frames import (
+    DoneFrame,
+    FromChild,
+    HelloFrame,
+    JobFrame,
+    RecordFrame,
+    ResumedFrame,
+    ReturnedFrame,
+    WaitingFrame,
+)
 from celeriac.wire.protocol2 import decode_head
 from celeriac.worker import task_log
 from celeriac.worker.config import WorkerConfig
@@ -286,7 +295,9 @@ class Node:
             elif isinstance(item, Exited):
                 gone = self._pool.gone(item)
                 # One that came up and died at once is told of by its death.
-                self._from_child(gone.child, [word for word in gone.last_words if not isinstance(word, HelloFrame)], events)
+                self._from_child(
+                    gone.child, [word for word in gone.last_words if not isinstance(word, HelloFrame)], events
+                )
                 if self._watched is not None:
                     self._watched.died(gone.child, gone.running)
                 events.append(ev.ChildDied(gone.child, gone.running, gone.status))

@@ -40,7 +40,7 @@ from celeriac.model.errors import (
 from celeriac.model.large import BLOB
 from celeriac.model.message import Bury, Head, Message, Record, Release
 from celeriac.model.policy import TaskPolicy
-from celeriac.model.run import ExceptionInfo, Outcome, JobResult, Runnable
+from celeriac.model.run import ExceptionInfo, JobResult, Outcome, Runnable
 from celeriac.model.shield import Guard
 from celeriac.pools.steered import plain
 from celeriac.wire.frames import JobFrame

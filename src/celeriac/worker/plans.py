@@ -14,9 +14,9 @@ from msgspec.structs import replace
 
 from celeriac.model.derived_ids import ids_between
 from celeriac.model.errors import DecodeError
-from celeriac.model.plans import RemainingSteps, Following, PlanPage, NextStep
+from celeriac.model.plans import Following, NextStep, PlanPage, RemainingSteps
 from celeriac.model.ports import Kv
-from celeriac.wire.plans import Bookmark, bookmark_of, decode_page, advance_bookmark
+from celeriac.wire.plans import Bookmark, advance_bookmark, bookmark_of, decode_page
 
 _PAGES_KEPT = 16
 _RENEWED_AT_ONCE = 16

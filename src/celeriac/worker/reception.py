@@ -12,7 +12,7 @@ from typing import Any
 
 from celeriac.control.asking import ControlChannel
 from celeriac.control.words import control_topic
-from celeriac.core.engine.events import TasksCancelled, Now
+from celeriac.core.engine.events import Now, TasksCancelled
 from celeriac.core.engine.state import EngineState
 from celeriac.model.ports import Backend, Bus, Clock, Subscription
 from celeriac.model.run import Runnable
@@ -71,7 +71,9 @@ class Reception:
         self._ear.start()
         self._desk.start()
 
-    def answer(self, asked: Sequence[Asked], state: EngineState, pids: Mapping[int, int], totals: Mapping[str, int]) -> None:
+    def answer(
+        self, asked: Sequence[Asked], state: EngineState, pids: Mapping[int, int], totals: Mapping[str, int]
+    ) -> None:
         """Have these requests answered by what the node is at now. Quick; on the node's own thread."""
         now = Now(self._clock.monotonic(), self._clock.wall())
         self._desk.hand_over(asked, look(state, pids, totals, now))

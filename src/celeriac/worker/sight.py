@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 from msgspec import Struct
 
 from celeriac.core.engine.events import Now
-from celeriac.core.engine.state import InFlightJob, EngineState
+from celeriac.core.engine.state import EngineState, InFlightJob
 from celeriac.model.entities import Exchange, Queue
 from celeriac.model.message import Delivery, Head, Message, Waiting
 from celeriac.model.policy import EnginePolicy

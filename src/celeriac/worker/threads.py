@@ -16,7 +16,7 @@ from typing import Any
 from celeriac.control.asking import ControlChannel
 from celeriac.control.commands import BadArguments, checked_arguments, find_command
 from celeriac.control.words import MalformedMessage, Request, control_topic, decode_request
-from celeriac.core.engine.events import TasksCancelled, LeaseLost
+from celeriac.core.engine.events import LeaseLost, TasksCancelled
 from celeriac.model.message import Receipt
 from celeriac.model.ports import Clock, Nodes, Running, Subscription, Swept
 from celeriac.worker.desk import Asked

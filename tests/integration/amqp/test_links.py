@@ -403,7 +403,9 @@ def test_a_refused_command_ends_its_channel_and_no_other(link: SharedAmqpConnect
     assert link.open_channel(unheard).number == channel.number
 
 
-def test_what_stood_before_a_refused_command_was_done_and_what_stood_behind_it_was_not(link: SharedAmqpConnection) -> None:
+def test_what_stood_before_a_refused_command_was_done_and_what_stood_behind_it_was_not(
+    link: SharedAmqpConnection,
+) -> None:
     channel, other = link.open_channel(unheard), link.open_channel(unheard)
     number = channel.number
 
@@ -534,7 +536,9 @@ def test_a_command_that_could_not_be_sent_was_not_done(proxied: SharedAmqpConnec
 def test_a_silent_server_is_lost_after_two_beats(
     rabbit_vhost: Vhost, proxy: FaultyProxy, eventually: Eventually
 ) -> None:
-    link = SharedAmqpConnection(AmqpAddress.parse(rabbit_vhost.url(port=proxy.port), {"heartbeat": BEAT_S}), "test of beats")
+    link = SharedAmqpConnection(
+        AmqpAddress.parse(rabbit_vhost.url(port=proxy.port), {"heartbeat": BEAT_S}), "test of beats"
+    )
     heard: list[ChannelEvent] = []
     link.open_channel(heard.append)
     assert link.beat()
@@ -548,7 +552,9 @@ def test_a_silent_server_is_lost_after_two_beats(
 
 
 def test_beats_keep_an_idle_connection_alive(rabbit_vhost: Vhost) -> None:
-    link = SharedAmqpConnection(AmqpAddress.parse(rabbit_vhost.url(), {**PATIENT, "heartbeat": BEAT_S}), "test of beats")
+    link = SharedAmqpConnection(
+        AmqpAddress.parse(rabbit_vhost.url(), {**PATIENT, "heartbeat": BEAT_S}), "test of beats"
+    )
     link.open()
     until = time.monotonic() + 3.5 * BEAT_S
     while time.monotonic() < until:
@@ -561,7 +567,9 @@ def test_beats_keep_an_idle_connection_alive(rabbit_vhost: Vhost) -> None:
 
 
 def test_a_program_that_does_not_look_after_its_connection_keeps_it(rabbit_vhost: Vhost) -> None:
-    link = SharedAmqpConnection(AmqpAddress.parse(rabbit_vhost.url(), {**PATIENT, "heartbeat": BEAT_S}), "test of beats")
+    link = SharedAmqpConnection(
+        AmqpAddress.parse(rabbit_vhost.url(), {**PATIENT, "heartbeat": BEAT_S}), "test of beats"
+    )
     channel = link.open_channel(unheard)
     time.sleep(3.5 * BEAT_S)
 
@@ -645,7 +653,9 @@ def test_a_fork_in_the_middle_of_a_wait_does_not_hold_up_the_child(link: SharedA
     assert declare(link.open_channel(unheard), "q").queue == "q"
 
 
-def test_a_signal_handler_that_comes_back_into_its_own_wait_is_told_so(link: SharedAmqpConnection, eventually: Eventually) -> None:
+def test_a_signal_handler_that_comes_back_into_its_own_wait_is_told_so(
+    link: SharedAmqpConnection, eventually: Eventually
+) -> None:
     channel, other = link.open_channel(unheard), link.open_channel(unheard)
     caught: list[BaseException] = []
     me, is_over = threading.get_ident(), threading.Event()
@@ -906,7 +916,10 @@ def test_a_process_from_which_something_took_poll_can_wait_too(rabbit_url: str) 
 @pytest.fixture
 def pair(proxied_address: AmqpAddress) -> Iterator[tuple[SharedAmqpConnection, SharedAmqpConnection]]:
     """Two, of which the second may have the connection of the first; as `link`."""
-    first, second = SharedAmqpConnection(proxied_address, "first", 0), SharedAmqpConnection(proxied_address, "second", 0)
+    first, second = (
+        SharedAmqpConnection(proxied_address, "first", 0),
+        SharedAmqpConnection(proxied_address, "second", 0),
+    )
     second.spare = first
     yield first, second
     first.close()
@@ -930,7 +943,9 @@ def test_a_link_takes_over_a_connection_that_nobody_uses_in_place_of_a_new_one(
     assert inspect(channel, "q").queue == "q"
 
 
-def test_a_connection_in_use_is_not_taken_over(pair: tuple[SharedAmqpConnection, SharedAmqpConnection], proxy: FaultyProxy) -> None:
+def test_a_connection_in_use_is_not_taken_over(
+    pair: tuple[SharedAmqpConnection, SharedAmqpConnection], proxy: FaultyProxy
+) -> None:
     first, second = pair
     used = first.open_channel(unheard)
 
@@ -939,7 +954,9 @@ def test_a_connection_in_use_is_not_taken_over(pair: tuple[SharedAmqpConnection,
     assert (used.is_open, proxy.accepted) == (True, 2)
 
 
-def test_a_lost_connection_is_not_taken_over(pair: tuple[SharedAmqpConnection, SharedAmqpConnection], proxy: FaultyProxy) -> None:
+def test_a_lost_connection_is_not_taken_over(
+    pair: tuple[SharedAmqpConnection, SharedAmqpConnection], proxy: FaultyProxy
+) -> None:
     first, second = pair
     first.open()
     proxy.reset()

@@ -13,7 +13,7 @@ from celeriac.model.errors import BrokerUnavailable
 from celeriac.model.message import Ack, Bury, Message, Release, Settlement
 from celeriac.stores.amqp_address import AmqpAddress
 from celeriac.stores.amqp_link import SharedAmqpConnection
-from celeriac.testing.clients import ClientProcess, AdapterSpec, adapter_path, scale, wait_until
+from celeriac.testing.clients import AdapterSpec, ClientProcess, adapter_path, scale, wait_until
 from celeriac.testing.proxy import FaultyProxy
 from celeriac.wire.amqp import methods, replies
 from servers.rabbit import PATIENT
@@ -44,7 +44,9 @@ def holder(rabbit_url, kind):
 
     def make(**options):
         path = adapter_path(AmqpBroker)
-        client = ClientProcess(AdapterSpec(path, rabbit_url, {"queue_type": kind, "lease_s": 5.0, **OPTIONS, **options}))
+        client = ClientProcess(
+            AdapterSpec(path, rabbit_url, {"queue_type": kind, "lease_s": 5.0, **OPTIONS, **options})
+        )
         clients.append(client)
         return client.ready()
 

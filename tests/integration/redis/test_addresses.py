@@ -96,7 +96,9 @@ class Changing:
 def test_passwords_that_change_are_asked_for_at_each_connecting(make_redis):
     server = make_redis(password="first")
     provider = Changing()
-    line = SharedRedisConnection(RedisAddress.parse(f"redis://127.0.0.1:{server.port}", {"credential_provider": provider}))
+    line = SharedRedisConnection(
+        RedisAddress.parse(f"redis://127.0.0.1:{server.port}", {"credential_provider": provider})
+    )
     assert line.call("PING") == b"PONG"
     with server.client() as client:
         client.config_set("requirepass", "second")
@@ -488,7 +490,9 @@ def test_a_server_without_a_log_of_its_writes_is_named(make_redis):
 
 @pytest.mark.parametrize("policy", ["allkeys-lru", "volatile-ttl"])
 def test_a_server_that_drops_keys_when_memory_is_short_is_named(make_redis, policy):
-    line = SharedRedisConnection(RedisAddress.parse(make_redis({"appendonly": "yes", "maxmemory-policy": policy}).url(), {}))
+    line = SharedRedisConnection(
+        RedisAddress.parse(make_redis({"appendonly": "yes", "maxmemory-policy": policy}).url(), {})
+    )
 
     (said,) = fetch_notices(line)
     assert f"maxmemory-policy {policy}" in said

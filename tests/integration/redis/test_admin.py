@@ -17,7 +17,7 @@ from celeriac.stores.redis_dead import FailureKeys
 from celeriac.stores.redis_janitor import RedisJanitor
 from celeriac.stores.redis_keys import RedisKeys, claim_tag
 from celeriac.stores.redis_line import SharedRedisConnection
-from celeriac.stores.redis_scripts import script, register_script
+from celeriac.stores.redis_scripts import register_script, script
 from celeriac.wire.envelope import encode_envelope, priority_step
 from celeriac.wire.records import COMPRESSED_MARK
 

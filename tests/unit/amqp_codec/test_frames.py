@@ -7,20 +7,20 @@ import pytest
 from celeriac.model.errors import BrokerRejected, DecodeError, EncodeError
 from celeriac.wire.amqp import methods
 from celeriac.wire.amqp.errors import ProtocolError
-from celeriac.wire.amqp.frames import BODY_BYTES_MAX, HeartbeatFrame, PublisherConfirm, Deliver, Method, FrameParser
+from celeriac.wire.amqp.frames import BODY_BYTES_MAX, Deliver, FrameParser, HeartbeatFrame, Method, PublisherConfirm
 from celeriac.wire.amqp.properties import Properties, decode_properties, encode_properties
 from celeriac.wire.amqp.publishing import publish_frames
 from celeriac.wire.amqp.replies import (
     Blocked,
     CancelledByServer,
     Close,
+    ConnectionSecure,
+    ConnectionStart,
+    ConnectionTune,
     CountOk,
     DeclareOk,
     EmptyReply,
     GetEmpty,
-    ConnectionSecure,
-    ConnectionStart,
-    ConnectionTune,
     read_method,
 )
 

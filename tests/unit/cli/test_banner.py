@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 from msgspec import structs
 
-from celeriac.cli.banner import DURABILITY_DESCRIPTIONS, WIDTH, BannerFacts, BannerStyle, format_banner, database_file
+from celeriac.cli.banner import DURABILITY_DESCRIPTIONS, WIDTH, BannerFacts, BannerStyle, database_file, format_banner
 from celeriac.model.policy import EnginePolicy, PoolPolicy
 from celeriac.model.run import ResultPolicy
 from celeriac.worker.config import WorkerConfig

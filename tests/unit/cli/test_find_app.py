@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from celeriac import Celeriac
-from celeriac.cli.find_app import AppNotFound, find_app, cwd_in_path
+from celeriac.cli.find_app import AppNotFound, cwd_in_path, find_app
 
 Project = Callable[..., None]
 

@@ -12,7 +12,7 @@ from celeriac import Celeriac
 from celeriac.cli import main
 from celeriac.cli.inspect import _lines
 from celeriac.cli.invocation import Invocation
-from celeriac.cli.remote import RemoteOptions, NodeReplies, warn_missing_replies
+from celeriac.cli.remote import NodeReplies, RemoteOptions, warn_missing_replies
 from celeriac.cli.status import _node
 from celeriac.control.commands import COMMANDS, commands_of
 

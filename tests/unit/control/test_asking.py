@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from celeriac.brokers.memory import MemoryBroker
-from celeriac.control.asking import ControlReplies, ControlChannel
+from celeriac.control.asking import ControlChannel, ControlReplies
 from celeriac.control.asking import request_replies as ask_by
 from celeriac.control.asking import send_request as tell_by
 from celeriac.control.words import CONTROL_TOPIC, Reply, Request, decode_request, encode_reply

@@ -18,7 +18,7 @@ from celeriac import Celeriac
 from celeriac.brokers.memory import MemoryBroker
 from celeriac.control.asking import ControlChannel
 from celeriac.control.words import Request, control_topic, decode_reply, encode_request
-from celeriac.core.engine.events import TasksCancelled, TimeLimitsChanged, Now
+from celeriac.core.engine.events import Now, TasksCancelled, TimeLimitsChanged
 from celeriac.core.engine.state import EngineState
 from celeriac.model.clock import SystemClock
 from celeriac.worker.commands import Commands
@@ -410,7 +410,9 @@ def test_every_request_that_celery_sends_is_understood(office: Office, case: str
         if case.startswith(("control-unknown", "control-bad-arguments")):
             assert text
         else:
-            assert not any(sign in text for sign in ("KeyError", "has no argument", " is not a ", " is not text", "needs '")), text
+            assert not any(
+                sign in text for sign in ("KeyError", "has no argument", " is not a ", " is not text", "needs '")
+            ), text
 
 
 def test_a_flood_of_requests_is_dropped_not_kept(

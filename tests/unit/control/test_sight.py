@@ -6,7 +6,7 @@ import json
 from collections.abc import Iterable
 from pathlib import Path
 
-from celeriac.core.engine.events import Arrival, ChildUp, Delivered, Event, Now, JobStarted
+from celeriac.core.engine.events import Arrival, ChildUp, Delivered, Event, JobStarted, Now
 from celeriac.core.engine.state import EngineState
 from celeriac.core.engine.step import new_state, start, step
 from celeriac.model.entities import Exchange, Queue

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from celeriac.core.engine.effects import RunJobs, Settle, RequestMessages
-from celeriac.core.engine.events import Arrival, ChildUp, Delivered, JobFinished, Now, JobStarted, Tick
+from celeriac.core.engine.effects import RequestMessages, RunJobs, Settle
+from celeriac.core.engine.events import Arrival, ChildUp, Delivered, JobFinished, JobStarted, Now, Tick
 from celeriac.core.engine.step import new_state, start, step, wake_at
 from celeriac.model.message import Ack, Delivery, Head, Message, Receipt, Record
 from celeriac.model.policy import EnginePolicy, PoolPolicy, TaskPolicy

@@ -8,17 +8,17 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from celeriac.core.engine.events import (
-    TasksCancelled,
+    ChildDied,
     ChildUp,
     Confirmed,
     Delivered,
-    ChildDied,
     JobFinished,
-    LeaseLost,
-    ResizeRequested,
     JobsReturned,
     JobStarted,
+    LeaseLost,
+    ResizeRequested,
     StopRequested,
+    TasksCancelled,
 )
 from celeriac.core.engine.step import wake_at
 from celeriac.model.message import Ack, Receipt

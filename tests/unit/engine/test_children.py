@@ -5,18 +5,29 @@ from __future__ import annotations
 import pytest
 
 from celeriac.core.engine.children import respawn_delay_s
-from celeriac.core.engine.effects import ExitNode, FinalState, InterruptJob, KillChild, LogMessage, RecallJobs, RetireChild, Settle, SpawnChild, RequestMessages
+from celeriac.core.engine.effects import (
+    ExitNode,
+    FinalState,
+    InterruptJob,
+    KillChild,
+    LogMessage,
+    RecallJobs,
+    RequestMessages,
+    RetireChild,
+    Settle,
+    SpawnChild,
+)
 from celeriac.core.engine.events import (
-    TasksCancelled,
+    ChildDied,
     ChildUp,
     Confirmed,
     Delivered,
-    ChildDied,
     JobFinished,
-    ResizeRequested,
     JobsReturned,
     JobStarted,
+    ResizeRequested,
     StopRequested,
+    TasksCancelled,
 )
 from celeriac.core.engine.state import CONCLUDE_TRIES_MAX
 from celeriac.core.engine.step import wake_at

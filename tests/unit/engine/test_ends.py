@@ -5,15 +5,15 @@ from __future__ import annotations
 import pytest
 
 from celeriac.core.engine.events import (
-    TasksCancelled,
+    ChildDied,
     Confirmed,
     Delivered,
-    ChildDied,
     JobFinished,
+    JobsReturned,
     LeaseLost,
     ResizeRequested,
-    JobsReturned,
     StopRequested,
+    TasksCancelled,
 )
 from celeriac.core.engine.state import CONCLUDE_TRIES_MAX
 from celeriac.model.message import Ack, Bury, Receipt, Release

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from celeriac.core.engine.effects import RecallJobs, RunJobs, Settle, RequestMessages
-from celeriac.core.engine.events import TasksCancelled, Confirmed, Delivered, JobFinished, LeaseLost, JobsReturned
+from celeriac.core.engine.effects import RecallJobs, RequestMessages, RunJobs, Settle
+from celeriac.core.engine.events import Confirmed, Delivered, JobFinished, JobsReturned, LeaseLost, TasksCancelled
 from celeriac.core.engine.step import wake_at
 from celeriac.model.message import Ack, Receipt, Release
 from celeriac.model.states import REVOKED

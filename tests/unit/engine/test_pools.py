@@ -5,7 +5,15 @@ from __future__ import annotations
 import pytest
 
 from celeriac.core.engine.effects import LogMessage, RetireChild, SpawnChild
-from celeriac.core.engine.events import Delivered, ChildDied, LeaseLost, ResizeRequested, JobsReturned, StopRequested, JobWaiting
+from celeriac.core.engine.events import (
+    ChildDied,
+    Delivered,
+    JobsReturned,
+    JobWaiting,
+    LeaseLost,
+    ResizeRequested,
+    StopRequested,
+)
 from celeriac.core.engine.step import wake_at
 from celeriac.model.message import Receipt, Release
 from celeriac.model.policy import PoolPolicy
@@ -45,7 +53,11 @@ def released(node):
 
 def test_each_pool_is_started_with_its_children(desk):
     node = desk(pools=BOTH)
-    assert [(spawn.child, spawn.pool) for spawn in node.of(SpawnChild)] == [(1, "prefork"), (2, "prefork"), (3, "asyncio")]
+    assert [(spawn.child, spawn.pool) for spawn in node.of(SpawnChild)] == [
+        (1, "prefork"),
+        (2, "prefork"),
+        (3, "asyncio"),
+    ]
 
 
 def test_a_task_runs_in_the_pool_that_it_wants(node):

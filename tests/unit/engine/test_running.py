@@ -4,8 +4,26 @@ from __future__ import annotations
 
 import pytest
 
-from celeriac.core.engine.effects import FinalState, InterruptJob, KillChild, LogMessage, RecallJobs, RunJobs, Settle, SpawnChild
-from celeriac.core.engine.events import TasksCancelled, Confirmed, ChildDied, JobFinished, LeaseLost, TimeLimitsChanged, JobsReturned, JobStarted
+from celeriac.core.engine.effects import (
+    FinalState,
+    InterruptJob,
+    KillChild,
+    LogMessage,
+    RecallJobs,
+    RunJobs,
+    Settle,
+    SpawnChild,
+)
+from celeriac.core.engine.events import (
+    ChildDied,
+    Confirmed,
+    JobFinished,
+    JobsReturned,
+    JobStarted,
+    LeaseLost,
+    TasksCancelled,
+    TimeLimitsChanged,
+)
 from celeriac.core.engine.step import wake_at
 from celeriac.model.message import Ack, Receipt, Release
 from celeriac.model.states import FAILURE, REVOKED

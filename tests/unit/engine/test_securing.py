@@ -3,7 +3,7 @@
 import pytest
 
 from celeriac.core.engine.effects import SecureDelivery
-from celeriac.core.engine.events import Confirmed, ChildDied, StopRequested
+from celeriac.core.engine.events import ChildDied, Confirmed, StopRequested
 from celeriac.model.message import Ack, Release
 
 
@@ -42,7 +42,9 @@ def test_what_is_found_to_be_another_s_does_not_run(desk):
     assert node.state.idle()
 
 
-@pytest.mark.parametrize("meanwhile", [ChildDied(1, (), "signal 9"), StopRequested(10.0)], ids=["its child dies", "the node stops"])
+@pytest.mark.parametrize(
+    "meanwhile", [ChildDied(1, (), "signal 9"), StopRequested(10.0)], ids=["its child dies", "the node stops"]
+)
 def test_what_loses_its_slot_meanwhile_goes_back_without_a_crash(desk, meanwhile):
     node = desk()
     node.up()

@@ -5,7 +5,15 @@ from __future__ import annotations
 import pytest
 
 from celeriac.core.engine.effects import InterruptJob, KillChild, LogMessage, RecallJobs, RetireChild, SpawnChild
-from celeriac.core.engine.events import ChildDied, ResizeRequested, JobResumed, JobsReturned, JobStarted, StopRequested, JobWaiting
+from celeriac.core.engine.events import (
+    ChildDied,
+    JobResumed,
+    JobsReturned,
+    JobStarted,
+    JobWaiting,
+    ResizeRequested,
+    StopRequested,
+)
 from celeriac.model.policy import PoolPolicy
 
 

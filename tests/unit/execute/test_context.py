@@ -9,8 +9,8 @@ import pytest
 from celeriac.model.call import RequestFields
 from celeriac.model.context import (
     Context,
-    RunEnvironment,
     Run,
+    RunEnvironment,
     context_for,
     context_of,
     enter_run,

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from celeriac.model.shield import InterruptPhase, Guard, shield
+from celeriac.model.shield import Guard, InterruptPhase, shield
 from celeriac.pools.thread_guard import ThreadGuard
 
 

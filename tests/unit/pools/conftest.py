@@ -25,7 +25,7 @@ from celeriac.pools.hosted import Gone, HostedPool
 from celeriac.pools.kinds import facts_of
 from celeriac.pools.marks import RECORD_BYTES, Marks
 from celeriac.pools.spawner import Exited, Spawned
-from celeriac.wire.frames import ReturnedFrame, DoneFrame, HelloFrame, JobFrame
+from celeriac.wire.frames import DoneFrame, HelloFrame, JobFrame, ReturnedFrame
 from celeriac.wire.protocol2 import encode_call
 from celeriac.wire.records import decode_record
 from celeriac.worker.child import Post, be_child

@@ -17,7 +17,7 @@ from celeriac.pools.kinds import records_of
 from celeriac.pools.marks import RECORD_BYTES, Marks
 from celeriac.pools.spawner import Exited, Spawned
 from celeriac.wire import frames
-from celeriac.wire.frames import InterruptFrame, FrameReader, JobFrame, RecallFrame
+from celeriac.wire.frames import FrameReader, InterruptFrame, JobFrame, RecallFrame
 
 KINDS = {
     "prefork": PoolFacts("prefork", 1, kills=True),

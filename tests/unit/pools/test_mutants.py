@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from msgspec import Struct
 
-from celeriac.model.shield import InterruptPhase, Guard
+from celeriac.model.shield import Guard, InterruptPhase
 from celeriac.pools import thread_guard
 from celeriac.pools.asyncio_host import AsyncioHost
 from celeriac.pools.crew import Crew

@@ -176,7 +176,11 @@ def test_a_job_that_waits_is_told_once_however_often_it_waits_and_lets_another_o
         assert hosting.running() >= set(waiting)
     hosting.go()
     assert hosting.ended(*waiting, *others) == [*waiting, *others]
-    told = [(type(frame), frame.seq) for frame in hosting.frames if isinstance(frame, (WaitingFrame, ResumedFrame, DoneFrame))]
+    told = [
+        (type(frame), frame.seq)
+        for frame in hosting.frames
+        if isinstance(frame, (WaitingFrame, ResumedFrame, DoneFrame))
+    ]
     for seq in waiting:
         assert [kind for kind, of in told if of == seq] == [WaitingFrame, ResumedFrame, DoneFrame]
 

@@ -1,6 +1,12 @@
 import pytest
 
-from celeriac.stores.amqp_arrivals import Disposition, count_crashes, choose_disposition, hold_queue_name, hold_queue_owner
+from celeriac.stores.amqp_arrivals import (
+    Disposition,
+    choose_disposition,
+    count_crashes,
+    hold_queue_name,
+    hold_queue_owner,
+)
 
 
 def fate(**facts):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from celeriac.stores.amqp_errors import ChannelRefused, copy_error, error_from_reply, connection_error
+from celeriac.stores.amqp_errors import ChannelRefused, connection_error, copy_error, error_from_reply
 from celeriac.stores.faults import StoreMisconfigured, StoreRejected, StoreUnavailable
 
 WHERE = "RabbitMQ at box:5672"
@@ -52,7 +52,12 @@ def test_a_refusal_carries_code_and_reason() -> None:
 
 
 @pytest.mark.parametrize(
-    "known", [error_from_reply(404, "NOT_FOUND", WHERE), error_from_reply(403, "ACCESS_REFUSED", WHERE), connection_error("gone", maybe_done=True)]
+    "known",
+    [
+        error_from_reply(404, "NOT_FOUND", WHERE),
+        error_from_reply(403, "ACCESS_REFUSED", WHERE),
+        connection_error("gone", maybe_done=True),
+    ],
 )
 def test_each_thread_raises_a_fault_of_its_own(known: StoreUnavailable | StoreRejected | StoreMisconfigured) -> None:
     copy = copy_error(known)

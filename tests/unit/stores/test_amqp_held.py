@@ -6,14 +6,16 @@ from collections import deque
 from typing import Any
 
 from celeriac.model.message import Message
-from celeriac.stores.amqp_held import QueueFeed, UnackedDelivery, AmqpConsumer, Fingerprint
+from celeriac.stores.amqp_held import AmqpConsumer, Fingerprint, QueueFeed, UnackedDelivery
 from celeriac.wire.amqp_marks import NO_HISTORY
 
 
 def trace_of(headers: bytes) -> Fingerprint:
     sub = AmqpConsumer(QueueFeed("q", deque()), "c1", 1, 0.0)
     lane: Any = None
-    return UnackedDelivery(1, 1, Message("a", "t", "q", headers, b"[]"), NO_HISTORY, b"", lane, 1, sub, False, 0, 0.0).fingerprint
+    return UnackedDelivery(
+        1, 1, Message("a", "t", "q", headers, b"[]"), NO_HISTORY, b"", lane, 1, sub, False, 0, 0.0
+    ).fingerprint
 
 
 def test_what_was_run_is_known_again_when_the_server_has_sorted_its_headers() -> None:

@@ -13,7 +13,7 @@ from celeriac.model.errors import BackendRejected
 from celeriac.model.message import Record
 from celeriac.stores import rpc_kept
 from celeriac.stores.rpc_kept import ReplyCache
-from celeriac.stores.rpc_replies import fence, decode_reply, encode_reply
+from celeriac.stores.rpc_replies import decode_reply, encode_reply, fence
 from celeriac.wire.amqp.properties import Properties, decode_properties, encode_properties
 from celeriac.wire.records import RecordHead, decode_record, encode_failure, encode_state, encode_success
 from celeriac.wire.serializers import serializer_named

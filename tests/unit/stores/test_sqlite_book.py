@@ -70,7 +70,9 @@ def test_a_second_success_that_the_store_does_not_keep_is_told(broker: SqliteBro
     assert book.completed() == 2
 
 
-def test_what_a_late_settlement_carried_is_not_told_for_it_was_not_committed(broker: SqliteBroker, book: SqliteAuditLog):
+def test_what_a_late_settlement_carried_is_not_told_for_it_was_not_committed(
+    broker: SqliteBroker, book: SqliteAuditLog
+):
     task_id = f"{_MARK}a"
     broker.publish([_message(task_id)])
     (late,) = _take(broker)

@@ -8,7 +8,7 @@ import pytest
 
 from celeriac.stores import sqlite_files
 from celeriac.stores.faults import StoreMisconfigured
-from celeriac.stores.sqlite_files import check_location, file_system_of, database_path
+from celeriac.stores.sqlite_files import check_location, database_path, file_system_of
 
 MOUNTS = """\
 22 1 254:0 / / rw,relatime shared:1 - ext4 /dev/vda rw

@@ -25,7 +25,9 @@ def test_a_binding_is_written_as_celery_writes_it():
 
 
 def test_a_binding_is_read_and_what_is_none_is_not():
-    assert decode_binding(encode_binding("a.#", "q", SEP, is_topic=True).encode(), SEP) == StoredBinding("a.#", True, "q")
+    assert decode_binding(encode_binding("a.#", "q", SEP, is_topic=True).encode(), SEP) == StoredBinding(
+        "a.#", True, "q"
+    )
     assert decode_binding(f"{SEP}{SEP}q".encode(), SEP) == StoredBinding("", False, "q")
     for other in (b"", b"q", f"a{SEP}b".encode(), f"a{SEP}{SEP}".encode(), f"a{SEP}b{SEP}c{SEP}d".encode()):
         assert decode_binding(other, SEP) is None

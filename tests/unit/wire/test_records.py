@@ -13,7 +13,7 @@ from celeriac.model import errors, states
 from celeriac.model.errors import ContentDisallowed, DecodeError, EncodeError, SecurityError
 from celeriac.model.message import Record
 from celeriac.wire import records
-from celeriac.wire.exceptions import exception_from, exception_record, name_of, ensure_picklable
+from celeriac.wire.exceptions import ensure_picklable, exception_from, exception_record, name_of
 from celeriac.wire.serializers import JSON, SERIALIZERS
 
 HEAD = records.RecordHead("i1", expires_s=60.0, reply_to="me")
