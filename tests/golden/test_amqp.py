@@ -16,7 +16,7 @@ from celeriac.wire.amqp.properties import decode_properties, encode_properties
 from celeriac.wire.amqp.publishing import publish_frames
 from celeriac.wire.amqp.replies import read_method
 from celeriac.wire.amqp_letters import decode_broadcast, encode_broadcast
-from celeriac.wire.amqp_marks import EXTRA_HEADER, NO_HISTORY, DeliveryHistory
+from celeriac.wire.amqp_marks import EXTRA_HEADER, NO_MARKS, DeliveryMarks
 from celeriac.wire.amqp_messages import copy_properties, decode_message, encode_message
 from celeriac.wire.amqp_reading import decode_message_fast
 from celeriac.wire.amqp_writing import encode_properties_fast
@@ -112,14 +112,14 @@ def test_our_frames_of_a_captured_message_are_those_that_celery_sent(name, raw, 
 def test_a_captured_message_is_read_as_it_was_meant(name, raw, told):
     header, body = bytes_of(raw)
     queue, meant = raw["routing_key"], told["properties"]
-    message, history, deaths, delivery_count = decode_message(header, body, queue)
+    message, marks, deaths, delivery_count = decode_message(header, body, queue)
     headers = meant.get("headers") or {}
     assert json.loads(message.headers) == headers
     assert (message.body, message.queue, message.content_type) == (body, queue, meant["content_type"])
     assert message.content_encoding == meant.get("content_encoding", "utf-8")
     assert message.reply_to == meant.get("reply_to", "")
     assert (message.priority or 0) == (meant.get("priority") or 0)
-    assert (history, deaths, delivery_count) == (NO_HISTORY, (), 0)
+    assert (marks, deaths, delivery_count) == (NO_MARKS, (), 0)
     own = {name: meant[name] for name in ("expiration", "message_id", "timestamp", "type", "app_id") if meant.get(name)}
     if meant.get("delivery_mode") == 1:
         own["delivery_mode"] = 1
@@ -151,11 +151,11 @@ def test_what_we_write_for_the_same_call_is_what_celery_wrote_but_for_the_time_t
 def test_a_captured_message_that_is_sent_on_is_the_same_one(name, raw, told):
     header, body = bytes_of(raw)
     message = decode_message(header, body, "q").message
-    history = DeliveryHistory(2, 1, True, "c:1", True)
-    for ends in (encode_message(message, history)[0], copy_properties(header, history)):
+    marks = DeliveryMarks(2, 1, True, "c:1", True)
+    for ends in (encode_message(message, marks)[0], copy_properties(header, marks)):
         again = decode_message(header[:12] + ends, body, "q")
         assert again.message == message
-        assert again.history == history
+        assert again.marks == marks
         assert not content_of(ends)[0].expiration
 
 

@@ -16,7 +16,7 @@ from celeriac.wire.amqp.frames import Deliver
 from celeriac.wire.amqp.properties import Properties, decode_properties, encode_properties
 from celeriac.wire.amqp_headers import DELIVERY_COUNT
 from celeriac.wire.amqp_letters import decode_broadcast, encode_broadcast
-from celeriac.wire.amqp_marks import NO_HISTORY, DeliveryHistory, format_app_id, parse_app_id
+from celeriac.wire.amqp_marks import NO_MARKS, DeliveryMarks, format_app_id, parse_app_id
 from celeriac.wire.amqp_messages import (
     _decode_message_slow,
     _encode_properties_slow,
@@ -32,8 +32,8 @@ from property.test_amqp_codec import outcome_of as read_properties
 from property.test_envelope import messages
 from property.test_wire import SAFE, any_texts, calls, outcome_of, plain, texts
 
-history = st.builds(
-    DeliveryHistory,
+marks = st.builds(
+    DeliveryMarks,
     st.integers(0, 10**9 - 1),
     st.integers(0, 10**9 - 1),
     st.booleans(),
@@ -67,16 +67,16 @@ def assert_same(found, message):
     assert replace(found, headers=b"") == replace(message, headers=b"")
 
 
-@given(messages, st.none() | history)
+@given(messages, st.none() | marks)
 def test_any_message_that_amqp_can_hold_comes_back(message, mark):
     sent = written(message, mark)
     assume(sent is not None)
     arrival = decode_message(*sent, message.queue)
     assert_same(arrival.message, message)
-    assert arrival[1:] == (mark or NO_HISTORY, (), 0)
+    assert arrival[1:] == (mark or NO_MARKS, (), 0)
 
 
-@given(calls, st.none() | history)
+@given(calls, st.none() | marks)
 def test_any_call_that_amqp_can_hold_says_the_same_there(call, mark):
     for protocol in (protocol1, protocol2):
         message = protocol.encode_call(call)
@@ -96,8 +96,8 @@ def test_any_call_that_amqp_can_hold_says_the_same_there(call, mark):
 
 @given(
     messages,
-    history,
-    history,
+    marks,
+    marks,
     st.dictionaries(st.sampled_from(["x-celeriac-reason", "x-celeriac-at"]), texts | st.floats()),
 )
 def test_a_copy_is_the_same_message_with_other_marks(message, first, second, more):
@@ -108,7 +108,7 @@ def test_a_copy_is_the_same_message_with_other_marks(message, first, second, mor
         copy = header_of(copy_properties(header, second, more), body)
         arrival = decode_message(copy, body, message.queue)
         assert_same(arrival.message, message)
-        assert arrival.history == second
+        assert arrival.marks == second
         table = decode_properties(copy)[1].table()
         assert {name: repr(table[name]) for name in more} == {name: repr(value) for name, value in more.items()}
 
@@ -147,8 +147,8 @@ def test_what_a_broker_adds_is_no_part_of_the_message(message, added):
     count = added.get(DELIVERY_COUNT)
     if isinstance(count, int) and 0 < count < 1 << 31:
         assert arrival.delivery_count == count
-    again = decode_message(header_of(copy_properties(header, NO_HISTORY), body), body, message.queue)
-    assert again == (arrival.message, NO_HISTORY, (), 0)
+    again = decode_message(header_of(copy_properties(header, NO_MARKS), body), body, message.queue)
+    assert again == (arrival.message, NO_MARKS, (), 0)
 
 
 # -------------------------------------------------------------------------------------------- the quick way and the other
@@ -165,7 +165,7 @@ def both_ways(header, body):
     return True
 
 
-@given(calls, st.none() | history, st.integers(1, 2), texts, st.integers(0, 255))
+@given(calls, st.none() | marks, st.integers(1, 2), texts, st.integers(0, 255))
 def test_what_is_written_quickly_is_what_is_written_with_patience(call, mark, mode, reply_to, number):
     call = replace(call, priority=None, properties={})
     message = protocol2.encode_call(call)
@@ -178,7 +178,7 @@ def test_what_is_written_quickly_is_what_is_written_with_patience(call, mark, mo
 telling = any_texts | st.sampled_from(['","kwargsrepr":"', '"}', "\\", '","origin":"', '"', "\x00", "é"])
 
 
-@given(st.lists(st.tuples(st.uuids(), telling, telling, st.booleans()), min_size=2, max_size=4), st.none() | history)
+@given(st.lists(st.tuples(st.uuids(), telling, telling, st.booleans()), min_size=2, max_size=4), st.none() | marks)
 def test_calls_of_one_form_are_written_and_read_as_each_alone(told, mark):
     for task_id, args, kwargs, apart in told:
         root = "r" * 36 if apart else None
@@ -265,7 +265,7 @@ def tried(build):
         return None
 
 
-@given(usual, st.booleans(), st.binary(max_size=20), st.sampled_from(["", "reply"]), st.none() | history, st.booleans())
+@given(usual, st.booleans(), st.binary(max_size=20), st.sampled_from(["", "reply"]), st.none() | marks, st.booleans())
 def test_what_is_read_quickly_is_what_is_read_with_patience(headers, is_sorted, body, reply_to, mark, other_id):
     table = tried(lambda: tables_of(headers, is_sorted))
     assume(table is not None)
@@ -337,8 +337,8 @@ def check(header, body):
         again = decode_message(*sent, "q").message
         assert_same(again, message)
     if read_properties(decode_properties, header) is not None:
-        copied = decode_message(header_of(copy_properties(header, DeliveryHistory(1)), body), body, "q")
-        assert copied.history == DeliveryHistory(1)
+        copied = decode_message(header_of(copy_properties(header, DeliveryMarks(1)), body), body, "q")
+        assert copied.marks == DeliveryMarks(1)
         assert UNREADABLE in (message.content_type, copied.message.content_type) or copied.message.id == message.id
 
 
@@ -372,7 +372,7 @@ def test_arbitrary_bytes_become_a_message_that_says_why_they_are_none(header, bo
     check(bytes.fromhex("003c0000") + len(body).to_bytes(8, "big") + header, body)
 
 
-@given(history, st.booleans())
+@given(marks, st.booleans())
 def test_marks_come_back_from_their_text(mark, extra):
     assert parse_app_id(format_app_id(mark, extra)) == (mark, extra)
 

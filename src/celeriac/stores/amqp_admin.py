@@ -119,8 +119,8 @@ class AmqpAdmin:
         views: list[Waiting] = []
         if limit > 0 and state in {None, "ready"}:
             self._queues.sync_acks()
-            for message, history, _, _ in self._browser.waiting(self._server_name(queue), limit):
-                views.append(Waiting(message, "ready", None, history.attempts, history.crashes))
+            for message, marks, _, _ in self._browser.waiting(self._server_name(queue), limit):
+                views.append(Waiting(message, "ready", None, marks.attempts, marks.crashes))
         if limit > len(views) and state in {None, "claimed"}:
             views += self._queues.held(queue)[: limit - len(views)]
         return views

@@ -2,7 +2,7 @@
 
 Three cases need special handling: the message was already settled but the acknowledgement was lost with a connection;
 it is not due yet; or a process may have died while holding it. A death shows in one of two ways. A message that was
-relayed to a hold queue comes back with a history that records whether it was running, which counts as a crash. Any
+relayed to a hold queue comes back with a marks that records whether it was running, which counts as a crash. Any
 other message comes back `redelivered` with no record of whether it ran. Such a message is a *suspect*: it is *secured*
 (copied to the hold queue, marked as running) before its task starts, so that another death is counted.
 """

@@ -1,7 +1,7 @@
 """Publishing of new messages, and of copies of deliveries to their task queue, a delay, hold or dead-letter queue.
 
 A copy is confirmed before the original is acknowledged, so nothing is lost, but a crash in between leaves both. The
-copy id (`DeliveryHistory.copy`) lets the duplicate be detected when there is a state store.
+copy id (`DeliveryMarks.copy`) lets the duplicate be detected when there is a state store.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from celeriac.stores.amqp_held import UnackedDelivery
 from celeriac.stores.amqp_publisher import AmqpPublisher, Outgoing, Unroutable
 from celeriac.stores.amqp_topology import Route, Topology
 from celeriac.stores.faults import StoreUnavailable
-from celeriac.wire.amqp_marks import DeliveryHistory
+from celeriac.wire.amqp_marks import DeliveryMarks
 from celeriac.wire.amqp_messages import amqp_priority, copy_properties, encode_message
 
 _PRIORITY_MAX = 9
@@ -106,7 +106,7 @@ class Republisher:
 
     def names(self, moves: Sequence[CopyRequest]) -> list[str | None]:
         """Return the copy id for each request, or None if that copy must not be made. Raises StoreUnavailable."""
-        pairs = [(move.held.message, move.held.history.copy) for move in moves]
+        pairs = [(move.held.message, move.held.marks.copy) for move in moves]
         return self._deduplicator.copies(pairs)
 
     def send(self, moves: Sequence[CopyRequest], names: Sequence[str | None]) -> None:
@@ -139,7 +139,7 @@ class Republisher:
         message, task_queue = held.message, held.consumer.feed.task_queue
         if move.death_info is not None:
             return dead_copy(task_queue, held.header, message.body, move.death_info, self._dead_keep_s)
-        history = DeliveryHistory(held.attempt, move.crashes, move.running, name, held.history.follows, held.is_suspect)
+        marks = DeliveryMarks(held.attempt, move.crashes, move.running, name, held.marks.follows, held.is_suspect)
         until = now + move.after_s if move.after_s > 0 else None
         eta_at = message.eta_at if until is None else until
         route = Route("", move.to or task_queue)
@@ -148,10 +148,10 @@ class Republisher:
         elif not move.to and eta_at is not None and eta_at > now:
             (route,) = self._topology.routes((replace(_addressed_to_task_queue(held), eta_at=eta_at),), now)
         try:
-            properties = copy_properties(held.header, history, eta_at=until)
+            properties = copy_properties(held.header, marks, eta_at=until)
         except (EncodeError, DecodeError):
             # The original properties are unusable, so encode them from the decoded message.
-            properties, _ = encode_message(replace(message, eta_at=eta_at), history)
+            properties, _ = encode_message(replace(message, eta_at=eta_at), marks)
         return Outgoing(route.exchange, route.routing_key, properties, message.body)
 
 

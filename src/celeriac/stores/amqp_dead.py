@@ -28,7 +28,7 @@ from celeriac.stores.amqp_topology import Topology
 from celeriac.wire.amqp.errors import ProtocolError
 from celeriac.wire.amqp.properties import decode_properties, encode_properties
 from celeriac.wire.amqp_headers import DEATHS
-from celeriac.wire.amqp_marks import DeliveryHistory
+from celeriac.wire.amqp_marks import DeliveryMarks
 from celeriac.wire.amqp_messages import copy_properties, decode_message, encode_message
 
 PARKED = "celeriac.parked"
@@ -68,7 +68,7 @@ class StoredDeadLetter(NamedTuple):
     body: bytes
     message: Message
     death_info: DeadLetterInfo
-    history: DeliveryHistory
+    marks: DeliveryMarks
     delivery_count: int = 0
 
     @property
@@ -100,7 +100,7 @@ def dead_copy(queue: str, header: bytes, body: bytes, death_info: DeadLetterInfo
     Never raises for a malformed message: unreadable properties are rebuilt from the parts that could be decoded.
     """
     arrival = decode_message(header, body, queue)
-    history = structs.replace(arrival.history, crashes=death_info.crashes, running=False)
+    marks = structs.replace(arrival.marks, crashes=death_info.crashes, running=False)
     reason = death_info.reason.encode("utf-8", "replace")
     max_bytes = max(_REASON_BYTES_MIN, min(_REASON_BYTES_MAX, _HEADER_BYTES_MAX - len(header)))
     headers = {
@@ -110,10 +110,10 @@ def dead_copy(queue: str, header: bytes, body: bytes, death_info: DeadLetterInfo
         _QUEUE: queue,
     }
     try:
-        properties = copy_properties(header, history, headers)
+        properties = copy_properties(header, marks, headers)
     except (EncodeError, DecodeError):
-        known, _ = encode_message(arrival.message, history)
-        properties = copy_properties(CONTENT_HEAD + known, history, headers)
+        known, _ = encode_message(arrival.message, marks)
+        properties = copy_properties(CONTENT_HEAD + known, marks, headers)
     to = PARKED if death_info.parked else dead_queue(queue)
     return Outgoing("", to, _with_retention(properties, death_info, keep_s), body)
 
@@ -126,8 +126,8 @@ def moved_copy(letter: StoredDeadLetter, queue_name: str, keep_s: float | None) 
 
 def revived_message(letter: StoredDeadLetter) -> Outgoing:
     """Build the copy that returns to the task queue, with its crash count reset. Raises EncodeError, DecodeError."""
-    history = letter.history
-    fresh = structs.replace(history, crashes=0, running=False, suspect=False, copy=revived_copy(history.copy))
+    marks = letter.marks
+    fresh = structs.replace(marks, crashes=0, running=False, suspect=False, copy=revived_copy(marks.copy))
     return Outgoing("", letter.queue, copy_properties(letter.header, fresh), letter.body)
 
 
@@ -159,7 +159,7 @@ def parse_dead_letter(header: bytes, body: bytes, queue_name: str) -> StoredDead
         crashes if type(crashes) is int and crashes >= 0 else 0,
         queue_name == PARKED,
     )
-    return StoredDeadLetter(header, body, arrival.message, death_info, arrival.history, arrival.delivery_count)
+    return StoredDeadLetter(header, body, arrival.message, death_info, arrival.marks, arrival.delivery_count)
 
 
 def _text(value: object) -> str:

@@ -43,7 +43,7 @@ _TEXT = re.compile(r"([A-Za-z0-9._-]{0,32}):([0-9]{1,9}):([A-Za-z0-9._-]{0,32}):
 
 
 class CopyId(NamedTuple):
-    """The identity of one copy of a message, carried in `DeliveryHistory.copy`. A message without one is an original."""
+    """The identity of one copy of a message, carried in `DeliveryMarks.copy`. A message without one is an original."""
 
     root: str = ""
     """Shared by all copies of one message. Distinguishes two messages that were sent with the same task id."""

@@ -22,7 +22,7 @@ from celeriac.stores.amqp_tags import DeliveryTags
 from celeriac.stores.faults import STORE_ERRORS, StoreUnavailable
 from celeriac.wire.amqp import methods
 from celeriac.wire.amqp_headers import normalize_header_order
-from celeriac.wire.amqp_marks import DeliveryHistory
+from celeriac.wire.amqp_marks import DeliveryMarks
 
 if TYPE_CHECKING:
     from celeriac.stores.amqp_link import SharedAmqpConnection
@@ -206,7 +206,7 @@ class UnackedDelivery(Struct, gc=False, eq=False):
     key: int
     attempt: int
     message: Message
-    history: DeliveryHistory
+    marks: DeliveryMarks
     header: bytes
     """The raw content header."""
     inbound: InboundChannel
@@ -248,13 +248,13 @@ class UnackedDelivery(Struct, gc=False, eq=False):
     @property
     def fingerprint(self) -> Fingerprint:
         """The value by which a redelivery of this message is recognized."""
-        message, history = self.message, self.history
+        message, marks = self.message, self.marks
         return (
             self.consumer.feed.task_queue,
             message.id,
             hash(normalize_header_order(message.headers)),
-            history.copy,
-            history.attempts,
+            marks.copy,
+            marks.attempts,
         )
 
 
@@ -369,13 +369,13 @@ class UnackedTable:
 
     def note_returned(self, held: UnackedDelivery) -> None:
         """Remember that this process requeued the delivery without running it."""
-        self._returned[(held.message.id, held.history.copy)] = held.attempt
+        self._returned[(held.message.id, held.marks.copy)] = held.attempt
         if len(self._returned) > _RETURNED_MAX:
             del self._returned[next(iter(self._returned))]
 
-    def returned(self, message: Message, history: DeliveryHistory) -> int:
+    def returned(self, message: Message, marks: DeliveryMarks) -> int:
         """Return the attempt in which this process requeued the message, or 0.
 
         The entry is consumed, because it says nothing about a later redelivery.
         """
-        return self._returned.pop((message.id, history.copy), 0)
+        return self._returned.pop((message.id, marks.copy), 0)

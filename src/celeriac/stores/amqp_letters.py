@@ -232,8 +232,8 @@ def _get_messages(channel: AmqpChannel, queue: str, limit: int) -> list[GetOk]:
 
 def _requeued_copy(got: GetOk, arrival: DecodedDelivery, queue: str) -> Outgoing:
     """Build a copy of a waiting message for the end of its queue."""
-    history = structs.replace(arrival.history, copy=unclaimed_copy(arrival.history.copy))
-    return Outgoing("", queue, copy_properties(got.header, history), got.body)
+    marks = structs.replace(arrival.marks, copy=unclaimed_copy(arrival.marks.copy))
+    return Outgoing("", queue, copy_properties(got.header, marks), got.body)
 
 
 def _acknowledge(tags: Sequence[int], channel: AmqpChannel) -> None:

@@ -3,7 +3,7 @@
 RabbitMQ closes the channel of a consumer that holds a delivery for too long, and it does not count how often a consumer
 died with one. A relay solves both: a copy goes to a durable queue that only this node consumes, and the original is
 acknowledged once the copy arrives. The hold queue has a short time to live and forwards expired messages to the task
-queue. A dead node's work is therefore available again within that time, and each copy's history records whether it was
+queue. A dead node's work is therefore available again within that time, and each copy's marks records whether it was
 running.
 """
 
@@ -112,7 +112,7 @@ class HoldRelay:
         """Process a batch, removing each item from it once it is done."""
         needs_claim = [(disposition, held) for disposition, held in batch if held.needs_claim]
         if needs_claim:
-            answers = self._deduplicator.claim([(held.message, held.history.copy) for _, held in needs_claim])
+            answers = self._deduplicator.claim([(held.message, held.marks.copy) for _, held in needs_claim])
             with self._table.lock:
                 for (disposition, held), yes in zip(needs_claim, answers, strict=True):
                     self._triage.resolve_claim(disposition, held, yes)
@@ -183,7 +183,7 @@ class HoldRelay:
         finally:
             self._working.release()
         left = [one for one in suspects if not one.is_running and not one.copy and one.key in self._table.held]
-        answers = self._deduplicator.claim([(one.message, one.history.copy) for one in left]) if left else []
+        answers = self._deduplicator.claim([(one.message, one.marks.copy) for one in left]) if left else []
         with self._table.lock:
             for one, is_ours in zip(left, answers, strict=True):
                 if not is_ours and one.key in self._table.held:
@@ -348,7 +348,7 @@ class HoldRelay:
 
 def _proven_crashes(held: UnackedDelivery) -> int:
     """Return the crash count, excluding the crash of an owner that may still be alive."""
-    return held.history.crashes if held.owner else held.crashes
+    return held.marks.crashes if held.owner else held.crashes
 
 
 def _ignore(event: ChannelEvent) -> None:

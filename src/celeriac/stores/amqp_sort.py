@@ -27,7 +27,7 @@ from celeriac.stores.amqp_held import AmqpConsumer, InboundChannel, UnackedDeliv
 from celeriac.wire.amqp.errors import ProtocolError
 from celeriac.wire.amqp.frames import Deliver, GetOk, Method
 from celeriac.wire.amqp.replies import BASIC_CANCEL, BASIC_CONSUME_OK, CancelledByServer, ConsumeOk, read_method
-from celeriac.wire.amqp_marks import NO_HISTORY
+from celeriac.wire.amqp_marks import NO_MARKS
 from celeriac.wire.amqp_messages import DecodedDelivery, decode_message
 
 
@@ -88,9 +88,9 @@ class DeliveryTriage:
                 continue
             feed = consumer.feed
             arrival = decode_message(header, body, feed.queue)
-            message, history = arrival.message, arrival.history
+            message, marks = arrival.message, arrival.marks
             # A copy that expired in the hold queue, because this node was slow, arrives through the task queue.
-            if (feed.is_hold or history.copy) and self._adopt_relayed_copy(
+            if (feed.is_hold or marks.copy) and self._adopt_relayed_copy(
                 arrival, inbound, delivery_tag, consumer, header, now
             ):
                 continue
@@ -98,11 +98,11 @@ class DeliveryTriage:
             feed.out += 1
             key = table.new_key()
             held = UnackedDelivery(
-                key, 1, message, history, header, inbound, delivery_tag, consumer, redelivered, 0, now
+                key, 1, message, marks, header, inbound, delivery_tag, consumer, redelivered, 0, now
             )
             held_now[key] = held
             if (
-                history is NO_HISTORY
+                marks are NO_MARKS
                 and not redelivered
                 and message.eta_at is None
                 and not arrival.deaths
@@ -125,7 +125,7 @@ class DeliveryTriage:
             key,
             1,
             arrival.message,
-            arrival.history,
+            arrival.marks,
             got.header,
             inbound,
             got.delivery_tag,
@@ -140,11 +140,11 @@ class DeliveryTriage:
 
     def _classify(self, held: UnackedDelivery, arrival: DecodedDelivery, was_delayed: bool, wall: float) -> None:
         """Classify a delivery that needs more than the fast path: a copy, a redelivery, or one with an ETA."""
-        history, message = held.history, held.message
-        delivered = history.attempts
+        marks, message = held.marks, held.message
+        delivered = marks.attempts
         came_back = held.redelivered or arrival.delivery_count > 0 or bool(arrival.deaths)
         if held.redelivered or arrival.delivery_count:
-            returned = self.table.returned(message, history)
+            returned = self.table.returned(message, marks)
             delivered = max(delivered + max(1, arrival.delivery_count), returned)
         else:
             returned = 0
@@ -152,10 +152,10 @@ class DeliveryTriage:
         if owner in self._former:
             owner = self.instance
         held.attempt = delivered + 1
-        held.crashes = count_crashes(history.crashes, history.running, owner, self.instance)
+        held.crashes = count_crashes(marks.crashes, marks.running, owner, self.instance)
         # Only a copy in the hold queue shows the next owner that the task was running.
-        held.is_running = history.running and held.consumer.feed.is_hold
-        is_suspect = history.suspect or history.running or (held.redelivered and not returned and owner is None)
+        held.is_running = marks.running and held.consumer.feed.is_hold
+        is_suspect = marks.suspect or marks.running or (held.redelivered and not returned and owner is None)
         held.is_suspect = self.is_node and (is_suspect or held.crashes > 0)
         held.redelivered = delivered > 0
         disposition = choose_disposition(
@@ -171,7 +171,7 @@ class DeliveryTriage:
             and self._may_be_duplicate(held, owner)
         ):
             held.needs_claim = True
-        if self.is_node and owner is not None and held.crashes > history.crashes:
+        if self.is_node and owner is not None and held.crashes > marks.crashes:
             held.owner = owner
         if (
             self.is_node
@@ -182,8 +182,8 @@ class DeliveryTriage:
         self._dispatch(disposition, held)
 
     def _may_be_duplicate(self, held: UnackedDelivery, owner: str | None) -> bool:
-        history = held.history
-        return held.redelivered or owner is not None or bool(history.copy) or history.follows
+        marks = held.marks
+        return held.redelivered or owner is not None or bool(marks.copy) or marks.follows
 
     def _dispatch(self, disposition: Disposition, held: UnackedDelivery) -> None:
         if disposition is Disposition.DROP:
@@ -214,7 +214,7 @@ class DeliveryTriage:
             return
         held.owner = ""
         if not yes:
-            held.crashes = held.history.crashes
+            held.crashes = held.marks.crashes
         self._dispatch(Disposition.ISOLATE if held.crashes else Disposition.DELIVER, held)
 
     def drop(self, held: UnackedDelivery) -> None:
@@ -269,26 +269,26 @@ class DeliveryTriage:
 
         The copy is dropped if the original was settled meanwhile.
         """
-        history, table = arrival.history, self.table
-        if history.copy in table.orphans:
-            table.orphans.discard(history.copy)
+        marks, table = arrival.marks, self.table
+        if marks.copy in table.orphans:
+            table.orphans.discard(marks.copy)
             self.done.append((inbound, delivery_tag))
             return True
-        key = table.copies.pop(history.copy, None)
+        key = table.copies.pop(marks.copy, None)
         if key is None:
             return False
         held = table.held.pop(key)
-        if history.copy not in table.unconfirmed:
+        if marks.copy not in table.unconfirmed:
             self.done.append((held.inbound, held.tag))
         else:
-            table.unconfirmed[history.copy] = (held.inbound, held.tag)
+            table.unconfirmed[marks.copy] = (held.inbound, held.tag)
         held.consumer.out -= 1
         held.consumer.feed.out -= 1
         consumer.out += 1
         consumer.feed.out += 1
         held.inbound, held.tag, held.consumer = inbound, delivery_tag, consumer
-        held.history, held.header, held.copy, held.received_at = history, header, "", now
-        held.is_running = history.running and consumer.feed.is_hold
+        held.marks, held.header, held.copy, held.received_at = marks, header, "", now
+        held.is_running = marks.running and consumer.feed.is_hold
         table.held[key] = held
         return True
 

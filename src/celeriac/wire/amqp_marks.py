@@ -1,4 +1,4 @@
-"""A message's delivery history, stored in the AMQP property `app_id`, which Celery ignores and does not copy on retry.
+"""A message's delivery marks, stored in the AMQP property `app_id`, which Celery ignores and does not copy on retry.
 
 The header table stays as Celery writes it. Fields of a `Message` that no header or property can express (a task that
 the
@@ -24,8 +24,8 @@ _COUNT_MAX = 10**9 - 1
 _read = re.compile(r"celeriac/1 (\d{1,9}) (\d{1,9}) (-|r?f?s?x?)(?: ([A-Za-z0-9:._-]{1,120}))?").fullmatch
 
 
-class DeliveryHistory(Struct, frozen=True, gc=False):
-    """The history that a republished copy of a message carries."""
+class DeliveryMarks(Struct, frozen=True, gc=False):
+    """The marks that a republished copy of a message carries."""
 
     attempts: int = 0
     """Number of earlier deliveries."""
@@ -40,28 +40,28 @@ class DeliveryHistory(Struct, frozen=True, gc=False):
     """Whether the message came back from a consumer that it may have crashed, and has not completed a run since."""
 
 
-NO_HISTORY = DeliveryHistory()
+NO_MARKS = DeliveryMarks()
 
 
-def format_app_id(history: DeliveryHistory, extra: bool) -> str:
-    """Format `history` as an `app_id`. `extra` announces the header `x-celeriac`."""
-    flags = "r" * history.running + "f" * history.follows + "s" * history.suspect + "x" * extra
-    attempts, crashes = min(history.attempts, _COUNT_MAX), min(history.crashes, _COUNT_MAX)
+def format_app_id(marks: DeliveryMarks, extra: bool) -> str:
+    """Format `marks` as an `app_id`. `extra` announces the header `x-celeriac`."""
+    flags = "r" * marks.running + "f" * marks.follows + "s" * marks.suspect + "x" * extra
+    attempts, crashes = min(marks.attempts, _COUNT_MAX), min(marks.crashes, _COUNT_MAX)
     text = f"{APP_ID_PREFIX}{attempts} {crashes} {flags or '-'}"
-    return f"{text} {history.copy}" if history.copy else text
+    return f"{text} {marks.copy}" if marks.copy else text
 
 
-def parse_app_id(app_id: str) -> tuple[DeliveryHistory, bool] | None:
-    """Return the history in an `app_id` and whether it announces `x-celeriac`, or None for a foreign `app_id`."""
+def parse_app_id(app_id: str) -> tuple[DeliveryMarks, bool] | None:
+    """Return the marks in an `app_id` and whether it announces `x-celeriac`, or None for a foreign `app_id`."""
     found = _read(app_id)
     if found is None or not found[3]:
         return None
     attempts, crashes, flags, copy = found.groups()
-    return DeliveryHistory(
+    return DeliveryMarks(
         int(attempts), int(crashes), "r" in flags, copy or "", "f" in flags, "s" in flags
     ), "x" in flags
 
 
-def encode_app_id(history: DeliveryHistory) -> bytes:
-    """Encode the `app_id` property with its length prefix. Raises EncodeError if `history.copy` is too long."""
-    return encode_short_string("app_id", format_app_id(history, extra=False))
+def encode_app_id(marks: DeliveryMarks) -> bytes:
+    """Encode the `app_id` property with its length prefix. Raises EncodeError if `marks.copy` is too long."""
+    return encode_short_string("app_id", format_app_id(marks, extra=False))

@@ -1,4 +1,4 @@
-"""Task messages on AMQP, in Celery's format, with the delivery history in `app_id` (see `celeriac.wire.amqp_marks`).
+"""Task messages on AMQP, in Celery's format, with the delivery marks in `app_id` (see `celeriac.wire.amqp_marks`).
 
 Celery and Celeriac read each other's messages: the headers go into the header table and the body is unchanged. Fields
 of
@@ -28,7 +28,7 @@ from celeriac.wire.amqp_headers import (
     strip_broker_headers,
     table_to_json,
 )
-from celeriac.wire.amqp_marks import EXTRA_HEADER, NO_HISTORY, DeliveryHistory, format_app_id, parse_app_id
+from celeriac.wire.amqp_marks import EXTRA_HEADER, NO_MARKS, DeliveryMarks, format_app_id, parse_app_id
 from celeriac.wire.amqp_reading import decode_message_fast
 from celeriac.wire.amqp_writing import encode_properties_fast
 from celeriac.wire.envelope_parts import EnvelopeFields, identity_from_body, identity_from_headers
@@ -57,7 +57,7 @@ class DecodedDelivery(NamedTuple):
     """A decoded AMQP delivery."""
 
     message: Message
-    history: DeliveryHistory
+    marks: DeliveryMarks
     deaths: Sequence[DeathRecord] = ()
     """Latest first."""
     delivery_count: int = 0
@@ -111,7 +111,7 @@ def amqp_priority(priority: Priority, maximum: int) -> int:
 
 def encode_message(
     message: Message,
-    history: DeliveryHistory | None = None,
+    marks: DeliveryMarks | None = None,
     *,
     delivery_mode: int = PERSISTENT,
     reply_to: str = "",
@@ -121,7 +121,7 @@ def encode_message(
 
     Args:
         message: The message to encode.
-        history: The delivery history to store in `app_id`, if any.
+        marks: The delivery marks to store in `app_id`, if any.
         delivery_mode: 1 (transient) or 2 (persistent), unless the message's properties set it.
         reply_to: Used if the message has no `reply_to` of its own.
         priority: The AMQP priority on the target queue (see `amqp_priority`).
@@ -134,16 +134,16 @@ def encode_message(
         priority = 0 if given is None else amqp_priority(given, _DEFAULT_MAX_PRIORITY)
     try:
         if not message.properties and (given is None or given == priority != 0):
-            quick = encode_properties_fast(message, history, delivery_mode, reply_to, priority)
+            quick = encode_properties_fast(message, marks, delivery_mode, reply_to, priority)
             if quick is not None:
                 return quick, message.body
-        return _encode_properties_slow(message, history, delivery_mode, reply_to, priority), message.body
+        return _encode_properties_slow(message, marks, delivery_mode, reply_to, priority), message.body
     except (EncodeError, DecodeError, UnicodeError) as exc:
         raise BrokerRejected(f"message {message.id!r} does not fit into AMQP: {exc}") from exc
 
 
 def _encode_properties_slow(
-    message: Message, history: DeliveryHistory | None, delivery_mode: int, reply_to: str, number: int
+    message: Message, marks: DeliveryMarks | None, delivery_mode: int, reply_to: str, number: int
 ) -> bytes:
     if message.eta_at is not None and not math.isfinite(message.eta_at):
         raise EncodeError(f"eta_at is {message.eta_at!r}, which is not a finite timestamp")
@@ -158,7 +158,7 @@ def _encode_properties_slow(
     given = _caller_properties(message.properties) if message.properties else {}
     if given:
         sent = structs.replace(sent, **given)
-    ours = history is not None or parse_app_id(sent.app_id) is not None
+    ours = marks are not None or parse_app_id(sent.app_id) is not None
     known = structs.replace(sent, delivery_mode=given.get("delivery_mode"))  # only an explicit mode counts
     extra = _encode_extra(message, known, "" if ours else sent.app_id)
     if extra is not None and not ours and sent.app_id:
@@ -168,7 +168,7 @@ def _encode_properties_slow(
         entries += encode_table({EXTRA_HEADER: extra.decode()})[_LENGTH_BYTES:]
     app_id = sent.app_id
     if ours or extra is not None:
-        app_id = format_app_id(history or NO_HISTORY, extra is not None)
+        app_id = format_app_id(marks or NO_MARKS, extra is not None)
     table = len(entries).to_bytes(_LENGTH_BYTES, "big") + entries
     return encode_properties(structs.replace(sent, headers=table, app_id=app_id))
 
@@ -253,16 +253,16 @@ def _decode_message_slow(header: bytes, body: bytes, queue: str) -> DecodedDeliv
         _, sent = decode_properties(header)
         table = sent.table()
     except ProtocolError as exc:
-        return DecodedDelivery(_unreadable_message(header, body, queue, str(exc)), NO_HISTORY)
+        return DecodedDelivery(_unreadable_message(header, body, queue, str(exc)), NO_MARKS)
     found = parse_app_id(sent.app_id)
-    history, has_extra = found or (NO_HISTORY, False)
+    marks, has_extra = found or (NO_MARKS, False)
     extra = _parse_extra(table) if has_extra else _NO_EXTRA
     app_id = "" if found else sent.app_id
     message = _build_message(sent, table, body, queue, extra, app_id)
     if message is None:
         reason = "message has no id: header 'id' is missing and so is the correlation id"
         message = _unreadable_message(header, body, queue, reason)
-    return DecodedDelivery(message, history, parse_deaths(table), _count(table.get(DELIVERY_COUNT)))
+    return DecodedDelivery(message, marks, parse_deaths(table), _count(table.get(DELIVERY_COUNT)))
 
 
 def _parse_extra(table: Mapping[str, Any]) -> _Extra:
@@ -372,17 +372,17 @@ def _unreadable_message(header: bytes, body: bytes, queue: str, reason: str) -> 
 
 
 def copy_properties(
-    header: bytes, history: DeliveryHistory, more: Mapping[str, Any] | None = None, eta_at: float | None = None
+    header: bytes, marks: DeliveryMarks, more: Mapping[str, Any] | None = None, eta_at: float | None = None
 ) -> bytes:
     """Encode the properties for a copy that replaces the message with this content header.
 
-    The copy drops what would do harm: `x-death`, whose meaning goes into the history; `expiration`; and `user_id`,
+    The copy drops what would do harm: `x-death`, whose meaning goes into the marks; `expiration`; and `user_id`,
     which
     the broker would check against the publishing user. An undecodable header table is dropped too.
 
     Args:
         header: The payload of the original's content header.
-        history: The history of the copy.
+        marks: The marks of the copy.
         more: Headers to add.
         eta_at: POSIX time at which the copy is due, overriding its headers.
 
@@ -407,5 +407,5 @@ def copy_properties(
     if len(task_headers) != len(table) or more or extra is not None:
         own = {} if extra is None else {EXTRA_HEADER: extra}
         headers = encode_table({**task_headers, **own, **(more or {})})
-    app_id = format_app_id(history, extra is not None)
+    app_id = format_app_id(marks, extra is not None)
     return encode_properties(structs.replace(sent, headers=headers, app_id=app_id, expiration="", user_id=""))

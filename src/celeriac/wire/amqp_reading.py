@@ -14,7 +14,7 @@ from typing import NamedTuple
 import msgspec
 
 from celeriac.model.message import Message
-from celeriac.wire.amqp_marks import NO_HISTORY, DeliveryHistory, parse_app_id
+from celeriac.wire.amqp_marks import NO_MARKS, DeliveryMarks, parse_app_id
 from celeriac.wire.amqp_segments import CELERY_ORDER, SORTED_ORDER, HeaderOrder, Segment, json_segment_caches
 from celeriac.wire.fields import UNREADABLE
 
@@ -49,8 +49,8 @@ class _ContentTypeCache(dict[bytes, tuple[str, str]]):
         return made
 
 
-class _TrailerCache(dict[bytes, "tuple[str, DeliveryHistory] | None"]):
-    """A cache from the bytes after the correlation id to (reply_to, history), for one set of property flags.
+class _TrailerCache(dict[bytes, "tuple[str, DeliveryMarks] | None"]):
+    """A cache from the bytes after the correlation id to (reply_to, marks), for one set of property flags.
 
     None means that the general decoder is needed.
     """
@@ -60,15 +60,15 @@ class _TrailerCache(dict[bytes, "tuple[str, DeliveryHistory] | None"]):
         self._has_reply_to = flags[0] & _REPLY_TO != 0
         self._has_app_id = flags[1] & _APP_ID != 0
 
-    def __missing__(self, raw: bytes) -> tuple[str, DeliveryHistory] | None:
+    def __missing__(self, raw: bytes) -> tuple[str, DeliveryMarks] | None:
         made = self._parse(raw)
         if len(self) >= _TEXTS_MAX:
             self.clear()
         self[raw] = made
         return made
 
-    def _parse(self, raw: bytes) -> tuple[str, DeliveryHistory] | None:
-        at, reply_to, history = 0, "", NO_HISTORY
+    def _parse(self, raw: bytes) -> tuple[str, DeliveryMarks] | None:
+        at, reply_to, marks = 0, "", NO_MARKS
         if self._has_reply_to:
             at = 1 + raw[0]
             reply_to = raw[1:at].decode()
@@ -78,8 +78,8 @@ class _TrailerCache(dict[bytes, "tuple[str, DeliveryHistory] | None"]):
             found = parse_app_id(raw[begin:at].decode())
             if found is None or found[1]:
                 return None
-            history = found[0]
-        return (reply_to, history) if at == len(raw) else None
+            marks = found[0]
+        return (reply_to, marks) if at == len(raw) else None
 
 
 _types = _ContentTypeCache()
@@ -137,8 +137,8 @@ _layouts: dict[tuple[int, int, int], _Layout] = {}
 _numbers = count()
 
 
-def decode_message_fast(header: bytes, body: bytes, queue: str) -> tuple[Message, DeliveryHistory, int] | None:
-    """Return a delivery's (message, history, delivery count), or None if it needs the general decoder."""
+def decode_message_fast(header: bytes, body: bytes, queue: str) -> tuple[Message, DeliveryMarks, int] | None:
+    """Return a delivery's (message, marks, delivery count), or None if it needs the general decoder."""
     if not header.startswith(_CLASS):
         return None
     try:
@@ -156,7 +156,7 @@ def decode_message_fast(header: bytes, body: bytes, queue: str) -> tuple[Message
 
 def _decode_by_template(
     template: _Template, header: bytes, body: bytes, queue: str
-) -> tuple[Message, DeliveryHistory, int] | None:
+) -> tuple[Message, DeliveryMarks, int] | None:
     """Decode the message if it matches `template`, else return None."""
     number, is_sorted, _, _, texts, _, size_bytes, args_at, to_kwargs, trailers, shared = template
     spare_bytes = len(header) - size_bytes
@@ -203,10 +203,10 @@ def _build_message(
     body: bytes,
     queue: str,
     shared: _SharedFields,
-    trailer: tuple[str, DeliveryHistory],
-) -> tuple[Message, DeliveryHistory, int]:
+    trailer: tuple[str, DeliveryMarks],
+) -> tuple[Message, DeliveryMarks, int]:
     task, content_type, content_encoding, priority, eta_at, properties, delivery_count = shared
-    reply_to, history = trailer
+    reply_to, marks = trailer
     message = Message(
         message_id.decode(),
         task,
@@ -220,7 +220,7 @@ def _build_message(
         reply_to,
         properties,
     )
-    return message, history, delivery_count
+    return message, marks, delivery_count
 
 
 # -------------------------------------------------------------------------------------------------------- by segments
@@ -233,8 +233,8 @@ class _SplitPlan:
 
     def __init__(self, order: HeaderOrder) -> None:
         *before, self.last = json_segment_caches(order)
-        history = [bytes((len(name),)) + name.encode() + b"S" for name in order.varied]
-        self.steps = [(mark, len(mark) + 4, known) for mark, known in zip(history, before, strict=True)]
+        marks = [bytes((len(name),)) + name.encode() + b"S" for name in order.varied]
+        self.steps = [(mark, len(mark) + 4, known) for mark, known in zip(marks, before, strict=True)]
         self.id_at = order.varied.index("id")
         self.is_sorted = order is SORTED_ORDER
 
@@ -242,7 +242,7 @@ class _SplitPlan:
 _celery_plan, _sorted_plan = _SplitPlan(CELERY_ORDER), _SplitPlan(SORTED_ORDER)
 
 
-def _decode_by_segments(header: bytes, body: bytes, queue: str) -> tuple[Message, DeliveryHistory, int] | None:
+def _decode_by_segments(header: bytes, body: bytes, queue: str) -> tuple[Message, DeliveryMarks, int] | None:
     trailers = _trailers[header[_FLAGS_AT : _FLAGS_AT + 2]]
     begin = 16 + header[14]
     begin += header[begin - 1]

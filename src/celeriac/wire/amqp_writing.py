@@ -15,7 +15,7 @@ import msgspec
 
 from celeriac.model.message import Message
 from celeriac.wire.amqp.fields import SHORT_BYTES_MAX
-from celeriac.wire.amqp_marks import DeliveryHistory, encode_app_id
+from celeriac.wire.amqp_marks import DeliveryMarks, encode_app_id
 from celeriac.wire.amqp_segments import CELERY_ORDER, table_segment_caches
 from celeriac.wire.fields import UNREADABLE
 
@@ -80,7 +80,7 @@ class _SurroundCache(dict[_Shape, "_Surround | None"]):
 
 
 def _build_surround(shape: _Shape) -> _Surround | None:
-    content_type, content_encoding, delivery_mode, number, reply_to, has_history = shape
+    content_type, content_encoding, delivery_mode, number, reply_to, marked = shape
     try:
         texts = [text.encode() for text in (content_type, content_encoding, reply_to)]
     except UnicodeEncodeError:
@@ -90,7 +90,7 @@ def _build_surround(shape: _Shape) -> _Surround | None:
     if content_type == UNREADABLE or not 0 <= number <= SHORT_BYTES_MAX or not 0 <= delivery_mode <= SHORT_BYTES_MAX:
         return None
     types, encoding, reply = (bytes((len(text),)) + text for text in texts)
-    flags = bytes((0xFE if reply_to else 0xFC, 8 if has_history else 0))
+    flags = bytes((0xFE if reply_to else 0xFC, 8 if marked else 0))
     return _Surround(flags + types + encoding, bytes((delivery_mode, number)), reply if reply_to else b"")
 
 
@@ -110,17 +110,17 @@ _decode_text = msgspec.json.Decoder(str).decode
 
 
 def encode_properties_fast(
-    message: Message, history: DeliveryHistory | None, delivery_mode: int, reply_to: str, number: int
+    message: Message, marks: DeliveryMarks | None, delivery_mode: int, reply_to: str, number: int
 ) -> bytes | None:
     """Encode the properties of a message that its headers fully describe, or return None for any other message.
 
-    `number` is the AMQP priority. Raises EncodeError if `history` does not fit into `app_id`.
+    `number` is the AMQP priority. Raises EncodeError if `marks` does not fit into `app_id`.
     """
     task_id = message.id.encode("utf-8", "replace")
     reply_to = message.reply_to or reply_to
-    shape = (message.content_type, message.content_encoding, delivery_mode, number, reply_to, history is not None)
+    shape = (message.content_type, message.content_encoding, delivery_mode, number, reply_to, marks are not None)
     template = _templates.get((message.task, shape))
-    app_id = b"" if history is None else encode_app_id(history)
+    app_id = b"" if marks are None else encode_app_id(marks)
     if template is not None and message.eta_at is None:
         filled = _fill_template(template, message.headers, task_id, app_id)
         if filled is not None:

@@ -16,7 +16,7 @@ from celeriac.model.message import Message
 from celeriac.wire import protocol1, protocol2
 from celeriac.wire.amqp.fields import decode_table, encode_table
 from celeriac.wire.amqp.properties import Properties, decode_properties, encode_properties
-from celeriac.wire.amqp_marks import EXTRA_HEADER, NO_HISTORY, DeliveryHistory, format_app_id, parse_app_id
+from celeriac.wire.amqp_marks import EXTRA_HEADER, NO_MARKS, DeliveryMarks, format_app_id, parse_app_id
 from celeriac.wire.amqp_messages import DeathRecord, amqp_priority, copy_properties, decode_message, encode_message
 from celeriac.wire.amqp_reading import decode_message_fast
 from celeriac.wire.amqp_writing import encode_properties_fast
@@ -137,8 +137,8 @@ def test_the_callers_own_app_id_stays_where_we_have_nothing_to_say():
     message = a_message(properties=b'{"app_id":"billing"}')
     assert sent(message).app_id == "billing"
     assert again(message).message == message
-    assert parse_app_id(sent(message, DeliveryHistory(1)).app_id) == (DeliveryHistory(1), True)
-    assert again(message, DeliveryHistory(1)).message == message
+    assert parse_app_id(sent(message, DeliveryMarks(1)).app_id) == (DeliveryMarks(1), True)
+    assert again(message, DeliveryMarks(1)).message == message
 
 
 def test_properties_that_amqp_cannot_hold_travel_beside_it():
@@ -150,7 +150,7 @@ def test_properties_that_amqp_cannot_hold_travel_beside_it():
 
 def test_headers_that_nobody_can_read_do_not_hinder_a_copy():
     header = header_of(b"\x20\x00\x00\x00\x00\x07\x01aF\xff\xff\xff\xff")
-    copy = decode_properties(header_of(copy_properties(header, DeliveryHistory(1), {"x-celeriac-reason": "odd"})))[1]
+    copy = decode_properties(header_of(copy_properties(header, DeliveryMarks(1), {"x-celeriac-reason": "odd"})))[1]
     assert copy.table() == {"x-celeriac-reason": "odd"}
 
 
@@ -169,14 +169,14 @@ def test_whatever_is_read_can_be_written_again(entry):
 def test_an_app_id_that_looks_like_ours_is_not_taken_for_it():
     message = a_message(properties=b'{"app_id":"celeriac/1 5 5 -"}')
     arrival = again(message)
-    assert (arrival.message, arrival.history) == (message, NO_HISTORY)
+    assert (arrival.message, arrival.marks) == (message, NO_MARKS)
 
 
 def test_what_celery_makes_of_ours_loses_what_was_ours_alone():
-    properties = sent(a_message(eta_at=5.0), DeliveryHistory(3, 2, True, "c"))
+    properties = sent(a_message(eta_at=5.0), DeliveryMarks(3, 2, True, "c"))
     retried = Properties(headers=properties.headers, correlation_id="i1")
     arrival = decode_message(header_of(encode_properties(retried)), b"", "q")
-    assert arrival.history == NO_HISTORY
+    assert arrival.marks == NO_MARKS
     assert arrival.message.eta_at is None
     assert EXTRA_HEADER.encode() not in arrival.message.headers
 
@@ -283,14 +283,14 @@ def test_a_copy_leaves_out_what_would_do_harm_and_keeps_what_it_said():
         app_id="billing",
     )
     header = header_of(encode_properties(theirs))
-    history = DeliveryHistory(0, 1, True, "n:1", True)
-    ends = copy_properties(header, history, {"x-celeriac-reason": "no"})
+    marks = DeliveryMarks(0, 1, True, "n:1", True)
+    ends = copy_properties(header, marks, {"x-celeriac-reason": "no"})
     copy = decode_properties(header_of(ends))[1]
     assert (copy.expiration, copy.user_id) == ("", "")
     assert (copy.delivery_mode, copy.priority, copy.message_id, copy.reply_to) == (1, 4, "m", "r")
     assert copy.table().keys() == {"task", "id", "custom", EXTRA_HEADER, "x-celeriac-reason"}
-    assert decode_message(header_of(ends), b"", "q") == (decode_message(header, b"", "q").message, history, (), 0)
-    third = header_of(copy_properties(header_of(ends), NO_HISTORY))
+    assert decode_message(header_of(ends), b"", "q") == (decode_message(header, b"", "q").message, marks, (), 0)
+    third = header_of(copy_properties(header_of(ends), NO_MARKS))
     assert decode_message(third, b"", "q").message == decode_message(header, b"", "q").message
 
 
@@ -325,10 +325,10 @@ def test_usual_messages_go_the_quick_way_on_both_kinds_of_queues(call):
     table = {**read.table(), "x-delivery-count": 2}
     ends = encode_properties(
         replace(
-            read, headers=encode_table(dict(sorted(table.items()))), app_id=format_app_id(DeliveryHistory(1), False)
+            read, headers=encode_table(dict(sorted(table.items()))), app_id=format_app_id(DeliveryMarks(1), False)
         )
     )
     quorum = decode_message_fast(header_of(ends), message.body, "q")
     assert quorum is not None
     assert json.loads(quorum[0].headers) == json.loads(message.headers)
-    assert quorum[1:] == (DeliveryHistory(1), 2)
+    assert quorum[1:] == (DeliveryMarks(1), 2)

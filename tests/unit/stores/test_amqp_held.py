@@ -7,14 +7,14 @@ from typing import Any
 
 from celeriac.model.message import Message
 from celeriac.stores.amqp_held import AmqpConsumer, Fingerprint, QueueFeed, UnackedDelivery
-from celeriac.wire.amqp_marks import NO_HISTORY
+from celeriac.wire.amqp_marks import NO_MARKS
 
 
 def trace_of(headers: bytes) -> Fingerprint:
     sub = AmqpConsumer(QueueFeed("q", deque()), "c1", 1, 0.0)
     lane: Any = None
     return UnackedDelivery(
-        1, 1, Message("a", "t", "q", headers, b"[]"), NO_HISTORY, b"", lane, 1, sub, False, 0, 0.0
+        1, 1, Message("a", "t", "q", headers, b"[]"), NO_MARKS, b"", lane, 1, sub, False, 0, 0.0
     ).fingerprint
 
 
