@@ -13,8 +13,10 @@ HERE = Path(__file__).parent
 # The package of a third party, as if it were installed.
 sys.path.insert(0, str(HERE / "third_party"))
 
-# Like all property tests, the model tests draw new examples only in `make proof`.
-StoreBench.same_histories = os.environ.get("HYPOTHESIS_PROFILE") != "proof"
+# The model tests run their full number of newly drawn histories in `make proof`, and ten fixed ones otherwise.
+if os.environ.get("HYPOTHESIS_PROFILE") != "proof":
+    StoreBench.same_histories = True
+    StoreBench.histories = 10
 
 PROOF_TESTS = (
     # These measure latency.

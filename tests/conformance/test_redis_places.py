@@ -94,6 +94,7 @@ class _Cluster:
         return self.cluster.url(global_keyprefix=quote(f"{{{unique()}}}:"))
 
 
+@pytest.mark.proof
 class TestBrokerOnCluster(_Cluster, _Broker, BrokerSuite):
     pass
 

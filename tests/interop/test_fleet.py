@@ -186,7 +186,7 @@ def test_keys_with_a_prefix_are_shared_by_both(make_stage: Callable[..., Stage],
             assert answers == {f"prefixed-{runner}@interop": {"ok": "pong"}}
 
 
-@on(REDIS, BOTH)
+@on(REDIS, in_full=BOTH)
 def test_a_chord_completes_though_a_worker_of_ours_is_killed_in_the_midst(
     make_stage: Callable[..., Stage],
 ) -> None:
@@ -200,6 +200,7 @@ def test_a_chord_completes_though_a_worker_of_ours_is_killed_in_the_midst(
     assert client.play("result", task_id=body, within_s=40) == list(range(100))
 
 
+@on(REDIS, in_full=RPC)
 def test_retries_and_dates_are_kept_by_whichever_worker_gets_them(make_stage: Callable[..., Stage]) -> None:
     stage, queue = make_stage(), "either"
     for side in (OURS, THEIRS):

@@ -107,6 +107,7 @@ def test_a_quorum_queue_is_declared_and_served(quorum: tuple[Stage, Client, str]
     eventually(lambda: len(stage.notes("counted")) == 50)
 
 
+@pytest.mark.proof
 @pytest.mark.parametrize(("first", "then"), [(OURS, THEIRS), (THEIRS, OURS)])
 def test_what_a_worker_of_a_quorum_queue_gave_back_is_run_once_by_the_other(
     make_stage: Callable[..., Stage], first: str, then: str

@@ -19,9 +19,8 @@ def assert_rules_hold(seeds) -> None:
 
 
 def _mostly_in_full_form(firsts):
-    """A third of them in each run, all in the full form."""
-    third = len(firsts) // 3
-    return [*firsts[:third], *(pytest.param(first, marks=pytest.mark.proof) for first in firsts[third:])]
+    """The first range of seeds runs in `make test`, the others in `make proof`."""
+    return [firsts[0], *(pytest.param(first, marks=pytest.mark.proof) for first in firsts[1:])]
 
 
 @pytest.mark.parametrize("seed", sorted(FAILED))

@@ -418,6 +418,7 @@ for number in range({ASKERS}):
 """Programs that ask, each killed in the midst of it."""
 
 
+@pytest.mark.proof
 def test_askers_that_are_killed_leave_nothing_in_the_store(start: Start, control: Control, folder: Path) -> None:
     start("-c", "1", "-n", "w1@h")
     subprocess.run([sys.executable, "-c", _ASKERS], cwd=folder, check=True, timeout=60 * SCALE)
