@@ -19,7 +19,15 @@ from servers.tls import Authority
 __all__ = ["folder"]
 
 SECRET = "S3cr3t-of-nobody"
-PLACES = ["password", "user", "socket", "tls", "sentinel", "cluster", "two servers"]
+PLACES = [
+    "password",
+    "tls",
+    # Each place starts some twenty processes.
+    *(
+        pytest.param(place, marks=pytest.mark.proof)
+        for place in ("user", "socket", "sentinel", "cluster", "two servers")
+    ),
+]
 
 
 @pytest.fixture(params=PLACES)
