@@ -8,7 +8,7 @@ import threading
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
-from celeriac.model.errors import BackendMisconfigured, BrokerMisconfigured
+from celeriac.model.errors import BackendMisconfigured, BrokerMisconfigured, ImproperlyConfigured
 from celeriac.model.large import Shelf
 from celeriac.model.ports import Backend, Broker, Clock
 from celeriac.model.urls import mask_url, parse_url
@@ -73,7 +73,7 @@ def open_backend_class(url: Any, options: Mapping[str, Any], aliases: Mapping[st
     if not isinstance(url, str):
         backend: Backend = url(f"{url.__module__}.{url.__qualname__}", options)
         return backend
-    scheme = parse_url(url.partition(";")[0]).scheme if "://" in url or "." not in url else url
+    scheme = _scheme(url, BackendMisconfigured) if "://" in url or "." not in url else url
     path = (
         aliases.get(scheme)
         or _find(BACKENDS, BACKEND_GROUP, url, BackendMisconfigured)
@@ -114,6 +114,7 @@ def is_rpc(url: Any) -> bool:
 
 def can_keep_results(url: str) -> bool:
     """True if the technology behind a broker's address is a result backend, too."""
+    _scheme(url, BrokerMisconfigured)  # a malformed URL is reported as the broker's
     return _find(BACKENDS, BACKEND_GROUP, url, BackendMisconfigured) is not None
 
 
@@ -144,10 +145,17 @@ def _declared(group: str) -> list[_Declared]:
     ]
 
 
+def _scheme(url: str, error: _Misconfigured) -> str:
+    """Return the scheme of the first URL in `url`. Raises `error` if any of them is malformed."""
+    try:
+        return parse_url(url).scheme
+    except ImproperlyConfigured as exc:
+        raise error(str(exc)) from None
+
+
 def _find(known: Mapping[str, str], group: str, url: str, error: _Misconfigured) -> str | _Declared | None:
     """Where the class for an address is. Ours cannot be replaced; of others there must be one."""
-    # Of several addresses of one store the first will do.
-    scheme = parse_url(url.partition(";")[0]).scheme
+    scheme = _scheme(url, error)
     if scheme in known:
         return known[scheme]
     found = [each for each in _declared(group) if each.scheme == scheme]

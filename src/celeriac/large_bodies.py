@@ -10,6 +10,7 @@ from celeriac.model.errors import ImproperlyConfigured
 from celeriac.model.large import Shelf
 from celeriac.model.message import Message
 from celeriac.model.ports import Kv
+from celeriac.model.urls import mask_url
 from celeriac.settings import Settings
 from celeriac.worker.blobs import Blobs, KvShelf
 
@@ -49,7 +50,9 @@ def make_blobs(conf: Settings) -> Blobs:
         options = {"connect_timeout_s": conf.seconds("broker_connection_timeout") or 4.0}
         backend = open_backend_class(place, options, conf["override_backends"] or {})
         if backend is None or not isinstance(backend, Kv):
-            raise ImproperlyConfigured(f"task_blob_store: {place!r} keeps no keys; name a folder, a Redis or a SQLite")
+            raise ImproperlyConfigured(
+                f"task_blob_store: {mask_url(place)!r} keeps no keys; name a folder, a Redis or a SQLite"
+            )
         backend.open()
         return KvShelf(backend)
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 import threading
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping
@@ -11,8 +10,7 @@ from datetime import timedelta
 from typing import Any, TypeVar
 
 from celeriac.model.errors import ImproperlyConfigured, NoEffectWarning
-from celeriac.model.urls import mask_url
-from celeriac.settings_check import check_name, check_value
+from celeriac.settings_check import censor, check_name, check_value
 from celeriac.settings_table import OLD_NAMES, SETTINGS
 
 _ENVIRONMENT = {
@@ -22,9 +20,6 @@ _ENVIRONMENT = {
     "result_backend": ("CELERY_RESULT_BACKEND", "CELERIAC_RESULT_BACKEND"),
 }
 """Variables that win over everything configured, as Celery has it."""
-
-_SECRET = re.compile(r"API|TOKEN|KEY|SECRET|PASS|PROFANITIES_LIST|SIGNATURE|DATABASE|BEAT_DBURI", re.IGNORECASE)
-_STARS = "********"
 
 _LOAD_S_MAX = 30.0
 """Longest wait for another thread that loads the configuration: two that import each other's modules would wait for
@@ -186,7 +181,7 @@ class Settings(MutableMapping[str, Any]):
         """Settings as a plain dict; secrets are asterisks and addresses lose their password when `censored`."""
         own = self.without_defaults()
         shown = {name: self[name] for name in (self if with_defaults else own)}
-        return {name: _censor(name, value) for name, value in shown.items()} if censored else shown
+        return {name: censor(name, value) for name, value in shown.items()} if censored else shown
 
     def humanize(self, with_defaults: bool = False, censored: bool = True) -> str:
         """The same as text, a line per setting."""
@@ -249,15 +244,3 @@ def _instead(name: str) -> str:
     if row is None or row.status == "used":
         return ""
     return row.meaning if row.status == "moot" else "has no effect in this version yet"
-
-
-def _censor(name: str, value: Any) -> Any:
-    if isinstance(value, Mapping):
-        return {key: _censor(str(key), item) for key, item in value.items()}
-    if isinstance(value, str) and "://" in value:
-        return mask_url(value)
-    if value and _SECRET.search(name) and isinstance(value, (str, bytes)):
-        return _STARS
-    if isinstance(value, (list, tuple)):
-        return [_censor(name, item) for item in value]
-    return value

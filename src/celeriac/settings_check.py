@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Callable, Mapping
 from datetime import timedelta
 from typing import Any
@@ -10,7 +11,13 @@ from typing import Any
 from celeriac.core.options import nearest
 from celeriac.model.errors import ImproperlyConfigured
 from celeriac.model.message import PRIORITY_MAX
+from celeriac.model.urls import mask_url
 from celeriac.settings_table import OLD_NAMES, SETTINGS
+
+_SECRET = re.compile(r"API|TOKEN|KEY|SECRET|PASS|PROFANITIES_LIST|SIGNATURE|DATABASE|BEAT_DBURI", re.IGNORECASE)
+_PASSWORD = re.compile(r"PASSWORD|SECRET", re.IGNORECASE)
+_CONNECTION = re.compile(r"(URL|URI|BACKEND|STORE|OPTIONS|SSL)$", re.IGNORECASE)
+_STARS = "********"
 
 
 def _is_number(value: Any) -> bool:
@@ -72,7 +79,27 @@ def check_value(name: str, value: Any) -> None:
     if not accepts(value):
         also = ", or None" if optional else ""
         hint = _hint(kind.rstrip("?"), value)
-        raise ImproperlyConfigured(f"setting {name}: {value!r} ({type(value).__name__}) is not {words}{also}{hint}")
+        raise ImproperlyConfigured(
+            f"setting {name}: {censor(name, value)!r} ({type(value).__name__}) is not {words}{also}{hint}"
+        )
+
+
+def censor(name: str, value: Any) -> Any:
+    """Return the value of a setting for display, with secrets and the passwords in URLs replaced by asterisks."""
+    if isinstance(value, Mapping):
+        return {key: censor(str(key), item) for key, item in value.items()}
+    if isinstance(value, (list, tuple)):
+        return [censor(name, item) for item in value]
+    if not value or isinstance(value, (bool, type)):
+        return value
+    if _PASSWORD.search(name) or (isinstance(value, (str, bytes)) and _SECRET.search(name)):
+        return _STARS
+    if _CONNECTION.search(name):
+        # Also a malformed URL, an object that stands for a URL, and options that were given as text.
+        text = str(value)
+        masked = _STARS if "://" not in text and _PASSWORD.search(text) else mask_url(text)
+        return value if masked == text else masked
+    return mask_url(value) if isinstance(value, str) and "://" in value else value
 
 
 def _hint(kind: str, value: Any) -> str:

@@ -19,6 +19,7 @@ import click
 from celeriac.cli.failure import EXIT_FAILED, EXIT_USAGE, Failure
 from celeriac.cli.invocation import Invocation, load_app, notice
 from celeriac.cli.verb import Errand, Verb
+from celeriac.model.urls import parse_url
 from celeriac.stores_of import broker_url
 from celeriac.testing.chaos import BOOKED, Outcome, Plan, Progress, as_json, run
 from celeriac.testing.chaos_cast import COMMAND, ChaosError
@@ -160,7 +161,7 @@ def _address(ctx: click.Context, invocation: Invocation) -> str:
         url = broker_url(load_app(invocation).conf)
         if url.partition(":")[0] not in BOOKED:
             raise Failure(
-                f"chaos cannot see in {url.partition(':')[0]} whether a completion was recorded twice.",
+                f"chaos cannot see in {parse_url(url).scheme} whether a completion was recorded twice.",
                 "Give the address of a SQLite file, of Redis or of RabbitMQ with -b, or leave out -A: then it makes a file.",
                 EXIT_USAGE,
             )

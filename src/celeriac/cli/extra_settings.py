@@ -9,6 +9,9 @@ from typing import Any
 
 import click
 
+from celeriac.model.urls import mask_url
+from celeriac.settings_check import censor
+
 _TYPED = re.compile(r"\((?P<type>[a-z]+)\)(?P<value>.*)", re.DOTALL)
 
 
@@ -49,27 +52,30 @@ def read_settings(words: Iterable[str], group: str = "worker") -> dict[str, Any]
     found: dict[str, Any] = {}
     for word in words:
         key, equals, value = word.partition("=")
-        if not equals or not key.strip("."):
+        if not equals or not key.strip(".") or "://" in key:
             raise click.UsageError(
-                f"{word!r} is no setting. After `--` write settings as name=value: -- worker.prefetch_multiplier=8"
+                f"{mask_url(word)!r} is no setting. After `--` write settings as name=value: "
+                "-- worker.prefetch_multiplier=8"
             )
         name = key.strip().lower().replace(".", "_")
         if name.startswith("_"):
             name = f"{group}{name}"
-        found[name] = _value(word, value)
+        found[name] = _value(key, value)
     return found
 
 
-def _value(word: str, text: str) -> Any:
+def _value(key: str, text: str) -> Any:
     typed = _TYPED.fullmatch(text)
     if typed:
-        kind = typed["type"]
+        kind, shown = typed["type"], censor(key, typed["value"])
+        word = f"{key}=({kind}){shown}"
         if kind not in _TYPES:
             raise click.UsageError(f"{word!r}: there is no type {kind!r}; write one of {', '.join(_TYPES)}.")
         try:
             return _TYPES[kind](typed["value"])
         except (ValueError, TypeError) as exc:
-            raise click.UsageError(f"{word!r}: {typed['value']!r} is no {kind} ({exc}).") from exc
+            detail = f" ({exc})" if shown == typed["value"] else ""  # the exception may quote the value
+            raise click.UsageError(f"{word!r}: {shown!r} is no {kind}{detail}.") from None
     if text in {"True", "False", "None"}:
         return {"True": True, "False": False, "None": None}[text]
     try:

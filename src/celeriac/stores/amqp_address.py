@@ -13,7 +13,7 @@ from typing import Any, cast
 from msgspec import Struct
 
 from celeriac.model.errors import ImproperlyConfigured
-from celeriac.model.urls import Url, mask_url, parse_url
+from celeriac.model.urls import Url, mask_url, parse_urls
 from celeriac.stores.faults import StoreMisconfigured
 from celeriac.stores.option_names import refuse_typos
 from celeriac.stores.seconds import seconds_of
@@ -154,19 +154,15 @@ def _told(urls: Sequence[Url], options: Mapping[str, Any]) -> dict[str, Any]:
 
 def _parts(url: str | Sequence[str]) -> list[Url]:
     """The addresses of a list, or between semicolons. A later one may leave its scheme out, and takes the first one's."""
-    given = [url] if isinstance(url, str) else list(url)
-    texts = [text.strip() for each in given for text in each.split(";") if text.strip()]
-    if not texts:
+    text = url if isinstance(url, str) else ";".join(url)
+    if not text.strip("; "):
         raise StoreMisconfigured(
             "the address of the RabbitMQ server is empty; write amqp://user:password@host:5672/vhost"
         )
-    scheme = texts[0].partition("://")[0]
-    found: list[Url] = []
-    for text in texts:
-        try:
-            found.append(parse_url(text if "://" in text else f"{scheme}://{text}" if found else text))
-        except ImproperlyConfigured as exc:
-            raise StoreMisconfigured(str(exc)) from exc
+    try:
+        found = parse_urls(text)
+    except ImproperlyConfigured as exc:
+        raise StoreMisconfigured(str(exc)) from exc
     for each in found:
         if each.scheme not in SCHEMES:
             raise StoreMisconfigured(

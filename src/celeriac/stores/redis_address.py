@@ -13,7 +13,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from celeriac.model.errors import ImproperlyConfigured
-from celeriac.model.urls import Url, mask_url, parse_url
+from celeriac.model.urls import Url, mask_url, parse_urls
 from celeriac.stores.faults import StoreMisconfigured
 from celeriac.stores.option_names import refuse_typos
 from celeriac.stores.seconds import seconds_of
@@ -175,16 +175,12 @@ def _parse(url: str, options: Mapping[str, Any]) -> Address:
 
 def _parts(url: str) -> list[Url]:
     """The addresses between semicolons. A later one may leave its scheme out, and takes the first one's."""
-    texts = [text.strip() for text in url.split(";") if text.strip()]
-    if not texts:
+    if not url.strip("; "):
         raise StoreMisconfigured("the address of the Redis server is empty; write redis://host:6379/0")
-    scheme = texts[0].partition("://")[0]
-    found: list[Url] = []
-    for text in texts:
-        try:
-            found.append(parse_url(text if "://" in text else f"{scheme}://{text}" if found else text))
-        except ImproperlyConfigured as exc:
-            raise StoreMisconfigured(str(exc)) from exc
+    try:
+        found = parse_urls(url)
+    except ImproperlyConfigured as exc:
+        raise StoreMisconfigured(str(exc)) from exc
     for each in found:
         if each.scheme not in SCHEMES or each.scheme != found[0].scheme:
             raise StoreMisconfigured(

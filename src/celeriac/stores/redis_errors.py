@@ -9,6 +9,8 @@ class ServerError(Exception):
     """An error reply, as a value: `code` is its first word, `text` all of it."""
 
     def __init__(self, text: str) -> None:
+        # A server that does not know a command repeats its arguments, and those of HELLO include the password.
+        text = text.partition(", with args beginning with")[0]
         super().__init__(text)
         self.text = text
         self.code = text.partition(" ")[0]

@@ -53,7 +53,7 @@ class ReplyLayout(Struct, frozen=True):
         an address itself. Raises StoreMisconfigured."""
         told = {name: value for name, value in options.items() if name not in ("broker", "reply_queue_type")}
         broker = options.get("broker")
-        if parse_url(url.partition(";")[0]).host or broker is None:
+        if parse_url(url).host or broker is None:
             address = AmqpAddress.parse(url, told)
         else:
             where = broker["url"]

@@ -174,14 +174,17 @@ _UNSAID = ("login_method", "uri_prefix", "failover_strategy", "credential_provid
 def broker_facts(name: str, store_id: str) -> dict[str, Any]:
     """The broker as `stats` shows it, without its password. What has no meaning here is null."""
     address = store_id.partition("#")[0]
-    url = parse_url(address) if "://" in address else parse_url(f"{name}://")
+    location = address.partition("://")[2]
+    # The path of a store id is not percent-encoded, so only the server is parsed.
+    server, _, path = location.partition("/")
+    url = parse_url(f"store://{server}")
     return {
         "transport": name,
         "hostname": url.host or None,
         "port": url.port,
         "userid": url.user or None,
         # A file is named as it is in the address.
-        "virtual_host": (address.partition("://")[2] if url.host is None else url.path) or None,
+        "virtual_host": (location if url.host is None else path) or None,
         "insist": False,
         "ssl": False,
         "transport_options": {},
