@@ -46,8 +46,11 @@ def make_blobs(conf: Settings) -> Blobs:
 
     def open_shelf() -> Shelf:
         if "://" not in place or place.startswith(_FOLDER):
-            return open_blob_folder(place.removeprefix(_FOLDER), clock)
-        options = {"connect_timeout_s": conf.seconds("broker_connection_timeout") or 4.0}
+            return open_blob_folder(conf.resolve_path(place.removeprefix(_FOLDER)), clock)
+        options = {
+            "connect_timeout_s": conf.seconds("broker_connection_timeout") or 4.0,
+            "base_dir": conf.resolve_path(),
+        }
         backend = open_backend_class(place, options, conf["override_backends"] or {})
         if backend is None or not isinstance(backend, Kv):
             raise ImproperlyConfigured(

@@ -43,9 +43,8 @@ class SignsMessages:
                 "signing messages if others are accepted, too"
             )
         given = {
-            "security_key": key or conf["security_key"],
-            "security_certificate": cert or conf["security_certificate"],
-            "security_cert_store": store or conf["security_cert_store"],
+            name: path or (conf[name] and conf.resolve_path(str(conf[name])))
+            for name, path in (("security_key", key), ("security_certificate", cert), ("security_cert_store", store))
         }
         missing = [name for name, value in given.items() if not value]
         if missing:

@@ -48,6 +48,7 @@ class Settings(MutableMapping[str, Any]):
         own["changes"] = {}
         own["version"] = 0
         own["_derived"] = {}
+        self.pin_directory()
         self.update(changes)
 
     # reading
@@ -107,6 +108,11 @@ class Settings(MutableMapping[str, Any]):
             value = value.total_seconds()
         return float(value) if value else None
 
+    def resolve_path(self, path: str = "") -> str:
+        """Return `path` resolved against the directory the app was created in, or that directory itself."""
+        base: str = self.__dict__["_base_dir"]
+        return os.path.join(base, path) if path else base  # noqa: PTH118 - pathlib is slow to import
+
     def get_by_parts(self, *parts: str) -> Any:
         """``get_by_parts("worker", "pool")`` is ``worker_pool``."""
         return self["_".join(part for part in parts if part)]
@@ -155,6 +161,13 @@ class Settings(MutableMapping[str, Any]):
     def __delitem__(self, key: str) -> None:
         del self.changes[OLD_NAMES.get(key, key)]
         self._touch()
+
+    def pin_directory(self) -> None:
+        """Resolve relative paths against the current working directory from now on, whatever `os.chdir` does later."""
+        try:
+            self.__dict__["_base_dir"] = os.getcwd()  # noqa: PTH109 - pathlib is slow to import
+        except FileNotFoundError:  # the directory was deleted; an app with absolute paths still works
+            self.__dict__["_base_dir"] = ""
 
     def add_defaults(self, defaults: Mapping[str, Any] | Callable[[], Mapping[str, Any]]) -> None:
         """Values that stand where nothing is configured, before our own defaults; a callable is asked when needed."""

@@ -157,6 +157,7 @@ def _tls(wanted: bool | Mapping[str, Any] | None) -> dict[str, Any]:
 
 def _options(conf: Settings) -> dict[str, Any]:
     return {
+        "base_dir": conf.resolve_path(),
         "lease_s": conf.seconds("worker_lease_s"),
         "connect_timeout_s": conf.seconds("broker_connection_timeout") or 4.0,
         "durability": conf["broker_durability"],

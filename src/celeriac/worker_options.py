@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import socket
 import sys
 from collections.abc import Iterable
@@ -68,7 +67,7 @@ def worker_config(
         "added_threads": chosen.slots,
         "added_async_slots": chosen.async_slots,
         "start": start or conf["worker_start"],
-        "workdir": os.getcwd(),  # noqa: PTH109 - text, for children that chdir back
+        "workdir": conf.resolve_path(),
         "lease_s": conf.seconds("worker_lease_s") or 6.0,
         "grace_s": _grace_s(conf, grace_s),
         "tasks_per_child_max": _first(max_tasks_per_child, conf["worker_max_tasks_per_child"]) or None,

@@ -23,7 +23,7 @@ class SqliteBackend:
     """Backend, Waiter, Joins and KvAtomic on one SQLite file. Options: ``connect_timeout_s``, ``durability``."""
 
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
-        path = path_of(url)
+        path = path_of(url, options.get("base_dir", ""))
         durability = options.get("durability", "process")
         if durability not in _DURABILITIES:
             raise BackendMisconfigured(f"durability={durability!r} is unknown; use one of {_DURABILITIES}")

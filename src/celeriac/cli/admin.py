@@ -45,7 +45,7 @@ def missing_file(app: Celeriac) -> str | None:
 
     A folder that is not there is an error, and the broker's to tell.
     """
-    file = database_file(broker_url(app.conf))
+    file = database_file(broker_url(app.conf), app.conf.resolve_path())
     if file is None or Path(file).exists() or not Path(file).parent.is_dir():
         return None
     return file

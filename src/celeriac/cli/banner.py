@@ -140,9 +140,9 @@ def _log(config: WorkerConfig) -> str:
     return f"{config.loglevel}{where}{hint}"
 
 
-def database_file(address: str) -> str | None:
+def database_file(address: str, base_dir: str = "") -> str | None:
     """Where the file of a SQLite address is, as an absolute path; None for other addresses."""
     url = parse_url(address)
     if url.scheme != "sqlite" or not url.path:
         return None
-    return os.path.abspath(url.path)  # noqa: PTH100 - no symbolic link is followed: this is how it was named
+    return os.path.abspath(os.path.join(base_dir, url.path))  # noqa: PTH100, PTH118 - symbolic links stay as named

@@ -28,6 +28,8 @@ class Invocation(Struct, frozen=True):
     """False: never; None: on a terminal."""
     app: Any = None
     """An app handed in by a program that runs the command line itself."""
+    workdir: str = ""
+    """The working directory before the app was imported, which may change it. Empty for an app that was handed in."""
 
 
 def load_app(invocation: Invocation) -> Celeriac:
@@ -72,6 +74,7 @@ def _default_app(invocation: Invocation) -> Celeriac:
     from celeriac.current import get_current_app
 
     app = get_current_app()
+    app.conf.pin_directory()
     _read_settings(app)
     if not invocation.quiet and not os.environ.get("CELERY_BROKER_URL"):
         where = Path.cwd()

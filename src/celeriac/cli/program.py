@@ -175,6 +175,8 @@ def program(ctx: click.Context, /, **words: Any) -> None:
     # NO_COLOR counts when it is set to anything at all (no-color.org).
     color = False if os.environ.get("NO_COLOR") else None
     handed_in = ctx.obj
+    if handed_in is not None and words["workdir"]:
+        handed_in.conf.pin_directory()
     ctx.obj = Invocation(
         app_path=words["app"] or "",
         config=words["config"] or "",
@@ -182,6 +184,7 @@ def program(ctx: click.Context, /, **words: Any) -> None:
         quiet=words["quiet"],
         color=color,
         app=handed_in,
+        workdir=str(Path.cwd()) if handed_in is None else "",
     )
     if ctx.invoked_subcommand not in _TELL_NO_EFFECT:
         # Undone by `_notices`.

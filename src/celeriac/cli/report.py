@@ -87,7 +87,7 @@ def _facts(facts: Any) -> Iterator[str]:
 def _broker(app: Celeriac) -> Iterator[str]:
     address = broker_url(app.conf)
     yield f"address: {mask_url(address)}"
-    file = database_file(address)
+    file = database_file(address, app.conf.resolve_path())
     if file:
         yield f"file: {file}"
     yield from _facts(app.make_broker().facts)

@@ -213,7 +213,7 @@ def _run(invocation: Invocation, app: Celeriac, words: dict[str, Any]) -> int:
 def _banner(invocation: Invocation, app: Celeriac, config: WorkerConfig, purge: Sequence[str] | None) -> str:
     """The text, after asking the broker what it is; empties the queues of `purge`."""
     address = broker_url(app.conf)
-    database = database_file(address)
+    database = database_file(address, app.conf.resolve_path())
     # Looked at before the probe, which makes it.
     is_new = database is not None and not Path(database).exists()
     probe = Probe(app, purge)
@@ -261,7 +261,7 @@ def _config(invocation: Invocation, app: Celeriac, words: dict[str, Any]) -> Wor
     return structs.replace(
         config,
         app_path=invocation.app_path,
-        workdir=str(Path.cwd()),
+        workdir=invocation.workdir or config.workdir,
         quiet=invocation.quiet,
         **own,
     )

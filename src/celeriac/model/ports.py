@@ -391,7 +391,8 @@ class StoreOptions(Protocol):
     """What the catalogue hands to an adapter's constructor: ``Adapter(url, options)``.
 
     `options` is `broker_transport_options` or `result_backend_transport_options`, with ``lease_s``,
-    ``connect_timeout_s`` and ``durability`` filled in from the settings.
+    ``connect_timeout_s`` and ``durability`` filled in from the settings. Relative paths are to be resolved against
+    ``base_dir``, the directory in which the app was created.
     """
 
     def __call__(self, url: str, options: Mapping[str, Any]) -> Any:

@@ -45,7 +45,7 @@ _OPTION_NAMES = """
     lease_s connect_timeout_s timeout_s durability result_expires_s dead_expires_s result_backend heartbeat_s
     amqp_relay_s amqp_relay_running_s amqp_hold_ttl_s state entities result_persistent result_exchange result_exchange_type
     control_queue_ttl control_queue_expires control_queue_durable control_queue_exclusive
-    event_queue_ttl event_queue_expires event_queue_durable event_queue_exclusive event_queue_prefix
+    event_queue_ttl event_queue_expires event_queue_durable event_queue_exclusive event_queue_prefix base_dir
 """
 OPTIONS = frozenset(_OPTION_NAMES.split())
 """Every option of the transport that is known here, Celery's and ours; a typo of one of them is an error."""

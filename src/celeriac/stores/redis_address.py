@@ -6,6 +6,7 @@ redis:// rediss:// valkey:// valkeys:// redis+socket:// unix:// sentinel://; par
 from __future__ import annotations
 
 import importlib
+import os
 from collections.abc import Callable, Mapping
 from typing import Any
 
@@ -40,7 +41,7 @@ _OPTION_NAMES = """
     polling_interval ssl ssl_cert_reqs ssl_ca_certs ssl_ca_path ssl_ca_data ssl_certfile ssl_keyfile
     ssl_keyfile_password ssl_password ssl_check_hostname db virtual_host default_db host port username password protocol
     decode_responses cluster publish_replicas lease_s connect_timeout_s timeout_s durability result_expires_s
-    dead_expires_s result_backend entities
+    dead_expires_s result_backend entities base_dir
 """
 OPTIONS = frozenset(_OPTION_NAMES.split())
 """Every option of the transport that is known here, Celery's and ours; a typo of one of them is an error."""
@@ -153,6 +154,7 @@ def _parse(url: str, options: Mapping[str, Any]) -> Address:
         path = f"{first.host or ''}/{first.path}" if first.path else (first.host or "")
         if not path.strip("/"):
             raise StoreMisconfigured(f"{mask_url(url)!r} names no socket; write {first.scheme}:///path/of/the/socket")
+        path = os.path.join(told.get("base_dir", ""), path)  # noqa: PTH118 - the path stays text
         return replace(address, unix_path=path, db=_db(query, told, "", url))
     path_db = next((each.path for each in reversed(urls) if each.path), "")
     port = SENTINEL_PORT if is_sentinel else _port(told)
@@ -204,7 +206,7 @@ def _with_sentinel(address: Address, told: Mapping[str, Any], url: str) -> Addre
         master_name=name,
         sentinel_user=str(kwargs.get("username") or ""),
         sentinel_password=str(kwargs.get("password") or ""),
-        sentinel_tls=tls_of(kwargs, wanted=False),
+        sentinel_tls=tls_of({**kwargs, "base_dir": told.get("base_dir", "")}, wanted=False),
         min_other_sentinels=int(told.get("min_other_sentinels") or 0),
     )
 

@@ -39,8 +39,8 @@ _NETWORK = frozenset(
 _ESCAPED = re.compile(r"\\([0-7]{3})")
 
 
-def path_of(url: str) -> str:
-    """The absolute path a ``sqlite:///`` address means. Raises StoreMisconfigured for other forms."""
+def path_of(url: str, base_dir: str = "") -> str:
+    """Return the absolute path of a ``sqlite:///`` URL, from `base_dir` if it is relative. Raises StoreMisconfigured."""
     parsed = parse_url(url)
     if parsed.host:
         raise StoreMisconfigured(
@@ -49,7 +49,7 @@ def path_of(url: str) -> str:
         )
     if not parsed.path or parsed.path == ":memory:":
         raise StoreMisconfigured(f"{mask_url(url)!r} names no file; for a store in memory use memory://")
-    return os.path.realpath(parsed.path)
+    return os.path.realpath(Path(base_dir, parsed.path))
 
 
 def check_place(path: str) -> None:

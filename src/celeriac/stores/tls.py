@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import ssl
 from collections.abc import Mapping
 from typing import Any
@@ -86,6 +87,10 @@ def tls_of(told: Mapping[str, Any], *, wanted: bool) -> Tls | None:
                 found[name] = place[key]
     if not wanted and not given:
         return None
+    for name in ("ca_certs", "ca_path", "certfile", "keyfile"):
+        if found.get(name):
+            # The files are read at each connect, when the working directory may have changed.
+            found[name] = os.path.join(told.get("base_dir", ""), str(found[name]))  # noqa: PTH118 - the path stays text
     hostname = found.get("check_hostname", True)
     return Tls(
         verify=_verify(found.get("cert_reqs")),

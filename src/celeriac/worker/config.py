@@ -59,6 +59,7 @@ class WorkerConfig(Struct, frozen=True):
     app_path: str = ""
     """What ``-A`` said; children started by exec import it again."""
     workdir: str = ""
+    """Where the worker was started. Its later processes start there too, and a relative `logfile` is there."""
     lease_s: float = 6.0
     grace_s: float | None = 25.0
     """How long a warm shutdown lets running tasks go on; None: as long as they take."""

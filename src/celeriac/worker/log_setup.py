@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import os
 import sys
 from contextlib import suppress
 
@@ -17,10 +18,11 @@ def setup_logging(config: WorkerConfig, process: str, index: int = 0) -> None:
 
     :param index: 0 for main process and node, the number of a child, for ``%i`` in the log file's name
     """
+    folder = config.workdir.replace("%", "%%")
     setup_logs(
         LogOptions(
             level=config.loglevel,
-            file=config.logfile,
+            file=os.path.join(folder, config.logfile) if config.logfile else None,  # noqa: PTH118 - a pattern
             format=config.log_format,
             task_format=config.task_log_format,
             color=config.log_color,

@@ -63,8 +63,9 @@ class SoloSpawner:
     node goes on, or ends the process.
     """
 
-    def __init__(self, marks: Marks) -> None:
+    def __init__(self, marks: Marks, workdir: str) -> None:
         self._marks = marks
+        self._workdir = workdir
         self._mail = Mailbox()
         self._main_thread = threading.get_ident()
         self._lock = threading.Lock()
@@ -93,7 +94,7 @@ class SoloSpawner:
     def spawn(self, child: int, pool: str, record: int) -> None:
         """Offer the main thread a pair of sockets; a process whose main thread is stuck starts itself anew."""
         if self._stuck:
-            threading.Timer(_RESTART_S, restart_process).start()
+            threading.Timer(_RESTART_S, restart_process, (self._workdir,)).start()
             return
         data_ours, data_theirs = socket.socketpair()
         control_ours, control_theirs = socket.socketpair()
@@ -170,10 +171,11 @@ class _SoloPool(HostedPool):
             self._solo.end(post.place)
 
 
-def restart_process() -> NoReturn:
+def restart_process(workdir: str) -> NoReturn:
     """Replace this process by a fresh one with the same arguments; if that cannot be, end it for a supervisor."""
     argv = [sys.executable, *sys.orig_argv[1:]]
     try:
+        os.chdir(workdir or ".")  # a task may have changed the directory
         os.execve(sys.executable, argv, {**os.environ, RESTARTED: "1"})  # noqa: S606 - our own command line
     except OSError:
         log.critical("this process cannot start anew; it ends", exc_info=True, extra={"action": "restart_failed"})
@@ -194,7 +196,7 @@ def run_solo(home: Home, config: WorkerConfig, tasks: Mapping[str, Runnable]) ->
     patiently(lambda: tell_notices(broker, config.queues))
     patiently(lambda: revive_known(broker, tasks))
     marks = patiently(lambda: _make_marks(broker))
-    spawner = SoloSpawner(marks)
+    spawner = SoloSpawner(marks, config.workdir)
     pool = _SoloPool(spawner, marks)
     policies = {name: task.policy for name, task in tasks.items()}
     end = partial(spawner.signalled, "SIGTERM")
@@ -202,7 +204,7 @@ def run_solo(home: Home, config: WorkerConfig, tasks: Mapping[str, Runnable]) ->
     node = Node(config, broker, backend, policies, pool, clock, reception)
     node.set_emitter(introduce(config, home, broker, clock, reception))
     # Nobody would start this process again, as a main process does with its node.
-    node.set_give_up(restart_process)
+    node.set_give_up(partial(restart_process, config.workdir))
     codes: list[int] = []
 
     def close() -> None:
@@ -211,7 +213,7 @@ def run_solo(home: Home, config: WorkerConfig, tasks: Mapping[str, Runnable]) ->
             backend.close()
 
     def be_node() -> None:
-        codes.append(_run_node(node))
+        codes.append(_run_node(node, config.workdir))
         if not spawner.is_back(_LEAVE_S):
             # What the task does is handed back, and must not go on.
             close()
@@ -247,14 +249,14 @@ def _make_marks(broker: Any) -> Marks:
     return map_marks(fd, offset, _MARKS_BYTES)
 
 
-def _run_node(node: Node) -> int:
+def _run_node(node: Node, workdir: str) -> int:
     """Run the node; if it fails, start the process anew, as the main process of other pools does with its node."""
     try:
         return node.run()
     except BaseException:
         log.critical("the node failed; this process starts anew", exc_info=True, extra={"action": "node_died"})
         time.sleep(_RESTART_PAUSE_S)
-        restart_process()
+        restart_process(workdir)
 
 
 def _host(

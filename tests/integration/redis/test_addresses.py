@@ -161,6 +161,16 @@ def test_tls_with_an_authority_of_ones_own(make_redis, authority):
     assert job(app_at(server.url(ssl_ca_certs=authority.cert))) == 5
 
 
+def test_relative_tls_files_are_found_after_a_change_of_directory(make_redis, authority, monkeypatch, tmp_path):
+    server = make_redis(tls=authority, client_certs=True)
+    own = authority.certificate("client")
+    monkeypatch.chdir(authority.folder)
+    app = app_at(server.url(ssl_ca_certs=authority.cert.name, ssl_certfile=own.cert.name, ssl_keyfile=own.key.name))
+    monkeypatch.chdir(tmp_path)
+
+    assert job(app) == 5
+
+
 def test_certificates_are_read_anew_at_each_connecting(make_redis, authority, tmp_path):
     server = make_redis(tls=authority)
     trusted = tmp_path / "authority.pem"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 from base64 import b64decode, b64encode
 from datetime import datetime, timedelta, timezone
 
@@ -97,6 +98,17 @@ def test_a_header_that_was_changed_on_the_way_is_named(signers, secure, header, 
     named = {"timelimit": "time_limit_s", "trace": "headers"}.get(header, header)
     with pytest.raises(SecurityError, match=f"^{named} was changed on the way: signed was"):
         decode_request(changed(encode_call(CALL), **{header: value}), {"auth"})
+
+
+def test_relative_key_files_are_found_after_a_change_of_directory(signers, secure, monkeypatch, tmp_path):
+    settings = signers["ada"].settings()
+    files = ("security_key", "security_certificate", "security_cert_store")
+    monkeypatch.chdir(os.path.dirname(settings["security_key"]))  # noqa: PTH120
+    settings |= {name: os.path.relpath(settings[name]) for name in files}
+    app = Celeriac("secure", broker="memory://", set_as_current=False, **settings)
+    monkeypatch.chdir(tmp_path)
+    app.setup_security()
+    assert decode_request(encode_call(CALL), {"auth"}).task == CALL.task
 
 
 def test_headers_of_nobody_are_not_shown_to_the_task(signers, secure):
