@@ -91,13 +91,11 @@ class ChosenPools:
         self.adds = pool is None and "worker_pool" not in own
         """True if nobody chose: pools that tasks ask for are added."""
         names = pools_named(str(pool or conf["worker_pool"]))
-        chosen: int | None = conf["worker_concurrency"] if concurrency is None else concurrency
-        if chosen is not None and chosen < 1:
-            raise ImproperlyConfigured(f"worker_concurrency {chosen}: at least 1 slot is needed")
+        chosen: int | None = concurrency or conf["worker_concurrency"] or None
         self.slots = chosen or os.cpu_count() or 1
         """Of prefork and threads."""
-        self.async_slots: int = conf["worker_async_slots"] if async_slots is None else async_slots
-        if names == ("asyncio",) and async_slots is None and chosen is not None:
+        self.async_slots: int = async_slots or conf["worker_async_slots"]
+        if names == ("asyncio",) and not async_slots and chosen is not None:
             self.async_slots = chosen
         for option, slots in (("worker_concurrency", self.slots), ("worker_async_slots", self.async_slots)):
             if not 1 <= slots <= _SLOTS_MAX:

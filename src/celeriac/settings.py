@@ -10,7 +10,7 @@ from datetime import timedelta
 from typing import Any, TypeVar
 
 from celeriac.model.errors import ImproperlyConfigured, NoEffectWarning
-from celeriac.settings_check import censor, check_name, check_value
+from celeriac.settings_check import censor, check_name, checked_value
 from celeriac.settings_table import OLD_NAMES, SETTINGS
 
 _ENVIRONMENT = {
@@ -149,8 +149,7 @@ class Settings(MutableMapping[str, Any]):
     def __setitem__(self, key: str, value: Any) -> None:
         name = OLD_NAMES.get(key, key)
         check_name(name)
-        check_value(name, value)
-        self.changes[name] = value
+        self.changes[name] = checked_value(name, value)
         self._touch()
         if self.__dict__["_source"] is not None:  # else it is told with all others, when these are read
             self._report([name])

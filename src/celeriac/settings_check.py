@@ -59,7 +59,23 @@ KINDS: dict[str, tuple[Callable[[Any], bool], str]] = {
 """Kind of value: what belongs to it, and its name for people."""
 
 
-def check_value(name: str, value: Any) -> None:
+_NUMERIC = frozenset({"number", "count", "positive", "secs"})
+_ZERO_IS_DEFAULT = frozenset({"task_body_bytes_max", "worker_async_slots"})
+"""Limits that cannot be 0. Those that Celery has too keep their 0, which is interpreted where they are used."""
+
+
+def checked_value(name: str, value: Any) -> Any:
+    """Return the value to store for a setting: its default if a number is empty. Raises ImproperlyConfigured."""
+    setting = SETTINGS.get(name)
+    if setting is not None and isinstance(setting.kind, str) and setting.kind.rstrip("?") in _NUMERIC:
+        is_empty = isinstance(value, str) and not value.strip()
+        if is_empty or (name in _ZERO_IS_DEFAULT and value == 0):
+            return setting.default
+    _check_value(name, value)
+    return value
+
+
+def _check_value(name: str, value: Any) -> None:
     """Raise ImproperlyConfigured, naming the setting and what it takes, if `value` cannot be its value.
 
     A name that is not in the table is the user's own: nothing is said about its value.

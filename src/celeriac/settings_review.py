@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from celeriac.model.errors import BackendMisconfigured, BrokerMisconfigured, ImproperlyConfigured
 from celeriac.settings import Settings
-from celeriac.settings_check import check_name, check_value
+from celeriac.settings_check import check_name, checked_value
 from celeriac.settings_source import keys_of, named, refuse_mix
 from celeriac.settings_table import OLD_NAMES, SETTINGS
 from celeriac.stores_of import make_backend, make_broker
@@ -100,7 +100,7 @@ def _finding(written: str, name: str, value: Any) -> Finding:
     try:
         if name not in SETTINGS:
             check_name(name)
-        check_value(name, value)
+        checked_value(name, value)
     except ImproperlyConfigured as exc:
         return Finding(written, name, value, "refused", str(exc))
     row = SETTINGS.get(name)

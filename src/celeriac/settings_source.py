@@ -9,7 +9,7 @@ from types import ModuleType
 from typing import Any
 
 from celeriac.model.errors import ImproperlyConfigured
-from celeriac.settings_check import check_name, check_value
+from celeriac.settings_check import check_name, checked_value
 from celeriac.settings_table import OLD_NAMES, SETTINGS
 
 
@@ -48,8 +48,7 @@ def read_source(source: Any, namespace: str | None = None) -> dict[str, Any]:
     for _, name, value in named(keys):
         if name not in SETTINGS:
             check_name(name)
-        check_value(name, value)
-        settings[name] = value
+        settings[name] = checked_value(name, value)
     return settings
 
 

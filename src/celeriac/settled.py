@@ -254,8 +254,8 @@ def policy_of(task: Task[Any, Any], app: Celeriac) -> TaskPolicy:
     expires = own_option(task, "expires")
     return TaskPolicy(
         name=task.name,
-        time_limit_s=own_option(task, "time_limit"),
-        soft_time_limit_s=own_option(task, "soft_time_limit"),
+        time_limit_s=own_option(task, "time_limit") or None,
+        soft_time_limit_s=own_option(task, "soft_time_limit") or None,
         acks_late=choose("acks_late", "task_acks_late"),
         acks_on_failure=both if failure is None else failure,
         acks_on_timeout=both if timeout is None else timeout,

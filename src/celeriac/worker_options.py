@@ -45,14 +45,14 @@ def worker_config(
     log_json: bool | None = None,
     **others: Any,
 ) -> WorkerConfig:
-    """Each option given wins over its setting; None means "not given". `others` are fields of WorkerConfig, or as in
+    """Each option given wins over its setting; None and "" mean "not given". `others` are fields of WorkerConfig, or as in
     `_event_options`.
     Raises ImproperlyConfigured naming an option that is wrong."""
     chosen = ChosenPools(conf, pool, concurrency, async_slots)
     policy = EnginePolicy(
         pools=chosen.pools,
-        time_limit_s=_first(time_limit, conf.seconds("task_time_limit")),
-        soft_time_limit_s=_first(soft_time_limit, conf.seconds("task_soft_time_limit")),
+        time_limit_s=_first(time_limit, conf.seconds("task_time_limit")) or None,
+        soft_time_limit_s=_first(soft_time_limit, conf.seconds("task_soft_time_limit")) or None,
         prefetch_multiplier=_first(prefetch_multiplier, conf["worker_prefetch_multiplier"]),
         task_unknown=conf["task_unknown"],
         crash_limit=conf["task_crash_limit"],
@@ -72,7 +72,7 @@ def worker_config(
         "grace_s": _grace_s(conf, grace_s),
         "tasks_per_child_max": _first(max_tasks_per_child, conf["worker_max_tasks_per_child"]) or None,
         "memory_per_child_max_kib": _first(max_memory_per_child, conf["worker_max_memory_per_child"]) or None,
-        "logfile": logfile,
+        "logfile": logfile or None,
         "events": _event_options(conf, others),
         "control_name": (conf["control_exchange"] or CONTROL_NAME) if conf["worker_enable_remote_control"] else None,
         **_log_fields(conf, log_json),
@@ -169,4 +169,4 @@ def _names(value: Iterable[str] | str | None) -> list[str]:
 
 
 def _first(*values: Any) -> Any:
-    return next((value for value in values if value is not None), None)
+    return next((value for value in values if value is not None and value != ""), None)

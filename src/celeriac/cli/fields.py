@@ -31,6 +31,18 @@ def _bad(message: str, param: click.Parameter | None, ctx: click.Context | None)
     return click.BadParameter(message, ctx=ctx, param=param)
 
 
+class OrEmpty(_ParamType):
+    """A value of another type, or an empty text, which counts as not given: ``--concurrency=$UNSET``."""
+
+    def __init__(self, kind: _ParamType) -> None:
+        self._kind = kind
+        self.name = kind.name
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        """Return the converted value, or None for an empty one."""
+        return self._kind.convert(value, param, ctx) if str(value).strip() else None
+
+
 class Json(_ParamType):
     """A JSON value of one kind: a list or an object."""
 

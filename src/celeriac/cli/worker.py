@@ -71,8 +71,8 @@ _NOT_YET = {
 """Options of Celery whose silence would do harm: refused, with what to do in their place."""
 
 
-_COUNT = click.IntRange(min=1)
-_SECONDS = click.FloatRange(min=0, min_open=True)
+_COUNT = fields.OrEmpty(click.IntRange(min=0))
+_SECONDS = fields.OrEmpty(click.FloatRange(min=0))
 
 
 def _silent(command: Any) -> Any:
@@ -125,13 +125,13 @@ def _silent(command: Any) -> Any:
 @click.option("--max-memory-per-child", type=_COUNT, metavar="KIB", help="Replace a process that has grown so large.")
 @click.option(
     "--prefetch-multiplier",
-    type=click.IntRange(min=0),
+    type=_COUNT,
     metavar="N",
     help="Reserve exactly N tasks per process. [default: as many as finish soon]",
 )
 @click.option(
     "--grace",
-    type=click.FloatRange(min=0),
+    type=_SECONDS,
     metavar="SECONDS",
     help="How long a stop lets running tasks go on. [default: 25]",
 )
@@ -172,10 +172,10 @@ def _end_before_the_start(_signum: int, _frame: FrameType | None) -> None:
 
 def _answer_for_silent(invocation: Invocation, words: dict[str, Any]) -> None:
     for word, (option, hint) in _NOT_YET.items():
-        if words[word] is not None:
+        if words[word]:
             raise Failure(f"{option} is not there yet.", hint, 2)
     for word, (option, why) in _WITHOUT_MEANING.items():
-        if words[word] is not None:
+        if words[word]:
             notice(invocation, f"{option} has no effect: {why}.")
 
 
@@ -196,7 +196,7 @@ def _run(invocation: Invocation, app: Celeriac, words: dict[str, Any]) -> int:
     # imports inside tasks, are found as with `python -m celeriac`.
     with here_first():
         config = _config(invocation, app, words)
-        for option, why in without_effect(config, words["concurrency"], words["async_slots"]):
+        for option, why in without_effect(config, words["concurrency"] or None, words["async_slots"] or None):
             notice(invocation, f"{option} has no effect: {why}.")
         # What waits when a worker starts itself anew is not what was there when a person started it.
         restarted = os.environ.pop(RESTARTED, "")
@@ -250,6 +250,8 @@ def _config(invocation: Invocation, app: Celeriac, words: dict[str, Any]) -> Wor
             "hostname": hostname,
             "loglevel": words["loglevel"],
             "logfile": words["logfile"],
+            # As in Celery, 0 leaves it to the setting; there, 0 means no limit.
+            "prefetch_multiplier": words["prefetch_multiplier"] or None,
             **{name: words[name] for name in _PASSED_ON},
         }
     )
@@ -277,7 +279,6 @@ _PASSED_ON = (
     "soft_time_limit",
     "max_tasks_per_child",
     "max_memory_per_child",
-    "prefetch_multiplier",
     "task_events",
     "without_heartbeat",
     "heartbeat_interval",

@@ -342,10 +342,12 @@ def _check_mapping(name: str, value: Any) -> None:
 
 
 def _check_limit(name: str, value: Any) -> None:
+    if value == "":
+        return
     if not _is_number(value):
         raise TypeError(f"{name}={value!r} is not a number of seconds")
-    if value <= 0:
-        raise ValueError(f"{name}={value!r} must be more than 0 seconds; None means no limit")
+    if value < 0:
+        raise ValueError(f"{name}={value!r} is negative; give a number of seconds, or None for the default")
 
 
 def _check_links(name: str, value: Any) -> None:

@@ -222,7 +222,7 @@ def _iso(moment: datetime | None) -> str | None:
 
 
 def _first(*limits_s: float | None) -> float | None:
-    return next((limit_s for limit_s in limits_s if limit_s is not None), None)
+    return next((limit_s for limit_s in limits_s if limit_s), None)
 
 
 def _time_limit(source: _Source) -> float | None:

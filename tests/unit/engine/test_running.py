@@ -445,3 +445,12 @@ def test_limits_that_are_taken_back_are_the_workers_own(desk):
     assert not node.of(Interrupt)
     node.tick(1.0)
     assert [one.how for one in node.of(Interrupt)] == ["soft"]
+
+
+def test_a_limit_of_zero_in_a_message_leaves_the_limit_of_the_task(node):
+    (job,) = node.deliver("limited", soft_time_limit_s=0, time_limit_s=0)
+    node.started(job)
+    node.tick(0.5)
+    assert not node.of(Interrupt)
+    node.tick(1.0)
+    assert [one.how for one in node.of(Interrupt)] == ["soft"]

@@ -165,7 +165,7 @@ def test_a_countdown_of_nothing_is_at_once(app, add, peek, countdown):
         ({"queue": 5}, TypeError, "queue"),
         ({"headers": [1]}, TypeError, "headers"),
         ({"task_id": 5}, TypeError, "task_id"),
-        ({"time_limit": 0}, ValueError, "time_limit"),
+        ({"time_limit": -1}, ValueError, "time_limit"),
         ({"soft_time_limit": "x"}, TypeError, "soft_time_limit"),
         ({"serializer": "morse"}, EncodeError, "morse"),
         ({"link": object()}, TypeError, "link"),

@@ -210,7 +210,7 @@ def test_a_pool_that_is_none_is_refused_where_the_task_is_defined():
         ({"pool": ","}, "no pool is named"),
         ({"pool": "solo,threads"}, "name it alone"),
         ({"async_slots": 1_000_000}, "worker_async_slots 1000000: from 1 to 20000"),
-        ({"concurrency": 0}, "at least 1 slot"),
+        ({"concurrency": -1}, "worker_concurrency -1: from 1 to"),
         ({"queues": "a", "exclude_queues": "a"}, "no queue left"),
     ],
 )

@@ -27,11 +27,9 @@ def begun(state: State, child: Child, flight: Flight, at: float, now: Now, out: 
 def limits_of(state: State, flight: Flight) -> tuple[float | None, float | None]:
     """The soft and the hard limit of a job: the message's own, else the task's, else the worker's."""
     head, task, policy = flight.head, flight.task, state.policy
-    soft, hard = head.soft_time_limit_s, head.time_limit_s
-    if soft is None:
-        soft = task.soft_time_limit_s if task.soft_time_limit_s is not None else policy.soft_time_limit_s
-    if hard is None:
-        hard = task.time_limit_s if task.time_limit_s is not None else policy.time_limit_s
+    # Celery's clients send 0 for "not set".
+    soft = head.soft_time_limit_s or task.soft_time_limit_s or policy.soft_time_limit_s
+    hard = head.time_limit_s or task.time_limit_s or policy.time_limit_s
     return soft, hard
 
 
