@@ -175,6 +175,8 @@ def make_call(
         retries = retries_of(options, retries)
     ignored = settled.policy.ignore_result if said is None else said
     result: AsyncResult[Any] = AsyncResult(message.id, None, message.task, app, None, ignored, sent=True)
+    if not message.exchange:  # otherwise the queue is only a label
+        result.destination = (message.queue, message.eta_at)
     return message, retries, result
 
 

@@ -104,6 +104,10 @@ class AmqpBroker:
         """The next messages in the order of delivery; those of one state if `state` names it."""
         return self._queues.admin.peek(queue, limit, state)
 
+    def consumers(self, queue: str) -> int:
+        """Return the number of consumers of a queue."""
+        return self._queues.admin.consumers(queue)
+
     def purge(self, queue: str) -> int:
         """Delete what is ready; return how many."""
         return self._queues.admin.purge(queue)

@@ -14,9 +14,12 @@ from celeriac.cli.failure import EXIT_FAILED, EXIT_NOT_YET
 from celeriac.cli.invocation import again
 from celeriac.model.errors import TimeoutError as ResultTimeoutError
 from celeriac.model.states import PENDING, READY_STATES, SUCCESS
+from celeriac.results.diagnosis import Diagnosis
 
 if TYPE_CHECKING:
     from celeriac.result import AsyncResult
+
+_DIAGNOSIS_WAIT_S = 5.0
 
 
 class Answer(Struct, frozen=True):
@@ -52,6 +55,12 @@ def look(result: AsyncResult[Any], wait_s: float | None = None) -> Answer:
         traceback=None if traceback is None else str(traceback),
         date_done=date_done if isinstance(date_done, datetime) else None,
     )
+
+
+def reason_for_delay(result: AsyncResult[Any]) -> str:
+    """Return a sentence that says why the task has no result yet, or an empty string if that is not known."""
+    reason = Diagnosis(result.app, (result.id,), destination=result.destination)(_DIAGNOSIS_WAIT_S)
+    return reason and f"{reason[0].upper()}{reason[1:]}."
 
 
 def show(answer: Answer, with_traceback: bool) -> None:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from celeriac.cli import fields
-from celeriac.cli.answer import as_json, look, show
+from celeriac.cli.answer import as_json, look, reason_for_delay, show
 from celeriac.cli.failure import EXIT_NOT_YET, EXIT_USAGE, Failure
 from celeriac.cli.invocation import Invocation, again, load_app, notice
 from celeriac.cli.verb import DID_YOU_MEAN_CUTOFF, Verb, given
@@ -69,8 +69,8 @@ def call(invocation: Invocation, /, **words: Any) -> int:
         click.echo(as_json(answer))
     elif answer.exit_code == EXIT_NOT_YET:
         raise Failure(
-            f"No result within {words['wait_s']:g} s (state {answer.state}).",
-            f"Does a worker take from that queue? Look again with: {again(f'result {answer.id} --wait 10')}",
+            f"No result within {words['wait_s']:g} s (state {answer.state}). {reason_for_delay(result)}".rstrip(),
+            f"Look again with: {again(f'result {answer.id} --wait 10')}",
             EXIT_NOT_YET,
         )
     else:

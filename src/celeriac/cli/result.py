@@ -8,7 +8,7 @@ from typing import Any
 
 import click
 
-from celeriac.cli.answer import Answer, as_json, look, show, state_line
+from celeriac.cli.answer import Answer, as_json, look, reason_for_delay, show, state_line
 from celeriac.cli.failure import EXIT_CONFIG, Failure
 from celeriac.cli.invocation import Invocation, again, load_app
 from celeriac.cli.letters import find_letter
@@ -86,11 +86,13 @@ def _follow(handle: Any, wait_s: float | None, wants_json: bool) -> Answer:
 
 
 def _tell_why(app: Any, answer: Answer) -> None:
-    """A task without a result may lie among the dead letters: then that is the reason."""
-    if answer.state != PENDING:
+    """Print why a task has no result: it is a dead letter, or something keeps it from running."""
+    if answer.state in READY_STATES:
         return
-    letter = find_letter(app, answer.id)
+    letter = find_letter(app, answer.id) if answer.state == PENDING else None
     if letter is None:
+        if reason := reason_for_delay(app.AsyncResult(answer.id)):
+            click.echo(reason, err=True)
         return
     state = "parked" if letter.parked else "a dead letter"
     click.echo(f"It is {state} in the queue {letter.message.queue}: {letter.reason}", err=True)

@@ -6,7 +6,7 @@ never work), ``...Misconfigured`` (fix the configuration).
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
@@ -116,7 +116,23 @@ class BackendMisconfigured(BackendError, ImproperlyConfigured):
 
 
 class TimeoutError(CeleriacError, OSError):  # noqa: A001 - Celery's public name
-    """The result did not arrive in time. The task goes on."""
+    """The result did not arrive in time. The task goes on.
+
+    Args:
+        args: The message.
+        diagnosis: Returns why there is no result. It is called when the error is converted to a string, and is not pickled.
+    """
+
+    __slots__ = ("diagnosis",)
+
+    def __init__(self, *args: Any, diagnosis: Callable[[], str] | None = None) -> None:
+        super().__init__(*args)
+        self.diagnosis = diagnosis
+
+    def __str__(self) -> str:
+        diagnosis = getattr(self, "diagnosis", None)  # a subclass may not call our __init__
+        reason = diagnosis() if diagnosis else ""
+        return f"{super().__str__()}; {reason}" if reason else super().__str__()
 
 
 class TaskError(CeleriacError):

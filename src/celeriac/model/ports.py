@@ -29,7 +29,7 @@ from celeriac.model.message import (
     Waiting,
     WaitingState,
 )
-from celeriac.model.server import Naming, Noticed
+from celeriac.model.server import CountsConsumers, Naming, Noticed
 from celeriac.model.watch import Watch
 
 __all__ = [
@@ -38,6 +38,7 @@ __all__ = [
     "BrokerAdmin",
     "Bus",
     "Clock",
+    "CountsConsumers",
     "Joins",
     "Kv",
     "KvAtomic",

@@ -30,6 +30,15 @@ class Parks(Protocol):
 
 
 @runtime_checkable
+class CountsConsumers(Protocol):
+    """A broker whose server knows how many consumers a queue has. Optional."""
+
+    def consumers(self, queue: str) -> int:
+        """Return the number of consumers, 0 for a queue that does not exist. Raises BrokerUnavailable."""
+        ...
+
+
+@runtime_checkable
 class Naming(Protocol):
     """A broker where some names cannot be queues, since something else has them. Optional."""
 

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Iterable, Sequence
+from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
 from contextlib import aclosing, nullcontext
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from celeriac.model import states
 from celeriac.model.context import get_worker_run
-from celeriac.model.errors import TimeoutError  # noqa: A004 - Celery's public name
 from celeriac.model.message import Record
 from celeriac.results.joining import waiting
 from celeriac.results.waits import OnMessage, Waited, many_missing, own_ends, own_record, told
@@ -121,10 +120,12 @@ async def await_ends(
                 yield end
             if not missing:
                 return
-    raise TimeoutError(many_missing(missing, len(waited.ids), timeout_s))
+    raise many_missing(app, missing, waited, timeout_s)
 
 
-async def await_states(app: Celeriac, task_id: str, timeout_s: float | None) -> AsyncGenerator[StateChange, None]:
+async def await_states(
+    app: Celeriac, task_id: str, timeout_s: float | None, timeout_error: Callable[[float | None, str], Exception]
+) -> AsyncGenerator[StateChange, None]:
     """The states of a task as they change, the last one too. Raises TimeoutError."""
     seen = states.PENDING
     async with aclosing(_arriving(app, (task_id,), timeout_s, follows=True)) as arriving:
@@ -134,4 +135,4 @@ async def await_states(app: Celeriac, task_id: str, timeout_s: float | None) -> 
                 seen = meta.status
                 yield StateChange(seen, meta.result)
     if seen not in states.READY_STATES:
-        raise TimeoutError(f"task {task_id} has not ended after {timeout_s} s; its state is {seen}")
+        raise timeout_error(timeout_s, seen)

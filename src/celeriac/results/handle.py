@@ -12,6 +12,7 @@ from celeriac.model.context import get_current_run
 from celeriac.model.errors import TimeoutError  # noqa: A004 - Celery's public name
 from celeriac.results.base import ResultBase
 from celeriac.results.callbacks import Callbacks, call_when_ended
+from celeriac.results.diagnosis import Diagnosis
 from celeriac.results.ends import as_dict, throw
 from celeriac.results.joining import assert_will_not_block
 from celeriac.results.looks import MODELS_ARE, ResultLooks
@@ -32,7 +33,7 @@ class AsyncResult(ResultLooks, Generic[R_co]):
     A task nobody knows of is PENDING. Asked is the app whose `backend` is given, else `app`, else the current one.
     """
 
-    __slots__ = ("__weakref__", "_app", "_final", "_ignored", "_name", "_sent", "id", "parent")
+    __slots__ = ("__weakref__", "_app", "_final", "_ignored", "_name", "_sent", "destination", "id", "parent")
 
     def __init__(
         self: AsyncResult[Any],  # so that a handle made of an id needs no annotation
@@ -58,6 +59,8 @@ class AsyncResult(ResultLooks, Generic[R_co]):
         """Made by the send itself: the result is not there yet, most likely."""
         self._final: Meta | None = None
         self.parent = parent
+        self.destination: tuple[str | None, float | None] = (None, None)
+        """The queue and the ETA that this process sent the task with, if it did."""
 
     @property
     def ignored(self) -> bool:
@@ -90,7 +93,8 @@ class AsyncResult(ResultLooks, Generic[R_co]):
         `Exception` (CancelledError, say) is the cause of a TaskError instead. With ``propagate=False`` it is returned. `callback` gets id and value, `on_message` each state on the
         way as a mapping, `on_interval` is called about every `interval` seconds.
 
-        Raises TimeoutError after `timeout` seconds (the task goes on), RuntimeError within a task if the end is not known
+        Raises TimeoutError after `timeout` seconds (the task goes on; the message says why where that is known),
+        RuntimeError within a task if the end is not known
         to this handle, and when the task lies in a batch that has not been sent.
         """
         if self._ignored:
@@ -153,7 +157,7 @@ class AsyncResult(ResultLooks, Generic[R_co]):
             yield StateChange(known.status, known.result)
             return
         self.check_sent()
-        async for change in await_states(self.app, self.id, timeout):
+        async for change in await_states(self.app, self.id, timeout, self._timeout_error):
             yield change
 
     def then(
@@ -192,7 +196,7 @@ class AsyncResult(ResultLooks, Generic[R_co]):
             elif on_message is not None:
                 on_message(as_dict(app.decode_result(record)))
         if record is None:
-            raise TimeoutError(self._late(timeout_s, self.state))
+            raise self._timeout_error(timeout_s, self.state)
         return app.decode_result(record)
 
     async def _await_end(
@@ -205,12 +209,14 @@ class AsyncResult(ResultLooks, Generic[R_co]):
         followed = () if self.parent is None or not follows else self.unfinished_before()
         record, seen = await await_end(app, self.id, followed, timeout_s, on_message)
         if record is None:
-            raise TimeoutError(self._late(timeout_s, seen))
+            raise self._timeout_error(timeout_s, seen)
         return app.decode_result(record)
 
-    def _late(self, timeout_s: float | None, state: str) -> str:
+    def _timeout_error(self, timeout_s: float | None, state: str) -> TimeoutError:
         shown = f"{self._name}[{self.id}]" if self._name else self.id
-        return f"no result of {shown} after {timeout_s} s; its state is {state}"
+        before = [leaf.id for leaf in self.leaves_before()]
+        diagnosis = Diagnosis(self.app, (self.id,), before, self.destination)
+        return TimeoutError(f"no result of {shown} after {timeout_s} s; its state is {state}", diagnosis=diagnosis)
 
     def maybe_throw(self, propagate: bool = True, callback: Callable[[str, Any], object] | None = None) -> Any:
         """The result as it is now, without waiting; raises the task's exception if it failed."""

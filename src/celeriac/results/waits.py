@@ -10,6 +10,7 @@ from celeriac.model import states
 from celeriac.model.context import get_current_run
 from celeriac.model.errors import TimeoutError  # noqa: A004 - Celery's public name
 from celeriac.model.message import Record
+from celeriac.results.diagnosis import Diagnosis
 from celeriac.results.ends import as_dict, throw
 from celeriac.results.joining import waiting
 
@@ -102,7 +103,7 @@ def wait_for_ends(
             with nullcontext() if whole else waiting():
                 records = next(arriving, ())
             if not records:
-                raise TimeoutError(many_missing(missing, len(waited.ids), timeout_s))
+                raise many_missing(app, missing, waited, timeout_s)
             yield from own_ends(app, missing, records)
 
 
@@ -121,6 +122,9 @@ def own_ends(app: Celeriac, missing: set[str], records: Sequence[Record]) -> Ite
             throw(app.decode_result(record))
 
 
-def many_missing(missing: set[str], count: int, timeout_s: float | None) -> str:
-    """What to say when not all have come."""
-    return f"{len(missing)} of {count} results did not come within {timeout_s} s, that of {min(missing)} among them"
+def many_missing(app: Celeriac, missing: set[str], waited: Waited, timeout_s: float | None) -> TimeoutError:
+    """Return the error for a wait that ended before all results came."""
+    return TimeoutError(
+        f"{len(missing)} of {len(waited.ids)} results did not come within {timeout_s} s, that of {min(missing)} among them",
+        diagnosis=Diagnosis(app, missing, waited.followed),
+    )

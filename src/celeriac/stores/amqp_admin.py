@@ -133,6 +133,10 @@ class Admin:
             self._places.visit(place, listed.noting(whose))
         return listed.letters()
 
+    def consumers(self, queue: str) -> int:
+        """Return the number of consumers of a queue, 0 if it does not exist."""
+        return sum(count.consumers for count in self._places.counts([self._real(queue)]).values())
+
     def notices(self) -> list[str]:
         """What who starts a worker should know."""
         return self._queues.state.notices()
