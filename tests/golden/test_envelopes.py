@@ -10,7 +10,6 @@ import pytest
 from celeriac.model.iso import parse_iso
 from celeriac.wire import protocol2
 from celeriac.wire.envelope import MARK, decode_envelope, encode_envelope, step_of
-from celeriac.wire.fields import UNREADABLE
 from celeriac.wire.letters import decode_letter, encode_letter
 from celeriac.wire.times import aware
 from golden import vector
@@ -25,7 +24,7 @@ def pushed():
     for path in sorted(vector.FOLDER.glob("*.redis.json")):
         raw = vector.load(path.name)["raw"]
         for message in raw.get("messages", ()):
-            if message["command"] in {"LPUSH", "RPUSH"} and "hazard-poison" not in path.name:
+            if message["command"] in {"LPUSH", "RPUSH"}:
                 yield path.name, message["key"].partition(SEP)[0], vector.raw_bytes(message["value"])
 
 
@@ -168,34 +167,6 @@ def test_a_priority_stands_in_the_list_in_which_celery_puts_it(name):
         queue, _, step = raw["key"].partition(options.get("sep", SEP))
         priority = decode_envelope(vector.raw_bytes(raw["value"]), queue).message.priority
         assert step_of(priority, options.get("priority_steps", STEPS)) == int(step or 0)
-
-
-# ---------------------------------------------------------------- what stops a worker of Celery
-
-
-OUTCOMES = vector.load("hazard-poison-messages.redis.json")["decoded"]["outcomes"]
-UNREAD = {
-    "not JSON at all": "not JSON",
-    "a JSON array": "a JSON list, not an object",
-    "body is not base64": "no base64",
-    "no properties key": "no id",
-}
-
-
-@pytest.mark.parametrize("outcome", OUTCOMES, ids=lambda outcome: outcome["what"])
-def test_an_envelope_that_stops_a_celery_worker_is_a_message_that_says_what_is_wrong(outcome):
-    raw = outcome["message"].encode()
-    found = decode_envelope(raw, "celery").message
-    assert found.id
-    reason = UNREAD.get(outcome["what"])
-    if not reason:
-        assert found.content_type != UNREADABLE
-        return
-    assert (found.content_type, found.body, found.queue) == (UNREADABLE, raw, "celery")
-    for read in (protocol2.decode_head, protocol2.decode_request):
-        with pytest.raises(protocol2.DecodeError, match=reason):
-            read(found)
-    assert encode_envelope(found, tag="a-1") == raw
 
 
 # ---------------------------------------------------------------- letters

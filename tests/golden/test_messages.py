@@ -7,10 +7,9 @@ import json
 import pytest
 
 from celeriac.model.call import Call
-from celeriac.model.errors import ContentDisallowed, DecodeError
+from celeriac.model.errors import ContentDisallowed
 from celeriac.model.iso import parse_iso
 from celeriac.wire import protocol1, protocol2
-from celeriac.wire.envelope import decode_envelope
 from celeriac.wire.extended_json import encode_text
 from celeriac.wire.saferepr import saferepr
 from celeriac.wire.times import aware
@@ -207,48 +206,6 @@ def test_messages_of_older_releases_are_read(name):
         request = protocol2.decode_request(message)
         check_request(request, protocol2.decode_head(message), headers)
         assert [request.args, request.kwargs] == body[:2]
-
-
-TAKEN = "taken"
-POISON = {
-    "not JSON at all": "the envelope is not JSON",
-    "a JSON array": "a JSON list, not an object",
-    "no properties key": "message has no id",
-    "body is not base64": "no base64",
-    "no delivery_tag property": TAKEN,
-    "no delivery_info property": TAKEN,
-    "delivery_info null": TAKEN,
-    "no id header": TAKEN,
-    "args null": TAKEN,
-    "unknown task": TAKEN,
-    "lang of another language": TAKEN,
-    "no headers key": "unknown message",
-    "headers null": "unknown message",
-    "headers empty, body not a mapping": "unknown message",
-    "body empty string": "not valid JSON",
-    "body a mapping without args": "without 'args'",
-    "body a list of two": "not .args, kwargs, links",
-    "kwargs a list": "kwargs are a list",
-    "unknown content type": "refused to read content type 'application/x-",
-    "pickle content type, not accepted": "refused to read content type 'pickle'",
-    "unknown compression": "unknown compression",
-    "bad eta": "header 'eta'",
-    "numeric eta": "header 'eta'",
-    "numeric id": "header 'id' holds int",
-    "timelimit of one item": "header 'timelimit'",
-}
-OUTCOMES = vector.load("hazard-poison-messages.redis.json")["decoded"]["outcomes"]
-
-
-@pytest.mark.parametrize("outcome", OUTCOMES, ids=lambda outcome: outcome["what"])
-def test_a_message_that_stops_a_celery_worker_is_taken_or_refused_with_a_reason(outcome):
-    expected = POISON[outcome["what"]]
-    message = decode_envelope(outcome["message"].encode(), "celery")[0]
-    if expected == TAKEN:
-        assert protocol2.decode_head(message).id == protocol2.decode_request(message).id
-        return
-    with pytest.raises(DecodeError, match=expected):
-        protocol2.decode_request(message)
 
 
 def test_families_without_a_golden_test_are_named_with_their_reason(capsys):

@@ -19,7 +19,7 @@ NOT_COVERED = {
     "broadcast, topic-exchange-unbound": "Celery sends nothing there",
     "sqs, broker": "the layout of another broker belongs to its adapter",
     "backend": "the layout of another backend belongs to its adapter",
-    "hazard (other than poison messages), oddities": "what goes wrong in a broker or a worker, not in a message",
+    "oddities": "what goes wrong in a broker or a worker, not in a message",
     "serializer-auth, serializer-raw": "read here only to see them refused: signing is not built yet, raw bodies hold no arguments",
 }
 """Families of vectors that no golden test reads, and why."""

@@ -5,7 +5,6 @@ from __future__ import annotations
 import base64
 import json
 from collections.abc import Callable, Iterator
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -13,12 +12,11 @@ import redis
 
 from interop.stage import BOTH, OURS, REDIS, RPC, THEIRS, Client, Place, Stage, eventually
 from interop.worlds import on
+from mutations import examples, mutated, mutated_json
 from servers.redis import RedisServer
 from waiting import limit_s
 
 pytestmark = [pytest.mark.slow, on(REDIS)]
-
-VECTORS = Path(__file__).parent.parent / "golden" / "vectors"
 
 
 @pytest.fixture
@@ -107,18 +105,24 @@ def test_writers_that_give_all_messages_one_delivery_tag_lose_nothing_on_a_worke
     assert sorted(map(int, fleet.notes("one-tag"))) == list(range(50))
 
 
-def test_a_worker_of_ours_lives_through_every_poisoned_message(make_stage: Callable[..., Stage], stored: Any) -> None:
+def test_a_worker_of_ours_survives_messages_it_cannot_read(make_stage: Callable[..., Stage], stored: Any) -> None:
     stage = make_stage()
-    worker = stage.start(OURS, "-c", "1", name="poisoned", queues="poisoned").ready()
-    vector = json.loads((VECTORS / "hazard-poison-messages.redis.json").read_text())
-    client = stage.client(OURS, "poisoned")
-    for message in vector["raw"]["messages"]:
-        value = message["value"]
-        stored.lpush("poisoned", value["text"] if "text" in value else base64.b64decode(value["base64"]))
-        assert client.call("add", 1, 2) == 3, value
+    worker = stage.start(OURS, "-c", "1", name="unreadable", queues="unreadable").ready()
+    client = stage.client(OURS, "unreadable")
+    headers, body = {"lang": "py", "task": "jobs.add", "id": "u-1"}, [[1, 2], {}, {}]
+    valid = _envelope(headers, body)
+    refused = [
+        {**valid, "content-type": "application/x-unheard-of"},
+        _envelope({**headers, "compression": "application/x-unheard-of"}, body),
+        *(_envelope(headers, changed) for changed in examples(mutated(body), 8)),
+    ]
+    generated = examples(mutated_json(json.dumps(valid).encode()), 20)
+    for raw in (*map(json.dumps, refused), *generated):
+        stored.lpush("unreadable", raw)
+        assert client.call("add", 1, 2) == 3, raw
     assert worker.process.poll() is None
-    assert stored.llen("poisoned") == 0
-    assert not [key for key in stored.hkeys("unacked") if b"poisoned" in key]
+    assert stored.llen("unreadable") == 0
+    eventually(lambda: not [key for key in stored.hkeys("unacked") if b"unreadable" in key])
 
 
 def test_a_worker_of_celery_reads_what_a_client_of_ours_writes_with_every_field(server: Any, fleet: Stage) -> None:

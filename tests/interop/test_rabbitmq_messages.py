@@ -11,6 +11,7 @@ import pytest
 
 from interop.stage import BOTH, OURS, RPC, THEIRS, Client, Stage, eventually
 from interop.worlds import left, on
+from mutations import examples, mutated, mutated_json
 from servers.rabbit import Message, Vhost
 
 pytestmark = [pytest.mark.slow, on(RPC)]
@@ -109,43 +110,29 @@ def test_what_other_writers_send_is_run(fleet: Stage, side: str) -> None:
 
 
 _JSON = {"content_type": "application/json", "content_encoding": "utf-8"}
-_TASK = {"task": "jobs.add", "id": "p-1", "lang": "py"}
-POISON: list[tuple[bytes, dict[str, Any]]] = [
-    (b"\x00", {}),
-    (b"not json", {}),
-    (b"\xff\xfe\x00", _JSON),
-    (b"{}", _JSON),
-    (b"[]", {**_JSON, "headers": {}}),
-    (b"[[1, 2], {}]", {**_JSON, "headers": _TASK}),
-    (b"[[1, 2], [], {}]", {**_JSON, "headers": _TASK}),
-    (b"null", {**_JSON, "headers": _TASK}),
-    (b"[[1, 2], {}, {}]", {**_JSON, "headers": {**_TASK, "id": ""}}),
-    (b"[[1, 2], {}, {}]", {**_JSON, "headers": {**_TASK, "id": 7}}),
-    (b"[[1, 2], {}, {}]", {**_JSON, "headers": {"task": "jobs.add"}}),
-    (b"[[1, 2], {}, {}]", {**_JSON, "headers": {**_TASK, "task": ["jobs", "add"]}}),
-    (b"[[1, 2], {}, {}]", {**_JSON, "headers": {**_TASK, "timelimit": [1]}}),
-    (b"[[1, 2], {}, {}]", {**_JSON, "headers": {**_TASK, "eta": "some day"}}),
-    (b"[[1, 2], {}, {}]", {**_JSON, "headers": {**_TASK, "expires": {"a": "table"}}}),
-    (b"[[1, 2], {}, {}]", {**_JSON, "headers": {**_TASK, "retries": "many"}}),
-    (b"[[1, 2], {}, {}]", {**_JSON, "headers": {**_TASK, "compression": "application/x-unheard-of"}}),
-    (b"[[1, 2], {}, {}]", {"content_type": "application/x-unheard-of", "headers": _TASK}),
-    (b"[[1, 2], {}, {}]", {"content_type": "application/json", "content_encoding": "utf-99", "headers": _TASK}),
-    (b"cos\nsystem\n", {"content_type": "application/x-python-serialize", "headers": _TASK}),
-    (b'{"task": "jobs.add", "id": 5, "args": 3}', _JSON),
-    (b"[[1, 2], {}, {}]", {**_JSON, "headers": {**_TASK, "task": "jobs.unheard_of"}}),
-    (b"[[1, 2], {}, {}]", {**_JSON, "reply_to": "nobody", "headers": {**_TASK, "x-death": "no list"}}),
-]
 
 
-def test_a_worker_of_ours_lives_through_every_poisoned_message(make_stage: Callable[..., Stage]) -> None:
+def test_a_worker_of_ours_survives_messages_it_cannot_read(make_stage: Callable[..., Stage]) -> None:
     stage = make_stage()
-    worker = stage.start(OURS, "-c", "1", name="poisoned", queues="poisoned").ready()
-    client, vhost = stage.client(OURS, "poisoned"), _vhost(stage)
-    for body, properties in POISON:
-        assert vhost.put("poisoned", body, properties)
-        assert client.call("add", 1, 2) == 3, (body, properties)
+    worker = stage.start(OURS, "-c", "1", name="unreadable", queues="unreadable").ready()
+    client, vhost = stage.client(OURS, "unreadable"), _vhost(stage)
+    body = b"[[1, 2], {}, {}]"
+    headers = {"task": "jobs.add", "id": "u-1", "lang": "py", "retries": 0, "eta": "2020-01-01T00:00:00+00:00"}
+    valid = {**_JSON, "headers": headers}
+    # The management API, which publishes these, takes no null in a table.
+    changed_headers = mutated(headers).filter(lambda changed: "null" not in json.dumps(changed))
+    messages = [
+        (body, {**valid, "content_type": "application/x-unheard-of"}),
+        (body, {**valid, "headers": {**headers, "compression": "application/x-unheard-of"}}),
+        (body, {**valid, "headers": {**headers, "task": "jobs.unheard_of"}}),
+        *((changed, valid) for changed in examples(mutated_json(body), 10)),
+        *((body, {**valid, "headers": changed}) for changed in examples(changed_headers, 12)),
+    ]
+    for message in messages:
+        assert vhost.put("unreadable", *message)
+        assert client.call("add", 1, 2) == 3, message
     assert worker.process.poll() is None
-    eventually(lambda: not left(stage.place, "poisoned"), 20, "nothing is left")
+    eventually(lambda: not left(stage.place, "unreadable"), 20, "nothing is left")
 
 
 @pytest.mark.parametrize("runner", [OURS, THEIRS])
@@ -186,7 +173,7 @@ def test_results_whose_client_is_gone_disturb_nobody(make_stage: Callable[..., S
 def test_a_result_is_written_to_the_reply_queue_as_celery_writes_it(fleet: Stage, runner: str) -> None:
     vhost, name = _vhost(fleet), f"reply-{runner}"
     vhost.declare(name)
-    headers = {**_TASK, "id": f"{name}-1"}
+    headers = {"task": "jobs.add", "id": f"{name}-1", "lang": "py"}
     assert vhost.put(
         runner,
         b'[[1, 2], {}, {"callbacks": null}]',

@@ -5,10 +5,13 @@ from __future__ import annotations
 import json
 import string
 
+import pytest
 from hypothesis import assume, example, given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
+from celeriac.model.call import Call
+from celeriac.model.errors import DecodeError
 from celeriac.model.message import Message
 from celeriac.wire import protocol1, protocol2
 from celeriac.wire.envelope import MARK, decode_envelope, encode_envelope, step_of
@@ -16,6 +19,7 @@ from celeriac.wire.envelope_parts import RESERVED
 from celeriac.wire.fields import UNREADABLE, encode_mapping
 from celeriac.wire.letters import decode_letter, encode_letter
 from celeriac.wire.serializers import JSON
+from mutations import mutated_json
 from property.test_wire import SAFE, any_texts, calls, keys, outcome_of, plain, texts, values
 
 tags = st.text(alphabet=string.ascii_letters + string.digits + "-", min_size=1, max_size=20)
@@ -158,6 +162,17 @@ def test_a_damaged_envelope_is_read_or_becomes_a_message_that_says_why_not(messa
         if not raw:
             break
     check(bytes(raw))
+
+
+@given(mutated_json(encode_envelope(protocol2.encode_call(Call(id="i", task="t", queue="q")), tag="t")))
+def test_a_mutated_envelope_is_read_or_kept_unchanged_with_the_reason(raw):
+    check(raw)
+    message = decode_envelope(raw, "q").message
+    if message.content_type == UNREADABLE:
+        assert encode_envelope(message, tag="t") == message.body == raw
+        for read in (protocol2.decode_head, protocol2.decode_request):
+            with pytest.raises(DecodeError):
+                read(message)
 
 
 letter_bodies = values.filter(lambda body: not isinstance(body, bytes))  # bytes are JSON text already

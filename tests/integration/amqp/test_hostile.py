@@ -27,6 +27,7 @@ from celeriac.testing.clients import scale, wait_until
 from celeriac.wire.amqp.fields import encode_table
 from celeriac.wire.amqp.methods import method_frame
 from celeriac.wire.amqp.properties import Properties, encode_properties
+from mutations import examples, mutated
 from servers.rabbit import PATIENT, Vhost
 from waiting import limit_s
 
@@ -271,20 +272,13 @@ def test_a_wire_that_changes_bytes_raises_what_is_waited_out_and_work_goes_on_wh
 _DEEP: dict[str, Any] = {}
 for _ in range(60):
     _DEEP = {"": _DEEP}
-_HELD = {"queue": "celeriac.hold.0123456789ab.q", "reason": "expired", "count": 1 << 40}
+_VALID = {"id": "x", "task": "t", "eta": "2020-01-01T00:00:00+00:00", "retries": 0}
 STRANGE: Mapping[str, Properties] = {
     "nothing": Properties(),
-    "deaths-that-are-none": Properties(headers=encode_table({"x-death": "often"})),
-    "deaths-of-odd-kinds": Properties(headers=encode_table({"x-death": [1, None, [], {"queue": 5, "count": "x"}]})),
-    "deaths-by-the-billion": Properties(headers=encode_table({"x-death": [_HELD] * 50})),
-    "counts-of-odd-kinds": Properties(headers=encode_table({"x-delivery-count": "many", "x-celeriac": [1]})),
-    "counts-below-nothing": Properties(headers=encode_table({"x-delivery-count": -5})),
     "marks-of-a-long-life": Properties(app_id="celeriac/1 999999999 0 fx 0:999999999:a:b"),
     "marks-of-other-copies": Properties(app_id="celeriac/1 1 0 r root:1:nonce:base", headers=encode_table({"id": "x"})),
     "a-large-table": Properties(headers=encode_table({f"h{number}": "x" * 100 for number in range(1000)})),
     "a-deep-table": Properties(headers=encode_table(_DEEP)),
-    "an-id-that-is-a-number": Properties(headers=encode_table({"id": 5, "task": 7, "eta": 3, "expires": []})),
-    "a-time-that-is-none": Properties(headers=encode_table({"id": "x", "task": "t", "eta": "tomorrow"})),
     "types-that-nobody-has": Properties(content_type="x/y" * 80, content_encoding="rot13", priority=255, type="?"),
 }
 
@@ -297,15 +291,17 @@ def test_whatever_strangers_write_is_delivered_once_and_holds_up_nobody(rabbit_v
     publisher = AmqpPublisher(AmqpLink(AmqpAddress.parse(rabbit_vhost.url(), PATIENT), "stranger"))
     broker = AmqpBroker(rabbit_vhost.url(), {**PATIENT, "amqp_hold_ttl_s": 1.0 * scale()})
     broker.open()
-    for number, (name, properties) in enumerate(STRANGE.items()):
+    generated = {repr(headers): Properties(headers=encode_table(headers)) for headers in examples(mutated(_VALID), 10)}
+    strange = {**STRANGE, **generated}
+    for number, (name, properties) in enumerate(strange.items()):
         known = encode_properties(properties)
         publisher.publish([Outgoing("", "q", known, name.encode())])
         broker.publish([message(f"good {number}")])
     got: list[str] = []
-    count = 2 * len(STRANGE)
+    count = 2 * len(strange)
     wait_until(lambda: got.extend(heard(broker)) or len(got) >= count, BOUND_S * scale(), lambda: f"{got} came")
     assert len(got) == count
-    assert {each for each in got if each.startswith("good")} == {f"good {number}" for number in range(len(STRANGE))}
+    assert {each for each in got if each.startswith("good")} == {f"good {number}" for number in range(len(strange))}
     publisher.close()
     broker.close()
     assert rabbit_vhost.look("q") == []

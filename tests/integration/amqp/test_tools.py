@@ -366,7 +366,9 @@ def test_json_of_a_letter_is_that_of_its_headers(opened: Open, rabbit_vhost: Vho
     broker = opened()
     broker.publish([message("first")])
     broker.settle([Settlement(taken(broker).receipt, Ack())])
-    rabbit_vhost.put("q", b"[]", {"headers": {"task": "t", "id": "a", "x-other": "kept"}, "correlation_id": "a"})
+    rabbit_vhost.put(
+        "q", b"[[], {}, {}]", {"headers": {"task": "t", "id": "a", "x-other": "kept"}, "correlation_id": "a"}
+    )
     broker.settle([Settlement(taken(broker).receipt, Bury("why"))])
     (letter,) = broker.dead("q", 1)
     assert json.loads(letter.message.headers) == {"task": "t", "id": "a", "x-other": "kept"}

@@ -20,6 +20,7 @@ from celeriac.stores.redis_line import Line
 from celeriac.stores.redis_scripts import script, script_of
 from celeriac.wire.envelope import encode_envelope, step_of
 from celeriac.wire.records import COMPRESSED_MARK
+from mutations import unreadable_envelope
 
 SEP = "\x06\x16"
 RESULTS_DB = 3
@@ -203,9 +204,10 @@ def test_queues_that_only_celery_has_bound_are_known_and_those_of_its_remote_con
 
 
 def test_an_unreadable_message_is_shown_as_such(store):
-    store.client.lpush(store.keys.list_of("q", 0), b"\xff no message")
+    raw = unreadable_envelope(store.envelope("m"))
+    store.client.lpush(store.keys.list_of("q", 0), raw)
     (view,) = store.admin.peek("q", 10)
-    assert view.message.body == b"\xff no message"
+    assert view.message.body == raw
 
 
 # ---------------------------------------------------------------- doing

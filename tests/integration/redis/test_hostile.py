@@ -19,6 +19,7 @@ from celeriac.stores.redis_chord import RedisJoins
 from celeriac.stores.redis_line import Line
 from celeriac.stores.redis_results import RecordLayout
 from celeriac.wire.envelope import encode_envelope
+from mutations import unreadable_envelope
 
 OURS = "celeriac:1:"
 QUEUES = ("q", "other")
@@ -292,7 +293,7 @@ def test_one_step_looks_at_so_many_messages_and_no_more(broker, client):
 
 
 def test_many_dead_letters_of_one_id_are_each_buried_dropped_and_revived(broker, client):
-    client.lpush("q", *[b"garbage"] * 700)
+    client.lpush("q", *[unreadable_envelope(envelope("m"))] * 700)
     while taken := broker.take(["q"], 100, 0.0):
         broker.settle([Settlement(each.receipt, Bury("no message")) for each in taken])
     (task_id,) = {each.message.id for each in broker.dead("q", 1000)}

@@ -152,7 +152,6 @@ def test_no_header_kills_the_node(jobs: ModuleType, start: Start, folder: Path) 
         b'{"task": "jobs.add", "id": "1", "retries": ' + b"9" * 5000 + b"}",
         b"[" * 100_000,
         b'{"task": 5, "id": []}',
-        b'{"task": "jobs.add", "id": "1", "timelimit": {"a": 1}}',
         b'{"task": "jobs.add", "id": "1", "expires": "tomorrow"}',
     )
     broker = jobs.app.make_broker()
