@@ -9,6 +9,7 @@ from __future__ import annotations
 import time
 from collections import deque
 from collections.abc import Coroutine, Mapping, Sequence
+from contextvars import ContextVar
 from datetime import datetime, timezone
 from typing import TYPE_CHECKING, Any
 
@@ -101,6 +102,11 @@ class _Counter:
         """Note how many parts each chord has."""
         self._headers.update((header.group_id, header) for header in headers)
 
+    def enlarge(self, group_id: str) -> None:
+        """Expect one more part in this chord."""
+        header = self._headers[group_id]
+        self._headers[group_id] = structs.replace(header, size=header.size + 1)
+
     def join(self, part: Part) -> Whole | None:
         """Count a part; all of them if it was the last."""
         parts = self._parts.setdefault(part.group_id, [])
@@ -110,6 +116,17 @@ class _Counter:
             return None
         parts.sort(key=lambda each: each.index or 0)
         return Whole(tuple(each.entry for each in parts), header.saved)
+
+
+_counter: ContextVar[_Counter | None] = ContextVar("celeriac_eager_chords", default=None)
+"""The counter of the running eager workflow. Nested eager calls share it, so that they can be parts of its chords."""
+
+
+def enlarge_eager_chord(group_id: str) -> None:
+    """Expect one more part in a chord of the running eager workflow."""
+    counter = _counter.get()
+    assert counter is not None
+    counter.enlarge(group_id)
 
 
 class _Session:
@@ -123,7 +140,7 @@ class _Session:
         conf = app.conf
         self.tasks = app.tasks
         self.clock = _CLOCK
-        self.counter = _Counter()
+        self.counter = _counter.get() or _Counter()
         self.place = Place(hostname=app.sender.origin)
         self.accept = frozenset(conf["accept_content"])
         self.serializer = serializer_named(conf["result_serializer"])
@@ -134,9 +151,13 @@ class _Session:
     def run(self, messages: Sequence[Message]) -> None:
         """Run these, and what follows from them, until nothing is left."""
         waiting = deque(messages)
-        while waiting:
-            fields = decode_request(waiting.popleft(), self.accept)
-            waiting.extend(self._run_task(self.app.tasks[fields.task], fields))
+        token = _counter.set(self.counter)
+        try:
+            while waiting:
+                fields = decode_request(waiting.popleft(), self.accept)
+                waiting.extend(self._run_task(self.app.tasks[fields.task], fields))
+        finally:
+            _counter.reset(token)
 
     def raise_if(self, throw: bool | None) -> None:
         """Raise the first error, if that is wanted."""

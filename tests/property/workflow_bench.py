@@ -167,7 +167,7 @@ def numbers_in(signatures):
             waiting += [options.get("chord"), *(options.get("chain") or ())]
             if signature["subtask_type"] in {"chain", "group", "chord"}:
                 waiting += [kwargs.get("header"), kwargs.get("body"), *kwargs.get("tasks", ())]
-            elif "task_id" in options:
+            elif "task_id" in options and signature.get("task") != "celery.accumulate":  # it has a replaced task's id
                 items = kwargs.get("it") or [signature["args"]]
                 yield options["task_id"], items[0][-1] if items[0] else None
 

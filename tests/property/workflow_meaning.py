@@ -135,8 +135,8 @@ class Steps:
 @dataclass(frozen=True)
 class Members:
     parts: tuple[Any, ...]
-    is_header: bool = False
-    """Of a chord that was made as one: a list, however many there are."""
+    is_kept: bool = False
+    """The header or body of a chord: it gives a list even if it has one member."""
 
 
 def meaning(node, on_headers=False):
@@ -150,22 +150,36 @@ def meaning(node, on_headers=False):
     kind = Chain if isinstance(node, Chain) else Group
     parts = ()
     is_told = False
-    for part in node.parts:
-        found = inside(meaning(part, on_headers), kind)
+    meant = [meaning(part, on_headers) for part in node.parts]
+    if kind is Chain and begins_with_chord(node, meant):
+        meant[:2] = map(kept, meant[:2])
+    for part, its_meaning in zip(node.parts, meant, strict=True):
+        found = inside(kept(its_meaning) if is_told else its_meaning, kind)
         if is_told and found:
-            parts += (Members((), is_header=True),)  # what follows is told that there was nothing
+            parts += (Members((), is_kept=True),)  # what follows is told that there was nothing
         parts += found
         is_told = is_piped(node) and (ends_in_nothing(part) or (is_told and not found))
     whole = Steps(parts) if kind is Chain else Members(parts)
     if isinstance(node, Chord):
         body = meaning(node.body, on_headers)
         if isinstance(body, Task) or body.parts:
-            whole = Steps((Members(parts, is_header=True), *(body.parts if isinstance(body, Steps) else (body,))))
+            whole = Steps((Members(parts, is_kept=True), *(body.parts if isinstance(body, Steps) else (kept(body),))))
     if whole.parts:
         for link in node.links:
             whole = with_link(whole, meaning(link, on_headers), gets_result=True)
         whole = with_errors(whole, frozenset(node.errors), on_headers)
     return whole
+
+
+def begins_with_chord(node, meant):
+    """True if the first two parts of a chain are header and body: ``group | x``, or ``chain(group_of_several, x)``."""
+    if len(meant) < 2 or not isinstance(meant[0], Members) or not (isinstance(meant[1], Task) or meant[1].parts):
+        return False
+    return len(meant[0].parts) > (0 if node.piped else 1)
+
+
+def kept(part):
+    return replace(part, is_kept=True) if isinstance(part, Members) and part.parts else part
 
 
 def is_piped(node):
@@ -182,7 +196,7 @@ def ends_in_nothing(node):
 
 def inside(part, kind):
     """What a part comes to in a chain or group."""
-    if isinstance(part, Task) or (isinstance(part, Members) and part.is_header):
+    if isinstance(part, Task) or (isinstance(part, Members) and part.is_kept):
         return (part,)
     if isinstance(part, Members) and kind is Group:
         return part.parts
@@ -196,7 +210,7 @@ def with_link(whole, link, gets_result):
         return replace(whole, links=(*whole.links, (link, gets_result)))
     if isinstance(whole, Steps):
         return Steps((*whole.parts[:-1], with_link(whole.parts[-1], link, gets_result)))
-    return Members((with_link(whole.parts[0], link, gets_result=False), *whole.parts[1:]))
+    return replace(whole, parts=(with_link(whole.parts[0], link, gets_result=False), *whole.parts[1:]))
 
 
 def with_errors(whole, errors, on_headers):
@@ -317,7 +331,7 @@ class Interpreter:
         """What takes the place of a task, with all that belongs to it; a group gives the list of its results."""
         whole = meaning(task.leaf.by, self.on_headers)
         if isinstance(whole, Members) or (isinstance(whole, Steps) and isinstance(whole.parts[-1], Members)):
-            whole = Steps((*inside(whole, Chain), Task(Leaf("gather", number=task.leaf.number))))
+            whole = Steps((*inside(kept(whole), Chain), Task(Leaf("gather", number=task.leaf.number))))
         for link, gets_result in task.links:
             whole = with_link(whole, link, gets_result)
         return with_errors(whole, task.errors, on_headers=False)

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from celeriac.canvas.as_mapping import as_node
 from celeriac.canvas.sending import aapply_node, apply_node, send_node
 from celeriac.canvas.signature import Signature
-from celeriac.core.workflow.build import chain_of
+from celeriac.core.workflow.build import new_chain
 from celeriac.model.canvas import Chain, Group, Node, applied
 from celeriac.result import AsyncResult, GroupResult
 
@@ -59,7 +59,7 @@ class chain(Signature[R], node=Chain):  # noqa: N801 - Celery's public name
     def __init__(self: Any, *tasks: Any, **options: Any) -> None:  # type: ignore[misc] # it is of every self type
         parts = parts_given(tasks)
         self._app: Celeriac | None = options.pop("app", None) or app_of(parts)
-        self.node = applied(chain_of(as_node(part) for part in parts), options=options)
+        self.node = applied(new_chain([as_node(part) for part in parts]), options=options)
 
     @property
     def tasks(self) -> tuple[Signature[Any], ...]:

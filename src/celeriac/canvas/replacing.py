@@ -74,7 +74,13 @@ def add_to_chord(task: Task[Any, Any], sig: Any, lazy: bool) -> Any:
     frozen = freeze(as_node(sig), DerivedIds(fields.id, f"ADDED {added}"), None, fields.reply_to)
     place = {"group_id": fields.group, "chord": fields.chord, "group_index": fields.group_index}
     node = as_part(frozen, place)
+    made = Signature.of(node, task.app)
+    if task.request.is_eager:
+        from celeriac.eager import enlarge_eager_chord
+
+        for _ in part_ids(node):
+            enlarge_eager_chord(fields.group)
+        return made if lazy else made.apply(throw=False)
     for task_id in part_ids(node):
         task.app.watcher.enlarge(fields.group, task_id, chord_life_s(task.app.conf.seconds("result_expires")))
-    made = Signature.of(node, task.app)
     return made if lazy else made.delay()

@@ -163,6 +163,17 @@ def gather(values: list[Any], number: int) -> list[Any]:
     return values
 
 
+@app.task(bind=True)
+def fan_out(self: Task[..., Any], values: list[int]) -> Any:
+    return self.replace(group(add.s(value, 0) for value in values))
+
+
+@app.task(bind=True)
+def enlarge(self: Task[..., int]) -> int:
+    self.add_to_chord(add.s(2, 3))
+    return 1
+
+
 @app.task
 def total(values: list[int]) -> int:
     return sum(values)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, overload
 
 from msgspec.structs import replace
@@ -25,25 +25,41 @@ def chain_of(nodes: Iterable[Node]) -> Chain:
     return Chain(tuple(steps) if not any(map(ends_wide, steps[:-1])) else _joined(steps))
 
 
+def new_chain(nodes: Sequence[Node]) -> Chain:
+    """Build ``chain(*nodes)``. If it starts with a group of several members, the second node is that group's chord body,
+    so a group of one in that position keeps its list, as in Celery."""
+    if len(nodes) > 1:
+        first = _as_group(nodes[0])
+        if first is not None and len(flat_members(first)) > 1:
+            nodes = (Chord(first, nodes[1]), *nodes[2:])
+    return chain_of(nodes)
+
+
+def _as_group(node: Node) -> Group | None:
+    """Return the node as a group if it is a non-empty group, or a chord without a body; otherwise None."""
+    if isinstance(node, Chord) and is_empty(node.body):
+        node = opened(node)[0]
+    return node if isinstance(node, Group) and not is_empty(node) else None
+
+
 def _joined(steps: list[Node]) -> tuple[Node, ...]:
     """The steps with what follows a group taken in as the body of a chord."""
     done: list[Node] = []  # in reverse
     for step in reversed(steps):
         node = step
         if done and ends_wide(node):
-            follower = done.pop()
-            if isinstance(node, Chord):
-                node = replace(node, body=_whole((node.body, follower)))
-            else:
-                assert isinstance(node, Group)
-                node = Chord(node, follower)
+            node = _followed(node, done.pop())
         done.append(node)
     return tuple(reversed(done))
 
 
-def _whole(nodes: Iterable[Node]) -> Node:
-    """The nodes as one chain, or as what that is made of alone."""
-    chain = chain_of(nodes)
+def _followed(step: Node, follower: Node) -> Node:
+    """Make `follower` the chord body of the group that `step` ends in."""
+    if isinstance(step, Chord):
+        return replace(step, body=_followed(step.body, follower))
+    if isinstance(step, Group) and not is_empty(step):
+        return Chord(step, follower)
+    chain = chain_of((step, follower))
     return chain.steps[0] if len(chain.steps) == 1 else chain
 
 
@@ -63,6 +79,9 @@ def ends_wide(node: Node) -> bool:
 def chained(left: Node, right: Node) -> Node:
     """`right` after `left`: a chain, or, if it begins with a group, a chord whose body is all that follows.
 
+    A group on the left is a chord header even if it has one member. A group of one on the right is replaced by its
+    member, unless it is the body of that chord.
+
     What follows a group that has turned out to have no members gets the empty list. So a chain made here keeps such a
     group at its end, in case that more will follow; to all others it is as if it were not there.
     """
@@ -74,7 +93,8 @@ def chained(left: Node, right: Node) -> Node:
     is_open = after is not right or (before is not left and is_empty(after))
     if before is not left and not is_empty(after):
         after = Chord(Group(), after)
-    chain = chain_of((before, after))
+    header = _as_group(before)
+    chain = chain_of((before, after) if header is None else (Chord(header, after),))
     if is_open:
         return Chain((*chain.steps, Group()))
     if isinstance(left, Chain) or not chain.steps or not isinstance(chain.steps[0], Chord):
@@ -108,7 +128,8 @@ def _as_steps(node: Node) -> tuple[Node, ...]:
         header, body = opened(node)
         if is_empty(body):
             return _as_steps(header)
-        first, *more = _as_steps(body)
+        wide = _as_group(body)  # a body is never unrolled
+        first, *more = _as_steps(body) if wide is None else (wide,)
         return (Chord(header, first, immutable=node.immutable), *more)
     node = closed(node)
     if not node.steps:

@@ -1,0 +1,54 @@
+"""Workflow behaviour that programs written for Celery rely on, through one real worker for each broker and workflow form."""
+
+from __future__ import annotations
+
+import asyncio
+import importlib.util
+import shutil
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from celeriac import chord, group
+from celeriac.exceptions import ChordError, TaskRevokedError
+from integration.workflows.conftest import HERE, SCALE, Worker, eventually, lines
+from servers.vhosts import vhosts_of
+
+WAIT_S = 20 * SCALE
+
+
+@pytest.fixture(scope="module", params=["sqlite stored", "redis stored", "redis embedded", "rabbitmq embedded"])
+def flows(request, tmp_path_factory):
+    """The module of tasks, with a running worker."""
+    store, form = request.param.split()
+    folder = tmp_path_factory.mktemp("semantics")
+    shutil.copy(HERE / "flows.py", folder / "flows.py")
+    with ExitStack() as stack:
+        broker = results = f"sqlite:///{folder}/celeriac.db"
+        if store != "sqlite":
+            redis = request.getfixturevalue("redis_server")
+            with redis.client() as client:
+                client.flushall()
+            broker = results = redis.url()
+        if store == "rabbitmq":
+            broker = stack.enter_context(vhosts_of(request.getfixturevalue("rabbit_server")).lent(False)).url()
+        patch = stack.enter_context(pytest.MonkeyPatch.context())
+        patch.chdir(folder)
+        for name, value in {"FLOWS_STORE": broker, "FLOWS_RESULTS": results, "FLOWS_FORM": form}.items():
+            patch.setenv(name, value)
+        worker = Worker(folder, "-c", "2", "--without-mingle", app="flows")
+        stack.callback(worker.kill_all)
+        spec = importlib.util.spec_from_file_location("flows", folder / "flows.py")
+        module = importlib.util.module_from_spec(spec)
+        spec.loader.exec_module(module)
+        stack.callback(module.app.close)
+        module.app.conf.workflow_stored_steps_min = 1
+        worker.ready()
+        yield module
+
+
+def test_a_group_of_one_gives_a_list_of_one(flows):
+    assert (group([flows.add.s(1, 2)]) | flows.keep.s()).delay().get(timeout=WAIT_S) == [[3]]
+    assert flows.fan_out.delay([3]).get(timeout=WAIT_S) == [3]
+    assert (group([flows.enlarge.s()]) | flows.total.s()).delay().get(timeout=WAIT_S) == 6

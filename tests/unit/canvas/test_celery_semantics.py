@@ -1,0 +1,89 @@
+"""Workflow behaviour that programs written for Celery rely on, in the sandbox (both workflow forms) and in eager mode."""
+
+from __future__ import annotations
+
+import asyncio
+from types import SimpleNamespace
+
+import pytest
+
+from celeriac import Celeriac, chain, chord, group, shared_task, signature
+from celeriac.contrib.testing.sandbox import Sandbox
+from celeriac.exceptions import ChordError, EncodeError, TaskRevokedError, TimeoutError  # noqa: A004
+
+in_sandbox = pytest.mark.parametrize("jobs", ["stored", "embedded"], indirect=True)
+
+
+@pytest.fixture(params=["stored", "embedded", "eager"])
+def jobs(request, app):
+    """Tasks of an app that runs in the sandbox or eagerly."""
+    calls = []
+
+    @app.task(name="one")
+    def one():
+        return 1
+
+    @app.task(name="echo")
+    def echo(value):
+        return value
+
+    @app.task(name="fail")
+    def fail(*args):
+        raise KeyError("missing")
+
+    @app.task(name="replace", bind=True)
+    def replace(self, mapping):
+        return self.replace(signature(mapping, app=app))
+
+    @app.task(name="enlarge", bind=True)
+    def enlarge(self):
+        self.add_to_chord(echo.s(5))
+        return 1
+
+    made = SimpleNamespace(app=app, calls=calls, one=one, echo=echo, fail=fail, replace=replace, enlarge=enlarge)
+    if request.param == "eager":
+        app.conf.task_always_eager = True
+        made.drain = lambda: None
+        yield made
+        return
+    app.conf.update(workflow_form=request.param, workflow_stored_steps_min=1)
+    with Sandbox(app) as sandbox:
+        made.sandbox, made.drain = sandbox, sandbox.drain
+        yield made
+
+
+def test_a_group_of_one_is_unrolled_only_where_celery_unrolls_it(jobs):
+    a, b, replace = jobs.one.s(), jobs.echo.s(), jobs.replace
+    expected = [
+        (group([a]) | b, [1]),
+        (group([a]) | b | b, [1]),
+        (group([a]) | (b | b), [1]),
+        (group([a | b]) | b, [1]),
+        (group([group([a])]) | b, [1]),
+        (chord([a], b), [1]),
+        (chain(group([a]) | b), [1]),
+        (a | (group([b]) | b), [1]),
+        (group([a]) | group([b, b]), [[1], [1]]),
+        (group([a]) | group([b]) | b, [[1]]),
+        (group([a, a]) | group([b]), [[1, 1]]),
+        (chain(group([a, a]), group([b]), b), [[1, 1]]),
+        (chord([a, a], group([b])) | b, [[1, 1]]),
+        (a | chord([b, b], group([b])), [[1, 1]]),
+        (group([a | group([b, b])]) | b, [[1, 1]]),
+        (group([group([a]) | b, a]) | b, [[1], 1]),
+        (jobs.echo.chunks([(1,)], 2).group() | b, [[1]]),
+        (replace.s(group([a])), [1]),
+        (replace.s(group([a])) | b, [1]),
+        (chain(group([a]), b), 1),
+        (a | group([b]), 1),
+        (a | group([b]) | b, 1),
+        (chord([a, a], b) | group([b]), [1, 1]),
+        (replace.s(a | group([b])), 1),
+    ]
+    for workflow, value in expected:
+        assert workflow.delay().get(timeout=10) == value, workflow
+
+
+def test_add_to_chord_works_from_a_header_of_one(jobs):
+    for workflow in (group([jobs.enlarge.s()]) | jobs.echo.s(), chord([jobs.enlarge.s()], jobs.echo.s())):
+        assert sorted(workflow.delay().get(timeout=10)) == [1, 5]
