@@ -26,7 +26,8 @@ class chord(Signature[R], node=Chord):  # noqa: N801 - Celery's public name
     and so is ``group(...) | body``.
 
     Its result is that of the body, whose `parent` is the `GroupResult` of the header. If a task of the header fails, the
-    body is not run, and fails with ChordError. Arguments given when it is sent are for every task of the header, options
+    body is not run, and its state is a ChordError; `get` on the returned result raises the task's own exception.
+    Arguments given when it is sent are for every task of the header, options
     for these and the body; `task_id` names the body.
     """
 

@@ -9,9 +9,10 @@ from uuid import UUID
 from celeriac.core.options import require_text
 from celeriac.model import states
 from celeriac.model.context import get_current_run
-from celeriac.model.errors import TimeoutError  # noqa: A004 - Celery's public name
+from celeriac.model.errors import ChordError, TimeoutError  # noqa: A004 - Celery's public name
 from celeriac.results.base import ResultBase
 from celeriac.results.callbacks import Callbacks, call_when_ended
+from celeriac.results.chord_errors import watch_header
 from celeriac.results.diagnosis import Diagnosis
 from celeriac.results.ends import as_dict, throw
 from celeriac.results.joining import assert_will_not_block
@@ -93,6 +94,9 @@ class AsyncResult(ResultLooks, Generic[R_co]):
         `Exception` (CancelledError, say) is the cause of a TaskError instead. With ``propagate=False`` it is returned. `callback` gets id and value, `on_message` each state on the
         way as a mapping, `on_interval` is called about every `interval` seconds.
 
+        With `follow_parents`, a handle whose parents include a chord header raises the exception of the failed member
+        instead of the stored ChordError.
+
         Raises TimeoutError after `timeout` seconds (the task goes on; the message says why where that is known),
         RuntimeError within a task if the end is not known
         to this handle, and when the task lies in a batch that has not been sent.
@@ -101,11 +105,20 @@ class AsyncResult(ResultLooks, Generic[R_co]):
             return None  # type: ignore[return-value]
         if disable_sync_subtasks and self._final is None and get_current_run() is not None:
             assert_will_not_block()
-        meta = self._final or self._wait(timeout, interval, on_message, on_interval, follow_parents and propagate)
-        if meta.status == states.SUCCESS:
-            self._final = meta
-        elif propagate:
-            throw(meta, PROPAGATE_STATES)
+        follows = follow_parents and propagate
+        header = watch_header(self) if self.parent is not None and follows else None
+        if header is not None:
+            on_interval = header.polling(on_interval)
+        try:
+            meta = self._final or self._wait(timeout, interval, on_message, on_interval, follows)
+            if meta.status == states.SUCCESS:
+                self._final = meta
+            elif propagate:
+                throw(meta, PROPAGATE_STATES)
+        except (ChordError, TimeoutError) as error:
+            if header is not None:
+                header.explain(error, timeout)
+            raise
         value: R_co = self.value_of(meta) if type(meta.result) in MODELS_ARE else meta.result
         if callback is not None:
             callback(self.id, value)
@@ -130,11 +143,21 @@ class AsyncResult(ResultLooks, Generic[R_co]):
         """
         if self._ignored:
             return None  # type: ignore[return-value]
-        meta = self._final or await self._await_end(timeout, on_message, follow_parents and propagate)
-        if meta.status == states.SUCCESS:
-            self._final = meta
-        elif propagate:
-            throw(meta)
+        follows = follow_parents and propagate
+        header = watch_header(self) if self.parent is not None and follows else None
+        try:
+            meta = self._final
+            if meta is None:
+                ending = self._await_end(timeout, on_message, follows)
+                meta = await (ending if header is None else header.apolling(ending))
+            if meta.status == states.SUCCESS:
+                self._final = meta
+            elif propagate:
+                throw(meta)
+        except (ChordError, TimeoutError) as error:
+            if header is not None:
+                await header.aexplain(error, timeout)
+            raise
         value: R_co = self.value_of(meta) if type(meta.result) in MODELS_ARE else meta.result
         if callback is not None:
             callback(self.id, value)

@@ -9,9 +9,11 @@ from typing import TYPE_CHECKING, Any, Generic, cast
 from celeriac.current import get_current_app
 from celeriac.model import states
 from celeriac.model.context import get_current_run
+from celeriac.model.errors import ChordError, TimeoutError  # noqa: A004 - Celery's public name
 from celeriac.model.message import Record
 from celeriac.results.base import ResultBase
 from celeriac.results.callbacks import Callbacks, call_when_ended
+from celeriac.results.chord_errors import watch_header
 from celeriac.results.ends import as_dict, throw
 from celeriac.results.handle import AsyncResult, R_co
 from celeriac.results.joining import assert_will_not_block
@@ -187,13 +189,21 @@ class ResultSet(ResultBase, Generic[R_co]):
             assert_will_not_block()
         values: dict[str, Any] = {}
         followed = self.unfinished_before() if follow_parents and propagate else ()
-        with closing(self._ends(timeout, interval, on_message, on_interval, whole=True, followed=followed)) as ends:
-            for leaf, meta in ends:
-                if propagate:
-                    throw(meta)
-                value = values[leaf.id] = leaf.value_of(meta)
-                if callback is not None:
-                    callback(leaf.id, value)
+        header = watch_header(self) if follow_parents and propagate else None
+        if header is not None:
+            on_interval = header.polling(on_interval)
+        try:
+            with closing(self._ends(timeout, interval, on_message, on_interval, whole=True, followed=followed)) as ends:
+                for leaf, meta in ends:
+                    if propagate:
+                        throw(meta)
+                    value = values[leaf.id] = leaf.value_of(meta)
+                    if callback is not None:
+                        callback(leaf.id, value)
+        except (ChordError, TimeoutError) as error:
+            if header is not None:
+                header.explain(error, timeout)
+            raise
         return cast("list[R_co]", self._in_order(values))
 
     join = get
@@ -270,8 +280,26 @@ class ResultSet(ResultBase, Generic[R_co]):
         on_message: Callable[[Any], object] | None = None,
     ) -> list[R_co]:
         """`get` for coroutines: the loop goes on meanwhile. ``await results`` is the same without options."""
+        follows = follow_parents and propagate
+        header = watch_header(self) if follows else None
+        joining = self._ajoin(timeout, propagate, self.unfinished_before() if follows else (), callback, on_message)
+        if header is None:
+            return await joining
+        try:
+            return await header.apolling(joining)
+        except (ChordError, TimeoutError) as error:
+            await header.aexplain(error, timeout)
+            raise
+
+    async def _ajoin(
+        self,
+        timeout: float | None,
+        propagate: bool,
+        followed: Sequence[str],
+        callback: Callable[[str, Any], object] | None,
+        on_message: Callable[[Any], object] | None,
+    ) -> list[R_co]:
         values: dict[str, Any] = {}
-        followed = self.unfinished_before() if follow_parents and propagate else ()
         async with aclosing(self._await_ends(timeout, on_message, whole=True, followed=followed)) as ends:
             async for leaf, meta in ends:
                 if propagate:

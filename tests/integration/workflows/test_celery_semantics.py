@@ -52,3 +52,23 @@ def test_a_group_of_one_gives_a_list_of_one(flows):
     assert (group([flows.add.s(1, 2)]) | flows.keep.s()).delay().get(timeout=WAIT_S) == [[3]]
     assert flows.fan_out.delay([3]).get(timeout=WAIT_S) == [3]
     assert (group([flows.enlarge.s()]) | flows.total.s()).delay().get(timeout=WAIT_S) == 6
+
+
+def test_get_raises_the_exception_of_the_failed_member(flows):
+    result = chord([flows.add.s(1, 1), flows.fail.s("member")])(flows.total.s())
+    with pytest.raises(ValueError, match="member"):
+        result.get(timeout=WAIT_S)
+    with pytest.raises(ValueError, match="member"):
+        asyncio.run(result.aget(timeout=WAIT_S))
+    with pytest.raises(ChordError):
+        flows.app.AsyncResult(result.id).get(timeout=WAIT_S)
+
+
+@pytest.mark.parametrize("flows", ["sqlite stored"], indirect=True)
+def test_get_without_a_timeout_does_not_wait_for_the_other_members(flows):
+    result = chord([flows.add.s(1, 1).set(queue="unconsumed"), flows.fail.s("member")])(flows.total.s())
+    with pytest.raises(ValueError, match="member"):
+        result.get()
+    with pytest.raises(ValueError, match="member"):
+        asyncio.run(result.aget())
+    assert result.state == "PENDING"

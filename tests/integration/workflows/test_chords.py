@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from celeriac.canvas import chain, chord, group
-from celeriac.exceptions import ChordError
+from celeriac.exceptions import ChordError, TaskRevokedError, WorkerLostError
 from integration.workflows.conftest import on_stores
 from proof import joins
 
@@ -29,8 +29,10 @@ def test_a_part_that_is_killed_again_and_again_or_revoked_fails_the_chord(flows,
     revoked = chord([flows.add.s(1, 1), flows.add.s(1, 1) | flows.add.s(1)])(flows.total.s())
     revoked.parent.results[1].parent.revoke()
     start()
-    for result, reason in ((dying, "WorkerLostError"), (revoked, "TaskRevokedError")):
-        with pytest.raises(ChordError, match=reason):
+    for result, reason in ((dying, WorkerLostError), (revoked, TaskRevokedError)):
+        with pytest.raises(ChordError, match=reason.__name__):
+            result.get(timeout=WAIT_S, follow_parents=False)
+        with pytest.raises(reason):
             result.get(timeout=WAIT_S)
 
 

@@ -87,3 +87,51 @@ def test_a_group_of_one_is_unrolled_only_where_celery_unrolls_it(jobs):
 def test_add_to_chord_works_from_a_header_of_one(jobs):
     for workflow in (group([jobs.enlarge.s()]) | jobs.echo.s(), chord([jobs.enlarge.s()], jobs.echo.s())):
         assert sorted(workflow.delay().get(timeout=10)) == [1, 5]
+
+
+def test_get_raises_the_exception_of_the_failed_member(jobs):
+    a, b, fail = jobs.one.s(), jobs.echo.s(), jobs.fail.s()
+    for workflow in (
+        chord([a, fail], b),
+        group(a, fail) | b | b,
+        group(a, fail) | group(b, b),
+        group(a, fail) | group(b, b) | b,
+        a | group(b, fail) | b,
+        chord([a | fail | b, a], b),
+    ):
+        result = workflow.delay()
+        with pytest.raises(KeyError, match="missing"):
+            result.get(timeout=10)
+        with pytest.raises(KeyError, match="missing"):
+            asyncio.run(result.aget(timeout=10))
+        jobs.drain()
+        with pytest.raises(ChordError):
+            result.get(timeout=10, follow_parents=False)
+        for body in result.leaves():
+            assert body.state == "FAILURE"
+            assert isinstance(body.get(timeout=10, propagate=False), ChordError)
+
+
+@in_sandbox
+def test_get_raises_chord_error_if_the_member_keeps_no_result(jobs):
+    result = chord([jobs.one.s(), jobs.fail.s().set(ignore_result=True)])(jobs.echo.s())
+    with pytest.raises(ChordError, match="KeyError"):
+        result.get()
+
+
+@in_sandbox
+def test_get_waits_for_a_member_whose_failure_is_counted_but_not_committed(jobs):
+    member = jobs.fail.apply_async(countdown=1)
+    jobs.app.backend.mark_as_failure("body", ChordError("a member failed"))
+    body = jobs.app.AsyncResult("body", parent=jobs.app.GroupResult("header", [member]))
+    with pytest.raises(KeyError):
+        body.get(timeout=10)
+
+
+@in_sandbox
+def test_a_timeout_reports_a_failed_member_while_others_have_not_ended(jobs):
+    slow = jobs.one.s().set(countdown=3600)
+    with pytest.raises(KeyError):
+        chord([slow, jobs.fail.s()])(jobs.echo.s()).get(timeout=1)
+    with pytest.raises(TimeoutError):
+        chord([slow, jobs.one.s()])(jobs.echo.s()).get(timeout=1)

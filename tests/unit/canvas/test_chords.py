@@ -118,7 +118,7 @@ def test_a_failed_part_fails_the_body_once_and_names_the_task_that_has_failed(ap
     failed = result.parent.parent.results[1].parent.id
     for one in (result, result.parent):
         with pytest.raises(ChordError, match=f"Dependency {failed} raised ValueError"):
-            one.get(timeout=1)
+            one.get(timeout=1, follow_parents=False)
     assert [seen[:2] for seen in t.seen if seen[0] == "on_error3"] == [("on_error3", result.parent.id)]
 
 
@@ -143,7 +143,7 @@ def test_a_part_that_never_runs_to_an_end_is_counted_as_failed(app, t, run_next,
     result = chord([t.add.s(1, 1) | t.add.s(1)], t.total.s()).delay()
     run_next(final=final)
     with pytest.raises(ChordError, match=final.error):
-        result.get(timeout=1)
+        result.get(timeout=1, follow_parents=False)
 
 
 @pytest.mark.parametrize("raised", [Ignore(), Reject("no", requeue=False)], ids=["ignored", "rejected"])
@@ -155,7 +155,7 @@ def test_a_part_that_leaves_no_result_does_not_keep_the_others_waiting(app, t, d
     result = chord([t.add.s(1, 1), leave.s()], t.total.s()).delay()
     drain(app)
     with pytest.raises(ChordError, match=type(raised).__name__):
-        result.get(timeout=1)
+        result.get(timeout=1, follow_parents=False)
 
 
 def test_a_run_that_is_repeated_is_counted_once_and_begins_the_same_body(app, t, run_next):

@@ -72,7 +72,7 @@ def test_the_failure_of_a_replacement_is_that_of_the_task(app, t, drain):
         alone.get(timeout=1)
     assert [seen for seen in t.seen if seen[0] == "on_error"] == [("on_error", alone.id)]
     with pytest.raises(ChordError):
-        part.get(timeout=1)
+        part.get(timeout=1, follow_parents=False)
 
 
 def test_retries_of_a_replacement_keep_its_place(app, t, drain):

@@ -167,7 +167,7 @@ def test_a_chord_whose_part_has_lost_its_plan_fails_and_is_not_waited_for(tasks,
     tasks.app.watcher.backend().delete_many([page for page in pages() if page.endswith("-1")])
     work()
     with pytest.raises(ChordError, match="cannot be found"):
-        result.get(timeout=1)
+        result.get(timeout=1, follow_parents=False)
 
 
 def test_a_chord_whose_own_plan_is_gone_fails_by_name(tasks, same, work, pages):
