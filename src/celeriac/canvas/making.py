@@ -142,14 +142,10 @@ class Signs(Generic[P, R]):
 
     # what a worker asks for
 
-    @property
-    def takes_errors(self: Any) -> bool:
-        """True if, as an error callback, it is called in place, with request, exception and traceback: its function is
-        not bound and takes more than one argument. Others are sent, with the id of the failed task."""
-        known: bool | None = self.__dict__.get("_takes_errors")
-        if known is None:
-            known = self.__dict__["_takes_errors"] = takes_several(self.run)
-        return known
+    def takes_errors(self: Any, errback: Leaf) -> bool:
+        """Return True if this error callback is called in place, with request, exception and traceback before its stored
+        arguments. Otherwise it is sent as a task, with the id of the failed task before them."""
+        return _takes_errors(self.run, errback)
 
     def can_join(self: Any) -> bool:
         """True if the app's result store counts the parts of chords."""
@@ -183,12 +179,24 @@ class Signs(Generic[P, R]):
 _SEVERAL_KINDS = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
 
 
-def takes_several(function: Any) -> bool:
-    """True for a plain function (no method) that takes more than one argument by position."""
+def _takes_errors(function: Any, errback: Leaf) -> bool:
+    """Return True for a plain function of several positional parameters, unless only the call with a task id fits it."""
     if hasattr(function, "__func__"):
         return False
     try:
-        kinds = [parameter.kind for parameter in inspect.signature(function).parameters.values()]
+        declared = inspect.signature(function)
     except (TypeError, ValueError):  # built-in or compiled: nothing is known of it
         return False
-    return Parameter.VAR_POSITIONAL in kinds or sum(kind in _SEVERAL_KINDS for kind in kinds) > 1
+    kinds = [parameter.kind for parameter in declared.parameters.values()]
+    if Parameter.VAR_POSITIONAL not in kinds and sum(kind in _SEVERAL_KINDS for kind in kinds) <= 1:
+        return False
+    return errback.immutable or _accepts(declared, 3, errback) or not _accepts(declared, 1, errback)
+
+
+def _accepts(declared: inspect.Signature, leading: int, errback: Leaf) -> bool:
+    """Return True if the function can be called with `leading` arguments before the stored ones."""
+    try:
+        declared.bind(*[None] * leading, *errback.args, **errback.kwargs)
+    except TypeError:
+        return False
+    return True

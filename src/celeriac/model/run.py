@@ -8,6 +8,7 @@ from typing import Any, Protocol
 
 from msgspec import Struct
 
+from celeriac.model.canvas import Leaf
 from celeriac.model.joining import Header, Part, Whole
 from celeriac.model.large import LargeBodies
 from celeriac.model.message import Message, Record, Verdict
@@ -126,9 +127,8 @@ class Follows(CountsParts, Protocol):
     """What a workflow asks of a registered task. Parts of chords are counted by the result store of its app, which is
     opened for it."""
 
-    @property
-    def takes_errors(self) -> bool:
-        """True if, as an error callback, it is called in place, with request, exception and traceback."""
+    def takes_errors(self, errback: Leaf) -> bool:
+        """Return True if this error callback is called in place, with request, exception and traceback."""
         ...
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:

@@ -304,8 +304,10 @@ class Workflow(Struct, eq=False):
 
     def _called(self, errback: Node) -> Runnable | None:
         """The task that is called for this error callback; None if it is sent."""
-        task = self.tasks.get(errback.task) if isinstance(errback, Leaf) else None
-        return task if task is not None and task.takes_errors else None
+        if not isinstance(errback, Leaf):
+            return None
+        task = self.tasks.get(errback.task)
+        return task if task is not None and task.takes_errors(errback) else None
 
     def _call(
         self, task: Runnable, errback: Leaf, context: Context, error: BaseException, traceback: str | None

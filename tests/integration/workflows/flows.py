@@ -116,6 +116,11 @@ def on_error(failed_id: str) -> str:
 
 
 @app.task
+def refund(failed_id: str, order: int) -> None:
+    note("refunds", f"{failed_id} {order}")
+
+
+@app.task
 def on_error3(request: Any, exc: BaseException, traceback: str) -> None:
     note("errors3", f"{request.id} {type(exc).__name__}")
 

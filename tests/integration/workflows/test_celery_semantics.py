@@ -72,3 +72,9 @@ def test_get_without_a_timeout_does_not_wait_for_the_other_members(flows):
     with pytest.raises(ValueError, match="member"):
         asyncio.run(result.aget())
     assert result.state == "PENDING"
+
+
+def test_an_errback_gets_the_failed_id_and_its_stored_arguments(flows):
+    first = flows.fail.apply_async(link_error=flows.refund.s(17))
+    second = flows.fail.apply_async(link_error=flows.refund.s(order=18))
+    eventually(lambda: set(lines(Path("refunds"))) == {f"{first.id} 17", f"{second.id} 18"})

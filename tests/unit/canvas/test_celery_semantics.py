@@ -135,3 +135,20 @@ def test_a_timeout_reports_a_failed_member_while_others_have_not_ended(jobs):
         chord([slow, jobs.fail.s()])(jobs.echo.s()).get(timeout=1)
     with pytest.raises(TimeoutError):
         chord([slow, jobs.one.s()])(jobs.echo.s()).get(timeout=1)
+
+
+def test_an_errback_gets_its_stored_arguments_in_the_form_that_its_function_accepts(jobs):
+    @jobs.app.task
+    def refund(failed_id, order, note=None):
+        jobs.calls.append((failed_id, order))
+
+    @jobs.app.task
+    def report(request, exc, traceback, order):
+        jobs.calls.append((request.id, order))
+
+    for errback in (refund.s(17), refund.s(order=17), report.s(17), report.s(order=17)):
+        for workflow in (jobs.fail.s(), jobs.one.s() | jobs.fail.s(), chord([jobs.fail.s()], jobs.echo.s())):
+            jobs.calls.clear()
+            result = workflow.apply_async(link_error=errback)
+            jobs.drain()
+            assert jobs.calls == [(result.id, 17)], (errback, workflow)
