@@ -86,6 +86,22 @@ def test_a_chord_with_a_failed_part_fails_by_name_and_its_errback_is_called(clie
 
 
 @on(REDIS, BOTH)
+@pytest.mark.parametrize("shape", ["chain", "chord", "chord and task", "chain as callback"])
+def test_our_chord_with_a_compound_body_fails_on_celery_workers(fleet: Stage, shape: str) -> None:
+    client = fleet.client(OURS, THEIRS)
+    seen = client.play("failing_header", shape=shape)
+    assert seen["args"] == ["a part"]
+    ended = client.play("ending_of", task_id=seen["ids"][0])
+    assert (ended["state"], ended["type"]) == ("FAILURE", "ChordError")
+    eventually(lambda: set(seen["ids"]) & set(fleet.notes("failed_ids")))
+
+
+@on(REDIS, BOTH)
+def test_our_chords_with_compound_bodies_succeed_on_celery_workers(fleet: Stage) -> None:
+    assert fleet.client(OURS, THEIRS).play("compound_bodies") == [3, 6, [1], [3]]
+
+
+@on(REDIS, BOTH)
 @pytest.mark.parametrize("side", [OURS, THEIRS])
 def test_a_chord_whose_parts_run_on_workers_of_both_sides_is_counted_once(fleet: Stage, side: str) -> None:
     for queue in (OURS, THEIRS):

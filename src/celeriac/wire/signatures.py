@@ -11,7 +11,20 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import islice
 from typing import Any, Union
 
-from celeriac.model.canvas import E_NESTED, NODES, Chain, Chord, Group, Leaf, Node, applied, errlinked, linked, listed
+from celeriac.model.canvas import (
+    E_NESTED,
+    NODES,
+    Chain,
+    Chord,
+    Group,
+    Leaf,
+    Node,
+    applied,
+    errlinked,
+    linked,
+    listed,
+    parts_of,
+)
 from celeriac.model.errors import DecodeError, EncodeError
 
 KEYS = ("task", "args", "kwargs", "options", "subtask_type", "immutable")
@@ -52,13 +65,28 @@ def _mapping_of(node: Node) -> dict[str, Any]:
         kind = _KINDS.get(node.task) if "it" in node.kwargs else None
         return _mapping(node.task, list(node.args), dict(node.kwargs), options, kind, node.immutable)
     if isinstance(node, Chord):
-        parts = {"kwargs": {}, "header": _mapping_of(node.header), "body": _mapping_of(node.body)}
+        parts: dict[str, Any] = {"kwargs": {}, "header": _mapping_of(node.header), "body": _mapping_of(node.body)}
+        if isinstance(node.body, Chain):
+            _expose_errbacks(node.body, parts["body"]["options"])
+        _expose_errbacks(node, options)
         if "task_id" in node.header.options:
             options = {"task_id": node.header.options["task_id"], **options}
         return _mapping("celery.chord", [], parts, options, "chord", node.immutable)
     kind, members = ("chain", node.steps) if isinstance(node, Chain) else ("group", node.members)
     tasks = {"tasks": [_mapping_of(part) for part in members]}
     return _mapping(f"celery.{kind}", [], tasks, options, kind, node.immutable)
+
+
+def _expose_errbacks(node: Chain | Chord, options: dict[str, Any]) -> None:
+    """Repeat the error callbacks of a whole chain or chord in its own options. Celery's workers look for them only there
+    when it is the body of a failed chord. Reading them back changes nothing."""
+    last: Node = node
+    while isinstance(last, (Chain, Chord)) and parts_of(last):
+        last = parts_of(last)[-1]
+    if isinstance(last, Leaf):
+        shared = [_mapping_of(errback) for errback in last.errlinks if errlinked(node, errback) == node]
+        if shared:
+            options["link_error"] = shared
 
 
 def _mapping(*values: Any) -> dict[str, Any]:

@@ -393,3 +393,39 @@ def chord_of(side, task, argument_lists):
     """A chord of one task over many arguments; the id of the body, whose result is the list."""
     made = _task(side, task)
     return side.package.chord([made.s(*arguments) for arguments in argument_lists])(_task(side, "same").s()).id
+
+
+def failing_header(side, shape):
+    """Send a chord with a compound body and a failing member. Return the id of its end and what `get` raised."""
+    same, fail, group = _task(side, "same"), _task(side, "fail"), side.package.group
+    header = group(same.s(1), fail.s("builtins", "ValueError", ["a part"]))
+    bodies = {
+        "chain": same.s() | same.s(),
+        "chord": group(same.s(), same.s()) | same.s(),
+        "chord and task": group(same.s(), same.s()) | same.s() | same.s(),
+    }
+    workflow = (header | bodies[shape.removesuffix(" as callback")]).on_error(_task(side, "failed_id").s())
+    if shape.endswith(" as callback"):
+        handle = workflow.freeze()
+        workflow.set_immutable(True)
+        same.apply_async((0,), link=workflow)
+    else:
+        handle = workflow.delay()
+    try:
+        handle.get(timeout=WITHIN_S)
+    except ValueError as exc:
+        return {"ids": [handle.id, handle.parent.id], "args": list(exc.args)}
+    return None
+
+
+def compound_bodies(side):
+    """Chords whose body is a chain or a chord, with an error callback that is not needed."""
+    same, xsum, group = _task(side, "same"), _task(side, "xsum"), side.package.group
+    header, errback = group(same.s(1), same.s(2)), _task(side, "failed_id").s()
+    workflows = [
+        header | xsum.s() | same.s(),
+        header | group(xsum.s(), xsum.s()) | xsum.s() | same.s(),
+        group([same.s(1)]) | same.s(),
+        header | group([xsum.s()]) | same.s(),
+    ]
+    return [workflow.on_error(errback).delay().get(timeout=WITHIN_S) for workflow in workflows]

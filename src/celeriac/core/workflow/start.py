@@ -191,13 +191,22 @@ def _begin_chord(chord: Chord, rest: Following | None, binder: Binder | None) ->
 
 def _behind_header(body: Node, rest: Following | None, first: Node, size: int, binder: Binder | None) -> Any:
     """What the parts of a header carry: the body, which knows what follows it, or a bookmark for both."""
-    if binder is not None:
-        steps = chain_of((body,)).steps if isinstance(body, Chain) else (body,)
-        following = (*(rest or ()), *reversed(steps))
-        if max(size, len(following)) >= binder.steps_min:
-            (bound,) = binder.bind(following, first)
-            return bound
-    return body if rest is None else replace(body, options={**body.options, "chain": rest})
+    head, *later = chain_of((body,)).steps if isinstance(body, (Chain, Chord)) else (body,)
+    behind = (*(rest or ()), *reversed(later))
+    if binder is not None and max(size, len(behind) + 1) >= binder.steps_min:
+        (bound,) = binder.bind((*behind, head), first)
+        return bound
+    # When the header fails, a Celery worker reads `task_id`, `link_error` and `chain` from the options of the body itself.
+    # It does not look inside a chain or a chord.
+    options = dict(head.options)
+    last = head
+    while isinstance(last, Chord):
+        last = last.body
+    if last is not head and isinstance(last, Leaf):
+        options["task_id"] = last.options["task_id"]
+    if later or rest is not None:
+        options["chain"] = behind
+    return replace(head, options=options)
 
 
 def options_of(send: Send) -> dict[str, Any]:
