@@ -26,6 +26,7 @@ from celeriac.model.canvas import listed
 from celeriac.model.context import Context
 from celeriac.model.errors import CeleriacWarning
 from celeriac.model.iso import parse_iso
+from celeriac.model.message import without_brokers
 
 _NONE: Mapping[str, Any] = {}
 _ADDRESS = frozenset({"queue", "exchange", "routing_key"})
@@ -247,7 +248,7 @@ def prepare_again(
         "kwargsrepr": (fields.kwargsrepr or None) if kwargs is fields.kwargs else None,
         "ignore_result": fields.ignore_result,
         "replaced_task_nesting": fields.replaced_task_nesting,
-        "headers": {name: value for name, value in fields.headers.items() if not name.startswith("x-")},
+        "headers": without_brokers(fields.headers),
         **properties_again(fields.properties),
     }
     kept = {name: value for name, value in kept.items() if value is not None}

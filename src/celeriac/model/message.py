@@ -9,7 +9,8 @@ otherwise; durations end in ``_s``.
 
 from __future__ import annotations
 
-from typing import Literal, NamedTuple, Union
+from collections.abc import Mapping
+from typing import Any, Literal, NamedTuple, Union
 
 from msgspec import Struct
 
@@ -22,6 +23,18 @@ Priority = Union[int, PriorityName, None]
 """0 to 9, a name, or nothing. On the memory and SQLite brokers the larger number goes first and a
 message without a priority stands at ``normal``. On Redis, as Celery has it there, the smaller number
 goes first, and a message without one stands with ``high``."""
+
+_BROKER_HEADERS = frozenset({"x-death", "x-delivery-count", "x-celeriac"})
+_BROKER_HEADER_PREFIXES = ("x-first-death-", "x-last-death-", "x-celeriac-")
+
+
+def without_brokers(headers: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the headers without those that a broker or our broker adapter adds. Those must not be sent again."""
+    return {
+        name: value
+        for name, value in headers.items()
+        if name[:2] != "x-" or not (name in _BROKER_HEADERS or name.startswith(_BROKER_HEADER_PREFIXES))
+    }
 
 
 class Message(Struct, frozen=True, gc=False, array_like=True):

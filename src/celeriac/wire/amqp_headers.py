@@ -20,13 +20,10 @@ import msgspec
 from celeriac.model.errors import DecodeError, EncodeError
 from celeriac.model.iso import parse_iso
 from celeriac.wire.amqp.fields import encode_table
-from celeriac.wire.amqp_marks import EXTRA
 from celeriac.wire.extended_json import TYPE_MARK
 
 DELIVERY_COUNT = "x-delivery-count"
 DEATHS = "x-death"
-_BROKERS = ("x-death", "x-first-death-", "x-last-death-", "x-delivery-count", EXTRA)
-"""Headers that a broker adds, and ours; they are no task's."""
 _TYPED = {"__type__", "__value__"}
 _LENGTH_BYTES = 4
 
@@ -95,11 +92,6 @@ def _untyped(value: Mapping[str, Any]) -> Any:
         return value
     whole = not isinstance(found, datetime) or (found.tzinfo is not None and not found.microsecond)
     return found if again == text and whole else value
-
-
-def without_brokers(table: Mapping[str, Any]) -> dict[str, Any]:
-    """The headers that are the task's."""
-    return {name: value for name, value in table.items() if not (name[:2] == "x-" and name.startswith(_BROKERS))}
 
 
 def in_one_order(headers: bytes) -> bytes:

@@ -16,11 +16,11 @@ import msgspec
 from msgspec import UNSET, Meta, Struct, UnsetType, structs
 
 from celeriac.model.errors import BrokerRejected, DecodeError, EncodeError
-from celeriac.model.message import PRIORITY_MAX, Message, Priority
+from celeriac.model.message import PRIORITY_MAX, Message, Priority, without_brokers
 from celeriac.wire.amqp.errors import ProtocolError
 from celeriac.wire.amqp.fields import SHORT_BYTES_MAX, encode_table
 from celeriac.wire.amqp.properties import Properties, decode_properties, encode_properties
-from celeriac.wire.amqp_headers import DEATHS, DELIVERY_COUNT, entries_of, text_of, without_brokers
+from celeriac.wire.amqp_headers import DEATHS, DELIVERY_COUNT, entries_of, text_of
 from celeriac.wire.amqp_marks import EXTRA, NO_MARKS, Marks, app_id_of, marks_in
 from celeriac.wire.amqp_reading import quick_message
 from celeriac.wire.amqp_writing import quick_properties

@@ -15,9 +15,10 @@ from typing import Any, NamedTuple
 import msgspec
 
 from celeriac.model.errors import DecodeError, EncodeError
+from celeriac.model.message import without_brokers
 from celeriac.wire.amqp.errors import ProtocolError
 from celeriac.wire.amqp.fields import decode_table
-from celeriac.wire.amqp_headers import DELIVERY_COUNT, entries_of, text_of, without_brokers
+from celeriac.wire.amqp_headers import DELIVERY_COUNT, entries_of, text_of
 from celeriac.wire.times import posix_of
 
 _SEGMENTS_MAX = 1000

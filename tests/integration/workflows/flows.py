@@ -103,6 +103,13 @@ def flaky(self: Task[..., int], value: int) -> int:
     return value
 
 
+@app.task(bind=True)
+def headers_after_retry(self: Task[..., Any]) -> Any:
+    if not self.request.retries:
+        raise self.retry(countdown=0)
+    return self.request.headers
+
+
 @app.task
 def keep(*args: Any) -> Any:
     note("kept", args)

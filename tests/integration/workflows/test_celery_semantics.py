@@ -78,3 +78,8 @@ def test_an_errback_gets_the_failed_id_and_its_stored_arguments(flows):
     first = flows.fail.apply_async(link_error=flows.refund.s(17))
     second = flows.fail.apply_async(link_error=flows.refund.s(order=18))
     eventually(lambda: set(lines(Path("refunds"))) == {f"{first.id} 17", f"{second.id} 18"})
+
+
+def test_a_retry_keeps_the_callers_x_headers(flows):
+    result = flows.headers_after_retry.apply_async(headers={"x-tenant": "acme", "x-first-death-queue": "q"})
+    assert result.get(timeout=WAIT_S) == {"x-tenant": "acme"}

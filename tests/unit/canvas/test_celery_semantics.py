@@ -152,3 +152,15 @@ def test_an_errback_gets_its_stored_arguments_in_the_form_that_its_function_acce
             result = workflow.apply_async(link_error=errback)
             jobs.drain()
             assert jobs.calls == [(result.id, 17)], (errback, workflow)
+
+
+def test_a_retry_keeps_the_callers_headers_and_drops_those_of_the_broker(jobs):
+    @jobs.app.task(bind=True)
+    def retried(self):
+        if not self.request.retries:
+            raise self.retry(countdown=0)
+        return self.request.headers
+
+    kept = {"x-tenant": "acme", "x-deathstar": 1}
+    dropped = {"x-death": [], "x-first-death-queue": "q", "x-last-death-reason": "expired", "x-delivery-count": 2}
+    assert retried.apply_async(headers={**kept, **dropped}).get(timeout=10) == kept
