@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
-from typing import Any, ClassVar, NoReturn, TypeVar
+from typing import Any, ClassVar, NoReturn, TypeVar, cast
 
 from celeriac.canvas.told import Told
 from celeriac.model.canvas import Node, parts_of, with_part
 from celeriac.model.errors import DecodeError
+from celeriac.task_base import BoundTask
 from celeriac.wire.signatures import KEYS, mapping_of, node_of
 
 M = TypeVar("M", bound="NodeMapping")
@@ -211,3 +212,10 @@ def as_node(signature: Any) -> Node:
         return node_of(signature)
     except DecodeError as exc:
         raise TypeError(f"no signature: {exc}; make one with task.s()") from None
+
+
+def signature_if_task(part: Any) -> Any:
+    """Return ``part.s()`` for a task, or a proxy of one, and anything else unchanged."""
+    if isinstance(part, dict) or not isinstance(part, BoundTask):
+        return part
+    return cast("Any", part).s()

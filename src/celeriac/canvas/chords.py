@@ -7,7 +7,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any, TypeVar, overload
 
-from celeriac.canvas.as_mapping import as_node
+from celeriac.canvas.as_mapping import as_node, signature_if_task
 from celeriac.canvas.composed import app_of, group, parts_given
 from celeriac.canvas.signature import Signature
 from celeriac.model.canvas import Chain, Chord, Group, Node, applied, is_empty
@@ -15,6 +15,7 @@ from celeriac.result import AsyncResult
 
 if TYPE_CHECKING:
     from celeriac.app import Celeriac
+    from celeriac.task import Task
 
 R = TypeVar("R")
 R2 = TypeVar("R2")
@@ -36,9 +37,11 @@ class chord(Signature[R], node=Chord):  # noqa: N801 - Celery's public name
     @overload
     def __init__(self: chord[R2], header: Any, body: Signature[R2], **options: Any) -> None: ...
     @overload
-    def __init__(self: chord[Any], header: Any, body: Mapping[str, Any] | None = None, **options: Any) -> None: ...
+    def __init__(
+        self: chord[Any], header: Any, body: Mapping[str, Any] | Task[Any, Any] | None = None, **options: Any
+    ) -> None: ...
     def __init__(self: Any, header: Any, body: Any = None, **options: Any) -> None:
-        parts = parts_given((header,))
+        parts, body = parts_given((header,)), signature_if_task(body)
         own = body if isinstance(body, Signature) else None
         self._app: Celeriac | None = options.pop("app", None) or app_of((*parts, own))
         self.node = applied(Chord(header_of(parts), Chain() if body is None else as_node(body)), options=options)
@@ -64,9 +67,10 @@ class chord(Signature[R], node=Chord):  # noqa: N801 - Celery's public name
     @overload
     def __call__(self, body: Signature[R2], **options: Any) -> AsyncResult[R2]: ...
     @overload
-    def __call__(self, body: Mapping[str, Any] | None = None, **options: Any) -> AsyncResult[R]: ...
+    def __call__(self, body: Mapping[str, Any] | Task[Any, Any] | None = None, **options: Any) -> AsyncResult[R]: ...
     def __call__(self, body: Any = None, **options: Any) -> AsyncResult[Any]:
         """Send it, with this body if one is given. Raises as `apply_async`; nothing was sent then."""
+        body = signature_if_task(body)
         chosen = self if body is None else self._like(Chord(self._chord().header, as_node(body), self.node.options))
         return chosen.apply_async(**options)
 

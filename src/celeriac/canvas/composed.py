@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, TypeVar, overload
 
 from msgspec.structs import replace
 
-from celeriac.canvas.as_mapping import as_node
+from celeriac.canvas.as_mapping import as_node, signature_if_task
 from celeriac.canvas.sending import aapply_node, apply_node, send_node
 from celeriac.canvas.signature import Signature
 from celeriac.core.workflow.build import new_chain
@@ -20,6 +20,7 @@ from celeriac.result import AsyncResult, GroupResult
 
 if TYPE_CHECKING:
     from celeriac.app import Celeriac
+    from celeriac.task import Task
 
 R = TypeVar("R")
 R2 = TypeVar("R2")
@@ -105,7 +106,9 @@ class group(Signature[list[R]], node=Group):  # noqa: N801 - Celery's public nam
     @overload
     def __init__(self: group[R2], *tasks: Signature[R2], **options: Any) -> None: ...
     @overload
-    def __init__(self: group[Any], *tasks: Mapping[str, Any], **options: Any) -> None: ...
+    def __init__(self: group[Any], *tasks: Mapping[str, Any] | Task[Any, Any], **options: Any) -> None: ...
+    @overload
+    def __init__(self: group[Any], tasks: Iterable[Mapping[str, Any] | Task[Any, Any]], /, **options: Any) -> None: ...
     def __init__(self: Any, *tasks: Any, **options: Any) -> None:  # type: ignore[misc] # it is of every self type
         parts = parts_given(tasks)
         self._app: Celeriac | None = options.pop("app", None) or app_of(parts)
@@ -186,12 +189,13 @@ class group(Signature[list[R]], node=Group):  # noqa: N801 - Celery's public nam
 
 
 def parts_given(tasks: tuple[Any, ...]) -> tuple[Any, ...]:
-    """What was given one by one, or as one list, generator or other iterable."""
-    if len(tasks) == 1 and not isinstance(tasks[0], Mapping):
-        if not isinstance(tasks[0], Iterable):
-            raise TypeError(f"{tasks[0]!r} is no signature and no list of them; make one with task.s()")
-        return tuple(tasks[0])
-    return tasks
+    """Return the signatures that were given one by one, or as one list, generator or other iterable."""
+    parts = tuple(map(signature_if_task, tasks))
+    if len(parts) == 1 and not isinstance(parts[0], Mapping):
+        if not isinstance(parts[0], Iterable):
+            raise TypeError(f"{parts[0]!r} is no signature and no list of them; make one with task.s()")
+        return tuple(map(signature_if_task, parts[0]))
+    return parts
 
 
 def app_of(parts: Iterable[Any]) -> Celeriac | None:

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Generic, TypeVar, cast, overloa
 
 from msgspec.structs import replace
 
-from celeriac.canvas.as_mapping import NodeMapping, as_node
+from celeriac.canvas.as_mapping import NodeMapping, as_node, signature_if_task
 from celeriac.canvas.handles import result_of
 from celeriac.canvas.sending import aapply_node, apply_node, send_node
 from celeriac.core.workflow.build import chained
@@ -219,9 +219,12 @@ class Signature(NodeMapping, Generic[R_co]):
     @overload  # type: ignore[override]
     def __or__(self, other: Signature[R2]) -> chain[R2]: ...
     @overload
+    def __or__(self, other: Task[Any, R2]) -> chain[R2]: ...
+    @overload
     def __or__(self, other: Mapping[str, Any]) -> chain[Any]: ...
     def __or__(self, other: Any) -> Any:
         """A chain: `other` after this, with the result of this; after a group a chord, whose body it is."""
+        other = signature_if_task(other)
         if not isinstance(other, Mapping):
             return NotImplemented
         app = self._app if self._app is not None else getattr(other, "_app", None)

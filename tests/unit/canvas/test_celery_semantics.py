@@ -164,3 +164,28 @@ def test_a_retry_keeps_the_callers_headers_and_drops_those_of_the_broker(jobs):
     kept = {"x-tenant": "acme", "x-deathstar": 1}
     dropped = {"x-death": [], "x-first-death-queue": "q", "x-last-death-reason": "expired", "x-delivery-count": 2}
     assert retried.apply_async(headers={**kept, **dropped}).get(timeout=10) == kept
+
+
+def test_a_task_object_counts_as_its_signature(jobs):
+    one, echo = jobs.one, jobs.echo
+    Celeriac("another current app").close()
+    for workflow, value in (
+        (group(one, one), [1, 1]),
+        (group([one, one.s()]), [1, 1]),
+        (group(one), [1]),
+        (chord([one, one], echo), [1, 1]),
+        (chord((task for task in (one, one)), echo.s()), [1, 1]),
+        (chain(one, echo), 1),
+        (one.s() | echo, 1),
+    ):
+        assert workflow.app is jobs.app
+        assert workflow.delay().get(timeout=10) == value
+    assert chord([one])(echo).get(timeout=10) == [1]
+
+
+def test_a_shared_task_counts_as_its_signature(app):
+    @shared_task(name="semantics.shared")
+    def shared():
+        return 1
+
+    assert group([shared, shared]).apply().get() == [1, 1]
