@@ -6,7 +6,7 @@ import re
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from celeriac.control.asking import Answers, Voice, ask, tell
+from celeriac.control.asking import UNHEARD_LIFE_S, Answers, Voice, ask, tell
 from celeriac.control.words import Reply, Request
 from celeriac.model.ids import one_or_many
 from celeriac.model.ports import BrokerAdmin, Bus
@@ -138,10 +138,22 @@ class Control:
         signal: str | int = "SIGTERM",
         **options: Any,
     ) -> list[dict[str, Any]] | None:
-        """Tasks with one of these stamps must not run: ``{"customer": ["acme"]}``. Nodes that are there now are told,
-        and know it as long as they live."""
+        """Revoke the tasks that have one of these stamps, such as ``{"customer": ["acme"]}``.
+
+        Running nodes remember the stamps until they end. The call waits until they have confirmed, so that a task sent
+        afterwards is revoked too. It waits for `timeout` seconds at most, and always that long if the broker cannot
+        count the nodes and no `destination` is given.
+
+        Returns:
+            The replies with ``reply=True``, otherwise None.
+        """
         given = {"headers": dict(headers), "terminate": terminate, "signal": str(signal)}
-        return self.broadcast("revoke_by_stamped_headers", given, destination, **options)
+        pattern, matcher, callback = (options.get(name) for name in ("pattern", "matcher", "callback"))
+        request = self._request("revoke_by_stamped_headers", given, destination, pattern, matcher)
+        on_reply = None if callback is None else (lambda reply: callback(_as_dict(reply)))
+        timeout_s = options.get("timeout", TIMEOUT_S)
+        answers = ask(self._voice(), request, timeout_s, options.get("limit"), on_reply, UNHEARD_LIFE_S)
+        return [_as_dict(one) for one in answers.replies] if options.get("reply") else None
 
     def time_limit(
         self,

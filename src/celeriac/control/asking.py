@@ -66,16 +66,17 @@ def ask(
     timeout_s: float,
     limit: int | None = None,
     on_reply: Callable[[Reply], object] | None = None,
+    life_s: float = 0.0,
 ) -> Answers:
     """Say a request and gather replies: all that can come, at most `limit`, for `timeout_s` at the longest.
 
-    It returns early when every node that listens, or everyone named in `destination`, has answered. Raises what
-    `tell` raises.
+    It returns early when every node that listens, or everyone named in `destination`, has answered. Nodes obey the
+    request for `timeout_s` or `life_s`, whichever is longer. Raises what `tell` raises.
     """
     bus, ticket, topic = voice.bus, str(uuid.uuid4()), control_topic(voice.name)
     reply_to = reply_topic(str(uuid.uuid4()), voice.name)
     deadline = time.monotonic() + timeout_s
-    expires_at = time.time() + timeout_s
+    expires_at = time.time() + max(timeout_s, life_s)
     said = replace(request, ticket=ticket, reply_to=reply_to, expires_at=expires_at, clock=voice.clock.forward())
     word = encode_request(said, topic, voice.accept)
     subscription = bus.subscribe([reply_to])

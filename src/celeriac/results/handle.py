@@ -290,8 +290,8 @@ class AsyncResult(ResultLooks, Generic[R_co]):
         wait: bool = False,
         timeout: float | None = None,
     ) -> None:
-        """All tasks with one of these stamps must not run: as `Control.revoke_by_stamped_headers`. With `wait` it returns
-        when all nodes have said that they know, after `timeout` seconds at the latest (default: 1)."""
+        """All tasks with one of these stamps must not run: as `Control.revoke_by_stamped_headers`. It returns when all
+        nodes have confirmed, after `timeout` seconds at the latest (default: 1)."""
         given: dict[str, Any] = {"reply": wait} if timeout is None else {"reply": wait, "timeout": timeout}
         self.app.control.revoke_by_stamped_headers(headers, terminate=terminate, signal=signal or "SIGTERM", **given)
 

@@ -39,7 +39,7 @@ from celeriac.worker.sight import (
     task_info,
     usage,
 )
-from celeriac.worker.steering import RevokedStamps, StampsRevoked, TakeFrom, stamps_of
+from celeriac.worker.steering import RevokedStamps, TakeFrom, stamps_of
 
 log = logging.getLogger("celeriac.worker")
 
@@ -235,7 +235,6 @@ class Commands:
         terminate: bool = arguments["terminate"]
         wanted = RevokedStamps()
         wanted.add(headers)
-        self.post(StampsRevoked(headers, terminate, arguments["signal"]))
         if not terminate:
             return {"ok": f"headers {headers} flagged as revoked, but not terminated"}
         here = any(wanted.cover(stamps_of(held.delivery.message)) for held in sight.running)

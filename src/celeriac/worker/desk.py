@@ -20,6 +20,7 @@ from celeriac.core.engine.events import Cancelled
 from celeriac.model.errors import CeleriacError
 from celeriac.worker.commands import Commands
 from celeriac.worker.sight import Sight
+from celeriac.worker.steering import StampsRevoked
 
 log = logging.getLogger("celeriac.worker")
 
@@ -40,7 +41,7 @@ class Asked(Struct, frozen=True):
     """In the node's mailbox: a request that concerns this node."""
 
     request: Request
-    cancelled: Cancelled | None = None
+    cancelled: Cancelled | StampsRevoked | None = None
     """What the engine is told with it."""
     refused: str = ""
     """Why it is answered with an error, whatever it asks."""

@@ -19,9 +19,11 @@ from celeriac.control.words import Malformed, Request, control_topic, decode_req
 from celeriac.core.engine.events import Cancelled, LeaseLost
 from celeriac.model.message import Receipt
 from celeriac.model.ports import Clock, Nodes, Running, Subscription, Swept
+from celeriac.model.process_signals import signal_number
 from celeriac.worker.desk import Asked
 from celeriac.worker.link import AWAY
 from celeriac.worker.once import Once
+from celeriac.worker.steering import StampsRevoked
 
 log = logging.getLogger("celeriac.worker")
 
@@ -279,15 +281,21 @@ class Ear(threading.Thread):
             self._mailbox.post(Asked(request, cancelled, refused))
 
 
-def cancelled_by(request: Request) -> Cancelled | None:
-    """What the engine is told at once: tasks that the sender has marked in the store as revoked. What is wrong with the
-    request is told by who answers it."""
+def cancelled_by(request: Request) -> Cancelled | StampsRevoked | None:
+    """Return what the node applies before it replies: revoked stamps, or tasks that the sender has marked in the store
+    as revoked. An invalid request gives None; the reply reports the error."""
     command = find_command(request.command)
-    if command is None or command.name not in {"revoke", "terminate"} or not request.arguments.get("stored"):
+    if command is None:
+        return None
+    is_by_stamps = command.name == "revoke_by_stamped_headers"
+    if not (is_by_stamps or (command.name in {"revoke", "terminate"} and request.arguments.get("stored"))):
         return None
     try:
         arguments = checked_arguments(command, request.arguments)
-    except BadArguments:
+        if is_by_stamps:
+            signal_number(arguments["signal"])
+            return StampsRevoked(arguments["headers"], arguments["terminate"], arguments["signal"])
+    except (BadArguments, ValueError):
         return None
     terminate = command.name == "terminate" or arguments["terminate"]
     return Cancelled(tuple(arguments["task_id"]), terminate, arguments["signal"])

@@ -83,3 +83,11 @@ def test_an_errback_gets_the_failed_id_and_its_stored_arguments(flows):
 def test_a_retry_keeps_the_callers_x_headers(flows):
     result = flows.headers_after_retry.apply_async(headers={"x-tenant": "acme", "x-first-death-queue": "q"})
     assert result.get(timeout=WAIT_S) == {"x-tenant": "acme"}
+
+
+def test_a_revoke_by_stamp_catches_a_task_sent_right_after_it(flows):
+    for number in range(5):
+        stamped = flows.add.s(1, 1).stamp(order=f"order-{number}")
+        flows.app.control.revoke_by_stamped_headers({"order": f"order-{number}"}, timeout=WAIT_S, limit=1)
+        with pytest.raises(TaskRevokedError):
+            stamped.delay().get(timeout=WAIT_S)

@@ -189,3 +189,14 @@ def test_a_shared_task_counts_as_its_signature(app):
         return 1
 
     assert group([shared, shared]).apply().get() == [1, 1]
+
+
+@in_sandbox
+def test_a_revoke_by_stamp_catches_tasks_sent_before_and_after_it(jobs):
+    before = jobs.one.s().stamp(customer="acme").delay()
+    jobs.app.control.revoke_by_stamped_headers({"customer": "acme"})
+    after = (jobs.one.s() | jobs.echo.s()).stamp(customer="acme").delay()
+    for result in (before, after):
+        with pytest.raises(TaskRevokedError):
+            result.get(timeout=10)
+    assert jobs.one.s().stamp(customer="other").delay().get(timeout=10) == 1

@@ -335,10 +335,12 @@ def test_stamps_are_told_to_the_node(office: Office):
     assert office.ask("revoke_by_stamped_headers", headers={"tenant": ["acme", "other"]}) == {"ok": said}
     answer = office.ask("revoke_by_stamped_headers", headers={"tenant": "acme"}, terminate=True, signal="KILL")
     assert answer == {"ok": "headers {'tenant': ['acme']} were not terminated"}
-    assert office.posted == [
-        StampsRevoked({"tenant": ["acme", "other"]}),
-        StampsRevoked({"tenant": ["acme"]}, True, "KILL"),
-    ]
+    for arguments, applied in (
+        ({"headers": {"tenant": ["acme", "other"]}}, StampsRevoked({"tenant": ["acme", "other"]})),
+        ({"headers": {"a": "b"}, "terminate": True, "signal": "KILL"}, StampsRevoked({"a": ["b"]}, True, "KILL")),
+        ({"headers": {"a": "b"}, "signal": "SIGNONSENSE"}, None),
+    ):
+        assert cancelled_by(Request("revoke_by_stamped_headers", arguments)) == applied
     assert "no signal" in office.ask("revoke_by_stamped_headers", headers={"a": "b"}, signal="SIGNONSENSE")["error"]
 
 

@@ -421,7 +421,7 @@ def test_tasks_are_revoked_by_their_stamps_from_a_handle(app):
     said = decode_request(ear.receive(5)[0][1])
     handle.revoke_by_stamped_headers({"customer": ["acme"]}, wait=True, timeout=0.01)
     assert decode_request(ear.receive(5)[0][1]).reply_to
-    assert not said.reply_to
+    assert said.reply_to
     ear.close()
     assert said.command == "revoke_by_stamped_headers"
     assert dict(said.arguments) == {"headers": {"customer": ["acme"]}, "terminate": True, "signal": "SIGTERM"}

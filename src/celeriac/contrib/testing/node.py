@@ -15,6 +15,7 @@ from contextvars import Context
 from typing import Any, NamedTuple
 
 from msgspec import Struct, field
+from msgspec.structs import replace
 
 from celeriac.contrib.testing.crashes import Crashes, Killed, Point
 from celeriac.core.engine import effects as fx
@@ -33,6 +34,7 @@ from celeriac.worker.finals import final_record
 from celeriac.worker.link import Committer
 from celeriac.worker.once import trouble
 from celeriac.worker.perform import JobSeat
+from celeriac.worker.steering import Barred, StampsRevoked
 
 CRASHED = "CRASHED"
 """The state of a run whose process died in it."""
@@ -100,6 +102,7 @@ class SandboxNode:
         self._events: list[ev.Event] = []
         self._held: dict[Receipt, Message] = {}
         self._wants = 0
+        self._barred = Barred(keeps_ids=False)
         self.is_dead = False
         """True after a crash of the node itself: another one must go on."""
         self._carry(start(self._state, self._now()))
@@ -141,6 +144,10 @@ class SandboxNode:
             error, child.strike = child.strike, None
             child.seat.break_in(error)
 
+    def revoke_stamps(self, revoked: StampsRevoked) -> None:
+        """Revoke the tasks with these stamps, now and for the life of this node."""
+        self._events.append(self._barred.note(revoked, self._state))
+
     def close(self) -> None:
         """Let go of the loops of coroutines."""
         for child in self._children.values():
@@ -161,6 +168,8 @@ class SandboxNode:
 
     def _arrived(self, delivery: Delivery) -> ev.Arrival:
         self._held[delivery.receipt] = delivery.message
+        if self._barred.covers(delivery.message):
+            delivery = replace(delivery, cancelled=True)
         try:
             return ev.Arrival(delivery, decode_head(delivery.message, self._config.results.accept))
         except Exception as exc:  # noqa: BLE001 - as in every node: a message that cannot be read becomes a dead letter

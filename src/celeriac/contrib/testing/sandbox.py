@@ -19,12 +19,16 @@ from celeriac.contrib.testing.crashes import Crashes, Killed, Point
 from celeriac.contrib.testing.node import Ground, Ran, SandboxNode
 from celeriac.contrib.testing.sent import SentMessage, Wanted
 from celeriac.contrib.testing.waiting import DrivingBackend, DrivingWatcher, Patience
+from celeriac.control.words import control_topic, decode_request
 from celeriac.current import standing
 from celeriac.model.clock import CallersClock
 from celeriac.model.message import DeadLetter, Message
+from celeriac.revocation import voice_of
 from celeriac.stores.memory import forget, named
 from celeriac.worker.holding import revive_known
 from celeriac.worker.sender import Sender
+from celeriac.worker.steering import StampsRevoked
+from celeriac.worker.threads import cancelled_by
 from celeriac.worker.watcher import Watcher
 
 if TYPE_CHECKING:
@@ -53,6 +57,18 @@ class _Before(NamedTuple):
     times: CallersClock
     always_eager: Any
     current: AbstractContextManager[None]
+
+
+class _SandboxBroker(MemoryBroker):
+    """The memory broker of a sandbox. Its node has no listener thread, so control messages are passed to it directly."""
+
+    def __init__(self, url: str, on_topic: Callable[[str, bytes], None]) -> None:
+        super().__init__(url, {})
+        self._on_topic = on_topic
+
+    def publish_topic(self, topic: str, data: bytes) -> int:
+        self._on_topic(topic, data)
+        return super().publish_topic(topic, data)
 
 
 class Sandbox:
@@ -93,7 +109,7 @@ class Sandbox:
         current = standing(app)
         current.__enter__()
         self._before = _Before(app.sender, app.watcher, app.times, app.conf.changes.get("task_always_eager"), current)
-        app.sender = Sender(lambda: MemoryBroker(self._url, {}))
+        app.sender = Sender(lambda: _SandboxBroker(self._url, self._on_control))
         app.watcher = DrivingWatcher(lambda: DrivingBackend(self._url, self), self.clock)
         app.times = self.clock
         # A change of settings also makes forget what was settled with the sender before.
@@ -309,6 +325,15 @@ class Sandbox:
             self._broker = MemoryBroker(self._url, {"lease_s": _LEASE_S})
             self._broker.open()
         return self._broker
+
+    def _on_control(self, topic: str, data: bytes) -> None:
+        """Apply a revoke by stamps. The sandbox obeys no other remote command."""
+        voice = voice_of(self.app, self._worker_broker())
+        if topic == control_topic(voice.name):
+            revoked = cancelled_by(decode_request(data, voice.accept))
+            if isinstance(revoked, StampsRevoked):
+                with self._lock:
+                    self._worker_node().revoke_stamps(revoked)
 
     def _worker_node(self) -> SandboxNode:
         if self._before is None:
