@@ -51,7 +51,7 @@ if TYPE_CHECKING:
 _STEPS_MANY = 200
 """A chain of more steps is worth a word: its cost grows with the square of their number."""
 
-_OF_THE_WHOLE = frozenset({"task_id", "link", "link_error", "add_to_parent"})
+OF_THE_WHOLE = frozenset({"task_id", "link", "link_error", "add_to_parent"})
 """Options of a send that are for the workflow as a whole."""
 
 
@@ -96,10 +96,15 @@ class _Ready(Struct, frozen=True):
     def send(self, app: Celeriac, options: Mapping[str, Any]) -> Any:
         """Send it as one; the handle of its result."""
         with app.batch():
-            sent = [_send(app, send.leaf, {**options_of(send), "add_to_parent": False}) for send in self.sends]
+            sent = send_all(app, self.sends)
         # The rest of a chain is found from its first task.
-        _adopt(sent[0] if self.is_chain and len(sent) == 1 else self.result, options)
+        adopt(sent[0] if self.is_chain and len(sent) == 1 else self.result, options)
         return self.result
+
+
+def send_all(app: Celeriac, sends: Iterable[Send]) -> list[Any]:
+    """Send the first calls of a workflow and return their results."""
+    return [_send(app, send.leaf, {**options_of(send), "add_to_parent": False}) for send in sends]
 
 
 def _made_ready(
@@ -114,7 +119,7 @@ def _made_ready(
     if has_chords and not app.watcher.can_join():
         app.watcher.joins()  # says what is missing
     binder = make_binder(app, new_id)
-    begun = starts(frozen, tuple(args), kwargs, without(options, *_OF_THE_WHOLE), binder=binder)
+    begun = starts(frozen, tuple(args), kwargs, without(options, *OF_THE_WHOLE), binder=binder)
     sends, headers = sorted_starts(app, begun)
     pages = {} if binder is None else binder.pages
     return _Ready(result_of(handle, app), sends, pages, headers, isinstance(node, Chain))
@@ -171,7 +176,7 @@ def apply_node(
     handle = handle_of(frozen)
     if handle is None:
         return None
-    sends, headers = sorted_starts(app, starts(frozen, tuple(args), kwargs, without(options, *_OF_THE_WHOLE)))
+    sends, headers = sorted_starts(app, starts(frozen, tuple(args), kwargs, without(options, *OF_THE_WHOLE)))
     messages = [make_message(app, send.leaf.task, send.leaf.args, send.leaf.kwargs, options_of(send)) for send in sends]
     return result_of(handle, app, run_all_eagerly(app, messages, headers, throw))
 
@@ -268,7 +273,7 @@ def _send(app: Celeriac, leaf: Leaf, options: Mapping[str, Any]) -> Any:
     return task.apply_async(leaf.args, leaf.kwargs, **options)
 
 
-def _adopt(result: Any, options: Mapping[str, Any]) -> None:
+def adopt(result: Any, options: Mapping[str, Any]) -> None:
     """What was sent is a child of the run it was sent from, if there is one and nobody objects."""
     run = get_worker_run()
     if run is not None and options.get("add_to_parent", True) and getattr(run.task, "trail", True):

@@ -246,6 +246,10 @@ class Sender:
 
     def withheld(self, call: Callable[[], object]) -> list[Message]:
         """What `call` sends, of which nothing is published. Raises what it raises."""
+        return self.collect(call)[0]
+
+    def collect(self, call: Callable[[], object]) -> tuple[list[Message], PublishRetries]:
+        """Return the messages that `call` sends, unpublished, and the retry policy to publish them with."""
         batch = Batch(self, _batch.get())
         token = _batch.set(batch)
         try:
@@ -253,7 +257,7 @@ class Sender:
         finally:
             _batch.reset(token)
             messages = batch.end()
-        return messages
+        return messages, batch.retries
 
     def _make_door(self) -> Door:
         from celeriac.worker.door import Door  # brings asyncio

@@ -91,3 +91,14 @@ def test_a_revoke_by_stamp_catches_a_task_sent_right_after_it(flows):
         flows.app.control.revoke_by_stamped_headers({"order": f"order-{number}"}, timeout=WAIT_S, limit=1)
         with pytest.raises(TaskRevokedError):
             stamped.delay().get(timeout=WAIT_S)
+
+
+def test_members_of_a_chord_run_while_its_generator_waits(flows):
+    def members():
+        for number in range(30):
+            yield flows.step.s([0], number)
+        eventually(lambda: len(lines(Path("steps"))) == 29)
+        yield flows.step.s([0], 30)
+
+    result = chord(members())(flows.keep.s())
+    assert result.get(timeout=WAIT_S) == [[[0, number] for number in range(31)]]

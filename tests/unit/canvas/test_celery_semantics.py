@@ -200,3 +200,56 @@ def test_a_revoke_by_stamp_catches_tasks_sent_before_and_after_it(jobs):
         with pytest.raises(TaskRevokedError):
             result.get(timeout=10)
     assert jobs.one.s().stamp(customer="other").delay().get(timeout=10) == 1
+
+
+@in_sandbox
+def test_a_chord_sends_its_members_as_the_generator_yields_them(jobs):
+    def members():
+        for number in range(4):
+            jobs.calls.append(len(jobs.drain()))
+            yield jobs.echo.s(number)
+
+    result = chord(members())(jobs.echo.s())
+    assert jobs.calls == [0, 0, 1, 1]
+    assert result.get(timeout=10) == result.parent.get(timeout=10) == [0, 1, 2, 3]
+
+
+def test_a_generated_header_means_the_same_as_a_list(jobs):
+    b = jobs.echo.s()
+    for members in ([b], [b, group(b, b), b | b, b | group(b, b), chord([b], b)], [group()], [b, chain()]):
+        for body in (b, b | b, group(b, b) | b):
+            expected = chord(members, body).delay(7).get(timeout=10)
+            generated = chord(iter(members), body)
+            assert generated.delay(7).get(timeout=10) == expected
+            assert generated.delay(7).get(timeout=10) == expected
+            assert generated == chord(members, body)
+
+
+@in_sandbox
+def test_options_reach_the_members_and_the_body_of_a_generated_chord(jobs):
+    workflow = chord((jobs.one.s() for _ in range(2)), jobs.echo.s(), priority=3)
+    result = workflow.apply_async(queue="other", task_id="body", link=jobs.echo.s())
+    assert (result.id, result.get(timeout=10)) == ("body", [1, 1])
+    *own, callback = (message.fields for message in jobs.sandbox.sent)
+    assert [(fields.queue, fields.priority) for fields in own] == [("other", 3)] * 3
+    assert callback.parent_id == "body"
+
+
+@in_sandbox
+def test_the_body_never_runs_if_the_generator_raises(jobs):
+    def members():
+        yield from (jobs.one.s(), jobs.one.s())
+        raise OSError("no next page")
+
+    workflow = chord(members(), jobs.echo.s())
+    for use in (workflow.delay, lambda: workflow.tasks):
+        with pytest.raises(OSError, match="no next page"):
+            use()
+    assert [run.task for run in jobs.drain()] == ["one"]
+
+
+@in_sandbox
+def test_a_generated_chord_in_a_batch_is_sent_whole_or_not_at_all(jobs):
+    with pytest.raises(EncodeError), jobs.app.batch():
+        chord(jobs.echo.s(value) for value in (1, 2, 3, object()))(jobs.echo.s())
+    assert not jobs.sandbox.sent

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from itertools import islice
 from typing import Any, Union
 
 from msgspec import Struct
@@ -13,6 +14,9 @@ from celeriac.model.canvas import Chain, Chord, Group, Leaf, Node, applied, is_e
 from celeriac.model.plans import Binder, Following
 
 NewId = Callable[[], str]
+
+_SIZE_UNKNOWN = 2**31 - 1
+"""The size of a chord whose header is still being sent."""
 
 
 class Send(Struct, frozen=True):
@@ -68,12 +72,15 @@ def freeze(node: Node, new_id: NewId, task_id: str | None = None, reply_to: str 
         frozen = freeze(header, new_id, None, reply_to)
         assert isinstance(frozen, Group)
         return Chord(frozen, freeze(body, new_id, chosen, reply_to), immutable=node.immutable)
-    members = tuple(
-        _placed(freeze(member, new_id, None, reply_to), {"group_index": index})
-        for index, member in enumerate(flat_members(node))
-    )
+    members = tuple(freeze_members(flat_members(node), new_id, reply_to))
     # Members have been told what was said of the group.
     return Group(members, {"task_id": chosen or new_id(), "root_id": None, "parent_id": None})
+
+
+def freeze_members(members: Iterable[Node], new_id: NewId, reply_to: str) -> Iterator[Node]:
+    """Give the flattened members of a group their ids and positions, one at a time."""
+    for index, member in enumerate(members):
+        yield _placed(freeze(member, new_id, None, reply_to), {"group_index": index})
 
 
 def _without_id(options: Mapping[str, Any]) -> Mapping[str, Any]:
@@ -176,17 +183,47 @@ def _begin_chord(chord: Chord, rest: Following | None, binder: Binder | None) ->
     if not members:
         yield from starts(body, ([],), rest=rest, binder=binder)
         return
-    group_id = header.options["task_id"]
-    if not _is_part(body):
-        body = _placed(body, {"group_id": group_id})
-    handles = [handle for handle in map(handle_of, members) if handle is not None]
-    is_deep = any(handle.members is not None for handle in handles)
-    whole = Handle(group_id, members=tuple(handles)) if is_deep else None
-    size = sum(1 for member in members for _ in part_ids(member))
-    place = {"group_id": group_id, "chord": _behind_header(body, rest, members[0], size, binder)}
-    yield Join(group_id, size, whole)
+    join = _join_of(header.options["task_id"], members)
+    place = _header_place(join, body, rest, members[0], binder)
+    yield join
     for member in members:
         yield from starts(as_part(member, place), binder=binder)
+
+
+def streamed_starts(chord: Chord, members: Iterable[Node], binder: Binder | None) -> Iterator[Sequence[Start]]:
+    """Begin a frozen chord whose frozen members arrive one at a time. Each item holds the starts of one member.
+
+    The size is known only at the end, and must be stored before the last member is counted. So each member is held back
+    until the next one has arrived, and until the end the chord has a size that is never reached.
+    """
+    header, body = opened(chord)
+    group_id = header.options["task_id"]
+    flat = (each for member in members for each in flat_members(replace(header, members=(member,))))
+    seen = list(islice(flat, 1))
+    if not seen:
+        yield tuple(starts(body, ([],), binder=binder))
+        return
+    unfinished = Join(group_id, _SIZE_UNKNOWN)
+    place = _header_place(unfinished, body, None, seen[0], binder)
+    yield (unfinished,)
+    for member in flat:
+        yield tuple(starts(as_part(seen[-1], place), binder=binder))
+        seen.append(member)
+    yield (_join_of(group_id, seen), *starts(as_part(seen[-1], place), binder=binder))
+
+
+def _join_of(group_id: str, members: Sequence[Node]) -> Join:
+    handles = [handle for handle in map(handle_of, members) if handle is not None]
+    is_deep = any(handle.members is not None for handle in handles)
+    size = sum(1 for member in members for _ in part_ids(member))
+    return Join(group_id, size, Handle(group_id, members=tuple(handles)) if is_deep else None)
+
+
+def _header_place(join: Join, body: Node, rest: Following | None, first: Node, binder: Binder | None) -> dict[str, Any]:
+    """Return the options that make a task a part of this chord."""
+    if not _is_part(body):
+        body = _placed(body, {"group_id": join.group_id})
+    return {"group_id": join.group_id, "chord": _behind_header(body, rest, first, join.size, binder)}
 
 
 def _behind_header(body: Node, rest: Following | None, first: Node, size: int, binder: Binder | None) -> Any:

@@ -1,0 +1,169 @@
+"""Send a chord while its header is still being generated."""
+
+# pyright: reportImportCycles=false
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from msgspec.structs import replace
+
+from celeriac.canvas.as_mapping import as_node, signature_if_task
+from celeriac.canvas.binding import make_binder, require_store, stores_plans
+from celeriac.canvas.handles import result_of
+from celeriac.canvas.sending import OF_THE_WHOLE, adopt, check, frozen_for, send_all, sorted_starts, without
+from celeriac.core.workflow.build import flat_members, opened
+from celeriac.core.workflow.start import Start, freeze_members, handle_of, streamed_starts
+from celeriac.model.canvas import Chord, Node, applied
+from celeriac.model.derived_ids import DerivedIds
+from celeriac.model.ids import new_id
+from celeriac.model.joining import Header
+from celeriac.model.message import Message
+from celeriac.model.plans import Binder, Page
+from celeriac.on_loops import notice, notice_send
+from celeriac.worker.sender import NO_RETRIES
+
+if TYPE_CHECKING:
+    from celeriac.app import Celeriac
+
+_FLUSH_S = 0.05
+"""Members that are generated within this time are published as one batch."""
+
+
+class HeaderSource:
+    """The members of a header, read from an iterator on demand. It can be iterated more than once."""
+
+    def __init__(self, parts: Iterator[Any]) -> None:
+        self._parts = parts
+        self._seen: list[Node] = []
+        self._error: BaseException | None = None
+
+    def __iter__(self) -> Iterator[Node]:
+        at = 0
+        while at < len(self._seen) or self._read():
+            yield self._seen[at]
+            at += 1
+
+    def _read(self) -> bool:
+        if self._error is not None:  # a generator that has raised looks exhausted, which would cut the header short
+            raise self._error
+        try:
+            self._seen.append(as_node(signature_if_task(next(self._parts))))
+        except StopIteration:
+            return False
+        except BaseException as error:
+            self._error = error
+            raise
+        return True
+
+
+class _Outbox:
+    """Encodes messages in the caller's thread, and publishes them in batches from a second thread.
+
+    The second thread lets members leave while the generator blocks, without one round trip for each member. An
+    in-process broker has no round trip, so there each member is published at once.
+    """
+
+    def __init__(self, app: Celeriac, binder: Binder | None) -> None:
+        self._app = app
+        self._binder = binder
+        self._lock = threading.Lock()
+        self._pages: dict[str, Page] = {}
+        self._headers: dict[str, Header] = {}
+        self._messages: list[Message] = []
+        self._retries = NO_RETRIES
+        self._error: Exception | None = None
+        self._done = threading.Event()
+
+    def send(self, batches: Iterable[Sequence[Start]]) -> None:
+        """Send everything. If this raises, what was not yet published is dropped."""
+        if not self._app.sender.broker().facts.shared:
+            for begun in batches:
+                self._add(begun)
+                self._flush()
+            return
+        flusher = threading.Thread(target=self._keep_flushing, name="celeriac-chord-header", daemon=True)
+        flusher.start()
+        try:
+            for begun in batches:
+                self._add(begun)
+                if self._error is not None:
+                    break
+        finally:
+            self._done.set()
+            flusher.join()
+        if self._error is not None:
+            raise self._error
+        self._flush()
+
+    def _add(self, begun: Sequence[Start]) -> None:
+        sends, headers = sorted_starts(self._app, begun)
+        messages, retries = self._app.sender.collect(partial(send_all, self._app, sends))
+        with self._lock:
+            if self._binder is not None:
+                self._pages.update(self._binder.pages)
+                self._binder.pages.clear()
+            self._headers.update((header.group_id, header) for header in headers)
+            self._messages += messages
+            self._retries = retries
+
+    def _keep_flushing(self) -> None:
+        try:
+            while not self._done.wait(_FLUSH_S):
+                self._flush()
+        except Exception as error:  # noqa: BLE001 - raised in the caller's thread
+            self._error = error
+
+    def _flush(self) -> None:
+        with self._lock:
+            pages, headers, messages, retries = self._pages, self._headers, self._messages, self._retries
+            self._pages, self._headers, self._messages = {}, {}, []
+        if pages:
+            self._app.watcher.plans.write(pages)
+        if headers:
+            self._app.watcher.expect(list(headers.values()))
+        self._app.sender.send_many(messages, retries)
+
+
+def stream_chord(
+    chord: Chord,
+    source: HeaderSource,
+    app: Celeriac,
+    args: Sequence[Any],
+    kwargs: Mapping[str, Any],
+    options: Mapping[str, Any],
+) -> Any:
+    """Send `chord`, whose own header is empty, with the members of `source`; return the result of its body.
+
+    If this raises, members that were already published still run, and the body never does.
+    """
+    if notice.is_on:
+        notice_send()
+    require_store(app)
+    frozen, _ = frozen_for(chord, app, options)
+    if not app.watcher.can_join():
+        app.watcher.joins()  # raises an error that names the missing setting
+    header, _ = opened(chord)
+    priority_max, warns = app.router().priority_max, not stores_plans(app)
+    members: list[Node] = []
+
+    def checked() -> Iterator[Node]:
+        for part in source:
+            check(part, priority_max, is_told=warns)
+            yield from flat_members(replace(header, members=(part,)))
+
+    def ready() -> Iterator[Node]:
+        for member in freeze_members(checked(), DerivedIds(new_id(), "SENT"), app.watcher.address()):
+            members.append(member)
+            yield applied(member, args, kwargs)
+
+    binder = make_binder(app, new_id)
+    sent = applied(frozen, options=without(options, *OF_THE_WHOLE))
+    assert isinstance(sent, Chord)
+    _Outbox(app, binder).send(streamed_starts(sent, ready(), binder))
+    result = result_of(handle_of(replace(sent, header=replace(sent.header, members=tuple(members)))), app)
+    adopt(result, options)
+    return result
