@@ -383,6 +383,15 @@ class CountsALostLeaseAsACrash(Broker):
         return [replace(each, crashes=each.crashes + each.redelivered) for each in got]
 
 
+@caught_by(
+    "test_the_run_history_counts_releases_of_started_tasks_only",
+    "test_a_parked_letter_keeps_its_run_history_and_a_dead_one_does_not",
+)
+class ForgetsStarts(Broker):
+    def take(self, queues, limit, wait_s):
+        return [replace(each, history=0) for each in super().take(queues, limit, wait_s)]
+
+
 @caught_by("test_a_claim_comes_back_uncounted_after_its_lease_or_is_held_for_good")
 class LeasesTooShort(Broker):
     def __init__(self, url, options):

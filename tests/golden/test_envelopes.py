@@ -38,7 +38,7 @@ def test_a_captured_envelope_is_read_as_it_was_meant(name, queue, raw):
     told = json.loads(raw)
     sent, info = told["properties"], told["properties"].get("delivery_info") or {}
     headers = told.get("headers") or {}
-    message, attempts, crashes, suspect, exchange, key = decode_envelope(raw, queue)
+    message, attempts, crashes, history, exchange, key = decode_envelope(raw, queue)
     assert json.loads(message.headers) == headers
     base64ed = sent.get("body_encoding") == "base64"
     assert message.body == (base64.b64decode(told["body"]) if base64ed else told["body"].encode())
@@ -47,7 +47,8 @@ def test_a_captured_envelope_is_read_as_it_was_meant(name, queue, raw):
     assert (exchange, key) == (info.get("exchange", ""), info.get("routing_key", queue))
     number = sent.get("priority", info.get("priority", 0)) or 0
     assert (message.priority or 0) == min(max(number, 0), 9)
-    assert (attempts, crashes, suspect) == (int(info.get("redelivered", False)), 0, False)
+    restored = info.get("redelivered", False)
+    assert (attempts, crashes, bool(history)) == (int(restored), 0, restored)
     request = protocol2.decode_request(message, ACCEPT) if "serializer-" not in name else None
     if request is not None:
         assert (message.id, message.task) == (request.id, request.task)

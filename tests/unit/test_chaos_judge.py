@@ -50,6 +50,11 @@ def test_what_went_well_passes_with_its_figures():
     assert (report.recovery_p50_s, report.recovery_p99_s, report.recovery_worst_s) == (0.5, 0.5, 0.5)
 
 
+def test_a_repeat_that_no_log_names_is_a_failure():
+    assert _judged(warned={"a": 1}) == []
+    assert _judged(warned={"b": 1}) == ["started again without a warning in the log"]
+
+
 def test_a_task_without_a_final_state_is_lost():
     assert _judged(finals={"b": Final("SUCCESS", "b1")}) == ["lost"]
     assert "lost" in _judged(finals={**_GOOD.finals, "a": Final("RETRY")})

@@ -30,7 +30,8 @@ _NUMBERS_MAX = 9
 
 
 class AmqpBroker:
-    """Broker, BrokerAdmin, Bus, Pollable, Running, Securing, Fenced, Swept, Noticed, Naming and Exchanges on RabbitMQ.
+    """Broker, BrokerAdmin, Bus, Pollable, Running, Securing, Deduplicating, Fenced, Swept, Noticed, Naming and Exchanges
+    on RabbitMQ.
 
     Options: those of the address (see `AmqpAddress`); ``amqp_relay_s``, ``amqp_relay_running_s``, ``amqp_hold_ttl_s``;
     ``queue_type`` (classic or quorum) and ``queue_max_priority`` of queues that nobody declared; ``entities``, the
@@ -81,6 +82,10 @@ class AmqpBroker:
     def publish(self, messages: Sequence[Message]) -> None:
         """Return when the server has taken all of `messages`."""
         self._queues.publish(messages)
+
+    def publish_follow_ups(self, receipt: Receipt, messages: Sequence[Message]) -> None:
+        """Publish what follows from a delivery, marked so that duplicates are recognised."""
+        self._queues.publish(messages, receipt)
 
     def take(self, queues: Sequence[str], limit: int, wait_s: float) -> Sequence[Delivery]:
         """Claim up to `limit`; return as soon as there is one, or empty after about `wait_s`."""
@@ -198,6 +203,10 @@ class AmqpBroker:
     def secure(self, receipts: Sequence[Receipt]) -> Sequence[Receipt]:
         """These suspects are about to run: if this holder dies, each counts a crash. Those that are no longer held."""
         return self._queues.secure(receipts)
+
+    def flush(self) -> None:
+        """Wait until the server has received every acknowledgement, or the connection is lost."""
+        self._queues.flush()
 
     def stale(self, receipts: Sequence[Receipt]) -> Sequence[Receipt]:
         """Those that are no longer held."""

@@ -47,6 +47,7 @@ class RedisBroker:
             delays=True,
             batch_is_atomic=True,
             atomic_commit=queues.keeps_results,
+            atomic_follow_ups=True,
             claims_in_settle=True,
             counts_crashes=True,
             cancels=True,

@@ -49,6 +49,9 @@ class Context:
     origin: str | None
     retries: int
     """How often this task was retried before this run."""
+    attempt: int
+    """How often this message was started, this run included: 1 for a first run, more after a worker or process was lost.
+    A start that may have happened is counted. Each retry is a new message and begins at 1 again."""
     is_eager: bool
     eta: str | None
     """ISO 8601, as `expires`."""
@@ -144,6 +147,7 @@ _WITHOUT_MESSAGE: Mapping[str, Any] = {
     "kwargs": None,
     "origin": None,
     "retries": 0,
+    "attempt": 1,
     "is_eager": False,
     "eta": None,
     "expires": None,
@@ -189,13 +193,16 @@ class _Source(Struct, frozen=True):
     policy: TaskPolicy
     place: Place
     redelivered: bool
+    attempt: int
 
 
-def context_of(fields: RequestFields, policy: TaskPolicy, place: Place, redelivered: bool = False) -> Context:
+def context_of(
+    fields: RequestFields, policy: TaskPolicy, place: Place, redelivered: bool = False, attempt: int = 1
+) -> Context:
     """The context of a run that a message asked for."""
     context = Context.__new__(Context)
     own = context.__dict__
-    own["_source"] = _Source(fields, policy, place, redelivered)
+    own["_source"] = _Source(fields, policy, place, redelivered, attempt)
     # Read in every run: cheaper set than made on demand.
     own["id"] = fields.id
     own["called_directly"] = False
@@ -256,6 +263,8 @@ def _properties(source: _Source) -> dict[str, Any]:
 
 _FROM_MESSAGE: Mapping[str, Callable[[_Source], Any]] = {
     "fields": lambda source: source.fields,
+    # A caller's own header of this name stays readable in `request.headers`.
+    "attempt": lambda source: source.attempt,
     "is_eager": lambda _: False,
     "called_directly": lambda _: False,
     "utc": lambda _: True,

@@ -55,6 +55,8 @@ class BrokerFacts(Struct, frozen=True):
     `keep_s`, since nobody knows."""
     pauses: bool = True
     """False if no place is known where a pause could be kept: then `pause` raises BrokerRejected."""
+    atomic_follow_ups: bool = False
+    """True if `settle` commits verdicts and follow-ups as one transaction even without `atomic_commit`."""
 
 
 class BackendFacts(Struct, frozen=True):

@@ -14,6 +14,8 @@ from typing import Any, Literal, NamedTuple, Union
 
 from msgspec import Struct
 
+from celeriac.model.history import CAUSES, Cause
+
 PriorityName = Literal["high", "normal", "low"]
 """Names mean the same on every broker; bare numbers keep each broker's own sense."""
 
@@ -91,6 +93,16 @@ class Delivery(Struct, frozen=True, gc=False):
     unsecured: bool = False
     """True if somebody may have died of it and the broker would not see it happen again: it is to be secured
     (`Securing.secure`) when it has a slot, before its body."""
+    history: int | None = None
+    """Earlier starts of the task (see `model.history`). None if the broker keeps no history: then every earlier delivery
+    counts as a possible start."""
+
+
+def history_of(delivery: Delivery) -> int:
+    """Return the run history of a delivery, or its upper bound if the broker keeps none."""
+    if delivery.history is not None:
+        return delivery.history
+    return max(1, delivery.receipt.attempt - 1) * CAUSES + Cause.REDELIVERED if delivery.redelivered else 0
 
 
 class Ack(Struct, frozen=True, gc=False, tag="ack", array_like=True):
@@ -102,6 +114,13 @@ class Release(Struct, frozen=True, gc=False, tag="release", array_like=True):
 
     after_s: float = 0.0
     crashed: bool = False
+    cause: Cause = Cause.NONE
+    """Why a run that was started has no outcome. Not needed together with `crashed`."""
+
+    @property
+    def interruption(self) -> Cause:
+        """What the broker adds to the history of the message; `Cause.NONE` if the task was not started."""
+        return self.cause or (Cause.PROCESS_DIED if self.crashed else Cause.NONE)
 
 
 class Bury(Struct, frozen=True, gc=False, tag="bury", array_like=True):
@@ -153,6 +172,8 @@ class Settlement(Struct, frozen=True, gc=False):
     passed: tuple[str, ...] = ()
     """Keys in the result store that nobody needs once this is committed as an Ack: what is a dead letter may go on. Who has
     it committed deletes them then; a broker has nothing to do with them."""
+    head: Head | None = None
+    """The task whose outcome this is, for the log. Brokers ignore it."""
 
 
 class Settled(Struct, frozen=True, gc=False):

@@ -102,8 +102,8 @@ class Broker(Protocol):
         """Commit verdicts with their records and follow-ups; name the stale ones.
 
         One transaction where `facts.atomic_commit` (then records go to the backend with the same
-        `store_id`); other brokers refuse settlements with records or follow-ups (BrokerRejected): the
-        caller publishes, writes and acks in that order. Prompt, even while another thread is blocked
+        `store_id`); other brokers refuse settlements with records, and with follow-ups unless
+        `facts.atomic_follow_ups` (BrokerRejected): the caller publishes, writes and acks in that order. Prompt, even while another thread is blocked
         in `take`. `then_take` is honoured if `facts.claims_in_settle`, else ignored.
         """
         ...

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Protocol, runtime_checkable
 
 from celeriac.model.entities import Exchange, Queue
-from celeriac.model.message import Receipt
+from celeriac.model.message import Message, Receipt
 
 
 @runtime_checkable
@@ -69,6 +69,22 @@ class Securing(Protocol):
     def secure(self, receipts: Sequence[Receipt]) -> Sequence[Receipt]:
         """These are about to run: from the return on, the death of this holder counts a crash for each. Returns those that
         are no longer held, and must not run. Never raises: what the server takes no note of now runs without."""
+        ...
+
+    def flush(self) -> None:
+        """Wait until the server has received every acknowledgement, or the connection is lost. Never raises."""
+        ...
+
+
+@runtime_checkable
+class Deduplicating(Protocol):
+    """A broker that cannot commit follow-ups with an acknowledgement, but can recognise their duplicates. Optional."""
+
+    def publish_follow_ups(self, receipt: Receipt, messages: Sequence[Message]) -> None:
+        """Publish the messages that follow from a delivery, marked so that those of a repeated run are recognised.
+
+        Publishes nothing if the receipt is stale. Raises as `Broker.publish`.
+        """
         ...
 
 

@@ -43,6 +43,8 @@ class Gone(Struct, frozen=True, gc=False):
     running: tuple[int, ...]
     status: str
     last_words: tuple[FromChild, ...]
+    garbled: bool = False
+    """What it sent was corrupt, so outcomes may be missing."""
 
 
 class Whereabouts(Struct, frozen=True, gc=False):
@@ -262,7 +264,7 @@ class HostedPool(Pool):
         if len(self._left) > _LEFT_MAX:
             self._whereabouts.pop(self._left.popleft(), None)
         jobs = tuple(seq for seq in running if seq)
-        return Gone(child, exited.pid, jobs, exited.status, tuple(last_words))
+        return Gone(child, exited.pid, jobs, exited.status, tuple(last_words), line is not None and line.broken)
 
     def begun(self) -> list[tuple[int, int, float]]:
         """(child, job, monotonic start) of each job seen in its body that was not told before."""

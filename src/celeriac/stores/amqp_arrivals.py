@@ -13,6 +13,9 @@ from collections.abc import Sequence
 from enum import Enum
 from hashlib import sha256
 
+from celeriac.model.history import CAUSES, Cause, after
+from celeriac.wire.amqp_marks import Marks
+
 HOLD_PREFIX = "celeriac.hold."
 FRONT_PREFIX = "celeriac.front."
 _NAME_BYTES_MAX = 255
@@ -74,6 +77,22 @@ def crashes_of(counted: int, was_running: bool, holder: str | None, instance: st
     Who finds in its queue what it held itself has lost a connection, and not its life.
     """
     return counted + (was_running and holder is not None and holder != instance)
+
+
+def history_after(marks: Marks, was_held: bool, returns: int) -> int:
+    """Return the run history of a message that has just arrived.
+
+    Args:
+        marks: What its last copy recorded.
+        was_held: It comes back from a hold queue, so its worker was lost.
+        returns: How often the server has taken it back from others since that copy was made.
+    """
+    history = marks.history
+    if was_held:
+        history = after(history, Cause.WORKER_LOST if marks.running else Cause.REDELIVERED)
+    elif returns:
+        history = after(history + (returns - 1) * CAUSES, Cause.REDELIVERED)
+    return history
 
 
 def fate_of(*, is_done: bool, left_s: float, was_delayed: bool, crashes: int, is_suspect: bool) -> Fate:

@@ -155,12 +155,20 @@ class AmqpQueues:
     # ---------------------------------------------------------------- Broker
 
     @shielded
-    def publish(self, messages: Sequence[Message]) -> None:
-        """Return when the server has all of them. Raises StoreUnavailable, BrokerRejected."""
+    def publish(self, messages: Sequence[Message], parent: Receipt | None = None) -> None:
+        """Return when the server has all of them. With `parent` they follow from that delivery, and are not published if it
+        is no longer held. Raises StoreUnavailable, BrokerRejected."""
         self._check_open()
         if not messages:
             return
-        self._copies.publish(messages)
+        if parent is None:
+            self._copies.publish(messages)
+        else:
+            with self._table.lock:
+                held = self._table.find(parent)
+            if held is None:
+                return
+            self._copies.publish(messages, self._copies.follow_up_marks(held, messages))
         for message in messages:
             if message.queue not in self._known:
                 self._known[message.queue] = None
@@ -201,6 +209,7 @@ class AmqpQueues:
                 one.redelivered,
                 bool(cancelled) and one.message.id in cancelled,
                 one.is_suspect,
+                one.history,
             )
             for one in held
         ]
@@ -319,6 +328,17 @@ class AmqpQueues:
             suspects = [held for held in map(self._table.find, receipts) if held is not None]
         self._node.secure(suspects)
         return self.stale(receipts)
+
+    def flush(self) -> None:
+        """As `settled`, on the node's thread and without raising."""
+        attended, self.work.attended = self.work.attended, False
+        try:
+            with suppress(*StoreFault):
+                self.settled()
+        finally:
+            self.work.attended = attended
+        # Deliveries may have been read while waiting.
+        self.work.ring()
 
     def changed(self) -> bool:
         """Whether it is time to look, though nothing rang."""

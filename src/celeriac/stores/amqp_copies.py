@@ -8,15 +8,17 @@ from __future__ import annotations
 
 import time
 from collections.abc import Sequence
+from itertools import repeat
 
 from msgspec import Struct
 from msgspec.structs import replace
 
 from celeriac.model.errors import BrokerRejected, DecodeError, EncodeError
+from celeriac.model.history import Cause, after, attempt_of, cause_of
 from celeriac.model.message import Message
 from celeriac.stores.amqp_arrivals import EARLY_S, front_name
 from celeriac.stores.amqp_dead import Burial, DeadQueues, dead_copy
-from celeriac.stores.amqp_doubles import Doubles
+from celeriac.stores.amqp_doubles import Doubles, follow_copies
 from celeriac.stores.amqp_fit import fitted
 from celeriac.stores.amqp_held import Held
 from celeriac.stores.amqp_publisher import AmqpPublisher, Outgoing, Unroutable
@@ -27,6 +29,8 @@ from celeriac.wire.amqp_messages import amqp_priority, copy_properties, encode_m
 
 _PRIORITY_MAX = 9
 """Of numbers, where a queue has no larger maximum of its own."""
+_UNSETTLED = frozenset({Cause.WORKER_LOST, Cause.REDELIVERED, Cause.SENT_TWICE})
+"""After any other cause the worker lived, and is known to have published nothing."""
 
 
 class Move(Struct, frozen=True):
@@ -41,6 +45,8 @@ class Move(Struct, frozen=True):
     """A queue other than the message's own."""
     by_front: bool = False
     """It goes to its own by way of the front queue, if it is due within a second."""
+    cause: Cause = Cause.NONE
+    """Why a run that was started ended without an outcome."""
 
 
 class Copies:
@@ -55,8 +61,8 @@ class Copies:
         self._dead = dead
         self._dead_keep_s = dead_keep_s
 
-    def publish(self, messages: Sequence[Message]) -> None:
-        """New messages. Raises StoreUnavailable, BrokerRejected: then those before it in the batch may be stored."""
+    def publish(self, messages: Sequence[Message], marks: Sequence[Marks] | None = None) -> None:
+        """New messages, each with its `marks` if given. Raises StoreUnavailable, BrokerRejected: then those before it in the batch may be stored."""
         if not messages:
             return
         for message in messages:
@@ -65,8 +71,21 @@ class Copies:
                 amqp_priority(message.priority, 0)
         now = time.time()
         routes = self._topology.routes(messages, now)
-        items = [_outgoing(message, route) for message, route in zip(messages, routes, strict=True)]
+        items = list(map(_outgoing, messages, routes, marks or repeat(None)))
         self._send(items, messages, now)
+
+    def follow_up_marks(self, parent: Held, messages: Sequence[Message]) -> list[Marks] | None:
+        """Return the marks of the messages that follow from a delivery; None if they need none.
+
+        With a state store, every run of the parent gives them the same names, and only one message of each name is run.
+        Without one, those that may have been published before say so. Raises StoreUnavailable.
+        """
+        is_repeat = parent.lineage is not None or _may_have_published(parent.history)
+        if parent.lineage is None:
+            parent.lineage = self._doubles.lineage(*parent.identity, follows=parent.marks.follows, is_repeat=is_repeat)
+        if parent.lineage:
+            return [Marks(copy=copy, follows=True) for copy in follow_copies(parent.lineage, messages)]
+        return [Marks(history=after(0, Cause.SENT_TWICE))] * len(messages) if is_repeat else None
 
     def _send(self, items: Sequence[Outgoing], messages: Sequence[Message], now: float) -> None:
         """Publish; what no queue took is declared anew and published once more."""
@@ -99,7 +118,7 @@ class Copies:
 
     def names(self, moves: Sequence[Move]) -> list[str | None]:
         """What these copies are to say of themselves; None for one that may not be made. Raises StoreUnavailable."""
-        pairs = [(move.held.message, move.held.marks.copy) for move in moves]
+        pairs = [move.held.identity for move in moves]
         return self._doubles.copies(pairs)
 
     def send(self, moves: Sequence[Move], names: Sequence[str | None]) -> None:
@@ -128,7 +147,8 @@ class Copies:
         message, home = held.message, held.sub.feed.home
         if move.burial is not None:
             return dead_copy(home, held.header, message.body, move.burial, self._dead_keep_s)
-        marks = Marks(held.attempt, move.crashes, move.running, name, held.marks.follows, held.is_suspect)
+        history = after(held.history, move.cause)
+        marks = Marks(held.attempt, move.crashes, move.running, name, held.marks.follows, held.is_suspect, history)
         until = now + move.after_s if move.after_s > 0 else None
         eta_at = message.eta_at if until is None else until
         route = Route("", move.to or home)
@@ -144,6 +164,11 @@ class Copies:
         return Outgoing(route.exchange, route.routing_key, properties, message.body)
 
 
+def _may_have_published(history: int) -> bool:
+    """Return whether an earlier run may have published follow-ups. Only the cause of the last one is known."""
+    return attempt_of(history) > 2 or cause_of(history) in _UNSETTLED
+
+
 def _fitting(copy: Outgoing, move: Move, now: float) -> Outgoing:
     """One that is only early keeps its headers: if they do not fit it can wait in the worker."""
     is_early = (move.held.message.eta_at or 0.0) > now and move.burial is None
@@ -155,7 +180,7 @@ def _homeward(held: Held) -> Message:
     return replace(held.message, queue=held.sub.feed.home, exchange="", routing_key="", priority=None)
 
 
-def _outgoing(message: Message, route: Route) -> Outgoing:
+def _outgoing(message: Message, route: Route, marks: Marks | None) -> Outgoing:
     maximum = 0 if route.queue is None else route.queue.max_priority
     priority = message.priority
     if priority is None:
@@ -166,5 +191,5 @@ def _outgoing(message: Message, route: Route) -> Outgoing:
             raise BrokerRejected(
                 f"priority is {priority}; queue {message.queue!r} knows those from 0 to {max(_PRIORITY_MAX, maximum)}"
             )
-    properties, body = encode_message(message, priority=number)
+    properties, body = encode_message(message, marks, priority=number)
     return Outgoing(route.exchange, route.routing_key, properties, body)

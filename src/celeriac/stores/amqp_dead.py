@@ -58,6 +58,8 @@ class Burial(Struct, frozen=True):
     buried_at: float
     crashes: int = 0
     parked: bool = False
+    history: int = 0
+    """The run history that the message has when it is revived."""
 
 
 class Letter(NamedTuple):
@@ -100,7 +102,7 @@ def dead_copy(queue: str, header: bytes, body: bytes, burial: Burial, keep_s: fl
     Never raises for what is wrong with the message: what cannot be read is kept as it is understood.
     """
     arrival = decode_message(header, body, queue)
-    marks = structs.replace(arrival.marks, crashes=burial.crashes, running=False)
+    marks = structs.replace(arrival.marks, crashes=burial.crashes, running=False, history=burial.history)
     reason = burial.reason.encode("utf-8", "replace")
     room = max(_REASON_BYTES_MIN, min(_REASON_BYTES_MAX, _HEADER_BYTES_MAX - len(header)))
     headers = {
@@ -127,7 +129,14 @@ def moved_copy(letter: Letter, place: str, keep_s: float | None) -> Outgoing:
 def revived(letter: Letter) -> Outgoing:
     """The message as it goes back to its queue, its crashes forgotten. Raises EncodeError, DecodeError."""
     marks = letter.marks
-    fresh = structs.replace(marks, crashes=0, running=False, suspect=False, copy=revived_copy(marks.copy))
+    fresh = structs.replace(
+        marks,
+        crashes=0,
+        running=False,
+        suspect=False,
+        copy=revived_copy(marks.copy),
+        follows=letter.burial.parked and marks.follows,
+    )
     return Outgoing("", letter.queue, copy_properties(letter.header, fresh), letter.body)
 
 

@@ -14,12 +14,17 @@ too:
 
 Of a message whose outcome is not known, there is always one that will not be dropped: the one recorded, or a copy that
 names its token. Where nothing is known of a base, a copy is run: twice rather than never.
+
+Follow-ups (the next step of a chain, callbacks, a retry) are published before their parent is acknowledged, so a parent that
+runs again publishes them again. Their root derives from the parent (`Doubles.lineage`) and is the same each time, which
+makes them copies of one generation: the first that is claimed is run.
 """
 
 from __future__ import annotations
 
 import re
 import uuid
+from collections import defaultdict
 from collections.abc import Sequence
 from hashlib import sha256
 from itertools import count
@@ -40,6 +45,7 @@ _KEEP_S = 86400.0
 _TRIES_MAX = 8
 """Each try that fails is another's success."""
 _NONCE_CHARS = 12
+_LINEAGE_CHARS = 16
 _TEXT = re.compile(r"([A-Za-z0-9._-]{0,32}):([0-9]{1,9}):([A-Za-z0-9._-]{0,32}):([A-Za-z0-9._-]{0,40})")
 
 
@@ -99,10 +105,20 @@ def first_copy() -> str:
     return Copy(root=_nonce(), nonce="0").text()
 
 
-def follow_copy(ordinal: int) -> str:
-    """For a message that follows from a task, at that place among those that follow: the same if the task is repeated,
-    with another nonce, so that the second one is known for what it is."""
-    return Copy(root=f"f{ordinal}", nonce=_nonce()).text()
+def follow_copy(ordinal: int, lineage: str = "") -> str:
+    """Return the name of a follow-up: the same root if its parent is repeated, with another nonce.
+
+    Args:
+        ordinal: How many follow-ups of this parent with the same task id come before it.
+        lineage: Identifies the parent.
+    """
+    return Copy(root=f"{lineage}f{ordinal}", nonce=_nonce()).text()
+
+
+def follow_copies(lineage: str, messages: Sequence[Message]) -> list[str]:
+    """Return the names of all follow-ups of one parent."""
+    ordinals: defaultdict[str, count[int]] = defaultdict(count)
+    return [follow_copy(next(ordinals[message.id]), lineage) for message in messages]
 
 
 def unclaimed_copy(text: str) -> str:
@@ -159,6 +175,27 @@ class Doubles:
         with store.asked() as kv:
             return [self._copied(kv, _key(store, message, copy), copy) for message, copy in _read(pairs)]
 
+    def lineage(self, message: Message, text: str, *, follows: bool, is_repeat: bool) -> str:
+        """Return what identifies a message as the parent of follow-ups, the same for all its runs; empty without a store.
+
+        A message that `follows` from a task has a unique root. Any other may be sent again on purpose, or revived, and
+        then its follow-ups must run again: so its first run stores a new token, which repeated runs read.
+        """
+        store = self._store
+        if store is None:
+            return ""
+        copy = read_copy(text)
+        key = _key(store, message, copy)
+        token = b""
+        if not follows:
+            token = _nonce().encode("ascii")
+            with store.asked() as kv:
+                if not is_repeat:
+                    kv.set(f"{key}:lineage", token, _KEEP_S)
+                elif not kv.add_if_absent(f"{key}:lineage", token, _KEEP_S):
+                    token = kv.get_many([f"{key}:lineage"])[0] or token
+        return sha256(key.encode("utf-8", "surrogatepass") + token).hexdigest()[:_LINEAGE_CHARS]
+
     def _claimed(self, kv: KvAtomic, key: str, copy: Copy) -> bool:
         claim = self._claim(copy)
         # Mostly nothing is recorded.
@@ -211,7 +248,8 @@ def _key(store: StateStore, message: Message, copy: Copy) -> str:
         names = _Names()
     # Another sender's names no root: then its content tells it from another one with the same id.
     root = copy.root or sha256(in_one_order(message.headers) + message.body).hexdigest()[:_NONCE_CHARS]
-    return store.key("copies", f"{message.id}:{names.retries or 0}:{names.replaced_task_nesting or 0}:{root}")
+    run = f"{message.id}:{names.retries or 0}:{names.replaced_task_nesting or 0}"
+    return store.key("copies", f"{message.queue}:{run}:{root}")
 
 
 def _recorded(kv: KvAtomic, key: str) -> tuple[bytes | None, Claimed | None]:

@@ -15,6 +15,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from celeriac.model.message import Message, Receipt
 from celeriac.stores.amqp_channel import AmqpChannel, Heard
@@ -227,6 +228,17 @@ class Held(Struct, gc=False, eq=False):
     """It may have been interrupted: it is secured before it runs, and a copy of it does not wait behind a backlog."""
     is_fetched: bool = False
     """It came from a front queue."""
+    history: int = 0
+    """Earlier starts of its task (see `model.history`)."""
+    needs_copy: bool = False
+    """Its task was started here without an outcome; only a copy can carry that back to the server."""
+    lineage: str | None = None
+    """What the names of its follow-ups derive from; None until they are first published."""
+
+    @property
+    def identity(self) -> tuple[Message, str]:
+        """What duplicates are recognised by. The queue counts, since an exchange may give one message to several."""
+        return replace(self.message, queue=self.sub.feed.home), self.marks.copy
 
     @property
     def receipt(self) -> Receipt:

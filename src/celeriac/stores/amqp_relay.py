@@ -33,6 +33,7 @@ log = logging.getLogger("celeriac.amqp")
 
 _BATCH = 200
 _STUCK = {"action": "amqp_not_copied"}
+_DISCARDED = "A duplicate message of task %.255r with id %.255r is discarded"
 _COPY_S = 2.0
 _TURN_S = 5.0
 """So long the node waits for another thread that copies."""
@@ -104,10 +105,13 @@ class Relay:
         """What is done is taken out of the batch."""
         unsure = [(fate, held) for fate, held in batch if held.unsure]
         if unsure:
-            answers = self._doubles.claim([(held.message, held.marks.copy) for _, held in unsure])
+            answers = self._doubles.claim([held.identity for _, held in unsure])
             with self._table.lock:
                 for (fate, held), yes in zip(unsure, answers, strict=True):
                     self._sorter.is_single(fate, held, yes)
+            for (_, held), yes in zip(unsure, answers, strict=True):
+                if not yes:
+                    log.info(_DISCARDED, held.message.task, held.message.id, extra={"action": "amqp_duplicate"})
             batch[:] = [item for item in batch if item not in unsure]
         for item in [(fate, held) for fate, held in batch if held.holder and fate is not Fate.DELAY]:
             self._look_after(item[1])
@@ -165,7 +169,7 @@ class Relay:
         finally:
             self._working.release()
         left = [one for one in suspects if not one.is_running and not one.copy and one.key in self._table.held]
-        answers = self._doubles.claim([(one.message, one.marks.copy) for one in left]) if left else []
+        answers = self._doubles.claim([one.identity for one in left]) if left else []
         with self._table.lock:
             for one, is_ours in zip(left, answers, strict=True):
                 if not is_ours and one.key in self._table.held:

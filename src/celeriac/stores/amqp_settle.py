@@ -2,7 +2,7 @@
 
 What is handed back to a classic queue takes its old place by the server's own means. A quorum queue counts such returns,
 and RabbitMQ 4 drops a message after twenty of them, so there a copy goes to the end. A copy it is also wherever something
-must be written down: a crash, a delay, a burial. The copy of what was interrupted passes a backlog (`amqp_fronts`).
+must be written down: an interrupted run, a delay, a burial. The copy of what was interrupted passes a backlog (`amqp_fronts`).
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 
 from celeriac.model.errors import BackendUnavailable, BrokerUnavailable
+from celeriac.model.history import after
 from celeriac.model.message import Ack, Bury, Receipt, Release, Settled, Settlement, Verdict
 from celeriac.stores.amqp_arrivals import Fate
 from celeriac.stores.amqp_copies import Copies, Move
@@ -63,6 +64,7 @@ class Settler:
                 verdict = settlement.verdict
                 if is_node and _is_plain(verdict):
                     held.is_given = held.is_secured = False
+                    _count_start(held, verdict)
                     back.append(held)
                     continue
                 table.remove(held)
@@ -142,7 +144,8 @@ class Settler:
         moves: list[Move] = []
         for held, verdict in others:
             feed = held.sub.feed
-            if verdict is not _LATER and _is_plain(verdict) and feed.kind == "classic" and not feed.is_hold:
+            is_unchanged = verdict is not _LATER and verdict == _UNSTARTED and not held.needs_copy
+            if is_unchanged and feed.kind == "classic" and not feed.is_hold:
                 back.append(held)
             else:
                 moves.append(_move(held, verdict, has_backlog=feed.home in self._table.backlogs))
@@ -170,13 +173,20 @@ class Settler:
 
 _SETTLED = Settled()
 _TROUBLE = {"action": "amqp_not_copied"}
+_UNSTARTED = Release()
 _LATER = Release()
 """Known by its identity: not back at once, but when it is due."""
 
 
 def _is_plain(verdict: Verdict) -> bool:
-    """Whether nothing is to be noted with it."""
+    """Whether it may be delivered again at once, with no crash counted."""
     return isinstance(verdict, Release) and not verdict.crashed and verdict.after_s <= 0
+
+
+def _count_start(held: Held, verdict: Verdict) -> None:
+    """Update the run history of a delivery that stays in this process."""
+    if isinstance(verdict, Release) and verdict.interruption:
+        held.history, held.needs_copy = after(held.history, verdict.interruption), True
 
 
 def _keep(back: list[Held]) -> None:
@@ -209,9 +219,13 @@ def _by_lane(held: Iterable[Held]) -> Iterable[tuple[Lane, list[int]]]:
 def _move(held: Held, verdict: Verdict, has_backlog: bool) -> Move:
     crashes = held.crashes
     if isinstance(verdict, Bury):
-        burial = Burial(verdict.reason, time.time(), crashes + verdict.crashed, verdict.parked)
+        burial = Burial(
+            verdict.reason, time.time(), crashes + verdict.crashed, verdict.parked, held.history * verdict.parked
+        )
         return Move(held, crashes, burial=burial)
     if isinstance(verdict, Release):
-        is_urgent = has_backlog and (held.is_suspect or verdict.crashed)
-        return Move(held, crashes + verdict.crashed, after_s=verdict.after_s, by_front=is_urgent)
+        is_urgent = has_backlog and (held.is_suspect or held.needs_copy or bool(verdict.interruption))
+        return Move(
+            held, crashes + verdict.crashed, after_s=verdict.after_s, by_front=is_urgent, cause=verdict.interruption
+        )
     return Move(held, crashes)

@@ -13,7 +13,7 @@ from contextlib import suppress
 from heapq import heappop, heappush
 from itertools import takewhile
 
-from celeriac.stores.amqp_arrivals import WORN, Fate, crashes_of, fate_of, holder_of
+from celeriac.stores.amqp_arrivals import WORN, Fate, crashes_of, fate_of, history_after, holder_of
 from celeriac.stores.amqp_channel import Ended
 from celeriac.stores.amqp_delays import PREFIX
 from celeriac.stores.amqp_errors import Fault
@@ -144,6 +144,8 @@ class Sorter:
         held.is_running = marks.running and held.sub.feed.is_hold
         is_suspect = marks.suspect or marks.running or (held.redelivered and not returned and holder is None)
         held.is_suspect = self.is_node and (is_suspect or held.crashes > 0)
+        is_unexplained = (held.redelivered or arrival.delivery_count > 0) and not returned
+        held.history = history_after(marks, holder is not None, max(1, arrival.delivery_count) * is_unexplained)
         held.redelivered = delivered > 0
         fate = fate_of(
             is_done=came_back and self.table.was_done(held.trace),
@@ -152,7 +154,8 @@ class Sorter:
             crashes=held.crashes,
             is_suspect=is_suspect,
         )
-        if self.must_claim and fate in (Fate.GIVE, Fate.SECURE, Fate.ALONE) and self._may_be_double(held, holder):
+        is_claimed = fate in (Fate.GIVE, Fate.SECURE, Fate.ALONE) or (marks.follows and fate is not Fate.DROP)
+        if self.must_claim and is_claimed and self._may_be_double(held, holder):
             held.unsure = True
         if self.is_node and holder is not None and held.crashes > marks.crashes:
             held.holder = holder

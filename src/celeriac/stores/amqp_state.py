@@ -24,7 +24,8 @@ _PAUSED_FOR_S = 1.0
 """For so long an answer about pauses is good."""
 _WITHOUT = (
     "there is no state_backend: revoked tasks are known to those workers alone that hear of it while they live, as with "
-    "Celery; queues cannot be paused; a task may run twice if its worker dies while its message is being copied. A Redis "
+    "Celery; queues cannot be paused; a task may run twice if its worker dies while its message is being copied, and "
+    "the rest of a workflow if it dies between publishing the next step and the acknowledgement. A Redis "
     "as state_backend, or as result_backend, keeps all of that"
 )
 

@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterable, Sequence
 
 from celeriac.model.clock import SystemClock
 from celeriac.model.errors import BrokerUnavailable
+from celeriac.model.history import Cause, after
 from celeriac.model.message import Ack, Bury, Claim, Delivery, Message, Receipt, Release, Settled, Settlement
 from celeriac.model.ports import Clock
 from celeriac.stores.levels import check_placeable
@@ -31,7 +32,7 @@ _LOOK_AGAIN_S = 0.25
 class Held:
     """One message in the store, with what changes about it."""
 
-    __slots__ = ("attempt", "crashes", "due_at", "key", "level", "message", "published_at")
+    __slots__ = ("attempt", "crashes", "due_at", "history", "key", "level", "message", "published_at")
 
     def __init__(self, key: int, level: int, message: Message, published_at: float) -> None:
         self.key = key
@@ -40,6 +41,7 @@ class Held:
         self.published_at = published_at
         self.attempt = 0
         self.crashes = 0
+        self.history = 0
         self.due_at: float | None = None
 
 
@@ -210,7 +212,9 @@ class MemoryStore:
         self.claimed[key] = (held, holder.id)
         flag = self.flags.get(held.message.id) if self.flags else None
         cancelled = flag is not None and self.in_force(flag, held)
-        return Delivery(held.message, Receipt(key, held.attempt), held.crashes, held.attempt > 1, cancelled)
+        return Delivery(
+            held.message, Receipt(key, held.attempt), held.crashes, held.attempt > 1, cancelled, False, held.history
+        )
 
     def in_force(self, flag: Flag, held: Held) -> bool:
         """Whether a cancellation covers this message: it had not run out when the message came."""
@@ -246,9 +250,12 @@ class MemoryStore:
             self.left(held)
         elif isinstance(verdict, Bury):
             held.crashes += verdict.crashed
+            if not verdict.parked:
+                held.history = 0
             self.dead[held.key] = Buried(held, verdict, now)
         else:
             held.crashes += verdict.crashed
+            held.history = after(held.history, verdict.interruption)
             self.place(held, now + verdict.after_s if verdict.after_s > 0 else None)
         return True
 
@@ -290,6 +297,7 @@ class MemoryStore:
         back = [held for held, holder in self.claimed.values() if holder in over]
         for held in back:
             del self.claimed[held.key]
+            held.history = after(held.history, Cause.HELD_BY_LOST_WORKER)
             self.place(held, None)
         if back:
             self.wake()

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from celeriac.model.entities import Entities
 from celeriac.model.errors import BrokerUnavailable
 from celeriac.model.message import Claim, Delivery, Message, Receipt, Settled, Settlement
-from celeriac.stores.faults import StoreFault, StoreRejected
+from celeriac.stores.faults import StoreFault
 from celeriac.stores.redis_address import Address, options_of
 from celeriac.stores.redis_admin import Admin
 from celeriac.stores.redis_bus import RedisBus
@@ -163,8 +163,6 @@ class RedisQueues:
         """Verdicts, records, follow-ups and the next claim as one step."""
         if not self._is_open:
             self._check_open()
-        if not self.keeps_results and any(settlement.follow_ups for settlement in settlements):
-            raise StoreRejected("results are kept on another server: what follows is published on its own")
         if then_take is None:
             return self._claims.step(settlements, NO_WISH) if settlements else Settled()
         kept = self._take_kept(then_take.queues, then_take.limit)

@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple
 
+from celeriac.model.history import after
 from celeriac.model.message import Ack, Bury, Delivery, Message, Receipt, Record, Release, Settled, Settlement
 from celeriac.stores.faults import StoreFault, StoreRejected, StoreUnavailable
 from celeriac.stores.redis_errors import ServerError, fault
@@ -291,7 +292,9 @@ class Claims:
                 self._add_follow_ups(batch, position, settlement.follow_ups)
         for claim in self._unwanted.values():
             tags.append(claim.tag)
-            batch.others.append((len(tags), "R", claim.step, claim.queue, 0, claim.attempt - 1, claim.crashes))
+            batch.others.append(
+                (len(tags), "R", claim.step, claim.queue, 0, claim.attempt - 1, claim.crashes, claim.history)
+            )
         parking = dict(self._parking)  # others may add to it
         batch.unwanted, batch.parked = tuple(self._unwanted), tuple(parking)
         for claim, due_at in parking.values():
@@ -309,7 +312,8 @@ class Claims:
             if verdict.after_s > 0:
                 self._publisher.note_due(claim.queue, time.time() + verdict.after_s)
             crashes = claim.crashes + verdict.crashed
-            return position, "R", claim.step, claim.queue, verdict.after_s, claim.attempt, crashes
+            history = after(claim.history, verdict.interruption)
+            return position, "R", claim.step, claim.queue, verdict.after_s, claim.attempt, crashes, history
         assert isinstance(verdict, Bury)
         crashes = claim.crashes + verdict.crashed
         parked = 1 if verdict.parked else 0
@@ -345,7 +349,7 @@ class Claims:
             for raw in envelopes[at : at + runs[run + 2]]:
                 key += 1
                 at += 1
-                message, attempts, crashes, _, _, _ = decode_envelope(raw, queue)
+                message, attempts, crashes, history, _, _ = decode_envelope(raw, queue)
                 claim = Held(
                     claim_tag(name, key, step, queue),
                     attempts + 1,
@@ -354,6 +358,7 @@ class Claims:
                     message.id,
                     message.task,
                     crashes,
+                    history,
                     scored_at,
                 )
                 if message.eta_at is not None and message.eta_at > answer.now:
@@ -363,7 +368,15 @@ class Claims:
                     continue
                 held[key] = claim
                 deliveries.append(
-                    Delivery(message, Receipt(key, attempts + 1), crashes, attempts > 0, at in answer.cancelled)
+                    Delivery(
+                        message,
+                        Receipt(key, attempts + 1),
+                        crashes,
+                        attempts > 0,
+                        at in answer.cancelled,
+                        False,
+                        history,
+                    )
                 )
         holder.base = max(holder.base, key)
         return deliveries

@@ -36,6 +36,7 @@ class Held(NamedTuple):
     id: str
     task: str
     crashes: int
+    history: int
     scored_at: float
     """Monotonic time of its place in Celery's index."""
 

@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 import msgspec
 
+from celeriac.model.history import Cause, after
 from celeriac.model.message import Ack, Bury, Claim, Delivery, Message, Receipt, Verdict
 from celeriac.stores.faults import StoreRejected
 from celeriac.stores.levels import LEVELS, NORMAL, check_placeable
@@ -27,7 +28,7 @@ _PROMOTE_MAX = 256
 
 _TAKE = (
     # `cross join` fixes the order of the loops: the planner, knowing no statistics, may choose the other one.
-    "select r.key, r.rank, r.attempt, r.crashes, m.data from ready r cross join message m on m.key=r.key "
+    "select r.key, r.rank, r.attempt, r.crashes, m.data, m.history from ready r cross join message m on m.key=r.key "
     "where r.queue=? order by r.rank, r.key limit ?"
 )
 _NORMAL_RANK = LEVELS - 1 - NORMAL
@@ -47,8 +48,8 @@ class Parcel(NamedTuple):
     data: bytes
 
 
-# (key, rank, attempt before, crashes, data): a claimed row, not yet decoded. Plain, for there are many.
-TakenRow = tuple[int, int, int, int, bytes]
+# (key, rank, attempt before, crashes, data, history): a claimed row, not yet decoded. Plain, for there are many.
+TakenRow = tuple[int, int, int, int, bytes, int]
 
 
 class Haul(NamedTuple):
@@ -131,7 +132,7 @@ def insert(conn: sqlite3.Connection, queues: QueueIds, parcels: Sequence[Parcel]
         name, rank, eta_at, data = parcels[0]
         number = known.get(name) or queues.declare(conn, name)
         last = conn.execute(
-            "insert into message values(max(?, (select ifnull(max(key), 0) + 1 from message)), ?)", (now_us, data)
+            "insert into message values(max(?, (select ifnull(max(key), 0) + 1 from message)), ?, 0)", (now_us, data)
         ).lastrowid
         if eta_at is not None and eta_at > now:
             conn.execute("insert into due values(?,?,?,?,0,0)", (number, eta_at, last, rank))
@@ -150,7 +151,7 @@ def insert(conn: sqlite3.Connection, queues: QueueIds, parcels: Sequence[Parcel]
         else:
             ready.append((number, rank, key))
         key += 1
-    conn.executemany("insert into message values(?,?)", bodies)
+    conn.executemany("insert into message values(?,?,0)", bodies)
     if ready:
         conn.executemany("insert into ready values(?,?,?,0,0)", ready)
     if due:
@@ -223,7 +224,7 @@ def _claim_one(conn: sqlite3.Connection, node: int, queue: int, place: tuple[int
     """Claim the message that is ready there, at (rank, key)."""
     where = (queue, *place)
     row: TakenRow = conn.execute(
-        "select r.key, r.rank, r.attempt, r.crashes, m.data from ready r cross join message m on m.key=r.key "
+        "select r.key, r.rank, r.attempt, r.crashes, m.data, m.history from ready r cross join message m on m.key=r.key "
         "where r.queue=? and r.rank=? and r.key=?",
         where,
     ).fetchone()
@@ -237,7 +238,7 @@ def _claim_one(conn: sqlite3.Connection, node: int, queue: int, place: tuple[int
 
 def _cancelled(conn: sqlite3.Connection, taken: Iterable[TakenRow]) -> frozenset[int]:
     keys: set[int] = set()
-    for key, _, _, _, data in taken:
+    for key, _, _, _, data, _ in taken:
         with suppress(*UNREADABLE):
             task_id = _decode(data).id
             if conn.execute(
@@ -268,14 +269,14 @@ def deliveries(haul: Haul) -> tuple[list[Delivery], list[Damaged]]:
     good: list[Delivery] = []
     bad: list[Damaged] = []
     cancelled = haul.cancelled
-    for key, _, before, crashes, data in haul.rows:
+    for key, _, before, crashes, data, history in haul.rows:
         receipt = _new_receipt(Receipt, (key, before + 1))
         try:
             message = _decode(data)
         except UNREADABLE as exc:
             bad.append(Damaged(receipt, f"the stored message is damaged: {exc}", data))
             continue
-        good.append(Delivery(message, receipt, crashes, before > 0, key in cancelled))
+        good.append(Delivery(message, receipt, crashes, before > 0, key in cancelled, False, history))
     return good, bad
 
 
@@ -344,6 +345,8 @@ def _conclude(conn: sqlite3.Connection, receipt: Receipt, row: tuple[int, int, i
     elif isinstance(verdict, Bury):
         (data,) = conn.execute("select data from message where key=?", (key,)).fetchone()
         message = _decode(data)
+        if not verdict.parked:
+            conn.execute("update message set history=0 where key=? and history", (key,))
         conn.execute(
             "insert into dead values(?,?,?,?,?,?,?,?,?,?)",
             (
@@ -360,7 +363,15 @@ def _conclude(conn: sqlite3.Connection, receipt: Receipt, row: tuple[int, int, i
             ),
         )
     else:
+        if verdict.interruption:
+            count_start(conn, key, verdict.interruption)
         release(conn, key, (queue, rank, attempt, crashes + verdict.crashed), verdict.after_s)
+
+
+def count_start(conn: sqlite3.Connection, key: int | str, cause: Cause) -> None:
+    """Add one start to the run history of a message."""
+    (history,) = conn.execute("select ifnull(max(history), 0) from message where key=?", (key,)).fetchone()
+    conn.execute("update message set history=? where key=?", (after(history, cause), key))
 
 
 def release(conn: sqlite3.Connection, key: int | str, row: tuple[int, int, int, int], after_s: float) -> None:

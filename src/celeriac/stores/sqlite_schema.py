@@ -3,7 +3,7 @@
 A message's key is the microsecond at which it was accepted, or one more than the largest key there is,
 whichever is larger: keys grow in the order of publishing, tell the time, and cost no counter.
 A message's bytes are written once; what changes about it lies in a small row in exactly one of
-``ready``, ``due``, ``claimed`` and ``dead``.
+``ready``, ``due``, ``claimed`` and ``dead``. Only its run history, which rarely changes, is stored with the bytes.
 """
 
 from __future__ import annotations
@@ -94,7 +94,11 @@ def _add_joins(conn: sqlite3.Connection) -> None:
     _run(conn, _JOINS)
 
 
-MIGRATIONS: tuple[Migration, ...] = (_create, _add_kv, _walk_results, _add_joins)
+def _add_history(conn: sqlite3.Connection) -> None:
+    conn.execute("alter table message add column history int not null default 0")
+
+
+MIGRATIONS: tuple[Migration, ...] = (_create, _add_kv, _walk_results, _add_joins, _add_history)
 """Step n makes version n + 1 of version n. Never change a step that was released: add one."""
 
 

@@ -10,6 +10,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 
+from celeriac.model.history import Cause
 from celeriac.stores import sqlite_messages as messages_sql
 from celeriac.stores.sqlite import SqliteStore
 from celeriac.stores.sqlite_bells import bell_of, forget_lost_databases
@@ -161,7 +162,10 @@ class Sweeper:
 
 def _return_claims(conn: sqlite3.Connection, node: int, running: set[int]) -> int:
     """Put a dead holder's messages back; those that were running have one crash more."""
-    count: int = conn.execute("select count(*) from claimed where node=?", (node,)).fetchone()[0]
+    keys = conn.execute("select key from claimed where node=?", (node,)).fetchall()
+    for (key,) in keys:
+        # One that is not marked as running may have finished without being committed.
+        messages_sql.count_start(conn, key, Cause.WORKER_LOST if key in running else Cause.HELD_BY_LOST_WORKER)
     for key in running:
         row = conn.execute(
             "select queue, rank, attempt, crashes + 1 from claimed where key=? and node=?", (key, node)
@@ -171,7 +175,7 @@ def _return_claims(conn: sqlite3.Connection, node: int, running: set[int]) -> in
             messages_sql.release(conn, key, row, _PAUSE_AFTER_CRASH_S.get(row[3], 0.0))
     conn.execute("insert into ready select queue, rank, key, attempt, crashes from claimed where node=?", (node,))
     conn.execute("delete from claimed where node=?", (node,))
-    return count
+    return len(keys)
 
 
 def _is_bound(path: Path) -> bool:

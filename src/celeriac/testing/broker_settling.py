@@ -9,7 +9,8 @@ from functools import partial
 import pytest
 
 from celeriac.model.errors import BrokerRejected
-from celeriac.model.message import Ack, Bury, Claim, Delivery, Receipt, Release, Settlement, Verdict
+from celeriac.model.history import Cause, attempt_of, cause_of
+from celeriac.model.message import Ack, Bury, Claim, Delivery, Receipt, Release, Settlement, Verdict, history_of
 from celeriac.model.ports import BrokerAdmin
 from celeriac.testing.broker_bench import NEVER_S, SHORT_LEASE_S, BrokerBench, ids_of, record
 from celeriac.testing.clients import ever_longer, let_pass, scale, wait_until
@@ -69,6 +70,17 @@ class Settling(BrokerBench):
             counts.append(held.crashes)
             self.settle(held.receipt, Release())
         assert counts == ([1, 1, 2] if self.facts.counts_crashes else [0, 0, 0])
+
+    def test_the_run_history_counts_releases_of_started_tasks_only(self) -> None:
+        self.publish("a")
+        held = self.take_one()
+        self.needs(held.history is not None, "keeps no run history")
+        seen: list[tuple[int, Cause]] = []
+        for verdict in (Release(), Release(crashed=True), Release(), Release(cause=Cause.SHUTDOWN), Release()):
+            self.settle(held.receipt, verdict)
+            held = self.take_one()
+            seen.append((attempt_of(history_of(held)), cause_of(history_of(held))))
+        assert seen == [(1, Cause.NONE), *[(2, Cause.PROCESS_DIED)] * 2, *[(3, Cause.SHUTDOWN)] * 2]
 
     def test_a_buried_message_is_not_delivered(self) -> None:
         self.publish("a")
@@ -219,7 +231,7 @@ class Settling(BrokerBench):
         self.publish("first")
         receipt = self.take_one().receipt
         follow_ups = (self.message("next"), self.message("aside", "other", priority="high"))
-        if not self.facts.atomic_commit:
+        if not (self.facts.atomic_commit or self.facts.atomic_follow_ups):
             with pytest.raises(BrokerRejected):
                 self.settle(receipt, follow_ups=follow_ups)
             assert not self.settle(receipt).stale, "a refused settlement must leave the claim"

@@ -8,6 +8,7 @@ import time
 import pytest
 
 from celeriac.model.errors import BrokerRejected
+from celeriac.model.history import attempt_of
 from celeriac.model.message import Bury, Depth, Release, Settlement, Verdict, WaitingState
 from celeriac.testing.broker_bench import NEVER_S, PROMPT_S, BrokerBench, ids_of, record
 from celeriac.testing.clients import let_pass, scale
@@ -169,6 +170,18 @@ class Tools(BrokerBench):
         assert (again.message.id, again.message.priority, again.crashes) == ("a", "low", 0)
         assert not self.admin.dead(None, 10)
         assert self.admin.revive(["a"]) == 0, "it is dead no more"
+
+    def test_a_parked_letter_keeps_its_run_history_and_a_dead_one_does_not(self) -> None:
+        self.publish("a")
+        held = self.take_one()
+        self.needs(held.history is not None, "keeps no run history")
+        self.settle(held.receipt, Release(crashed=True))
+        held = self.take_one()
+        for parked, attempt in ((True, 2), (False, 1)):
+            self.settle(held.receipt, Bury("why", parked))
+            assert self.admin.revive(["a"]) == 1
+            held = self.take_one()
+            assert attempt_of(held.history or 0) == attempt
 
     def test_a_receipt_from_before_the_burial_is_stale_after_the_revival(self) -> None:
         self.publish("a")

@@ -8,6 +8,7 @@ tasks noted.
   that was given up without having been killed three times.
 - *Completed twice*: a task of which more than one final record was committed. The store keeps only one, so a book
   counts them as they are written: triggers in the transactions of a file, or what a server says that it does.
+- *Silently repeated*: a task that was started again more often than the workers' logs say.
 - *Recovery*: from the kill of a process until every task that it held or was running is at work or done again, as
   `chaos_judge.recoveries` has it.
 """
@@ -229,6 +230,7 @@ class _Proof:
             waiting=self._book.waiting(),
             problems=tuple(problems),
             may_repeat=bool(self._book.reply_to),
+            warned=cast.warned(),
         )
 
     def _claims(self) -> list[Claim]:

@@ -5,10 +5,12 @@ from __future__ import annotations
 import json
 import os
 import random
+import re
 import signal
 import subprocess
 import sys
 import time
+from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -31,6 +33,7 @@ _UNASKED_MAX = 5
 _NAP_S = 0.02
 _EMPTY_LOOKS = 3
 _TAIL_CHARS = 1500
+_REPEAT = re.compile(r"\[([\w-]+)\] (?:is starting again|may have run before) \(attempt ")
 
 
 class ChaosError(Exception):
@@ -97,6 +100,11 @@ class Cast:
 
     def _log(self, number: int) -> Path:
         return Path(self._scene.folder) / f"worker-{number}.log"
+
+    def warned(self) -> Counter[str]:
+        """Return how often the logs of all workers name each task id as repeated, or possibly repeated."""
+        logs = (self._log(number).read_text(errors="replace") for number in range(1, self._started + 1))
+        return Counter(task_id for text in logs for task_id in _REPEAT.findall(text))
 
     def await_ready(self) -> None:
         """Wait until all take work. Raises ChaosError."""

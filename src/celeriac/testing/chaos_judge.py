@@ -76,6 +76,8 @@ class Evidence(Struct, frozen=True):
     may_repeat: bool = False
     """Completions are not recorded in one step with the acknowledgement: who dies in between leaves a task that is
     completed again, and rightly so."""
+    warned: Mapping[str, int] | None = None
+    """How often the workers' logs name each task as repeated, or possibly repeated. None if they were not read."""
 
 
 class Recovery(Struct, frozen=True):
@@ -129,6 +131,7 @@ def judge(evidence: Evidence, recovery_max_s: float) -> Report:
     problems = [
         *_named("lost", lost),
         *([] if evidence.may_repeat else _named("completed twice", doubled)),
+        *_named("started again without a warning in the log", _silent_repeats(evidence, begun)),
         *_contradictions(evidence, completed),
         *evidence.problems,
     ]
@@ -172,6 +175,12 @@ def _named(what: str, ids: Sequence[str]) -> list[str]:
 def _is_lost(final: Final | None, begun: int) -> bool:
     """No result; or given up, though it was not killed so often as to deserve it."""
     return final is None or final.state not in READY_STATES or (final.state != SUCCESS and begun < CRASHES_MAX)
+
+
+def _silent_repeats(evidence: Evidence, begun: Mapping[str, int]) -> list[str]:
+    """Return the tasks that were started again more often than the logs say."""
+    warned = evidence.warned
+    return [] if warned is None else [each for each, count in begun.items() if count - 1 > warned.get(each, 0)]
 
 
 def _contradictions(evidence: Evidence, completed: Mapping[str, int]) -> list[str]:

@@ -8,6 +8,7 @@ from typing import Any
 
 from celeriac.core.engine import step as engine
 from celeriac.core.engine.effects import (
+    Dropped,
     Effect,
     Exit,
     Interrupt,
@@ -73,6 +74,7 @@ class SimNode:
             Retire: self._retire,
             Settle: self._settle,
             Note: self._note,
+            Dropped: self._dropped,
             Exit: self._exit,
         }
         world.store.join(number, world.now)
@@ -262,6 +264,9 @@ class SimNode:
             for receipt in lost:
                 del self.held[receipt]
             self.world.after(self.world.lag(0.0002), self.hear, LeaseLost(tuple(lost)))
+
+    def _dropped(self, _effect: Dropped) -> None:
+        self._tell("note", state="outcome_dropped")
 
     def _note(self, effect: Note) -> None:
         self._tell("note", state=effect.action)

@@ -19,7 +19,9 @@ EXTRA = "x-celeriac"
 """The header for what has no place elsewhere; headers that begin so are no task's."""
 
 _COUNT_MAX = 10**9 - 1
-_read = re.compile(r"celeriac/1 (\d{1,9}) (\d{1,9}) (-|r?f?s?x?)(?: ([A-Za-z0-9:._-]{1,120}))?").fullmatch
+_read = re.compile(
+    r"celeriac/1 (\d{1,9}) (\d{1,9})(?:/(\d{1,9}))? (-|r?f?s?x?)(?: ([A-Za-z0-9:._-]{1,120}))?"
+).fullmatch
 
 
 class Marks(Struct, frozen=True, gc=False):
@@ -36,6 +38,8 @@ class Marks(Struct, frozen=True, gc=False):
     """It was published as a follow-up of another message."""
     suspect: bool = False
     """It came back from somebody who may have died of it, and has not run to its end since."""
+    history: int = 0
+    """Earlier starts of its task (see `model.history`)."""
 
 
 NO_MARKS = Marks()
@@ -45,17 +49,19 @@ def app_id_of(marks: Marks, extra: bool) -> str:
     """The text that stands in `app_id`; `extra` announces the header `x-celeriac`."""
     flags = "r" * marks.running + "f" * marks.follows + "s" * marks.suspect + "x" * extra
     attempts, crashes = min(marks.attempts, _COUNT_MAX), min(marks.crashes, _COUNT_MAX)
-    text = f"{BEGIN}{attempts} {crashes} {flags or '-'}"
+    history = f"/{min(marks.history, _COUNT_MAX)}" if marks.history else ""
+    text = f"{BEGIN}{attempts} {crashes}{history} {flags or '-'}"
     return f"{text} {marks.copy}" if marks.copy else text
 
 
 def marks_in(app_id: str) -> tuple[Marks, bool] | None:
     """The marks that an `app_id` says, and whether there is more in `x-celeriac`; None if it is somebody else's."""
     found = _read(app_id)
-    if found is None or not found[3]:
+    if found is None or not found[4]:
         return None
-    attempts, crashes, flags, copy = found.groups()
-    return Marks(int(attempts), int(crashes), "r" in flags, copy or "", "f" in flags, "s" in flags), "x" in flags
+    attempts, crashes, history, flags, copy = found.groups()
+    marks = Marks(int(attempts), int(crashes), "r" in flags, copy or "", "f" in flags, "s" in flags, int(history or 0))
+    return marks, "x" in flags
 
 
 def encoded_app_id(marks: Marks) -> bytes:

@@ -4,7 +4,7 @@ One JSON object, as Celery writes it: ``body`` (base64), ``content-encoding``, `
 ``properties``. Ours begin with a marker that Celery's readers pass over and scripts in the store read without parsing
 the rest::
 
-    {"celeriac": [1, <eta in POSIX seconds or null>, <deliveries>, <crashes>, <suspect 0 or 1>], "body": ...
+    {"celeriac": [1, <eta in POSIX seconds or null>, <deliveries>, <crashes>, <run history>], "body": ...
 
 A message that came without one gets it when it is put back. Headers, and the caller's own properties, stand in the
 envelope as they are and come back byte for byte. What of a `Message` has no place in it (a task name that no header
@@ -24,6 +24,7 @@ import msgspec
 from msgspec import Meta, Raw, Struct
 
 from celeriac.model.errors import BrokerRejected, DecodeError
+from celeriac.model.history import Cause, after
 from celeriac.model.message import Message, Priority
 from celeriac.wire.envelope_parts import (
     COUNT_MAX,
@@ -48,6 +49,8 @@ PRIORITY_MAX = 9
 _DIGEST_CHARS = 24
 _TAG = b'"delivery_tag": "'
 _MODE = b'"delivery_mode": 2, '
+_RESTORED = after(0, Cause.REDELIVERED)
+"""The history of a message that was restored from one of Celery's workers."""
 
 _encode = msgspec.json.Encoder().encode
 
@@ -59,7 +62,8 @@ class Envelope(NamedTuple):
     attempts: int
     """How often it was delivered before."""
     crashes: int
-    suspect: bool
+    history: int
+    """Earlier starts of the task (see `model.history`)."""
     exchange: str
     routing_key: str
 
@@ -283,7 +287,8 @@ def decode_envelope(raw: bytes, queue: str) -> Envelope:
         mark[1],
         sent.reply_to,
     )
-    return Envelope(message, mark[2] or int(info.redelivered), mark[3], bool(mark[4]), info.exchange, info.routing_key)
+    history = mark[4] or info.redelivered * _RESTORED
+    return Envelope(message, mark[2] or int(info.redelivered), mark[3], history, info.exchange, info.routing_key)
 
 
 def _patient(raw: bytes, queue: str) -> Envelope:
@@ -319,9 +324,9 @@ def _envelope(parts: Parts, raw: bytes, queue: str) -> Envelope:
     if task is None and parts.task is None:
         task, task_id, eta_at = names_in_body(parts)
     if mark is not None:
-        _, eta_at, attempts, crashes, suspect = mark
+        _, eta_at, attempts, crashes, history = mark
     else:
-        attempts = crashes = suspect = 0
+        attempts = crashes = history = 0
         if eta is not None:
             eta_at = _moment(eta)
     known_as = parts.id or task_id or parts.correlation_id
@@ -343,7 +348,7 @@ def _envelope(parts: Parts, raw: bytes, queue: str) -> Envelope:
         ),
         attempts or int(parts.redelivered),
         crashes,
-        bool(suspect),
+        history or parts.redelivered * _RESTORED,
         parts.exchange,
         parts.routing_key or queue,
     )
@@ -376,4 +381,4 @@ def _unreadable(raw: bytes, queue: str, reason: str) -> Envelope:
         content_encoding="binary",
         properties=_encode({"unreadable": reason}),
     )
-    return Envelope(message, 0, 0, False, "", queue)
+    return Envelope(message, 0, 0, 0, "", queue)

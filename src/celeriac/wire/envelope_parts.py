@@ -217,8 +217,8 @@ def _mark(value: object) -> tuple[int, float | None, int, int, int] | None:
         return None  # nor NaN, which is not between any two numbers
     if not all(type(count) is int and count >= 0 for count in counts):
         return None
-    deliveries, crashes, suspect = (min(count, COUNT_MAX) for count in counts)
-    return 1, None if eta is None else float(eta), deliveries, crashes, suspect
+    deliveries, crashes, history = (min(count, COUNT_MAX) for count in counts)
+    return 1, None if eta is None else float(eta), deliveries, crashes, history
 
 
 def _body(value: object, encoding: object) -> bytes:

@@ -32,7 +32,8 @@ class JobFrame(Struct, frozen=True, gc=False, array_like=True):
     key: int
     message: Message
     attempt: int
-    crashes: int
+    history: int
+    """Earlier starts of the task (see `model.history`)."""
     redelivered: bool
     conclude: tuple[str, str, tuple[Any, ...]] | None = None
     tells: bool = False

@@ -17,6 +17,7 @@ from celeriac.model import states
 from celeriac.model.call import RequestFields
 from celeriac.model.context import LINKS, Run, Started, amended, get_current_run
 from celeriac.model.errors import BackendError, BackendUnavailable, EncodeError, ImproperlyConfigured, Reject, Replaced
+from celeriac.model.history import Cause
 from celeriac.model.message import Ack, Bury, Message, Record, Release, Verdict
 from celeriac.model.policy import TaskPolicy
 from celeriac.model.run import Outcome, Performed, Said
@@ -303,7 +304,9 @@ class Ending(Struct, eq=False):
         if state == states.REJECTED:
             raised = outcome.raised
             if isinstance(raised, Reject) and raised.requeue:
-                return Release(self.goes_back_after_s)
+                return Release(
+                    self.goes_back_after_s, cause=Cause.NOT_STORED if self.goes_back_after_s else Cause.REQUEUED
+                )
             return Bury(f"rejected: {reason_of(raised)}")
         if self.unsendable is not None:
             return Bury(f"its retry could not be sent: {reason_of(self.unsendable)}")

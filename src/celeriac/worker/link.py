@@ -15,7 +15,8 @@ from typing import Any
 from celeriac.model.errors import BackendRejected, BrokerRejected, ImproperlyConfigured, OperationalError
 from celeriac.model.message import Ack, Bury, Claim, Delivery, Receipt, Settled, Settlement
 from celeriac.model.ports import Backend, Broker, Clock, Kv
-from celeriac.model.server import Fenced, Securing
+from celeriac.model.server import Deduplicating, Fenced, Securing
+from celeriac.worker import task_log
 from celeriac.worker.link_news import Arrived, Commit, Committed, LinkNews, Trouble
 
 _RETRY_FIRST_S = 0.05
@@ -37,9 +38,16 @@ AWAY = (OperationalError, ImproperlyConfigured)
 that may not be written): they will, and what is held here would be lost with this process."""
 
 
+def _log_dropped(settlements: Sequence[Settlement], reason: str) -> None:
+    """Log each outcome among settlements that are not committed."""
+    for one in settlements:
+        if one.head is not None and not (isinstance(one.verdict, Bury) and one.verdict.parked):
+            task_log.outcome_dropped(one.head, reason)
+
+
 class Committer:
-    """Carries settlements to broker and backend: one transaction where they share a store, else publish,
-    write, acknowledge, in that order."""
+    """Carries settlements to broker and backend: one transaction where they share a store, else records first
+    and the acknowledgement last. Follow-ups go with the acknowledgement if the broker can do that, else before the records."""
 
     def __init__(self, broker: Broker, backend: Backend | None, trouble: Trouble) -> None:
         self._broker = broker
@@ -48,6 +56,8 @@ class Committer:
         facts = broker.facts
         self._fenced = broker if isinstance(broker, Fenced) and not facts.atomic_commit else None
         self._one_step = facts.atomic_commit and (backend is None or backend.facts.store_id == facts.store_id)
+        self._sends_with_ack = facts.atomic_commit or facts.atomic_follow_ups
+        self._deduplicating = broker if isinstance(broker, Deduplicating) else None
         self.claims = facts.claims_in_settle
         self.pushes = facts.lease == "connection"
         self._published: dict[int, Settlement] = {}
@@ -63,6 +73,8 @@ class Committer:
             if len(settlements) == 1 and claim is None:
                 return self._alone(settlements[0], exc)
             return self._one_by_one(settlements, claim)
+        if settled.stale:
+            _log_dropped([one for one in settlements if one.receipt in settled.stale], task_log.LEASE_LOST)
         passing = [one for one in settlements if one.passed]
         if passing:
             self._forget(passing, settled)
@@ -99,7 +111,7 @@ class Committer:
         return Commit(Settled(tuple(stale), deliveries), tuple(refused), fault)
 
     def _in_order(self, settlements: Sequence[Settlement], claim: Claim | None) -> Settled:
-        """Publish, write, acknowledge."""
+        """Commit in several steps, of which the acknowledgement is the last."""
         lost = self._lost(settlements)
         if lost:
             # Somebody else has them by now: nothing of theirs is to be seen.
@@ -107,14 +119,22 @@ class Committer:
                 if one.receipt in lost:
                     self._published.pop(id(one), None)
             settlements = [one for one in settlements if one.receipt not in lost]
-        for settlement in settlements:
+        for settlement in () if self._sends_with_ack else settlements:
             if settlement.follow_ups and id(settlement) not in self._published:
-                self._broker.publish(settlement.follow_ups)
+                if self._deduplicating is None or settlement.receipt is None:
+                    self._broker.publish(settlement.follow_ups)
+                else:
+                    self._deduplicating.publish_follow_ups(settlement.receipt, settlement.follow_ups)
                 self._published[id(settlement)] = settlement
         records = [record for settlement in settlements for record in settlement.records]
         if records and self._backend is not None:
             self._backend.write(records)
-        bare = [Settlement(s.receipt, s.verdict) for s in settlements if s.receipt is not None]
+        if self._sends_with_ack:
+            bare = [
+                Settlement(s.receipt, s.verdict, (), s.follow_ups) for s in settlements if s.receipt or s.follow_ups
+            ]
+        else:
+            bare = [Settlement(s.receipt, s.verdict) for s in settlements if s.receipt is not None]
         settled = self._broker.settle(bare, claim)
         for settlement in settlements:
             self._published.pop(id(settlement), None)
@@ -147,6 +167,7 @@ class Committer:
             )
         # Said when it is so: where the store refuses this as well, all of it is tried again.
         self._trouble("settlement_refused", f"an outcome cannot be stored and its message is buried: {exc}")
+        _log_dropped([settlement], f"the store refused it: {exc}")
         return settled
 
 
@@ -166,6 +187,7 @@ class Link:
         trouble: Trouble,
     ) -> None:
         self._broker = broker
+        self._securing = broker if isinstance(broker, Securing) else None
         self._committer = committer
         self._claims_in_commit = committer.claims
         self._queues = queues
@@ -251,6 +273,7 @@ class Link:
         while self.pending and self._clock.monotonic() < deadline:
             time.sleep(_LAST_COMMIT_PAUSE_S)
             self.step()
+        _log_dropped([*self._aside, *self._pending], "the worker stopped before the outcome could be stored")
 
     def rung(self) -> None:
         """The bell rang."""
@@ -292,9 +315,7 @@ class Link:
             return []
         news: list[LinkNews] = []
         if self._confirm or stale:
-            left = {one.receipt for one in (*self._aside, *(() if commit is None else commit.left))}
-            news.append(Committed(tuple(r for r in self._confirm if r not in stale and r not in left), stale))
-            self._confirm = {r for r in self._confirm if r in left}
+            news.append(self._confirmed(commit, stale))
         if commit is not None:
             self._pending = []
             if commit.fault is not None and self._is_left(commit, commit.fault, now):
@@ -325,6 +346,15 @@ class Link:
         due_at = inf if not self._want or not self._queues else self._look_at if self._looked else 0.0
         self.due_at = min(due_at, self._aside_at)
         return news
+
+    def _confirmed(self, commit: Commit | None, stale: tuple[Receipt, ...]) -> Committed:
+        """Return which acknowledgements of at-most-once tasks are committed, so that these may start."""
+        left = {one.receipt for one in (*self._aside, *(() if commit is None else commit.left))}
+        done = tuple(r for r in self._confirm if r not in stale and r not in left)
+        self._confirm = {r for r in self._confirm if r in left}
+        if done and self._securing is not None:
+            self._securing.flush()
+        return Committed(done, stale)
 
     def _is_left(self, commit: Commit, fault: Exception, now: float) -> bool:
         """Keep what is not committed; True if nothing else is to be tried now."""

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from celeriac.core.engine import effects as fx
 from celeriac.core.engine import events as ev
 from celeriac.core.engine.step import new_state, start, step
-from celeriac.model.message import Delivery, Receipt, Record, Release, Settlement
+from celeriac.model.message import Delivery, Receipt, Record, Release, Settlement, history_of
 from celeriac.model.policy import TaskPolicy
 from celeriac.model.ports import Backend, Clock, Pollable
 from celeriac.pools.hosted import HostedPool
@@ -289,7 +289,7 @@ class Node:
                 self._from_child(gone.child, [word for word in gone.last_words if not isinstance(word, Hello)], events)
                 if self._watched is not None:
                     self._watched.died(gone.child, gone.running)
-                events.append(ev.Died(gone.child, gone.running, gone.status))
+                events.append(ev.Died(gone.child, gone.running, gone.status, gone.garbled))
             else:
                 events.append(self._stops.heard(item))
 
@@ -331,7 +331,7 @@ class Node:
                             key if isinstance(key, int) and final is None else 0,
                             delivery.message,
                             attempt,
-                            delivery.crashes,
+                            delivery.history or (history_of(delivery) if delivery.redelivered else 0),
                             delivery.redelivered,
                             None if final is None else (final.state, final.error, final.args),
                             is_watched,
@@ -362,6 +362,8 @@ class Node:
             self._pool.retire(effect.child)
         elif isinstance(effect, fx.Note):
             write_note(effect, self._pool)
+        elif isinstance(effect, fx.Dropped):
+            task_log.outcome_dropped(effect.head, task_log.LEASE_LOST)
         elif isinstance(effect, fx.Exit):
             self._exit = effect.code
 
@@ -382,7 +384,7 @@ class Node:
                     self._received.set_aside(task_id)
                 if item.confirm:
                     confirm.append(receipt)
-            settlements.append(Settlement(receipt, item.verdict, records, item.follow_ups, item.passed))
+            settlements.append(Settlement(receipt, item.verdict, records, item.follow_ups, item.passed, item.head))
         self._link.settle(settlements, confirm)
 
     def _write_records(self) -> None:

@@ -37,6 +37,7 @@ from celeriac.model.errors import (
     DecodeError,
     ImproperlyConfigured,
 )
+from celeriac.model.history import Cause, attempt_of, cause_of
 from celeriac.model.large import BLOB
 from celeriac.model.message import Bury, Head, Message, Record, Release
 from celeriac.model.policy import TaskPolicy
@@ -63,13 +64,14 @@ def perform(
     seat: Seat,
     *,
     redelivered: bool = False,
+    history: int = 0,
     conclude: Final | None = None,
 ) -> Performed:
     """Run what `message` asks for. With `conclude`, only say that the run ended so: hooks and record, no body.
 
     Raises only what must end the process: MemoryError, SystemExit, KeyboardInterrupt.
     """
-    ending = _begin(tasks, message, seat, redelivered, conclude)
+    ending = _begin(tasks, message, seat, redelivered, history, conclude)
     if isinstance(ending, Performed):
         return ending
     run, fields = ending.run, ending.fields
@@ -95,12 +97,12 @@ def perform(
 
 
 async def perform_async(
-    tasks: Mapping[str, Runnable], message: Message, seat: Seat, *, redelivered: bool = False
+    tasks: Mapping[str, Runnable], message: Message, seat: Seat, *, redelivered: bool = False, history: int = 0
 ) -> Performed:
     """`perform` for a coroutine task, on the running loop, in an `asyncio.Task` of its own."""
 
     def begin(message: Message) -> Ending | Performed:
-        return _begin(tasks, message, seat, redelivered, None)
+        return _begin(tasks, message, seat, redelivered, history, None)
 
     # Large bodies come and go beside the loop, on which others run.
     ending = await beside(begin, message) if message.content_type == BLOB else begin(message)
@@ -146,18 +148,20 @@ class JobSeat(Seat):
         conclude = None if job.conclude is None else Final(*job.conclude)
         self.tells = job.tells
         try:
-            return perform(self._tasks, job.message, self, redelivered=job.redelivered, conclude=conclude)
+            return perform(
+                self._tasks, job.message, self, redelivered=job.redelivered, history=job.history, conclude=conclude
+            )
         finally:
             self.early = None
 
     def perform_async(self, job: JobFrame) -> Coroutine[Any, Any, Performed]:
         """Run one job of a coroutine task, in an `asyncio.Task` of its own."""
         self.tells = job.tells
-        return perform_async(self._tasks, job.message, self, redelivered=job.redelivered)
+        return perform_async(self._tasks, job.message, self, redelivered=job.redelivered, history=job.history)
 
 
 def _begin(
-    tasks: Mapping[str, Runnable], message: Message, seat: Seat, redelivered: bool, conclude: Final | None
+    tasks: Mapping[str, Runnable], message: Message, seat: Seat, redelivered: bool, history: int, conclude: Final | None
 ) -> Ending | Performed:
     """All that comes before the body; what became of it, if there is no body to run."""
     env = seat.env
@@ -175,7 +179,10 @@ def _begin(
             return _conclude_unknown(tasks, message, env, fields, conclude)
         return Performed(states.REJECTED, Bury(f"task {fields.task!r} is not registered here", parked=True))
     policy = task.policy
-    run = Run(task, context_of(fields, policy, env.place, redelivered), collects=True, waiting=seat.waiting)
+    if history and policy.acks_late is False and cause_of(history) is Cause.HELD_BY_LOST_WORKER:
+        history = 0  # it would have been acknowledged before its start
+    attempt = attempt_of(history) if history else 1
+    run = Run(task, context_of(fields, policy, env.place, redelivered, attempt), collects=True, waiting=seat.waiting)
     ignored = policy.ignore_result if fields.ignore_result is None else fields.ignore_result
     ending = Ending(env, run, policy, fields, ignored, seat.tells)
     if fields.is_linked:
@@ -194,6 +201,8 @@ def _begin(
                 return _refuse(ending, error)
     if conclude is not None:
         return _conclude(ending, conclude)
+    if attempt > 1:
+        task_log.task_repeated(fields, attempt, cause_of(history))
     if env.results.track_started if policy.track_started is None else policy.track_started:
         ending.report_start()
     return ending

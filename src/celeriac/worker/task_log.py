@@ -13,6 +13,7 @@ from typing import Any
 
 from celeriac.model import states
 from celeriac.model.call import RequestFields
+from celeriac.model.history import Cause
 from celeriac.model.message import Head
 from celeriac.model.run import Outcome, Runnable
 from celeriac.wire.exceptions import text_of
@@ -37,6 +38,25 @@ LOG_PUT_OFF = "Message %(id)s of task %(name)s goes back to its queue, since its
 LOG_NOT_PUT_AWAY = (
     "Task %(name)s[%(id)s]: its large result or messages travel whole, since they cannot be put away: %(exc)s"
 )
+LOG_REPEATED = "Task %(name)s[%(id)s] is starting again (attempt %(attempt)d): %(reason)s"
+LOG_MAYBE_REPEATED = "Task %(name)s[%(id)s] may have run before (attempt %(attempt)d): %(reason)s"
+LOG_DROPPED = "Task %(name)s[%(id)s]: the outcome of this run is dropped: %(reason)s"
+
+LEASE_LOST = "this worker lost its lease on the message, which is delivered again"
+
+_REPEATS = {
+    Cause.WORKER_LOST: (LOG_REPEATED, "its previous worker was lost"),
+    Cause.PROCESS_DIED: (LOG_REPEATED, "the process that ran it died"),
+    Cause.SHUTDOWN: (LOG_REPEATED, "it was still running when the shutdown grace period of its worker ended"),
+    Cause.NEIGHBOUR: (LOG_REPEATED, "its process was killed to stop another task"),
+    Cause.TIME_LIMIT: (LOG_REPEATED, "it exceeded its hard time limit and has acks_on_timeout=False"),
+    Cause.REQUEUED: (LOG_REPEATED, "it raised Reject(requeue=True)"),
+    Cause.NOT_STORED: (LOG_REPEATED, "the outcome of its previous run could not be stored"),
+    Cause.HELD_BY_LOST_WORKER: (LOG_MAYBE_REPEATED, "its previous worker was lost while it held the message"),
+    Cause.REDELIVERED: (LOG_MAYBE_REPEATED, "it was delivered before, to a worker that was lost or gave it back"),
+    Cause.UNREADABLE: (LOG_MAYBE_REPEATED, "the output of the process that held it was corrupt"),
+    Cause.SENT_TWICE: (LOG_MAYBE_REPEATED, "the task before it may have sent it twice, and no state_backend is set"),
+}
 
 _ASIDE_MAX = 65_536
 """So many messages that were set aside are remembered; beyond it some are told of again."""
@@ -67,6 +87,19 @@ class Received:
         if len(self._aside) >= _ASIDE_MAX:
             self._aside.clear()
         self._aside.add(task_id)
+
+
+def task_repeated(fields: RequestFields, attempt: int, cause: Cause) -> None:
+    """Log that a task starts which was, or may have been, started before."""
+    text, reason = _REPEATS[cause]
+    data = _data(fields, attempt=attempt, cause=cause.name.lower(), reason=reason)
+    _write(logging.WARNING, "task.repeated", text, data)
+
+
+def outcome_dropped(head: Head, reason: str) -> None:
+    """Log that the outcome of a run is not committed."""
+    data = {"id": head.id, "name": head.shadow or head.task, "reason": reason}
+    _write(logging.WARNING, "task.outcome_dropped", LOG_DROPPED, data)
 
 
 def task_ended(task: Runnable, fields: RequestFields, outcome: Outcome, resent: bool = True) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from types import ModuleType
@@ -98,28 +97,24 @@ def test_a_task_stays_claimed_until_its_result_is_stored(pair: Pair):
     assert lines(pair.folder / "ran") == ["once"]
 
 
-def test_what_follows_is_published_before_the_result_and_the_result_before_the_acknowledgement(pair: Pair):
+def test_what_follows_is_committed_with_the_acknowledgement_after_the_result(pair: Pair):
     add, record = pair.jobs.add, pair.jobs.record
     pair.start()
     assert add.delay(1, 1).get(timeout=20) == 2
     pair.break_way_to_results()
 
     sent = chain(record.s("first"), record.si("second")).apply_async()
-    # The second is there while the result of the first cannot be written, and the first is claimed all the while.
+    # While the result of the first cannot be written, it stays claimed and the second is not published.
     eventually(lambda: lines(pair.folder / "first"))
-    eventually(lambda: pair.left() >= 2 or lines(pair.folder / "second"), 15)
-    assert pair.claimed() >= 1
+    eventually(lambda: "does not answer, trying again" in pair.workers[0].output(), 15)
+    assert (pair.claimed(), pair.left()) == (1, 1)
     assert not pair.stored(sent.parent.id)
 
-    # However often it tries, what follows is published once.
-    time.sleep(4)
-    assert pair.left() == 2
-
-    # A worker that dies now has lost nothing: all of it is done again.
+    # A worker that dies now has lost nothing, and the chain does not fork.
     pair.workers[0].kill_all()
     pair.way.heal()
     pair.start()
     sent.get(timeout=40)
     eventually(lambda: pair.left() == 0, 20)
     assert pair.stored(sent.parent.id)
-    assert len(lines(pair.folder / "first")) >= 2
+    assert (len(lines(pair.folder / "first")), len(lines(pair.folder / "second"))) == (2, 1)

@@ -20,6 +20,7 @@ from celeriac.core.engine.events import (
 )
 from celeriac.core.engine.state import CONCLUDE_TRIES_MAX
 from celeriac.core.engine.step import wake_at
+from celeriac.model.history import Cause
 from celeriac.model.message import Ack, Bury, Receipt, Release
 from celeriac.model.states import FAILURE
 
@@ -314,7 +315,7 @@ def test_what_runs_when_the_grace_is_over_goes_back_un_penalised(node):
         node.tick_when_due()
     assert [kill.child for kill in node.of(Kill)] == [1]
     node.step(Died(1, (job.seq,), KILLED))
-    assert node.item().verdict == Release()
+    assert node.item().verdict == Release(cause=Cause.SHUTDOWN)
     node.step(Died(2, (), "exit code 0"))
     assert node.of(Exit)
 

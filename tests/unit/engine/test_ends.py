@@ -16,6 +16,7 @@ from celeriac.core.engine.events import (
     Stop,
 )
 from celeriac.core.engine.state import CONCLUDE_TRIES_MAX
+from celeriac.model.history import Cause
 from celeriac.model.message import Ack, Bury, Receipt, Release
 from celeriac.model.states import FAILURE, RETRY, REVOKED, SUCCESS
 
@@ -70,7 +71,7 @@ def test_a_task_whose_timeouts_are_not_acknowledged_goes_back_from_a_shared_chil
     node.started(job)
     node.tick(1.0)
     node.finished(job, state=FAILURE)
-    assert node.item().verdict == Release()
+    assert node.item().verdict == Release(cause=Cause.TIME_LIMIT)
 
 
 def test_a_run_that_only_heard_of_its_soft_limit_ends_as_it_says(node):

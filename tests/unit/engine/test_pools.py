@@ -7,6 +7,7 @@ import pytest
 from celeriac.core.engine.effects import Note, Retire, Spawn
 from celeriac.core.engine.events import Delivered, Died, LeaseLost, Resize, Returned, Stop, Waits
 from celeriac.core.engine.step import wake_at
+from celeriac.model.history import Cause
 from celeriac.model.message import Receipt, Release
 from celeriac.model.policy import PoolPolicy
 
@@ -403,7 +404,7 @@ def test_who_dies_of_a_job_that_was_broken_off_leaves_innocent_neighbours(desk):
     node.started(good)
     node.tick(2.0)
     node.step(Died(1, (bad.seq, good.seq), "signal 11 (SIGSEGV)"))
-    assert node.item().verdict == Release()
+    assert node.item().verdict == Release(cause=Cause.NEIGHBOUR)
 
 
 def test_once_the_job_that_was_broken_off_has_ended_a_death_has_another_cause(desk):

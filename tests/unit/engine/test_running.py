@@ -7,6 +7,7 @@ import pytest
 from celeriac.core.engine.effects import Final, Interrupt, Kill, Note, Recall, Run, Settle, Spawn
 from celeriac.core.engine.events import Cancelled, Confirmed, Died, Finished, LeaseLost, Limits, Returned, Started
 from celeriac.core.engine.step import wake_at
+from celeriac.model.history import Cause
 from celeriac.model.message import Ack, Receipt, Release
 from celeriac.model.states import FAILURE, REVOKED
 
@@ -112,7 +113,7 @@ def test_a_task_whose_timeouts_are_not_acknowledged_goes_back(node):
     node.started(job)
     node.tick(1.0)
     node.step(Died(1, (job.seq,), "signal 9 (SIGKILL)"))
-    assert node.item().verdict == Release()
+    assert node.item().verdict == Release(cause=Cause.TIME_LIMIT)
     assert node.item().final is None
 
 
@@ -134,7 +135,7 @@ def test_neighbours_of_a_job_that_does_not_end_may_finish_while_a_replacement_st
     assert [kill.child for kill in node.of(Kill)] == [1]
     node.up(2, slots=3)
     node.step(Died(1, (bad.seq, slow.seq), "signal 9 (SIGKILL)"))
-    assert node.item().verdict == Release(), "an innocent neighbour is not penalised"
+    assert node.item().verdict == Release(cause=Cause.NEIGHBOUR), "an innocent neighbour is not penalised"
     assert [job.conclude.error for job in node.jobs(2)] == ["TimeLimitExceeded"]
     assert not node.of(Spawn)
 

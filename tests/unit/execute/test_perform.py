@@ -25,6 +25,7 @@ from celeriac.model.errors import (
     TaskRevokedError,
     WorkerLostError,
 )
+from celeriac.model.history import Cause
 from celeriac.model.message import Ack, Bury, Message, Release
 from celeriac.wire.protocol2 import decode_request
 from celeriac.wire.records import decode_record
@@ -186,7 +187,7 @@ def test_failures_of_ignored_tasks_are_recorded_only_on_request():
         (raising(ValueError("no")), {"acks_on_failure": False, "acks_late": False}, "FAILURE", Ack(), "FAILURE"),
         (raising(Ignore()), {}, "IGNORED", Ack(), None),
         (raising(Reject("bad")), {}, "FAILURE", Bury("rejected: bad"), "FAILURE"),
-        (raising(Reject("bad", requeue=True)), {}, "REJECTED", Release(), None),
+        (raising(Reject("bad", requeue=True)), {}, "REJECTED", Release(cause=Cause.REQUEUED), None),
         (raising(Reject("bad", requeue=True)), {"acks_late": False}, "FAILURE", Ack(), "FAILURE"),
         (raising(Reject("bad")), {"acks_late": False}, "FAILURE", Ack(), "FAILURE"),
         (retrying(), {}, "RETRY", Ack(), "RETRY"),

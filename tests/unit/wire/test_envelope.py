@@ -109,7 +109,7 @@ def test_what_scripts_must_know_stands_in_front():
 def test_counts_of_the_marker_are_read():
     raw = encode_envelope(a_message(), tag="t").replace(b"null, 0, 0, 0]", b"99.5, 3, 2, 1]", 1)
     found = decode_envelope(raw, "q")
-    assert (found.message.eta_at, found.attempts, found.crashes, found.suspect) == (99.5, 3, 2, True)
+    assert (found.message.eta_at, found.attempts, found.crashes, found.history) == (99.5, 3, 2, 1)
 
 
 @pytest.mark.parametrize(
@@ -133,7 +133,7 @@ def test_a_marker_of_others_is_none(mark):
 def test_counts_that_nobody_could_have_reached_are_bounded():
     raw = foreign({"task": "t", "id": "i"}, celeriac=[1, 99.5, 2**64, 10**400, 2**31])
     found = decode_envelope(raw, "q")
-    assert (found.message.eta_at, found[1:4]) == (99.5, (COUNT_MAX, COUNT_MAX, True))
+    assert (found.message.eta_at, found[1:4]) == (99.5, (COUNT_MAX, COUNT_MAX, COUNT_MAX))
 
 
 # ---------------------------------------------------------------- what no envelope can hold

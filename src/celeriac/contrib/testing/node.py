@@ -184,7 +184,7 @@ class SandboxNode:
             0,
             message,
             delivery.receipt.attempt,
-            delivery.crashes,
+            delivery.history or 0,
             delivery.redelivered,
             None if final is None else (final.state, final.error, final.args),
         )

@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from celeriac.core.engine.children import respawn_delay_s
-from celeriac.core.engine.effects import Final, Note, SettleItem
+from celeriac.core.engine.effects import Dropped, Final, Note, SettleItem
 from celeriac.core.engine.events import Died, Now
-from celeriac.core.engine.settling import ACK, BACK, conclude, end_broken, is_owed, settle_final, take_back
+from celeriac.core.engine.settling import ACK, conclude, end_broken, is_owed, settle_final, take_back
 from celeriac.core.engine.staffing import missing, staff
 from celeriac.core.engine.state import CONCLUDE_TRIES_MAX, INNOCENT_S, Child, Flight, Out, Start, State
+from celeriac.model.history import Cause
 from celeriac.model.message import Bury, Release, Verdict
 from celeriac.model.states import FAILURE
 
@@ -24,19 +25,7 @@ def on_died(state: State, event: Died, now: Now, out: Out) -> None:
     for children in (pool.hosts, pool.spares, pool.alone):
         if child in children:
             children.remove(child)
-    running = set(event.running)
-    unbegun: list[Flight] = []
-    crashed: list[Flight] = []
-    for flight in child.flights.values():
-        if flight.confirming or flight.lost:
-            continue  # the former waits for its confirmation alone, the latter is no longer ours
-        # What was seen to begin but is not in its body any more was about to report: that is no crash. But it cannot
-        # be run again if it promised to run once, nor if it was being ended.
-        begun = flight.started_at is not None and (flight.acked or flight.final is not None)
-        if begun or flight.seq in running:
-            crashed.append(flight)
-        else:
-            unbegun.append(flight)
+    crashed, unbegun = _sort_out(child, event, out)
     innocent = child.killed or _broken_off(child, now)
     for flight in crashed:
         _crash(state, flight, event.reason, now, out, innocent=innocent)
@@ -54,6 +43,28 @@ def on_died(state: State, event: Died, now: Now, out: Out) -> None:
             staff(state, pool, now, out)
         else:
             state.spawns.append(Start(again_at, pool, failures))
+
+
+def _sort_out(child: Child, event: Died, out: Out) -> tuple[list[Flight], list[Flight]]:
+    """Return the jobs of a dead child that crashed and those that had not started, and deal with the others."""
+    running = set(event.running)
+    unbegun: list[Flight] = []
+    crashed: list[Flight] = []
+    for flight in child.flights.values():
+        if flight.lost and flight.seq in running:
+            out.effects.append(Dropped(flight.head))
+        if flight.confirming or flight.lost:
+            continue  # the former waits for its confirmation alone, the latter is no longer ours
+        # What was seen to begin but is not in its body any more was about to report: that is no crash. But it cannot
+        # be run again if it promised to run once, nor if it was being ended.
+        begun = flight.started_at is not None and (flight.acked or flight.final is not None)
+        if begun or flight.seq in running or (event.garbled and flight.acked):
+            crashed.append(flight)
+        elif event.garbled and not flight.concluding and flight.cancel is None:
+            out.items.append(SettleItem(flight.receipt, Release(cause=Cause.UNREADABLE)))
+        else:
+            unbegun.append(flight)
+    return crashed, unbegun
 
 
 def _broken_off(child: Child, now: Now) -> bool:
@@ -81,7 +92,8 @@ def _crash(state: State, flight: Flight, reason: str, now: Now, out: Out, *, inn
     if flight.acked:
         conclude(state, out, now, flight, ACK, lost)
     elif innocent:
-        out.items.append(SettleItem(flight.receipt, BACK))
+        cause = Cause.SHUTDOWN if state.over else Cause.NEIGHBOUR
+        out.items.append(SettleItem(flight.receipt, Release(cause=cause)))
     elif task.acks_late is True and task.reject_on_worker_lost is False:
         conclude(state, out, now, flight, ACK, lost)
     else:

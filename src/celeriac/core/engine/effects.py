@@ -120,10 +120,16 @@ class Note(Struct, frozen=True, gc=False):
     fields: dict[str, Any]
 
 
+class Dropped(Struct, frozen=True, gc=False):
+    """Log that a run ended or was stopped after its lease was lost, and that its outcome is not committed."""
+
+    head: Head
+
+
 class Exit(Struct, frozen=True, gc=False):
     """All is settled and every child is gone: end the node with this code."""
 
     code: int
 
 
-Effect = Union[Take, Spawn, Run, Recall, Interrupt, Kill, Retire, Settle, Secure, Note, Exit]
+Effect = Union[Take, Spawn, Run, Recall, Interrupt, Kill, Retire, Settle, Secure, Note, Dropped, Exit]

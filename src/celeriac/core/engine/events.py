@@ -89,6 +89,8 @@ class Died(Struct, frozen=True, gc=False):
     running: tuple[int, ...]
     reason: str
     """For people: "signal 9 (SIGKILL)", "exit code 3", "could not import proj.tasks: ..."."""
+    garbled: bool = False
+    """What the child sent was corrupt: any of its jobs may have finished unseen."""
 
 
 class Confirmed(Struct, frozen=True, gc=False):

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from celeriac.core.engine.breaking import begun, break_off, limits_of, over_hard_limit, terminate
 from celeriac.core.engine.children import condemn, kill, leave_if_empty, retiring
 from celeriac.core.engine.dispatch import recall
-from celeriac.core.engine.effects import Interrupt, SettleItem
+from celeriac.core.engine.effects import Dropped, Interrupt, SettleItem
 from celeriac.core.engine.events import Cancelled, Finished, LeaseLost, Limits, Now, Returned, Started
 from celeriac.core.engine.settling import end_broken, revoke, settle_bare, take_back
 from celeriac.core.engine.staffing import relieve, retire_spare
@@ -45,7 +45,7 @@ def on_finished(state: State, event: Finished, now: Now, out: Out) -> None:
             if flight.waiting:
                 stop_waiting(state, child, flight, now, out)
         if flight.lost:
-            pass
+            out.effects.append(Dropped(flight.head))
         elif flight.broken and flight.final is not None and not flight.concluding and event.state in _CUT_SHORT:
             end_broken(state, out, now, flight, flight.final)
         elif isinstance(event.verdict, Release) and flight.concluding:
@@ -53,7 +53,8 @@ def on_finished(state: State, event: Finished, now: Now, out: Out) -> None:
         else:
             verdict = flight.verdict or event.verdict
             receipt = None if flight.acked else flight.arrival.delivery.receipt
-            out.items.append(SettleItem(receipt, verdict, event.records, event.follow_ups, passed=event.passed))
+            item = SettleItem(receipt, verdict, event.records, event.follow_ups, head=flight.head, passed=event.passed)
+            out.items.append(item)
     if not child.flights and child.home.spares:
         relieve(state, child, now)
     if event.retiring and not child.retired:

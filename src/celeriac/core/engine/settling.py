@@ -8,6 +8,7 @@ from math import inf
 from celeriac.core.engine.effects import Final, SettleItem
 from celeriac.core.engine.events import Arrival, Now
 from celeriac.core.engine.state import CONCLUDE_WAIT_S, Flight, Out, State
+from celeriac.model.history import Cause
 from celeriac.model.message import Ack, Bury, Head, Receipt, Release, Verdict
 from celeriac.model.policy import TaskPolicy
 from celeriac.model.states import FAILURE, REVOKED
@@ -85,6 +86,7 @@ def conclude(
         final=final,
         verdict=verdict,
         tries=flight.tries,
+        ran=flight.ran if flight.concluding else not again,
     )
     if state.over:
         settle_bare(out, concluding)
@@ -105,7 +107,8 @@ def settle_bare(out: Out, flight: Flight, after_s: float = 0.0) -> None:
     assert final is not None, "a concluding flight knows its final state"
     if is_owed(flight):
         crashed = isinstance(verdict, Bury) and verdict.crashed
-        out.items.append(SettleItem(flight.receipt, Release(after_s, crashed=crashed)))
+        cause = Cause.NOT_STORED if flight.ran and not crashed else Cause.NONE
+        out.items.append(SettleItem(flight.receipt, Release(after_s, crashed, cause)))
     else:
         settle_final(out, flight, verdict, final)
 
@@ -114,7 +117,7 @@ def end_broken(state: State, out: Out, now: Now, flight: Flight, final: Final) -
     """End a run that was ended from here, by a limit or by request."""
     again = final.error == "TimeLimitExceeded" and flight.task.acks_on_timeout is False
     if again and not flight.acked:
-        out.items.append(SettleItem(flight.receipt, BACK))
+        out.items.append(SettleItem(flight.receipt, Release(cause=Cause.TIME_LIMIT)))
     else:
         conclude(state, out, now, flight, ACK, final)
 

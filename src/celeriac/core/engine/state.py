@@ -93,6 +93,8 @@ class Flight(Struct, gc=False):
     """It runs, but only waits for the result of another task: its slot is free for others."""
     tries: int = 0
     """Concluding: how many children have died over it."""
+    ran: bool = False
+    """Concluding: the body was started in this delivery."""
 
     @property
     def concluding(self) -> bool:

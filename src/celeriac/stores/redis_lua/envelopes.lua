@@ -6,12 +6,12 @@ local FRESH = '{"celeriac": [1, null, 0, 0, 0], '
 -- Counts beyond this are not believed: they would not fit where they are written.
 local COUNT_MAX = 2147483647
 
--- What the marker says: the moment it is due or false, deliveries, crashes, suspect. Of a foreign one: false, 0, 0, 0.
+-- What the marker says: the moment it is due or false, deliveries, crashes, history. Of a foreign one: false, 0, 0, 0.
 local function read_marker(raw)
   if string.sub(raw, 1, 33) == FRESH then
     return false, 0, 0, 0
   end
-  local eta, deliveries, crashes, suspect = string.match(raw, '^{"celeriac": %[1, ([^,]+), (%d+), (%d+), (%d+)%], ')
+  local eta, deliveries, crashes, history = string.match(raw, '^{"celeriac": %[1, ([^,]+), (%d+), (%d+), (%d+)%], ')
   if not eta then
     return false, 0, 0, 0
   end
@@ -19,14 +19,14 @@ local function read_marker(raw)
   if not (at and at > -1e300 and at < 1e300) then -- nor what is no number to itself
     at = false
   end
-  return at, math.min(tonumber(deliveries), COUNT_MAX), math.min(tonumber(crashes), COUNT_MAX), math.min(tonumber(suspect), 1)
+  return at, math.min(tonumber(deliveries), COUNT_MAX), math.min(tonumber(crashes), COUNT_MAX), math.min(tonumber(history), COUNT_MAX)
 end
 
 -- The same envelope with these counts. What is no JSON object cannot carry any and stays as it is.
-local function with_marker(raw, eta, deliveries, crashes, suspect)
+local function with_marker(raw, eta, deliveries, crashes, history)
   local told = eta and string.format('%.6f', eta) or 'null'
-  deliveries, crashes = math.min(deliveries, COUNT_MAX), math.min(crashes, COUNT_MAX)
-  local mark = string.format('{"celeriac": [1, %s, %d, %d, %d], ', told, deliveries, crashes, suspect)
+  deliveries, crashes, history = math.min(deliveries, COUNT_MAX), math.min(crashes, COUNT_MAX), math.min(history, COUNT_MAX)
+  local mark = string.format('{"celeriac": [1, %s, %d, %d, %d], ', told, deliveries, crashes, history)
   local last = select(2, string.find(raw, '^{"celeriac": %[1, [^,]+, %d+, %d+, %d+%], '))
   if last then
     return mark .. string.sub(raw, last + 1)

@@ -45,7 +45,8 @@ for _, number in ipairs(numbers) do
       if what ~= 'drop' then
         local queue, step, deliveries = header[1], header[2], header[7]
         local list = list_key(prefix, sep, queue, step)
-        raw = with_marker(raw, false, deliveries, 0, 0)
+        -- A parked message keeps its run history.
+        raw = with_marker(raw, false, deliveries, 0, header[6] == 1 and select(4, read_marker(raw)) or 0)
         if not to_front(list, raw) then
           local clock = redis.call('TIME')
           put_due(own, queue, step, raw, tonumber(clock[1]) + LATER)

@@ -75,11 +75,13 @@ for place = 1, math.min(#claims, limit) do
   redis.call('HDEL', registry, tag)
   if value then
     local raw = opened(value, queue)
-    local eta, deliveries, crashes, suspect = read_marker(raw)
+    local eta, deliveries, crashes, history = read_marker(raw)
     if running[key] then
       crashes = crashes + 1
     end
-    raw = with_marker(raw, eta, deliveries + 1, crashes, suspect)
+    -- One more start, with the cause WORKER_LOST or HELD_BY_LOST_WORKER (see celeriac.model.history).
+    history = (math.floor(history / 16) + 1) * 16 + (running[key] and 1 or 2)
+    raw = with_marker(raw, eta, deliveries + 1, crashes, history)
     local list = list_key(prefix, sep, queue, step)
     if running[key] and crashes == 2 then
       put_due(own, queue, step, raw, now + tonumber(ARGV[5]))

@@ -4,7 +4,7 @@
 -- ARGV[1] is msgpack: {holder, joins (0: it holds something, 1: it holds nothing, 2: nobody knows it yet), lease, slot, number, tags, others, records, seen, queues, limit, inbox, base, watcher}
 --   tags        every receipt that is settled
 --   others      for each that is not merely acknowledged: {position in tags, verdict, step, queue, ...}, where
---               'R', after, deliveries, crashes; 'P', moment it is due;
+--               'R', after, deliveries, crashes, history; 'P', moment it is due;
 --               'B', id, task, reason, parked 0 or 1, deliveries, crashes
 --   records     how many of the other arguments are records: position in tags or 0, key, value, milliseconds, and again;
 --               behind them what follows: position in tags or 0, list, envelope, and again
@@ -173,7 +173,7 @@ for _, one in ipairs(others) do
     local raw = opened(value, queue)
     if verdict == 'R' then
       local after, deliveries, crashes = one[5], one[6], one[7]
-      raw = with_marker(raw, (read_marker(raw)), deliveries, crashes, 0)
+      raw = with_marker(raw, (read_marker(raw)), deliveries, crashes, one[8])
       if after > 0 then
         put_due(OWN, queue, step, raw, now + after)
       else
