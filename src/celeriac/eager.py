@@ -25,6 +25,7 @@ from celeriac.model.errors import EncodeError, Replaced
 from celeriac.model.ids import new_id
 from celeriac.model.joining import Header, Part, Whole
 from celeriac.model.message import Message
+from celeriac.model.result_handle import tuple_if_handle
 from celeriac.model.run import Outcome, ResultPolicy
 from celeriac.result import EagerResult
 from celeriac.settled import Settled
@@ -218,9 +219,7 @@ class _Session:
         """A result comes back as a reader of the backend would see it; one that cannot be encoded fails the run."""
         if outcome.state != states.SUCCESS:
             return outcome
-        value = outcome.value
-        if hasattr(type(value), "as_tuple"):  # a result handle
-            value = value.as_tuple()
+        value = tuple_if_handle(outcome.value)
         try:
             return structs.replace(outcome, value=self.serializer.loads(self.serializer.dumps(value)))
         except EncodeError as error:
@@ -260,7 +259,7 @@ def _meta(task: Task[Any, Any], fields: RequestFields, run: Run, outcome: Outcom
         status=outcome.state,
         result=outcome.error if outcome.error is not None else outcome.value,
         traceback=outcome.traceback,
-        children=[child.as_tuple() if hasattr(child, "as_tuple") else child for child in run.context.children],
+        children=[tuple_if_handle(child) for child in run.context.children],
         date_done=datetime.now(timezone.utc).isoformat(),
         parent_id=fields.parent_id,
         name=task.name,

@@ -7,6 +7,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any
 
 from celeriac.model.errors import TimeoutError  # noqa: A004 - Celery's public name
+from celeriac.model.result_handle import ResultHandle
 from celeriac.worker.sender import current_batch
 
 if TYPE_CHECKING:
@@ -16,7 +17,7 @@ _TOLD_MAX = 200
 """So many parents are part of a result's form: it nests, and deeper than about twice that no serializer goes."""
 
 
-class ResultBase:
+class ResultBase(ResultHandle):
     """The handle of what one task, or several, will come to."""
 
     TimeoutError = TimeoutError

@@ -12,6 +12,7 @@ from msgspec import Struct, field
 from celeriac.model.errors import DecodeError, EncodeError, Retry
 from celeriac.model.message import Record
 from celeriac.model.ports import Serializer
+from celeriac.model.result_handle import ResultHandle
 from celeriac.model.states import EXCEPTION_STATES, FAILURE, READY_STATES, RETRY, SUCCESS
 from celeriac.wire.compression import compress, decompress
 from celeriac.wire.exceptions import exception_from, exception_record, portable
@@ -204,7 +205,7 @@ def _handles(value: Any) -> Sequence[Any] | None:
 def _is_handle(value: Any) -> bool:
     """Whether it is ``[id, members]`` or ``[[id, parent], members]``, as `as_tuple` of results writes it."""
     if not isinstance(value, (list, tuple)) or len(value) != _HANDLE_PARTS:
-        return hasattr(type(value), "as_tuple")
+        return isinstance(value, ResultHandle)
     head, members = value
     if isinstance(head, (list, tuple)):
         if len(head) != _HANDLE_PARTS or not isinstance(head[0], str) or (head[1] and not _is_handle(head[1])):

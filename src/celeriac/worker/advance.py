@@ -26,6 +26,7 @@ from celeriac.model.errors import CeleriacError, DecodeError, EncodeError
 from celeriac.model.joining import Header, Part, Whole
 from celeriac.model.message import Message, Record
 from celeriac.model.plans import Binder, Following, Page, Turned
+from celeriac.model.result_handle import tuple_if_handle
 from celeriac.model.run import CountsParts, Outcome, Runnable
 from celeriac.wire.exceptions import text_of
 from celeriac.wire.plans import MARK
@@ -162,8 +163,7 @@ class Workflow(Struct, eq=False):
         """The parts of chords that have ended with this run."""
         if outcome.state == states.SUCCESS:
             if self.place is not None:
-                value = outcome.value
-                yield End(self.place, states.SUCCESS, value.as_tuple() if hasattr(type(value), "as_tuple") else value)
+                yield End(self.place, states.SUCCESS, tuple_if_handle(outcome.value))
             return
         error = outcome.error
         if error is None or outcome.state == states.RETRY or self.run.ended_by is not None:  # the last as in `end`

@@ -20,6 +20,7 @@ from celeriac.model.errors import BackendError, BackendUnavailable, EncodeError,
 from celeriac.model.history import Cause
 from celeriac.model.message import Ack, Bury, Message, Record, Release, Verdict
 from celeriac.model.policy import TaskPolicy
+from celeriac.model.result_handle import ResultHandle, tuple_if_handle
 from celeriac.model.run import Outcome, Performed, Said
 from celeriac.wire.exceptions import text_of
 from celeriac.wire.protocol2 import encode_call
@@ -79,7 +80,7 @@ class Ending(Struct, eq=False):
         if state == states.SUCCESS:
             if not self.ignored:
                 env, value = self.env, outcome.value
-                if hasattr(type(value), "as_tuple"):  # a result handle, or a group of them
+                if isinstance(value, ResultHandle):
                     value = value.as_tuple()
                 try:
                     record = encode_success(self._head(), value, env.clock.wall())
@@ -112,9 +113,8 @@ class Ending(Struct, eq=False):
     def _followed(self, workflow: Workflow, outcome: Outcome) -> Outcome:
         """Encode what follows a success; what cannot be sent makes the run a failure."""
         if outcome.state == states.SUCCESS:
-            value = outcome.value
             try:
-                workflow.succeed(value.as_tuple() if hasattr(type(value), "as_tuple") else value)
+                workflow.succeed(tuple_if_handle(outcome.value))
             except Exception as error:  # noqa: BLE001 - nothing of it is lost: it is what the run failed with
                 return raised_outcome(error, outcome.runtime_s)
         return outcome
@@ -212,7 +212,7 @@ class Ending(Struct, eq=False):
             fields.id,
             fields.group,
             fields.parent_id,
-            [child.as_tuple() if hasattr(child, "as_tuple") else child for child in children] if children else (),
+            [tuple_if_handle(child) for child in children] if children else (),
             _extended(fields, env.place.hostname) if env.results.extended else None,
             env.results.expires_s,
             fields.reply_to,

@@ -27,6 +27,7 @@ from celeriac.model.errors import (
 )
 from celeriac.model.history import Cause
 from celeriac.model.message import Ack, Bury, Message, Release
+from celeriac.model.result_handle import ResultHandle
 from celeriac.wire.protocol2 import decode_request
 from celeriac.wire.records import decode_record
 from celeriac.worker.perform import perform
@@ -139,7 +140,7 @@ def test_extended_records_name_the_call():
     assert (meta.name, meta.args, meta.worker, meta.retries, meta.queue) == ("sample", [2], "node@here", 1, "celery")
 
 
-class Handle:
+class Handle(ResultHandle):
     def as_tuple(self):
         return [["other", None], None]
 
