@@ -51,7 +51,7 @@ from celeriac.sending import send_by_name
 from celeriac.settings import Settings
 from celeriac.settings_source import read_source, resolve
 from celeriac.starting import Starts
-from celeriac.stores_of import make_backend, make_broker
+from celeriac.stores_of import make_backend, make_broker, result_formats
 from celeriac.task import Task as BaseTask
 from celeriac.wire.records import Meta, decode_record
 from celeriac.worker.sender import Sender
@@ -283,12 +283,8 @@ class Celeriac(MakesTasks, SignsByName, SignsMessages, Starts, Connects, LacksSo
             record = self.conf.derived(make_blobs).record_back(record)
         version, accept = self._accepted
         if version != self.conf.version:
-            conf = self.conf
-            listed = conf["result_accept_content"]
-            accept = frozenset(conf["accept_content"] if listed is None else listed)
-            if listed is None and conf["result_serializer"] == "json":
-                accept |= {"json"}  # signed messages with plain results
-            self._accepted = (conf.version, accept)
+            accept = result_formats(self.conf).accepted
+            self._accepted = (self.conf.version, accept)
         return decode_record(record, accept)
 
     def revoke(self, task_id: str | Sequence[str], terminate: bool = False, signal: str | None = None) -> None:

@@ -18,6 +18,7 @@ from celeriac.model.errors import BackendMisconfigured, BrokerMisconfigured
 from celeriac.model.ports import Backend, Broker, KvAtomic
 from celeriac.queues_of import make_entities
 from celeriac.settings import Settings
+from celeriac.wire.result_formats import ResultFormats
 
 DEFAULT_URL = "sqlite:///celeriac.db"
 """Where an app without any configuration keeps messages and results: a file in the working directory."""
@@ -114,8 +115,19 @@ _REDIS_SETTINGS = {
 """Setting of a Redis result backend -> option."""
 
 
+def result_formats(conf: Settings) -> ResultFormats:
+    """Return the serializers that the app writes results with and accepts them in."""
+    written, listed = conf["result_serializer"], conf["result_accept_content"]
+    accepted = frozenset(conf["accept_content"] if listed is None else listed)
+    if listed is None and written == "json":
+        accepted |= {"json"}  # signed messages with plain results
+    return ResultFormats(written, accepted)
+
+
 def _backend_options(conf: Settings) -> dict[str, Any]:
     options = _options(conf)
+    if is_redis(backend_url(conf)) or is_rpc(backend_url(conf)):
+        options["result_formats"] = result_formats(conf)
     if is_redis(backend_url(conf)):
         if conf["result_backend"] is None:
             # It is the broker's server: what leads there leads there.

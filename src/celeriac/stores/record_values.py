@@ -1,7 +1,7 @@
 r"""Result records as bytes of Celery's, from which state and serializer are read back.
 
 Celery keeps nothing but the encoded record under a task's key, and sends nothing else as a reply, so that what a `Record` says beside its payload must be
-found in the payload. Where that cannot be, because it is no record of Celery's or of a serializer that does not show,
+found in the payload. Where that cannot be, because it is no record of Celery's or its serializer is not the app's own,
 it is kept in front of the payload: ``\0celeriac\0<state>\0<content type>\0<payload>``.
 """
 
@@ -13,15 +13,16 @@ from typing import Any
 
 import msgspec
 
-from celeriac.model.errors import DecodeError
+from celeriac.model.errors import DecodeError, SecurityError
 from celeriac.model.message import Record
+from celeriac.model.ports import Serializer
 from celeriac.model.states import FAILURE
 from celeriac.wire.records import COMPRESSED_MARK, SAVED_GROUP, uncompressed
+from celeriac.wire.result_formats import JSON_ONLY, ResultFormats, built_in_type
 
 _JSON = "application/json"
 _MSGPACK = "application/x-msgpack"
 _PICKLE = "application/x-python-serialize"
-_YAML = "application/x-yaml"
 
 _OWN_MARK = b"\0celeriac\0"
 _JSON_HEAD = b'{"status": "'
@@ -43,25 +44,27 @@ _decode_json = msgspec.json.Decoder(_Status).decode
 _decode_msgpack = msgspec.msgpack.Decoder(_Status).decode
 
 
-def value_of(record: Record) -> bytes:
+def value_of(record: Record, formats: ResultFormats = JSON_ONLY) -> bytes:
     """What is stored for a record: its payload, if that says all the record does."""
     payload = record.payload
     if record.content_type == _JSON and payload.startswith(b'%b%b"' % (_JSON_HEAD, record.state.encode())):
         return payload
+    custom = formats.custom()
     if (
         record.id.startswith(SAVED_GROUP)
+        or (custom is not None and custom.content_type == record.content_type)
         or payload.startswith(COMPRESSED_MARK)
-        or _said(payload) == (record.state, record.content_type)
+        or (built_in_type(payload) == record.content_type and _state(payload, record.content_type) == record.state)
     ):
         return payload
     state, content_type = record.state.encode(), record.content_type.encode()
     return b"".join((_OWN_MARK, state, b"\0", content_type, b"\0", payload))
 
 
-def record_of(task_id: str, value: bytes) -> Record:
+def record_of(task_id: str, value: bytes, formats: ResultFormats = JSON_ONLY) -> Record:
     """The record that a value is. One that cannot be understood is a FAILURE, whose decoding says so: who waits for it
     must not wait for ever."""
-    if value.startswith(_JSON_HEAD):
+    if formats.written == "json" and value.startswith(_JSON_HEAD):
         end = value.find(b'"', 12, 80)
         if end > 0 and b"\\" not in value[12:end]:
             return Record(task_id, value[12:end].decode("utf-8", "replace"), value)
@@ -76,23 +79,41 @@ def record_of(task_id: str, value: bytes) -> Record:
             plain = uncompressed(value)
         except DecodeError:
             return Record(task_id, FAILURE, value)
-    told, content_type = _said(plain)
-    return Record(task_id, FAILURE if told is None else told, value, content_type=content_type)
+    tried: list[str] = []
+    for candidate in formats.candidates(plain):
+        if isinstance(candidate, str):
+            found, content_type = _state(plain, candidate), candidate
+        else:
+            found, content_type = _custom_state(plain, candidate), candidate.content_type
+        if found is not None:
+            return Record(task_id, found, value, content_type=content_type)
+        tried.append(content_type)
+    return Record(task_id, FAILURE, value, content_type=tried[0])
 
 
-def _said(payload: bytes) -> tuple[str | None, str]:
-    """State and content type, as the payload shows them. Nothing is loaded that could run code."""
-    first = payload[:1]
-    if first == b"{":
-        return _of_json(payload), _JSON
-    if first == b"\x80" and payload[1:2] in (b"\x02", b"\x03", b"\x04", b"\x05"):
-        return _of_pickle(payload), _PICKLE
-    if first >= b"\x80":
+def _custom_state(payload: bytes, serializer: Serializer) -> str | None:
+    """Return the state in a record of a custom serializer, which has to decode all of it."""
+    try:
+        meta = serializer.loads(payload)
+    except (DecodeError, SecurityError):
+        return None
+    # A saved group has a result and no state.
+    state = meta.get("status", FAILURE if "result" in meta else None) if isinstance(meta, dict) else None
+    return state if isinstance(state, str) else None
+
+
+def _state(payload: bytes, content_type: str) -> str | None:
+    """Return the state in a record of a built-in serializer. Nothing is loaded that could run code."""
+    if content_type == _JSON:
+        return _of_json(payload)
+    if content_type == _PICKLE:
+        return _of_pickle(payload)
+    if content_type == _MSGPACK:
         try:
-            return _decode_msgpack(payload).status, _MSGPACK
+            return _decode_msgpack(payload).status
         except (msgspec.MsgspecError, UnicodeDecodeError):
-            return None, _MSGPACK
-    return _of_yaml(payload), _YAML
+            return None
+    return _of_yaml(payload)
 
 
 def _of_yaml(payload: bytes) -> str | None:

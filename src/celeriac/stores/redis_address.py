@@ -41,7 +41,7 @@ _OPTION_NAMES = """
     polling_interval ssl ssl_cert_reqs ssl_ca_certs ssl_ca_path ssl_ca_data ssl_certfile ssl_keyfile
     ssl_keyfile_password ssl_password ssl_check_hostname db virtual_host default_db host port username password protocol
     decode_responses cluster publish_replicas lease_s connect_timeout_s timeout_s durability result_expires_s
-    dead_expires_s result_backend entities base_dir
+    dead_expires_s result_backend result_formats entities base_dir
 """
 OPTIONS = frozenset(_OPTION_NAMES.split())
 """Every option of the transport that is known here, Celery's and ours; a typo of one of them is an error."""

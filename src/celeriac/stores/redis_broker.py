@@ -65,7 +65,8 @@ class RedisQueues:
         scripts = Scripts(keys, address.db, address.db if layout is None else layout.db)
         self._claims = claims = Claims(line, keys, scripts, self._publisher, layout)
         self._leases = Leases(claims, beat, keys)
-        self._admin = Admin(line, keys, None if layout is None else FailureKeys(layout.task_prefix, layout.db))
+        failures = None if layout is None else FailureKeys(layout.task_prefix, layout.db, layout.formats)
+        self._admin = Admin(line, keys, failures)
         self._janitor = Janitor(
             beat,
             keys,

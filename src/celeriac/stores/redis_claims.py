@@ -141,7 +141,7 @@ class Claims:
         next step what was."""
         with self._lock:
             self._pay_debts()
-            looked: dict[bytes, str] = {}
+            looked: dict[bytes, list[str]] = {}
             for _ in range(_LIVES_MAX):
                 holder = self.holder
                 stale: list[Receipt] = []
@@ -152,7 +152,8 @@ class Claims:
                     self.lose(holder)
                     continue
                 if answer.unsure:
-                    batch.look_into(answer.unsure)
+                    assert self._layout is not None  # the batch has records
+                    batch.look_into(answer.unsure, self._layout.formats)
                     continue
                 self._was_done(holder, receipts, batch)
                 if answer.stale:

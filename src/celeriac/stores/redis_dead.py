@@ -16,6 +16,7 @@ from celeriac.stores.redis_keys import Keys
 from celeriac.stores.redis_line import Line
 from celeriac.stores.redis_scripts import script
 from celeriac.wire.envelope import decode_envelope
+from celeriac.wire.result_formats import JSON_ONLY, ResultFormats
 
 # So many ids or names go into one run of a script, so that the server is never busy for long.
 _IDS_MAX = 256
@@ -33,6 +34,7 @@ class FailureKeys(Struct, frozen=True):
     """The beginning of the keys of records."""
     db: int
     """Their database."""
+    formats: ResultFormats = JSON_ONLY
 
 
 class DeadLetters:
@@ -110,7 +112,7 @@ class DeadLetters:
             script("letters_out"), [keys.ours, keys.prefix], [what, keys.sep, *where, len(ids), *ids, *tasks]
         )
         for key, value in zip(unsure[::2], unsure[1::2], strict=True):
-            if record_of("", value).state != SUCCESS:
+            if failures is not None and record_of("", value, failures.formats).state != SUCCESS:
                 self._line.eval(script("give_up"), [key], [value, *where[1:]])
         return int(moved), int(more)
 

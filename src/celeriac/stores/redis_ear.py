@@ -187,7 +187,7 @@ class RedisEar:
             if kind == b"message":
                 task_id = channel[self._key_len :].decode("utf-8", "surrogatepass")
                 if task_id in self._wanted:
-                    self._tell(record_of(task_id, data))
+                    self._tell(record_of(task_id, data, self._layout.formats))
             return
         if isinstance(reply, ServerError):
             raise link.fault(reply)
@@ -195,7 +195,7 @@ class RedisEar:
         question = self._questions.popleft()
         for task_id, value in zip(question.ids, reply, strict=True):
             if value is not None:
-                self._tell(record_of(task_id, value))
+                self._tell(record_of(task_id, value, self._layout.formats))
         self.answered = max(self.answered, question.number)
         # Only an answer ends an outage: a server that loads its data takes connections.
         self._down_since, self._down_pause_s = None, _CONNECT_FIRST_S
@@ -235,7 +235,9 @@ class RedisEar:
             ids = wanted[start : start + _CHUNK]
             values = link.call(b"MGET", *map(self._layout.key, ids), timeout_s=bound_s)
             found += [
-                record_of(task_id, value) for task_id, value in zip(ids, values, strict=True) if value is not None
+                record_of(task_id, value, self._layout.formats)
+                for task_id, value in zip(ids, values, strict=True)
+                if value is not None
             ]
             if time.monotonic() > ends_at:
                 break

@@ -22,6 +22,7 @@ from celeriac.stores.redis_line import Line
 from celeriac.stores.redis_link import Command
 from celeriac.stores.redis_scripts import script
 from celeriac.wire.records import SAVED_GROUP
+from celeriac.wire.result_formats import JSON_ONLY, ResultFormats
 
 _TASK = "celery-task-meta-"
 _ENDS_OF_PREFIXES = (":", "_", "-", ".")
@@ -42,6 +43,7 @@ class RecordLayout(Struct, frozen=True):
     task_prefix: bytes
     ordered_chords: bool = True
     """Whether chords that begin here keep the order of their header (`result_chord_ordered`)."""
+    formats: ResultFormats = JSON_ONLY
 
     @classmethod
     def of(cls, url: str, options: Mapping[str, Any]) -> RecordLayout:
@@ -51,7 +53,8 @@ class RecordLayout(Struct, frozen=True):
         if prefix and not prefix.endswith(_ENDS_OF_PREFIXES):
             prefix += "_"
         ordered = options_of(url, options).get("result_chord_ordered")
-        return cls(address, prefix, f"{prefix}{_TASK}".encode(), ordered is None or bool(ordered))
+        formats = options.get("result_formats", JSON_ONLY)
+        return cls(address, prefix, f"{prefix}{_TASK}".encode(), ordered is None or bool(ordered), formats)
 
     @property
     def db(self) -> int:
@@ -75,7 +78,7 @@ class RecordLayout(Struct, frozen=True):
 
     def args(self, record: Record) -> tuple[bytes, bytes, int]:
         """What ``store_record`` of ``records.lua`` is given: key, value and lifetime in milliseconds, 0 for ever."""
-        return self.key(record.id), value_of(record), milliseconds(record.expires_s)
+        return self.key(record.id), value_of(record, self.formats), milliseconds(record.expires_s)
 
     def settle_unsure(self, line: Line, records: Sequence[Record]) -> None:
         """Store records of which a script said that what stands in their place must be looked into first.
@@ -86,7 +89,7 @@ class RecordLayout(Struct, frozen=True):
             key, value, expires_ms = self.args(record)
             for _ in range(_SWAPS_MAX):
                 old = line.call(b"GET", key)
-                if old is not None and record_of(record.id, old).state == SUCCESS:
+                if old is not None and record_of(record.id, old, self.formats).state == SUCCESS:
                     break
                 if old is None:  # gone meanwhile
                     if not line.eval(script("write_records"), [key], [value, expires_ms]):
@@ -134,7 +137,7 @@ class Results:
             parts, run_repeatable(self._line, [(b"MGET", *map(key, part)) for part in parts]), strict=True
         ):
             found += (
-                None if value is None else record_of(task_id, value)
+                None if value is None else record_of(task_id, value, self._layout.formats)
                 for task_id, value in zip(part, values, strict=True)
             )
         return found

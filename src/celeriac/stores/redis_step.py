@@ -18,6 +18,7 @@ from celeriac.stores.record_values import record_of
 from celeriac.stores.redis_keys import Keys
 from celeriac.stores.redis_scripts import Script, script, script_of
 from celeriac.stores.redis_strange import tell_strange
+from celeriac.wire.result_formats import ResultFormats
 
 _encode = msgspec.msgpack.Encoder().encode
 LOST = b"lost"
@@ -53,8 +54,9 @@ class Batch:
 
     __slots__ = ("follow_ups", "looked", "others", "parked", "queues", "records", "seen", "tags", "unwanted", "words")
 
-    def __init__(self, looked: dict[bytes, str] | None = None) -> None:
-        self.looked: dict[bytes, str] = {} if looked is None else looked
+    def __init__(self, looked: dict[bytes, list[str]] | None = None) -> None:
+        self.looked: dict[bytes, list[str]] = {} if looked is None else looked
+        """By key, the SHA-1 of each value there that may be replaced; empty if the key holds a SUCCESS."""
         """By key the SHA-1 of a compressed record that gives way; nothing for a SUCCESS, which stays."""
         self.tags: list[str] = []
         self.others: list[tuple[Any, ...]] = []
@@ -64,8 +66,8 @@ class Batch:
         """Of what follows."""
         self.words: list[tuple[str, bytes]] = []
         """To be said when all is done: see `Exchanges`."""
-        self.seen: dict[int, str] = {}
-        """By the number of a record the SHA-1 of the compressed one that it may replace."""
+        self.seen: dict[str, int] = {}
+        """The same digests for the script, as a set."""
         self.unwanted: Sequence[int | str] = ()
         self.parked: Sequence[str] = ()
         """Keys of what goes back unseen, and tags of what is put away: with this step, and no other."""
@@ -75,14 +77,24 @@ class Batch:
         if self.looked and (seen := self.looked.get(key)) is not None:
             if not seen:
                 return
-            self.seen[len(self.records) // 4 + 1] = seen
+            self.seen.update(dict.fromkeys(seen, 1))
         self.records += (position, key, value, expires_ms)
 
-    def look_into(self, unsure: Sequence[Any]) -> None:
-        """Note what the compressed records are that stand where some of these are to go."""
-        for at, old in zip(unsure[::2], unsure[1::2], strict=True):
-            is_final = record_of("", old).state == SUCCESS
-            self.looked[self.records[4 * at + 1]] = "" if is_final else sha1(old, usedforsecurity=False).hexdigest()
+    def look_into(self, unsure: Sequence[Any], formats: ResultFormats) -> None:
+        """Decode the stored records whose state the script could not read, and note which may be replaced."""
+        keys, values = self.records[1::4], self.records[2::4]
+        stored = {keys[at]: old for at, old in zip(unsure[::2], unsure[1::2], strict=True)}
+        # The script also meets this batch's own records, when several of them go to one key.
+        own = [(key, value) for key, value in zip(keys, values, strict=True) if key in stored]
+        for key, old in stored.items():
+            self.looked[key] = _digest_unless_success(old, formats)
+        for key, value in own:
+            if self.looked[key]:
+                self.looked[key] += _digest_unless_success(value, formats)
+
+
+def _digest_unless_success(value: bytes, formats: ResultFormats) -> list[str]:
+    return [] if record_of("", value, formats).state == SUCCESS else [sha1(value, usedforsecurity=False).hexdigest()]
 
 
 EMPTY = Batch()

@@ -23,6 +23,7 @@ from celeriac.stores.faults import StoreFault, StoreMisconfigured, StoreUnavaila
 from celeriac.stores.mailbox import Mailbox
 from celeriac.stores.rpc_ear import RpcEar
 from celeriac.stores.rpc_replies import reply_of
+from celeriac.wire.result_formats import JSON_ONLY, ResultFormats
 
 log = logging.getLogger("celeriac.amqp")
 
@@ -34,6 +35,7 @@ _REFUSED_S = 3.0
 """So long a queue may refuse results before they are dropped: the results of all other callers wait behind them."""
 _FORGIVEN_S = 30.0
 """A refusal so long after the last one is a first one."""
+_NOT_OF_ADDRESS = ("broker", "reply_queue_type", "result_formats")
 
 
 class ReplyLayout(Struct, frozen=True):
@@ -46,12 +48,13 @@ class ReplyLayout(Struct, frozen=True):
     is_replicated: bool = False
     """Whether the queue is a quorum queue. A classic one lies on one server of a cluster, and while that is away its name can
     be neither used nor declared anew."""
+    formats: ResultFormats = JSON_ONLY
 
     @staticmethod
     def of(url: str, options: Mapping[str, Any]) -> ReplyLayout:
         """``rpc://`` stands for the broker, which ``options["broker"]`` describes (``url``, ``options``); with a host it is
         an address itself. Raises StoreMisconfigured."""
-        told = {name: value for name, value in options.items() if name not in ("broker", "reply_queue_type")}
+        told = {name: value for name, value in options.items() if name not in _NOT_OF_ADDRESS}
         broker = options.get("broker")
         if parse_url(url).host or broker is None:
             address = AmqpAddress.parse(url, told)
@@ -69,7 +72,8 @@ class ReplyLayout(Struct, frozen=True):
         if kind not in ("classic", "quorum"):
             raise StoreMisconfigured(f"reply_queue_type is {kind!r}; choose 'classic' or 'quorum'")
         is_persistent = bool(options.get("result_persistent"))
-        return ReplyLayout(address, float(expires_s) if expires_s else None, is_persistent, kind == "quorum")
+        formats = options.get("result_formats", JSON_ONLY)
+        return ReplyLayout(address, float(expires_s) if expires_s else None, is_persistent, kind == "quorum", formats)
 
 
 class ReplyStore:
@@ -115,7 +119,7 @@ class ReplyStore:
                 continue
             if place == self.address:
                 self.reach()
-            items.append(Outgoing("", place, *reply_of(record, persistent), mandatory=False))
+            items.append(Outgoing("", place, *reply_of(record, persistent, self.layout.formats), mandatory=False))
         if not items:
             return
         try:
@@ -183,7 +187,11 @@ class ReplyStore:
 
 
 def _mailbox(layout: ReplyLayout) -> Mailbox[RpcEar]:
-    return Mailbox(lambda wanted, tell: RpcEar(layout.address, layout.expires_s, wanted, tell, layout.is_replicated))
+    return Mailbox(
+        lambda wanted, tell: RpcEar(
+            layout.address, layout.expires_s, wanted, tell, layout.is_replicated, layout.formats
+        )
+    )
 
 
 _stores: weakref.WeakValueDictionary[ReplyLayout, ReplyStore] = weakref.WeakValueDictionary()

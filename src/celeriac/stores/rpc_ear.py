@@ -32,6 +32,7 @@ from celeriac.stores.rpc_replies import fence, reply_in
 from celeriac.wire.amqp import methods, replies
 from celeriac.wire.amqp.frames import Deliver
 from celeriac.wire.amqp.publishing import publish_frames
+from celeriac.wire.result_formats import JSON_ONLY, ResultFormats
 
 _SILENCE_S = 10.0
 """Who waits and has heard nothing for so long asks whether the server is there."""
@@ -62,6 +63,7 @@ class RpcEar:
     :param wanted: the ids that are wanted, as long as they are
     :param tell: takes each record that is heard of
     :param is_replicated: whether the queue is a quorum queue
+    :param formats: the serializers that replies may be written in
     """
 
     kind = "rpc"
@@ -73,6 +75,7 @@ class RpcEar:
         wanted: Mapping[str, object],
         tell: Callable[[Record], None],
         is_replicated: bool = False,
+        formats: ResultFormats = JSON_ONLY,
     ) -> None:
         self.connect_timeout_s = address.connect_timeout_s
         self.queue = random_id()
@@ -83,6 +86,7 @@ class RpcEar:
         self._declarer = Declarer(self.link)
         self._tell = tell
         self._is_replicated = is_replicated
+        self._formats = formats
         self._expires_s = max(_EXPIRES_S_MIN, expires_s or _EXPIRES_S)
         self._is_expiring = bool(expires_s)
         self._reached_until = 0.0
@@ -260,7 +264,7 @@ class RpcEar:
             if type(event) is Deliver:
                 if number == self._subscription:
                     tag = event.delivery_tag
-                told = reply_in(event.header, event.body)
+                told = reply_in(event.header, event.body, self._formats)
                 if type(told) is Record:
                     if self.kept.put(told):
                         self._tell(told)

@@ -12,6 +12,7 @@ from celeriac.wire.amqp.errors import ProtocolError
 from celeriac.wire.amqp.fields import encode_table, short_text
 from celeriac.wire.amqp.properties import Properties, decode_properties, encode_properties
 from celeriac.wire.records import COMPRESSED_MARK
+from celeriac.wire.result_formats import JSON_ONLY, ResultFormats
 from celeriac.wire.serializers import BY_CONTENT_TYPE
 
 _TRANSIENT, _PERSISTENT = 1, 2
@@ -22,9 +23,9 @@ _EMPTY_TABLE_BYTES = 4
 _PLACEHOLDER = "x"
 
 
-def reply_of(record: Record, persistent: bool) -> tuple[bytes, bytes]:
+def reply_of(record: Record, persistent: bool, formats: ResultFormats = JSON_ONLY) -> tuple[bytes, bytes]:
     """Properties and body of the message that tells of a record. Raises StoreRejected if its id is too long."""
-    body, compression = value_of(record), ""
+    body, compression = value_of(record, formats), ""
     if body.startswith(COMPRESSED_MARK):
         # In a message it is the header that says so.
         method, _, body = body[len(COMPRESSED_MARK) :].partition(b"\0")
@@ -55,7 +56,7 @@ def fence(number: int) -> bytes:
     return encode_properties(Properties(delivery_mode=_TRANSIENT, message_id=str(number), type=_FENCE))
 
 
-def reply_in(header: bytes, body: bytes) -> Record | int | None:
+def reply_in(header: bytes, body: bytes, formats: ResultFormats = JSON_ONLY) -> Record | int | None:
     """The record that a message tells of, or the number of a fence; None for what is neither. One that cannot be
     understood is a FAILURE, whose decoding says so: who waits for it must not wait for ever."""
     try:
@@ -71,7 +72,7 @@ def reply_in(header: bytes, body: bytes) -> Record | int | None:
     task_id = properties.correlation_id
     if not task_id:
         return None
-    record = record_of(task_id, body)
+    record = record_of(task_id, body, formats)
     if body.startswith(_OWN_MARK) or properties.content_type in {"", record.content_type}:
         return record
     return Record(task_id, record.state, record.payload, content_type=properties.content_type)

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Callable
 from typing import Any
 
-from celeriac.model.errors import DecodeError
+from celeriac.model.errors import ContentDisallowed, DecodeError, SecurityError
 from celeriac.model.ports import Serializer
 from celeriac.model.states import EXCEPTION_STATES
 from celeriac.wire.exceptions import exception_from, exception_record, portable
 from celeriac.wire.records import COMPRESSED_MARK, uncompressed
+from celeriac.wire.result_formats import ResultFormats
 from celeriac.wire.serializers import load_body
 
 _VERSION = 1
@@ -22,12 +23,9 @@ def encode_part(task_id: str, state: str, value: Any, serializer: Serializer) ->
     return serializer.dumps([_VERSION, task_id, state, value])
 
 
-def decode_part(data: bytes, accept: Collection[str]) -> tuple[str, str, Any]:
+def decode_part(data: bytes, formats: ResultFormats) -> tuple[str, str, Any]:
     """Id, state, and result or exception. Raises DecodeError, ContentDisallowed, SecurityError."""
-    told = _loaded(data, accept)
-    if not isinstance(told, (list, tuple)) or len(told) != 4 or not all(isinstance(text, str) for text in told[1:3]):
-        raise DecodeError("a part of a chord is not written as [1, id, state, result]")
-    _, task_id, state, value = told
+    _, task_id, state, value = _loaded(data, formats, _require_part)
     if state in EXCEPTION_STATES and value is not None:
         value = exception_from(value)
     return task_id, state, value
@@ -38,24 +36,33 @@ def encode_saved(form: Any, serializer: Serializer) -> bytes:
     return serializer.dumps({"result": form})
 
 
-def decode_saved(data: bytes, accept: Collection[str]) -> Any:
+def decode_saved(data: bytes, formats: ResultFormats) -> Any:
     """The tuple of a header's result, from the record of its group. Raises as `decode_part`."""
-    told = _loaded(data, accept)
-    if not isinstance(told, dict) or "result" not in told:
+    return _loaded(data, formats, _require_saved)["result"]
+
+
+def _require_part(value: Any) -> None:
+    if not isinstance(value, (list, tuple)) or len(value) != 4 or not all(isinstance(text, str) for text in value[1:3]):
+        raise DecodeError("a part of a chord is not written as [1, id, state, result]")
+
+
+def _require_saved(value: Any) -> None:
+    if not isinstance(value, dict) or "result" not in value:
         raise DecodeError("the record of a group has no 'result'")
-    return told["result"]
 
 
-def _loaded(data: bytes, accept: Collection[str]) -> Any:
+def _loaded(data: bytes, formats: ResultFormats, require_shape: Callable[[Any], None]) -> Any:
+    """Decode with the first serializer that gives the right shape, or raise the error of the most likely one."""
     if data.startswith(COMPRESSED_MARK):
         data = uncompressed(data)
-    return load_body(data, _content_type(data), "binary", None, accept)
-
-
-def _content_type(data: bytes) -> str:
-    """By the first bytes of a list or a mapping in each serializer."""
-    if data[:1] in (b"[", b"{"):
-        return "application/json"
-    if data[:1] == b"\x80" and data[1:2] <= b"\x05":
-        return "application/x-python-serialize"
-    return "application/x-msgpack" if data[:1] >= b"\x80" else "application/x-yaml"
+    errors: list[Exception] = []
+    for candidate in formats.candidates(data):
+        content_type = candidate if isinstance(candidate, str) else candidate.content_type
+        try:
+            value = load_body(data, content_type, "binary", None, formats.accepted)
+            require_shape(value)
+        except (DecodeError, ContentDisallowed, SecurityError) as exc:
+            errors.append(exc)
+        else:
+            return value
+    raise errors[0]

@@ -122,12 +122,18 @@ def enable_insecure_serializers(choices: Iterable[str] | None = None) -> None:
     _disabled.difference_update(_INSECURE if choices is None else choices)
 
 
-def serializer_named(name: str) -> Serializer:
-    """The serializer of that name or content type. Raises EncodeError naming those that exist."""
+def find_serializer(name: str) -> Serializer | None:
+    """Return the serializer with this name or content type, or None."""
     found = SERIALIZERS.get(name) or BY_CONTENT_TYPE.get(name)
     if found is None:
         _look_up(name)
         found = SERIALIZERS.get(name) or BY_CONTENT_TYPE.get(name)
+    return found
+
+
+def serializer_named(name: str) -> Serializer:
+    """The serializer of that name or content type. Raises EncodeError naming those that exist."""
+    found = SERIALIZERS.get(name) or find_serializer(name)
     if found is None:
         raise EncodeError(
             f"unknown serializer {name!r}; known are: {', '.join(sorted(SERIALIZERS))}{_HINTS.get(name, '')}"

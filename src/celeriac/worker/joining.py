@@ -30,6 +30,7 @@ from celeriac.model.ports import Clock, Serializer
 from celeriac.model.run import CountsParts, ResultPolicy
 from celeriac.wire.chords import decode_part, decode_saved, encode_part, encode_saved
 from celeriac.wire.plans import bookmark_of
+from celeriac.wire.result_formats import ResultFormats
 from celeriac.wire.signatures import ids_named, node_of
 
 R = TypeVar("R")
@@ -238,9 +239,10 @@ def _part(joiner: Joiner, end: End) -> Part:
 
 
 def _results(joiner: Joiner, whole: Whole) -> list[Any]:
-    accepted = joiner.env.accept | {joiner.env.serializer.name}
-    entries = [Entry(*decode_part(entry, accepted)) for entry in whole.entries]
-    return results_of(entries, decode_saved(whole.saved, accepted) if whole.saved else None)
+    written = joiner.env.serializer.name
+    formats = ResultFormats(written, joiner.env.accept | {written})
+    entries = [Entry(*decode_part(entry, formats)) for entry in whole.entries]
+    return results_of(entries, decode_saved(whole.saved, formats) if whole.saved else None)
 
 
 def chord_life_s(expires_s: float | None) -> float | None:

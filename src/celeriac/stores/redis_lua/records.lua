@@ -1,37 +1,27 @@
 -- How a result record is stored: nothing replaces a SUCCESS, and whoever waits is told by the record itself.
 -- A fragment for other scripts: it only defines functions.
 
--- Whether the record at a key is a SUCCESS: 1 yes, 0 no, 2 it is compressed and cannot be looked into here.
--- A record of any serializer says its state near its beginning, but for those that other software wrote in an order
--- of its own, and for YAML, which sorts by name.
+-- Whether the record at a key is a SUCCESS: 1 yes, 0 no, 2 only its serializer can tell, so the caller must decode it.
 local function success_at(key)
   local head = redis.pcall('GETRANGE', key, 0, 63)
   if type(head) ~= 'string' or head == '' then
     return 0 -- no record: nothing, or something else that the new one replaces
   end
-  local first = string.byte(head, 1)
-  if first == 123 then -- {
-    local state = string.match(head, '^{"status": ?"([^"\\]*)"')
-    if state then
-      return state == 'SUCCESS' and 1 or 0
+  -- How a record starts whose first field is its state: JSON, pickle (protocols 4 and 5), msgpack, and our own prefix.
+  -- Each pattern captures what follows; beside it is what follows in a SUCCESS.
+  local forms = {
+    {'^{"status": ?"(.*)', 'SUCCESS"'},
+    {'^\128[\4\5]\149........}\148%(\140\6status\148\140(.*)', '\7SUCCESS'},
+    {'^[\129-\143]\166status(.*)', '\167SUCCESS'},
+    {'^%zceleriac%z(.*)', 'SUCCESS\0'},
+  }
+  for _, form in ipairs(forms) do
+    local rest = string.match(head, form[1])
+    if rest then
+      return string.sub(rest, 1, #form[2]) == form[2] and 1 or 0
     end
-    local ok, told = pcall(cjson.decode, redis.call('GET', key))
-    return ok and type(told) == 'table' and told['status'] == 'SUCCESS' and 1 or 0
-  elseif first == 0 then
-    if string.sub(head, 1, 19) == '\0celery-compressed\0' then
-      return 2
-    end
-    return string.sub(head, 1, 18) == '\0celeriac\0SUCCESS\0' and 1 or 0
-  elseif first == 128 and string.byte(head, 2) and string.byte(head, 2) <= 5 then -- pickle
-    local at = string.find(head, 'status', 1, true)
-    local said = at and string.find(head, 'SUCCESS', at, true)
-    return said and said - at <= 16 and 1 or 0
-  elseif first and first >= 128 then -- msgpack
-    local at = string.find(head, '\166status', 1, true)
-    return at and at <= 6 and string.sub(head, at + 7, at + 14) == '\167SUCCESS' and 1 or 0
   end
-  local told = '\n' .. redis.call('GET', key) .. '\n'
-  return string.find(told, '\nstatus: SUCCESS\n', 1, true) and 1 or 0
+  return 2
 end
 
 -- Store a record for so many milliseconds ('0': for ever), whatever stands there, and tell it to who waits.

@@ -8,7 +8,7 @@
 --               'B', id, task, reason, parked 0 or 1, deliveries, crashes
 --   records     how many of the other arguments are records: position in tags or 0, key, value, milliseconds, and again;
 --               behind them what follows: position in tags or 0, list, envelope, and again
---   seen        number of a record -> SHA-1 of the compressed one that it may replace; or 0
+--   seen        SHA-1 -> 1, for stored records that are known to be no SUCCESS; or 0
 --   inbox       {step, queue} of the waiting connection that asks, or nil
 --   base        the last key that this holder knows of: a server may have lost its last moments
 --   watcher     the name of this process as janitor
@@ -133,8 +133,8 @@ end
 -- A whole number: a small set keeps scores as text, and reads fractions slowly.
 local lead = string.format('%d', now + math.max(300, lease * 3))
 
--- Records come before the rest. No script can tell whether a compressed one that stands there is a SUCCESS, which nothing
--- replaces: then nothing is settled, and who asks looks into it and asks again.
+-- Records come before the rest. If the script cannot tell whether the stored one is a SUCCESS, which nothing
+-- replaces, then nothing is settled, and who asks looks into it and asks again.
 local unsure = {}
 if last_record > 1 then
   if RESULT_DB ~= BROKER_DB then
@@ -144,7 +144,7 @@ if last_record > 1 then
     local key, value, ms = ARGV[at + 1], ARGV[at + 2], ARGV[at + 3]
     if not gone[tonumber(ARGV[at])] and store_record(key, value, ms) == 2 then
       local old = redis.call('GET', key)
-      if seen ~= 0 and seen[(at + 2) / 4] == redis.sha1hex(old) then
+      if seen ~= 0 and seen[redis.sha1hex(old)] then
         put_record(key, value, ms)
       elseif old ~= value then -- else it was stored by the try before
         unsure[#unsure + 1] = (at - 2) / 4
