@@ -10,6 +10,7 @@ from celeriac.results.base import ResultBase, rebuilt
 from celeriac.results.handle import R_co
 from celeriac.results.sets import ResultSet
 from celeriac.wire.records import SAVED_GROUP, RecordHead, encode_group
+from celeriac.wire.serializers import serializer_named
 
 if TYPE_CHECKING:
     from celeriac.app import Celeriac
@@ -37,7 +38,8 @@ class GroupResult(ResultSet[R_co]):
         NotImplementedError where the backend keeps nothing for others."""
         app = self.app
         saved = _storing(app, backend)
-        head = RecordHead(self._saved_id(), children=None, expires_s=app.conf.seconds("result_expires"))
+        expires_s, serializer = app.conf.seconds("result_expires"), serializer_named(app.conf["result_serializer"])
+        head = RecordHead(self._saved_id(), children=None, expires_s=expires_s, serializer=serializer)
         saved.write([encode_group(head, self.as_tuple())])
         return self
 

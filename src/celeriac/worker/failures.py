@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from celeriac.model.errors import EncodeError, UnpickleableExceptionWrapper
 from celeriac.model.message import Record
 from celeriac.wire.exception_names import name_of
@@ -27,7 +29,11 @@ def failure_record(
         module, name = name_of(type(error))
         short = UnpickleableExceptionWrapper(module, name, (), text_of(error)[:_TEXT_CHARS_MAX])
         bare = RecordHead(head.task_id, expires_s=head.expires_s, reply_to=head.reply_to)
-        return encode_failure(bare, short, traceback[-_TEXT_CHARS_MAX:] if traceback else None, done_at, state)
+        tail = traceback[-_TEXT_CHARS_MAX:] if traceback else None
+        try:
+            return encode_failure(replace(bare, serializer=head.serializer), short, tail, done_at, state)
+        except EncodeError:  # the serializer refuses even text; JSON never does
+            return encode_failure(bare, short, tail, done_at, state)
     return record
 
 

@@ -46,12 +46,13 @@ from celeriac.model.shield import Guard
 from celeriac.pools.steered import plain
 from celeriac.wire.frames import JobFrame
 from celeriac.wire.protocol2 import decode_head, decode_request
-from celeriac.wire.records import RecordHead, encode_failure
+from celeriac.wire.records import RecordHead
 from celeriac.worker import task_log
 from celeriac.worker.advance import hopeless_workflow, read_workflow
 from celeriac.worker.coroutines import beside
 from celeriac.worker.ending import ACK, Ending, reason_of
 from celeriac.worker.env import Env, Seat
+from celeriac.worker.failures import failure_record
 from celeriac.worker.finals import exception_of
 
 _AWAY_S = 5.0
@@ -316,6 +317,11 @@ def _bare_records(
     if ignored and not (policy is not None and policy.store_errors_even_if_ignored):
         return ()
     record_head = RecordHead(
-        head.id, head.group, head.parent_id, expires_s=env.results.expires_s, reply_to=message.reply_to
+        head.id,
+        head.group,
+        head.parent_id,
+        expires_s=env.results.expires_s,
+        reply_to=message.reply_to,
+        serializer=env.serializer,
     )
-    return (encode_failure(record_head, error, None, env.clock.wall(), state),)
+    return (failure_record(record_head, error, None, env.clock.wall(), state),)

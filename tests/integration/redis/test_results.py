@@ -12,9 +12,11 @@ import time
 import msgspec
 import pytest
 
+from celeriac import Celeriac
 from celeriac.backends.redis import RedisBackend
 from celeriac.model.errors import BackendUnavailable
-from celeriac.model.message import Record
+from celeriac.model.message import Ack, Record, Settlement
+from celeriac.serialization import register, unregister
 from celeriac.stores import redis_ear
 from celeriac.testing.proxy import FaultyProxy
 from celeriac.wire.records import RecordHead, encode_state, encode_success
@@ -131,6 +133,38 @@ def test_a_success_that_other_software_wrote_stays_too(backend, outsider, writte
     outsider.set(KEY + "id-1", written)
     backend.write([Record("id-1", "FAILURE", b'{"status": "FAILURE"}')])
     assert outsider.get(KEY + "id-1") == written
+
+
+@pytest.mark.parametrize("prefix", [b"v1:", b"\x80\x04", b"\x81", b"{", b"\nstatus: SUCCESS\n"])
+def test_only_a_success_is_final_in_a_registered_serializer(redis_url, outsider, prefix, request):
+    register(
+        "prefixed",
+        lambda value: prefix + json.dumps(value).encode(),
+        lambda data: json.loads(data.removeprefix(prefix)),
+        "application/x-prefixed",
+    )
+    request.addfinalizer(lambda: unregister("prefixed"))
+    with Celeriac(broker=redis_url, set_as_current=False) as app:
+        app.conf.update(result_serializer="prefixed", result_accept_content=["prefixed", "json"])
+        outsider.set(KEY + "old", success("old").payload)
+        assert app.AsyncResult("old").state == "SUCCESS", "a record from before the setting changed"
+        for state in ("STARTED", "PROGRESS", "SUCCESS"):
+            app.backend.store_result("id-1", 1, state)
+            assert app.AsyncResult("id-1").state == state
+            assert outsider.get(KEY + "id-1").startswith(prefix), "stored as Celery stores it"
+        app.backend.mark_as_failure("id-1", ValueError())
+        assert app.AsyncResult("id-1").get(timeout=1) == 1
+
+
+@pytest.mark.parametrize(("name", "compression"), [("yaml", None), ("json", "zlib")])
+def test_one_settlement_stores_many_records_of_a_task_that_the_script_cannot_read(redis_url, name, compression):
+    head = RecordHead("id-1", serializer=serializer_named(name), compression=compression)
+    records = [encode_state(head, "PROGRESS", step) for step in range(10)]
+    records += [encode_state(head, "SUCCESS", "done", 1.0), encode_state(head, "PROGRESS", "late")]
+    with Celeriac(broker=redis_url, set_as_current=False) as app:
+        app.conf.result_accept_content = [name]
+        app.sender.broker().settle([Settlement(None, Ack(), tuple(records))])
+        assert app.AsyncResult("id-1").get(timeout=1) == "done"
 
 
 def test_something_else_under_the_key_of_a_record_is_replaced_by_it(backend, outsider):

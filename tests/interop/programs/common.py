@@ -18,6 +18,24 @@ SETTINGS = {
 }
 
 
+def register_serializers(register):
+    """Register two serializers with the `register` function of a package: one binary, one that looks like JSON."""
+    register(
+        "tagged",
+        lambda value: b"v1:" + json.dumps(value).encode(),
+        lambda data: json.loads(bytes(data)[3:]),
+        "application/x-tagged",
+        "binary",
+    )
+    register(
+        "wrapped",
+        lambda value: json.dumps({"v1": value}),
+        lambda data: json.loads(data)["v1"],
+        "application/x-wrapped",
+        "utf-8",
+    )
+
+
 def secure(app):
     """Signs messages, if the test configures that."""
     if "security_key" in SETTINGS:

@@ -6,7 +6,9 @@ import jobs
 from celery import Celery, exceptions
 from kombu import Exchange, Queue
 from kombu.common import Broadcast
+from kombu.serialization import register
 
+common.register_serializers(register)
 app = Celery("interop", broker=common.BROKER, backend=common.BACKEND)
 app.conf.update(
     common.SETTINGS,
