@@ -13,6 +13,7 @@ from celeriac.calling import make_follow_ups
 from celeriac.canvas.binding import make_binder
 from celeriac.canvas.signature import Signature
 from celeriac.model.canvas import Leaf
+from celeriac.model.introspection import signature_of
 from celeriac.model.joining import Header, Part, Whole
 from celeriac.model.message import Message
 from celeriac.model.plans import Binder, Plans
@@ -184,7 +185,7 @@ def _takes_errors(function: Any, errback: Leaf) -> bool:
     if hasattr(function, "__func__"):
         return False
     try:
-        declared = inspect.signature(function)
+        declared = signature_of(function)
     except (TypeError, ValueError):  # built-in or compiled: nothing is known of it
         return False
     kinds = [parameter.kind for parameter in declared.parameters.values()]

@@ -25,6 +25,7 @@ from celeriac.model.call import Call, RequestFields
 from celeriac.model.canvas import listed
 from celeriac.model.context import Context
 from celeriac.model.errors import CeleriacWarning
+from celeriac.model.introspection import signature_of
 from celeriac.model.iso import parse_iso
 from celeriac.model.message import without_brokers
 
@@ -314,7 +315,7 @@ class ArgumentCheck:
         signature = self._signature
         if signature is None:
             try:
-                signature = inspect.signature(self._function)
+                signature = signature_of(self._function)
             except (TypeError, ValueError):  # built-in or compiled: there is nothing to check against
                 return
             if self._skip:

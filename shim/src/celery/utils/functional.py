@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
 from typing import Any, TypeVar
@@ -16,6 +15,8 @@ from kombu.utils.functional import (
     maybe_list,
     memoize,
 )
+
+from celeriac.model.introspection import signature_of
 
 T = TypeVar("T")
 
@@ -104,4 +105,4 @@ def regen(values: Iterable[T]) -> list[T] | tuple[T, ...]:
 
 def fun_accepts_kwargs(function: Callable[..., Any]) -> bool:
     """True if it takes any keyword."""
-    return any(one.kind is one.VAR_KEYWORD for one in inspect.signature(function).parameters.values())
+    return any(one.kind is one.VAR_KEYWORD for one in signature_of(function).parameters.values())

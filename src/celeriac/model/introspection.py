@@ -1,0 +1,55 @@
+"""Reads signatures and annotations of user code, where an annotation may name something only type checkers import."""
+
+from __future__ import annotations
+
+import inspect
+import sys
+import typing
+from collections.abc import Callable
+from types import SimpleNamespace
+from typing import Any
+
+if sys.version_info >= (3, 14):
+    import annotationlib
+
+    def signature_of(function: Callable[..., Any]) -> inspect.Signature:
+        """Return the signature without evaluating annotations. Raises like `inspect.signature`."""
+        return inspect.signature(function, annotation_format=annotationlib.Format.STRING)
+
+    def _annotations(owner: Any) -> dict[str, Any]:
+        try:
+            return annotationlib.get_annotations(owner, format=annotationlib.Format.FORWARDREF)
+        except Exception:  # noqa: BLE001 - one annotation raised; as strings, the others can still be resolved
+            return annotationlib.get_annotations(owner, format=annotationlib.Format.STRING)
+
+else:
+
+    def signature_of(function: Callable[..., Any]) -> inspect.Signature:
+        """Return the signature without evaluating annotations. Raises like `inspect.signature`."""
+        return inspect.signature(function)
+
+    def _annotations(owner: Any) -> dict[str, Any]:
+        return inspect.get_annotations(owner)
+
+
+def resolved_hints(owner: Any) -> dict[str, Any]:
+    """Resolve each annotation of a function, or of a class and its bases, on its own.
+
+    Returns:
+        Types by parameter or attribute name. An annotation that cannot be resolved is left out.
+    """
+    hints: dict[str, Any] = {}
+    for one in reversed(owner.__mro__) if isinstance(owner, type) else (inspect.unwrap(owner),):
+        if isinstance(one, type):
+            scope = {**vars(one), **getattr(sys.modules.get(one.__module__), "__dict__", {})}
+        else:
+            scope = getattr(one, "__globals__", {})
+        type_params = {param.__name__: param for param in getattr(one, "__type_params__", ())}
+        # Decorators copy annotations, and may change them.
+        for name, annotation in _annotations(one if isinstance(one, type) else owner).items():
+            holder = SimpleNamespace(__annotations__={name: annotation})
+            try:
+                hints |= typing.get_type_hints(holder, scope, type_params, include_extras=True)
+            except Exception:  # noqa: BLE001 - annotations are user code
+                hints.pop(name, None)
+    return hints
