@@ -1,5 +1,6 @@
 """Models in the annotations of a task: the call checks them and sends plain data, the worker makes them again.
 
+A call whose arguments would not arrive equal is refused. Under pickle nothing is checked or converted.
 A task whose annotations name no model pays nothing for this, neither at a call nor at a run.
 """
 
@@ -8,7 +9,6 @@ A task whose annotations name no model pays nothing for this, neither at a call 
 
 from __future__ import annotations
 
-import importlib
 import inspect
 import re
 import typing
@@ -16,24 +16,22 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import wraps
 from typing import TYPE_CHECKING, Any
 
-import msgspec
-
-from celeriac.model.errors import EncodeError, ImproperlyConfigured
-from celeriac.wire.models import is_model, is_pydantic, plain_value
+from celeriac.converters import Converter, converter_of, import_pydantic, models_in
+from celeriac.model.context import get_current_run
+from celeriac.model.errors import EncodeError
+from celeriac.model.introspection import resolved_hints, signature_of
+from celeriac.model.ports import Serializer
+from celeriac.wire.models import difference, holds_model, plain_value
+from celeriac.wire.serializers import JSON, PickleSerializer, is_built_in, is_pickle, serializer_named
 
 if TYPE_CHECKING:
     from celeriac.app import Celeriac
-
-Converter = Callable[[Any], Any]
-"""Makes an annotated value of plain data. Raises ValueError, saying where it does not fit."""
 
 _PLAIN = frozenset(
     {"Any", "None", "bool", "bytes", "dict", "float", "frozenset", "int", "list", "object", "set", "str", "tuple"}
 )
 _PLAIN_TYPES = frozenset({None, Any, bool, bytes, dict, float, int, list, object, set, str, tuple, type(None)})
-_ERRORS_SHOWN = 3
-_NESTED_MAX = 10
-"""So deep in an annotation models are looked for."""
+_ADVICE = "annotate the exact class and make its fields serializable, pass plain data, or use the pickle serializer"
 
 
 def may_name_models(function: Callable[..., Any]) -> bool:
@@ -41,83 +39,12 @@ def may_name_models(function: Callable[..., Any]) -> bool:
     try:
         notes = getattr(function, "__annotations__", None) or {}
         return not all(_is_plain(note) for note in notes.values())
-    except (NameError, TypeError):  # names that are defined later, and annotations that cannot be looked up
+    except Exception:  # noqa: BLE001 - from Python 3.14 on this evaluates the annotations, which are user code
         return True
 
 
 def _is_plain(note: Any) -> bool:
     return _PLAIN.issuperset(re.findall(r"\w+", note)) if isinstance(note, str) else note in _PLAIN_TYPES
-
-
-def _hints(function: Callable[..., Any]) -> dict[str, Any]:
-    """The annotations as types, without those that cannot be found out."""
-    try:
-        return typing.get_type_hints(function, include_extras=True)
-    except Exception:  # noqa: BLE001 - annotations are code of the user's, and may name what only type checkers import
-        found: dict[str, Any] = {}
-    try:
-        notes = dict(getattr(function, "__annotations__", {}))
-    except NameError:
-        return found
-    for name, note in notes.items():
-        try:
-            holder = type("Holder", (), {"__annotations__": {name: note}})
-            found |= typing.get_type_hints(holder, getattr(function, "__globals__", {}), include_extras=True)
-        except Exception:  # noqa: BLE001, S112 - as above: this one is no model to us
-            continue
-    return found
-
-
-def _models_in(note: Any, depth: int = 0) -> list[type]:
-    for cls in (note, typing.get_origin(note)):
-        if is_model(cls):
-            return [cls]
-    if depth == _NESTED_MAX:
-        return []
-    return [cls for inner in typing.get_args(note) for cls in _models_in(inner, depth + 1)]
-
-
-def converter_of(note: Any) -> Converter | None:
-    """What makes values of this annotation; None if it names no model, or in a way that leaves open which is meant."""
-    models = _models_in(note)
-    if not models:
-        return None
-    if any(map(is_pydantic, models)):
-        return _by_pydantic(note)
-    try:
-        msgspec.convert(None, note)
-    except msgspec.ValidationError:
-        pass
-    except TypeError:  # several models in one union, say
-        return None
-    return lambda value: msgspec.convert(value, note)
-
-
-def _pydantic() -> Any:
-    try:
-        return importlib.import_module("pydantic")
-    except ImportError:
-        raise ImproperlyConfigured("the task option pydantic needs it; run: pip install 'celeriac[pydantic]'") from None
-
-
-def _by_pydantic(note: Any) -> Converter | None:
-    pydantic = _pydantic()
-    to_json = importlib.import_module("pydantic_core").to_json
-    try:
-        adapter = pydantic.TypeAdapter(note)
-    except pydantic.PydanticUserError:
-        return None
-
-    def convert(value: Any) -> Any:
-        # By way of JSON: models that are strict take a text for a date there, and nowhere else.
-        data = to_json(value, by_alias=True, round_trip=True)
-        try:
-            return adapter.validate_json(data)
-        except pydantic.ValidationError as exc:
-            wrong = [f"{'.'.join(map(str, one['loc']))}: {one['msg']}" for one in exc.errors()[:_ERRORS_SHOWN]]
-            raise ValueError("; ".join(wrong)) from None
-
-    return convert
 
 
 class Models:
@@ -129,11 +56,12 @@ class Models:
 
     def __init__(self, function: Callable[..., Any], name: str, skip_first: bool = False) -> None:
         self._name = name
-        hints = _hints(function)
+        hints = resolved_hints(function)
         self.result = converter_of(hints.pop("return", None))
-        found = {each: made for each, note in hints.items() if (made := converter_of(note)) is not None}
-        parameters = list(inspect.signature(function).parameters.values())[int(skip_first) :] if found else []
-        self._by_name: dict[str, Converter] = {}
+        # Where the annotation is ambiguous the data stays plain, so a call with an instance is refused.
+        found = {each: converter_of(note) or _unchanged for each, note in hints.items() if models_in(note)}
+        parameters = list(signature_of(function).parameters.values())[int(skip_first) :] if found else []
+        self._by_name: dict[str, Converter | None] = {}
         self._by_place: list[tuple[str, Converter | None]] = []
         self._others_by_place: tuple[str, Converter | None] = ("", None)
         self._others_by_name: Converter | None = None
@@ -148,26 +76,84 @@ class Models:
             else:
                 if one.kind is not one.KEYWORD_ONLY:
                     self._by_place.append((one.name, made))
-                if made is not None:
-                    self._by_name[one.name] = made
+                self._by_name[one.name] = made
         self.has_parameters = bool(found)
 
-    def plain(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple[Sequence[Any], Mapping[str, Any]]:
-        """The arguments as they are sent. Raises TypeError naming the argument and the field that does not fit,
-        EncodeError for one that can be no plain data."""
+    def plain(
+        self, args: Sequence[Any], kwargs: Mapping[str, Any], serializer: str
+    ) -> tuple[Sequence[Any], Mapping[str, Any]]:
+        """Return the arguments as they are sent with this serializer.
+
+        Raises:
+            TypeError: An argument does not fit its annotation. The message names the field.
+            EncodeError: An argument has no plain form, or would not arrive equal.
+        """
+        used = serializer_named(serializer)
+        if is_pickle(used):
+            return args, kwargs
 
         def convert(name: str, make: Converter, value: Any) -> Any:
             try:
                 plain = plain_value(value)
-            except (TypeError, ValueError) as exc:
-                raise EncodeError(f"{self._name}: argument {name}: {exc}") from exc
-            self._make(name, make, plain)
+            except (TypeError, ValueError, RecursionError) as exc:
+                raise EncodeError(f"{self._name}: argument {name}: {exc}; {_ADVICE}") from exc
+            self._require_equal(name, value, self._make(name, make, self._transmitted(name, plain, used)))
             return plain
 
         return self._converted(args, kwargs, convert)
 
+    def check(self, args: Sequence[Any], kwargs: Mapping[str, Any], serializer: str) -> None:
+        """Check only the arguments that hold model instances; the worker checks plain data.
+
+        Raises:
+            EncodeError: One of them would not arrive equal.
+        """
+        used = serializer_named(serializer)
+
+        def verify(name: str, make: Converter, value: Any) -> None:
+            if holds_model(value):
+                try:
+                    received = make(self._transmitted(name, value, used))
+                except ValueError as exc:
+                    raise EncodeError(f"{self._name}: argument {name}: {exc}") from None
+                self._require_equal(name, value, received)
+
+        if not is_pickle(used):
+            self._converted(args, kwargs, verify)
+
+    def check_result(self, value: Any, serializer: Serializer) -> None:
+        """Raise EncodeError if the return annotation would turn a returned model into a different one."""
+        if self.result is None or is_pickle(serializer) or not holds_model(value):
+            return
+        try:
+            received = self.result(self._transmitted("result", value, serializer))
+        except ValueError:  # it does not fit the annotation, so readers get the plain data
+            return
+        self._require_equal("result", value, received)
+
+    def _transmitted(self, name: str, value: Any, serializer: Serializer) -> Any:
+        """Encode and decode a value. JSON stands in for a custom serializer, which may accept only whole messages."""
+        codec = serializer if is_built_in(serializer) else JSON
+        try:
+            return codec.loads(codec.dumps(value))
+        except EncodeError as exc:
+            raise EncodeError(f"{self._name}: {name}: {exc}") from exc
+
+    def _require_equal(self, name: str, sent: Any, received: Any) -> None:
+        changed = difference(sent, received, name)
+        if changed is not None:
+            raise EncodeError(f"{self._name}: {changed}; {_ADVICE}")
+
     def made(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple[Sequence[Any], Mapping[str, Any]]:
-        """The arguments as the body wants them. Raises TypeError naming the argument and the field that does not fit."""
+        """Return the arguments of the current run as the body wants them.
+
+        Raises:
+            TypeError: An argument does not fit its annotation. The message names the field.
+        """
+        run = get_current_run()
+        fields = None if run is None else run.context.fields
+        if not self.has_parameters or (fields is not None and fields.content_type == PickleSerializer.content_type):
+            return args, kwargs
         return self._converted(args, kwargs, self._make)
 
     def _make(self, name: str, make: Converter, value: Any) -> Any:
@@ -191,15 +177,19 @@ class Models:
         return new_args, new_kwargs
 
     def around(self, body: Callable[..., Any]) -> Callable[..., Any]:
-        """The body, called with plain data."""
-        if not self.has_parameters:
-            return body
+        """Wrap the body so that it can be called with plain data, and so that its result is checked."""
 
         def call(*args: Any, **kwargs: Any) -> Any:
+            if self.result is not None and (run := get_current_run()) is not None:
+                run.check_result = self.check_result
             args_made, kwargs_made = self.made(args, kwargs)
             return body(*args_made, **kwargs_made)
 
         return call
+
+
+def _unchanged(value: Any) -> Any:
+    return value
 
 
 def _or_none(make: Converter) -> Converter:
@@ -211,7 +201,7 @@ def as_annotated(app: Celeriac, name: str, value: Any) -> Any:
     it is."""
     task = app.tasks.get(name)
     models = None if task is None else task.models()
-    if models is None or models.result is None:
+    if models is None or models.result is None or is_pickle(serializer_named(app.conf["result_serializer"])):
         return value
     try:
         return models.result(value)
@@ -222,12 +212,12 @@ def as_annotated(app: Celeriac, name: str, value: Any) -> Any:
 def validated(function: Callable[..., Any], name: str, app: Celeriac, options: Mapping[str, Any]) -> Callable[..., Any]:
     """The function with Celery's option ``pydantic=True``: models are made of its arguments at each call, also a plain
     one, and a model that it returns as annotated is dumped. `options` are those of the task."""
-    pydantic = _pydantic()
+    pydantic = import_pydantic()
     strict = options.get("pydantic_strict", False)
     context = {**(options.get("pydantic_context") or {}), "celery_app": app, "celery_task_name": name}
     dump_options = {"mode": "json", **(options.get("pydantic_dump_kwargs") or {})}
-    signature = inspect.signature(function)
-    hints = _hints(function)
+    signature = signature_of(function)
+    hints = resolved_hints(function)
     wanted = hints.pop("return", None)
     classes = {
         each: found for each, note in hints.items() if (found := _only_model(note, pydantic.BaseModel)) is not None

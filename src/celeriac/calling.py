@@ -11,10 +11,10 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar, cast
 from uuid import UUID
 
+from celeriac.annotated_steps import with_models
 from celeriac.call_options import aapply_async_signature, apply_async_signature, signed_as
 from celeriac.core.prepare import prepare
 from celeriac.model.call import Call
-from celeriac.model.clock import CallersClock
 from celeriac.model.context import get_current_run, get_worker_run
 from celeriac.model.errors import EncodeError
 from celeriac.model.ids import as_text, new_id
@@ -22,7 +22,7 @@ from celeriac.model.message import Message
 from celeriac.model.shield import shield
 from celeriac.on_loops import notice, notice_send, run_beside
 from celeriac.result import AsyncResult, ResultBase
-from celeriac.settled import Settled, retries_of, settle_by_name
+from celeriac.settled import MAP_TASKS, Settled, retries_of, settle_by_name
 from celeriac.task_base import BoundTask
 from celeriac.wire.plain_call import PlainForm
 from celeriac.wire.protocol2 import encode_call
@@ -96,7 +96,7 @@ class Calls(BoundTask, Generic[P, R]):
             return self.apply(args, kwargs, **options)
         if settled.own_send_task:
             if settled.models is not None:
-                args, kwargs = settled.models.plain(args, kwargs)
+                settled.models.plain(args, kwargs, options.get("serializer") or settled.serializer.name)  # raises
             return app.send_task(self.name, args, kwargs, **options)
         message, retries, result = make_call(app, settled, args, kwargs, options, self)
         app.sender.send(message, retries)
@@ -163,7 +163,7 @@ def make_call(
         else:
             message = plain.placed(args, kwargs, options) if options else plain(new_id(), args, kwargs)
     if message is None:
-        call, message = _encoded(settled, args, kwargs, options, task, app.times)
+        call, message = _encoded(settled, args, kwargs, options, task, app)
         said = call.ignore_result
     retries, bytes_max = settled.retries, defaults.body_bytes_max
     if bytes_max is not None and len(message.body) > bytes_max:
@@ -199,7 +199,7 @@ def _encoded(
     kwargs: Mapping[str, Any],
     options: Mapping[str, Any],
     task: BoundTask | None,
-    times: CallersClock,
+    app: Celeriac,
 ) -> tuple[Call, Message]:
     """Any call and its message, also one that is sent from within a task."""
     defaults, parent, serializer = settled.send, None, settled.serializer
@@ -210,10 +210,10 @@ def _encoded(
         # A time limit that broke in here would look like arguments that cannot be encoded.
         shield.mine.enter()
     try:
-        if settled.models is not None:
-            args, kwargs = settled.models.plain(args, kwargs)
         options = defaults.routed(args, kwargs, options, task)
-        call = prepare(defaults, args, kwargs, times.placed(options), parent, times.wall(), new_id)
+        call = prepare(defaults, args, kwargs, app.times.placed(options), parent, app.times.wall(), new_id)
+        if settled.models is not None or call.callbacks or call.task in MAP_TASKS:
+            call = with_models(app, settled, call)
         return call, encode_call(call, serializer if call.serializer == serializer.name else None, settled.protocol)
     finally:
         if in_task:

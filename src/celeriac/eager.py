@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec import structs
 
+from celeriac.annotated_steps import with_models
 from celeriac.core.execute import execute, raised_outcome
 from celeriac.core.prepare import prepare
 from celeriac.model import states
@@ -57,8 +58,6 @@ def run_eagerly(
     """
     app, settled = task.app, task.settled()
     send, parent = settled.send, get_worker_run()
-    if settled.models is not None:
-        args, kwargs = settled.models.plain(args, kwargs)
     call = prepare(
         send,
         args,
@@ -68,6 +67,7 @@ def run_eagerly(
         time.time(),
         new_id,
     )
+    call = with_models(app, settled, call)
     if retries:
         call = structs.replace(call, retries=retries)
     session = _Session(app)
@@ -197,7 +197,7 @@ class _Session:
 
         def seal(outcome: Outcome) -> Outcome:
             nonlocal workflow
-            sealed = self._sealed(outcome)
+            sealed = self._sealed(run, outcome)
             try:
                 if not LINKS.isdisjoint(vars(context)):
                     workflow = read_workflow(self, self.tasks, run, amended(fields, context))
@@ -215,12 +215,14 @@ class _Session:
             workflow.join(outcome)
         return run, outcome, workflow
 
-    def _sealed(self, outcome: Outcome) -> Outcome:
+    def _sealed(self, run: Run, outcome: Outcome) -> Outcome:
         """A result comes back as a reader of the backend would see it; one that cannot be encoded fails the run."""
         if outcome.state != states.SUCCESS:
             return outcome
         value = tuple_if_handle(outcome.value)
         try:
+            if run.check_result is not None:
+                run.check_result(value, self.serializer)
             return structs.replace(outcome, value=self.serializer.loads(self.serializer.dumps(value)))
         except EncodeError as error:
             return raised_outcome(error, outcome.runtime_s)

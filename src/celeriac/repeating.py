@@ -47,6 +47,8 @@ def collect_retry(
             fields.kwargs if kwargs is None else kwargs,
             task.app.times.wall(),
         )
+        if (models := task.models()) is not None:
+            models.check(call.args, call.kwargs, call.serializer)
     except (TypeError, ValueError, EncodeError, LookupError) as exc:
         raise Reject(exc, requeue=False) from cause
     run.retry_calls.append(call)

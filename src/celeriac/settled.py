@@ -28,6 +28,9 @@ if TYPE_CHECKING:
 _NAMES_MAX = 1000
 """So many names of tasks that are not registered here are remembered; a program sends few."""
 
+MAP_TASKS = frozenset({"celery.map", "celery.starmap"})
+"""Built-in tasks whose arguments hold those of another task."""
+
 _TASK_CALL_OPTIONS = (
     "queue",
     "exchange",
@@ -74,6 +77,8 @@ class Settled(Struct, frozen=True):
     """Makes messages of calls without options, if they differ in nothing but their arguments."""
     models: Models | None = None
     """Makes plain data of arguments, if the task's annotations name models."""
+    by_name: bool = False
+    """True if the task is sent by its name: then only the worker checks plain data against the annotations."""
     always_eager: bool = False
     names_shadow: bool = False
     """True if the task's class has a `shadow_name` of its own."""
@@ -143,7 +148,7 @@ def settle_by_name(app: Celeriac, name: str) -> Settled:
     """Settle the sending of a task by its name; one registered here lends its options."""
     task = app.tasks.get(name)
     if task is not None:
-        return structs.replace(task.settled(), always_eager=False, models=None)
+        return structs.replace(task.settled(), always_eager=False, by_name=True)
     known = app.settled_names
     settled = known.get(name)
     if settled is None or settled.version != app.version():
@@ -165,7 +170,7 @@ def _settle(app: Celeriac, name: str, task: Task[Any, Any] | None) -> Settled:
         policy=TaskPolicy(name) if task is None else task.policy,
         retries=_settle_retries(app),
         serializer=serializer_named(send.options["serializer"]),
-        plain=_plain_form(send) if protocol == 2 and models is None else None,
+        plain=_plain_form(send) if protocol == 2 and models is None and name not in MAP_TASKS else None,
         models=models,
         always_eager=task is not None and bool(app.conf["task_always_eager"]),
         names_shadow=task is not None and type(task).shadow_name is not TaskOptions.shadow_name,

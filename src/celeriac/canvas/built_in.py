@@ -40,11 +40,21 @@ def _each(app: Celeriac, mapping: Mapping[str, Any], it: Iterable[Iterable[Any]]
     task = made.type
     if inspect.iscoroutinefunction(task.run):
         return _each_awaited(made, it)
-    return [made(*items) for items in it]
+    return [_call(made, items) for items in it]
+
+
+def _call(made: Any, items: Iterable[Any]) -> Any:
+    """Call a signature with these arguments in front, building the models that its task's annotations name."""
+    models = made.type.models()
+    if models is None:
+        return made(*items)
+    whole = made.clone(tuple(items))
+    args, kwargs = models.made(whole.args, whole.kwargs)
+    return made.type(*args, **kwargs)
 
 
 async def _each_awaited(made: Any, it: Iterable[Iterable[Any]]) -> list[Any]:
-    return [await made(*items) for items in it]
+    return [await _call(made, items) for items in it]
 
 
 def _chunks(self: Any, task: Mapping[str, Any], it: Iterable[Any], n: int) -> Any:

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 from msgspec import Struct
 from msgspec.structs import replace
 
+from celeriac.annotated_steps import check_workflow
 from celeriac.calling import make_message
 from celeriac.canvas.binding import make_binder, require_store, stores_plans
 from celeriac.canvas.handles import result_of
@@ -191,6 +192,7 @@ def frozen_for(node: Node, app: Celeriac, options: Mapping[str, Any]) -> tuple[N
         ids = DerivedIds(new_id(), "SENT")
         whole = with_links(node, options)
         has_chords = check(whole, app.router().priority_max, is_told=not stores_plans(app))
+        check_workflow(app, whole)
         return freeze(whole, ids, options.get("task_id"), app.watcher.address()), has_chords
     except RecursionError:
         raise EncodeError(E_NESTED) from None

@@ -325,6 +325,8 @@ class Run(Struct, eq=False):
     entered again inside, and in several coroutines or threads of one run at once. None outside of a worker."""
     started: Started | None = None
     """None once it is known to be written."""
+    check_result: Callable[[Any, Any], None] | None = None
+    """Called with the result and its serializer before it is stored, if the return annotation names models."""
 
 
 _current: ContextVar[Run | None] = ContextVar("celeriac_run", default=None)

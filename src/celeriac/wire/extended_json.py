@@ -21,7 +21,7 @@ import msgspec
 from celeriac.model.errors import DecodeError, EncodeError
 from celeriac.model.iso import parse_iso
 from celeriac.wire.culprit import blame
-from celeriac.wire.models import is_model, plain_model
+from celeriac.wire.models import is_model, is_same, plain_model
 
 _TYPE, _VALUE = "__type__", "__value__"
 TYPE_MARK = b'"__type__"'
@@ -40,11 +40,19 @@ def _encode_bytes(value: bytes) -> tuple[str | None, Any]:
         return "base64", base64.b64encode(value).decode("ascii")
 
 
+def _encode_iso(cls: type, marker: str, value: Any) -> tuple[str | None, Any]:
+    """Raises ValueError for an instance of a subclass that would not be read back equal, such as pandas' NaT."""
+    text = value.isoformat()
+    if type(value) is not cls and not is_same(value, _DECODERS[marker](text)):
+        raise ValueError(f"a {marker} cannot hold its value")
+    return marker, text
+
+
 _ENCODERS: dict[type, Encoder] = {
-    datetime: lambda value: ("datetime", value.isoformat()),
-    date: lambda value: ("date", value.isoformat()),
-    time: lambda value: ("time", value.isoformat()),
-    Decimal: lambda value: ("decimal", str(value)),
+    datetime: partial(_encode_iso, datetime, "datetime"),
+    date: partial(_encode_iso, date, "date"),
+    time: partial(_encode_iso, time, "time"),
+    Decimal: lambda value: ("decimal", Decimal.__str__(value)),  # a subclass may format itself for people
     uuid.UUID: lambda value: ("uuid", {"hex": value.hex}),
     bytes: _encode_bytes,
 }
@@ -167,6 +175,8 @@ def _refuse_lookalikes(value: Any) -> None:
             stack.extend(item.values())
         elif isinstance(item, (list, tuple)):
             stack.extend(item)
+        elif is_model(type(item)) and not hasattr(type(item), "__json__") and _encoder_for(type(item)) is None:
+            stack.append(plain_model(item))
 
 
 def _hook(mapping: dict[str, Any]) -> Any:

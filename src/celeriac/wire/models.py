@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
-from datetime import date, datetime, time
+import dataclasses
+import importlib
+from collections.abc import Iterable, Mapping
+from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from typing import Any
 from uuid import UUID
@@ -12,6 +15,8 @@ import msgspec
 _KEPT = (datetime, date, time, Decimal, UUID, bytes)
 """What serializers carry by themselves, or refuse by name."""
 _MARKS = ("__dataclass_fields__", "__struct_fields__", "__attrs_attrs__")
+_SCALARS = frozenset({type(None), bool, int, float, str, *_KEPT})
+_ERRORS_SHOWN = 3
 
 
 def is_pydantic(cls: Any) -> bool:
@@ -24,16 +29,151 @@ def is_model(cls: Any) -> bool:
     return isinstance(cls, type) and (is_pydantic(cls) or any(hasattr(cls, mark) for mark in _MARKS))
 
 
+def holds_model(value: Any) -> bool:
+    """Return whether `value` is a model instance, or a built-in container with one at any depth."""
+    pending, seen = [value], set[int]()
+    while pending:
+        item = pending.pop()
+        if type(item) in _SCALARS or id(item) in seen:
+            continue
+        seen.add(id(item))
+        if is_model(type(item)):
+            return True
+        if isinstance(item, (dict, list, tuple, set, frozenset)):
+            pending.extend(item.values() if isinstance(item, dict) else item)
+    return False
+
+
 def plain_model(value: Any) -> Any:
-    """The mapping that stands for a model, with models in it likewise. Raises TypeError for what is none."""
+    """Return the plain data for a model and the models in it.
+
+    Raises:
+        TypeError: The value is no model, or holds something that has no plain form.
+        ValueError: A pydantic model cannot be rebuilt from its dump, for example because it masks or excludes a field.
+    """
     cls = type(value)
     if not is_model(cls):
         raise TypeError(f"object of type {cls.__name__} is no plain data")
-    if hasattr(cls, "model_dump"):
-        return value.model_dump(mode="json", by_alias=True, round_trip=True)
-    return msgspec.to_builtins(value, builtin_types=_KEPT, enc_hook=plain_model)
+    if not is_pydantic(cls):
+        return msgspec.to_builtins(value, builtin_types=_KEPT, enc_hook=plain_model)
+    options: dict[str, Any] = {"mode": "json", "by_alias": False, "round_trip": True, "warnings": False}
+    if dataclasses.is_dataclass(cls):
+        dump = vars(cls)["__pydantic_serializer__"].to_python(value, **options)
+    else:
+        dump = value.model_dump(**options)
+    data = _with_input_keys(value, dump)
+    changed = difference(value, pydantic_from_plain(cls.__pydantic_validator__, data), cls.__name__)
+    if changed is not None:
+        raise ValueError(f"{changed}, because the model's dump masks, excludes or converts it")
+    return data
 
 
 def plain_value(value: Any) -> Any:
-    """A value in which every model is plain data. Raises TypeError for what can be none."""
+    """Return `value` with every model in it as plain data. Raises like `plain_model`."""
+    if is_model(type(value)):
+        return plain_model(value)
+    if isinstance(value, (list, tuple)):  # msgspec would take a pydantic dataclass for an ordinary one
+        return [plain_value(item) for item in value]
     return msgspec.to_builtins(value, builtin_types=_KEPT, enc_hook=plain_model)
+
+
+def pydantic_from_plain(validator: Any, data: Any) -> Any:
+    """Validate `data` with a pydantic validator or type adapter. Raises ValueError that names fields, never values."""
+    core = importlib.import_module("pydantic_core")
+    try:
+        if holds_model(data):  # the serializer has kept the instances
+            return validator.validate_python(data)
+        # Strict models accept a string for a date only from JSON.
+        return validator.validate_json(core.to_json(data))
+    except core.ValidationError as exc:
+        wrong = [f"{'.'.join(map(str, one['loc']))}: {one['msg']}" for one in exc.errors()[:_ERRORS_SHOWN]]
+        raise ValueError("; ".join(wrong)) from None
+    except core.PydanticSerializationError as exc:
+        raise ValueError(str(exc)) from None
+
+
+def _with_input_keys(value: Any, dump: Any) -> Any:
+    """Rename the keys of a dump by field name to those that validation reads, which need not be the output aliases."""
+    cls = type(value)
+    if cls in _SCALARS:
+        return dump
+    if getattr(cls, "__pydantic_root_model__", False):
+        return _with_input_keys(value.root, dump)
+    if is_model(cls) and isinstance(dump, dict):
+        fields = _fields(value)
+        return {_input_key(cls, name): _with_input_keys(fields.get(name), item) for name, item in dump.items()}
+    if isinstance(value, Mapping) and isinstance(dump, dict) and len(value) == len(dump):
+        return dict(zip(dump, map(_with_input_keys, value.values(), dump.values()), strict=True))
+    if isinstance(value, (list, tuple, set, frozenset)) and isinstance(dump, list) and len(value) == len(dump):
+        return list(map(_with_input_keys, value, dump))
+    return dump
+
+
+def _input_key(cls: type, name: str) -> str:
+    config = getattr(cls, "model_config", None) or getattr(cls, "__pydantic_config__", {})
+    alias = getattr(_pydantic_fields(cls).get(name), "validation_alias", None)
+    choices = getattr(alias, "choices", (alias,)) if config.get("validate_by_alias", True) else ()
+    return next((one for one in choices if isinstance(one, str)), name)
+
+
+def _pydantic_fields(cls: type) -> Mapping[str, Any]:
+    return getattr(cls, "__pydantic_fields__", None) or getattr(cls, "model_fields", {})
+
+
+def _fields(model: Any) -> dict[str, Any]:
+    """Return the state of a model instance by attribute name."""
+    cls: Any = type(model)
+    names: Iterable[str]
+    if hasattr(cls, "__dataclass_fields__"):
+        names = (field.name for field in dataclasses.fields(cls))
+    elif is_pydantic(cls):
+        declared = {name: vars(model).get(name) for name in _pydantic_fields(cls)}
+        return {**declared, **(model.__pydantic_extra__ or {}), **(model.__pydantic_private__ or {})}
+    elif hasattr(cls, "__struct_fields__"):
+        names = cls.__struct_fields__
+    else:
+        names = (attribute.name for attribute in cls.__attrs_attrs__)
+    return {name: getattr(model, name, None) for name in names}
+
+
+def difference(sent: Any, received: Any, path: str) -> str | None:
+    """Describe the first place where `received` differs from `sent`, without showing values.
+
+    Models are compared by class and field, whatever their ``__eq__`` does. Plain data may have become a model, and lists
+    and tuples count as the same.
+
+    Args:
+        sent: The caller's value.
+        received: What the other side would get.
+        path: The name of the value in the description.
+
+    Returns:
+        None if there is no difference.
+    """
+    pairs: Iterable[tuple[Any, Any, str]]
+    if is_model(type(sent)):
+        if type(received) is not type(sent):
+            return f"{path} would arrive as {type(received).__name__}, not as {type(sent).__name__}"
+        before, after = _fields(sent), _fields(received)
+        pairs = ((before.get(name), after.get(name), f"{path}.{name}") for name in {**before, **after})
+    elif is_model(type(received)):
+        before, after = sent if isinstance(sent, dict) else {}, _fields(received)
+        pairs = ((before[name], after[name], f"{path}.{name}") for name in after if holds_model(before.get(name)))
+    elif isinstance(sent, dict) and isinstance(received, dict) and sent.keys() == received.keys():
+        pairs = ((item, received[key], f"{path}[{key!r}]") for key, item in sent.items())
+    elif isinstance(sent, (list, tuple)) and isinstance(received, (list, tuple)) and len(sent) == len(received):
+        pairs = ((item, received[at], f"{path}[{at}]") for at, item in enumerate(sent))
+    else:
+        return None if is_same(sent, received) else f"{path} would arrive with another value"
+    return next(filter(None, (difference(*pair) for pair in pairs)), None)
+
+
+def is_same(sent: Any, received: Any) -> bool:
+    """Compare like ``==``, except that NaN equals NaN and datetimes in different zones are compared as instants."""
+    try:
+        if sent == received or (type(sent) is type(received) and sent != sent and received != received):  # noqa: PLR0124
+            return True
+        # In the repeated hour at the end of daylight saving time, == is false for any other zone.
+        return isinstance(sent, datetime) and bool(sent - received == timedelta(0))
+    except Exception:  # noqa: BLE001 - comparisons are user code
+        return False

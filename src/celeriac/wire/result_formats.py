@@ -8,9 +8,15 @@ from msgspec import Struct
 
 from celeriac.model.ports import Serializer
 from celeriac.wire.registry import find_serializer
-from celeriac.wire.serializers import ACCEPT_DEFAULT, JSON, MsgpackSerializer, PickleSerializer, YamlSerializer
+from celeriac.wire.serializers import (
+    ACCEPT_DEFAULT,
+    JSON,
+    MsgpackSerializer,
+    PickleSerializer,
+    YamlSerializer,
+    is_built_in,
+)
 
-_BUILT_IN = (type(JSON), MsgpackSerializer, PickleSerializer, YamlSerializer)
 _PICKLE_STARTS = (b"\x80\x02", b"\x80\x03", b"\x80\x04", b"\x80\x05")
 
 
@@ -49,7 +55,7 @@ class ResultFormats(Struct, frozen=True):
 
 def _custom(name: str) -> Serializer | None:
     found = find_serializer(name)
-    return None if isinstance(found, _BUILT_IN) else found
+    return None if found is None or is_built_in(found) else found
 
 
 def built_in_type(payload: bytes) -> str:

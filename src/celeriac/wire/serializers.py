@@ -5,12 +5,10 @@ from __future__ import annotations
 import codecs
 import importlib
 from collections.abc import Collection, Iterable, Mapping
-from datetime import date, datetime, time
-from decimal import Decimal
+from datetime import datetime, timedelta
 from functools import cache, partial
 from itertools import chain
 from typing import Any
-from uuid import UUID
 
 import msgspec
 
@@ -28,6 +26,8 @@ __all__ = [
     "JSON",
     "SERIALIZERS",
     "by_content_type",
+    "is_built_in",
+    "is_pickle",
     "load_body",
     "register_type",
     "require_accepted",
@@ -66,11 +66,6 @@ class PickleSerializer:
             return load_pickle(data)  # only reached when the accept list names it
         except Exception as exc:  # constructors are user code
             raise DecodeError(f"not a readable pickle: {type(exc).__name__}: {exc}") from exc
-
-
-_UNPLAIN = (datetime, date, time, Decimal, UUID)
-"""What the msgpack library would turn into text or timestamps silently; refused, so that nothing
-changes its type on the way."""
 
 
 def _has_speaking(value: Any) -> bool:
@@ -160,7 +155,19 @@ def _yaml_dumper(yaml: Any) -> Any:
     def represent_model(dumper: Any, item: Any) -> Any:
         return dumper.represent_data(plain_model(item)) if is_model(type(item)) else dumper.represent_undefined(item)
 
-    dumper: Any = type("Dumper", (yaml.SafeDumper,), {})
+    def represent_mapping(dumper: Any, tag: str, mapping: Any, flow_style: Any = None) -> Any:
+        node = yaml.SafeDumper.represent_mapping(dumper, tag, mapping, flow_style)
+        if not all(isinstance(key, yaml.ScalarNode) for key, _ in node.value):  # it would be read as an unhashable list
+            raise TypeError("keys of mappings and members of sets must be scalars")
+        return node
+
+    def represent_datetime(dumper: Any, item: datetime) -> Any:
+        if (item.utcoffset() or timedelta(0)) % timedelta(minutes=1):
+            raise TypeError("YAML has no seconds in an offset from UTC")
+        return dumper.represent_datetime(item)
+
+    dumper: Any = type("Dumper", (yaml.SafeDumper,), {"represent_mapping": represent_mapping})
+    dumper.add_representer(datetime, represent_datetime)
     dumper.add_multi_representer(Mapping, represent)
     dumper.add_multi_representer(dict, represent)
     dumper.add_multi_representer(object, represent_model)
@@ -202,7 +209,14 @@ class YamlSerializer:
         try:
             data = bytes(yaml.dump(value, Dumper=dumper).encode("utf-8"))
         except Exception as exc:  # representers meet user objects
-            raise EncodeError(blame(value, TypeError(), partial(yaml.dump, Dumper=dumper), "YAML")) from exc
+            raise EncodeError(
+                blame(
+                    value,
+                    exc if isinstance(exc, ValueError) else TypeError(),
+                    partial(yaml.dump, Dumper=dumper),
+                    "YAML",
+                )
+            ) from exc
         if b"*" in data:  # no reader takes more than this
             try:
                 _count_parts(value, {})
@@ -227,6 +241,16 @@ class YamlSerializer:
 JSON = JsonSerializer()
 for _one in (JSON, PickleSerializer(), MsgpackSerializer(), YamlSerializer()):
     add(_one)
+
+
+def is_built_in(serializer: Serializer) -> bool:
+    """Return False for a serializer that the user has registered, and for the one that signs."""
+    return isinstance(serializer, (JsonSerializer, PickleSerializer, MsgpackSerializer, YamlSerializer))
+
+
+def is_pickle(serializer: Serializer) -> bool:
+    """Return whether the serializer writes pickles, which keep objects as they are."""
+    return serializer.content_type == PickleSerializer.content_type
 
 
 def require_accepted(content_type: str, accept: Collection[str]) -> None:
