@@ -104,7 +104,7 @@ def _resolved_copy(cls: Any) -> type:
         (
             one.name,
             _with_stand_ins(hints.get(one.name, Any)),
-            dataclasses.field(default=one.default, default_factory=one.default_factory),  # type: ignore[call-overload]
+            dataclasses.field(default=one.default, default_factory=one.default_factory),
         )
         for one in dataclasses.fields(cls)
     ]
