@@ -63,8 +63,9 @@ OPTIONAL = {
     ("backports", "celeriac.wire.compression"),
     ("brotli", "celeriac.wire.compression"),
     ("cryptography", "celeriac.wire.signing"),
-    ("pydantic", "celeriac.annotated"),
-    ("pydantic_core", "celeriac.annotated"),
+    ("pydantic", "celeriac.converters"),
+    ("pydantic_core", "celeriac.wire.models"),
+    ("annotationlib", "celeriac.model.introspection"),  # in the standard library from Python 3.14 on
     ("django", "celeriac.loading"),
     ("pytest", "celeriac.testing"),
     ("celeriac_pytest", "celeriac.contrib.pytest"),
