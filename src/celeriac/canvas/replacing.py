@@ -7,6 +7,7 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from celeriac.annotated_steps import check_workflow
 from celeriac.canvas.as_mapping import as_node
 from celeriac.canvas.binding import make_binder
 from celeriac.canvas.sending import sorted_starts
@@ -35,6 +36,7 @@ def replace_task(task: Task[Any, Any], sig: Any) -> Any:
     fields = request.fields
     if request.called_directly or fields is None:
         return Signature.of(node, task.app).apply(throw=True).get()
+    check_workflow(task.app, node)
     ids = DerivedIds(fields.id, f"REPLACED {fields.replaced_task_nesting}")
     binder = make_binder(task.app, DerivedIds(fields.id, f"REPLACED {fields.replaced_task_nesting} PLAN"))
     sends, headers = sorted_starts(task.app, replacement(node, _standing(amended(fields, request)), ids, binder))
