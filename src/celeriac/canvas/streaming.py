@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
+from celeriac.annotated_steps import check_workflow
 from celeriac.canvas.as_mapping import as_node, signature_if_task
 from celeriac.canvas.binding import make_binder, require_store, stores_plans
 from celeriac.canvas.handles import result_of
@@ -153,6 +154,7 @@ def stream_chord(
     def checked() -> Iterator[Node]:
         for part in source:
             check(part, priority_max, is_told=warns)
+            check_workflow(app, part)
             yield from flat_members(replace(header, members=(part,)))
 
     def ready() -> Iterator[Node]:

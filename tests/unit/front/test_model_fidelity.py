@@ -178,6 +178,7 @@ def sends(app, task, value):
         "chain step": (first.s() | task.s(value)).delay,
         "immutable step": (first.s() | task.si(None, value)).delay,
         "chord body": lambda: chord([first.s(), first.s()], task.s(value)).delay(),
+        "generated header": lambda: chord(iter([first.s() | task.s(value)]), first.s()).delay(),
         "callback": lambda: first.apply_async(link=task.s(value)),
         "starmap": lambda: task.starmap([(None, value)]).delay(),
     }
@@ -244,7 +245,7 @@ def test_the_serializer_of_the_call_decides(app, drain):
         (task.s(None, Invoice(1)) | task.s(Invoice(1)).set(serializer="pickle")).delay()
 
 
-def test_a_result_or_a_retry_that_would_change_an_argument_fails(app, drain):
+def test_a_result_retry_or_replacement_that_would_change_an_argument_fails(app, drain):
     received = []
     produce = app.task(name="produce")(lambda: Draft(1))
 
@@ -256,7 +257,11 @@ def test_a_result_or_a_retry_that_would_change_an_argument_fails(app, drain):
     def again(self, invoice: Invoice):
         raise self.retry(args=(Draft(1),), countdown=0)
 
-    results = [(produce.s() | total.s()).delay(), again.delay(Invoice(1))]
+    @app.task(bind=True)
+    def replaced(self):
+        return self.replace(total.si(Invoice(1)) | total.si(Draft(1)))
+
+    results = [(produce.s() | total.s()).delay(), again.delay(Invoice(1)), replaced.delay()]
     drain(app)
     for result in results:
         with pytest.raises(Exception, match="invoice would arrive as Invoice, not as Draft"):
