@@ -9,11 +9,13 @@ from __future__ import annotations
 import time
 from collections import deque
 from collections.abc import Coroutine, Mapping, Sequence
+from contextvars import ContextVar
 from datetime import datetime, timezone
 from typing import TYPE_CHECKING, Any
 
 from msgspec import structs
 
+from celeriac.annotated_steps import with_models
 from celeriac.core.execute import execute, raised_outcome
 from celeriac.core.prepare import prepare
 from celeriac.model import states
@@ -24,6 +26,7 @@ from celeriac.model.errors import EncodeError, Replaced
 from celeriac.model.ids import new_id
 from celeriac.model.joining import Header, Part, Whole
 from celeriac.model.message import Message
+from celeriac.model.result_handle import tuple_if_handle
 from celeriac.model.run import Outcome, ResultPolicy
 from celeriac.result import EagerResult
 from celeriac.settled import Settled
@@ -55,8 +58,6 @@ def run_eagerly(
     """
     app, settled = task.app, task.settled()
     send, parent = settled.send, get_worker_run()
-    if settled.models is not None:
-        args, kwargs = settled.models.plain(args, kwargs)
     call = prepare(
         send,
         args,
@@ -66,6 +67,7 @@ def run_eagerly(
         time.time(),
         new_id,
     )
+    call = with_models(app, settled, call)
     if retries:
         call = structs.replace(call, retries=retries)
     session = _Session(app)
@@ -101,6 +103,11 @@ class _Counter:
         """Note how many parts each chord has."""
         self._headers.update((header.group_id, header) for header in headers)
 
+    def enlarge(self, group_id: str) -> None:
+        """Expect one more part in this chord."""
+        header = self._headers[group_id]
+        self._headers[group_id] = structs.replace(header, size=header.size + 1)
+
     def join(self, part: Part) -> Whole | None:
         """Count a part; all of them if it was the last."""
         parts = self._parts.setdefault(part.group_id, [])
@@ -110,6 +117,17 @@ class _Counter:
             return None
         parts.sort(key=lambda each: each.index or 0)
         return Whole(tuple(each.entry for each in parts), header.saved)
+
+
+_counter: ContextVar[_Counter | None] = ContextVar("celeriac_eager_chords", default=None)
+"""The counter of the running eager workflow. Nested eager calls share it, so that they can be parts of its chords."""
+
+
+def enlarge_eager_chord(group_id: str) -> None:
+    """Expect one more part in a chord of the running eager workflow."""
+    counter = _counter.get()
+    assert counter is not None
+    counter.enlarge(group_id)
 
 
 class _Session:
@@ -123,8 +141,8 @@ class _Session:
         conf = app.conf
         self.tasks = app.tasks
         self.clock = _CLOCK
-        self.counter = _Counter()
-        self.place = RunEnvironment(hostname=app.sender.origin)
+        self.counter = _counter.get() or _Counter()
+        self.place = Place(hostname=app.sender.origin)
         self.accept = frozenset(conf["accept_content"])
         self.serializer = serializer_named(conf["result_serializer"])
         self.results = ResultPolicy(
@@ -134,9 +152,13 @@ class _Session:
     def run(self, messages: Sequence[Message]) -> None:
         """Run these, and what follows from them, until nothing is left."""
         waiting = deque(messages)
-        while waiting:
-            fields = decode_request(waiting.popleft(), self.accept)
-            waiting.extend(self._run_task(self.app.tasks[fields.task], fields))
+        token = _counter.set(self.counter)
+        try:
+            while waiting:
+                fields = decode_request(waiting.popleft(), self.accept)
+                waiting.extend(self._run_task(self.app.tasks[fields.task], fields))
+        finally:
+            _counter.reset(token)
 
     def raise_if(self, throw: bool | None) -> None:
         """Raise the first error, if that is wanted."""
@@ -175,7 +197,7 @@ class _Session:
 
         def seal(outcome: Outcome) -> Outcome:
             nonlocal workflow
-            sealed = self._sealed(outcome)
+            sealed = self._sealed(run, outcome)
             try:
                 if not LINKS.isdisjoint(vars(context)):
                     workflow = read_workflow(self, self.tasks, run, amend_fields(fields, context))
@@ -193,14 +215,14 @@ class _Session:
             workflow.join(outcome)
         return run, outcome, workflow
 
-    def _sealed(self, outcome: Outcome) -> Outcome:
+    def _sealed(self, run: Run, outcome: Outcome) -> Outcome:
         """A result comes back as a reader of the backend would see it; one that cannot be encoded fails the run."""
         if outcome.state != states.SUCCESS:
             return outcome
-        value = outcome.value
-        if hasattr(type(value), "as_tuple"):  # a result handle
-            value = value.as_tuple()
+        value = tuple_if_handle(outcome.value)
         try:
+            if run.check_result is not None:
+                run.check_result(value, self.serializer)
             return structs.replace(outcome, value=self.serializer.loads(self.serializer.dumps(value)))
         except EncodeError as error:
             return raised_outcome(error, outcome.runtime_s)
@@ -239,7 +261,7 @@ def _meta(task: Task[Any, Any], fields: RequestFields, run: Run, outcome: Outcom
         status=outcome.state,
         result=outcome.error if outcome.error is not None else outcome.value,
         traceback=outcome.traceback,
-        children=[child.as_tuple() if hasattr(child, "as_tuple") else child for child in run.context.children],
+        children=[tuple_if_handle(child) for child in run.context.children],
         date_done=datetime.now(timezone.utc).isoformat(),
         parent_id=fields.parent_id,
         name=task.name,

@@ -10,6 +10,7 @@ from celeriac.model.errors import ImproperlyConfigured
 from celeriac.model.large import Shelf
 from celeriac.model.message import Message
 from celeriac.model.ports import Kv
+from celeriac.model.urls import mask_url
 from celeriac.settings import Settings
 from celeriac.worker.blobs import Blobs, KvShelf
 
@@ -45,11 +46,16 @@ def make_blobs(conf: Settings) -> Blobs:
 
     def open_shelf() -> Shelf:
         if "://" not in place or place.startswith(_FOLDER):
-            return open_blob_folder(place.removeprefix(_FOLDER), clock)
-        options = {"connect_timeout_s": conf.seconds("broker_connection_timeout") or 4.0}
+            return open_blob_folder(conf.resolve_path(place.removeprefix(_FOLDER)), clock)
+        options = {
+            "connect_timeout_s": conf.seconds("broker_connection_timeout") or 4.0,
+            "base_dir": conf.resolve_path(),
+        }
         backend = open_backend_class(place, options, conf["override_backends"] or {})
         if backend is None or not isinstance(backend, Kv):
-            raise ImproperlyConfigured(f"task_blob_store: {place!r} keeps no keys; name a folder, a Redis or a SQLite")
+            raise ImproperlyConfigured(
+                f"task_blob_store: {mask_url(place)!r} keeps no keys; name a folder, a Redis or a SQLite"
+            )
         backend.open()
         return KvShelf(backend)
 

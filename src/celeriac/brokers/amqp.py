@@ -30,7 +30,8 @@ _NUMBERS_MAX = 9
 
 
 class AmqpBroker:
-    """A broker on RabbitMQ.
+    """Broker, BrokerAdmin, Bus, Pollable, Running, Securing, Deduplicating, Fenced, Swept, Noticed, Naming and Exchanges
+    on RabbitMQ.
 
     Implements Broker, BrokerAdmin, Bus, Pollable, Running, Securing, Fenced, Swept, Noticed, Naming and Exchanges.
 
@@ -92,6 +93,10 @@ class AmqpBroker:
         """Publish `messages` and wait until the server has confirmed all of them."""
         self._queues.publish(messages)
 
+    def publish_follow_ups(self, receipt: Receipt, messages: Sequence[Message]) -> None:
+        """Publish what follows from a delivery, marked so that duplicates are recognised."""
+        self._queues.publish(messages, receipt)
+
     def take(self, queues: Sequence[str], limit: int, wait_s: float) -> Sequence[Delivery]:
         """Claim up to `limit` deliveries. Return as soon as there is one, or none after about `wait_s` seconds."""
         return self._queues.take(queues, limit, wait_s)
@@ -113,6 +118,10 @@ class AmqpBroker:
     def peek(self, queue: str, limit: int, state: WaitingState | None = None) -> Sequence[Waiting]:
         """Return the next messages in delivery order, optionally only those in `state`."""
         return self._queues.admin.peek(queue, limit, state)
+
+    def consumers(self, queue: str) -> int:
+        """Return the number of consumers of a queue."""
+        return self._queues.admin.consumers(queue)
 
     def purge(self, queue: str) -> int:
         """Delete the ready messages of a queue and return their number."""
@@ -208,6 +217,10 @@ class AmqpBroker:
             The receipts that are no longer held.
         """
         return self._queues.secure(receipts)
+
+    def flush(self) -> None:
+        """Wait until the server has received every acknowledgement, or the connection is lost."""
+        self._queues.flush()
 
     def stale(self, receipts: Sequence[Receipt]) -> Sequence[Receipt]:
         """Return the receipts that are no longer held."""

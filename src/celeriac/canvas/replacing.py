@@ -7,6 +7,7 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from celeriac.annotated_steps import check_workflow
 from celeriac.canvas.as_mapping import as_node
 from celeriac.canvas.binding import make_binder
 from celeriac.canvas.sending import sorted_starts
@@ -35,6 +36,7 @@ def replace_task(task: Task[Any, Any], sig: Any) -> Any:
     fields = request.fields
     if request.called_directly or fields is None:
         return Signature.of(node, task.app).apply(throw=True).get()
+    check_workflow(task.app, node)
     ids = DerivedIds(fields.id, f"REPLACED {fields.replaced_task_nesting}")
     binder = make_binder(task.app, DerivedIds(fields.id, f"REPLACED {fields.replaced_task_nesting} PLAN"))
     sends, headers = sorted_starts(task.app, replacement(node, _standing(amend_fields(fields, request)), ids, binder))
@@ -74,7 +76,13 @@ def add_to_chord(task: Task[Any, Any], sig: Any, lazy: bool) -> Any:
     frozen = freeze(as_node(sig), DerivedIds(fields.id, f"ADDED {added}"), None, fields.reply_to)
     place = {"group_id": fields.group, "chord": fields.chord, "group_index": fields.group_index}
     node = as_part(frozen, place)
+    made = Signature.of(node, task.app)
+    if task.request.is_eager:
+        from celeriac.eager import enlarge_eager_chord
+
+        for _ in part_ids(node):
+            enlarge_eager_chord(fields.group)
+        return made if lazy else made.apply(throw=False)
     for task_id in part_ids(node):
         task.app.watcher.enlarge(fields.group, task_id, chord_life_s(task.app.conf.seconds("result_expires")))
-    made = Signature.of(node, task.app)
     return made if lazy else made.delay()

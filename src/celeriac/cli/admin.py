@@ -50,7 +50,7 @@ def missing_database(app: Celeriac) -> str | None:
     Commands check this first because opening the broker would create the file. A missing parent directory gives None,
     so that the broker reports the error.
     """
-    file = database_file(broker_url(app.conf))
+    file = database_file(broker_url(app.conf), app.conf.resolve_path())
     if file is None or Path(file).exists() or not Path(file).parent.is_dir():
         return None
     return file

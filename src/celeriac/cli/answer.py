@@ -14,9 +14,12 @@ from celeriac.cli.failure import EXIT_FAILED, EXIT_NOT_YET
 from celeriac.cli.invocation import suggest_command
 from celeriac.model.errors import TimeoutError as ResultTimeoutError
 from celeriac.model.states import PENDING, READY_STATES, SUCCESS
+from celeriac.results.diagnosis import Diagnosis
 
 if TYPE_CHECKING:
     from celeriac.result import AsyncResult
+
+_DIAGNOSIS_WAIT_S = 5.0
 
 
 class ResultSnapshot(Struct, frozen=True):
@@ -54,8 +57,14 @@ def read_result(result: AsyncResult[Any], wait_s: float | None = None) -> Result
     )
 
 
-def print_result(answer: ResultSnapshot, with_traceback: bool) -> None:
-    """Print a result: the return value or traceback to standard output, everything else to standard error."""
+def reason_for_delay(result: AsyncResult[Any]) -> str:
+    """Return a sentence that says why the task has no result yet, or an empty string if that is not known."""
+    reason = Diagnosis(result.app, (result.id,), destination=result.destination)(_DIAGNOSIS_WAIT_S)
+    return reason and f"{reason[0].upper()}{reason[1:]}."
+
+
+def show(answer: Answer, with_traceback: bool) -> None:
+    """Print it for people: a value to standard output, everything else to standard error."""
     if answer.state == SUCCESS:
         click.echo(answer.value if isinstance(answer.value, str) else repr(answer.value))
         return

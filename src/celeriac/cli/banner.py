@@ -142,9 +142,9 @@ def _log(config: WorkerConfig) -> str:
     return f"{config.loglevel}{where}{hint}"
 
 
-def database_file(address: str) -> str | None:
-    """Return the absolute path of the file in a SQLite URL, or None for any other URL."""
+def database_file(address: str, base_dir: str = "") -> str | None:
+    """Where the file of a SQLite address is, as an absolute path; None for other addresses."""
     url = parse_url(address)
     if url.scheme != "sqlite" or not url.path:
         return None
-    return os.path.abspath(url.path)  # noqa: PTH100 - no symbolic link is resolved, so the path is shown as given
+    return os.path.abspath(os.path.join(base_dir, url.path))  # noqa: PTH100, PTH118 - symbolic links stay as named

@@ -9,6 +9,9 @@ from typing import Any
 
 import click
 
+from celeriac.model.urls import mask_url
+from celeriac.settings_check import censor
+
 _TYPED = re.compile(r"\((?P<type>[a-z]+)\)(?P<value>.*)", re.DOTALL)
 
 
@@ -50,29 +53,32 @@ def read_settings(arguments: Iterable[str], group: str = "worker") -> dict[str, 
         click.UsageError: An argument is not a valid setting.
     """
     found: dict[str, Any] = {}
-    for argument in arguments:
-        key, equals, value = argument.partition("=")
-        if not equals or not key.strip("."):
+    for word in words:
+        key, equals, value = word.partition("=")
+        if not equals or not key.strip(".") or "://" in key:
             raise click.UsageError(
-                f"{argument!r} is not a setting. After `--`, write settings as name=value: -- worker.prefetch_multiplier=8"
+                f"{mask_url(word)!r} is no setting. After `--` write settings as name=value: "
+                "-- worker.prefetch_multiplier=8"
             )
         name = key.strip().lower().replace(".", "_")
         if name.startswith("_"):
             name = f"{group}{name}"
-        found[name] = _value(argument, value)
+        found[name] = _value(key, value)
     return found
 
 
-def _value(argument: str, text: str) -> Any:
+def _value(key: str, text: str) -> Any:
     typed = _TYPED.fullmatch(text)
     if typed:
-        kind = typed["type"]
+        kind, shown = typed["type"], censor(key, typed["value"])
+        word = f"{key}=({kind}){shown}"
         if kind not in _TYPES:
             raise click.UsageError(f"{argument!r}: unknown type {kind!r}; use one of {', '.join(_TYPES)}.")
         try:
             return _TYPES[kind](typed["value"])
         except (ValueError, TypeError) as exc:
-            raise click.UsageError(f"{argument!r}: {typed['value']!r} is not a valid {kind} ({exc}).") from exc
+            detail = f" ({exc})" if shown == typed["value"] else ""  # the exception may quote the value
+            raise click.UsageError(f"{word!r}: {shown!r} is no {kind}{detail}.") from None
     if text in {"True", "False", "None"}:
         return {"True": True, "False": False, "None": None}[text]
     try:

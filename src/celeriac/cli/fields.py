@@ -31,8 +31,20 @@ def _bad_parameter(message: str, param: click.Parameter | None, ctx: click.Conte
     return click.BadParameter(message, ctx=ctx, param=param)
 
 
-class JsonType(_ParamType):
-    """A JSON list or a JSON object, depending on `kind`."""
+class OrEmpty(_ParamType):
+    """A value of another type, or an empty text, which counts as not given: ``--concurrency=$UNSET``."""
+
+    def __init__(self, kind: _ParamType) -> None:
+        self._kind = kind
+        self.name = kind.name
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        """Return the converted value, or None for an empty one."""
+        return self._kind.convert(value, param, ctx) if str(value).strip() else None
+
+
+class Json(_ParamType):
+    """A JSON value of one kind: a list or an object."""
 
     name = "json"
 

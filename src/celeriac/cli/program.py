@@ -175,6 +175,8 @@ def program(ctx: click.Context, /, **params: Any) -> None:
     # NO_COLOR counts when it is set to anything at all (no-color.org).
     color = False if os.environ.get("NO_COLOR") else None
     handed_in = ctx.obj
+    if handed_in is not None and words["workdir"]:
+        handed_in.conf.pin_directory()
     ctx.obj = Invocation(
         app_path=params["app"] or "",
         config=params["config"] or "",
@@ -182,6 +184,7 @@ def program(ctx: click.Context, /, **params: Any) -> None:
         quiet=params["quiet"],
         color=color,
         app=handed_in,
+        workdir=str(Path.cwd()) if handed_in is None else "",
     )
     if ctx.invoked_subcommand not in _WARN_NO_EFFECT:
         # Reset when `_notices` exits.

@@ -71,8 +71,8 @@ _UNSUPPORTED_OPTIONS = {
 """Celery options that are rejected because ignoring them would be harmful, with an alternative."""
 
 
-_COUNT = click.IntRange(min=1)
-_SECONDS = click.FloatRange(min=0, min_open=True)
+_COUNT = fields.OrEmpty(click.IntRange(min=0))
+_SECONDS = fields.OrEmpty(click.FloatRange(min=0))
 
 
 def _celery_options(command: Any) -> Any:
@@ -136,13 +136,13 @@ def _celery_options(command: Any) -> Any:
 )
 @click.option(
     "--prefetch-multiplier",
-    type=click.IntRange(min=0),
+    type=_COUNT,
     metavar="N",
     help="Reserve exactly N tasks per process. [default: adapts to task duration]",
 )
 @click.option(
     "--grace",
-    type=click.FloatRange(min=0),
+    type=_SECONDS,
     metavar="SECONDS",
     help="Time that running tasks get to finish on shutdown. [default: 25]",
 )
@@ -181,12 +181,12 @@ def _exit_during_startup(_signum: int, _frame: FrameType | None) -> None:
     os._exit(0)
 
 
-def _check_celery_options(invocation: Invocation, params: dict[str, Any]) -> None:
-    for param, (option, hint) in _UNSUPPORTED_OPTIONS.items():
-        if params[param] is not None:
-            raise CommandError(f"{option} is not supported yet.", hint, 2)
-    for param, (option, why) in _IGNORED_OPTIONS.items():
-        if params[param] is not None:
+def _answer_for_silent(invocation: Invocation, words: dict[str, Any]) -> None:
+    for word, (option, hint) in _NOT_YET.items():
+        if words[word]:
+            raise Failure(f"{option} is not there yet.", hint, 2)
+    for word, (option, why) in _WITHOUT_MEANING.items():
+        if words[word]:
             notice(invocation, f"{option} has no effect: {why}.")
 
 
@@ -204,12 +204,12 @@ def ineffective_options(
         yield "--async-slots", f"this worker has no asyncio pool{how}"
 
 
-def _run(invocation: Invocation, app: Celeriac, params: dict[str, Any]) -> int:
-    # Keep the directory on the path for the worker's lifetime, so that modules named in settings and imports inside
-    # tasks resolve as with `python -m celeriac`.
-    with cwd_in_path():
-        config = _config(invocation, app, params)
-        for option, why in ineffective_options(config, params["concurrency"], params["async_slots"]):
+def _run(invocation: Invocation, app: Celeriac, words: dict[str, Any]) -> int:
+    # For the worker's whole life, not only while the app is looked for: modules that are named in settings, and
+    # imports inside tasks, are found as with `python -m celeriac`.
+    with here_first():
+        config = _config(invocation, app, words)
+        for option, why in without_effect(config, words["concurrency"] or None, words["async_slots"] or None):
             notice(invocation, f"{option} has no effect: {why}.")
         # --purge applies only to the first start, not when the worker restarts itself.
         restarted = os.environ.pop(RESTARTED, "")
@@ -226,8 +226,8 @@ def _run(invocation: Invocation, app: Celeriac, params: dict[str, Any]) -> int:
 def _banner(invocation: Invocation, app: Celeriac, config: WorkerConfig, purge: Sequence[str] | None) -> str:
     """Probe the broker, purge the queues in `purge`, and return the banner text."""
     address = broker_url(app.conf)
-    database = database_file(address)
-    # Check before the probe, which creates the file.
+    database = database_file(address, app.conf.resolve_path())
+    # Looked at before the probe, which makes it.
     is_new = database is not None and not Path(database).exists()
     probe = Probe(app, purge)
     try:
@@ -263,9 +263,11 @@ def _config(invocation: Invocation, app: Celeriac, params: dict[str, Any]) -> Wo
     options = without_none(
         {
             "hostname": hostname,
-            "loglevel": params["loglevel"],
-            "logfile": params["logfile"],
-            **{name: params[name] for name in _FORWARDED_OPTIONS},
+            "loglevel": words["loglevel"],
+            "logfile": words["logfile"],
+            # As in Celery, 0 leaves it to the setting; there, 0 means no limit.
+            "prefetch_multiplier": words["prefetch_multiplier"] or None,
+            **{name: words[name] for name in _PASSED_ON},
         }
     )
     own = without_none({"grace_s": params["grace"], "log_json": params["log_json"], "log_color": invocation.color})
@@ -276,7 +278,7 @@ def _config(invocation: Invocation, app: Celeriac, params: dict[str, Any]) -> Wo
     return structs.replace(
         config,
         app_path=invocation.app_path,
-        workdir=str(Path.cwd()),
+        workdir=invocation.workdir or config.workdir,
         quiet=invocation.quiet,
         **own,
     )
@@ -292,7 +294,6 @@ _FORWARDED_OPTIONS = (
     "soft_time_limit",
     "max_tasks_per_child",
     "max_memory_per_child",
-    "prefetch_multiplier",
     "task_events",
     "without_heartbeat",
     "heartbeat_interval",

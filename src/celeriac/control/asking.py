@@ -71,28 +71,19 @@ def request_replies(
     timeout_s: float,
     limit: int | None = None,
     on_reply: Callable[[Reply], object] | None = None,
-) -> ControlReplies:
-    """Broadcast a request and collect the replies.
+    life_s: float = 0.0,
+) -> Answers:
+    """Say a request and gather replies: all that can come, at most `limit`, for `timeout_s` at the longest.
 
-    Returns early once every listening node, or every node in `request.destination`, has replied.
-
-    Args:
-        channel: The bus and settings to use.
-        request: The command and its destination.
-        timeout_s: The maximum number of seconds to wait.
-        limit: The maximum number of replies, or None for all.
-        on_reply: Called with each reply as it arrives.
-
-    Raises:
-        BrokerUnavailable: The broker cannot be reached.
-        EncodeError: An argument cannot be serialized.
+    It returns early when every node that listens, or everyone named in `destination`, has answered. Nodes obey the
+    request for `timeout_s` or `life_s`, whichever is longer. Raises what `tell` raises.
     """
     bus, ticket, topic = channel.bus, str(uuid.uuid4()), control_topic(channel.name)
     reply_to = reply_topic(str(uuid.uuid4()), channel.name)
     deadline = time.monotonic() + timeout_s
-    expires_at = time.time() + timeout_s
-    stamped = replace(request, ticket=ticket, reply_to=reply_to, expires_at=expires_at, clock=channel.clock.forward())
-    encoded = encode_request(stamped, topic, channel.accept)
+    expires_at = time.time() + max(timeout_s, life_s)
+    said = replace(request, ticket=ticket, reply_to=reply_to, expires_at=expires_at, clock=voice.clock.forward())
+    word = encode_request(said, topic, voice.accept)
     subscription = bus.subscribe([reply_to])
     try:
         listeners = bus.publish_topic(topic, encoded)

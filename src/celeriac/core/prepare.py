@@ -25,7 +25,9 @@ from celeriac.model.call import Call, RequestFields
 from celeriac.model.canvas import as_signatures
 from celeriac.model.context import Context
 from celeriac.model.errors import CeleriacWarning
+from celeriac.model.introspection import signature_of
 from celeriac.model.iso import parse_iso
+from celeriac.model.message import without_brokers
 
 _NONE: Mapping[str, Any] = {}
 _ADDRESS = frozenset({"queue", "exchange", "routing_key"})
@@ -121,8 +123,8 @@ def prepare(
         serializer=get("serializer", "json"),
         compression=get("compression"),
         retries=get("retries", 0),
-        time_limit_s=get("time_limit"),
-        soft_time_limit_s=get("soft_time_limit"),
+        time_limit_s=get("time_limit") or None,
+        soft_time_limit_s=get("soft_time_limit") or None,
         root_id=root_id,
         parent_id=parent_id,
         group=get("group_id"),
@@ -263,8 +265,8 @@ def prepare_retry(
         "kwargsrepr": (fields.kwargsrepr or None) if kwargs is fields.kwargs else None,
         "ignore_result": fields.ignore_result,
         "replaced_task_nesting": fields.replaced_task_nesting,
-        "headers": {name: value for name, value in fields.headers.items() if not name.startswith("x-")},
-        **carried_properties(fields.properties),
+        "headers": without_brokers(fields.headers),
+        **properties_again(fields.properties),
     }
     kept = {name: value for name, value in kept.items() if value is not None}
     defaults = SendDefaults(fields.task, kept, router, fields.queue, origin=fields.origin, reply_to=fields.reply_to)
@@ -330,7 +332,7 @@ class ArgumentCheck:
         signature = self._signature
         if signature is None:
             try:
-                signature = inspect.signature(self._function)
+                signature = signature_of(self._function)
             except (TypeError, ValueError):  # built-in or compiled: there is nothing to check against
                 return
             if self._skip:

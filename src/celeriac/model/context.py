@@ -48,7 +48,10 @@ class Context:
     kwargs: Mapping[str, Any] | None
     origin: str | None
     retries: int
-    """The number of retries before this run."""
+    """How often this task was retried before this run."""
+    attempt: int
+    """How often this message was started, this run included: 1 for a first run, more after a worker or process was lost.
+    A start that may have happened is counted. Each retry is a new message and begins at 1 again."""
     is_eager: bool
     eta: str | None
     """The ETA as an ISO 8601 string. `expires` has the same format."""
@@ -144,6 +147,7 @@ _WITHOUT_MESSAGE: Mapping[str, Any] = {
     "kwargs": None,
     "origin": None,
     "retries": 0,
+    "attempt": 1,
     "is_eager": False,
     "eta": None,
     "expires": None,
@@ -189,14 +193,17 @@ class _Source(Struct, frozen=True):
     policy: TaskPolicy
     place: RunEnvironment
     redelivered: bool
+    attempt: int
 
 
-def context_of(fields: RequestFields, policy: TaskPolicy, place: RunEnvironment, redelivered: bool = False) -> Context:
-    """Return the context for running the task of a message."""
+def context_of(
+    fields: RequestFields, policy: TaskPolicy, place: Place, redelivered: bool = False, attempt: int = 1
+) -> Context:
+    """The context of a run that a message asked for."""
     context = Context.__new__(Context)
     own = context.__dict__
-    own["_source"] = _Source(fields, policy, place, redelivered)
-    # Every run reads these, so setting them is cheaper than computing them on demand.
+    own["_source"] = _Source(fields, policy, place, redelivered, attempt)
+    # Read in every run: cheaper set than made on demand.
     own["id"] = fields.id
     own["called_directly"] = False
     return context
@@ -224,7 +231,7 @@ def _iso(moment: datetime | None) -> str | None:
 
 
 def _first(*limits_s: float | None) -> float | None:
-    return next((limit_s for limit_s in limits_s if limit_s is not None), None)
+    return next((limit_s for limit_s in limits_s if limit_s), None)
 
 
 def _time_limit(source: _Source) -> float | None:
@@ -258,6 +265,8 @@ def _properties(source: _Source) -> dict[str, Any]:
 
 _FROM_MESSAGE: Mapping[str, Callable[[_Source], Any]] = {
     "fields": lambda source: source.fields,
+    # A caller's own header of this name stays readable in `request.headers`.
+    "attempt": lambda source: source.attempt,
     "is_eager": lambda _: False,
     "called_directly": lambda _: False,
     "utc": lambda _: True,
@@ -315,12 +324,12 @@ class Run(Struct, eq=False):
     guard: Guard | None = None
     """The thread's guard, if another thread may interrupt the run."""
     waiting: Callable[[], AbstractContextManager[None]] | None = None
-    """A context manager to enter while waiting for another task's result. It frees the slot for other tasks.
-
-    It is reentrant, and several coroutines or threads of one run may enter it at once. None outside a worker.
-    """
-    started: DeferredStart | None = None
-    """The pending STARTED record, or None once it is known to be written."""
+    """To be entered around a wait for the result of another task: the slot is free for others meanwhile. It may be
+    entered again inside, and in several coroutines or threads of one run at once. None outside of a worker."""
+    started: Started | None = None
+    """None once it is known to be written."""
+    check_result: Callable[[Any, Any], None] | None = None
+    """Called with the result and its serializer before it is stored, if the return annotation names models."""
 
 
 _current: ContextVar[Run | None] = ContextVar("celeriac_run", default=None)

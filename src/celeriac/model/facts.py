@@ -73,7 +73,9 @@ class BrokerFacts(Struct, frozen=True):
     because the broker cannot know whether the message still exists.
     """
     pauses: bool = True
-    """Whether the broker has somewhere to store a pause. If False, `pause` raises `BrokerRejected`."""
+    """False if no place is known where a pause could be kept: then `pause` raises BrokerRejected."""
+    atomic_follow_ups: bool = False
+    """True if `settle` commits verdicts and follow-ups as one transaction even without `atomic_commit`."""
 
 
 class BackendFacts(Struct, frozen=True):

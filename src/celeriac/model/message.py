@@ -9,9 +9,12 @@ that end in ``_s`` are durations in seconds.
 
 from __future__ import annotations
 
-from typing import Literal, NamedTuple, Union
+from collections.abc import Mapping
+from typing import Any, Literal, NamedTuple, Union
 
 from msgspec import Struct
+
+from celeriac.model.history import CAUSES, Cause
 
 PriorityName = Literal["high", "normal", "low"]
 """A named priority. Names mean the same on every broker, whereas the meaning of numbers depends on the broker."""
@@ -24,6 +27,18 @@ Priority = Union[int, PriorityName, None]
 On the memory and SQLite brokers, larger numbers go first and None equals ``normal``. On Redis, as in Celery, smaller
 numbers go first and None equals ``high``.
 """
+
+_BROKER_HEADERS = frozenset({"x-death", "x-delivery-count", "x-celeriac"})
+_BROKER_HEADER_PREFIXES = ("x-first-death-", "x-last-death-", "x-celeriac-")
+
+
+def without_brokers(headers: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the headers without those that a broker or our broker adapter adds. Those must not be sent again."""
+    return {
+        name: value
+        for name, value in headers.items()
+        if name[:2] != "x-" or not (name in _BROKER_HEADERS or name.startswith(_BROKER_HEADER_PREFIXES))
+    }
 
 
 class Message(Struct, frozen=True, gc=False, array_like=True):
@@ -79,10 +94,18 @@ class Delivery(Struct, frozen=True, gc=False):
     cancelled: bool = False
     """Whether the task was cancelled and must not run."""
     unsecured: bool = False
-    """Whether the message may have crashed a worker, and the broker would not notice another crash.
+    """True if somebody may have died of it and the broker would not see it happen again: it is to be secured
+    (`Securing.secure`) when it has a slot, before its body."""
+    history: int | None = None
+    """Earlier starts of the task (see `model.history`). None if the broker keeps no history: then every earlier delivery
+    counts as a possible start."""
 
-    The node must call `Securing.secure` once the task has a slot and before its body runs.
-    """
+
+def history_of(delivery: Delivery) -> int:
+    """Return the run history of a delivery, or its upper bound if the broker keeps none."""
+    if delivery.history is not None:
+        return delivery.history
+    return max(1, delivery.receipt.attempt - 1) * CAUSES + Cause.REDELIVERED if delivery.redelivered else 0
 
 
 class Ack(Struct, frozen=True, gc=False, tag="ack", array_like=True):
@@ -97,6 +120,13 @@ class Release(Struct, frozen=True, gc=False, tag="release", array_like=True):
 
     after_s: float = 0.0
     crashed: bool = False
+    cause: Cause = Cause.NONE
+    """Why a run that was started has no outcome. Not needed together with `crashed`."""
+
+    @property
+    def interruption(self) -> Cause:
+        """What the broker adds to the history of the message; `Cause.NONE` if the task was not started."""
+        return self.cause or (Cause.PROCESS_DIED if self.crashed else Cause.NONE)
 
 
 class Bury(Struct, frozen=True, gc=False, tag="bury", array_like=True):
@@ -144,10 +174,10 @@ class Settlement(Struct, frozen=True, gc=False):
     records: tuple[Record, ...] = ()
     follow_ups: tuple[Message, ...] = ()
     passed: tuple[str, ...] = ()
-    """Result store keys that are obsolete once this is committed as an `Ack`. A dead letter still needs them.
-
-    The caller deletes them after the commit. Brokers ignore this field.
-    """
+    """Keys in the result store that nobody needs once this is committed as an Ack: what is a dead letter may go on. Who has
+    it committed deletes them then; a broker has nothing to do with them."""
+    head: Head | None = None
+    """The task whose outcome this is, for the log. Brokers ignore it."""
 
 
 class Settled(Struct, frozen=True, gc=False):

@@ -30,7 +30,7 @@ from celeriac.model.message import (
     Waiting,
     WaitingState,
 )
-from celeriac.model.server import Naming, Noticed
+from celeriac.model.server import CountsConsumers, Naming, Noticed
 from celeriac.model.watch import Watch
 
 __all__ = [
@@ -39,6 +39,7 @@ __all__ = [
     "BrokerAdmin",
     "Bus",
     "Clock",
+    "CountsConsumers",
     "Joins",
     "Kv",
     "KvAtomic",
@@ -120,20 +121,10 @@ class Broker(Protocol):
     def settle(self, settlements: Sequence[Settlement], then_take: Claim | None = None) -> Settled:
         """Commit verdicts together with their records and follow-up messages.
 
-        If `facts.atomic_commit`, this is one transaction and the records go to the backend with the same `store_id`.
-        Otherwise the caller publishes follow-ups, writes records and acknowledges, in that order. The method must
-        return promptly even while another thread is blocked in `take`.
-
-        Args:
-            settlements: The verdicts to commit. One with a stale receipt has no effect.
-            then_take: Messages to claim in the same step. Ignored unless `facts.claims_in_settle`.
-
-        Returns:
-            The stale receipts, and the deliveries claimed for `then_take`.
-
-        Raises:
-            BrokerUnavailable: The broker cannot be reached.
-            BrokerRejected: A settlement has records or follow-ups, and the broker lacks `atomic_commit`.
+        One transaction where `facts.atomic_commit` (then records go to the backend with the same
+        `store_id`); other brokers refuse settlements with records, and with follow-ups unless
+        `facts.atomic_follow_ups` (BrokerRejected): the caller publishes, writes and acks in that order. Prompt, even while another thread is blocked
+        in `take`. `then_take` is honoured if `facts.claims_in_settle`, else ignored.
         """
         ...
 
@@ -582,7 +573,12 @@ class Clock(Protocol):
 
 
 class StoreOptions(Protocol):
-    """The signature of an adapter's constructor, which the adapter registry calls as ``Adapter(url, options)``."""
+    """What the catalogue hands to an adapter's constructor: ``Adapter(url, options)``.
+
+    `options` is `broker_transport_options` or `result_backend_transport_options`, with ``lease_s``,
+    ``connect_timeout_s`` and ``durability`` filled in from the settings. Relative paths are to be resolved against
+    ``base_dir``, the directory in which the app was created.
+    """
 
     def __call__(self, url: str, options: Mapping[str, Any]) -> Any:
         """Create an adapter that is not yet open.

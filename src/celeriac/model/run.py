@@ -8,6 +8,7 @@ from typing import Any, Protocol
 
 from msgspec import Struct
 
+from celeriac.model.canvas import Leaf
 from celeriac.model.joining import Header, Part, Whole
 from celeriac.model.large import LargeBodies
 from celeriac.model.message import Message, Record, Verdict
@@ -132,9 +133,8 @@ class WorkflowTask(ChordCounter, Protocol):
     Header results are counted by the result backend of the task's app, which is opened on demand.
     """
 
-    @property
-    def takes_errors(self) -> bool:
-        """Whether the task, as an error callback, is called inline with the request, exception and traceback."""
+    def takes_errors(self, errback: Leaf) -> bool:
+        """Return True if this error callback is called in place, with request, exception and traceback."""
         ...
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:

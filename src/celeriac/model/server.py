@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Protocol, runtime_checkable
 
 from celeriac.model.entities import Exchange, Queue
-from celeriac.model.message import Receipt
+from celeriac.model.message import Message, Receipt
 
 
 @runtime_checkable
@@ -32,6 +32,15 @@ class Parks(Protocol):
 
         With hundreds of workers, that sweep may be half a minute old.
         """
+        ...
+
+
+@runtime_checkable
+class CountsConsumers(Protocol):
+    """A broker whose server knows how many consumers a queue has. Optional."""
+
+    def consumers(self, queue: str) -> int:
+        """Return the number of consumers, 0 for a queue that does not exist. Raises BrokerUnavailable."""
         ...
 
 
@@ -87,6 +96,22 @@ class Securing(Protocol):
 
         Returns:
             The receipts that are no longer held. Their tasks must not run.
+        """
+        ...
+
+    def flush(self) -> None:
+        """Wait until the server has received every acknowledgement, or the connection is lost. Never raises."""
+        ...
+
+
+@runtime_checkable
+class Deduplicating(Protocol):
+    """A broker that cannot commit follow-ups with an acknowledgement, but can recognise their duplicates. Optional."""
+
+    def publish_follow_ups(self, receipt: Receipt, messages: Sequence[Message]) -> None:
+        """Publish the messages that follow from a delivery, marked so that those of a repeated run are recognised.
+
+        Publishes nothing if the receipt is stale. Raises as `Broker.publish`.
         """
         ...
 

@@ -9,9 +9,11 @@ from uuid import UUID
 from celeriac.core.options import require_text
 from celeriac.model import states
 from celeriac.model.context import get_current_run
-from celeriac.model.errors import TimeoutError  # noqa: A004 - Celery's public name
+from celeriac.model.errors import ChordError, TimeoutError  # noqa: A004 - Celery's public name
 from celeriac.results.base import ResultBase
 from celeriac.results.callbacks import Callbacks, call_when_ended
+from celeriac.results.chord_errors import watch_header
+from celeriac.results.diagnosis import Diagnosis
 from celeriac.results.ends import as_dict, throw
 from celeriac.results.joining import assert_will_not_block
 from celeriac.results.looks import MODELS_ARE, ResultLooks
@@ -32,7 +34,7 @@ class AsyncResult(ResultLooks, Generic[R_co]):
     A task nobody knows of is PENDING. Asked is the app whose `backend` is given, else `app`, else the current one.
     """
 
-    __slots__ = ("__weakref__", "_app", "_final", "_ignored", "_name", "_sent", "id", "parent")
+    __slots__ = ("__weakref__", "_app", "_final", "_ignored", "_name", "_sent", "destination", "id", "parent")
 
     def __init__(
         self: AsyncResult[Any],  # so that a handle made of an id needs no annotation
@@ -58,6 +60,8 @@ class AsyncResult(ResultLooks, Generic[R_co]):
         """Made by the send itself: the result is not there yet, most likely."""
         self._final: ResultMeta | None = None
         self.parent = parent
+        self.destination: tuple[str | None, float | None] = (None, None)
+        """The queue and the ETA that this process sent the task with, if it did."""
 
     @property
     def ignored(self) -> bool:
@@ -90,18 +94,31 @@ class AsyncResult(ResultLooks, Generic[R_co]):
         `Exception` (CancelledError, say) is the cause of a TaskError instead. With ``propagate=False`` it is returned. `callback` gets id and value, `on_message` each state on the
         way as a mapping, `on_interval` is called about every `interval` seconds.
 
-        Raises TimeoutError after `timeout` seconds (the task goes on), RuntimeError within a task if the end is not known
+        With `follow_parents`, a handle whose parents include a chord header raises the exception of the failed member
+        instead of the stored ChordError.
+
+        Raises TimeoutError after `timeout` seconds (the task goes on; the message says why where that is known),
+        RuntimeError within a task if the end is not known
         to this handle, and when the task lies in a batch that has not been sent.
         """
         if self._ignored:
             return None  # type: ignore[return-value]
         if disable_sync_subtasks and self._final is None and get_current_run() is not None:
             assert_will_not_block()
-        meta = self._final or self._wait(timeout, interval, on_message, on_interval, follow_parents and propagate)
-        if meta.status == states.SUCCESS:
-            self._final = meta
-        elif propagate:
-            throw(meta, PROPAGATE_STATES)
+        follows = follow_parents and propagate
+        header = watch_header(self) if self.parent is not None and follows else None
+        if header is not None:
+            on_interval = header.polling(on_interval)
+        try:
+            meta = self._final or self._wait(timeout, interval, on_message, on_interval, follows)
+            if meta.status == states.SUCCESS:
+                self._final = meta
+            elif propagate:
+                throw(meta, PROPAGATE_STATES)
+        except (ChordError, TimeoutError) as error:
+            if header is not None:
+                header.explain(error, timeout)
+            raise
         value: R_co = self.value_of(meta) if type(meta.result) in MODELS_ARE else meta.result
         if callback is not None:
             callback(self.id, value)
@@ -126,11 +143,21 @@ class AsyncResult(ResultLooks, Generic[R_co]):
         """
         if self._ignored:
             return None  # type: ignore[return-value]
-        meta = self._final or await self._await_end(timeout, on_message, follow_parents and propagate)
-        if meta.status == states.SUCCESS:
-            self._final = meta
-        elif propagate:
-            throw(meta)
+        follows = follow_parents and propagate
+        header = watch_header(self) if self.parent is not None and follows else None
+        try:
+            meta = self._final
+            if meta is None:
+                ending = self._await_end(timeout, on_message, follows)
+                meta = await (ending if header is None else header.apolling(ending))
+            if meta.status == states.SUCCESS:
+                self._final = meta
+            elif propagate:
+                throw(meta)
+        except (ChordError, TimeoutError) as error:
+            if header is not None:
+                await header.aexplain(error, timeout)
+            raise
         value: R_co = self.value_of(meta) if type(meta.result) in MODELS_ARE else meta.result
         if callback is not None:
             callback(self.id, value)
@@ -153,7 +180,7 @@ class AsyncResult(ResultLooks, Generic[R_co]):
             yield StateChange(known.status, known.result)
             return
         self.check_sent()
-        async for change in await_states(self.app, self.id, timeout):
+        async for change in await_states(self.app, self.id, timeout, self._timeout_error):
             yield change
 
     def then(
@@ -192,7 +219,7 @@ class AsyncResult(ResultLooks, Generic[R_co]):
             elif on_message is not None:
                 on_message(as_dict(app.decode_result(record)))
         if record is None:
-            raise TimeoutError(self._late(timeout_s, self.state))
+            raise self._timeout_error(timeout_s, self.state)
         return app.decode_result(record)
 
     async def _await_end(
@@ -205,12 +232,14 @@ class AsyncResult(ResultLooks, Generic[R_co]):
         followed = () if self.parent is None or not follows else self.unfinished_before()
         record, seen = await await_end(app, self.id, followed, timeout_s, on_message)
         if record is None:
-            raise TimeoutError(self._late(timeout_s, seen))
+            raise self._timeout_error(timeout_s, seen)
         return app.decode_result(record)
 
-    def _late(self, timeout_s: float | None, state: str) -> str:
+    def _timeout_error(self, timeout_s: float | None, state: str) -> TimeoutError:
         shown = f"{self._name}[{self.id}]" if self._name else self.id
-        return f"no result of {shown} after {timeout_s} s; its state is {state}"
+        before = [leaf.id for leaf in self.leaves_before()]
+        diagnosis = Diagnosis(self.app, (self.id,), before, self.destination)
+        return TimeoutError(f"no result of {shown} after {timeout_s} s; its state is {state}", diagnosis=diagnosis)
 
     def maybe_throw(self, propagate: bool = True, callback: Callable[[str, Any], object] | None = None) -> Any:
         """The result as it is now, without waiting; raises the task's exception if it failed."""
@@ -261,8 +290,8 @@ class AsyncResult(ResultLooks, Generic[R_co]):
         wait: bool = False,
         timeout: float | None = None,
     ) -> None:
-        """All tasks with one of these stamps must not run: as `Control.revoke_by_stamped_headers`. With `wait` it returns
-        when all nodes have said that they know, after `timeout` seconds at the latest (default: 1)."""
+        """All tasks with one of these stamps must not run: as `Control.revoke_by_stamped_headers`. It returns when all
+        nodes have confirmed, after `timeout` seconds at the latest (default: 1)."""
         given: dict[str, Any] = {"reply": wait} if timeout is None else {"reply": wait, "timeout": timeout}
         self.app.control.revoke_by_stamped_headers(headers, terminate=terminate, signal=signal or "SIGTERM", **given)
 

@@ -14,7 +14,7 @@ from typing import Any, cast
 from msgspec import Struct
 
 from celeriac.model.errors import ImproperlyConfigured
-from celeriac.model.urls import Url, mask_url, parse_url
+from celeriac.model.urls import Url, mask_url, parse_urls
 from celeriac.stores.faults import StoreMisconfigured
 from celeriac.stores.option_names import reject_misspelled_options
 from celeriac.stores.seconds import parse_seconds_option
@@ -46,7 +46,7 @@ _OPTION_NAMES = """
     lease_s connect_timeout_s timeout_s durability result_expires_s dead_expires_s result_backend heartbeat_s
     amqp_relay_s amqp_relay_running_s amqp_hold_ttl_s state entities result_persistent result_exchange result_exchange_type
     control_queue_ttl control_queue_expires control_queue_durable control_queue_exclusive
-    event_queue_ttl event_queue_expires event_queue_durable event_queue_exclusive event_queue_prefix
+    event_queue_ttl event_queue_expires event_queue_durable event_queue_exclusive event_queue_prefix base_dir
 """
 OPTIONS = frozenset(_OPTION_NAMES.split())
 """All known transport options, Celery's and Celeriac's. A misspelling of one of them is an error."""
@@ -161,19 +161,17 @@ def _merge_options(urls: Sequence[Url], options: Mapping[str, Any]) -> dict[str,
     return merged_options
 
 
-def _split_urls(url: str | Sequence[str]) -> list[Url]:
-    """Parse a list of URLs or a semicolon-separated string. A later URL without a scheme inherits the first one's."""
-    given = [url] if isinstance(url, str) else list(url)
-    texts = [text.strip() for each in given for text in each.split(";") if text.strip()]
-    if not texts:
-        raise StoreMisconfigured("the RabbitMQ URL is empty; use amqp://user:password@host:5672/vhost")
-    scheme = texts[0].partition("://")[0]
-    found: list[Url] = []
-    for text in texts:
-        try:
-            found.append(parse_url(text if "://" in text else f"{scheme}://{text}" if found else text))
-        except ImproperlyConfigured as exc:
-            raise StoreMisconfigured(str(exc)) from exc
+def _parts(url: str | Sequence[str]) -> list[Url]:
+    """The addresses of a list, or between semicolons. A later one may leave its scheme out, and takes the first one's."""
+    text = url if isinstance(url, str) else ";".join(url)
+    if not text.strip("; "):
+        raise StoreMisconfigured(
+            "the address of the RabbitMQ server is empty; write amqp://user:password@host:5672/vhost"
+        )
+    try:
+        found = parse_urls(text)
+    except ImproperlyConfigured as exc:
+        raise StoreMisconfigured(str(exc)) from exc
     for each in found:
         if each.scheme not in SCHEMES:
             raise StoreMisconfigured(

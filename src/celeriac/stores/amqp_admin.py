@@ -135,6 +135,10 @@ class AmqpAdmin:
             self._browser.visit(dead_queue_name, listed.make_collector(server_name))
         return listed.letters()
 
+    def consumers(self, queue: str) -> int:
+        """Return the number of consumers of a queue, 0 if it does not exist."""
+        return sum(count.consumers for count in self._places.counts([self._real(queue)]).values())
+
     def notices(self) -> list[str]:
         """Return the notices to show when a worker starts."""
         return self._queues.state.notices()

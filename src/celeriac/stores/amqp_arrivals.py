@@ -14,6 +14,9 @@ from collections.abc import Sequence
 from enum import Enum
 from hashlib import sha256
 
+from celeriac.model.history import CAUSES, Cause, after
+from celeriac.wire.amqp_marks import Marks
+
 HOLD_PREFIX = "celeriac.hold."
 FRONT_PREFIX = "celeriac.front."
 _NAME_BYTES_MAX = 255
@@ -82,10 +85,24 @@ def count_crashes(counted: int, was_running: bool, owner: str | None, instance: 
     return counted + (was_running and owner is not None and owner != instance)
 
 
-def choose_disposition(
-    *, is_done: bool, left_s: float, was_delayed: bool, crashes: int, is_suspect: bool
-) -> Disposition:
-    """Return the first disposition that applies to a delivery.
+def history_after(marks: Marks, was_held: bool, returns: int) -> int:
+    """Return the run history of a message that has just arrived.
+
+    Args:
+        marks: What its last copy recorded.
+        was_held: It comes back from a hold queue, so its worker was lost.
+        returns: How often the server has taken it back from others since that copy was made.
+    """
+    history = marks.history
+    if was_held:
+        history = after(history, Cause.WORKER_LOST if marks.running else Cause.REDELIVERED)
+    elif returns:
+        history = after(history + (returns - 1) * CAUSES, Cause.REDELIVERED)
+    return history
+
+
+def fate_of(*, is_done: bool, left_s: float, was_delayed: bool, crashes: int, is_suspect: bool) -> Fate:
+    """The first that fits.
 
     Args:
         is_done: It was settled here before the connection was lost.

@@ -8,17 +8,19 @@ from __future__ import annotations
 
 import time
 from collections.abc import Sequence
+from itertools import repeat
 
 from msgspec import Struct
 from msgspec.structs import replace
 
 from celeriac.model.errors import BrokerRejected, DecodeError, EncodeError
+from celeriac.model.history import Cause, after, attempt_of, cause_of
 from celeriac.model.message import Message
-from celeriac.stores.amqp_arrivals import EARLY_S, front_queue_name
-from celeriac.stores.amqp_dead import DeadLetterInfo, DeadLetterQueues, dead_copy
-from celeriac.stores.amqp_doubles import Deduplicator
-from celeriac.stores.amqp_fit import fit_headers
-from celeriac.stores.amqp_held import UnackedDelivery
+from celeriac.stores.amqp_arrivals import EARLY_S, front_name
+from celeriac.stores.amqp_dead import Burial, DeadQueues, dead_copy
+from celeriac.stores.amqp_doubles import Doubles, follow_copies
+from celeriac.stores.amqp_fit import fitted
+from celeriac.stores.amqp_held import Held
 from celeriac.stores.amqp_publisher import AmqpPublisher, Outgoing, Unroutable
 from celeriac.stores.amqp_topology import Route, Topology
 from celeriac.stores.faults import StoreUnavailable
@@ -26,7 +28,9 @@ from celeriac.wire.amqp_marks import DeliveryMarks
 from celeriac.wire.amqp_messages import amqp_priority, copy_properties, encode_message
 
 _PRIORITY_MAX = 9
-"""The highest numeric priority, unless the queue declares a larger maximum."""
+"""Of numbers, where a queue has no larger maximum of its own."""
+_UNSETTLED = frozenset({Cause.WORKER_LOST, Cause.REDELIVERED, Cause.SENT_TWICE})
+"""After any other cause the worker lived, and is known to have published nothing."""
 
 
 class CopyRequest(Struct, frozen=True):
@@ -40,7 +44,9 @@ class CopyRequest(Struct, frozen=True):
     to: str = ""
     """The destination queue, if it is not the message's task queue."""
     by_front: bool = False
-    """Whether to route the copy through the front queue, provided that it is due within a second."""
+    """It goes to its own by way of the front queue, if it is due within a second."""
+    cause: Cause = Cause.NONE
+    """Why a run that was started ended without an outcome."""
 
 
 class Republisher:
@@ -60,8 +66,8 @@ class Republisher:
         self._dead = dead
         self._dead_keep_s = dead_keep_s
 
-    def publish(self, messages: Sequence[Message]) -> None:
-        """Publish new messages. After StoreUnavailable or BrokerRejected, part of the batch may have been stored."""
+    def publish(self, messages: Sequence[Message], marks: Sequence[Marks] | None = None) -> None:
+        """New messages, each with its `marks` if given. Raises StoreUnavailable, BrokerRejected: then those before it in the batch may be stored."""
         if not messages:
             return
         for message in messages:
@@ -70,8 +76,21 @@ class Republisher:
                 amqp_priority(message.priority, 0)
         now = time.time()
         routes = self._topology.routes(messages, now)
-        items = [_encode_outgoing(message, route) for message, route in zip(messages, routes, strict=True)]
+        items = list(map(_outgoing, messages, routes, marks or repeat(None)))
         self._send(items, messages, now)
+
+    def follow_up_marks(self, parent: Held, messages: Sequence[Message]) -> list[Marks] | None:
+        """Return the marks of the messages that follow from a delivery; None if they need none.
+
+        With a state store, every run of the parent gives them the same names, and only one message of each name is run.
+        Without one, those that may have been published before say so. Raises StoreUnavailable.
+        """
+        is_repeat = parent.lineage is not None or _may_have_published(parent.history)
+        if parent.lineage is None:
+            parent.lineage = self._doubles.lineage(*parent.identity, follows=parent.marks.follows, is_repeat=is_repeat)
+        if parent.lineage:
+            return [Marks(copy=copy, follows=True) for copy in follow_copies(parent.lineage, messages)]
+        return [Marks(history=after(0, Cause.SENT_TWICE))] * len(messages) if is_repeat else None
 
     def _send(self, items: Sequence[Outgoing], messages: Sequence[Message], now: float) -> None:
         """Publish `items`. Redeclare the queues of unroutable ones and retry those once."""
@@ -104,10 +123,10 @@ class Republisher:
         self.send(moves, names)
         return names
 
-    def names(self, moves: Sequence[CopyRequest]) -> list[str | None]:
-        """Return the copy id for each request, or None if that copy must not be made. Raises StoreUnavailable."""
-        pairs = [(move.held.message, move.held.marks.copy) for move in moves]
-        return self._deduplicator.copies(pairs)
+    def names(self, moves: Sequence[Move]) -> list[str | None]:
+        """What these copies are to say of themselves; None for one that may not be made. Raises StoreUnavailable."""
+        pairs = [move.held.identity for move in moves]
+        return self._doubles.copies(pairs)
 
     def send(self, moves: Sequence[CopyRequest], names: Sequence[str | None]) -> None:
         """Publish copies under the ids in `names`, skipping those whose id is None. Raises as `move`."""
@@ -136,10 +155,11 @@ class Republisher:
 
     def _copy(self, move: CopyRequest, name: str, now: float) -> Outgoing:
         held = move.held
-        message, task_queue = held.message, held.consumer.feed.task_queue
-        if move.death_info is not None:
-            return dead_copy(task_queue, held.header, message.body, move.death_info, self._dead_keep_s)
-        marks = DeliveryMarks(held.attempt, move.crashes, move.running, name, held.marks.follows, held.is_suspect)
+        message, home = held.message, held.sub.feed.home
+        if move.burial is not None:
+            return dead_copy(home, held.header, message.body, move.burial, self._dead_keep_s)
+        history = after(held.history, move.cause)
+        marks = Marks(held.attempt, move.crashes, move.running, name, held.marks.follows, held.is_suspect, history)
         until = now + move.after_s if move.after_s > 0 else None
         eta_at = message.eta_at if until is None else until
         route = Route("", move.to or task_queue)
@@ -155,10 +175,15 @@ class Republisher:
         return Outgoing(route.exchange, route.routing_key, properties, message.body)
 
 
-def _fit_copy(copy: Outgoing, move: CopyRequest, now: float) -> Outgoing:
-    """Trim the copy's headers to one frame. A message that is merely early keeps them, as it can wait in the worker."""
-    is_early = (move.held.message.eta_at or 0.0) > now and move.death_info is None
-    return copy if is_early else fit_headers(copy, move.held.inbound.channel.connection.frame_max)
+def _may_have_published(history: int) -> bool:
+    """Return whether an earlier run may have published follow-ups. Only the cause of the last one is known."""
+    return attempt_of(history) > 2 or cause_of(history) in _UNSETTLED
+
+
+def _fitting(copy: Outgoing, move: Move, now: float) -> Outgoing:
+    """One that is only early keeps its headers: if they do not fit it can wait in the worker."""
+    is_early = (move.held.message.eta_at or 0.0) > now and move.burial is None
+    return copy if is_early else fitted(copy, move.held.lane.channel.link.frame_max)
 
 
 def _addressed_to_task_queue(held: UnackedDelivery) -> Message:
@@ -166,7 +191,7 @@ def _addressed_to_task_queue(held: UnackedDelivery) -> Message:
     return replace(held.message, queue=held.consumer.feed.task_queue, exchange="", routing_key="", priority=None)
 
 
-def _encode_outgoing(message: Message, route: Route) -> Outgoing:
+def _outgoing(message: Message, route: Route, marks: Marks | None) -> Outgoing:
     maximum = 0 if route.queue is None else route.queue.max_priority
     priority = message.priority
     if priority is None:
@@ -177,5 +202,5 @@ def _encode_outgoing(message: Message, route: Route) -> Outgoing:
             raise BrokerRejected(
                 f"priority is {priority}; queue {message.queue!r} supports priorities from 0 to {max(_PRIORITY_MAX, maximum)}"
             )
-    properties, body = encode_message(message, priority=number)
+    properties, body = encode_message(message, marks, priority=number)
     return Outgoing(route.exchange, route.routing_key, properties, body)

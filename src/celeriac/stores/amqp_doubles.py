@@ -11,14 +11,19 @@ that token as its base. A consumer that receives either one tries to claim it, a
 - A claim on the original with the token that the copy names: the original was not taken again, so the copy runs.
 - A claim on the original with another token: the original was redelivered and taken, so the copy is dropped.
 
-For an unfinished message, one copy always survives: the recorded one, or one that names its token. A copy with an
-unknown base runs, because running twice is better than never.
+Of a message whose outcome is not known, there is always one that will not be dropped: the one recorded, or a copy that
+names its token. Where nothing is known of a base, a copy is run: twice rather than never.
+
+Follow-ups (the next step of a chain, callbacks, a retry) are published before their parent is acknowledged, so a parent that
+runs again publishes them again. Their root derives from the parent (`Doubles.lineage`) and is the same each time, which
+makes them copies of one generation: the first that is claimed is run.
 """
 
 from __future__ import annotations
 
 import re
 import uuid
+from collections import defaultdict
 from collections.abc import Sequence
 from hashlib import sha256
 from itertools import count
@@ -39,6 +44,7 @@ _KEEP_S = 86400.0
 _TRIES_MAX = 8
 """The limit on compare-and-set attempts. Each failure means that another process succeeded."""
 _NONCE_CHARS = 12
+_LINEAGE_CHARS = 16
 _TEXT = re.compile(r"([A-Za-z0-9._-]{0,32}):([0-9]{1,9}):([A-Za-z0-9._-]{0,32}):([A-Za-z0-9._-]{0,40})")
 
 
@@ -98,12 +104,20 @@ def first_copy() -> str:
     return CopyId(root=_nonce(), nonce="0").text()
 
 
-def follow_copy(ordinal: int) -> str:
-    """Return the copy id for a task's follow-up message at position `ordinal`.
+def follow_copy(ordinal: int, lineage: str = "") -> str:
+    """Return the name of a follow-up: the same root if its parent is repeated, with another nonce.
 
-    A repeated run of the task produces the same root with another nonce, so its follow-up is detected as a duplicate.
+    Args:
+        ordinal: How many follow-ups of this parent with the same task id come before it.
+        lineage: Identifies the parent.
     """
-    return CopyId(root=f"f{ordinal}", nonce=_nonce()).text()
+    return Copy(root=f"{lineage}f{ordinal}", nonce=_nonce()).text()
+
+
+def follow_copies(lineage: str, messages: Sequence[Message]) -> list[str]:
+    """Return the names of all follow-ups of one parent."""
+    ordinals: defaultdict[str, count[int]] = defaultdict(count)
+    return [follow_copy(next(ordinals[message.id]), lineage) for message in messages]
 
 
 def unclaimed_copy(text: str) -> str:
@@ -159,7 +173,28 @@ class Deduplicator:
         with store.session() as kv:
             return [self._claim_for_copy(kv, _key(store, message, copy), copy) for message, copy in _parse_pairs(pairs)]
 
-    def _try_claim(self, kv: KvAtomic, key: str, copy: CopyId) -> bool:
+    def lineage(self, message: Message, text: str, *, follows: bool, is_repeat: bool) -> str:
+        """Return what identifies a message as the parent of follow-ups, the same for all its runs; empty without a store.
+
+        A message that `follows` from a task has a unique root. Any other may be sent again on purpose, or revived, and
+        then its follow-ups must run again: so its first run stores a new token, which repeated runs read.
+        """
+        store = self._store
+        if store is None:
+            return ""
+        copy = read_copy(text)
+        key = _key(store, message, copy)
+        token = b""
+        if not follows:
+            token = _nonce().encode("ascii")
+            with store.asked() as kv:
+                if not is_repeat:
+                    kv.set(f"{key}:lineage", token, _KEEP_S)
+                elif not kv.add_if_absent(f"{key}:lineage", token, _KEEP_S):
+                    token = kv.get_many([f"{key}:lineage"])[0] or token
+        return sha256(key.encode("utf-8", "surrogatepass") + token).hexdigest()[:_LINEAGE_CHARS]
+
+    def _claimed(self, kv: KvAtomic, key: str, copy: Copy) -> bool:
         claim = self._claim(copy)
         # The common case: no claim is recorded.
         if kv.add_if_absent(key, claim.value(), _KEEP_S):
@@ -208,10 +243,11 @@ def _key(store: StateStore, message: Message, copy: CopyId) -> str:
     try:
         names = _decode_run_headers(message.headers or b"{}")
     except msgspec.MsgspecError:
-        names = _RunHeaders()
-    # Messages from other producers have no root, so a content hash tells apart two with the same id.
-    root = copy.root or sha256(normalize_header_order(message.headers) + message.body).hexdigest()[:_NONCE_CHARS]
-    return store.key("copies", f"{message.id}:{names.retries or 0}:{names.replaced_task_nesting or 0}:{root}")
+        names = _Names()
+    # Another sender's names no root: then its content tells it from another one with the same id.
+    root = copy.root or sha256(in_one_order(message.headers) + message.body).hexdigest()[:_NONCE_CHARS]
+    run = f"{message.id}:{names.retries or 0}:{names.replaced_task_nesting or 0}"
+    return store.key("copies", f"{message.queue}:{run}:{root}")
 
 
 def _load_claim(kv: KvAtomic, key: str) -> tuple[bytes | None, CopyClaim | None]:

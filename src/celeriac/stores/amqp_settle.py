@@ -1,9 +1,8 @@
 """Settlement of deliveries: acknowledge, requeue, or republish and then acknowledge.
 
-On a classic queue, basic.nack returns a message to its old position. A quorum queue counts such returns and RabbitMQ 4
-drops a message after twenty, so there a copy is appended instead. A copy is also made whenever something must be
-recorded: a crash, a delay or a dead letter. The copy of an interrupted task bypasses a backlog
-(`celeriac.stores.amqp_fronts`).
+What is handed back to a classic queue takes its old place by the server's own means. A quorum queue counts such returns,
+and RabbitMQ 4 drops a message after twenty of them, so there a copy goes to the end. A copy it is also wherever something
+must be written down: an interrupted run, a delay, a burial. The copy of what was interrupted passes a backlog (`amqp_fronts`).
 """
 
 from __future__ import annotations
@@ -14,6 +13,7 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 
 from celeriac.model.errors import BackendUnavailable, BrokerUnavailable
+from celeriac.model.history import after
 from celeriac.model.message import Ack, Bury, Receipt, Release, Settled, Settlement, Verdict
 from celeriac.stores.amqp_arrivals import Disposition
 from celeriac.stores.amqp_copies import CopyRequest, Republisher
@@ -64,8 +64,9 @@ class AmqpSettler:
                     stale.append(receipt)
                     continue
                 verdict = settlement.verdict
-                if is_node and _is_plain_release(verdict):
-                    held.is_handed_out = held.is_secured = False
+                if is_node and _is_plain(verdict):
+                    held.is_given = held.is_secured = False
+                    _count_start(held, verdict)
                     back.append(held)
                     continue
                 table.remove(held)
@@ -150,8 +151,9 @@ class AmqpSettler:
         back: list[UnackedDelivery] = []
         moves: list[CopyRequest] = []
         for held, verdict in others:
-            feed = held.consumer.feed
-            if verdict is not _LATER and _is_plain_release(verdict) and feed.kind == "classic" and not feed.is_hold:
+            feed = held.sub.feed
+            is_unchanged = verdict is not _LATER and verdict == _UNSTARTED and not held.needs_copy
+            if is_unchanged and feed.kind == "classic" and not feed.is_hold:
                 back.append(held)
             else:
                 moves.append(_copy_request(held, verdict, has_backlog=feed.task_queue in self._table.backlogs))
@@ -178,22 +180,26 @@ class AmqpSettler:
 
 
 _SETTLED = Settled()
-_NOT_COPIED = {"action": "amqp_not_copied"}
+_TROUBLE = {"action": "amqp_not_copied"}
+_UNSTARTED = Release()
 _LATER = Release()
 """A sentinel, compared by identity: release the delivery when it is due instead of at once."""
 
 
-def _is_plain_release(verdict: Verdict) -> bool:
-    """Return whether the verdict is a release without a crash or a delay."""
+def _is_plain(verdict: Verdict) -> bool:
+    """Whether it may be delivered again at once, with no crash counted."""
     return isinstance(verdict, Release) and not verdict.crashed and verdict.after_s <= 0
 
 
-def _requeue_locally(back: list[UnackedDelivery]) -> None:
-    """Keep deliveries that the node released, to be the first that it takes next.
+def _count_start(held: Held, verdict: Verdict) -> None:
+    """Update the run history of a delivery that stays in this process."""
+    if isinstance(verdict, Release) and verdict.interruption:
+        held.history, held.needs_copy = after(held.history, verdict.interruption), True
 
-    The server would only push them here again while the consumers are active. If they stay untaken, the maintenance
-    thread requeues them.
-    """
+
+def _keep(back: list[Held]) -> None:
+    """What a node hands back is the first that it gets when it wants more; if it does not, the minder gives it back to
+    the server, which would only push it here again while the consumers stand."""
     for held in back:
         held.attempt += 1
         held.redelivered = True
@@ -221,9 +227,13 @@ def _tags_by_channel(held: Iterable[UnackedDelivery]) -> Iterable[tuple[InboundC
 def _copy_request(held: UnackedDelivery, verdict: Verdict, has_backlog: bool) -> CopyRequest:
     crashes = held.crashes
     if isinstance(verdict, Bury):
-        death_info = DeadLetterInfo(verdict.reason, time.time(), crashes + verdict.crashed, verdict.parked)
-        return CopyRequest(held, crashes, death_info=death_info)
+        burial = Burial(
+            verdict.reason, time.time(), crashes + verdict.crashed, verdict.parked, held.history * verdict.parked
+        )
+        return Move(held, crashes, burial=burial)
     if isinstance(verdict, Release):
-        is_urgent = has_backlog and (held.is_suspect or verdict.crashed)
-        return CopyRequest(held, crashes + verdict.crashed, after_s=verdict.after_s, by_front=is_urgent)
-    return CopyRequest(held, crashes)
+        is_urgent = has_backlog and (held.is_suspect or held.needs_copy or bool(verdict.interruption))
+        return Move(
+            held, crashes + verdict.crashed, after_s=verdict.after_s, by_front=is_urgent, cause=verdict.interruption
+        )
+    return Move(held, crashes)

@@ -13,14 +13,8 @@ from contextlib import suppress
 from heapq import heappop, heappush
 from itertools import takewhile
 
-from celeriac.stores.amqp_arrivals import (
-    DELIVERY_COUNT_LIMIT,
-    Disposition,
-    choose_disposition,
-    count_crashes,
-    hold_queue_owner,
-)
-from celeriac.stores.amqp_channel import ChannelEnded
+from celeriac.stores.amqp_arrivals import WORN, Fate, crashes_of, fate_of, history_after, holder_of
+from celeriac.stores.amqp_channel import Ended
 from celeriac.stores.amqp_delays import PREFIX
 from celeriac.stores.amqp_errors import AmqpError
 from celeriac.stores.amqp_held import AmqpConsumer, InboundChannel, UnackedDelivery, UnackedTable
@@ -157,6 +151,8 @@ class DeliveryTriage:
         held.is_running = marks.running and held.consumer.feed.is_hold
         is_suspect = marks.suspect or marks.running or (held.redelivered and not returned and owner is None)
         held.is_suspect = self.is_node and (is_suspect or held.crashes > 0)
+        is_unexplained = (held.redelivered or arrival.delivery_count > 0) and not returned
+        held.history = history_after(marks, holder is not None, max(1, arrival.delivery_count) * is_unexplained)
         held.redelivered = delivered > 0
         disposition = choose_disposition(
             is_done=came_back and self.table.was_done(held.fingerprint),
@@ -165,21 +161,14 @@ class DeliveryTriage:
             crashes=held.crashes,
             is_suspect=is_suspect,
         )
-        if (
-            self.must_claim
-            and disposition in (Disposition.DELIVER, Disposition.SECURE, Disposition.ISOLATE)
-            and self._may_be_duplicate(held, owner)
-        ):
-            held.needs_claim = True
-        if self.is_node and owner is not None and held.crashes > marks.crashes:
-            held.owner = owner
-        if (
-            self.is_node
-            and (held.is_fetched or arrival.delivery_count >= DELIVERY_COUNT_LIMIT)
-            and not held.consumer.feed.is_hold
-        ):
-            self.exposed.append((held, held.inbound))
-        self._dispatch(disposition, held)
+        is_claimed = fate in (Fate.GIVE, Fate.SECURE, Fate.ALONE) or (marks.follows and fate is not Fate.DROP)
+        if self.must_claim and is_claimed and self._may_be_double(held, holder):
+            held.unsure = True
+        if self.is_node and holder is not None and held.crashes > marks.crashes:
+            held.holder = holder
+        if self.is_node and (held.is_fetched or arrival.delivery_count >= WORN) and not held.sub.feed.is_hold:
+            self.exposed.append((held, held.lane))
+        self._go(fate, held)
 
     def _may_be_duplicate(self, held: UnackedDelivery, owner: str | None) -> bool:
         marks = held.marks

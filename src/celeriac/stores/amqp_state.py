@@ -19,13 +19,14 @@ from celeriac.stores.faults import STORE_ERRORS, StoreMisconfigured, StoreReject
 CANCEL_KEEP_S = 366 * 86400.0
 """How long a cancellation is kept. A message may be delayed that long, and the server cannot be asked about it."""
 _SEEN_KEEP_S = 86400.0
-"""The minimum retention after a cancelled task is delivered, since it is redelivered if its worker dies."""
-_PAUSE_CACHE_S = 1.0
-"""How long a queue's pause state is cached."""
-_NO_STORE_NOTICE = (
-    "there is no state_backend: a revoked task is known only to the workers that are running at the time, as with "
-    "Celery; queues cannot be paused; a task may run twice if its worker dies while its message is being copied. "
-    "Use Redis as state_backend or result_backend to remove these limits"
+"""So long at least after a delivery: it may come back, as long as who had it dies of it."""
+_PAUSED_FOR_S = 1.0
+"""For so long an answer about pauses is good."""
+_WITHOUT = (
+    "there is no state_backend: revoked tasks are known to those workers alone that hear of it while they live, as with "
+    "Celery; queues cannot be paused; a task may run twice if its worker dies while its message is being copied, and "
+    "the rest of a workflow if it dies between publishing the next step and the acknowledgement. A Redis "
+    "as state_backend, or as result_backend, keeps all of that"
 )
 
 

@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterable, Sequence
 
 from celeriac.model.clock import SystemClock
 from celeriac.model.errors import BrokerUnavailable
+from celeriac.model.history import Cause, after
 from celeriac.model.message import Ack, Bury, Claim, Delivery, Message, Receipt, Release, Settled, Settlement
 from celeriac.model.ports import Clock
 from celeriac.stores.levels import validate_message
@@ -32,7 +33,7 @@ _POLL_INTERVAL_S = 0.25
 class StoredMessage:
     """A message in the store, with its mutable delivery state."""
 
-    __slots__ = ("attempt", "crashes", "due_at", "key", "level", "message", "published_at")
+    __slots__ = ("attempt", "crashes", "due_at", "history", "key", "level", "message", "published_at")
 
     def __init__(self, key: int, level: int, message: Message, published_at: float) -> None:
         self.key = key
@@ -41,6 +42,7 @@ class StoredMessage:
         self.published_at = published_at
         self.attempt = 0
         self.crashes = 0
+        self.history = 0
         self.due_at: float | None = None
 
 
@@ -211,7 +213,9 @@ class MemoryStore:
         self.claimed[key] = (held, owner.id)
         flag = self.flags.get(held.message.id) if self.flags else None
         cancelled = flag is not None and self.in_force(flag, held)
-        return Delivery(held.message, Receipt(key, held.attempt), held.crashes, held.attempt > 1, cancelled)
+        return Delivery(
+            held.message, Receipt(key, held.attempt), held.crashes, held.attempt > 1, cancelled, False, held.history
+        )
 
     def in_force(self, flag: CancelFlag, held: StoredMessage) -> bool:
         """Return whether a cancellation covers this message, that is, had not expired when it was published."""
@@ -250,10 +254,13 @@ class MemoryStore:
             self.start_cancellation_expiry(held)
         elif isinstance(verdict, Bury):
             held.crashes += verdict.crashed
-            self.dead[held.key] = BuriedMessage(held, verdict, now)
+            if not verdict.parked:
+                held.history = 0
+            self.dead[held.key] = Buried(held, verdict, now)
         else:
             held.crashes += verdict.crashed
-            self.enqueue(held, now + verdict.after_s if verdict.after_s > 0 else None)
+            held.history = after(held.history, verdict.interruption)
+            self.place(held, now + verdict.after_s if verdict.after_s > 0 else None)
         return True
 
     def start_cancellation_expiry(self, held: StoredMessage) -> None:
@@ -294,7 +301,8 @@ class MemoryStore:
         back = [held for held, owner in self.claimed.values() if owner in over]
         for held in back:
             del self.claimed[held.key]
-            self.enqueue(held, None)
+            held.history = after(held.history, Cause.HELD_BY_LOST_WORKER)
+            self.place(held, None)
         if back:
             self.wake()
         return len(back)

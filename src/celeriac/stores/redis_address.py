@@ -7,6 +7,7 @@ parameters are transport options.
 from __future__ import annotations
 
 import importlib
+import os
 from collections.abc import Callable, Mapping
 from typing import Any
 
@@ -14,7 +15,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from celeriac.model.errors import ImproperlyConfigured
-from celeriac.model.urls import Url, mask_url, parse_url
+from celeriac.model.urls import Url, mask_url, parse_urls
 from celeriac.stores.faults import StoreMisconfigured
 from celeriac.stores.option_names import reject_misspelled_options
 from celeriac.stores.seconds import parse_seconds_option
@@ -41,7 +42,7 @@ _OPTION_NAMES = """
     polling_interval ssl ssl_cert_reqs ssl_ca_certs ssl_ca_path ssl_ca_data ssl_certfile ssl_keyfile
     ssl_keyfile_password ssl_password ssl_check_hostname db virtual_host default_db host port username password protocol
     decode_responses cluster publish_replicas lease_s connect_timeout_s timeout_s durability result_expires_s
-    dead_expires_s result_backend entities
+    dead_expires_s result_backend result_formats entities base_dir
 """
 OPTIONS = frozenset(_OPTION_NAMES.split())
 """All known transport options, Celery's and Celeriac's. A misspelling of one of them is an error."""
@@ -160,8 +161,9 @@ def _parse(url: str, options: Mapping[str, Any]) -> RedisAddress:
         # Both redis+socket:///path and unix://path name a path. A parsed host is the path's first segment.
         path = f"{first.host or ''}/{first.path}" if first.path else (first.host or "")
         if not path.strip("/"):
-            raise StoreMisconfigured(f"{mask_url(url)!r} has no socket path; use {first.scheme}:///path/to/socket")
-        return replace(address, unix_path=path, db=_db(query, merged, "", url))
+            raise StoreMisconfigured(f"{mask_url(url)!r} names no socket; write {first.scheme}:///path/of/the/socket")
+        path = os.path.join(told.get("base_dir", ""), path)  # noqa: PTH118 - the path stays text
+        return replace(address, unix_path=path, db=_db(query, told, "", url))
     path_db = next((each.path for each in reversed(urls) if each.path), "")
     port = SENTINEL_PORT if is_sentinel else _port(merged)
     host = str(merged.get("host") or "localhost")
@@ -181,18 +183,14 @@ def _parse(url: str, options: Mapping[str, Any]) -> RedisAddress:
     return address
 
 
-def _split_urls(url: str) -> list[Url]:
-    """Parse semicolon-separated URLs. A later URL without a scheme inherits the scheme of the first."""
-    texts = [text.strip() for text in url.split(";") if text.strip()]
-    if not texts:
-        raise StoreMisconfigured("the Redis URL is empty; use for example redis://host:6379/0")
-    scheme = texts[0].partition("://")[0]
-    found: list[Url] = []
-    for text in texts:
-        try:
-            found.append(parse_url(text if "://" in text else f"{scheme}://{text}" if found else text))
-        except ImproperlyConfigured as exc:
-            raise StoreMisconfigured(str(exc)) from exc
+def _parts(url: str) -> list[Url]:
+    """The addresses between semicolons. A later one may leave its scheme out, and takes the first one's."""
+    if not url.strip("; "):
+        raise StoreMisconfigured("the address of the Redis server is empty; write redis://host:6379/0")
+    try:
+        found = parse_urls(url)
+    except ImproperlyConfigured as exc:
+        raise StoreMisconfigured(str(exc)) from exc
     for each in found:
         if each.scheme not in SCHEMES or each.scheme != found[0].scheme:
             raise StoreMisconfigured(
@@ -216,8 +214,8 @@ def _with_sentinel(address: RedisAddress, merged: Mapping[str, Any], url: str) -
         master_name=name,
         sentinel_user=str(kwargs.get("username") or ""),
         sentinel_password=str(kwargs.get("password") or ""),
-        sentinel_tls=parse_tls_options(kwargs, wanted=False),
-        min_other_sentinels=int(merged.get("min_other_sentinels") or 0),
+        sentinel_tls=tls_of({**kwargs, "base_dir": told.get("base_dir", "")}, wanted=False),
+        min_other_sentinels=int(told.get("min_other_sentinels") or 0),
     )
 
 

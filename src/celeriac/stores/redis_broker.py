@@ -14,9 +14,9 @@ from msgspec.structs import replace
 from celeriac.model.entities import Entities
 from celeriac.model.errors import BrokerUnavailable
 from celeriac.model.message import Claim, Delivery, Message, Receipt, Settled, Settlement
-from celeriac.stores.faults import STORE_ERRORS, StoreRejected
-from celeriac.stores.redis_address import RedisAddress, merge_url_options
-from celeriac.stores.redis_admin import RedisAdmin
+from celeriac.stores.faults import StoreFault
+from celeriac.stores.redis_address import Address, options_of
+from celeriac.stores.redis_admin import Admin
 from celeriac.stores.redis_bus import RedisBus
 from celeriac.stores.redis_claims import STEP_S, RedisClaims
 from celeriac.stores.redis_dead import FailureKeys
@@ -65,14 +65,15 @@ class RedisQueues:
         # Background traffic uses the maintenance connection, so that it never delays a step.
         self._bus = RedisBus(address, maintenance, keys, options)
         unnamed = Entities()
-        self.exchanges = RedisExchanges(maintenance, keys, self._bus, options.get("entities") or (lambda: unnamed))
-        self._publisher = RedisPublisher(shared, keys, self.exchanges, self._replicas)
-        scripts = LeaseScripts(keys, address.db, address.db if layout is None else layout.db)
-        self._claims = claims = RedisClaims(shared, keys, scripts, self._publisher, layout)
-        self._leases = RedisLeases(claims, maintenance, keys)
-        self._admin = RedisAdmin(shared, keys, None if layout is None else FailureKeys(layout.task_prefix, layout.db))
-        self._janitor = RedisJanitor(
-            maintenance,
+        self.exchanges = Exchanges(beat, keys, self._bus, options.get("entities") or (lambda: unnamed))
+        self._publisher = Publisher(line, keys, self.exchanges, self._replicas)
+        scripts = Scripts(keys, address.db, address.db if layout is None else layout.db)
+        self._claims = claims = Claims(line, keys, scripts, self._publisher, layout)
+        self._leases = Leases(claims, beat, keys)
+        failures = None if layout is None else FailureKeys(layout.task_prefix, layout.db, layout.formats)
+        self._admin = Admin(line, keys, failures)
+        self._janitor = Janitor(
+            beat,
             keys,
             claims.janitor_id,
             lease_s=self._lease_s,
@@ -168,8 +169,6 @@ class RedisQueues:
         """Commit verdicts, result records and follow-ups, and claim the next messages, in one atomic step."""
         if not self._is_open:
             self._check_open()
-        if not self.keeps_results and any(settlement.follow_ups for settlement in settlements):
-            raise StoreRejected("results are stored on another server; publish follow-up messages separately")
         if then_take is None:
             return self._claims.step(settlements, NO_DEMAND) if settlements else Settled()
         buffered = self._take_buffered(then_take.queues, then_take.limit)

@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple
 
+from celeriac.model.history import after
 from celeriac.model.message import Ack, Bury, Delivery, Message, Receipt, Record, Release, Settled, Settlement
 from celeriac.stores.faults import STORE_ERRORS, StoreRejected, StoreUnavailable
 from celeriac.stores.redis_errors import ServerError, translate_error
@@ -161,10 +162,10 @@ class RedisClaims:
             StoreRejected: The server refused the step.
         """
         with self._lock:
-            self._recover_unconfirmed()
-            inspected: dict[bytes, str] = {}
-            for _ in range(_STEP_ATTEMPTS_MAX):
-                owner = self.owner
+            self._pay_debts()
+            looked: dict[bytes, list[str]] = {}
+            for _ in range(_LIVES_MAX):
+                holder = self.holder
                 stale: list[Receipt] = []
                 batch = StepBatch(inspected)
                 receipts = self._fill(batch, settlements, stale)
@@ -173,7 +174,8 @@ class RedisClaims:
                     self.replace_owner(owner)
                     continue
                 if answer.unsure:
-                    batch.inspect_compressed(answer.unsure)
+                    assert self._layout is not None  # the batch has records
+                    batch.look_into(answer.unsure, self._layout.formats)
                     continue
                 self._forget_settled(owner, receipts, batch)
                 if answer.stale:
@@ -315,8 +317,10 @@ class RedisClaims:
                 self._add_follow_ups(batch, position, settlement.follow_ups)
         for claim in self._unwanted.values():
             tags.append(claim.tag)
-            batch.others.append((len(tags), "R", claim.step, claim.queue, 0, claim.attempt - 1, claim.crashes))
-        parking = dict(self._parking)  # other threads may add to it
+            batch.others.append(
+                (len(tags), "R", claim.step, claim.queue, 0, claim.attempt - 1, claim.crashes, claim.history)
+            )
+        parking = dict(self._parking)  # others may add to it
         batch.unwanted, batch.parked = tuple(self._unwanted), tuple(parking)
         for claim, due_at in parking.values():
             tags.append(claim.tag)
@@ -333,7 +337,8 @@ class RedisClaims:
             if verdict.after_s > 0:
                 self._publisher.note_due(claim.queue, time.time() + verdict.after_s)
             crashes = claim.crashes + verdict.crashed
-            return position, "R", claim.step, claim.queue, verdict.after_s, claim.attempt, crashes
+            history = after(claim.history, verdict.interruption)
+            return position, "R", claim.step, claim.queue, verdict.after_s, claim.attempt, crashes, history
         assert isinstance(verdict, Bury)
         crashes = claim.crashes + verdict.crashed
         parked = 1 if verdict.parked else 0
@@ -369,8 +374,8 @@ class RedisClaims:
             for raw in envelopes[at : at + runs[run + 2]]:
                 key += 1
                 at += 1
-                message, attempts, crashes, _, _, _ = decode_envelope(raw, queue)
-                claim = HeldClaim(
+                message, attempts, crashes, history, _, _ = decode_envelope(raw, queue)
+                claim = Held(
                     claim_tag(name, key, step, queue),
                     attempts + 1,
                     step,
@@ -378,6 +383,7 @@ class RedisClaims:
                     message.id,
                     message.task,
                     crashes,
+                    history,
                     scored_at,
                 )
                 if message.eta_at is not None and message.eta_at > answer.now:
@@ -387,7 +393,15 @@ class RedisClaims:
                     continue
                 held[key] = claim
                 deliveries.append(
-                    Delivery(message, Receipt(key, attempts + 1), crashes, attempts > 0, at in answer.cancelled)
+                    Delivery(
+                        message,
+                        Receipt(key, attempts + 1),
+                        crashes,
+                        attempts > 0,
+                        at in answer.cancelled,
+                        False,
+                        history,
+                    )
                 )
         owner.base = max(owner.base, key)
         return deliveries

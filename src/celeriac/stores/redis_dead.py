@@ -16,6 +16,7 @@ from celeriac.stores.redis_keys import RedisKeys
 from celeriac.stores.redis_line import SharedRedisConnection
 from celeriac.stores.redis_scripts import script
 from celeriac.wire.envelope import decode_envelope
+from celeriac.wire.result_formats import JSON_ONLY, ResultFormats
 
 # Maximum ids or names per script call, so that the server is never blocked for long.
 _IDS_MAX = 256
@@ -32,7 +33,8 @@ class FailureKeys(Struct, frozen=True):
     prefix: bytes | str
     """The key prefix of result records."""
     db: int
-    """The database number of result records."""
+    """Their database."""
+    formats: ResultFormats = JSON_ONLY
 
 
 class RedisDeadLetters:
@@ -112,8 +114,8 @@ class RedisDeadLetters:
             script("letters_out"), [keys.own_prefix, keys.prefix], [what, keys.sep, *where, len(ids), *ids, *tasks]
         )
         for key, value in zip(unsure[::2], unsure[1::2], strict=True):
-            if record_of("", value).state != SUCCESS:
-                self._shared.eval(script("give_up"), [key], [value, *where[1:]])
+            if failures is not None and record_of("", value, failures.formats).state != SUCCESS:
+                self._line.eval(script("give_up"), [key], [value, *where[1:]])
         return int(moved), int(more)
 
 

@@ -186,7 +186,7 @@ class RedisResultListener:
             if kind == b"message":
                 task_id = channel[self._key_len :].decode("utf-8", "surrogatepass")
                 if task_id in self._wanted:
-                    self._on_record(record_of(task_id, data))
+                    self._tell(record_of(task_id, data, self._layout.formats))
             return
         if isinstance(reply, ServerError):
             raise conn.translate_error(reply)
@@ -194,9 +194,9 @@ class RedisResultListener:
         lookup = self._lookups.popleft()
         for task_id, value in zip(lookup.ids, reply, strict=True):
             if value is not None:
-                self._on_record(record_of(task_id, value))
-        self.answered = max(self.answered, lookup.number)
-        # Only a reply ends an outage, because a server that is loading its data still accepts connections.
+                self._tell(record_of(task_id, value, self._layout.formats))
+        self.answered = max(self.answered, question.number)
+        # Only an answer ends an outage: a server that loads its data takes connections.
         self._down_since, self._down_pause_s = None, _CONNECT_FIRST_S
         self._pump()
 
@@ -240,7 +240,9 @@ class RedisResultListener:
             ids = wanted[start : start + _CHUNK]
             values = conn.call(b"MGET", *map(self._layout.key, ids), timeout_s=bound_s)
             found += [
-                record_of(task_id, value) for task_id, value in zip(ids, values, strict=True) if value is not None
+                record_of(task_id, value, self._layout.formats)
+                for task_id, value in zip(ids, values, strict=True)
+                if value is not None
             ]
             if time.monotonic() > ends_at:
                 break

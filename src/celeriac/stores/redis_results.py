@@ -21,6 +21,7 @@ from celeriac.stores.redis_line import SharedRedisConnection
 from celeriac.stores.redis_link import Command
 from celeriac.stores.redis_scripts import script
 from celeriac.wire.records import SAVED_GROUP
+from celeriac.wire.result_formats import JSON_ONLY, ResultFormats
 
 _TASK = "celery-task-meta-"
 _ENDS_OF_PREFIXES = (":", "_", "-", ".")
@@ -40,7 +41,8 @@ class RecordLayout(Struct, frozen=True):
     """The key prefix of this backend, derived from ``global_keyprefix`` as Celery does it."""
     task_prefix: bytes
     ordered_chords: bool = True
-    """Whether chords started here keep the order of their header (`result_chord_ordered`)."""
+    """Whether chords that begin here keep the order of their header (`result_chord_ordered`)."""
+    formats: ResultFormats = JSON_ONLY
 
     @classmethod
     def of(cls, url: str, options: Mapping[str, Any]) -> RecordLayout:
@@ -49,8 +51,9 @@ class RecordLayout(Struct, frozen=True):
         prefix = address.prefix
         if prefix and not prefix.endswith(_ENDS_OF_PREFIXES):
             prefix += "_"
-        ordered = merge_url_options(url, options).get("result_chord_ordered")
-        return cls(address, prefix, f"{prefix}{_TASK}".encode(), ordered is None or bool(ordered))
+        ordered = options_of(url, options).get("result_chord_ordered")
+        formats = options.get("result_formats", JSON_ONLY)
+        return cls(address, prefix, f"{prefix}{_TASK}".encode(), ordered is None or bool(ordered), formats)
 
     @property
     def db(self) -> int:
@@ -73,8 +76,8 @@ class RecordLayout(Struct, frozen=True):
         return f"{self.prefix}{SAVED_GROUP}{group_id}"
 
     def args(self, record: Record) -> tuple[bytes, bytes, int]:
-        """Return the arguments of ``store_record`` in ``records.lua``: key, value and lifetime in ms (0 for none)."""
-        return self.key(record.id), value_of(record), milliseconds(record.expires_s)
+        """What ``store_record`` of ``records.lua`` is given: key, value and lifetime in milliseconds, 0 for ever."""
+        return self.key(record.id), value_of(record, self.formats), milliseconds(record.expires_s)
 
     def store_over_compressed(self, shared: SharedRedisConnection, records: Sequence[Record]) -> None:
         """Store records whose keys hold a compressed value, which a script cannot check for SUCCESS.
@@ -85,8 +88,8 @@ class RecordLayout(Struct, frozen=True):
         for record in records:
             key, value, expires_ms = self.args(record)
             for _ in range(_SWAPS_MAX):
-                old = shared.call(b"GET", key)
-                if old is not None and record_of(record.id, old).state == SUCCESS:
+                old = line.call(b"GET", key)
+                if old is not None and record_of(record.id, old, self.formats).state == SUCCESS:
                     break
                 if old is None:  # deleted in the meantime
                     if not shared.eval(script("write_records"), [key], [value, expires_ms]):
@@ -134,7 +137,7 @@ class RedisResults:
             parts, run_repeatable(self._shared, [(b"MGET", *map(key, part)) for part in parts]), strict=True
         ):
             found += (
-                None if value is None else record_of(task_id, value)
+                None if value is None else record_of(task_id, value, self._layout.formats)
                 for task_id, value in zip(part, values, strict=True)
             )
         return found

@@ -15,9 +15,10 @@ import msgspec
 from celeriac.model.states import SUCCESS
 from celeriac.stores.faults import StoreRejected
 from celeriac.stores.record_values import record_of
-from celeriac.stores.redis_keys import RedisKeys
-from celeriac.stores.redis_scripts import Script, register_script, script
-from celeriac.stores.redis_strange import log_bad_keys
+from celeriac.stores.redis_keys import Keys
+from celeriac.stores.redis_scripts import Script, script, script_of
+from celeriac.stores.redis_strange import tell_strange
+from celeriac.wire.result_formats import ResultFormats
 
 _encode = msgspec.msgpack.Encoder().encode
 LOST = b"lost"
@@ -36,6 +37,7 @@ class HeldClaim(NamedTuple):
     id: str
     task: str
     crashes: int
+    history: int
     scored_at: float
     """The monotonic time at which the claim's score in Celery's index was last set."""
 
@@ -63,19 +65,20 @@ class StepBatch:
         "unwanted",
     )
 
-    def __init__(self, inspected: dict[bytes, str] | None = None) -> None:
-        self.inspected: dict[bytes, str] = {} if inspected is None else inspected
-        """By key, the SHA-1 of a compressed record that may be replaced, or "" for a SUCCESS, which must stay."""
+    def __init__(self, looked: dict[bytes, list[str]] | None = None) -> None:
+        self.looked: dict[bytes, list[str]] = {} if looked is None else looked
+        """By key, the SHA-1 of each value there that may be replaced; empty if the key holds a SUCCESS."""
+        """By key the SHA-1 of a compressed record that gives way; nothing for a SUCCESS, which stays."""
         self.tags: list[str] = []
         self.others: list[tuple[Any, ...]] = []
         self.records: list[Any] = []
         self.follow_ups: list[Any] = []
         self.queues: set[str] = set()
-        """The queues of the follow-up messages."""
-        self.broadcasts: list[tuple[str, bytes]] = []
-        """Broadcasts to publish after the step has succeeded. See `RedisExchanges`."""
-        self.seen: dict[int, str] = {}
-        """By record number, the SHA-1 of the compressed record that it may replace."""
+        """Of what follows."""
+        self.words: list[tuple[str, bytes]] = []
+        """To be said when all is done: see `Exchanges`."""
+        self.seen: dict[str, int] = {}
+        """The same digests for the script, as a set."""
         self.unwanted: Sequence[int | str] = ()
         self.parked: Sequence[str] = ()
         """The keys of the unprocessed claims that this step returns, and the tags of those that it parks."""
@@ -85,14 +88,24 @@ class StepBatch:
         if self.inspected and (seen := self.inspected.get(key)) is not None:
             if not seen:
                 return
-            self.seen[len(self.records) // 4 + 1] = seen
+            self.seen.update(dict.fromkeys(seen, 1))
         self.records += (position, key, value, expires_ms)
 
-    def inspect_compressed(self, unsure: Sequence[Any]) -> None:
-        """Decode the compressed records that the script could not inspect, and note which may be replaced."""
-        for at, old in zip(unsure[::2], unsure[1::2], strict=True):
-            is_final = record_of("", old).state == SUCCESS
-            self.inspected[self.records[4 * at + 1]] = "" if is_final else sha1(old, usedforsecurity=False).hexdigest()
+    def look_into(self, unsure: Sequence[Any], formats: ResultFormats) -> None:
+        """Decode the stored records whose state the script could not read, and note which may be replaced."""
+        keys, values = self.records[1::4], self.records[2::4]
+        stored = {keys[at]: old for at, old in zip(unsure[::2], unsure[1::2], strict=True)}
+        # The script also meets this batch's own records, when several of them go to one key.
+        own = [(key, value) for key, value in zip(keys, values, strict=True) if key in stored]
+        for key, old in stored.items():
+            self.looked[key] = _digest_unless_success(old, formats)
+        for key, value in own:
+            if self.looked[key]:
+                self.looked[key] += _digest_unless_success(value, formats)
+
+
+def _digest_unless_success(value: bytes, formats: ResultFormats) -> list[str]:
+    return [] if record_of("", value, formats).state == SUCCESS else [sha1(value, usedforsecurity=False).hexdigest()]
 
 
 EMPTY = StepBatch()

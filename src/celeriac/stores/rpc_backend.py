@@ -19,10 +19,11 @@ from celeriac.stores import amqp_shared
 from celeriac.stores.amqp_address import SCHEMES, AmqpAddress
 from celeriac.stores.amqp_link import SharedAmqpConnection
 from celeriac.stores.amqp_publisher import AmqpPublisher, Nacked, Outgoing
-from celeriac.stores.faults import STORE_ERRORS, StoreMisconfigured, StoreUnavailable
-from celeriac.stores.mailbox import ResultMailbox
-from celeriac.stores.rpc_ear import RpcResultListener
-from celeriac.stores.rpc_replies import encode_reply
+from celeriac.stores.faults import StoreFault, StoreMisconfigured, StoreUnavailable
+from celeriac.stores.mailbox import Mailbox
+from celeriac.stores.rpc_ear import RpcEar
+from celeriac.stores.rpc_replies import reply_of
+from celeriac.wire.result_formats import JSON_ONLY, ResultFormats
 
 log = logging.getLogger("celeriac.amqp")
 
@@ -31,9 +32,10 @@ _NAME_BYTES_MAX = 255
 _CLUSTER_MIN = 3
 """The smallest cluster that keeps a majority when one server is down."""
 _REFUSED_S = 3.0
-"""How long a queue may refuse results before they are dropped. Results for all other callers wait behind them."""
-_REFUSAL_RESET_S = 30.0
-"""A refusal this long after the previous one counts as a first refusal."""
+"""So long a queue may refuse results before they are dropped: the results of all other callers wait behind them."""
+_FORGIVEN_S = 30.0
+"""A refusal so long after the last one is a first one."""
+_NOT_OF_ADDRESS = ("broker", "reply_queue_type", "result_formats")
 
 
 class ReplyLayout(Struct, frozen=True):
@@ -44,21 +46,18 @@ class ReplyLayout(Struct, frozen=True):
     is_persistent: bool
     """Whether unfetched results survive a server restart."""
     is_replicated: bool = False
-    """Whether the queue is a quorum queue. A classic queue lives on one server of a cluster, and its name can be
-    neither used nor redeclared while that server is down.
-    """
+    """Whether the queue is a quorum queue. A classic one lies on one server of a cluster, and while that is away its name can
+    be neither used nor declared anew."""
+    formats: ResultFormats = JSON_ONLY
 
     @staticmethod
     def of(url: str, options: Mapping[str, Any]) -> ReplyLayout:
-        """Build the layout from a backend URL and options. Raises StoreMisconfigured.
-
-        A bare ``rpc://`` means the broker, given as ``options["broker"]`` with the keys ``url`` and ``options``. A URL
-        with a host names its own server.
-        """
-        address_options = {name: value for name, value in options.items() if name not in ("broker", "reply_queue_type")}
+        """``rpc://`` stands for the broker, which ``options["broker"]`` describes (``url``, ``options``); with a host it is
+        an address itself. Raises StoreMisconfigured."""
+        told = {name: value for name, value in options.items() if name not in _NOT_OF_ADDRESS}
         broker = options.get("broker")
-        if parse_url(url.partition(";")[0]).host or broker is None:
-            address = AmqpAddress.parse(url, address_options)
+        if parse_url(url).host or broker is None:
+            address = AmqpAddress.parse(url, told)
         else:
             broker_url = broker["url"]
             first = broker_url if isinstance(broker_url, str) else broker_url[0]
@@ -73,7 +72,8 @@ class ReplyLayout(Struct, frozen=True):
         if kind not in ("classic", "quorum"):
             raise StoreMisconfigured(f"reply_queue_type is {kind!r}; choose 'classic' or 'quorum'")
         is_persistent = bool(options.get("result_persistent"))
-        return ReplyLayout(address, float(expires_s) if expires_s else None, is_persistent, kind == "quorum")
+        formats = options.get("result_formats", JSON_ONLY)
+        return ReplyLayout(address, float(expires_s) if expires_s else None, is_persistent, kind == "quorum", formats)
 
 
 class ReplyStore:
@@ -119,7 +119,7 @@ class ReplyStore:
                 continue
             if reply_to == self.address:
                 self.reach()
-            items.append(Outgoing("", reply_to, *encode_reply(record, persistent), mandatory=False))
+            items.append(Outgoing("", place, *reply_of(record, persistent, self.layout.formats), mandatory=False))
         if not items:
             return
         try:
@@ -190,10 +190,10 @@ class ReplyStore:
         return [record for record in found if record.state in READY_STATES] if final else found
 
 
-def _mailbox(layout: ReplyLayout) -> ResultMailbox[RpcResultListener]:
-    return ResultMailbox(
-        lambda wanted, on_record: RpcResultListener(
-            layout.address, layout.expires_s, wanted, on_record, layout.is_replicated
+def _mailbox(layout: ReplyLayout) -> Mailbox[RpcEar]:
+    return Mailbox(
+        lambda wanted, tell: RpcEar(
+            layout.address, layout.expires_s, wanted, tell, layout.is_replicated, layout.formats
         )
     )
 

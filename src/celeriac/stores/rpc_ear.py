@@ -32,6 +32,7 @@ from celeriac.stores.rpc_replies import decode_reply, fence
 from celeriac.wire.amqp import methods, replies
 from celeriac.wire.amqp.frames import Deliver
 from celeriac.wire.amqp.publishing import publish_frames
+from celeriac.wire.result_formats import JSON_ONLY, ResultFormats
 
 _SILENCE_S = 10.0
 """After this long without input, a waiting caller sends a fence to check the server."""
@@ -58,12 +59,11 @@ _CLOSE_S = 1.0
 class RpcResultListener:
     """The result listener for reply queues. All methods but `connect` and `reach` run under its owner's lock.
 
-    Args:
-        address: The server.
-        expires_s: How long results are kept, in seconds, or None for no limit.
-        wanted: A live view of the task ids that callers wait for.
-        on_record: Called with each received record.
-        is_replicated: Whether the queue is a quorum queue.
+    :param expires_s: how long results matter; None: for ever
+    :param wanted: the ids that are wanted, as long as they are
+    :param tell: takes each record that is heard of
+    :param is_replicated: whether the queue is a quorum queue
+    :param formats: the serializers that replies may be written in
     """
 
     kind = "rpc"
@@ -75,6 +75,7 @@ class RpcResultListener:
         wanted: Mapping[str, object],
         on_record: Callable[[Record], None],
         is_replicated: bool = False,
+        formats: ResultFormats = JSON_ONLY,
     ) -> None:
         self.connect_timeout_s = address.connect_timeout_s
         self.queue = random_id()
@@ -85,6 +86,7 @@ class RpcResultListener:
         self._declarer = Declarer(self.connection)
         self._on_record = on_record
         self._is_replicated = is_replicated
+        self._formats = formats
         self._expires_s = max(_EXPIRES_S_MIN, expires_s or _EXPIRES_S)
         self._is_expiring = bool(expires_s)
         self._reached_until = 0.0
@@ -273,12 +275,12 @@ class RpcResultListener:
             if type(event) is Deliver:
                 if number == self._subscription:
                     tag = event.delivery_tag
-                reply = decode_reply(event.header, event.body)
-                if type(reply) is Record:
-                    if self.cache.put(reply):
-                        self._on_record(reply)
-                elif type(reply) is int:
-                    self._on_fence(reply)
+                told = reply_in(event.header, event.body, self._formats)
+                if type(told) is Record:
+                    if self.kept.put(told):
+                        self._tell(told)
+                elif type(told) is int:
+                    self._passed(told)
             elif number == self._subscription:
                 # The channel closed, the consumer was cancelled, or the fence was returned: the queue may be gone.
                 gone = True

@@ -1,10 +1,9 @@
 """The schema of a SQLite store and its migrations.
 
-A message's key is the microsecond at which it was accepted, or the largest existing key plus one if that is greater.
-Keys therefore grow in publishing order, double as timestamps and need no counter. A message's bytes are written once.
-Its mutable state is a small row in exactly one of ``ready``, ``due``, ``claimed`` and ``dead``.
-
-The table ``ear`` holds topic subscriptions, and ``word`` holds broadcast messages.
+A message's key is the microsecond at which it was accepted, or one more than the largest key there is,
+whichever is larger: keys grow in the order of publishing, tell the time, and cost no counter.
+A message's bytes are written once; what changes about it lies in a small row in exactly one of
+``ready``, ``due``, ``claimed`` and ``dead``. Only its run history, which rarely changes, is stored with the bytes.
 """
 
 from __future__ import annotations
@@ -96,8 +95,12 @@ def _add_chords(conn: sqlite3.Connection) -> None:
     _run(conn, _CHORDS)
 
 
-MIGRATIONS: tuple[Migration, ...] = (_create, _add_kv, _drop_result_expiry_index, _add_chords)
-"""Migration n upgrades version n to n + 1. Never change a released migration; add a new one."""
+def _add_history(conn: sqlite3.Connection) -> None:
+    conn.execute("alter table message add column history int not null default 0")
+
+
+MIGRATIONS: tuple[Migration, ...] = (_create, _add_kv, _walk_results, _add_joins, _add_history)
+"""Step n makes version n + 1 of version n. Never change a step that was released: add one."""
 
 
 def version_of(conn: sqlite3.Connection) -> int:

@@ -4,12 +4,13 @@
 SIGKILL and restarts dead workers. Then `celeriac.testing.chaos_judge` compares the results that a client reads, the
 store's audit log and the tasks' own run logs.
 
-- *Lost*: an accepted task that has no final state after all progress has stopped, or a task that was given up without
-  having been killed three times.
-- *Completed twice*: a task for which more than one final record was committed. The store keeps only one record, so an
-  audit log counts the writes, using triggers in SQLite or what the server reports.
-- *Recovery*: the time from a kill until every task that the process had claimed or was running has restarted or
-  finished. See `celeriac.testing.chaos_judge.recoveries`.
+- *Lost*: a task that was accepted and of which a client reads no final state when nothing goes on any more; and one
+  that was given up without having been killed three times.
+- *Completed twice*: a task of which more than one final record was committed. The store keeps only one, so a book
+  counts them as they are written: triggers in the transactions of a file, or what a server says that it does.
+- *Silently repeated*: a task that was started again more often than the workers' logs say.
+- *Recovery*: from the kill of a process until every task that it held or was running is at work or done again, as
+  `chaos_judge.recoveries` has it.
 """
 
 from __future__ import annotations
@@ -246,7 +247,8 @@ class _ChaosRun:
             duration_s=duration_s,
             waiting=self._audit_log.waiting(),
             problems=tuple(problems),
-            may_repeat=bool(self._audit_log.reply_to),
+            may_repeat=bool(self._book.reply_to),
+            warned=cast.warned(),
         )
 
     def _claims(self) -> list[ClaimInterval]:

@@ -74,10 +74,10 @@ class Evidence(Struct, frozen=True):
     problems: tuple[str, ...] = ()
     """Problems unrelated to individual tasks, such as leftover processes or a damaged database."""
     may_repeat: bool = False
-    """True if results are not committed atomically with the acknowledgement.
-
-    A crash between the two steps then legitimately completes a task twice.
-    """
+    """Completions are not recorded in one step with the acknowledgement: who dies in between leaves a task that is
+    completed again, and rightly so."""
+    warned: Mapping[str, int] | None = None
+    """How often the workers' logs name each task as repeated, or possibly repeated. None if they were not read."""
 
 
 class Recovery(Struct, frozen=True):
@@ -129,8 +129,9 @@ def judge(evidence: Evidence, recovery_max_s: float) -> ChaosReport:
     times = sorted(one.took_s for one in took)
     p99 = _percentile(times, 0.99)
     problems = [
-        *_format_problem("lost", lost),
-        *([] if evidence.may_repeat else _format_problem("completed twice", doubled)),
+        *_named("lost", lost),
+        *([] if evidence.may_repeat else _named("completed twice", doubled)),
+        *_named("started again without a warning in the log", _silent_repeats(evidence, begun)),
         *_contradictions(evidence, completed),
         *evidence.problems,
     ]
@@ -174,6 +175,12 @@ def _format_problem(what: str, ids: Sequence[str]) -> list[str]:
 def _is_lost(final: FinalResult | None, begun: int) -> bool:
     """Return whether a task has no final result, or was given up after fewer than `CRASHES_MAX` starts."""
     return final is None or final.state not in READY_STATES or (final.state != SUCCESS and begun < CRASHES_MAX)
+
+
+def _silent_repeats(evidence: Evidence, begun: Mapping[str, int]) -> list[str]:
+    """Return the tasks that were started again more often than the logs say."""
+    warned = evidence.warned
+    return [] if warned is None else [each for each, count in begun.items() if count - 1 > warned.get(each, 0)]
 
 
 def _contradictions(evidence: Evidence, completed: Mapping[str, int]) -> list[str]:

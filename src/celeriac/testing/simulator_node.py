@@ -8,6 +8,7 @@ from typing import Any
 
 from celeriac.core.engine import step as engine
 from celeriac.core.engine.effects import (
+    Dropped,
     Effect,
     ExitNode,
     InterruptJob,
@@ -82,8 +83,9 @@ class SimNode:
             KillChild: self._kill,
             RetireChild: self._retire,
             Settle: self._settle,
-            LogMessage: self._note,
-            ExitNode: self._exit,
+            Note: self._note,
+            Dropped: self._dropped,
+            Exit: self._exit,
         }
         world.store.join(number, world.now)
         world.after(RENEW_S, self._renew)
@@ -273,7 +275,10 @@ class SimNode:
                 del self.held[receipt]
             self.world.after(self.world.lag(0.0002), self.hear, LeaseLost(tuple(lost)))
 
-    def _note(self, effect: LogMessage) -> None:
+    def _dropped(self, _effect: Dropped) -> None:
+        self._tell("note", state="outcome_dropped")
+
+    def _note(self, effect: Note) -> None:
         self._tell("note", state=effect.action)
 
     # ------------------------------------------------------------ fate

@@ -21,13 +21,10 @@ import msgspec
 from celeriac.model.errors import DecodeError, EncodeError
 from celeriac.model.iso import parse_iso
 from celeriac.wire.amqp.fields import encode_table
-from celeriac.wire.amqp_marks import EXTRA_HEADER
 from celeriac.wire.extended_json import TYPE_MARK
 
 DELIVERY_COUNT = "x-delivery-count"
 DEATHS = "x-death"
-_BROKER_HEADERS = ("x-death", "x-first-death-", "x-last-death-", "x-delivery-count", EXTRA_HEADER)
-"""Prefixes of the headers added by the broker or by Celeriac, which do not belong to the task."""
 _TYPED = {"__type__", "__value__"}
 _LENGTH_BYTES = 4
 
@@ -100,13 +97,8 @@ def _unwrap_typed(value: Mapping[str, Any]) -> Any:
     return found if again == text and whole else value
 
 
-def strip_broker_headers(table: Mapping[str, Any]) -> dict[str, Any]:
-    """Return only the headers that belong to the task."""
-    return {name: value for name, value in table.items() if not (name[:2] == "x-" and name.startswith(_BROKER_HEADERS))}
-
-
-def normalize_header_order(headers: bytes) -> bytes:
-    """Return a form of `headers` that ignores their order, because a server sorts the headers of a message it moves."""
+def in_one_order(headers: bytes) -> bytes:
+    """The same for all headers that differ in their order alone: a server sorts those of a message that it moves."""
     return b",".join(sorted(headers[1:-1].split(b",")))
 
 

@@ -21,7 +21,9 @@ EXTRA_HEADER = "x-celeriac"
 """The header for data that fits nowhere else. Headers with this prefix never belong to the task."""
 
 _COUNT_MAX = 10**9 - 1
-_read = re.compile(r"celeriac/1 (\d{1,9}) (\d{1,9}) (-|r?f?s?x?)(?: ([A-Za-z0-9:._-]{1,120}))?").fullmatch
+_read = re.compile(
+    r"celeriac/1 (\d{1,9}) (\d{1,9})(?:/(\d{1,9}))? (-|r?f?s?x?)(?: ([A-Za-z0-9:._-]{1,120}))?"
+).fullmatch
 
 
 class DeliveryMarks(Struct, frozen=True, gc=False):
@@ -37,7 +39,9 @@ class DeliveryMarks(Struct, frozen=True, gc=False):
     follows: bool = False
     """Whether the message was published as a follow-up of another message."""
     suspect: bool = False
-    """Whether the message came back from a consumer that it may have crashed, and has not completed a run since."""
+    """It came back from somebody who may have died of it, and has not run to its end since."""
+    history: int = 0
+    """Earlier starts of its task (see `model.history`)."""
 
 
 NO_MARKS = DeliveryMarks()
@@ -47,19 +51,19 @@ def format_app_id(marks: DeliveryMarks, extra: bool) -> str:
     """Format `marks` as an `app_id`. `extra` announces the header `x-celeriac`."""
     flags = "r" * marks.running + "f" * marks.follows + "s" * marks.suspect + "x" * extra
     attempts, crashes = min(marks.attempts, _COUNT_MAX), min(marks.crashes, _COUNT_MAX)
-    text = f"{APP_ID_PREFIX}{attempts} {crashes} {flags or '-'}"
+    history = f"/{min(marks.history, _COUNT_MAX)}" if marks.history else ""
+    text = f"{BEGIN}{attempts} {crashes}{history} {flags or '-'}"
     return f"{text} {marks.copy}" if marks.copy else text
 
 
 def parse_app_id(app_id: str) -> tuple[DeliveryMarks, bool] | None:
     """Return the marks in an `app_id` and whether it announces `x-celeriac`, or None for a foreign `app_id`."""
     found = _read(app_id)
-    if found is None or not found[3]:
+    if found is None or not found[4]:
         return None
-    attempts, crashes, flags, copy = found.groups()
-    return DeliveryMarks(
-        int(attempts), int(crashes), "r" in flags, copy or "", "f" in flags, "s" in flags
-    ), "x" in flags
+    attempts, crashes, history, flags, copy = found.groups()
+    marks = Marks(int(attempts), int(crashes), "r" in flags, copy or "", "f" in flags, "s" in flags, int(history or 0))
+    return marks, "x" in flags
 
 
 def encode_app_id(marks: DeliveryMarks) -> bytes:

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Callable
 from typing import Any
 
-from celeriac.model.errors import DecodeError
+from celeriac.model.errors import ContentDisallowed, DecodeError, SecurityError
 from celeriac.model.ports import Serializer
 from celeriac.model.states import EXCEPTION_STATES
-from celeriac.wire.exceptions import ensure_picklable, exception_from, exception_record
-from celeriac.wire.records import COMPRESSED_MARK, decompress_record
+from celeriac.wire.exceptions import exception_from, exception_record, portable
+from celeriac.wire.records import COMPRESSED_MARK, uncompressed
+from celeriac.wire.result_formats import ResultFormats
 from celeriac.wire.serializers import load_body
 
 _VERSION = 1
@@ -26,22 +27,9 @@ def encode_part(task_id: str, state: str, value: Any, serializer: Serializer) ->
     return serializer.dumps([_VERSION, task_id, state, value])
 
 
-def decode_part(data: bytes, accept: Collection[str]) -> tuple[str, str, Any]:
-    """Decode a header result into ``(task_id, state, result or exception)``.
-
-    Raises:
-        DecodeError: The data is malformed.
-        ContentDisallowed: Its serializer is not in `accept`.
-        SecurityError: It names an exception type that is not an exception class.
-    """
-    decoded = _deserialize(data, accept)
-    if (
-        not isinstance(decoded, (list, tuple))
-        or len(decoded) != 4
-        or not all(isinstance(text, str) for text in decoded[1:3])
-    ):
-        raise DecodeError("a chord header result is not in the form [1, id, state, result]")
-    _, task_id, state, value = decoded
+def decode_part(data: bytes, formats: ResultFormats) -> tuple[str, str, Any]:
+    """Id, state, and result or exception. Raises DecodeError, ContentDisallowed, SecurityError."""
+    _, task_id, state, value = _loaded(data, formats, _require_part)
     if state in EXCEPTION_STATES and value is not None:
         value = exception_from(value)
     return task_id, state, value
@@ -52,24 +40,33 @@ def encode_saved_group(form: Any, serializer: Serializer) -> bytes:
     return serializer.dumps({"result": form})
 
 
-def decode_saved_group(data: bytes, accept: Collection[str]) -> Any:
-    """Decode the result tuple of a saved group. Raises the same errors as `decode_part`."""
-    decoded = _deserialize(data, accept)
-    if not isinstance(decoded, dict) or "result" not in decoded:
+def decode_saved(data: bytes, formats: ResultFormats) -> Any:
+    """The tuple of a header's result, from the record of its group. Raises as `decode_part`."""
+    return _loaded(data, formats, _require_saved)["result"]
+
+
+def _require_part(value: Any) -> None:
+    if not isinstance(value, (list, tuple)) or len(value) != 4 or not all(isinstance(text, str) for text in value[1:3]):
+        raise DecodeError("a part of a chord is not written as [1, id, state, result]")
+
+
+def _require_saved(value: Any) -> None:
+    if not isinstance(value, dict) or "result" not in value:
         raise DecodeError("the record of a group has no 'result'")
-    return decoded["result"]
 
 
-def _deserialize(data: bytes, accept: Collection[str]) -> Any:
+def _loaded(data: bytes, formats: ResultFormats, require_shape: Callable[[Any], None]) -> Any:
+    """Decode with the first serializer that gives the right shape, or raise the error of the most likely one."""
     if data.startswith(COMPRESSED_MARK):
-        data = decompress_record(data)
-    return load_body(data, _content_type(data), "binary", None, accept)
-
-
-def _content_type(data: bytes) -> str:
-    """Detect the serializer from the first bytes of an encoded list or mapping."""
-    if data[:1] in (b"[", b"{"):
-        return "application/json"
-    if data[:1] == b"\x80" and data[1:2] <= b"\x05":
-        return "application/x-python-serialize"
-    return "application/x-msgpack" if data[:1] >= b"\x80" else "application/x-yaml"
+        data = uncompressed(data)
+    errors: list[Exception] = []
+    for candidate in formats.candidates(data):
+        content_type = candidate if isinstance(candidate, str) else candidate.content_type
+        try:
+            value = load_body(data, content_type, "binary", None, formats.accepted)
+            require_shape(value)
+        except (DecodeError, ContentDisallowed, SecurityError) as exc:
+            errors.append(exc)
+        else:
+            return value
+    raise errors[0]

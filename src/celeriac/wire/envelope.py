@@ -4,7 +4,7 @@ The format is Celery's: one object with ``body`` (base64), ``content-encoding``,
 ``properties``. Celeriac's envelopes start with a marker, which Celery ignores and server-side scripts can read without
 parsing the rest::
 
-    {"celeriac": [1, <eta in POSIX seconds or null>, <deliveries>, <crashes>, <suspect 0 or 1>], "body": ...
+    {"celeriac": [1, <eta in POSIX seconds or null>, <deliveries>, <crashes>, <run history>], "body": ...
 
 A message without a marker gets one when it is requeued. Headers and custom properties are preserved byte for byte.
 `Message` fields that the format cannot express (a task name that is in no header, a named priority) are stored as
@@ -24,6 +24,7 @@ import msgspec
 from msgspec import Meta, Raw, Struct
 
 from celeriac.model.errors import BrokerRejected, DecodeError
+from celeriac.model.history import Cause, after
 from celeriac.model.message import Message, Priority
 from celeriac.wire.envelope_parts import (
     COUNT_MAX,
@@ -48,6 +49,8 @@ PRIORITY_MAX = 9
 _DIGEST_CHARS = 24
 _TAG = b'"delivery_tag": "'
 _MODE = b'"delivery_mode": 2, '
+_RESTORED = after(0, Cause.REDELIVERED)
+"""The history of a message that was restored from one of Celery's workers."""
 
 _encode = msgspec.json.Encoder().encode
 
@@ -59,7 +62,8 @@ class Envelope(NamedTuple):
     attempts: int
     """The number of previous deliveries."""
     crashes: int
-    suspect: bool
+    history: int
+    """Earlier starts of the task (see `model.history`)."""
     exchange: str
     routing_key: str
 
@@ -294,7 +298,8 @@ def decode_envelope(raw: bytes, queue: str) -> Envelope:
         mark[1],
         sent.reply_to,
     )
-    return Envelope(message, mark[2] or int(info.redelivered), mark[3], bool(mark[4]), info.exchange, info.routing_key)
+    history = mark[4] or info.redelivered * _RESTORED
+    return Envelope(message, mark[2] or int(info.redelivered), mark[3], history, info.exchange, info.routing_key)
 
 
 def _decode_lenient(raw: bytes, queue: str) -> Envelope:
@@ -330,9 +335,9 @@ def _envelope(parts: EnvelopeFields, raw: bytes, queue: str) -> Envelope:
     if task is None and parts.task is None:
         task, task_id, eta_at = identity_from_body(parts)
     if mark is not None:
-        _, eta_at, attempts, crashes, suspect = mark
+        _, eta_at, attempts, crashes, history = mark
     else:
-        attempts = crashes = suspect = 0
+        attempts = crashes = history = 0
         if eta is not None:
             eta_at = _parse_eta(eta)
     known_as = parts.id or task_id or parts.correlation_id
@@ -354,7 +359,7 @@ def _envelope(parts: EnvelopeFields, raw: bytes, queue: str) -> Envelope:
         ),
         attempts or int(parts.redelivered),
         crashes,
-        bool(suspect),
+        history or parts.redelivered * _RESTORED,
         parts.exchange,
         parts.routing_key or queue,
     )
@@ -387,4 +392,4 @@ def _unreadable(raw: bytes, queue: str, reason: str) -> Envelope:
         content_encoding="binary",
         properties=_encode({"unreadable": reason}),
     )
-    return Envelope(message, 0, 0, False, "", queue)
+    return Envelope(message, 0, 0, 0, "", queue)

@@ -221,8 +221,8 @@ def _parse_marker(value: object) -> tuple[int, float | None, int, int, int] | No
         return None  # also NaN, which fails every comparison
     if not all(type(count) is int and count >= 0 for count in counts):
         return None
-    deliveries, crashes, suspect = (min(count, COUNT_MAX) for count in counts)
-    return 1, None if eta is None else float(eta), deliveries, crashes, suspect
+    deliveries, crashes, history = (min(count, COUNT_MAX) for count in counts)
+    return 1, None if eta is None else float(eta), deliveries, crashes, history
 
 
 def _body(value: object, encoding: object) -> bytes:

@@ -12,6 +12,7 @@ from msgspec import Struct, field
 from celeriac.model.errors import DecodeError, EncodeError, Retry
 from celeriac.model.message import Record
 from celeriac.model.ports import Serializer
+from celeriac.model.result_handle import ResultHandle
 from celeriac.model.states import EXCEPTION_STATES, FAILURE, READY_STATES, RETRY, SUCCESS
 from celeriac.wire.compression import compress, decompress
 from celeriac.wire.exceptions import ensure_picklable, exception_from, exception_record
@@ -202,10 +203,10 @@ def _result_tuples(value: Any) -> Sequence[Any] | None:
     return value if isinstance(value, (list, tuple)) and all(map(_is_result_tuple, value)) else None
 
 
-def _is_result_tuple(value: Any) -> bool:
-    """Return whether a value is a result tuple from `as_tuple`: ``[id, members]`` or ``[[id, parent], members]``."""
-    if not isinstance(value, (list, tuple)) or len(value) != _RESULT_TUPLE_LENGTH:
-        return hasattr(type(value), "as_tuple")
+def _is_handle(value: Any) -> bool:
+    """Whether it is ``[id, members]`` or ``[[id, parent], members]``, as `as_tuple` of results writes it."""
+    if not isinstance(value, (list, tuple)) or len(value) != _HANDLE_PARTS:
+        return isinstance(value, ResultHandle)
     head, members = value
     if isinstance(head, (list, tuple)):
         if (

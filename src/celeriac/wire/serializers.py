@@ -5,12 +5,10 @@ from __future__ import annotations
 import codecs
 import importlib
 from collections.abc import Collection, Iterable, Mapping
-from datetime import date, datetime, time
-from decimal import Decimal
+from datetime import datetime, timedelta
 from functools import cache, partial
 from itertools import chain
 from typing import Any
-from uuid import UUID
 
 import msgspec
 
@@ -28,6 +26,8 @@ __all__ = [
     "JSON",
     "SERIALIZERS",
     "by_content_type",
+    "is_built_in",
+    "is_pickle",
     "load_body",
     "preferred_serializer",
     "register_type",
@@ -69,19 +69,10 @@ class PickleSerializer:
             raise DecodeError(f"not a readable pickle: {type(exc).__name__}: {exc}") from exc
 
 
-_UNPLAIN = (datetime, date, time, Decimal, UUID)
-"""Types that the msgpack library would silently convert to text or timestamps. They are rejected instead."""
-
-
-def _contains_json_hook(value: Any) -> bool:
-    """Return whether a value contains dict subclasses with ``__json__``, such as signatures.
-
-    The msgpack library would read their dict storage directly and bypass that method.
-
-    Raises:
-        TypeError: msgpack cannot carry an element unchanged.
-        RecursionError: The value contains itself.
-    """
+def _has_speaking(value: Any) -> bool:
+    """True if there are dictionaries in it that say what they are by ``__json__``, as signatures do: the library looks into
+    their memory instead. Raises TypeError for what msgpack does not carry as it is, RecursionError for what contains
+    itself."""
     if value is None or isinstance(value, (str, bytes, int, float)):
         return False
     if isinstance(value, dict):
@@ -165,7 +156,19 @@ def _yaml_dumper(yaml: Any) -> Any:
     def represent_model(dumper: Any, item: Any) -> Any:
         return dumper.represent_data(plain_model(item)) if is_model(type(item)) else dumper.represent_undefined(item)
 
-    dumper: Any = type("Dumper", (yaml.SafeDumper,), {})
+    def represent_mapping(dumper: Any, tag: str, mapping: Any, flow_style: Any = None) -> Any:
+        node = yaml.SafeDumper.represent_mapping(dumper, tag, mapping, flow_style)
+        if not all(isinstance(key, yaml.ScalarNode) for key, _ in node.value):  # it would be read as an unhashable list
+            raise TypeError("keys of mappings and members of sets must be scalars")
+        return node
+
+    def represent_datetime(dumper: Any, item: datetime) -> Any:
+        if (item.utcoffset() or timedelta(0)) % timedelta(minutes=1):
+            raise TypeError("YAML has no seconds in an offset from UTC")
+        return dumper.represent_datetime(item)
+
+    dumper: Any = type("Dumper", (yaml.SafeDumper,), {"represent_mapping": represent_mapping})
+    dumper.add_representer(datetime, represent_datetime)
     dumper.add_multi_representer(Mapping, represent)
     dumper.add_multi_representer(dict, represent)
     dumper.add_multi_representer(object, represent_model)
@@ -210,9 +213,14 @@ class YamlSerializer:
             data = bytes(yaml.dump(value, Dumper=dumper).encode("utf-8"))
         except Exception as exc:  # representers meet user objects
             raise EncodeError(
-                describe_encode_error(value, TypeError(), partial(yaml.dump, Dumper=dumper), "YAML")
+                blame(
+                    value,
+                    exc if isinstance(exc, ValueError) else TypeError(),
+                    partial(yaml.dump, Dumper=dumper),
+                    "YAML",
+                )
             ) from exc
-        if b"*" in data:  # enforce the same alias limit as readers
+        if b"*" in data:  # no reader takes more than this
             try:
                 _count_parts(value, {})
             except ValueError as exc:
@@ -236,6 +244,16 @@ class YamlSerializer:
 JSON = JsonSerializer()
 for _one in (JSON, PickleSerializer(), MsgpackSerializer(), YamlSerializer()):
     add(_one)
+
+
+def is_built_in(serializer: Serializer) -> bool:
+    """Return False for a serializer that the user has registered, and for the one that signs."""
+    return isinstance(serializer, (JsonSerializer, PickleSerializer, MsgpackSerializer, YamlSerializer))
+
+
+def is_pickle(serializer: Serializer) -> bool:
+    """Return whether the serializer writes pickles, which keep objects as they are."""
+    return serializer.content_type == PickleSerializer.content_type
 
 
 def require_accepted(content_type: str, accept: Collection[str]) -> None:

@@ -25,9 +25,10 @@ from celeriac.model.derived_ids import DerivedIds
 from celeriac.model.errors import CeleriacError, DecodeError, EncodeError
 from celeriac.model.joining import Header, Part, Whole
 from celeriac.model.message import Message, Record
-from celeriac.model.plans import Following, NextStep, PlanBuilder, PlanPage
-from celeriac.model.run import ChordCounter, Outcome, Runnable
-from celeriac.wire.exceptions import format_exception
+from celeriac.model.plans import Binder, Following, Page, Turned
+from celeriac.model.result_handle import tuple_if_handle
+from celeriac.model.run import CountsParts, Outcome, Runnable
+from celeriac.wire.exceptions import text_of
 from celeriac.wire.plans import MARK
 from celeriac.wire.records import RecordHead
 from celeriac.wire.signatures import iter_task_ids, node_of, plain
@@ -162,8 +163,7 @@ class Workflow(Struct, eq=False):
         """The parts of chords that have ended with this run."""
         if outcome.state == states.SUCCESS:
             if self.place is not None:
-                value = outcome.value
-                yield End(self.place, states.SUCCESS, value.as_tuple() if hasattr(type(value), "as_tuple") else value)
+                yield End(self.place, states.SUCCESS, tuple_if_handle(outcome.value))
             return
         error = outcome.error
         if error is None or outcome.state == states.RETRY or self.run.ended_by is not None:  # the last as in `end`
@@ -304,8 +304,10 @@ class Workflow(Struct, eq=False):
 
     def _called(self, errback: Node) -> Runnable | None:
         """The task that is called for this error callback; None if it is sent."""
-        task = self.tasks.get(errback.task) if isinstance(errback, Leaf) else None
-        return task if task is not None and task.takes_errors else None
+        if not isinstance(errback, Leaf):
+            return None
+        task = self.tasks.get(errback.task)
+        return task if task is not None and task.takes_errors(errback) else None
 
     def _call(
         self, task: Runnable, errback: Leaf, context: Context, error: BaseException, traceback: str | None

@@ -17,10 +17,12 @@ from celeriac.model import states
 from celeriac.model.call import RequestFields
 from celeriac.model.context import LINKS, DeferredStart, Run, amend_fields, get_current_run
 from celeriac.model.errors import BackendError, BackendUnavailable, EncodeError, ImproperlyConfigured, Reject, Replaced
+from celeriac.model.history import Cause
 from celeriac.model.message import Ack, Bury, Message, Record, Release, Verdict
 from celeriac.model.policy import TaskPolicy
-from celeriac.model.run import JobResult, Outcome, OutcomeSummary
-from celeriac.wire.exceptions import format_exception
+from celeriac.model.result_handle import ResultHandle, tuple_if_handle
+from celeriac.model.run import Outcome, Performed, Said
+from celeriac.wire.exceptions import text_of
 from celeriac.wire.protocol2 import encode_call
 from celeriac.wire.records import ExtendedFields, RecordHead, encode_state, encode_success
 from celeriac.wire.saferepr import saferepr
@@ -78,9 +80,11 @@ class Ending(Struct, eq=False):
         if state == states.SUCCESS:
             if not self.ignored:
                 env, value = self.env, outcome.value
-                if hasattr(type(value), "as_tuple"):  # a result handle, or a group of them
+                if isinstance(value, ResultHandle):
                     value = value.as_tuple()
                 try:
+                    if self.run.check_result is not None:
+                        self.run.check_result(value, env.serializer)
                     record = encode_success(self._head(), value, env.clock.wall())
                     if env.results.body_bytes_max is not None:
                         require_fit(len(record.payload), env.results.body_bytes_max, "the result")
@@ -111,9 +115,8 @@ class Ending(Struct, eq=False):
     def _followed(self, workflow: Workflow, outcome: Outcome) -> Outcome:
         """Encode what follows a success; what cannot be sent makes the run a failure."""
         if outcome.state == states.SUCCESS:
-            value = outcome.value
             try:
-                workflow.succeed(value.as_tuple() if hasattr(type(value), "as_tuple") else value)
+                workflow.succeed(tuple_if_handle(outcome.value))
             except Exception as error:  # noqa: BLE001 - nothing of it is lost: it is what the run failed with
                 return raised_outcome(error, outcome.runtime_s)
         return outcome
@@ -211,7 +214,7 @@ class Ending(Struct, eq=False):
             fields.id,
             fields.group,
             fields.parent_id,
-            [child.as_tuple() if hasattr(child, "as_tuple") else child for child in children] if children else (),
+            [tuple_if_handle(child) for child in children] if children else (),
             _extended(fields, env.place.hostname) if env.results.extended else None,
             env.results.expires_s,
             fields.reply_to,
@@ -303,7 +306,9 @@ class Ending(Struct, eq=False):
         if state == states.REJECTED:
             raised = outcome.raised
             if isinstance(raised, Reject) and raised.requeue:
-                return Release(self.goes_back_after_s)
+                return Release(
+                    self.goes_back_after_s, cause=Cause.NOT_STORED if self.goes_back_after_s else Cause.REQUEUED
+                )
             return Bury(f"rejected: {reason_of(raised)}")
         if self.unsendable is not None:
             return Bury(f"its retry could not be sent: {reason_of(self.unsendable)}")

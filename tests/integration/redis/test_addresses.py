@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import threading
+import traceback
 
 import pytest
 
@@ -160,6 +161,16 @@ def test_tls_with_an_authority_of_ones_own(make_redis, authority):
     server = make_redis(tls=authority)
 
     assert job(app_at(server.url(ssl_ca_certs=authority.cert))) == 5
+
+
+def test_relative_tls_files_are_found_after_a_change_of_directory(make_redis, authority, monkeypatch, tmp_path):
+    server = make_redis(tls=authority, client_certs=True)
+    own = authority.certificate("client")
+    monkeypatch.chdir(authority.folder)
+    app = app_at(server.url(ssl_ca_certs=authority.cert.name, ssl_certfile=own.cert.name, ssl_keyfile=own.key.name))
+    monkeypatch.chdir(tmp_path)
+
+    assert job(app) == 5
 
 
 def test_certificates_are_read_anew_at_each_connecting(make_redis, authority, tmp_path):
@@ -514,3 +525,11 @@ def test_a_result_backend_elsewhere_is_misconfigured_by_its_own_name(make_redis,
     with pytest.raises(BackendMisconfigured):
         backend.open()
     backend.close()
+
+
+def test_a_server_that_repeats_the_login_in_its_error_does_not_reveal_the_password(make_redis):
+    server = make_redis({"rename-command": 'HELLO ""'})
+    link = Link(Address.parse(server.url(password="Tiger7"), {}))
+    with pytest.raises(StoreMisconfigured, match="unknown command") as caught:
+        link.connect()
+    assert "Tiger7" not in "".join(traceback.format_exception(caught.value))

@@ -103,6 +103,13 @@ def flaky(self: Task[..., int], value: int) -> int:
     return value
 
 
+@app.task(bind=True)
+def headers_after_retry(self: Task[..., Any]) -> Any:
+    if not self.request.retries:
+        raise self.retry(countdown=0)
+    return self.request.headers
+
+
 @app.task
 def keep(*args: Any) -> Any:
     note("kept", args)
@@ -113,6 +120,11 @@ def keep(*args: Any) -> Any:
 def on_error(failed_id: str) -> str:
     note("errors", failed_id)
     return failed_id
+
+
+@app.task
+def refund(failed_id: str, order: int) -> None:
+    note("refunds", f"{failed_id} {order}")
 
 
 @app.task
@@ -161,6 +173,17 @@ def gather(values: list[Any], number: int) -> list[Any]:
     """The body of a chord."""
     note("bodies", number)
     return values
+
+
+@app.task(bind=True)
+def fan_out(self: Task[..., Any], values: list[int]) -> Any:
+    return self.replace(group(add.s(value, 0) for value in values))
+
+
+@app.task(bind=True)
+def enlarge(self: Task[..., int]) -> int:
+    self.add_to_chord(add.s(2, 3))
+    return 1
 
 
 @app.task

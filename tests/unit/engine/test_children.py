@@ -31,6 +31,7 @@ from celeriac.core.engine.events import (
 )
 from celeriac.core.engine.state import CONCLUDE_TRIES_MAX
 from celeriac.core.engine.step import wake_at
+from celeriac.model.history import Cause
 from celeriac.model.message import Ack, Bury, Receipt, Release
 from celeriac.model.states import FAILURE
 
@@ -323,11 +324,11 @@ def test_what_runs_when_the_grace_is_over_goes_back_un_penalised(node):
     node.tick_when_due()
     while node.t < 1010.0:
         node.tick_when_due()
-    assert [kill.child for kill in node.of(KillChild)] == [1]
-    node.step(ChildDied(1, (job.seq,), KILLED))
-    assert node.item().verdict == Release()
-    node.step(ChildDied(2, (), "exit code 0"))
-    assert node.of(ExitNode)
+    assert [kill.child for kill in node.of(Kill)] == [1]
+    node.step(Died(1, (job.seq,), KILLED))
+    assert node.item().verdict == Release(cause=Cause.SHUTDOWN)
+    node.step(Died(2, (), "exit code 0"))
+    assert node.of(Exit)
 
 
 def test_a_second_stop_shortens_the_grace_and_never_lengthens_it(node):

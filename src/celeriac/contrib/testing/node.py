@@ -14,6 +14,7 @@ from contextvars import Context
 from typing import Any, NamedTuple
 
 from msgspec import Struct, field
+from msgspec.structs import replace
 
 from celeriac.contrib.testing.crashes import CrashInjector, Point, SandboxKill
 from celeriac.core.engine import effects as fx
@@ -32,6 +33,7 @@ from celeriac.worker.finals import final_record
 from celeriac.worker.link import Committer
 from celeriac.worker.once import trouble
 from celeriac.worker.perform import JobSeat
+from celeriac.worker.steering import Barred, StampsRevoked
 
 CRASHED = "CRASHED"
 """The state of a run during which the process died."""
@@ -103,7 +105,8 @@ class SandboxNode:
         self._children: dict[int, _Child] = {}
         self._events: list[ev.Event] = []
         self._held: dict[Receipt, Message] = {}
-        self._demand = 0
+        self._wants = 0
+        self._barred = Barred(keeps_ids=False)
         self.is_dead = False
         """True after the node itself has crashed. The sandbox must then replace it."""
         self._apply_effects(start(self._state, self._now()))
@@ -145,6 +148,10 @@ class SandboxNode:
             error, child.pending_interrupt = child.pending_interrupt, None
             child.slot.break_in(error)
 
+    def revoke_stamps(self, revoked: StampsRevoked) -> None:
+        """Revoke the tasks with these stamps, now and for the life of this node."""
+        self._events.append(self._barred.note(revoked, self._state))
+
     def close(self) -> None:
         """Close the children's event loops."""
         for child in self._children.values():
@@ -165,6 +172,8 @@ class SandboxNode:
 
     def _arrived(self, delivery: Delivery) -> ev.Arrival:
         self._held[delivery.receipt] = delivery.message
+        if self._barred.covers(delivery.message):
+            delivery = replace(delivery, cancelled=True)
         try:
             return ev.Arrival(delivery, decode_head(delivery.message, self._config.results.accept))
         except Exception as exc:  # noqa: BLE001 - as in every node: a message that cannot be read becomes a dead letter
@@ -179,7 +188,7 @@ class SandboxNode:
             0,
             message,
             delivery.receipt.attempt,
-            delivery.crashes,
+            delivery.history or 0,
             delivery.redelivered,
             None if final is None else (final.state, final.error, final.args),
         )

@@ -14,16 +14,20 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 from celeriac.brokers.memory import MemoryBroker
 from celeriac.contrib.testing.clock import Duration, SandboxClock, seconds_of
-from celeriac.contrib.testing.crashes import CrashInjector, Point, SandboxKill
-from celeriac.contrib.testing.node import SandboxNode, SandboxResources, SandboxRun
-from celeriac.contrib.testing.sent import MessageMatcher, SentMessage
-from celeriac.contrib.testing.waiting import SandboxBackend, SandboxResultConsumer, WaitMode
+from celeriac.contrib.testing.crashes import Crashes, Killed, Point
+from celeriac.contrib.testing.node import Ground, Ran, SandboxNode
+from celeriac.contrib.testing.sent import SentMessage, Wanted
+from celeriac.contrib.testing.waiting import DrivingBackend, DrivingWatcher, Patience
+from celeriac.control.words import control_topic, decode_request
 from celeriac.current import standing
 from celeriac.model.clock import AppClock
 from celeriac.model.message import DeadLetter, Message
-from celeriac.stores.memory import discard_memory_store, get_memory_store
+from celeriac.revocation import voice_of
+from celeriac.stores.memory import forget, named
 from celeriac.worker.holding import revive_known
 from celeriac.worker.sender import Sender
+from celeriac.worker.steering import StampsRevoked
+from celeriac.worker.threads import cancelled_by
 from celeriac.worker.watcher import Watcher
 
 if TYPE_CHECKING:
@@ -52,6 +56,18 @@ class _SavedAppState(NamedTuple):
     times: AppClock
     always_eager: Any
     current: AbstractContextManager[None]
+
+
+class _SandboxBroker(MemoryBroker):
+    """The memory broker of a sandbox. Its node has no listener thread, so control messages are passed to it directly."""
+
+    def __init__(self, url: str, on_topic: Callable[[str, bytes], None]) -> None:
+        super().__init__(url, {})
+        self._on_topic = on_topic
+
+    def publish_topic(self, topic: str, data: bytes) -> int:
+        self._on_topic(topic, data)
+        return super().publish_topic(topic, data)
 
 
 class Sandbox:
@@ -94,11 +110,9 @@ class Sandbox:
         app = self.app
         current = standing(app)
         current.__enter__()
-        self._before = _SavedAppState(
-            app.sender, app.watcher, app.times, app.conf.changes.get("task_always_eager"), current
-        )
-        app.sender = Sender(lambda: MemoryBroker(self._url, {}))
-        app.watcher = SandboxResultConsumer(lambda: SandboxBackend(self._url, self), self.clock)
+        self._before = _Before(app.sender, app.watcher, app.times, app.conf.changes.get("task_always_eager"), current)
+        app.sender = Sender(lambda: _SandboxBroker(self._url, self._on_control))
+        app.watcher = DrivingWatcher(lambda: DrivingBackend(self._url, self), self.clock)
         app.times = self.clock
         # Changing a setting also clears the resolved options that were cached for the previous producer.
         app.conf["task_always_eager"] = False
@@ -346,6 +360,15 @@ class Sandbox:
             self._broker = MemoryBroker(self._url, {"lease_s": _LEASE_S})
             self._broker.open()
         return self._broker
+
+    def _on_control(self, topic: str, data: bytes) -> None:
+        """Apply a revoke by stamps. The sandbox obeys no other remote command."""
+        voice = voice_of(self.app, self._worker_broker())
+        if topic == control_topic(voice.name):
+            revoked = cancelled_by(decode_request(data, voice.accept))
+            if isinstance(revoked, StampsRevoked):
+                with self._lock:
+                    self._worker_node().revoke_stamps(revoked)
 
     def _worker_node(self) -> SandboxNode:
         if self._before is None:

@@ -24,14 +24,12 @@ def mark_started(state: EngineState, child: ChildState, job: InFlightJob, at: fl
         state.alarm(at + hard, HARD, child.id, job.seq)
 
 
-def limits_of(state: EngineState, job: InFlightJob) -> tuple[float | None, float | None]:
-    """Return a job's soft and hard limit in seconds: the message's, else the task's, else the worker's."""
-    head, task, policy = job.head, job.task, state.policy
-    soft, hard = head.soft_time_limit_s, head.time_limit_s
-    if soft is None:
-        soft = task.soft_time_limit_s if task.soft_time_limit_s is not None else policy.soft_time_limit_s
-    if hard is None:
-        hard = task.time_limit_s if task.time_limit_s is not None else policy.time_limit_s
+def limits_of(state: State, flight: Flight) -> tuple[float | None, float | None]:
+    """The soft and the hard limit of a job: the message's own, else the task's, else the worker's."""
+    head, task, policy = flight.head, flight.task, state.policy
+    # Celery's clients send 0 for "not set".
+    soft = head.soft_time_limit_s or task.soft_time_limit_s or policy.soft_time_limit_s
+    hard = head.time_limit_s or task.time_limit_s or policy.time_limit_s
     return soft, hard
 
 

@@ -128,22 +128,16 @@ class LogMessage(Struct, frozen=True, gc=False):
     fields: dict[str, Any]
 
 
-class ExitNode(Struct, frozen=True, gc=False):
-    """Exit the node with this code. All jobs are settled and all children are gone."""
+class Dropped(Struct, frozen=True, gc=False):
+    """Log that a run ended or was stopped after its lease was lost, and that its outcome is not committed."""
+
+    head: Head
+
+
+class Exit(Struct, frozen=True, gc=False):
+    """All is settled and every child is gone: end the node with this code."""
 
     code: int
 
 
-Effect = Union[
-    RequestMessages,
-    SpawnChild,
-    RunJobs,
-    RecallJobs,
-    InterruptJob,
-    KillChild,
-    RetireChild,
-    Settle,
-    SecureDelivery,
-    LogMessage,
-    ExitNode,
-]
+Effect = Union[Take, Spawn, Run, Recall, Interrupt, Kill, Retire, Settle, Secure, Note, Dropped, Exit]

@@ -88,7 +88,9 @@ class ChildDied(Struct, frozen=True, gc=False):
     child: int
     running: tuple[int, ...]
     reason: str
-    """A readable cause, such as "signal 9 (SIGKILL)", "exit code 3" or "could not import proj.tasks: ..."."""
+    """For people: "signal 9 (SIGKILL)", "exit code 3", "could not import proj.tasks: ..."."""
+    garbled: bool = False
+    """What the child sent was corrupt: any of its jobs may have finished unseen."""
 
 
 class Confirmed(Struct, frozen=True, gc=False):

@@ -91,7 +91,9 @@ class InFlightJob(Struct, gc=False):
     waiting: bool = False
     """Whether the job is waiting for another task's result, which frees its slot."""
     tries: int = 0
-    """For a concluding job, the number of children that died while running it."""
+    """Concluding: how many children have died over it."""
+    ran: bool = False
+    """Concluding: the body was started in this delivery."""
 
     @property
     def concluding(self) -> bool:

@@ -1,36 +1,27 @@
 -- Functions that store result records, for inclusion in other scripts.
 -- A SUCCESS is never replaced, and each record is published to waiters on the channel named after its key.
 
--- Return 1 if the record at a key is a SUCCESS, 0 if not, or 2 if it is compressed and cannot be read here.
--- Every serializer puts the state near the start, except YAML, which sorts keys, and other software with its own order.
+-- Whether the record at a key is a SUCCESS: 1 yes, 0 no, 2 only its serializer can tell, so the caller must decode it.
 local function success_at(key)
   local head = redis.pcall('GETRANGE', key, 0, 63)
   if type(head) ~= 'string' or head == '' then
     return 0 -- the key is missing or has another type, which the new record replaces
   end
-  local first = string.byte(head, 1)
-  if first == 123 then -- {
-    local state = string.match(head, '^{"status": ?"([^"\\]*)"')
-    if state then
-      return state == 'SUCCESS' and 1 or 0
+  -- How a record starts whose first field is its state: JSON, pickle (protocols 4 and 5), msgpack, and our own prefix.
+  -- Each pattern captures what follows; beside it is what follows in a SUCCESS.
+  local forms = {
+    {'^{"status": ?"(.*)', 'SUCCESS"'},
+    {'^\128[\4\5]\149........}\148%(\140\6status\148\140(.*)', '\7SUCCESS'},
+    {'^[\129-\143]\166status(.*)', '\167SUCCESS'},
+    {'^%zceleriac%z(.*)', 'SUCCESS\0'},
+  }
+  for _, form in ipairs(forms) do
+    local rest = string.match(head, form[1])
+    if rest then
+      return string.sub(rest, 1, #form[2]) == form[2] and 1 or 0
     end
-    local ok, told = pcall(cjson.decode, redis.call('GET', key))
-    return ok and type(told) == 'table' and told['status'] == 'SUCCESS' and 1 or 0
-  elseif first == 0 then
-    if string.sub(head, 1, 19) == '\0celery-compressed\0' then
-      return 2
-    end
-    return string.sub(head, 1, 18) == '\0celeriac\0SUCCESS\0' and 1 or 0
-  elseif first == 128 and string.byte(head, 2) and string.byte(head, 2) <= 5 then -- pickle
-    local at = string.find(head, 'status', 1, true)
-    local said = at and string.find(head, 'SUCCESS', at, true)
-    return said and said - at <= 16 and 1 or 0
-  elseif first and first >= 128 then -- msgpack
-    local at = string.find(head, '\166status', 1, true)
-    return at and at <= 6 and string.sub(head, at + 7, at + 14) == '\167SUCCESS' and 1 or 0
   end
-  local told = '\n' .. redis.call('GET', key) .. '\n'
-  return string.find(told, '\nstatus: SUCCESS\n', 1, true) and 1 or 0
+  return 2
 end
 
 -- Store a record unconditionally for `ms` milliseconds ('0' for no expiry) and publish it.

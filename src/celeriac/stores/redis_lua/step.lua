@@ -1,24 +1,22 @@
 -- One step of a lease owner: settle messages, store result records, publish follow-ups and claim the next messages.
 --
--- celeriac.stores.redis_step prepends the constants PREFIX, SEP, STEPS, UNACKED, INDEX, RESULT_DB and BROKER_DB.
--- ARGV[1] is msgpack: {holder, joins, lease, slot, number, tags, others, records, seen, queues, limit, inbox, base, watcher}
---   holder      the name of the lease owner
---   joins       0: it holds claims, 1: it holds none, 2: it is not registered yet
---   tags        the tag of every claim to settle
---   others      for each verdict other than an acknowledgement: {position in tags, verdict, step, queue, ...} with
---               'R' (release), delay, deliveries, crashes; 'P' (park), due time;
---               'B' (bury), id, task, reason, parked 0 or 1, deliveries, crashes
---   records     how many of the remaining arguments describe records, four each: position in tags or 0, key, value,
---               milliseconds. Follow-ups come after them, three each: position in tags or 0, list, envelope
---   seen        record number -> SHA-1 of the compressed record that it may replace; or 0
---   inbox       {step, queue} if the request comes from a blocked connection, or nil
---   base        the last claim key that the owner knows, in case the server has lost its latest writes
---   watcher     the janitor id of this process
--- Returns 'lost', or
---   {first key, stale positions, runs, envelopes, cancelled positions, unsure records, due, now, unusable keys}
---   runs        flat {step, position in queues, count, ...}: the origin of the envelopes
---   unsure      flat {record index, existing value, ...}: if there are any, nothing was settled or claimed
---   due         flat {position in queues, due time as text, ...}
+-- What stands before this text: PREFIX, SEP, STEPS, UNACKED, INDEX, RESULT_DB, BROKER_DB (see redis_step.py).
+-- ARGV[1] is msgpack: {holder, joins (0: it holds something, 1: it holds nothing, 2: nobody knows it yet), lease, slot, number, tags, others, records, seen, queues, limit, inbox, base, watcher}
+--   tags        every receipt that is settled
+--   others      for each that is not merely acknowledged: {position in tags, verdict, step, queue, ...}, where
+--               'R', after, deliveries, crashes, history; 'P', moment it is due;
+--               'B', id, task, reason, parked 0 or 1, deliveries, crashes
+--   records     how many of the other arguments are records: position in tags or 0, key, value, milliseconds, and again;
+--               behind them what follows: position in tags or 0, list, envelope, and again
+--   seen        SHA-1 -> 1, for stored records that are known to be no SUCCESS; or 0
+--   inbox       {step, queue} of the waiting connection that asks, or nil
+--   base        the last key that this holder knows of: a server may have lost its last moments
+--   watcher     the name of this process as janitor
+-- The answer: 'lost', or
+--   {first key, stale positions, runs, envelopes, cancelled positions, unsure records, due, now, strange keys}
+--   runs        {step, position in queues, count, ...} flat: whose the envelopes are
+--   unsure      {place of a record, what stands there, ...} flat: if there are any, nothing was settled or claimed
+--   due         {position in queues, moment as text, ...} flat
 
 --@include envelopes
 --@include letters
@@ -135,8 +133,8 @@ end
 -- An integer, because a small sorted set stores scores as text and parses fractions slowly.
 local lead = string.format('%d', now + math.max(300, lease * 3))
 
--- Records come first. A script cannot tell whether an existing compressed record is a SUCCESS, which must not be
--- replaced. In that case nothing is settled, and the caller inspects the record and retries.
+-- Records come before the rest. If the script cannot tell whether the stored one is a SUCCESS, which nothing
+-- replaces, then nothing is settled, and who asks looks into it and asks again.
 local unsure = {}
 if last_record > 1 then
   if RESULT_DB ~= BROKER_DB then
@@ -146,7 +144,7 @@ if last_record > 1 then
     local key, value, ms = ARGV[at + 1], ARGV[at + 2], ARGV[at + 3]
     if not gone[tonumber(ARGV[at])] and store_record(key, value, ms) == 2 then
       local old = redis.call('GET', key)
-      if seen ~= 0 and seen[(at + 2) / 4] == redis.sha1hex(old) then
+      if seen ~= 0 and seen[redis.sha1hex(old)] then
         put_record(key, value, ms)
       elseif old ~= value then -- otherwise the previous attempt stored it
         unsure[#unsure + 1] = (at - 2) / 4
@@ -175,7 +173,7 @@ for _, one in ipairs(others) do
     local raw = opened(value, queue)
     if verdict == 'R' then
       local after, deliveries, crashes = one[5], one[6], one[7]
-      raw = with_marker(raw, (read_marker(raw)), deliveries, crashes, 0)
+      raw = with_marker(raw, (read_marker(raw)), deliveries, crashes, one[8])
       if after > 0 then
         put_due(OWN, queue, step, raw, now + after)
       else
