@@ -6,7 +6,7 @@ import re
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from celeriac.control.asking import UNHEARD_LIFE_S, Answers, Voice, ask, tell
+from celeriac.control.asking import NO_REPLY_TTL_S, ControlChannel, ControlReplies, request_replies, send_request
 from celeriac.control.words import Reply, Request
 from celeriac.model.ids import one_or_many
 from celeriac.model.ports import BrokerAdmin, Bus
@@ -152,7 +152,7 @@ class Control:
         request = self._request("revoke_by_stamped_headers", given, destination, pattern, matcher)
         on_reply = None if callback is None else (lambda reply: callback(_as_dict(reply)))
         timeout_s = options.get("timeout", TIMEOUT_S)
-        answers = ask(self._voice(), request, timeout_s, options.get("limit"), on_reply, UNHEARD_LIFE_S)
+        answers = request_replies(self._voice(), request, timeout_s, options.get("limit"), on_reply, NO_REPLY_TTL_S)
         return [_as_dict(one) for one in answers.replies] if options.get("reply") else None
 
     def time_limit(

@@ -142,7 +142,7 @@ class _Session:
         self.tasks = app.tasks
         self.clock = _CLOCK
         self.counter = _counter.get() or _Counter()
-        self.place = Place(hostname=app.sender.origin)
+        self.place = RunEnvironment(hostname=app.sender.origin)
         self.accept = frozenset(conf["accept_content"])
         self.serializer = serializer_named(conf["result_serializer"])
         self.results = ResultPolicy(

@@ -15,8 +15,8 @@ sys.path.insert(0, str(HERE / "third_party"))
 
 # The model tests run their full number of newly drawn histories in `make proof`, and ten fixed ones otherwise.
 if os.environ.get("HYPOTHESIS_PROFILE") != "proof":
-    StoreBench.same_histories = True
-    StoreBench.histories = 10
+    StoreTestBase.same_histories = True
+    StoreTestBase.histories = 10
 
 PROOF_TESTS = (
     # These measure latency.

@@ -28,7 +28,7 @@ class SqliteBackend:
     """
 
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
-        path = path_of(url, options.get("base_dir", ""))
+        path = database_path(url, options.get("base_dir", ""))
         durability = options.get("durability", "process")
         if durability not in _DURABILITIES:
             raise BackendMisconfigured(f"durability={durability!r} is unknown; use one of {_DURABILITIES}")

@@ -48,7 +48,7 @@ class SqliteBroker:
     """
 
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
-        path = path_of(url, options.get("base_dir", ""))
+        path = database_path(url, options.get("base_dir", ""))
         durability = options.get("durability", "process")
         if durability not in _DURABILITIES:
             raise BrokerMisconfigured(f"durability={durability!r} is unknown; use one of {_DURABILITIES}")

@@ -14,7 +14,7 @@ from celeriac.canvas.as_mapping import as_node, signature_if_task
 from celeriac.canvas.composed import app_of, group, parts_given
 from celeriac.canvas.signature import Signature
 from celeriac.canvas.streaming import HeaderSource, stream_chord
-from celeriac.model.canvas import NODES, Chain, Chord, Group, Node, applied, is_empty
+from celeriac.model.canvas import NODES, Chain, Chord, Group, Node, apply_partial, is_empty
 from celeriac.result import AsyncResult
 from celeriac.worker.sender import current_batch
 
@@ -53,7 +53,7 @@ class chord(Signature[R], node=Chord):  # noqa: N801 - Celery's public name
         parts, body = parts_given((itertools.islice(header, 1) if is_lazy else header,)), signature_if_task(body)
         own = body if isinstance(body, Signature) else None
         self._app: Celeriac | None = options.pop("app", None) or app_of((*parts, own))
-        node = applied(Chord(header_of(parts), Chain() if body is None else as_node(body)), options=options)
+        node = apply_partial(Chord(header_of(parts), Chain() if body is None else as_node(body)), options=options)
         if is_lazy and parts:
             self._lazy = (replace(node, header=Group()), HeaderSource(itertools.chain(parts, header)))
         else:

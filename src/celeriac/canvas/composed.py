@@ -15,7 +15,7 @@ from celeriac.canvas.as_mapping import as_node, signature_if_task
 from celeriac.canvas.sending import aapply_node, apply_node, send_node
 from celeriac.canvas.signature import Signature
 from celeriac.core.workflow.build import new_chain
-from celeriac.model.canvas import Chain, Group, Node, applied
+from celeriac.model.canvas import Chain, Group, Node, apply_partial
 from celeriac.result import AsyncResult, GroupResult
 
 if TYPE_CHECKING:
@@ -60,7 +60,7 @@ class chain(Signature[R], node=Chain):  # noqa: N801 - Celery's public name
     def __init__(self: Any, *tasks: Any, **options: Any) -> None:  # type: ignore[misc] # it is of every self type
         parts = parts_given(tasks)
         self._app: Celeriac | None = options.pop("app", None) or app_of(parts)
-        self.node = applied(new_chain([as_node(part) for part in parts]), options=options)
+        self.node = apply_partial(new_chain([as_node(part) for part in parts]), options=options)
 
     @property
     def tasks(self) -> tuple[Signature[Any], ...]:

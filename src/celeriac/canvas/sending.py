@@ -103,7 +103,7 @@ class _Ready(Struct, frozen=True):
         return self.result
 
 
-def send_all(app: Celeriac, sends: Iterable[Send]) -> list[Any]:
+def send_all(app: Celeriac, sends: Iterable[SendCall]) -> list[Any]:
     """Send the first calls of a workflow and return their results."""
     return [_send(app, send.leaf, {**options_of(send), "add_to_parent": False}) for send in sends]
 

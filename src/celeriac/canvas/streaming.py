@@ -16,14 +16,14 @@ from celeriac.canvas.as_mapping import as_node, signature_if_task
 from celeriac.canvas.binding import make_binder, require_store, stores_plans
 from celeriac.canvas.handles import result_of
 from celeriac.canvas.sending import OF_THE_WHOLE, adopt, check, frozen_for, send_all, sorted_starts, without
-from celeriac.core.workflow.build import flat_members, opened
-from celeriac.core.workflow.start import Start, freeze_members, handle_of, streamed_starts
-from celeriac.model.canvas import Chord, Node, applied
+from celeriac.core.workflow.build import flat_members, split_chord
+from celeriac.core.workflow.start import StartAction, freeze_members, handle_of, streamed_starts
+from celeriac.model.canvas import Chord, Node, apply_partial
 from celeriac.model.derived_ids import DerivedIds
 from celeriac.model.ids import new_id
 from celeriac.model.joining import Header
 from celeriac.model.message import Message
-from celeriac.model.plans import Binder, Page
+from celeriac.model.plans import PlanBuilder, PlanPage
 from celeriac.on_loops import notice, notice_send
 from celeriac.worker.sender import NO_RETRIES
 
@@ -68,18 +68,18 @@ class _Outbox:
     in-process broker has no round trip, so there each member is published at once.
     """
 
-    def __init__(self, app: Celeriac, binder: Binder | None) -> None:
+    def __init__(self, app: Celeriac, binder: PlanBuilder | None) -> None:
         self._app = app
         self._binder = binder
         self._lock = threading.Lock()
-        self._pages: dict[str, Page] = {}
+        self._pages: dict[str, PlanPage] = {}
         self._headers: dict[str, Header] = {}
         self._messages: list[Message] = []
         self._retries = NO_RETRIES
         self._error: Exception | None = None
         self._done = threading.Event()
 
-    def send(self, batches: Iterable[Sequence[Start]]) -> None:
+    def send(self, batches: Iterable[Sequence[StartAction]]) -> None:
         """Send everything. If this raises, what was not yet published is dropped."""
         if not self._app.sender.broker().facts.shared:
             for begun in batches:
@@ -100,7 +100,7 @@ class _Outbox:
             raise self._error
         self._flush()
 
-    def _add(self, begun: Sequence[Start]) -> None:
+    def _add(self, begun: Sequence[StartAction]) -> None:
         sends, headers = sorted_starts(self._app, begun)
         messages, retries = self._app.sender.collect(partial(send_all, self._app, sends))
         with self._lock:
@@ -147,7 +147,7 @@ def stream_chord(
     frozen, _ = frozen_for(chord, app, options)
     if not app.watcher.can_join():
         app.watcher.joins()  # raises an error that names the missing setting
-    header, _ = opened(chord)
+    header, _ = split_chord(chord)
     priority_max, warns = app.router().priority_max, not stores_plans(app)
     members: list[Node] = []
 
@@ -160,10 +160,10 @@ def stream_chord(
     def ready() -> Iterator[Node]:
         for member in freeze_members(checked(), DerivedIds(new_id(), "SENT"), app.watcher.address()):
             members.append(member)
-            yield applied(member, args, kwargs)
+            yield apply_partial(member, args, kwargs)
 
     binder = make_binder(app, new_id)
-    sent = applied(frozen, options=without(options, *OF_THE_WHOLE))
+    sent = apply_partial(frozen, options=without(options, *OF_THE_WHOLE))
     assert isinstance(sent, Chord)
     _Outbox(app, binder).send(streamed_starts(sent, ready(), binder))
     result = result_of(handle_of(replace(sent, header=replace(sent.header, members=tuple(members)))), app)

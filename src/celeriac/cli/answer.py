@@ -63,7 +63,7 @@ def reason_for_delay(result: AsyncResult[Any]) -> str:
     return reason and f"{reason[0].upper()}{reason[1:]}."
 
 
-def show(answer: Answer, with_traceback: bool) -> None:
+def print_result(answer: ResultSnapshot, with_traceback: bool) -> None:
     """Print it for people: a value to standard output, everything else to standard error."""
     if answer.state == SUCCESS:
         click.echo(answer.value if isinstance(answer.value, str) else repr(answer.value))

@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from celeriac.cli import fields
-from celeriac.cli.answer import as_json, look, reason_for_delay, show
-from celeriac.cli.failure import EXIT_NOT_YET, EXIT_USAGE, Failure
-from celeriac.cli.invocation import Invocation, again, load_app, notice
-from celeriac.cli.verb import DID_YOU_MEAN_CUTOFF, Verb, given
+from celeriac.cli.answer import as_json, print_result, read_result, reason_for_delay
+from celeriac.cli.failure import EXIT_NOT_YET, EXIT_USAGE, CommandError
+from celeriac.cli.invocation import Invocation, load_app, notice, suggest_command
+from celeriac.cli.verb import DID_YOU_MEAN_CUTOFF, CliCommand, without_none
 
 if TYPE_CHECKING:
     from celeriac.app import Celeriac
@@ -70,9 +70,9 @@ def call(invocation: Invocation, /, **params: Any) -> int:
     if params["wants_json"]:
         click.echo(as_json(answer))
     elif answer.exit_code == EXIT_NOT_YET:
-        raise Failure(
-            f"No result within {words['wait_s']:g} s (state {answer.state}). {reason_for_delay(result)}".rstrip(),
-            f"Look again with: {again(f'result {answer.id} --wait 10')}",
+        raise CommandError(
+            f"No result within {params['wait_s']:g} s (state {answer.state}). {reason_for_delay(result)}".rstrip(),
+            f"Look again with: {suggest_command(f'result {answer.id} --wait 10')}",
             EXIT_NOT_YET,
         )
     else:

@@ -18,7 +18,7 @@ import click
 
 from celeriac.cli.failure import EXIT_FAILED, EXIT_USAGE, CommandError
 from celeriac.cli.invocation import Invocation, load_app, notice
-from celeriac.cli.verb import Errand, Verb
+from celeriac.cli.verb import CliCommand, DeferredRun
 from celeriac.model.urls import parse_url
 from celeriac.stores_of import broker_url
 from celeriac.testing.chaos import SUPPORTED_SCHEMES, ChaosOutcome, ChaosPlan, ChaosProgress, as_json, run
@@ -162,8 +162,8 @@ def _selected_broker_url(ctx: click.Context, invocation: Invocation) -> str:
     url = ""
     if root.get_parameter_source("broker") is command_line or root.get_parameter_source("app") is command_line:
         url = broker_url(load_app(invocation).conf)
-        if url.partition(":")[0] not in BOOKED:
-            raise Failure(
+        if url.partition(":")[0] not in SUPPORTED_SCHEMES:
+            raise CommandError(
                 f"chaos cannot see in {parse_url(url).scheme} whether a completion was recorded twice.",
                 "Give the address of a SQLite file, of Redis or of RabbitMQ with -b, or leave out -A: then it makes a file.",
                 EXIT_USAGE,

@@ -53,11 +53,11 @@ def read_settings(arguments: Iterable[str], group: str = "worker") -> dict[str, 
         click.UsageError: An argument is not a valid setting.
     """
     found: dict[str, Any] = {}
-    for word in words:
-        key, equals, value = word.partition("=")
+    for argument in arguments:
+        key, equals, value = argument.partition("=")
         if not equals or not key.strip(".") or "://" in key:
             raise click.UsageError(
-                f"{mask_url(word)!r} is no setting. After `--` write settings as name=value: "
+                f"{mask_url(argument)!r} is no setting. After `--` write settings as name=value: "
                 "-- worker.prefetch_multiplier=8"
             )
         name = key.strip().lower().replace(".", "_")
@@ -71,14 +71,14 @@ def _value(key: str, text: str) -> Any:
     typed = _TYPED.fullmatch(text)
     if typed:
         kind, shown = typed["type"], censor(key, typed["value"])
-        word = f"{key}=({kind}){shown}"
+        argument = f"{key}=({kind}){shown}"
         if kind not in _TYPES:
             raise click.UsageError(f"{argument!r}: unknown type {kind!r}; use one of {', '.join(_TYPES)}.")
         try:
             return _TYPES[kind](typed["value"])
         except (ValueError, TypeError) as exc:
             detail = f" ({exc})" if shown == typed["value"] else ""  # the exception may quote the value
-            raise click.UsageError(f"{word!r}: {shown!r} is no {kind}{detail}.") from None
+            raise click.UsageError(f"{argument!r}: {shown!r} is no {kind}{detail}.") from None
     if text in {"True", "False", "None"}:
         return {"True": True, "False": False, "None": None}[text]
     try:

@@ -43,7 +43,7 @@ class OrEmpty(_ParamType):
         return self._kind.convert(value, param, ctx) if str(value).strip() else None
 
 
-class Json(_ParamType):
+class JsonType(_ParamType):
     """A JSON value of one kind: a list or an object."""
 
     name = "json"

@@ -175,7 +175,7 @@ def program(ctx: click.Context, /, **params: Any) -> None:
     # NO_COLOR counts when it is set to anything at all (no-color.org).
     color = False if os.environ.get("NO_COLOR") else None
     handed_in = ctx.obj
-    if handed_in is not None and words["workdir"]:
+    if handed_in is not None and params["workdir"]:
         handed_in.conf.pin_directory()
     ctx.obj = Invocation(
         app_path=params["app"] or "",

@@ -8,11 +8,11 @@ from typing import Any
 
 import click
 
-from celeriac.cli.answer import Answer, as_json, look, reason_for_delay, show, state_line
-from celeriac.cli.failure import EXIT_CONFIG, Failure
-from celeriac.cli.invocation import Invocation, again, load_app
-from celeriac.cli.letters import find_letter
-from celeriac.cli.verb import Verb
+from celeriac.cli.answer import ResultSnapshot, as_json, format_state, print_result, read_result, reason_for_delay
+from celeriac.cli.failure import EXIT_CONFIG, CommandError
+from celeriac.cli.invocation import Invocation, load_app, suggest_command
+from celeriac.cli.letters import find_dead_letter
+from celeriac.cli.verb import CliCommand
 from celeriac.model.errors import TimeoutError as ResultTimeoutError
 from celeriac.model.states import PENDING, READY_STATES
 
@@ -87,12 +87,12 @@ def _follow(handle: Any, wait_s: float | None, wants_json: bool) -> ResultSnapsh
     return read_result(handle)
 
 
-def _tell_why(app: Any, answer: Answer) -> None:
+def _explain_dead_letter(app: Any, answer: ResultSnapshot) -> None:
     """Print why a task has no result: it is a dead letter, or something keeps it from running."""
     if answer.state in READY_STATES:
         return
-    letter = find_letter(app, answer.id) if answer.state == PENDING else None
-    if letter is None:
+    dead_letter = find_dead_letter(app, answer.id) if answer.state == PENDING else None
+    if dead_letter is None:
         if reason := reason_for_delay(app.AsyncResult(answer.id)):
             click.echo(reason, err=True)
         return

@@ -181,12 +181,12 @@ def _exit_during_startup(_signum: int, _frame: FrameType | None) -> None:
     os._exit(0)
 
 
-def _answer_for_silent(invocation: Invocation, words: dict[str, Any]) -> None:
-    for word, (option, hint) in _NOT_YET.items():
-        if words[word]:
-            raise Failure(f"{option} is not there yet.", hint, 2)
-    for word, (option, why) in _WITHOUT_MEANING.items():
-        if words[word]:
+def _check_celery_options(invocation: Invocation, params: dict[str, Any]) -> None:
+    for param, (option, hint) in _UNSUPPORTED_OPTIONS.items():
+        if params[param]:
+            raise CommandError(f"{option} is not there yet.", hint, 2)
+    for param, (option, why) in _IGNORED_OPTIONS.items():
+        if params[param]:
             notice(invocation, f"{option} has no effect: {why}.")
 
 
@@ -204,12 +204,12 @@ def ineffective_options(
         yield "--async-slots", f"this worker has no asyncio pool{how}"
 
 
-def _run(invocation: Invocation, app: Celeriac, words: dict[str, Any]) -> int:
+def _run(invocation: Invocation, app: Celeriac, params: dict[str, Any]) -> int:
     # For the worker's whole life, not only while the app is looked for: modules that are named in settings, and
     # imports inside tasks, are found as with `python -m celeriac`.
-    with here_first():
-        config = _config(invocation, app, words)
-        for option, why in without_effect(config, words["concurrency"] or None, words["async_slots"] or None):
+    with cwd_in_path():
+        config = _config(invocation, app, params)
+        for option, why in ineffective_options(config, params["concurrency"] or None, params["async_slots"] or None):
             notice(invocation, f"{option} has no effect: {why}.")
         # --purge applies only to the first start, not when the worker restarts itself.
         restarted = os.environ.pop(RESTARTED, "")
@@ -263,11 +263,11 @@ def _config(invocation: Invocation, app: Celeriac, params: dict[str, Any]) -> Wo
     options = without_none(
         {
             "hostname": hostname,
-            "loglevel": words["loglevel"],
-            "logfile": words["logfile"],
+            "loglevel": params["loglevel"],
+            "logfile": params["logfile"],
             # As in Celery, 0 leaves it to the setting; there, 0 means no limit.
-            "prefetch_multiplier": words["prefetch_multiplier"] or None,
-            **{name: words[name] for name in _PASSED_ON},
+            "prefetch_multiplier": params["prefetch_multiplier"] or None,
+            **{name: params[name] for name in _FORWARDED_OPTIONS},
         }
     )
     own = without_none({"grace_s": params["grace"], "log_json": params["log_json"], "log_color": invocation.color})

@@ -72,18 +72,18 @@ def request_replies(
     limit: int | None = None,
     on_reply: Callable[[Reply], object] | None = None,
     life_s: float = 0.0,
-) -> Answers:
+) -> ControlReplies:
     """Say a request and gather replies: all that can come, at most `limit`, for `timeout_s` at the longest.
 
     It returns early when every node that listens, or everyone named in `destination`, has answered. Nodes obey the
-    request for `timeout_s` or `life_s`, whichever is longer. Raises what `tell` raises.
+    request for `timeout_s` or `life_s`, whichever is longer. Raises what `send_request` raises.
     """
     bus, ticket, topic = channel.bus, str(uuid.uuid4()), control_topic(channel.name)
     reply_to = reply_topic(str(uuid.uuid4()), channel.name)
     deadline = time.monotonic() + timeout_s
     expires_at = time.time() + max(timeout_s, life_s)
-    said = replace(request, ticket=ticket, reply_to=reply_to, expires_at=expires_at, clock=voice.clock.forward())
-    word = encode_request(said, topic, voice.accept)
+    stamped = replace(request, ticket=ticket, reply_to=reply_to, expires_at=expires_at, clock=channel.clock.forward())
+    encoded = encode_request(stamped, topic, channel.accept)
     subscription = bus.subscribe([reply_to])
     try:
         listeners = bus.publish_topic(topic, encoded)

@@ -27,7 +27,7 @@ from celeriac.model.context import Context
 from celeriac.model.errors import CeleriacWarning
 from celeriac.model.introspection import signature_of
 from celeriac.model.iso import parse_iso
-from celeriac.model.message import without_brokers
+from celeriac.model.message import strip_broker_headers
 
 _NONE: Mapping[str, Any] = {}
 _ADDRESS = frozenset({"queue", "exchange", "routing_key"})
@@ -265,8 +265,8 @@ def prepare_retry(
         "kwargsrepr": (fields.kwargsrepr or None) if kwargs is fields.kwargs else None,
         "ignore_result": fields.ignore_result,
         "replaced_task_nesting": fields.replaced_task_nesting,
-        "headers": without_brokers(fields.headers),
-        **properties_again(fields.properties),
+        "headers": strip_broker_headers(fields.headers),
+        **carried_properties(fields.properties),
     }
     kept = {name: value for name, value in kept.items() if value is not None}
     defaults = SendDefaults(fields.task, kept, router, fields.queue, origin=fields.origin, reply_to=fields.reply_to)

@@ -197,7 +197,7 @@ class _Source(Struct, frozen=True):
 
 
 def context_of(
-    fields: RequestFields, policy: TaskPolicy, place: Place, redelivered: bool = False, attempt: int = 1
+    fields: RequestFields, policy: TaskPolicy, place: RunEnvironment, redelivered: bool = False, attempt: int = 1
 ) -> Context:
     """The context of a run that a message asked for."""
     context = Context.__new__(Context)
@@ -326,7 +326,7 @@ class Run(Struct, eq=False):
     waiting: Callable[[], AbstractContextManager[None]] | None = None
     """To be entered around a wait for the result of another task: the slot is free for others meanwhile. It may be
     entered again inside, and in several coroutines or threads of one run at once. None outside of a worker."""
-    started: Started | None = None
+    started: DeferredStart | None = None
     """None once it is known to be written."""
     check_result: Callable[[Any, Any], None] | None = None
     """Called with the result and its serializer before it is stored, if the return annotation names models."""

@@ -32,7 +32,7 @@ _BROKER_HEADERS = frozenset({"x-death", "x-delivery-count", "x-celeriac"})
 _BROKER_HEADER_PREFIXES = ("x-first-death-", "x-last-death-", "x-celeriac-")
 
 
-def without_brokers(headers: Mapping[str, Any]) -> dict[str, Any]:
+def strip_broker_headers(headers: Mapping[str, Any]) -> dict[str, Any]:
     """Return the headers without those that a broker or our broker adapter adds. Those must not be sent again."""
     return {
         name: value

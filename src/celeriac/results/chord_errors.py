@@ -17,7 +17,7 @@ from celeriac.model.errors import ChordError
 from celeriac.model.message import Record
 from celeriac.results.base import ResultBase
 from celeriac.results.ends import throw
-from celeriac.wire.records import Meta
+from celeriac.wire.records import ResultMeta
 
 T = TypeVar("T")
 
@@ -90,14 +90,16 @@ class HeaderWatch:
         for meta in failures:
             throw(meta)
 
-    def _read(self) -> tuple[list[Meta], list[str]]:
+    def _read(self) -> tuple[list[ResultMeta], list[str]]:
         """Return the failures in workflow order, and the ids of the tasks that have not ended."""
-        known: dict[str, Meta | None] = {one.id: one.known() for one in self._leaves if one.id not in self._succeeded}
+        known: dict[str, ResultMeta | None] = {
+            one.id: one.known() for one in self._leaves if one.id not in self._succeeded
+        }
         unknown = [task_id for task_id, meta in known.items() if meta is None]
         records: dict[str, Record | None] = {}
         if unknown:
             records.update(zip(unknown, self._app.watcher.backend().read(unknown), strict=True))
-        failures: list[Meta] = []
+        failures: list[ResultMeta] = []
         missing: list[str] = []
         for task_id, meta in known.items():
             record = records.get(task_id)
@@ -113,7 +115,7 @@ class HeaderWatch:
         return failures, missing
 
 
-def _raise_own(failures: Iterable[Meta]) -> None:
+def _raise_own(failures: Iterable[ResultMeta]) -> None:
     """Raise the first failure that is not a ChordError."""
     for meta in failures:
         if not isinstance(meta.result, ChordError):

@@ -159,7 +159,7 @@ class Diagnosis:
 
     def _unconsumed(self, broker: Broker, queues: Iterable[str]) -> list[str]:
         """Return the queues that no worker consumes; none if that cannot be known."""
-        from celeriac.control.asking import ask  # few programs use remote control
+        from celeriac.control.asking import request_replies  # few programs use remote control
         from celeriac.control.words import Request
         from celeriac.revocation import voice_of
 
@@ -167,7 +167,7 @@ class Diagnosis:
         unsure = [queue for queue in queues if not (isinstance(broker, CountsConsumers) and broker.consumers(queue))]
         if not unsure or not isinstance(broker, Bus) or not self._app.conf["worker_enable_remote_control"]:
             return []
-        answers = ask(voice_of(self._app, broker), Request("active_queues"), REPLY_TIMEOUT_S)
+        answers = request_replies(voice_of(self._app, broker), Request("active_queues"), REPLY_TIMEOUT_S)
         lists = [reply.answer for reply in answers.replies if isinstance(reply.answer, list)]
         if len(lists) < (answers.listeners or 0):
             return []

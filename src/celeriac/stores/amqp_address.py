@@ -161,7 +161,7 @@ def _merge_options(urls: Sequence[Url], options: Mapping[str, Any]) -> dict[str,
     return merged_options
 
 
-def _parts(url: str | Sequence[str]) -> list[Url]:
+def _split_urls(url: str | Sequence[str]) -> list[Url]:
     """The addresses of a list, or between semicolons. A later one may leave its scheme out, and takes the first one's."""
     text = url if isinstance(url, str) else ";".join(url)
     if not text.strip("; "):

@@ -137,7 +137,7 @@ class AmqpAdmin:
 
     def consumers(self, queue: str) -> int:
         """Return the number of consumers of a queue, 0 if it does not exist."""
-        return sum(count.consumers for count in self._places.counts([self._real(queue)]).values())
+        return sum(count.consumers for count in self._browser.counts([self._server_name(queue)]).values())
 
     def notices(self) -> list[str]:
         """Return the notices to show when a worker starts."""

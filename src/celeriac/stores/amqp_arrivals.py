@@ -15,7 +15,7 @@ from enum import Enum
 from hashlib import sha256
 
 from celeriac.model.history import CAUSES, Cause, after
-from celeriac.wire.amqp_marks import Marks
+from celeriac.wire.amqp_marks import DeliveryMarks
 
 HOLD_PREFIX = "celeriac.hold."
 FRONT_PREFIX = "celeriac.front."
@@ -85,7 +85,7 @@ def count_crashes(counted: int, was_running: bool, owner: str | None, instance: 
     return counted + (was_running and owner is not None and owner != instance)
 
 
-def history_after(marks: Marks, was_held: bool, returns: int) -> int:
+def history_after(marks: DeliveryMarks, was_held: bool, returns: int) -> int:
     """Return the run history of a message that has just arrived.
 
     Args:
@@ -101,7 +101,9 @@ def history_after(marks: Marks, was_held: bool, returns: int) -> int:
     return history
 
 
-def fate_of(*, is_done: bool, left_s: float, was_delayed: bool, crashes: int, is_suspect: bool) -> Fate:
+def choose_disposition(
+    *, is_done: bool, left_s: float, was_delayed: bool, crashes: int, is_suspect: bool
+) -> Disposition:
     """The first that fits.
 
     Args:

@@ -337,14 +337,14 @@ class AmqpQueues:
 
     def flush(self) -> None:
         """As `settled`, on the node's thread and without raising."""
-        attended, self.work.attended = self.work.attended, False
+        has_reader, self.work.has_reader = self.work.has_reader, False
         try:
-            with suppress(*StoreFault):
-                self.settled()
+            with suppress(*STORE_ERRORS):
+                self.sync_acks()
         finally:
-            self.work.attended = attended
+            self.work.has_reader = has_reader
         # Deliveries may have been read while waiting.
-        self.work.ring()
+        self.work.notify()
 
     def changed(self) -> bool:
         """Return whether `take` should be called even though the descriptor is not readable."""

@@ -16,11 +16,11 @@ from msgspec.structs import replace
 from celeriac.model.errors import BrokerRejected, DecodeError, EncodeError
 from celeriac.model.history import Cause, after, attempt_of, cause_of
 from celeriac.model.message import Message
-from celeriac.stores.amqp_arrivals import EARLY_S, front_name
-from celeriac.stores.amqp_dead import Burial, DeadQueues, dead_copy
-from celeriac.stores.amqp_doubles import Doubles, follow_copies
-from celeriac.stores.amqp_fit import fitted
-from celeriac.stores.amqp_held import Held
+from celeriac.stores.amqp_arrivals import EARLY_S, front_queue_name
+from celeriac.stores.amqp_dead import DeadLetterInfo, DeadLetterQueues, dead_copy
+from celeriac.stores.amqp_doubles import Deduplicator, follow_copies
+from celeriac.stores.amqp_fit import fit_headers
+from celeriac.stores.amqp_held import UnackedDelivery
 from celeriac.stores.amqp_publisher import AmqpPublisher, Outgoing, Unroutable
 from celeriac.stores.amqp_topology import Route, Topology
 from celeriac.stores.faults import StoreUnavailable
@@ -66,7 +66,7 @@ class Republisher:
         self._dead = dead
         self._dead_keep_s = dead_keep_s
 
-    def publish(self, messages: Sequence[Message], marks: Sequence[Marks] | None = None) -> None:
+    def publish(self, messages: Sequence[Message], marks: Sequence[DeliveryMarks] | None = None) -> None:
         """New messages, each with its `marks` if given. Raises StoreUnavailable, BrokerRejected: then those before it in the batch may be stored."""
         if not messages:
             return
@@ -76,10 +76,10 @@ class Republisher:
                 amqp_priority(message.priority, 0)
         now = time.time()
         routes = self._topology.routes(messages, now)
-        items = list(map(_outgoing, messages, routes, marks or repeat(None)))
+        items = list(map(_encode_outgoing, messages, routes, marks or repeat(None)))
         self._send(items, messages, now)
 
-    def follow_up_marks(self, parent: Held, messages: Sequence[Message]) -> list[Marks] | None:
+    def follow_up_marks(self, parent: UnackedDelivery, messages: Sequence[Message]) -> list[DeliveryMarks] | None:
         """Return the marks of the messages that follow from a delivery; None if they need none.
 
         With a state store, every run of the parent gives them the same names, and only one message of each name is run.
@@ -87,10 +87,12 @@ class Republisher:
         """
         is_repeat = parent.lineage is not None or _may_have_published(parent.history)
         if parent.lineage is None:
-            parent.lineage = self._doubles.lineage(*parent.identity, follows=parent.marks.follows, is_repeat=is_repeat)
+            parent.lineage = self._deduplicator.lineage(
+                *parent.identity, follows=parent.marks.follows, is_repeat=is_repeat
+            )
         if parent.lineage:
-            return [Marks(copy=copy, follows=True) for copy in follow_copies(parent.lineage, messages)]
-        return [Marks(history=after(0, Cause.SENT_TWICE))] * len(messages) if is_repeat else None
+            return [DeliveryMarks(copy=copy, follows=True) for copy in follow_copies(parent.lineage, messages)]
+        return [DeliveryMarks(history=after(0, Cause.SENT_TWICE))] * len(messages) if is_repeat else None
 
     def _send(self, items: Sequence[Outgoing], messages: Sequence[Message], now: float) -> None:
         """Publish `items`. Redeclare the queues of unroutable ones and retry those once."""
@@ -123,10 +125,10 @@ class Republisher:
         self.send(moves, names)
         return names
 
-    def names(self, moves: Sequence[Move]) -> list[str | None]:
+    def names(self, moves: Sequence[CopyRequest]) -> list[str | None]:
         """What these copies are to say of themselves; None for one that may not be made. Raises StoreUnavailable."""
         pairs = [move.held.identity for move in moves]
-        return self._doubles.copies(pairs)
+        return self._deduplicator.copies(pairs)
 
     def send(self, moves: Sequence[CopyRequest], names: Sequence[str | None]) -> None:
         """Publish copies under the ids in `names`, skipping those whose id is None. Raises as `move`."""
@@ -155,11 +157,13 @@ class Republisher:
 
     def _copy(self, move: CopyRequest, name: str, now: float) -> Outgoing:
         held = move.held
-        message, home = held.message, held.sub.feed.home
-        if move.burial is not None:
-            return dead_copy(home, held.header, message.body, move.burial, self._dead_keep_s)
+        message, task_queue = held.message, held.consumer.feed.task_queue
+        if move.death_info is not None:
+            return dead_copy(task_queue, held.header, message.body, move.death_info, self._dead_keep_s)
         history = after(held.history, move.cause)
-        marks = Marks(held.attempt, move.crashes, move.running, name, held.marks.follows, held.is_suspect, history)
+        marks = DeliveryMarks(
+            held.attempt, move.crashes, move.running, name, held.marks.follows, held.is_suspect, history
+        )
         until = now + move.after_s if move.after_s > 0 else None
         eta_at = message.eta_at if until is None else until
         route = Route("", move.to or task_queue)
@@ -180,10 +184,10 @@ def _may_have_published(history: int) -> bool:
     return attempt_of(history) > 2 or cause_of(history) in _UNSETTLED
 
 
-def _fitting(copy: Outgoing, move: Move, now: float) -> Outgoing:
+def _fit_copy(copy: Outgoing, move: CopyRequest, now: float) -> Outgoing:
     """One that is only early keeps its headers: if they do not fit it can wait in the worker."""
-    is_early = (move.held.message.eta_at or 0.0) > now and move.burial is None
-    return copy if is_early else fitted(copy, move.held.lane.channel.link.frame_max)
+    is_early = (move.held.message.eta_at or 0.0) > now and move.death_info is None
+    return copy if is_early else fit_headers(copy, move.held.inbound.channel.connection.frame_max)
 
 
 def _addressed_to_task_queue(held: UnackedDelivery) -> Message:
@@ -191,7 +195,7 @@ def _addressed_to_task_queue(held: UnackedDelivery) -> Message:
     return replace(held.message, queue=held.consumer.feed.task_queue, exchange="", routing_key="", priority=None)
 
 
-def _outgoing(message: Message, route: Route, marks: Marks | None) -> Outgoing:
+def _encode_outgoing(message: Message, route: Route, marks: DeliveryMarks | None) -> Outgoing:
     maximum = 0 if route.queue is None else route.queue.max_priority
     priority = message.priority
     if priority is None:

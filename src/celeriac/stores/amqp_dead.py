@@ -102,9 +102,9 @@ def dead_copy(queue: str, header: bytes, body: bytes, death_info: DeadLetterInfo
     Never raises for a malformed message: unreadable properties are rebuilt from the parts that could be decoded.
     """
     arrival = decode_message(header, body, queue)
-    marks = structs.replace(arrival.marks, crashes=burial.crashes, running=False, history=burial.history)
-    reason = burial.reason.encode("utf-8", "replace")
-    room = max(_REASON_BYTES_MIN, min(_REASON_BYTES_MAX, _HEADER_BYTES_MAX - len(header)))
+    marks = structs.replace(arrival.marks, crashes=death_info.crashes, running=False, history=death_info.history)
+    reason = death_info.reason.encode("utf-8", "replace")
+    max_bytes = max(_REASON_BYTES_MIN, min(_REASON_BYTES_MAX, _HEADER_BYTES_MAX - len(header)))
     headers = {
         _REASON: reason[:max_bytes].decode(errors="ignore"),
         _BURIED_AT: float(death_info.buried_at),
@@ -135,7 +135,7 @@ def revived_message(letter: StoredDeadLetter) -> Outgoing:
         running=False,
         suspect=False,
         copy=revived_copy(marks.copy),
-        follows=letter.burial.parked and marks.follows,
+        follows=letter.death_info.parked and marks.follows,
     )
     return Outgoing("", letter.queue, copy_properties(letter.header, fresh), letter.body)
 

@@ -15,7 +15,7 @@ Of a message whose outcome is not known, there is always one that will not be dr
 names its token. Where nothing is known of a base, a copy is run: twice rather than never.
 
 Follow-ups (the next step of a chain, callbacks, a retry) are published before their parent is acknowledged, so a parent that
-runs again publishes them again. Their root derives from the parent (`Doubles.lineage`) and is the same each time, which
+runs again publishes them again. Their root derives from the parent (`Deduplicator.lineage`) and is the same each time, which
 makes them copies of one generation: the first that is claimed is run.
 """
 
@@ -111,7 +111,7 @@ def follow_copy(ordinal: int, lineage: str = "") -> str:
         ordinal: How many follow-ups of this parent with the same task id come before it.
         lineage: Identifies the parent.
     """
-    return Copy(root=f"{lineage}f{ordinal}", nonce=_nonce()).text()
+    return CopyId(root=f"{lineage}f{ordinal}", nonce=_nonce()).text()
 
 
 def follow_copies(lineage: str, messages: Sequence[Message]) -> list[str]:
@@ -182,19 +182,19 @@ class Deduplicator:
         store = self._store
         if store is None:
             return ""
-        copy = read_copy(text)
+        copy = parse_copy_id(text)
         key = _key(store, message, copy)
         token = b""
         if not follows:
             token = _nonce().encode("ascii")
-            with store.asked() as kv:
+            with store.session() as kv:
                 if not is_repeat:
                     kv.set(f"{key}:lineage", token, _KEEP_S)
                 elif not kv.add_if_absent(f"{key}:lineage", token, _KEEP_S):
                     token = kv.get_many([f"{key}:lineage"])[0] or token
         return sha256(key.encode("utf-8", "surrogatepass") + token).hexdigest()[:_LINEAGE_CHARS]
 
-    def _claimed(self, kv: KvAtomic, key: str, copy: Copy) -> bool:
+    def _try_claim(self, kv: KvAtomic, key: str, copy: CopyId) -> bool:
         claim = self._claim(copy)
         # The common case: no claim is recorded.
         if kv.add_if_absent(key, claim.value(), _KEEP_S):
@@ -243,9 +243,9 @@ def _key(store: StateStore, message: Message, copy: CopyId) -> str:
     try:
         names = _decode_run_headers(message.headers or b"{}")
     except msgspec.MsgspecError:
-        names = _Names()
+        names = _RunHeaders()
     # Another sender's names no root: then its content tells it from another one with the same id.
-    root = copy.root or sha256(in_one_order(message.headers) + message.body).hexdigest()[:_NONCE_CHARS]
+    root = copy.root or sha256(normalize_header_order(message.headers) + message.body).hexdigest()[:_NONCE_CHARS]
     run = f"{message.id}:{names.retries or 0}:{names.replaced_task_nesting or 0}"
     return store.key("copies", f"{message.queue}:{run}:{root}")
 

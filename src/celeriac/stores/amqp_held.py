@@ -245,7 +245,7 @@ class UnackedDelivery(Struct, gc=False, eq=False):
     @property
     def identity(self) -> tuple[Message, str]:
         """What duplicates are recognised by. The queue counts, since an exchange may give one message to several."""
-        return replace(self.message, queue=self.sub.feed.home), self.marks.copy
+        return replace(self.message, queue=self.consumer.feed.task_queue), self.marks.copy
 
     @property
     def receipt(self) -> Receipt:

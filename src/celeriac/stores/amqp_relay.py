@@ -109,20 +109,22 @@ class HoldRelay:
             else:
                 pending_work.extendleft(reversed(left))
 
-    def _work(self, batch: list[tuple[Fate, Held]]) -> None:
+    def _work(self, batch: list[tuple[Disposition, UnackedDelivery]]) -> None:
         """What is done is taken out of the batch."""
-        unsure = [(fate, held) for fate, held in batch if held.unsure]
-        if unsure:
-            answers = self._doubles.claim([held.identity for _, held in unsure])
+        needs_claim = [(disposition, held) for disposition, held in batch if held.needs_claim]
+        if needs_claim:
+            answers = self._deduplicator.claim([held.identity for _, held in needs_claim])
             with self._table.lock:
-                for (fate, held), yes in zip(unsure, answers, strict=True):
-                    self._sorter.is_single(fate, held, yes)
-            for (_, held), yes in zip(unsure, answers, strict=True):
+                for (disposition, held), yes in zip(needs_claim, answers, strict=True):
+                    self._triage.resolve_claim(disposition, held, yes)
+            for (_, held), yes in zip(needs_claim, answers, strict=True):
                 if not yes:
                     log.info(_DISCARDED, held.message.task, held.message.id, extra={"action": "amqp_duplicate"})
-            batch[:] = [item for item in batch if item not in unsure]
-        for item in [(fate, held) for fate, held in batch if held.holder and fate is not Fate.DELAY]:
-            self._look_after(item[1])
+            batch[:] = [item for item in batch if item not in needs_claim]
+        for item in [
+            (disposition, held) for disposition, held in batch if held.owner and disposition is not Disposition.DELAY
+        ]:
+            self._check_owner(item[1])
             batch.remove(item)
         early = [held for disposition, held in batch if disposition is Disposition.DELAY]
         if early:
@@ -185,7 +187,7 @@ class HoldRelay:
         finally:
             self._working.release()
         left = [one for one in suspects if not one.is_running and not one.copy and one.key in self._table.held]
-        answers = self._doubles.claim([one.identity for one in left]) if left else []
+        answers = self._deduplicator.claim([one.identity for one in left]) if left else []
         with self._table.lock:
             for one, is_ours in zip(left, answers, strict=True):
                 if not is_ours and one.key in self._table.held:

@@ -64,8 +64,8 @@ class AmqpSettler:
                     stale.append(receipt)
                     continue
                 verdict = settlement.verdict
-                if is_node and _is_plain(verdict):
-                    held.is_given = held.is_secured = False
+                if is_node and _is_plain_release(verdict):
+                    held.is_handed_out = held.is_secured = False
                     _count_start(held, verdict)
                     back.append(held)
                     continue
@@ -151,7 +151,7 @@ class AmqpSettler:
         back: list[UnackedDelivery] = []
         moves: list[CopyRequest] = []
         for held, verdict in others:
-            feed = held.sub.feed
+            feed = held.consumer.feed
             is_unchanged = verdict is not _LATER and verdict == _UNSTARTED and not held.needs_copy
             if is_unchanged and feed.kind == "classic" and not feed.is_hold:
                 back.append(held)
@@ -180,24 +180,24 @@ class AmqpSettler:
 
 
 _SETTLED = Settled()
-_TROUBLE = {"action": "amqp_not_copied"}
+_NOT_COPIED = {"action": "amqp_not_copied"}
 _UNSTARTED = Release()
 _LATER = Release()
 """A sentinel, compared by identity: release the delivery when it is due instead of at once."""
 
 
-def _is_plain(verdict: Verdict) -> bool:
+def _is_plain_release(verdict: Verdict) -> bool:
     """Whether it may be delivered again at once, with no crash counted."""
     return isinstance(verdict, Release) and not verdict.crashed and verdict.after_s <= 0
 
 
-def _count_start(held: Held, verdict: Verdict) -> None:
+def _count_start(held: UnackedDelivery, verdict: Verdict) -> None:
     """Update the run history of a delivery that stays in this process."""
     if isinstance(verdict, Release) and verdict.interruption:
         held.history, held.needs_copy = after(held.history, verdict.interruption), True
 
 
-def _keep(back: list[Held]) -> None:
+def _requeue_locally(back: list[UnackedDelivery]) -> None:
     """What a node hands back is the first that it gets when it wants more; if it does not, the minder gives it back to
     the server, which would only push it here again while the consumers stand."""
     for held in back:
@@ -227,13 +227,13 @@ def _tags_by_channel(held: Iterable[UnackedDelivery]) -> Iterable[tuple[InboundC
 def _copy_request(held: UnackedDelivery, verdict: Verdict, has_backlog: bool) -> CopyRequest:
     crashes = held.crashes
     if isinstance(verdict, Bury):
-        burial = Burial(
+        death_info = DeadLetterInfo(
             verdict.reason, time.time(), crashes + verdict.crashed, verdict.parked, held.history * verdict.parked
         )
-        return Move(held, crashes, burial=burial)
+        return CopyRequest(held, crashes, death_info=death_info)
     if isinstance(verdict, Release):
         is_urgent = has_backlog and (held.is_suspect or held.needs_copy or bool(verdict.interruption))
-        return Move(
+        return CopyRequest(
             held, crashes + verdict.crashed, after_s=verdict.after_s, by_front=is_urgent, cause=verdict.interruption
         )
-    return Move(held, crashes)
+    return CopyRequest(held, crashes)

@@ -13,8 +13,15 @@ from contextlib import suppress
 from heapq import heappop, heappush
 from itertools import takewhile
 
-from celeriac.stores.amqp_arrivals import WORN, Fate, crashes_of, fate_of, history_after, holder_of
-from celeriac.stores.amqp_channel import Ended
+from celeriac.stores.amqp_arrivals import (
+    DELIVERY_COUNT_LIMIT,
+    Disposition,
+    choose_disposition,
+    count_crashes,
+    history_after,
+    hold_queue_owner,
+)
+from celeriac.stores.amqp_channel import ChannelEnded
 from celeriac.stores.amqp_delays import PREFIX
 from celeriac.stores.amqp_errors import AmqpError
 from celeriac.stores.amqp_held import AmqpConsumer, InboundChannel, UnackedDelivery, UnackedTable
@@ -91,12 +98,10 @@ class DeliveryTriage:
             consumer.out += 1
             feed.out += 1
             key = table.new_key()
-            held = UnackedDelivery(
-                key, 1, message, marks, header, inbound, delivery_tag, consumer, redelivered, 0, now
-            )
+            held = UnackedDelivery(key, 1, message, marks, header, inbound, delivery_tag, consumer, redelivered, 0, now)
             held_now[key] = held
             if (
-                marks are NO_MARKS
+                marks is NO_MARKS
                 and not redelivered
                 and message.eta_at is None
                 and not arrival.deaths
@@ -152,7 +157,7 @@ class DeliveryTriage:
         is_suspect = marks.suspect or marks.running or (held.redelivered and not returned and owner is None)
         held.is_suspect = self.is_node and (is_suspect or held.crashes > 0)
         is_unexplained = (held.redelivered or arrival.delivery_count > 0) and not returned
-        held.history = history_after(marks, holder is not None, max(1, arrival.delivery_count) * is_unexplained)
+        held.history = history_after(marks, owner is not None, max(1, arrival.delivery_count) * is_unexplained)
         held.redelivered = delivered > 0
         disposition = choose_disposition(
             is_done=came_back and self.table.was_done(held.fingerprint),
@@ -161,14 +166,20 @@ class DeliveryTriage:
             crashes=held.crashes,
             is_suspect=is_suspect,
         )
-        is_claimed = fate in (Fate.GIVE, Fate.SECURE, Fate.ALONE) or (marks.follows and fate is not Fate.DROP)
-        if self.must_claim and is_claimed and self._may_be_double(held, holder):
-            held.unsure = True
-        if self.is_node and holder is not None and held.crashes > marks.crashes:
-            held.holder = holder
-        if self.is_node and (held.is_fetched or arrival.delivery_count >= WORN) and not held.sub.feed.is_hold:
-            self.exposed.append((held, held.lane))
-        self._go(fate, held)
+        is_claimed = disposition in (Disposition.DELIVER, Disposition.SECURE, Disposition.ISOLATE) or (
+            marks.follows and disposition is not Disposition.DROP
+        )
+        if self.must_claim and is_claimed and self._may_be_duplicate(held, owner):
+            held.needs_claim = True
+        if self.is_node and owner is not None and held.crashes > marks.crashes:
+            held.owner = owner
+        if (
+            self.is_node
+            and (held.is_fetched or arrival.delivery_count >= DELIVERY_COUNT_LIMIT)
+            and not held.consumer.feed.is_hold
+        ):
+            self.exposed.append((held, held.inbound))
+        self._dispatch(disposition, held)
 
     def _may_be_duplicate(self, held: UnackedDelivery, owner: str | None) -> bool:
         marks = held.marks

@@ -256,11 +256,11 @@ class MemoryStore:
             held.crashes += verdict.crashed
             if not verdict.parked:
                 held.history = 0
-            self.dead[held.key] = Buried(held, verdict, now)
+            self.dead[held.key] = BuriedMessage(held, verdict, now)
         else:
             held.crashes += verdict.crashed
             held.history = after(held.history, verdict.interruption)
-            self.place(held, now + verdict.after_s if verdict.after_s > 0 else None)
+            self.enqueue(held, now + verdict.after_s if verdict.after_s > 0 else None)
         return True
 
     def start_cancellation_expiry(self, held: StoredMessage) -> None:
@@ -302,7 +302,7 @@ class MemoryStore:
         for held in back:
             del self.claimed[held.key]
             held.history = after(held.history, Cause.HELD_BY_LOST_WORKER)
-            self.place(held, None)
+            self.enqueue(held, None)
         if back:
             self.wake()
         return len(back)

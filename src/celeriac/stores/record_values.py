@@ -17,7 +17,7 @@ from celeriac.model.errors import DecodeError, SecurityError
 from celeriac.model.message import Record
 from celeriac.model.ports import Serializer
 from celeriac.model.states import FAILURE
-from celeriac.wire.records import COMPRESSED_MARK, SAVED_GROUP, uncompressed
+from celeriac.wire.records import COMPRESSED_MARK, SAVED_GROUP, decompress_record
 from celeriac.wire.result_formats import JSON_ONLY, ResultFormats, built_in_type
 
 _JSON = "application/json"

@@ -162,8 +162,8 @@ def _parse(url: str, options: Mapping[str, Any]) -> RedisAddress:
         path = f"{first.host or ''}/{first.path}" if first.path else (first.host or "")
         if not path.strip("/"):
             raise StoreMisconfigured(f"{mask_url(url)!r} names no socket; write {first.scheme}:///path/of/the/socket")
-        path = os.path.join(told.get("base_dir", ""), path)  # noqa: PTH118 - the path stays text
-        return replace(address, unix_path=path, db=_db(query, told, "", url))
+        path = os.path.join(merged.get("base_dir", ""), path)  # noqa: PTH118 - the path stays text
+        return replace(address, unix_path=path, db=_db(query, merged, "", url))
     path_db = next((each.path for each in reversed(urls) if each.path), "")
     port = SENTINEL_PORT if is_sentinel else _port(merged)
     host = str(merged.get("host") or "localhost")
@@ -183,7 +183,7 @@ def _parse(url: str, options: Mapping[str, Any]) -> RedisAddress:
     return address
 
 
-def _parts(url: str) -> list[Url]:
+def _split_urls(url: str) -> list[Url]:
     """The addresses between semicolons. A later one may leave its scheme out, and takes the first one's."""
     if not url.strip("; "):
         raise StoreMisconfigured("the address of the Redis server is empty; write redis://host:6379/0")
@@ -214,8 +214,8 @@ def _with_sentinel(address: RedisAddress, merged: Mapping[str, Any], url: str) -
         master_name=name,
         sentinel_user=str(kwargs.get("username") or ""),
         sentinel_password=str(kwargs.get("password") or ""),
-        sentinel_tls=tls_of({**kwargs, "base_dir": told.get("base_dir", "")}, wanted=False),
-        min_other_sentinels=int(told.get("min_other_sentinels") or 0),
+        sentinel_tls=parse_tls_options({**kwargs, "base_dir": merged.get("base_dir", "")}, wanted=False),
+        min_other_sentinels=int(merged.get("min_other_sentinels") or 0),
     )
 
 

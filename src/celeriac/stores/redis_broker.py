@@ -14,9 +14,9 @@ from msgspec.structs import replace
 from celeriac.model.entities import Entities
 from celeriac.model.errors import BrokerUnavailable
 from celeriac.model.message import Claim, Delivery, Message, Receipt, Settled, Settlement
-from celeriac.stores.faults import StoreFault
-from celeriac.stores.redis_address import Address, options_of
-from celeriac.stores.redis_admin import Admin
+from celeriac.stores.faults import STORE_ERRORS
+from celeriac.stores.redis_address import RedisAddress, merge_url_options
+from celeriac.stores.redis_admin import RedisAdmin
 from celeriac.stores.redis_bus import RedisBus
 from celeriac.stores.redis_claims import STEP_S, RedisClaims
 from celeriac.stores.redis_dead import FailureKeys
@@ -65,15 +65,15 @@ class RedisQueues:
         # Background traffic uses the maintenance connection, so that it never delays a step.
         self._bus = RedisBus(address, maintenance, keys, options)
         unnamed = Entities()
-        self.exchanges = Exchanges(beat, keys, self._bus, options.get("entities") or (lambda: unnamed))
-        self._publisher = Publisher(line, keys, self.exchanges, self._replicas)
-        scripts = Scripts(keys, address.db, address.db if layout is None else layout.db)
-        self._claims = claims = Claims(line, keys, scripts, self._publisher, layout)
-        self._leases = Leases(claims, beat, keys)
+        self.exchanges = RedisExchanges(maintenance, keys, self._bus, options.get("entities") or (lambda: unnamed))
+        self._publisher = RedisPublisher(shared, keys, self.exchanges, self._replicas)
+        scripts = LeaseScripts(keys, address.db, address.db if layout is None else layout.db)
+        self._claims = claims = RedisClaims(shared, keys, scripts, self._publisher, layout)
+        self._leases = RedisLeases(claims, maintenance, keys)
         failures = None if layout is None else FailureKeys(layout.task_prefix, layout.db, layout.formats)
-        self._admin = Admin(line, keys, failures)
-        self._janitor = Janitor(
-            beat,
+        self._admin = RedisAdmin(shared, keys, failures)
+        self._janitor = RedisJanitor(
+            maintenance,
             keys,
             claims.janitor_id,
             lease_s=self._lease_s,

@@ -162,10 +162,10 @@ class RedisClaims:
             StoreRejected: The server refused the step.
         """
         with self._lock:
-            self._pay_debts()
-            looked: dict[bytes, list[str]] = {}
-            for _ in range(_LIVES_MAX):
-                holder = self.holder
+            self._recover_unconfirmed()
+            inspected: dict[bytes, list[str]] = {}
+            for _ in range(_STEP_ATTEMPTS_MAX):
+                owner = self.owner
                 stale: list[Receipt] = []
                 batch = StepBatch(inspected)
                 receipts = self._fill(batch, settlements, stale)
@@ -175,7 +175,7 @@ class RedisClaims:
                     continue
                 if answer.unsure:
                     assert self._layout is not None  # the batch has records
-                    batch.look_into(answer.unsure, self._layout.formats)
+                    batch.inspect_compressed(answer.unsure, self._layout.formats)
                     continue
                 self._forget_settled(owner, receipts, batch)
                 if answer.stale:
@@ -375,7 +375,7 @@ class RedisClaims:
                 key += 1
                 at += 1
                 message, attempts, crashes, history, _, _ = decode_envelope(raw, queue)
-                claim = Held(
+                claim = HeldClaim(
                     claim_tag(name, key, step, queue),
                     attempts + 1,
                     step,

@@ -115,7 +115,7 @@ class RedisDeadLetters:
         )
         for key, value in zip(unsure[::2], unsure[1::2], strict=True):
             if failures is not None and record_of("", value, failures.formats).state != SUCCESS:
-                self._line.eval(script("give_up"), [key], [value, *where[1:]])
+                self._shared.eval(script("give_up"), [key], [value, *where[1:]])
         return int(moved), int(more)
 
 

@@ -186,7 +186,7 @@ class RedisResultListener:
             if kind == b"message":
                 task_id = channel[self._key_len :].decode("utf-8", "surrogatepass")
                 if task_id in self._wanted:
-                    self._tell(record_of(task_id, data, self._layout.formats))
+                    self._on_record(record_of(task_id, data, self._layout.formats))
             return
         if isinstance(reply, ServerError):
             raise conn.translate_error(reply)
@@ -194,8 +194,8 @@ class RedisResultListener:
         lookup = self._lookups.popleft()
         for task_id, value in zip(lookup.ids, reply, strict=True):
             if value is not None:
-                self._tell(record_of(task_id, value, self._layout.formats))
-        self.answered = max(self.answered, question.number)
+                self._on_record(record_of(task_id, value, self._layout.formats))
+        self.answered = max(self.answered, lookup.number)
         # Only an answer ends an outage: a server that loads its data takes connections.
         self._down_since, self._down_pause_s = None, _CONNECT_FIRST_S
         self._pump()

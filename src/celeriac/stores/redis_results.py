@@ -51,7 +51,7 @@ class RecordLayout(Struct, frozen=True):
         prefix = address.prefix
         if prefix and not prefix.endswith(_ENDS_OF_PREFIXES):
             prefix += "_"
-        ordered = options_of(url, options).get("result_chord_ordered")
+        ordered = merge_url_options(url, options).get("result_chord_ordered")
         formats = options.get("result_formats", JSON_ONLY)
         return cls(address, prefix, f"{prefix}{_TASK}".encode(), ordered is None or bool(ordered), formats)
 
@@ -88,7 +88,7 @@ class RecordLayout(Struct, frozen=True):
         for record in records:
             key, value, expires_ms = self.args(record)
             for _ in range(_SWAPS_MAX):
-                old = line.call(b"GET", key)
+                old = shared.call(b"GET", key)
                 if old is not None and record_of(record.id, old, self.formats).state == SUCCESS:
                     break
                 if old is None:  # deleted in the meantime

@@ -15,9 +15,9 @@ import msgspec
 from celeriac.model.states import SUCCESS
 from celeriac.stores.faults import StoreRejected
 from celeriac.stores.record_values import record_of
-from celeriac.stores.redis_keys import Keys
-from celeriac.stores.redis_scripts import Script, script, script_of
-from celeriac.stores.redis_strange import tell_strange
+from celeriac.stores.redis_keys import RedisKeys
+from celeriac.stores.redis_scripts import Script, register_script, script
+from celeriac.stores.redis_strange import log_bad_keys
 from celeriac.wire.result_formats import ResultFormats
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -65,8 +65,8 @@ class StepBatch:
         "unwanted",
     )
 
-    def __init__(self, looked: dict[bytes, list[str]] | None = None) -> None:
-        self.looked: dict[bytes, list[str]] = {} if looked is None else looked
+    def __init__(self, inspected: dict[bytes, list[str]] | None = None) -> None:
+        self.inspected: dict[bytes, list[str]] = {} if inspected is None else inspected
         """By key, the SHA-1 of each value there that may be replaced; empty if the key holds a SUCCESS."""
         """By key the SHA-1 of a compressed record that gives way; nothing for a SUCCESS, which stays."""
         self.tags: list[str] = []
@@ -75,7 +75,7 @@ class StepBatch:
         self.follow_ups: list[Any] = []
         self.queues: set[str] = set()
         """Of what follows."""
-        self.words: list[tuple[str, bytes]] = []
+        self.broadcasts: list[tuple[str, bytes]] = []
         """To be said when all is done: see `Exchanges`."""
         self.seen: dict[str, int] = {}
         """The same digests for the script, as a set."""
@@ -91,17 +91,17 @@ class StepBatch:
             self.seen.update(dict.fromkeys(seen, 1))
         self.records += (position, key, value, expires_ms)
 
-    def look_into(self, unsure: Sequence[Any], formats: ResultFormats) -> None:
+    def inspect_compressed(self, unsure: Sequence[Any], formats: ResultFormats) -> None:
         """Decode the stored records whose state the script could not read, and note which may be replaced."""
         keys, values = self.records[1::4], self.records[2::4]
         stored = {keys[at]: old for at, old in zip(unsure[::2], unsure[1::2], strict=True)}
         # The script also meets this batch's own records, when several of them go to one key.
         own = [(key, value) for key, value in zip(keys, values, strict=True) if key in stored]
         for key, old in stored.items():
-            self.looked[key] = _digest_unless_success(old, formats)
+            self.inspected[key] = _digest_unless_success(old, formats)
         for key, value in own:
-            if self.looked[key]:
-                self.looked[key] += _digest_unless_success(value, formats)
+            if self.inspected[key]:
+                self.inspected[key] += _digest_unless_success(value, formats)
 
 
 def _digest_unless_success(value: bytes, formats: ResultFormats) -> list[str]:

@@ -19,10 +19,10 @@ from celeriac.stores import amqp_shared
 from celeriac.stores.amqp_address import SCHEMES, AmqpAddress
 from celeriac.stores.amqp_link import SharedAmqpConnection
 from celeriac.stores.amqp_publisher import AmqpPublisher, Nacked, Outgoing
-from celeriac.stores.faults import StoreFault, StoreMisconfigured, StoreUnavailable
-from celeriac.stores.mailbox import Mailbox
-from celeriac.stores.rpc_ear import RpcEar
-from celeriac.stores.rpc_replies import reply_of
+from celeriac.stores.faults import STORE_ERRORS, StoreMisconfigured, StoreUnavailable
+from celeriac.stores.mailbox import ResultMailbox
+from celeriac.stores.rpc_ear import RpcResultListener
+from celeriac.stores.rpc_replies import encode_reply
 from celeriac.wire.result_formats import JSON_ONLY, ResultFormats
 
 log = logging.getLogger("celeriac.amqp")
@@ -33,7 +33,7 @@ _CLUSTER_MIN = 3
 """The smallest cluster that keeps a majority when one server is down."""
 _REFUSED_S = 3.0
 """So long a queue may refuse results before they are dropped: the results of all other callers wait behind them."""
-_FORGIVEN_S = 30.0
+_REFUSAL_RESET_S = 30.0
 """A refusal so long after the last one is a first one."""
 _NOT_OF_ADDRESS = ("broker", "reply_queue_type", "result_formats")
 
@@ -54,10 +54,10 @@ class ReplyLayout(Struct, frozen=True):
     def of(url: str, options: Mapping[str, Any]) -> ReplyLayout:
         """``rpc://`` stands for the broker, which ``options["broker"]`` describes (``url``, ``options``); with a host it is
         an address itself. Raises StoreMisconfigured."""
-        told = {name: value for name, value in options.items() if name not in _NOT_OF_ADDRESS}
+        address_options = {name: value for name, value in options.items() if name not in _NOT_OF_ADDRESS}
         broker = options.get("broker")
         if parse_url(url).host or broker is None:
-            address = AmqpAddress.parse(url, told)
+            address = AmqpAddress.parse(url, address_options)
         else:
             broker_url = broker["url"]
             first = broker_url if isinstance(broker_url, str) else broker_url[0]
@@ -119,7 +119,9 @@ class ReplyStore:
                 continue
             if reply_to == self.address:
                 self.reach()
-            items.append(Outgoing("", place, *reply_of(record, persistent, self.layout.formats), mandatory=False))
+            items.append(
+                Outgoing("", reply_to, *encode_reply(record, persistent, self.layout.formats), mandatory=False)
+            )
         if not items:
             return
         try:
@@ -190,10 +192,10 @@ class ReplyStore:
         return [record for record in found if record.state in READY_STATES] if final else found
 
 
-def _mailbox(layout: ReplyLayout) -> Mailbox[RpcEar]:
-    return Mailbox(
-        lambda wanted, tell: RpcEar(
-            layout.address, layout.expires_s, wanted, tell, layout.is_replicated, layout.formats
+def _mailbox(layout: ReplyLayout) -> ResultMailbox[RpcResultListener]:
+    return ResultMailbox(
+        lambda wanted, on_record: RpcResultListener(
+            layout.address, layout.expires_s, wanted, on_record, layout.is_replicated, layout.formats
         )
     )
 

@@ -275,12 +275,12 @@ class RpcResultListener:
             if type(event) is Deliver:
                 if number == self._subscription:
                     tag = event.delivery_tag
-                told = reply_in(event.header, event.body, self._formats)
-                if type(told) is Record:
-                    if self.kept.put(told):
-                        self._tell(told)
-                elif type(told) is int:
-                    self._passed(told)
+                reply = decode_reply(event.header, event.body, self._formats)
+                if type(reply) is Record:
+                    if self.cache.put(reply):
+                        self._on_record(reply)
+                elif type(reply) is int:
+                    self._on_fence(reply)
             elif number == self._subscription:
                 # The channel closed, the consumer was cancelled, or the fence was returned: the queue may be gone.
                 gone = True

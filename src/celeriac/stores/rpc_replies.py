@@ -23,7 +23,7 @@ _EMPTY_TABLE_BYTES = 4
 _PLACEHOLDER = "x"
 
 
-def reply_of(record: Record, persistent: bool, formats: ResultFormats = JSON_ONLY) -> tuple[bytes, bytes]:
+def encode_reply(record: Record, persistent: bool, formats: ResultFormats = JSON_ONLY) -> tuple[bytes, bytes]:
     """Properties and body of the message that tells of a record. Raises StoreRejected if its id is too long."""
     body, compression = value_of(record, formats), ""
     if body.startswith(COMPRESSED_MARK):
@@ -58,7 +58,7 @@ def fence(number: int) -> bytes:
     return encode_properties(Properties(delivery_mode=_TRANSIENT, message_id=str(number), type=_FENCE))
 
 
-def reply_in(header: bytes, body: bytes, formats: ResultFormats = JSON_ONLY) -> Record | int | None:
+def decode_reply(header: bytes, body: bytes, formats: ResultFormats = JSON_ONLY) -> Record | int | None:
     """The record that a message tells of, or the number of a fence; None for what is neither. One that cannot be
     understood is a FAILURE, whose decoding says so: who waits for it must not wait for ever."""
     try:

@@ -39,7 +39,7 @@ _NETWORK = frozenset(
 _ESCAPED = re.compile(r"\\([0-7]{3})")
 
 
-def path_of(url: str, base_dir: str = "") -> str:
+def database_path(url: str, base_dir: str = "") -> str:
     """Return the absolute path of a ``sqlite:///`` URL, from `base_dir` if it is relative. Raises StoreMisconfigured."""
     parsed = parse_url(url)
     if parsed.host:

@@ -284,9 +284,9 @@ def _promote(conn: sqlite3.Connection, queue: int, limit: int) -> None:
 def decode_deliveries(claimed_rows: ClaimedRows) -> tuple[list[Delivery], list[DamagedRow]]:
     """Decode claimed rows into deliveries, and return the undecodable rows separately."""
     good: list[Delivery] = []
-    bad: list[Damaged] = []
-    cancelled = haul.cancelled
-    for key, _, before, crashes, data, history in haul.rows:
+    bad: list[DamagedRow] = []
+    cancelled = claimed_rows.cancelled
+    for key, _, before, crashes, data, history in claimed_rows.rows:
         receipt = _new_receipt(Receipt, (key, before + 1))
         try:
             message = _decode(data)

@@ -99,7 +99,7 @@ def _add_history(conn: sqlite3.Connection) -> None:
     conn.execute("alter table message add column history int not null default 0")
 
 
-MIGRATIONS: tuple[Migration, ...] = (_create, _add_kv, _walk_results, _add_joins, _add_history)
+MIGRATIONS: tuple[Migration, ...] = (_create, _add_kv, _drop_result_expiry_index, _add_chords, _add_history)
 """Step n makes version n + 1 of version n. Never change a step that was released: add one."""
 
 

@@ -102,7 +102,7 @@ def parse_tls_options(options: Mapping[str, Any], *, wanted: bool) -> TlsOptions
     for name in ("ca_certs", "ca_path", "certfile", "keyfile"):
         if found.get(name):
             # The files are read at each connect, when the working directory may have changed.
-            found[name] = os.path.join(told.get("base_dir", ""), str(found[name]))  # noqa: PTH118 - the path stays text
+            found[name] = os.path.join(options.get("base_dir", ""), str(found[name]))  # noqa: PTH118 - the path stays text
     hostname = found.get("check_hostname", True)
     return TlsOptions(
         verify=_verify(found.get("cert_reqs")),

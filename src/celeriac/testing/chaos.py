@@ -247,8 +247,8 @@ class _ChaosRun:
             duration_s=duration_s,
             waiting=self._audit_log.waiting(),
             problems=tuple(problems),
-            may_repeat=bool(self._book.reply_to),
-            warned=cast.warned(),
+            may_repeat=bool(self._audit_log.reply_to),
+            warned=cluster.warned(),
         )
 
     def _claims(self) -> list[ClaimInterval]:

@@ -129,9 +129,9 @@ def judge(evidence: Evidence, recovery_max_s: float) -> ChaosReport:
     times = sorted(one.took_s for one in took)
     p99 = _percentile(times, 0.99)
     problems = [
-        *_named("lost", lost),
-        *([] if evidence.may_repeat else _named("completed twice", doubled)),
-        *_named("started again without a warning in the log", _silent_repeats(evidence, begun)),
+        *_format_problem("lost", lost),
+        *([] if evidence.may_repeat else _format_problem("completed twice", doubled)),
+        *_format_problem("started again without a warning in the log", _silent_repeats(evidence, begun)),
         *_contradictions(evidence, completed),
         *evidence.problems,
     ]

@@ -83,9 +83,9 @@ class SimNode:
             KillChild: self._kill,
             RetireChild: self._retire,
             Settle: self._settle,
-            Note: self._note,
+            LogMessage: self._note,
             Dropped: self._dropped,
-            Exit: self._exit,
+            ExitNode: self._exit,
         }
         world.store.join(number, world.now)
         world.after(RENEW_S, self._renew)
@@ -278,7 +278,7 @@ class SimNode:
     def _dropped(self, _effect: Dropped) -> None:
         self._tell("note", state="outcome_dropped")
 
-    def _note(self, effect: Note) -> None:
+    def _note(self, effect: LogMessage) -> None:
         self._tell("note", state=effect.action)
 
     # ------------------------------------------------------------ fate

@@ -97,7 +97,7 @@ def _unwrap_typed(value: Mapping[str, Any]) -> Any:
     return found if again == text and whole else value
 
 
-def in_one_order(headers: bytes) -> bytes:
+def normalize_header_order(headers: bytes) -> bytes:
     """The same for all headers that differ in their order alone: a server sorts those of a message that it moves."""
     return b",".join(sorted(headers[1:-1].split(b",")))
 

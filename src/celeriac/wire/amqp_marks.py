@@ -52,7 +52,7 @@ def format_app_id(marks: DeliveryMarks, extra: bool) -> str:
     flags = "r" * marks.running + "f" * marks.follows + "s" * marks.suspect + "x" * extra
     attempts, crashes = min(marks.attempts, _COUNT_MAX), min(marks.crashes, _COUNT_MAX)
     history = f"/{min(marks.history, _COUNT_MAX)}" if marks.history else ""
-    text = f"{BEGIN}{attempts} {crashes}{history} {flags or '-'}"
+    text = f"{APP_ID_PREFIX}{attempts} {crashes}{history} {flags or '-'}"
     return f"{text} {marks.copy}" if marks.copy else text
 
 
@@ -62,7 +62,9 @@ def parse_app_id(app_id: str) -> tuple[DeliveryMarks, bool] | None:
     if found is None or not found[4]:
         return None
     attempts, crashes, history, flags, copy = found.groups()
-    marks = Marks(int(attempts), int(crashes), "r" in flags, copy or "", "f" in flags, "s" in flags, int(history or 0))
+    marks = DeliveryMarks(
+        int(attempts), int(crashes), "r" in flags, copy or "", "f" in flags, "s" in flags, int(history or 0)
+    )
     return marks, "x" in flags
 
 

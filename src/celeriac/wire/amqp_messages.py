@@ -17,15 +17,15 @@ import msgspec
 from msgspec import UNSET, Meta, Struct, UnsetType, structs
 
 from celeriac.model.errors import BrokerRejected, DecodeError, EncodeError
-from celeriac.model.message import PRIORITY_MAX, Message, Priority, without_brokers
+from celeriac.model.message import PRIORITY_MAX, Message, Priority, strip_broker_headers
 from celeriac.wire.amqp.errors import ProtocolError
 from celeriac.wire.amqp.fields import SHORT_BYTES_MAX, encode_table
 from celeriac.wire.amqp.properties import Properties, decode_properties, encode_properties
-from celeriac.wire.amqp_headers import DEATHS, DELIVERY_COUNT, entries_of, text_of
-from celeriac.wire.amqp_marks import EXTRA, NO_MARKS, Marks, app_id_of, marks_in
-from celeriac.wire.amqp_reading import quick_message
-from celeriac.wire.amqp_writing import quick_properties
-from celeriac.wire.envelope_parts import Parts, names_in, names_in_body
+from celeriac.wire.amqp_headers import DEATHS, DELIVERY_COUNT, json_to_table_entries, table_to_json
+from celeriac.wire.amqp_marks import EXTRA_HEADER, NO_MARKS, DeliveryMarks, format_app_id, parse_app_id
+from celeriac.wire.amqp_reading import decode_message_fast
+from celeriac.wire.amqp_writing import encode_properties_fast
+from celeriac.wire.envelope_parts import EnvelopeFields, identity_from_body, identity_from_headers
 from celeriac.wire.fields import UNREADABLE, decode_mapping
 from celeriac.wire.times import parse_header_timestamp
 
@@ -152,7 +152,7 @@ def _encode_properties_slow(
     given = _caller_properties(message.properties) if message.properties else {}
     if given:
         sent = structs.replace(sent, **given)
-    ours = marks are not None or parse_app_id(sent.app_id) is not None
+    ours = marks is not None or parse_app_id(sent.app_id) is not None
     known = structs.replace(sent, delivery_mode=given.get("delivery_mode"))  # only an explicit mode counts
     extra = _encode_extra(message, known, "" if ours else sent.app_id)
     if extra is not None and not ours and sent.app_id:

@@ -15,11 +15,11 @@ from typing import Any, NamedTuple
 import msgspec
 
 from celeriac.model.errors import DecodeError, EncodeError
-from celeriac.model.message import without_brokers
+from celeriac.model.message import strip_broker_headers
 from celeriac.wire.amqp.errors import ProtocolError
 from celeriac.wire.amqp.fields import decode_table
-from celeriac.wire.amqp_headers import DELIVERY_COUNT, entries_of, text_of
-from celeriac.wire.times import posix_of
+from celeriac.wire.amqp_headers import DELIVERY_COUNT, json_to_table_entries, table_to_json
+from celeriac.wire.times import parse_header_timestamp
 
 _SEGMENTS_MAX = 1000
 _SEGMENT_BYTES_MAX = 1024

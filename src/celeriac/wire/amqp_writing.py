@@ -118,9 +118,9 @@ def encode_properties_fast(
     """
     task_id = message.id.encode("utf-8", "replace")
     reply_to = message.reply_to or reply_to
-    shape = (message.content_type, message.content_encoding, delivery_mode, number, reply_to, marks are not None)
+    shape = (message.content_type, message.content_encoding, delivery_mode, number, reply_to, marks is not None)
     template = _templates.get((message.task, shape))
-    app_id = b"" if marks are None else encode_app_id(marks)
+    app_id = b"" if marks is None else encode_app_id(marks)
     if template is not None and message.eta_at is None:
         filled = _fill_template(template, message.headers, task_id, app_id)
         if filled is not None:

@@ -8,8 +8,8 @@ from typing import Any
 from celeriac.model.errors import ContentDisallowed, DecodeError, SecurityError
 from celeriac.model.ports import Serializer
 from celeriac.model.states import EXCEPTION_STATES
-from celeriac.wire.exceptions import exception_from, exception_record, portable
-from celeriac.wire.records import COMPRESSED_MARK, uncompressed
+from celeriac.wire.exceptions import ensure_picklable, exception_from, exception_record
+from celeriac.wire.records import COMPRESSED_MARK, decompress_record
 from celeriac.wire.result_formats import ResultFormats
 from celeriac.wire.serializers import load_body
 
@@ -29,7 +29,7 @@ def encode_part(task_id: str, state: str, value: Any, serializer: Serializer) ->
 
 def decode_part(data: bytes, formats: ResultFormats) -> tuple[str, str, Any]:
     """Id, state, and result or exception. Raises DecodeError, ContentDisallowed, SecurityError."""
-    _, task_id, state, value = _loaded(data, formats, _require_part)
+    _, task_id, state, value = _deserialize(data, formats, _require_part)
     if state in EXCEPTION_STATES and value is not None:
         value = exception_from(value)
     return task_id, state, value
@@ -40,9 +40,9 @@ def encode_saved_group(form: Any, serializer: Serializer) -> bytes:
     return serializer.dumps({"result": form})
 
 
-def decode_saved(data: bytes, formats: ResultFormats) -> Any:
+def decode_saved_group(data: bytes, formats: ResultFormats) -> Any:
     """The tuple of a header's result, from the record of its group. Raises as `decode_part`."""
-    return _loaded(data, formats, _require_saved)["result"]
+    return _deserialize(data, formats, _require_saved)["result"]
 
 
 def _require_part(value: Any) -> None:
@@ -55,10 +55,10 @@ def _require_saved(value: Any) -> None:
         raise DecodeError("the record of a group has no 'result'")
 
 
-def _loaded(data: bytes, formats: ResultFormats, require_shape: Callable[[Any], None]) -> Any:
+def _deserialize(data: bytes, formats: ResultFormats, require_shape: Callable[[Any], None]) -> Any:
     """Decode with the first serializer that gives the right shape, or raise the error of the most likely one."""
     if data.startswith(COMPRESSED_MARK):
-        data = uncompressed(data)
+        data = decompress_record(data)
     errors: list[Exception] = []
     for candidate in formats.candidates(data):
         content_type = candidate if isinstance(candidate, str) else candidate.content_type

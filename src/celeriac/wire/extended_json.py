@@ -20,7 +20,7 @@ import msgspec
 
 from celeriac.model.errors import DecodeError, EncodeError
 from celeriac.model.iso import parse_iso
-from celeriac.wire.culprit import blame
+from celeriac.wire.culprit import describe_encode_error
 from celeriac.wire.models import is_model, is_same, plain_model
 
 _TYPE, _VALUE = "__type__", "__value__"

@@ -203,9 +203,9 @@ def _result_tuples(value: Any) -> Sequence[Any] | None:
     return value if isinstance(value, (list, tuple)) and all(map(_is_result_tuple, value)) else None
 
 
-def _is_handle(value: Any) -> bool:
+def _is_result_tuple(value: Any) -> bool:
     """Whether it is ``[id, members]`` or ``[[id, parent], members]``, as `as_tuple` of results writes it."""
-    if not isinstance(value, (list, tuple)) or len(value) != _HANDLE_PARTS:
+    if not isinstance(value, (list, tuple)) or len(value) != _RESULT_TUPLE_LENGTH:
         return isinstance(value, ResultHandle)
     head, members = value
     if isinstance(head, (list, tuple)):

@@ -69,7 +69,7 @@ class PickleSerializer:
             raise DecodeError(f"not a readable pickle: {type(exc).__name__}: {exc}") from exc
 
 
-def _has_speaking(value: Any) -> bool:
+def _contains_json_hook(value: Any) -> bool:
     """True if there are dictionaries in it that say what they are by ``__json__``, as signatures do: the library looks into
     their memory instead. Raises TypeError for what msgpack does not carry as it is, RecursionError for what contains
     itself."""
@@ -213,7 +213,7 @@ class YamlSerializer:
             data = bytes(yaml.dump(value, Dumper=dumper).encode("utf-8"))
         except Exception as exc:  # representers meet user objects
             raise EncodeError(
-                blame(
+                describe_encode_error(
                     value,
                     exc if isinstance(exc, ValueError) else TypeError(),
                     partial(yaml.dump, Dumper=dumper),

@@ -19,10 +19,10 @@ from celeriac.model.canvas import (
     Group,
     Leaf,
     Node,
-    applied,
-    errlinked,
-    linked,
-    listed,
+    add_error_link,
+    add_link,
+    apply_partial,
+    as_signatures,
     parts_of,
 )
 from celeriac.model.errors import DecodeError, EncodeError
@@ -85,7 +85,7 @@ def _expose_errbacks(node: Chain | Chord, options: dict[str, Any]) -> None:
     while isinstance(last, (Chain, Chord)) and parts_of(last):
         last = parts_of(last)[-1]
     if isinstance(last, Leaf):
-        shared = [_mapping_of(errback) for errback in last.errlinks if errlinked(node, errback) == node]
+        shared = [_mapping_of(errback) for errback in last.errlinks if add_error_link(node, errback) == node]
         if shared:
             options["link_error"] = shared
 

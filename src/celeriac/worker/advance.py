@@ -25,10 +25,10 @@ from celeriac.model.derived_ids import DerivedIds
 from celeriac.model.errors import CeleriacError, DecodeError, EncodeError
 from celeriac.model.joining import Header, Part, Whole
 from celeriac.model.message import Message, Record
-from celeriac.model.plans import Binder, Following, Page, Turned
+from celeriac.model.plans import Following, NextStep, PlanBuilder, PlanPage
 from celeriac.model.result_handle import tuple_if_handle
-from celeriac.model.run import CountsParts, Outcome, Runnable
-from celeriac.wire.exceptions import text_of
+from celeriac.model.run import ChordCounter, Outcome, Runnable
+from celeriac.wire.exceptions import format_exception
 from celeriac.wire.plans import MARK
 from celeriac.wire.records import RecordHead
 from celeriac.wire.signatures import iter_task_ids, node_of, plain

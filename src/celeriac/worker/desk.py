@@ -41,7 +41,7 @@ class Asked(Struct, frozen=True):
     """In the node's mailbox: a request that concerns this node."""
 
     request: Request
-    cancelled: Cancelled | StampsRevoked | None = None
+    cancelled: TasksCancelled | StampsRevoked | None = None
     """What the engine is told with it."""
     refused: str = ""
     """Why it is answered with an error, whatever it asks."""

@@ -21,8 +21,8 @@ from celeriac.model.history import Cause
 from celeriac.model.message import Ack, Bury, Message, Record, Release, Verdict
 from celeriac.model.policy import TaskPolicy
 from celeriac.model.result_handle import ResultHandle, tuple_if_handle
-from celeriac.model.run import Outcome, Performed, Said
-from celeriac.wire.exceptions import text_of
+from celeriac.model.run import JobResult, Outcome, OutcomeSummary
+from celeriac.wire.exceptions import format_exception
 from celeriac.wire.protocol2 import encode_call
 from celeriac.wire.records import ExtendedFields, RecordHead, encode_state, encode_success
 from celeriac.wire.saferepr import saferepr

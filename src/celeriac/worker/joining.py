@@ -31,7 +31,7 @@ from celeriac.model.run import ChordCounter, ResultPolicy
 from celeriac.wire.chords import decode_part, decode_saved_group, encode_part, encode_saved_group
 from celeriac.wire.plans import bookmark_of
 from celeriac.wire.result_formats import ResultFormats
-from celeriac.wire.signatures import ids_named, node_of
+from celeriac.wire.signatures import iter_task_ids, node_of
 
 R = TypeVar("R")
 
@@ -241,8 +241,8 @@ def _part(joiner: Joiner, end: End) -> Part:
 def _results(joiner: Joiner, whole: Whole) -> list[Any]:
     written = joiner.env.serializer.name
     formats = ResultFormats(written, joiner.env.accept | {written})
-    entries = [Entry(*decode_part(entry, formats)) for entry in whole.entries]
-    return results_of(entries, decode_saved(whole.saved, formats) if whole.saved else None)
+    entries = [HeaderEntry(*decode_part(entry, formats)) for entry in whole.entries]
+    return results_of(entries, decode_saved_group(whole.saved, formats) if whole.saved else None)
 
 
 def chord_life_s(expires_s: float | None) -> float | None:

@@ -300,7 +300,7 @@ class Node:
                 )
                 if self._watched is not None:
                     self._watched.died(gone.child, gone.running)
-                events.append(ev.Died(gone.child, gone.running, gone.status, gone.garbled))
+                events.append(ev.ChildDied(gone.child, gone.running, gone.status, gone.garbled))
             else:
                 events.append(self._stops.heard(item))
 
@@ -375,7 +375,7 @@ class Node:
             write_note(effect, self._pool)
         elif isinstance(effect, fx.Dropped):
             task_log.outcome_dropped(effect.head, task_log.LEASE_LOST)
-        elif isinstance(effect, fx.Exit):
+        elif isinstance(effect, fx.ExitNode):
             self._exit = effect.code
 
     def _settle(self, effect: fx.Settle) -> None:

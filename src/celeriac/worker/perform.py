@@ -66,14 +66,14 @@ def perform(
     *,
     redelivered: bool = False,
     history: int = 0,
-    conclude: Final | None = None,
-) -> Performed:
+    conclude: FinalState | None = None,
+) -> JobResult:
     """Run what `message` asks for. With `conclude`, only say that the run ended so: hooks and record, no body.
 
     Raises only what must end the process: MemoryError, SystemExit, KeyboardInterrupt.
     """
     ending = _begin(tasks, message, seat, redelivered, history, conclude)
-    if isinstance(ending, Performed):
+    if isinstance(ending, JobResult):
         return ending
     run, fields = ending.run, ending.fields
     run.guard = seat.guard
@@ -99,10 +99,10 @@ def perform(
 
 async def perform_async(
     tasks: Mapping[str, Runnable], message: Message, seat: Seat, *, redelivered: bool = False, history: int = 0
-) -> Performed:
+) -> JobResult:
     """`perform` for a coroutine task, on the running loop, in an `asyncio.Task` of its own."""
 
-    def begin(message: Message) -> Ending | Performed:
+    def begin(message: Message) -> Ending | JobResult:
         return _begin(tasks, message, seat, redelivered, history, None)
 
     # Large bodies come and go beside the loop, on which others run.
@@ -162,8 +162,13 @@ class JobSeat(Seat):
 
 
 def _begin(
-    tasks: Mapping[str, Runnable], message: Message, seat: Seat, redelivered: bool, history: int, conclude: Final | None
-) -> Ending | Performed:
+    tasks: Mapping[str, Runnable],
+    message: Message,
+    seat: Seat,
+    redelivered: bool,
+    history: int,
+    conclude: FinalState | None,
+) -> Ending | JobResult:
     """All that comes before the body; what became of it, if there is no body to run."""
     env = seat.env
     try:

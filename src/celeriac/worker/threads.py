@@ -281,7 +281,7 @@ class Ear(threading.Thread):
             self._mailbox.post(Asked(request, cancelled, refused))
 
 
-def cancelled_by(request: Request) -> Cancelled | StampsRevoked | None:
+def cancelled_by(request: Request) -> TasksCancelled | StampsRevoked | None:
     """Return what the node applies before it replies: revoked stamps, or tasks that the sender has marked in the store
     as revoked. An invalid request gives None; the reply reports the error."""
     command = find_command(request.command)

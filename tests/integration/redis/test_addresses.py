@@ -529,7 +529,7 @@ def test_a_result_backend_elsewhere_is_misconfigured_by_its_own_name(make_redis,
 
 def test_a_server_that_repeats_the_login_in_its_error_does_not_reveal_the_password(make_redis):
     server = make_redis({"rename-command": 'HELLO ""'})
-    link = Link(Address.parse(server.url(password="Tiger7"), {}))
+    conn = RedisConnection(RedisAddress.parse(server.url(password="Tiger7"), {}))
     with pytest.raises(StoreMisconfigured, match="unknown command") as caught:
-        link.connect()
+        conn.connect()
     assert "Tiger7" not in "".join(traceback.format_exception(caught.value))

@@ -324,9 +324,7 @@ def test_usual_messages_go_the_quick_way_on_both_kinds_of_queues(call):
     _, read = decode_properties(header_of(properties))
     table = {**read.table(), "x-delivery-count": 2}
     ends = encode_properties(
-        replace(
-            read, headers=encode_table(dict(sorted(table.items()))), app_id=format_app_id(DeliveryMarks(1), False)
-        )
+        replace(read, headers=encode_table(dict(sorted(table.items()))), app_id=format_app_id(DeliveryMarks(1), False))
     )
     quorum = decode_message_fast(header_of(ends), message.body, "q")
     assert quorum is not None

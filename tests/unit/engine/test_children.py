@@ -324,11 +324,11 @@ def test_what_runs_when_the_grace_is_over_goes_back_un_penalised(node):
     node.tick_when_due()
     while node.t < 1010.0:
         node.tick_when_due()
-    assert [kill.child for kill in node.of(Kill)] == [1]
-    node.step(Died(1, (job.seq,), KILLED))
+    assert [kill.child for kill in node.of(KillChild)] == [1]
+    node.step(ChildDied(1, (job.seq,), KILLED))
     assert node.item().verdict == Release(cause=Cause.SHUTDOWN)
-    node.step(Died(2, (), "exit code 0"))
-    assert node.of(Exit)
+    node.step(ChildDied(2, (), "exit code 0"))
+    assert node.of(ExitNode)
 
 
 def test_a_second_stop_shortens_the_grace_and_never_lengthens_it(node):

@@ -415,7 +415,7 @@ def test_who_dies_of_a_job_that_was_broken_off_leaves_innocent_neighbours(desk):
     node.started(bad)
     node.started(good)
     node.tick(2.0)
-    node.step(Died(1, (bad.seq, good.seq), "signal 11 (SIGSEGV)"))
+    node.step(ChildDied(1, (bad.seq, good.seq), "signal 11 (SIGSEGV)"))
     assert node.item().verdict == Release(cause=Cause.NEIGHBOUR)
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from celeriac.core.engine.effects import Dropped
-from celeriac.core.engine.events import Died, LeaseLost
+from celeriac.core.engine.events import ChildDied, LeaseLost
 from celeriac.model.history import Cause
 from celeriac.model.message import Release
 
@@ -18,7 +18,7 @@ def test_the_outcome_of_a_run_that_lost_its_lease_is_reported_as_dropped(desk):
         if end == "finished":
             node.finished(job)
         else:
-            node.step(Died(1, (job.seq,), "signal 9"))
+            node.step(ChildDied(1, (job.seq,), "signal 9"))
         assert (node.of(Dropped), node.items()) == ([Dropped(job.arrival.head)], [])
 
 
@@ -26,6 +26,6 @@ def test_jobs_whose_outcomes_may_be_in_corrupt_output_are_counted_as_started(des
     node = desk(prefetch_multiplier=2)
     node.up()
     first, second = node.deliver("late", "late")
-    node.step(Died(1, (second.seq,), "signal 9", garbled=True))
+    node.step(ChildDied(1, (second.seq,), "signal 9", garbled=True))
     verdicts = {item.receipt: item.verdict for item in node.items()}
     assert verdicts[first.arrival.delivery.receipt] == Release(cause=Cause.UNREADABLE)

@@ -130,7 +130,7 @@ def test_a_task_whose_timeouts_are_not_acknowledged_goes_back(node):
     (job,) = node.deliver("back")
     node.started(job)
     node.tick(1.0)
-    node.step(Died(1, (job.seq,), "signal 9 (SIGKILL)"))
+    node.step(ChildDied(1, (job.seq,), "signal 9 (SIGKILL)"))
     assert node.item().verdict == Release(cause=Cause.TIME_LIMIT)
     assert node.item().final is None
 
@@ -152,7 +152,7 @@ def test_neighbours_of_a_job_that_does_not_end_may_finish_while_a_replacement_st
     node.tick(1.0)
     assert [kill.child for kill in node.of(KillChild)] == [1]
     node.up(2, slots=3)
-    node.step(Died(1, (bad.seq, slow.seq), "signal 9 (SIGKILL)"))
+    node.step(ChildDied(1, (bad.seq, slow.seq), "signal 9 (SIGKILL)"))
     assert node.item().verdict == Release(cause=Cause.NEIGHBOUR), "an innocent neighbour is not penalised"
     assert [job.conclude.error for job in node.jobs(2)] == ["TimeLimitExceeded"]
     assert not node.of(SpawnChild)
@@ -463,13 +463,13 @@ def test_limits_that_are_taken_back_are_the_workers_own(desk):
     node.tick(2.5)
     assert not node.of(InterruptJob)
     node.tick(1.0)
-    assert [one.how for one in node.of(Interrupt)] == ["soft"]
+    assert [one.how for one in node.of(InterruptJob)] == ["soft"]
 
 
 def test_a_limit_of_zero_in_a_message_leaves_the_limit_of_the_task(node):
     (job,) = node.deliver("limited", soft_time_limit_s=0, time_limit_s=0)
     node.started(job)
     node.tick(0.5)
-    assert not node.of(Interrupt)
+    assert not node.of(InterruptJob)
     node.tick(1.0)
-    assert [one.how for one in node.of(Interrupt)] == ["soft"]
+    assert [one.how for one in node.of(InterruptJob)] == ["soft"]

@@ -105,7 +105,7 @@ class SandboxNode:
         self._children: dict[int, _Child] = {}
         self._events: list[ev.Event] = []
         self._held: dict[Receipt, Message] = {}
-        self._wants = 0
+        self._demand = 0
         self._barred = Barred(keeps_ids=False)
         self.is_dead = False
         """True after the node itself has crashed. The sandbox must then replace it."""

@@ -14,16 +14,16 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 from celeriac.brokers.memory import MemoryBroker
 from celeriac.contrib.testing.clock import Duration, SandboxClock, seconds_of
-from celeriac.contrib.testing.crashes import Crashes, Killed, Point
-from celeriac.contrib.testing.node import Ground, Ran, SandboxNode
-from celeriac.contrib.testing.sent import SentMessage, Wanted
-from celeriac.contrib.testing.waiting import DrivingBackend, DrivingWatcher, Patience
+from celeriac.contrib.testing.crashes import CrashInjector, Point, SandboxKill
+from celeriac.contrib.testing.node import SandboxNode, SandboxResources, SandboxRun
+from celeriac.contrib.testing.sent import MessageMatcher, SentMessage
+from celeriac.contrib.testing.waiting import SandboxBackend, SandboxResultConsumer, WaitMode
 from celeriac.control.words import control_topic, decode_request
 from celeriac.current import standing
 from celeriac.model.clock import AppClock
 from celeriac.model.message import DeadLetter, Message
 from celeriac.revocation import voice_of
-from celeriac.stores.memory import forget, named
+from celeriac.stores.memory import discard_memory_store, get_memory_store
 from celeriac.worker.holding import revive_known
 from celeriac.worker.sender import Sender
 from celeriac.worker.steering import StampsRevoked
@@ -110,9 +110,11 @@ class Sandbox:
         app = self.app
         current = standing(app)
         current.__enter__()
-        self._before = _Before(app.sender, app.watcher, app.times, app.conf.changes.get("task_always_eager"), current)
+        self._before = _SavedAppState(
+            app.sender, app.watcher, app.times, app.conf.changes.get("task_always_eager"), current
+        )
         app.sender = Sender(lambda: _SandboxBroker(self._url, self._on_control))
-        app.watcher = DrivingWatcher(lambda: DrivingBackend(self._url, self), self.clock)
+        app.watcher = SandboxResultConsumer(lambda: SandboxBackend(self._url, self), self.clock)
         app.times = self.clock
         # Changing a setting also clears the resolved options that were cached for the previous producer.
         app.conf["task_always_eager"] = False

@@ -5,11 +5,26 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from celeriac.core.engine.children import respawn_delay_s
-from celeriac.core.engine.effects import Dropped, Final, Note, SettleItem
-from celeriac.core.engine.events import Died, Now
-from celeriac.core.engine.settling import ACK, conclude, end_broken, is_owed, settle_final, take_back
-from celeriac.core.engine.staffing import missing, staff
-from celeriac.core.engine.state import CONCLUDE_TRIES_MAX, INNOCENT_S, Child, Flight, Out, Start, State
+from celeriac.core.engine.effects import Dropped, FinalState, LogMessage, SettleItem
+from celeriac.core.engine.events import ChildDied, Now
+from celeriac.core.engine.settling import (
+    ACK,
+    conclude,
+    finish_interrupted,
+    needs_failure_path,
+    requeue_jobs,
+    settle_final,
+)
+from celeriac.core.engine.staffing import adjust_children, count_missing
+from celeriac.core.engine.state import (
+    CONCLUDE_TRIES_MAX,
+    INNOCENT_S,
+    ChildState,
+    EngineState,
+    InFlightJob,
+    PendingSpawn,
+    StepOutput,
+)
 from celeriac.model.history import Cause
 from celeriac.model.message import Bury, Release, Verdict
 from celeriac.model.states import FAILURE
@@ -26,10 +41,10 @@ def on_died(state: EngineState, event: ChildDied, now: Now, out: StepOutput) -> 
         if child in children:
             children.remove(child)
     crashed, unbegun = _sort_out(child, event, out)
-    innocent = child.killed or _broken_off(child, now)
-    for flight in crashed:
-        _crash(state, flight, event.reason, now, out, innocent=innocent)
-    take_back(state, out, now, unbegun)
+    innocent = child.killed or _died_of_interrupt(child, now)
+    for job in crashed:
+        _crash(state, job, event.reason, now, out, innocent=innocent)
+    requeue_jobs(state, out, now, unbegun)
     _note_death(state, child, event, crashed, out)
     failures = 0 if child.proven or crashed else child.failures + 1
     again_at = now.monotonic + respawn_delay_s(failures, state.policy.respawn_max_s)
@@ -45,29 +60,29 @@ def on_died(state: EngineState, event: ChildDied, now: Now, out: StepOutput) -> 
             state.spawns.append(PendingSpawn(again_at, pool, failures))
 
 
-def _sort_out(child: Child, event: Died, out: Out) -> tuple[list[Flight], list[Flight]]:
+def _sort_out(child: ChildState, event: ChildDied, out: StepOutput) -> tuple[list[InFlightJob], list[InFlightJob]]:
     """Return the jobs of a dead child that crashed and those that had not started, and deal with the others."""
     running = set(event.running)
-    unbegun: list[Flight] = []
-    crashed: list[Flight] = []
-    for flight in child.flights.values():
-        if flight.lost and flight.seq in running:
-            out.effects.append(Dropped(flight.head))
-        if flight.confirming or flight.lost:
+    unbegun: list[InFlightJob] = []
+    crashed: list[InFlightJob] = []
+    for job in child.in_flight.values():
+        if job.lost and job.seq in running:
+            out.effects.append(Dropped(job.head))
+        if job.confirming or job.lost:
             continue  # the former waits for its confirmation alone, the latter is no longer ours
         # What was seen to begin but is not in its body any more was about to report: that is no crash. But it cannot
         # be run again if it promised to run once, nor if it was being ended.
-        begun = flight.started_at is not None and (flight.acked or flight.final is not None)
-        if begun or flight.seq in running or (event.garbled and flight.acked):
-            crashed.append(flight)
-        elif event.garbled and not flight.concluding and flight.cancel is None:
-            out.items.append(SettleItem(flight.receipt, Release(cause=Cause.UNREADABLE)))
+        begun = job.started_at is not None and (job.acked or job.final is not None)
+        if begun or job.seq in running or (event.garbled and job.acked):
+            crashed.append(job)
+        elif event.garbled and not job.concluding and job.cancel is None:
+            out.items.append(SettleItem(job.receipt, Release(cause=Cause.UNREADABLE)))
         else:
-            unbegun.append(flight)
+            unbegun.append(job)
     return crashed, unbegun
 
 
-def _broken_off(child: Child, now: Now) -> bool:
+def _died_of_interrupt(child: ChildState, now: Now) -> bool:
     """True if a child died of being told to break off a job.
 
     A process signal can arrive after the job has finished and hit the next one. An interrupt that names the job by its
@@ -93,7 +108,7 @@ def _crash(state: EngineState, job: InFlightJob, reason: str, now: Now, out: Ste
         conclude(state, out, now, job, ACK, lost)
     elif innocent:
         cause = Cause.SHUTDOWN if state.over else Cause.NEIGHBOUR
-        out.items.append(SettleItem(flight.receipt, Release(cause=cause)))
+        out.items.append(SettleItem(job.receipt, Release(cause=cause)))
     elif task.acks_late is True and task.reject_on_worker_lost is False:
         conclude(state, out, now, job, ACK, lost)
     else:

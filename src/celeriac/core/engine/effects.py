@@ -134,10 +134,23 @@ class Dropped(Struct, frozen=True, gc=False):
     head: Head
 
 
-class Exit(Struct, frozen=True, gc=False):
+class ExitNode(Struct, frozen=True, gc=False):
     """All is settled and every child is gone: end the node with this code."""
 
     code: int
 
 
-Effect = Union[Take, Spawn, Run, Recall, Interrupt, Kill, Retire, Settle, Secure, Note, Dropped, Exit]
+Effect = Union[
+    RequestMessages,
+    SpawnChild,
+    RunJobs,
+    RecallJobs,
+    InterruptJob,
+    KillChild,
+    RetireChild,
+    Settle,
+    SecureDelivery,
+    LogMessage,
+    Dropped,
+    ExitNode,
+]

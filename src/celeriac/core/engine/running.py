@@ -10,11 +10,30 @@ from msgspec.structs import replace
 from celeriac.core.engine.breaking import enforce_hard_limit, interrupt_job, limits_of, mark_started, terminate
 from celeriac.core.engine.children import begin_retirement, condemn, kill, leave_if_empty
 from celeriac.core.engine.dispatch import recall
-from celeriac.core.engine.effects import Dropped, Interrupt, SettleItem
-from celeriac.core.engine.events import Cancelled, Finished, LeaseLost, Limits, Now, Returned, Started
-from celeriac.core.engine.settling import end_broken, revoke, settle_bare, take_back
-from celeriac.core.engine.staffing import relieve, retire_spare
-from celeriac.core.engine.state import END, EPSILON_S, KILL, RETIRE_WAIT_S, SOFT, SPARE, Child, Flight, Out, State
+from celeriac.core.engine.effects import Dropped, InterruptJob, SettleItem
+from celeriac.core.engine.events import (
+    JobFinished,
+    JobsReturned,
+    JobStarted,
+    LeaseLost,
+    Now,
+    TasksCancelled,
+    TimeLimitsChanged,
+)
+from celeriac.core.engine.settling import finish_interrupted, requeue_jobs, revoke, settle_without_child
+from celeriac.core.engine.staffing import retire_spare, swap_with_spare
+from celeriac.core.engine.state import (
+    END,
+    EPSILON_S,
+    KILL,
+    RETIRE_WAIT_S,
+    SOFT,
+    SPARE,
+    ChildState,
+    EngineState,
+    InFlightJob,
+    StepOutput,
+)
 from celeriac.core.engine.waits import stop_waiting
 from celeriac.model.message import Release
 from celeriac.model.states import FAILURE, RETRY
@@ -42,21 +61,21 @@ def on_finished(state: EngineState, event: JobFinished, now: Now, out: StepOutpu
         child.proven = True
         if job.started_at is not None:
             child.seen -= 1
-            if flight.waiting:
-                stop_waiting(state, child, flight, now, out)
-        if flight.lost:
-            out.effects.append(Dropped(flight.head))
-        elif flight.broken and flight.final is not None and not flight.concluding and event.state in _CUT_SHORT:
-            end_broken(state, out, now, flight, flight.final)
-        elif isinstance(event.verdict, Release) and flight.concluding:
-            settle_bare(out, flight, event.verdict.after_s)  # who depends on its failure path cannot be told now
+            if job.waiting:
+                stop_waiting(state, child, job, now, out)
+        if job.lost:
+            out.effects.append(Dropped(job.head))
+        elif job.broken and job.final is not None and not job.concluding and event.state in _CUT_SHORT:
+            finish_interrupted(state, out, now, job, job.final)
+        elif isinstance(event.verdict, Release) and job.concluding:
+            settle_without_child(out, job, event.verdict.after_s)  # who depends on its failure path cannot be told now
         else:
-            verdict = flight.verdict or event.verdict
-            receipt = None if flight.acked else flight.arrival.delivery.receipt
-            item = SettleItem(receipt, verdict, event.records, event.follow_ups, head=flight.head, passed=event.passed)
+            verdict = job.verdict or event.verdict
+            receipt = None if job.acked else job.arrival.delivery.receipt
+            item = SettleItem(receipt, verdict, event.records, event.follow_ups, head=job.head, passed=event.passed)
             out.items.append(item)
-    if not child.flights and child.home.spares:
-        relieve(state, child, now)
+    if not child.in_flight and child.pool_state.spares:
+        swap_with_spare(state, child, now)
     if event.retiring and not child.retired:
         begin_retirement(state, child, now, out)
     if child.leaving and not child.retired:

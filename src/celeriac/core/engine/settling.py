@@ -7,7 +7,7 @@ from math import inf
 
 from celeriac.core.engine.effects import FinalState, SettleItem
 from celeriac.core.engine.events import Arrival, Now
-from celeriac.core.engine.state import CONCLUDE_WAIT_S, Flight, Out, State
+from celeriac.core.engine.state import CONCLUDE_WAIT_S, EngineState, InFlightJob, StepOutput
 from celeriac.model.history import Cause
 from celeriac.model.message import Ack, Bury, Head, Receipt, Release, Verdict
 from celeriac.model.policy import TaskPolicy
@@ -95,8 +95,8 @@ def conclude(
         release_at=inf if needs_failure_path(job) and not again else now.monotonic + CONCLUDE_WAIT_S,
         final=final,
         verdict=verdict,
-        tries=flight.tries,
-        ran=flight.ran if flight.concluding else not again,
+        tries=job.tries,
+        ran=job.ran if job.concluding else not again,
     )
     if state.over:
         settle_without_child(out, concluding)
@@ -120,17 +120,17 @@ def settle_without_child(out: StepOutput, job: InFlightJob, after_s: float = 0.0
     assert final is not None, "a concluding job must have a final state"
     if needs_failure_path(job):
         crashed = isinstance(verdict, Bury) and verdict.crashed
-        cause = Cause.NOT_STORED if flight.ran and not crashed else Cause.NONE
-        out.items.append(SettleItem(flight.receipt, Release(after_s, crashed, cause)))
+        cause = Cause.NOT_STORED if job.ran and not crashed else Cause.NONE
+        out.items.append(SettleItem(job.receipt, Release(after_s, crashed, cause)))
     else:
         settle_final(out, job, verdict, final)
 
 
-def end_broken(state: State, out: Out, now: Now, flight: Flight, final: Final) -> None:
+def finish_interrupted(state: EngineState, out: StepOutput, now: Now, job: InFlightJob, final: FinalState) -> None:
     """End a run that was ended from here, by a limit or by request."""
-    again = final.error == "TimeLimitExceeded" and flight.task.acks_on_timeout is False
-    if again and not flight.acked:
-        out.items.append(SettleItem(flight.receipt, Release(cause=Cause.TIME_LIMIT)))
+    again = final.error == "TimeLimitExceeded" and job.task.acks_on_timeout is False
+    if again and not job.acked:
+        out.items.append(SettleItem(job.receipt, Release(cause=Cause.TIME_LIMIT)))
     else:
         conclude(state, out, now, job, ACK, final)
 

@@ -41,7 +41,7 @@ def new_chain(nodes: Sequence[Node]) -> Chain:
 def _as_group(node: Node) -> Group | None:
     """Return the node as a group if it is a non-empty group, or a chord without a body; otherwise None."""
     if isinstance(node, Chord) and is_empty(node.body):
-        node = opened(node)[0]
+        node = split_chord(node)[0]
     return node if isinstance(node, Group) and not is_empty(node) else None
 
 
@@ -50,7 +50,7 @@ def _joined(steps: list[Node]) -> tuple[Node, ...]:
     done: list[Node] = []  # in reverse
     for step in reversed(steps):
         node = step
-        if done and ends_wide(node):
+        if done and ends_in_group(node):
             node = _followed(node, done.pop())
         done.append(node)
     return tuple(reversed(done))

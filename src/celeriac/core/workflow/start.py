@@ -203,20 +203,22 @@ def _begin_chord(chord: Chord, rest: Following | None, binder: PlanBuilder | Non
         yield from starts(as_part(member, place), binder=binder)
 
 
-def streamed_starts(chord: Chord, members: Iterable[Node], binder: Binder | None) -> Iterator[Sequence[Start]]:
+def streamed_starts(
+    chord: Chord, members: Iterable[Node], binder: PlanBuilder | None
+) -> Iterator[Sequence[StartAction]]:
     """Begin a frozen chord whose frozen members arrive one at a time. Each item holds the starts of one member.
 
     The size is known only at the end, and must be stored before the last member is counted. So each member is held back
     until the next one has arrived, and until the end the chord has a size that is never reached.
     """
-    header, body = opened(chord)
+    header, body = split_chord(chord)
     group_id = header.options["task_id"]
     flat = (each for member in members for each in flat_members(replace(header, members=(member,))))
     seen = list(islice(flat, 1))
     if not seen:
         yield tuple(starts(body, ([],), binder=binder))
         return
-    unfinished = Join(group_id, _SIZE_UNKNOWN)
+    unfinished = BeginChord(group_id, _SIZE_UNKNOWN)
     place = _header_place(unfinished, body, None, seen[0], binder)
     yield (unfinished,)
     for member in flat:
@@ -225,21 +227,23 @@ def streamed_starts(chord: Chord, members: Iterable[Node], binder: Binder | None
     yield (_join_of(group_id, seen), *starts(as_part(seen[-1], place), binder=binder))
 
 
-def _join_of(group_id: str, members: Sequence[Node]) -> Join:
+def _join_of(group_id: str, members: Sequence[Node]) -> BeginChord:
     handles = [handle for handle in map(handle_of, members) if handle is not None]
     is_deep = any(handle.members is not None for handle in handles)
     size = sum(1 for member in members for _ in part_ids(member))
-    return Join(group_id, size, Handle(group_id, members=tuple(handles)) if is_deep else None)
+    return BeginChord(group_id, size, Handle(group_id, members=tuple(handles)) if is_deep else None)
 
 
-def _header_place(join: Join, body: Node, rest: Following | None, first: Node, binder: Binder | None) -> dict[str, Any]:
+def _header_place(
+    join: BeginChord, body: Node, rest: Following | None, first: Node, binder: PlanBuilder | None
+) -> dict[str, Any]:
     """Return the options that make a task a part of this chord."""
     if not _is_part(body):
         body = _placed(body, {"group_id": join.group_id})
     return {"group_id": join.group_id, "chord": _behind_header(body, rest, first, join.size, binder)}
 
 
-def _behind_header(body: Node, rest: Following | None, first: Node, size: int, binder: Binder | None) -> Any:
+def _behind_header(body: Node, rest: Following | None, first: Node, size: int, binder: PlanBuilder | None) -> Any:
     """What the parts of a header carry: the body, which knows what follows it, or a bookmark for both."""
     head, *later = chain_of((body,)).steps if isinstance(body, (Chain, Chord)) else (body,)
     behind = (*(rest or ()), *reversed(later))
