@@ -17,7 +17,7 @@ from celeriac import Celeriac
 from celeriac.model.clock import SystemClock
 from celeriac.model.logical_clock import LogicalClock
 from celeriac.worker.config import EventOptions
-from celeriac.worker.emitter import Emitter
+from celeriac.worker.emitter import EventEmitter
 from celeriac.worker.link import Committer, Link
 from celeriac.worker.threads import Keeper, Mailbox
 
@@ -44,7 +44,7 @@ class IdleNode:
         mailbox = Mailbox()
         self._keeper = Keeper(self._broker, LEASE_S, tuple, self._clock.monotonic, mailbox, self._clock, _trouble)
         options = EventOptions(version="bench", heartbeat_s=None if "--without-heartbeat" in sys.argv else 2.0)
-        self._emitter = Emitter(f"idle{number}@bench", options, self._broker, LogicalClock(), self._clock)
+        self._emitter = EventEmitter(f"idle{number}@bench", options, self._broker, LogicalClock(), self._clock)
         self._ear = self._broker.subscribe(["celery.pidbox"])
 
     def start(self) -> None:

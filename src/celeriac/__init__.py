@@ -1,4 +1,4 @@
-"""Celeriac: a distributed task queue. Tasks are sent, run and answered; nothing is lost when a process is killed."""
+"""Celeriac: a distributed task queue that loses no task when a process is killed."""
 
 from __future__ import annotations
 

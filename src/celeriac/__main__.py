@@ -1,4 +1,4 @@
-"""``python -m celeriac`` is the program ``celeriac``."""
+"""Entry point for ``python -m celeriac``, equivalent to the ``celeriac`` command."""
 
 from __future__ import annotations
 

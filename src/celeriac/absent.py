@@ -1,4 +1,4 @@
-"""What Celery's app has and this one has not: asked for it, the app says what stands in its place."""
+"""Error hints for attributes of Celery's app that `Celeriac` does not have."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import ClassVar
 
 from celeriac.model.instead import MissingAttributeHints
 
-_LATER = {
+_PLANNED = {
     "Beat": "schedules",
     "add_periodic_task": "schedules",
     "on_after_configure": "signals",
@@ -17,21 +17,21 @@ _LATER = {
     "steps": "bootsteps",
     "user_options": "bootsteps",
 }
-"""With what it comes, in a later version."""
+"""Attribute name to the planned feature that will provide it."""
 
-_INSTEAD = {
+_ALTERNATIVES = {
     "amqp": "use the settings task_queues and task_routes",
-    "loader": "settings are read by config_from_object(), modules of tasks are named by include and imported by load_tasks()",
+    "loader": "use config_from_object() to read settings, and the setting include with load_tasks() to import tasks",
     "log": "use celeriac.utils.log, and the settings worker_log_format and worker_task_log_format",
-    "select_queues": "name the queues when a worker is started: -Q, or worker_config(queues=...)",
-    "subclass_with_self": "derive from the class itself, such as celeriac.AsyncResult, and hand it app=",
+    "select_queues": "choose the queues when you start a worker, with -Q or worker_config(queues=...)",
+    "subclass_with_self": "subclass the class directly, for example celeriac.AsyncResult, and pass app= to it",
 }
 
 
 class LacksSome(MissingAttributeHints):
-    """An app that knows what it lacks."""
+    """Mixin that suggests an alternative when an unsupported Celery attribute is accessed."""
 
     instead: ClassVar[Mapping[str, str]] = {
-        **{name: f"it comes with {part}, in a later version" for name, part in _LATER.items()},
-        **_INSTEAD,
+        **{name: f"support for {part} is planned for a later version" for name, part in _PLANNED.items()},
+        **_ALTERNATIVES,
     }

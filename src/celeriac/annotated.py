@@ -1,10 +1,11 @@
-"""Models in the annotations of a task: the call checks them and sends plain data, the worker makes them again.
+"""Conversion of task arguments and results that are annotated as models.
 
-A call whose arguments would not arrive equal is refused. Under pickle nothing is checked or converted.
-A task whose annotations name no model pays nothing for this, neither at a call nor at a run.
+The caller validates the models and sends plain data; the worker rebuilds them. A call is rejected if its arguments
+would not arrive equal. With pickle nothing is checked or converted. A task whose annotations name no model has no
+overhead, either when it is called or when it runs.
 """
 
-# An app and its tasks know each other's types; at run time the imports go one way.
+# The import cycle is for type annotations only; runtime imports go one way.
 # pyright: reportImportCycles=false
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import wraps
 from typing import TYPE_CHECKING, Any
 
-from celeriac.converters import Converter, converter_of, import_pydantic, models_in
+from celeriac.converters import Converter, import_pydantic, make_converter, models_in
 from celeriac.model.context import get_current_run
 from celeriac.model.errors import EncodeError
 from celeriac.model.introspection import resolved_hints, signature_of
@@ -35,48 +36,56 @@ _ADVICE = "annotate the exact class and make its fields serializable, pass plain
 
 
 def may_name_models(function: Callable[..., Any]) -> bool:
-    """False if a quick look shows that no annotation can be a model."""
+    """Return False if a cheap check shows that none of the function's annotations can be a model."""
     try:
-        notes = getattr(function, "__annotations__", None) or {}
-        return not all(_is_plain(note) for note in notes.values())
+        declared = getattr(function, "__annotations__", None) or {}
+        return not all(_is_plain(annotation) for annotation in declared.values())
     except Exception:  # noqa: BLE001 - from Python 3.14 on this evaluates the annotations, which are user code
         return True
 
 
-def _is_plain(note: Any) -> bool:
-    return _PLAIN.issuperset(re.findall(r"\w+", note)) if isinstance(note, str) else note in _PLAIN_TYPES
+def _is_plain(annotation: Any) -> bool:
+    return (
+        _PLAIN.issuperset(re.findall(r"\w+", annotation)) if isinstance(annotation, str) else annotation in _PLAIN_TYPES
+    )
 
 
-class Models:
-    """The parameters of one function that are models, and its result if that is one.
+class TaskModels:
+    """The converters for the parameters and the return value of one task function.
 
-    :param name: the task's name, for errors
-    :param skip_first: True if the first parameter is the task itself
+    Args:
+        function: The task's body.
+        name: The task's name, for error messages.
+        skip_first: Whether the first parameter is the task itself.
     """
 
     def __init__(self, function: Callable[..., Any], name: str, skip_first: bool = False) -> None:
         self._name = name
         hints = resolved_hints(function)
-        self.result = converter_of(hints.pop("return", None))
+        self.result = make_converter(hints.pop("return", None))
         # Where the annotation is ambiguous the data stays plain, so a call with an instance is refused.
-        found = {each: converter_of(note) or _unchanged for each, note in hints.items() if models_in(note)}
+        found = {
+            each: make_converter(annotation) or _unchanged
+            for each, annotation in hints.items()
+            if models_in(annotation)
+        }
         parameters = list(signature_of(function).parameters.values())[int(skip_first) :] if found else []
         self._by_name: dict[str, Converter | None] = {}
-        self._by_place: list[tuple[str, Converter | None]] = []
-        self._others_by_place: tuple[str, Converter | None] = ("", None)
-        self._others_by_name: Converter | None = None
+        self._by_position: list[tuple[str, Converter | None]] = []
+        self._var_positional: tuple[str, Converter | None] = ("", None)
+        self._var_keyword: Converter | None = None
         for one in parameters:
-            made = found.get(one.name)
-            if made is not None and one.default is None:
-                made = _or_none(made)
+            converter = found.get(one.name)
+            if converter is not None and one.default is None:
+                converter = _or_none(converter)
             if one.kind is one.VAR_POSITIONAL:
-                self._others_by_place = (one.name, made)
+                self._var_positional = (one.name, converter)
             elif one.kind is one.VAR_KEYWORD:
-                self._others_by_name = made
+                self._var_keyword = converter
             else:
                 if one.kind is not one.KEYWORD_ONLY:
-                    self._by_place.append((one.name, made))
-                self._by_name[one.name] = made
+                    self._by_position.append((one.name, converter))
+                self._by_name[one.name] = converter
         self.has_parameters = bool(found)
 
     def plain(
@@ -103,10 +112,10 @@ class Models:
         return self._converted(args, kwargs, convert)
 
     def check(self, args: Sequence[Any], kwargs: Mapping[str, Any], serializer: str) -> None:
-        """Check only the arguments that hold model instances; the worker checks plain data.
+        """Check only the arguments that contain model instances; the worker checks plain data.
 
         Raises:
-            EncodeError: One of them would not arrive equal.
+            EncodeError: An argument would not arrive equal.
         """
         used = serializer_named(serializer)
 
@@ -144,8 +153,8 @@ class Models:
         if changed is not None:
             raise EncodeError(f"{self._name}: {changed}; {_ADVICE}")
 
-    def made(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple[Sequence[Any], Mapping[str, Any]]:
-        """Return the arguments of the current run as the body wants them.
+    def load_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple[Sequence[Any], Mapping[str, Any]]:
+        """Return the arguments of the current run with plain data converted to the annotated models.
 
         Raises:
             TypeError: An argument does not fit its annotation. The message names the field.
@@ -165,24 +174,24 @@ class Models:
     def _converted(
         self, args: Sequence[Any], kwargs: Mapping[str, Any], convert: Callable[[str, Converter, Any], Any]
     ) -> tuple[Sequence[Any], Mapping[str, Any]]:
-        places = [*self._by_place, *[self._others_by_place] * (len(args) - len(self._by_place))]
+        positions = [*self._by_position, *[self._var_positional] * (len(args) - len(self._by_position))]
         new_args = [
             value if make is None else convert(name, make, value)
-            for value, (name, make) in zip(args, places, strict=False)
+            for value, (name, make) in zip(args, positions, strict=False)
         ]
         new_kwargs = {}
         for name, value in kwargs.items():
-            make = self._by_name.get(name) if name in self._by_name else self._others_by_name
+            make = self._by_name.get(name) if name in self._by_name else self._var_keyword
             new_kwargs[name] = value if make is None else convert(name, make, value)
         return new_args, new_kwargs
 
-    def around(self, body: Callable[..., Any]) -> Callable[..., Any]:
+    def wrap(self, body: Callable[..., Any]) -> Callable[..., Any]:
         """Wrap the body so that it can be called with plain data, and so that its result is checked."""
 
         def call(*args: Any, **kwargs: Any) -> Any:
             if self.result is not None and (run := get_current_run()) is not None:
                 run.check_result = self.check_result
-            args_made, kwargs_made = self.made(args, kwargs)
+            args_made, kwargs_made = self.load_arguments(args, kwargs)
             return body(*args_made, **kwargs_made)
 
         return call
@@ -197,8 +206,10 @@ def _or_none(make: Converter) -> Converter:
 
 
 def as_annotated(app: Celeriac, name: str, value: Any) -> Any:
-    """The result of a task as its annotation has it, if this process knows the task; a value that does not fit stays as
-    it is."""
+    """Convert a task's result to its annotated return type.
+
+    The value is returned unchanged if the task is not registered in this process or the value does not fit.
+    """
     task = app.tasks.get(name)
     models = None if task is None else task.models()
     if models is None or models.result is None or is_pickle(serializer_named(app.conf["result_serializer"])):
@@ -209,9 +220,14 @@ def as_annotated(app: Celeriac, name: str, value: Any) -> Any:
         return value
 
 
-def validated(function: Callable[..., Any], name: str, app: Celeriac, options: Mapping[str, Any]) -> Callable[..., Any]:
-    """The function with Celery's option ``pydantic=True``: models are made of its arguments at each call, also a plain
-    one, and a model that it returns as annotated is dumped. `options` are those of the task."""
+def with_pydantic_validation(
+    function: Callable[..., Any], name: str, app: Celeriac, options: Mapping[str, Any]
+) -> Callable[..., Any]:
+    """Wrap a task function to implement Celery's ``pydantic=True`` option.
+
+    The wrapper validates the arguments into models on every call, including direct calls, and dumps a returned model
+    that matches the return annotation. `options` are the task's options.
+    """
     pydantic = import_pydantic()
     strict = options.get("pydantic_strict", False)
     context = {**(options.get("pydantic_context") or {}), "celery_app": app, "celery_task_name": name}
@@ -220,11 +236,13 @@ def validated(function: Callable[..., Any], name: str, app: Celeriac, options: M
     hints = resolved_hints(function)
     wanted = hints.pop("return", None)
     classes = {
-        each: found for each, note in hints.items() if (found := _only_model(note, pydantic.BaseModel)) is not None
+        each: found
+        for each, annotation in hints.items()
+        if (found := _only_model(annotation, pydantic.BaseModel)) is not None
     }
     result = _only_model(wanted, pydantic.BaseModel)
 
-    def made(args: Sequence[Any], kwargs: Mapping[str, Any]) -> inspect.BoundArguments:
+    def validate(args: Sequence[Any], kwargs: Mapping[str, Any]) -> inspect.BoundArguments:
         bound = signature.bind(*args, **kwargs)
         for each, cls in classes.items():
             value = bound.arguments.get(each)
@@ -239,22 +257,22 @@ def validated(function: Callable[..., Any], name: str, app: Celeriac, options: M
 
         @wraps(function)
         async def call_later(*args: Any, **kwargs: Any) -> Any:
-            bound = made(args, kwargs)
+            bound = validate(args, kwargs)
             return dumped(await function(*bound.args, **bound.kwargs))
 
         return call_later
 
     @wraps(function)
     def call(*args: Any, **kwargs: Any) -> Any:
-        bound = made(args, kwargs)
+        bound = validate(args, kwargs)
         return dumped(function(*bound.args, **bound.kwargs))
 
     return call
 
 
-def _only_model(note: Any, base: type) -> Any:
-    """The model that an annotation is, or is beside None."""
-    inner = [one for one in typing.get_args(note) if one is not type(None)]
-    if len(inner) == 1 and type(None) in typing.get_args(note):
-        note = inner[0]
-    return note if isinstance(note, type) and issubclass(note, base) else None
+def _only_model(annotation: Any, base: type) -> Any:
+    """Return the model class of a ``Model`` or ``Model | None`` annotation, otherwise None."""
+    inner = [one for one in typing.get_args(annotation) if one is not type(None)]
+    if len(inner) == 1 and type(None) in typing.get_args(annotation):
+        annotation = inner[0]
+    return annotation if isinstance(annotation, type) and issubclass(annotation, base) else None

@@ -1,9 +1,9 @@
-"""Checks the models in a call and in the calls that travel inside its message: later steps, callbacks, map items.
+"""Validation of the models in a call and in the calls embedded in its message: later steps, callbacks, map items.
 
-A worker gets them as plain data and cannot tell what they were, so the sender has to check.
+A worker receives them as plain data and cannot know their original types, so the producer has to check them.
 """
 
-# An app and its tasks know each other's types; at run time the imports go one way.
+# The import cycle is for type annotations only; runtime imports go one way.
 # pyright: reportImportCycles=false
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from celeriac.model.call import Call
 from celeriac.model.canvas import NODES, Chain, Chord, Leaf, Node, parts_of
 from celeriac.model.errors import EncodeError
-from celeriac.settled import MAP_TASKS, Settled, settle_by_name
+from celeriac.settled import MAP_TASKS, ResolvedOptions, resolve_options_by_name
 from celeriac.wire.models import holds_model
 from celeriac.wire.serializers import is_pickle, serializer_named
 from celeriac.wire.signatures import node_of
@@ -36,15 +36,15 @@ def check_workflow(app: Celeriac, workflow: Node) -> None:
     _check_steps(app, [(workflow, False)], carrier)
 
 
-def with_models(app: Celeriac, settled: Settled, call: Call) -> Call:
-    """Check the models in a call and return it as it is sent. Raises like `Models.plain`."""
+def with_models(app: Celeriac, resolved: ResolvedOptions, call: Call) -> Call:
+    """Check the models in a call and return the call in the form that is sent. Raises like `TaskModels.plain`."""
     _check_embedded(app, call)
-    if settled.models is None:
+    if resolved.models is None:
         return call
-    if settled.by_name:
-        settled.models.check(call.args, call.kwargs, call.serializer)
+    if resolved.by_name:
+        resolved.models.check(call.args, call.kwargs, call.serializer)
         return call
-    args, kwargs = settled.models.plain(call.args, call.kwargs, call.serializer)
+    args, kwargs = resolved.models.plain(call.args, call.kwargs, call.serializer)
     return replace(call, args=args, kwargs=kwargs)
 
 
@@ -54,14 +54,14 @@ def _check_embedded(app: Celeriac, call: Call) -> None:
     _check_steps(app, [(link, True) for link in links if isinstance(link, NODES)], call.serializer)
     if call.task in MAP_TASKS and holds_model(call.kwargs.get("it")):
         leaf = node_of(call.kwargs.get("task"))
-        if isinstance(leaf, Leaf) and (models := settle_by_name(app, leaf.task).models) is not None:
+        if isinstance(leaf, Leaf) and (models := resolve_options_by_name(app, leaf.task).models) is not None:
             for item in call.kwargs["it"]:
                 args = (item,) if call.task == "celery.map" else item
                 models.check((*args, *leaf.args), leaf.kwargs, call.serializer)
 
 
 def _check_steps(app: Celeriac, pending: list[tuple[Node, bool]], carrier: str) -> None:
-    """Check nodes; the flag beside each says whether it is sent later, with a result in front of its arguments."""
+    """Check workflow nodes, each paired with whether it is sent later with a result prepended to its arguments."""
     while pending:
         node, follows = pending.pop()
         if isinstance(node, Leaf):
@@ -85,11 +85,11 @@ def _check_leaf(app: Celeriac, leaf: Leaf, carrier: str) -> None:
     own = _serializer_of(app, leaf)
     if is_pickle(serializer_named(own)) and not is_pickle(serializer_named(carrier)):
         raise EncodeError(
-            f"{leaf.task} uses pickle, but its arguments travel in a {carrier} message first, which turns models into "
-            "mappings; give the first task serializer='pickle', too"
+            f"{leaf.task} uses pickle, but its arguments are first embedded in a {carrier} message, which turns models "
+            "into mappings; give the first task serializer='pickle', too"
         )
     models.check(leaf.args if leaf.immutable else (None, *leaf.args), leaf.kwargs, own)
 
 
 def _serializer_of(app: Celeriac, leaf: Leaf) -> str:
-    return str(leaf.options.get("serializer") or settle_by_name(app, leaf.task).serializer.name)
+    return str(leaf.options.get("serializer") or resolve_options_by_name(app, leaf.task).serializer.name)

@@ -1,6 +1,6 @@
-"""`task_annotations`: options and methods that the settings put on tasks whose code says otherwise, or that are not yours."""
+"""The `task_annotations` setting, which overrides options and methods of tasks from the configuration."""
 
-# An app and its tasks know each other's types; at run time the imports go one way.
+# The import cycle is for type annotations only; runtime imports go one way.
 # pyright: reportImportCycles=false
 
 from __future__ import annotations
@@ -16,54 +16,57 @@ from celeriac.settings_source import resolve
 if TYPE_CHECKING:
     from celeriac.task import Task
 
-EVERY = "*"
-"""The key of a mapping for what is put on every task."""
-AROUND = "@"
-"""Begins the name of a method that is decorated, not replaced."""
+ALL_TASKS = "*"
+"""The mapping key whose annotations apply to every task."""
+DECORATOR_PREFIX = "@"
+"""Prefix that marks a method to be decorated instead of replaced."""
 
 
 def annotate(task: Task[Any, Any], annotations: Any) -> None:
-    """Put on `task` what these annotations say of it. A function becomes a method; under ``"@run"`` a decorator is given
-    the method that is there.
+    """Apply the matching annotations to `task`.
 
-    Raises ImproperlyConfigured for what are no annotations, UnknownOption for a misspelt option.
+    A function becomes a method. A key such as ``"@run"`` names a decorator for the existing method.
+
+    Raises:
+        ImproperlyConfigured: `annotations` is malformed.
+        UnknownOption: An option name is misspelled.
     """
-    for wanted in _wanted(task, annotations):
+    for wanted in _matching_annotations(task, annotations):
         for name, value in wanted.items():
-            if name.startswith(AROUND):
-                plain = name[len(AROUND) :]
-                _put(task, plain, _decorated(task, plain, value))
+            if name.startswith(DECORATOR_PREFIX):
+                plain = name[len(DECORATOR_PREFIX) :]
+                _set_attribute(task, plain, _decorated(task, plain, value))
             else:
                 check_name(name, TASK_OPTIONS, "task option in task_annotations")
-                _put(task, name, MethodType(value, task) if isinstance(value, FunctionType) else value)
+                _set_attribute(task, name, MethodType(value, task) if isinstance(value, FunctionType) else value)
 
 
-def _put(task: Task[Any, Any], name: str, value: Any) -> None:
+def _set_attribute(task: Task[Any, Any], name: str, value: Any) -> None:
     if name in {"name", "app", "bind", "__call__"}:
         raise ImproperlyConfigured(
-            f"setting task_annotations: {name!r} of a task cannot be replaced; for its body say 'run'"
+            f"setting task_annotations: {name!r} of a task cannot be replaced; to replace the task's body, use 'run'"
         )
     setattr(task, name, value)
 
 
 def _decorated(task: Task[Any, Any], name: str, decorator: Any) -> Any:
-    there = getattr(task, name, None)
-    if not callable(there) or not callable(decorator):
+    existing = getattr(task, name, None)
+    if not callable(existing) or not callable(decorator):
         raise ImproperlyConfigured(
-            f"setting task_annotations: {AROUND}{name} wants a decorator, for a method that {task.name} has"
+            f"setting task_annotations: {DECORATOR_PREFIX}{name} must be a decorator, for a method that {task.name} has"
         )
-    return decorator(there)
+    return decorator(existing)
 
 
-def _wanted(task: Task[Any, Any], annotations: Any) -> Iterator[Mapping[str, Any]]:
-    """What is said of the task, in order; what is said of it by name comes after what is said of all."""
+def _matching_annotations(task: Task[Any, Any], annotations: Any) -> Iterator[Mapping[str, Any]]:
+    """Yield the annotations for the task in order; within each source, those for all tasks come first."""
     for item in annotations if isinstance(annotations, (list, tuple)) else (annotations,):
         source = resolve(item)
         source = source() if isinstance(source, type) else source
         if isinstance(source, Mapping):
-            found = (source.get(EVERY), source.get(task.name))
+            found = (source.get(ALL_TASKS), source.get(task.name))
         elif hasattr(source, "annotate") or hasattr(source, "annotate_any"):
-            found = (_asked(source, "annotate_any"), _asked(source, "annotate", task))
+            found = (_call_if_defined(source, "annotate_any"), _call_if_defined(source, "annotate", task))
         else:
             raise ImproperlyConfigured(
                 f"setting task_annotations: {item!r} is neither a mapping of task names nor an object with annotate()"
@@ -73,7 +76,7 @@ def _wanted(task: Task[Any, Any], annotations: Any) -> Iterator[Mapping[str, Any
                 yield each
 
 
-def _asked(source: Any, method: str, *args: Any) -> Mapping[str, Any] | None:
+def _call_if_defined(source: Any, method: str, *args: Any) -> Mapping[str, Any] | None:
     ask = getattr(source, method, None)
     found: Mapping[str, Any] | None = None if ask is None else ask(*args)
     return found

@@ -1,9 +1,9 @@
-"""`Celeriac`: the application. It holds settings and tasks, sends, and reads results.
+"""The `Celeriac` application, which holds settings and tasks, sends tasks and reads results.
 
-It needs no configuration: without any, messages and results are kept in ``celeriac.db`` in the working directory.
+Configuration is optional: by default, messages and results are stored in ``celeriac.db`` in the working directory.
 """
 
-# An app and its tasks know each other's types; at run time the imports go one way.
+# The import cycle is for type annotations only; runtime imports go one way.
 # pyright: reportImportCycles=false
 
 from __future__ import annotations
@@ -22,15 +22,15 @@ from celeriac.core.route import Router
 from celeriac.current import (
     get_current_task,
     get_current_worker_task,
-    join,
-    offer_default,
+    register_app,
     set_current,
     set_default,
-    unset,
+    set_default_app_factory,
+    unset_current,
 )
 from celeriac.decorating import MakesTasks
-from celeriac.large_bodies import lightener, make_blobs
-from celeriac.loading import Discovery, make_router, read_default_module, zone_of
+from celeriac.large_bodies import make_blobs, make_body_offloader
+from celeriac.loading import TaskDiscovery, make_router, read_default_module, resolve_timezone
 from celeriac.model.clock import AppClock, SystemClock
 from celeriac.model.errors import ImproperlyConfigured
 from celeriac.model.large import BLOB
@@ -38,13 +38,13 @@ from celeriac.model.logical_clock import LogicalClock
 from celeriac.model.message import Record
 from celeriac.model.ports import Backend, Broker
 from celeriac.model.run import Runnable
-from celeriac.on_loops import NoticingBlock
+from celeriac.on_loops import LoopAwareBatchBlock
 from celeriac.registry import TaskRegistry
 from celeriac.reporting import bugreport
 from celeriac.result import AsyncResult as Result
 from celeriac.result import ResultBase
 from celeriac.result import ResultSet as Results
-from celeriac.results.groups import GroupsOf
+from celeriac.results.groups import BoundGroupResult
 from celeriac.results.store import DisabledBackend, ResultStore
 from celeriac.security import SignsMessages
 from celeriac.sending import send_by_name
@@ -54,30 +54,38 @@ from celeriac.starting import Starts
 from celeriac.stores_of import make_backend, make_broker, result_formats
 from celeriac.task import Task as BaseTask
 from celeriac.wire.records import ResultMeta, decode_record
-from celeriac.worker.sender import Sender
-from celeriac.worker.watcher import Watcher
+from celeriac.worker.sender import MessageProducer
+from celeriac.worker.watcher import ResultConsumer
 
 if TYPE_CHECKING:
     from celeriac.controlling import Control
     from celeriac.eventing import Events
     from celeriac.worker.config import WorkerConfig
 
-_NO_MEANING = frozenset({"amqp", "events", "log", "control", "loader", "fixups", "tasks"})
-"""Parts of Celery's app that are replaced by class there, and are no parts here."""
+_UNSUPPORTED_ARGUMENTS = frozenset({"amqp", "events", "log", "control", "loader", "fixups", "tasks"})
+"""Arguments of Celery's app that replace components which Celeriac does not have."""
 
 
 class Celeriac(MakesTasks, SignsByName, SignsMessages, Starts, Connects, LacksSome):
-    """One application.
+    """A Celeriac application: the entry point for defining tasks, sending them and reading their results.
 
-    :param main: name that stands for ``__main__`` in the names of tasks
-    :param broker: address where messages wait; default ``sqlite:///celeriac.db``
-    :param backend: address where results are kept; default: the broker's, ``disabled`` keeps none
-    :param include: modules the worker imports
-    :param config_source: as for `config_from_object`
-    :param task_cls: base class of all tasks, or its dotted name
-    :param namespace: prefix of the names in the configuration, such as ``CELERY``
-    :param strict_typing: False: arguments are not checked at the call
-    :param settings: every other keyword is a setting
+    Args:
+        main: The name that replaces ``__main__`` in generated task names.
+        broker: The broker URL. Defaults to ``sqlite:///celeriac.db``.
+        backend: The result backend URL, or ``"disabled"`` to store no results. Defaults to the broker's URL if the
+            broker can store results.
+        include: Modules that a worker imports at startup.
+        config_source: A configuration source, as for `config_from_object`.
+        set_as_current: Whether to make this app the current app.
+        task_cls: The base class of all tasks, or its dotted name.
+        namespace: The prefix of setting names in the configuration source, such as ``CELERY``.
+        strict_typing: Whether to check a call's arguments against the task's signature before sending.
+        changes: Settings that override the configuration source.
+        autofinalize: If False, `finalize` must be called before `tasks` is used.
+        **settings: Further settings by name, such as ``task_serializer="json"``.
+
+    Raises:
+        ImproperlyConfigured: A setting is misspelled or has an invalid value.
     """
 
     def __init__(
@@ -96,9 +104,9 @@ class Celeriac(MakesTasks, SignsByName, SignsMessages, Starts, Connects, LacksSo
         autofinalize: bool = True,
         **settings: Any,
     ) -> None:
-        for name in _NO_MEANING & settings.keys():
+        for name in _UNSUPPORTED_ARGUMENTS & settings.keys():
             if settings.pop(name):
-                raise ImproperlyConfigured(f"Celeriac({name}=...) has no meaning here; leave it out")
+                raise ImproperlyConfigured(f"Celeriac({name}=...) is not supported; remove the argument")
         self.main = main
         self.strict_typing = strict_typing
         self.autofinalize = autofinalize
@@ -110,27 +118,33 @@ class Celeriac(MakesTasks, SignsByName, SignsMessages, Starts, Connects, LacksSo
         self.conf = Settings({**(changes or {}), **settings, **given}, self._load_configuration)
         self._task_cls = task_cls
         self._tasks = TaskRegistry()
-        self._discoveries: list[Discovery] = []
+        self._discoveries: list[TaskDiscovery] = []
         self._router: tuple[int, Router] | None = None
         self._accepted: tuple[int, frozenset[str]] = (-1, frozenset())
-        self.settled_names: dict[str, Any] = {}  # see `settled.settle_by_name`
+        self.options_by_name: dict[str, Any] = {}  # cache of `resolve_options_by_name`
         self.clock = LogicalClock()
         self.times: AppClock = SystemClock()
-        """What time it is for its calls."""
-        self.sender = Sender(self._make_open_broker)
-        self.watcher = Watcher(self.make_backend)
+        """The clock that timestamps and schedules this app's calls."""
+        self.sender = MessageProducer(self._make_open_broker)
+        self.watcher = ResultConsumer(self.make_backend)
         self._backend = ResultStore(self)
         if set_as_current:
             self.set_current()
-        join(self)
+        register_app(self)
 
     # configuration
 
     def config_from_object(
         self, obj: Any, silent: bool = False, force: bool = False, namespace: str | None = None
     ) -> None:
-        """Configure from a module, class, object, mapping, or the dotted name of one. What was configured before is
-        forgotten. It is read at the first use of `conf`, with `force` at once."""
+        """Load the configuration from an object, replacing the previous configuration.
+
+        Args:
+            obj: A module, class, object or mapping, or the dotted name of one.
+            silent: Whether to ignore an ImportError for a dotted name.
+            force: Read the configuration now instead of on the first use of `conf`.
+            namespace: Read only names with this prefix, such as ``CELERY``.
+        """
         self._config_source = obj
         self.namespace = namespace if namespace is not None else self.namespace
         self.conf.reload(lambda: self._load_configuration(silent=silent))
@@ -140,8 +154,20 @@ class Celeriac(MakesTasks, SignsByName, SignsMessages, Starts, Connects, LacksSo
     def config_from_envvar(
         self, variable_name: str, silent: bool = False, force: bool = False, namespace: str | None = None
     ) -> bool:
-        """Configure from the module that an environment variable names. Raises ImproperlyConfigured if it is not set,
-        unless `silent`."""
+        """Load the configuration from the module named by an environment variable.
+
+        Args:
+            variable_name: The environment variable.
+            silent: Whether to ignore an unset variable or an ImportError.
+            force: Read the configuration now instead of on the first use of `conf`.
+            namespace: Read only names with this prefix, such as ``CELERY``.
+
+        Returns:
+            Whether the variable is set.
+
+        Raises:
+            ImproperlyConfigured: The variable is not set and `silent` is False.
+        """
         name = os.environ.get(variable_name)
         if not name:
             if silent:
@@ -153,7 +179,11 @@ class Celeriac(MakesTasks, SignsByName, SignsMessages, Starts, Connects, LacksSo
         return True
 
     def add_defaults(self, defaults: Mapping[str, Any] | Callable[[], Mapping[str, Any]]) -> None:
-        """Values for settings that nobody configures."""
+        """Add default values for settings that are not configured.
+
+        Args:
+            defaults: A mapping of settings, or a function that returns one and is called lazily.
+        """
         self.conf.add_defaults(defaults)
 
     def _load_configuration(self, silent: bool = False) -> Mapping[str, Any]:
@@ -168,38 +198,49 @@ class Celeriac(MakesTasks, SignsByName, SignsMessages, Starts, Connects, LacksSo
         return read_source(source, self.namespace)
 
     def version(self) -> int:
-        """Grows whenever settings change, and in a forked process: what was settled before holds no longer."""
+        """Return a counter that grows when a setting changes or the process forks, invalidating cached options."""
         return int(self.conf.version) + self.sender.generation
 
     @property
     def timezone(self) -> tzinfo | None:
-        """The zone of times without one; None is the machine's own."""
-        return zone_of(self.conf["timezone"], bool(self.conf["enable_utc"]))
+        """The time zone of naive datetimes, or None for the system's local time zone."""
+        return resolve_timezone(self.conf["timezone"], bool(self.conf["enable_utc"]))
 
     def now(self) -> datetime:
-        """The time now, in the app's zone."""
+        """Return the current time in the app's time zone."""
         moment = datetime.now(timezone.utc)
         return moment.astimezone(self.timezone)
 
     def uses_utc_timezone(self) -> bool:
-        """True if the app's zone is UTC."""
+        """Return whether the app's time zone is UTC."""
         return self.timezone is timezone.utc
 
     # tasks
 
     @property
     def tasks(self) -> TaskRegistry:
-        """All tasks by name. Raises RuntimeError before `finalize` if ``autofinalize=False``."""
+        """The registry of tasks by name.
+
+        Raises:
+            RuntimeError: The app has ``autofinalize=False`` and `finalize` has not been called.
+        """
         if not self.finalized:
             self.finalize(auto=True)
         return self._tasks
 
     def finalize(self, auto: bool = False) -> None:
-        """The app is complete."""
+        """Finish setting up the app by registering the built-in tasks. Idempotent.
+
+        Args:
+            auto: Whether the call is implicit, on the first use of `tasks`.
+
+        Raises:
+            RuntimeError: `auto` is True and the app has ``autofinalize=False``.
+        """
         if auto and not self.autofinalize and not self.finalized:
             raise RuntimeError("this app has autofinalize=False: call app.finalize() before its tasks are used")
         if not self.finalized:
-            from celeriac.canvas.built_in import add_built_in_tasks  # it needs all of this module
+            from celeriac.canvas.built_in import add_built_in_tasks  # imported here to avoid a cycle
 
             self.finalized = True
             add_built_in_tasks(self)
@@ -210,10 +251,15 @@ class Celeriac(MakesTasks, SignsByName, SignsMessages, Starts, Connects, LacksSo
         related_name: str | None = "tasks",
         force: bool = False,
     ) -> None:
-        """When tasks are loaded, import ``<package>.<related_name>`` of each package that has it; with `force` now.
+        """Import ``<package>.<related_name>`` from each package that has it, when tasks are loaded.
 
-        Without packages, they are the installed apps of Django, where DJANGO_SETTINGS_MODULE names its settings."""
-        discovery = Discovery(packages, related_name)
+        Args:
+            packages: Package names, or a function that returns them. Defaults to Django's installed apps if
+                ``DJANGO_SETTINGS_MODULE`` is set.
+            related_name: The module to look for in each package. None imports only the packages.
+            force: Import now instead of when tasks are loaded.
+        """
+        discovery = TaskDiscovery(packages, related_name)
         if force:
             discovery.load()
         else:
@@ -228,7 +274,20 @@ class Celeriac(MakesTasks, SignsByName, SignsMessages, Starts, Connects, LacksSo
         kwargs: Mapping[str, Any] | None = None,
         **options: Any,
     ) -> Result[Any]:
-        """Send a task by name, without its code; options as for `Task.apply_async`. Arguments are not checked."""
+        """Send a task by name, without needing its code. The arguments are not checked against a signature.
+
+        Args:
+            name: The task's registered name.
+            args: Positional arguments, as a list or tuple.
+            kwargs: Keyword arguments.
+            **options: The options of `Task.apply_async`.
+
+        Returns:
+            The task's `AsyncResult`.
+
+        Raises:
+            BrokerUnavailable: The broker cannot be reached. See `Task.apply_async` for the other errors.
+        """
         return send_by_name(self, name, args, kwargs, options)
 
     async def asend_task(
@@ -238,16 +297,18 @@ class Celeriac(MakesTasks, SignsByName, SignsMessages, Starts, Connects, LacksSo
         kwargs: Mapping[str, Any] | None = None,
         **options: Any,
     ) -> Result[Any]:
-        """`send_task` for coroutines: the loop goes on meanwhile."""
+        """Send a task by name without blocking the event loop. See `send_task`."""
         return await self.sender.sending(lambda: send_by_name(self, name, args, kwargs, options))
 
-    def batch(self) -> NoticingBlock:
-        """``with app.batch():`` sends at its end all that was sent inside, as one; nothing if the block raises. On an
-        event loop, ``async with app.batch():`` does not hold it up."""
-        return NoticingBlock(self.sender)
+    def batch(self) -> LoopAwareBatchBlock:
+        """Return a context manager that publishes all tasks sent inside it as one batch when it exits.
+
+        Nothing is sent if the block raises. On an event loop, use ``async with app.batch():``, which does not block.
+        """
+        return LoopAwareBatchBlock(self.sender)
 
     def router(self) -> Router:
-        """Where calls go by the present settings."""
+        """Return the router for the current settings."""
         version = self.conf.version
         cached = self._router
         if cached is None or cached[0] != version:
@@ -257,28 +318,28 @@ class Celeriac(MakesTasks, SignsByName, SignsMessages, Starts, Connects, LacksSo
     # results
 
     def AsyncResult(self, id: str | UUID, **kwargs: Any) -> Result[Any]:  # noqa: A002, N802 - Celery's public names
-        """The handle of a result."""
+        """Return the `AsyncResult` for a task id, bound to this app."""
         return Result(id, app=self, **kwargs)
 
     def ResultSet(self, results: Iterable[ResultBase], **kwargs: Any) -> Results[Any]:  # noqa: N802 - Celery's public name
-        """The handle of several results."""
+        """Return a `ResultSet` of the given results, bound to this app."""
         return Results(results, app=self, **kwargs)
 
     @property
-    def GroupResult(self) -> GroupsOf:  # noqa: N802 - Celery's public name
-        """Makes handles of groups, and restores those that were saved."""
-        return GroupsOf(self)
+    def GroupResult(self) -> BoundGroupResult:  # noqa: N802 - Celery's public name
+        """The factory for this app's group results; ``app.GroupResult.restore(id)`` loads a saved one."""
+        return BoundGroupResult(self)
 
     @property
     def backend(self) -> ResultStore:
-        """Results by the ids of their tasks: to read, and to write by hand."""
+        """The result store, for reading and writing results directly by task id."""
         kind = ResultStore if self.watcher.keeps_results() else DisabledBackend
         if type(self._backend) is not kind:
             self._backend = kind(self)
         return self._backend
 
     def decode_result(self, record: Record) -> ResultMeta:
-        """The meaning of a record, within `result_accept_content`."""
+        """Decode a stored result record, accepting only the formats in `result_accept_content`."""
         if record.content_type == BLOB:
             record = self.conf.derived(make_blobs).record_back(record)
         version, accept = self._accepted
@@ -288,33 +349,45 @@ class Celeriac(MakesTasks, SignsByName, SignsMessages, Starts, Connects, LacksSo
         return decode_record(record, accept)
 
     def revoke(self, task_id: str | Sequence[str], terminate: bool = False, signal: str | None = None) -> None:
-        """Tasks must not run: those that wait become REVOKED. With `terminate` running ones are ended."""
-        from celeriac.revocation import revoke_tasks  # few programs ask for it
+        """Revoke tasks so that they do not run. Waiting tasks become REVOKED.
+
+        Args:
+            task_id: One task id or a sequence of ids.
+            terminate: Whether to also terminate tasks that are already running.
+            signal: The name of the signal used to terminate them.
+
+        Raises:
+            ValueError: `signal` is not a signal.
+            BrokerUnavailable: The broker cannot be reached.
+            BackendUnavailable: The result backend cannot be reached.
+            NotImplementedError: The broker does not support revocation.
+        """
+        from celeriac.revocation import revoke_tasks  # imported lazily: rarely needed
 
         revoke_tasks(self, task_id, terminate, signal)
 
     @property
     def control(self) -> Control:
-        """Remote control of the workers."""
-        from celeriac.controlling import Control  # few programs ask for it
+        """The remote control interface to the workers."""
+        from celeriac.controlling import Control  # imported lazily: rarely needed
 
         return Control(self)
 
     @property
     def events(self) -> Events:
-        """What workers and tasks tell: listen to it, or tell something."""
-        from celeriac.eventing import Events  # few programs ask for it
+        """The interface for receiving and sending monitoring events."""
+        from celeriac.eventing import Events  # imported lazily: rarely needed
 
         return Events(self)
 
     def bugreport(self) -> str:
-        """Versions and settings as text."""
+        """Return versions and settings as text for a bug report, with secrets masked."""
         return bugreport(self)
 
-    # what a worker asks for
+    # used by the worker
 
     def load_tasks(self) -> Mapping[str, Runnable]:
-        """Import `imports`, `include` and what autodiscovery finds; return all tasks."""
+        """Import the modules from `imports`, `include` and autodiscovery, and return all tasks by name."""
         for module in (*self.conf["imports"], *self.conf["include"]):
             importlib.import_module(module)
         for discovery in self._discoveries:
@@ -322,54 +395,58 @@ class Celeriac(MakesTasks, SignsByName, SignsMessages, Starts, Connects, LacksSo
         return self.tasks
 
     def make_broker(self) -> Broker:
-        """A new, closed broker as configured."""
+        """Return a new, unopened broker for the current settings."""
         return make_broker(self.conf)
 
     def _make_open_broker(self) -> Broker:
         self.sender.on_sent = None
-        self.sender.lighten = lightener(self.conf)
+        self.sender.offload_bodies = make_body_offloader(self.conf)
         self.sender.on_sending = self.watcher.before_sends()
         if self.conf["task_send_sent_event"]:
-            from celeriac.eventing import tell_of_sending  # few programs ask for it
+            from celeriac.eventing import make_sent_event_publisher  # imported lazily: rarely needed
 
-            self.sender.on_sent = tell_of_sending(self)
+            self.sender.on_sent = make_sent_event_publisher(self)
         return make_broker(self.conf, for_writing=True)
 
     def make_backend(self) -> Backend | None:
-        """A new, closed backend as configured; None when results are disabled."""
+        """Return a new, unopened result backend for the current settings, or None if results are disabled."""
         return make_backend(self.conf)
 
     def worker_config(self, **options: Any) -> WorkerConfig:
-        """The options of one worker: those given (names as in `worker_options.worker_config`), else the settings."""
-        from celeriac.worker_options import worker_config  # workers ask for it
+        """Return the configuration of one worker.
+
+        Args:
+            **options: Overrides of the settings; see `celeriac.worker_options.worker_config`.
+        """
+        from celeriac.worker_options import worker_config  # imported lazily: only workers need it
 
         return worker_config(self.conf, self.router(), **options)
 
-    # being current
+    # the current app
 
     def set_current(self) -> None:
-        """This app is the one meant where none is named."""
+        """Make this app the current app, which is used where no app is specified."""
         set_current(self)
 
     def set_default(self) -> None:
-        """This app is meant wherever no other is current."""
+        """Make this app the fallback for contexts that have no current app."""
         set_default(self)
 
     @property
     def current_task(self) -> BaseTask[Any, Any] | None:
-        """The innermost running task, also one called as a plain function."""
+        """The innermost running task, including one called directly as a function, or None."""
         return get_current_task()
 
     @property
     def current_worker_task(self) -> BaseTask[Any, Any] | None:
-        """The task that the worker began."""
+        """The task that the worker is running, ignoring tasks that it calls directly, or None."""
         return get_current_worker_task()
 
     def close(self) -> None:
-        """Release broker and backend of this process; a later use opens them anew."""
+        """Close this process's broker and backend connections. They are reopened on the next use."""
         self.sender.close()
         self.watcher.close()
-        unset(self)
+        unset_current(self)
 
     def __enter__(self) -> Celeriac:  # noqa: PYI034 - typing has Self from 3.11 only
         return self
@@ -382,7 +459,7 @@ class Celeriac(MakesTasks, SignsByName, SignsMessages, Starts, Connects, LacksSo
 
 
 def _default_app() -> Celeriac:
-    """For programs that make none: configured by the module ``CELERY_CONFIG_MODULE`` names, or ``celeryconfig``, if any."""
+    """Create the fallback app, configured by the module in ``CELERY_CONFIG_MODULE`` or by ``celeryconfig``, if any."""
     named = os.environ.get("CELERY_CONFIG_MODULE")
     app = Celeriac("default", config_source=named, set_as_current=False)
     if not named:
@@ -390,7 +467,7 @@ def _default_app() -> Celeriac:
     return app
 
 
-offer_default(_default_app)
+set_default_app_factory(_default_app)
 
 Celery = Celeriac
-"""The same class, under the name that Celery's users know."""
+"""Alias of `Celeriac`, for compatibility with Celery."""

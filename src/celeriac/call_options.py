@@ -1,5 +1,7 @@
-"""The options of a call, as type checkers and editors see them. At run time any name is taken, and checked where calls
-are prepared (`core.options`)."""
+"""Typed signatures that list the options of a call for type checkers and editors.
+
+At run time any option name is accepted, and `celeriac.core.options` validates it.
+"""
 
 # pyright: reportImportCycles=false
 
@@ -22,9 +24,9 @@ T = TypeVar("T")
 S = ParamSpec("S")
 
 
-def signed_as(signature: Callable[S, T]) -> Callable[[Callable[..., T]], Callable[S, T]]:
-    """A decorator: the function stays what it is, and has the types of `signature`."""
-    del signature  # its types are all that is wanted
+def typed_as(signature: Callable[S, T]) -> Callable[[Callable[..., T]], Callable[S, T]]:
+    """Return a decorator that gives a function the static type of `signature` without changing it."""
+    del signature  # only its type is needed
 
     def decorate(function: Callable[..., T]) -> Callable[S, T]:
         return function
@@ -68,7 +70,7 @@ def apply_async_signature(
     add_to_parent: bool = True,
     **properties: Any,
 ) -> AsyncResult[R]:
-    """Of `Task.apply_async`."""
+    """Declare the signature of `Task.apply_async`."""
     raise NotImplementedError
 
 
@@ -108,5 +110,5 @@ def aapply_async_signature(
     add_to_parent: bool = True,
     **properties: Any,
 ) -> Coroutine[Any, Any, AsyncResult[R]]:
-    """Of `Task.aapply_async`."""
+    """Declare the signature of `Task.aapply_async`."""
     raise NotImplementedError

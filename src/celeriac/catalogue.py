@@ -1,4 +1,4 @@
-"""Which file speaks to which technology: adapters by URL scheme. The only place that loads adapters."""
+"""The registry of adapters by URL scheme. No other module loads adapters."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ from celeriac.model.ports import Backend, Broker, Clock
 from celeriac.model.urls import mask_url, parse_url
 
 REDIS_SCHEMES = ("redis", "rediss", "valkey", "valkeys", "redis+socket", "socket", "unix", "sentinel")
-"""What an address of a Redis, or of a server that speaks its protocol, begins with."""
+"""URL schemes of Redis and compatible servers."""
 
 AMQP_SCHEMES = ("amqp", "amqps", "pyamqp")
-"""What an address of RabbitMQ, or of a server that speaks AMQP 0-9-1, begins with."""
+"""URL schemes of RabbitMQ and other AMQP 0-9-1 servers."""
 
 BROKERS: Mapping[str, str] = {
     "memory": "celeriac.brokers.memory:MemoryBroker",
@@ -25,7 +25,7 @@ BROKERS: Mapping[str, str] = {
     **dict.fromkeys(REDIS_SCHEMES, "celeriac.brokers.redis:RedisBroker"),
     **dict.fromkeys(AMQP_SCHEMES, "celeriac.brokers.amqp:AmqpBroker"),
 }
-"""URL scheme to class of the brokers that come with this package."""
+"""URL scheme to class path of the built-in brokers."""
 
 BACKENDS: Mapping[str, str] = {
     **dict.fromkeys(("memory", "cache+memory"), "celeriac.backends.memory:MemoryBackend"),
@@ -33,7 +33,7 @@ BACKENDS: Mapping[str, str] = {
     **dict.fromkeys(REDIS_SCHEMES, "celeriac.backends.redis:RedisBackend"),
     "rpc": "celeriac.backends.rpc:RpcBackend",
 }
-"""URL scheme to class of the result backends that come with this package."""
+"""URL scheme to class path of the built-in result backends."""
 
 EXTRAS: Mapping[str, str] = {
     **dict.fromkeys(REDIS_SCHEMES, "redis"),
@@ -42,31 +42,33 @@ EXTRAS: Mapping[str, str] = {
     "sqs": "sqs",
     "mongodb": "mongodb",
 }
-"""URL scheme to the extra of this distribution that has its driver, for releases that provide it."""
+"""URL scheme to the package extra that installs its driver, in releases that provide the extra."""
 
 BROKER_GROUP = "celeriac.brokers"
 BACKEND_GROUP = "celeriac.backends"
-"""Groups of entry points by which other distributions add theirs: ``scheme = module:class``."""
+"""Entry point groups in which other distributions register adapters as ``scheme = module:class``."""
 
 _DISABLED = frozenset({"disabled", "disabled://"})
 
 
 def open_broker_class(url: str, options: Mapping[str, Any]) -> Broker:
-    """A new, closed broker for this address.
+    """Return a new, unopened broker for a URL.
 
-    Raises BrokerMisconfigured, naming what can be used, when nothing speaks its scheme or its driver is missing.
+    Raises:
+        BrokerMisconfigured: No adapter supports the scheme, or its driver is missing.
     """
     path = _find(BROKERS, BROKER_GROUP, url, BrokerMisconfigured)
     if path is None:
-        raise BrokerMisconfigured(_unknown("broker_url", url, BROKERS, BROKER_GROUP))
+        raise BrokerMisconfigured(_unknown_scheme_message("broker_url", url, BROKERS, BROKER_GROUP))
     broker: Broker = _load(path, url, BrokerMisconfigured)(url, options)
     return broker
 
 
 def open_backend_class(url: Any, options: Mapping[str, Any], aliases: Mapping[str, Any]) -> Backend | None:
-    """A new, closed backend for an address, an alias, a dotted class path or a class; None when disabled.
+    """Return a new, unopened backend for a URL, alias, dotted class path or class, or None if results are disabled.
 
-    Raises BackendMisconfigured like `open_broker_class`.
+    Raises:
+        BackendMisconfigured: No adapter supports the scheme, or its driver is missing.
     """
     if url in _DISABLED:
         return None
@@ -80,67 +82,71 @@ def open_backend_class(url: Any, options: Mapping[str, Any], aliases: Mapping[st
         or (scheme if "." in scheme else None)
     )
     if path is None:
-        raise BackendMisconfigured(_unknown("result_backend", url, BACKENDS, BACKEND_GROUP))
+        raise BackendMisconfigured(_unknown_scheme_message("result_backend", url, BACKENDS, BACKEND_GROUP))
     made: Backend = _load(path, url, BackendMisconfigured)(url, options)
     return made
 
 
 def open_blob_folder(path: str, clock: Clock) -> Shelf:
-    """A folder that keeps large bodies."""
-    from celeriac.stores.blob_folder import BlobFolder  # few apps have one
+    """Return a blob store that keeps large bodies in a directory."""
+    from celeriac.stores.blob_folder import BlobFolder  # imported lazily: rarely needed
 
     return BlobFolder(path, clock)
 
 
 def is_redis(url: Any) -> bool:
-    """True if the address is one of a Redis server, or of servers that lead to it."""
+    """Return whether the URL names a Redis server or its sentinels."""
     return isinstance(url, str) and url.partition(":")[0].lower() in REDIS_SCHEMES
 
 
 def is_amqp(url: Any) -> bool:
-    """True if the address is one of a server with queues and exchanges, as AMQP 0-9-1 has them."""
+    """Return whether the URL names an AMQP 0-9-1 server."""
     return isinstance(url, str) and url.partition(":")[0].lower() in AMQP_SCHEMES
 
 
 def has_exchanges(url: Any) -> bool:
-    """True if messages for exchanges find their queues there, be it by the server or by who publishes."""
+    """Return whether the broker supports exchanges, whether the server or the producer routes them."""
     return is_amqp(url) or is_redis(url)
 
 
 def is_rpc(url: Any) -> bool:
-    """True if results are sent as replies."""
+    """Return whether the URL names the RPC backend, which sends results as reply messages."""
     return isinstance(url, str) and url.partition(":")[0].lower() == "rpc"
 
 
 def can_keep_results(url: str) -> bool:
-    """True if the technology behind a broker's address is a result backend, too."""
+    """Return whether a broker's URL can also serve as the result backend."""
     _scheme(url, BrokerMisconfigured)  # a malformed URL is reported as the broker's
     return _find(BACKENDS, BACKEND_GROUP, url, BackendMisconfigured) is not None
 
 
 _importing = threading.RLock()
-# A fork in the middle of an import would leave the module locked in the child for ever: it waits until the import is over.
+# A fork during an import would leave the module locked in the child forever, so a fork waits for the import.
 os.register_at_fork(before=_importing.acquire, after_in_parent=_importing.release, after_in_child=_importing.release)
 
 
 _Misconfigured = type[BrokerMisconfigured] | type[BackendMisconfigured]
 
 
-class _Declared(NamedTuple):
-    """An adapter of another distribution, by its entry point."""
+class _EntryPoint(NamedTuple):
+    """An adapter that another distribution registers through an entry point."""
 
     scheme: str
     path: str
-    whose: str
-    """The distribution and its version."""
+    distribution: str
+    """The distribution's name and version."""
 
 
-def _declared(group: str) -> list[_Declared]:
-    """What other distributions declare. The look goes through all that is installed, so it is for unknown schemes only."""
+def _entry_points(group: str) -> list[_EntryPoint]:
+    """Return the adapters of other distributions. This scans all installed packages, so use it only for unknown
+    schemes.
+    """
     from importlib.metadata import entry_points
 
     return [
-        _Declared(one.name, one.value, f"{one.dist.name} {one.dist.version}" if one.dist else "an unknown distribution")
+        _EntryPoint(
+            one.name, one.value, f"{one.dist.name} {one.dist.version}" if one.dist else "an unknown distribution"
+        )
         for one in entry_points(group=group)
     ]
 
@@ -153,21 +159,23 @@ def _scheme(url: str, error: _Misconfigured) -> str:
         raise error(str(exc)) from None
 
 
-def _find(known: Mapping[str, str], group: str, url: str, error: _Misconfigured) -> str | _Declared | None:
-    """Where the class for an address is. Ours cannot be replaced; of others there must be one."""
+def _find(known: Mapping[str, str], group: str, url: str, error: _Misconfigured) -> str | _EntryPoint | None:
+    """Locate the adapter class for a URL. Built-in schemes cannot be overridden; others must be registered only once."""
     scheme = _scheme(url, error)
     if scheme in known:
         return known[scheme]
-    found = [each for each in _declared(group) if each.scheme == scheme]
+    found = [each for each in _entry_points(group) if each.scheme == scheme]
     if len({each.path for each in found}) > 1:
-        several = " and ".join(sorted(f"{each.whose} ({each.path})" for each in found))
+        several = " and ".join(sorted(f"{each.distribution} ({each.path})" for each in found))
         raise error(f"{scheme}:// is declared by several installed distributions, {several}: uninstall all but one")
     return found[0] if found else None
 
 
-def _load(place: Any, url: str, error: _Misconfigured) -> Any:
-    """The class at a path, of a declared adapter, or given as such. Raises `error`, naming what to install or mend."""
-    path, whose = (place.path, f" of {place.whose}") if isinstance(place, _Declared) else (place, "")
+def _load(target: Any, url: str, error: _Misconfigured) -> Any:
+    """Import an adapter class from a path or entry point, or return a given class. Raises `error` with a fix."""
+    path, distribution = (
+        (target.path, f" of {target.distribution}") if isinstance(target, _EntryPoint) else (target, "")
+    )
     if not isinstance(path, str):
         return path
     module, _, name = path.rpartition(":" if ":" in path else ".")
@@ -175,22 +183,27 @@ def _load(place: Any, url: str, error: _Misconfigured) -> Any:
         with _importing:
             return getattr(importlib.import_module(module), name)
     except (ImportError, AttributeError) as exc:
-        advice = _install(url.partition("://")[0]) if isinstance(exc, ImportError) and not whose else ""
-        raise error(f"cannot load {path}{whose} for {mask_url(url)}: {exc}{advice and '; ' + advice}") from exc
+        advice = _install_hint(url.partition("://")[0]) if isinstance(exc, ImportError) and not distribution else ""
+        raise error(f"cannot load {path}{distribution} for {mask_url(url)}: {exc}{advice and '; ' + advice}") from exc
 
 
-def _unknown(field: str, url: str, known: Mapping[str, str], group: str) -> str:
+def _unknown_scheme_message(field: str, url: str, known: Mapping[str, str], group: str) -> str:
     scheme = parse_url(url).scheme
-    there = [f"{name}://" for name in sorted(known)] + [f"{each.scheme}:// ({each.whose})" for each in _declared(group)]
+    available = [f"{name}://" for name in sorted(known)] + [
+        f"{each.scheme}:// ({each.distribution})" for each in _entry_points(group)
+    ]
     if scheme in AMQP_SCHEMES:
-        advice = "results go over RabbitMQ with rpc://"
+        advice = "use rpc:// to send results over RabbitMQ"
     else:
-        advice = _install(scheme) or f"another distribution may add it (entry point {group})"
-    return f"{field}: nothing installed speaks {scheme}:// ({mask_url(url)}); there is {', '.join(there)}; {advice}"
+        advice = _install_hint(scheme) or f"another distribution may add it (entry point {group})"
+    return (
+        f"{field}: no installed adapter supports {scheme}:// ({mask_url(url)}); "
+        f"available: {', '.join(available)}; {advice}"
+    )
 
 
-def _install(scheme: str) -> str:
-    """What to install for a scheme, if this release has an extra for it."""
+def _install_hint(scheme: str) -> str:
+    """Return the pip command for a scheme, or an empty string if this release has no extra for it."""
     from importlib.metadata import PackageNotFoundError, metadata
 
     extra = EXTRAS.get(scheme)

@@ -1,7 +1,6 @@
-"""Compression of messages and results, and methods of your own. The names are those of `kombu.compression`.
+"""Compression of messages and results, including custom methods. The API matches `kombu.compression`.
 
-``task_compression``, ``result_compression`` and the option ``compression`` take any alias or MIME type that is known
-here.
+``task_compression``, ``result_compression`` and the ``compression`` option accept any registered alias or MIME type.
 """
 
 from __future__ import annotations

@@ -1,11 +1,11 @@
-"""Connections by hand, with the names that programs for Celery use.
+"""Explicit broker connections, with Celery's API.
 
-A process keeps open what it needs, and its threads share that, so sending needs none of this. It is for checks of health
-(``with app.connection_for_read() as connection: connection.ensure_connection(max_retries=1)``), and so that code which
-asks for a connection or producer to send with goes on to work.
+Sending needs none of this, because each process keeps a connection open and shares it between threads. The API exists
+for health checks (``with app.connection_for_read() as connection: connection.ensure_connection(max_retries=1)``) and
+for existing code that acquires a connection or producer before sending.
 """
 
-# An app and its tasks know each other's types; at run time the imports go one way.
+# The import cycle is for type annotations only; runtime imports go one way.
 # pyright: reportImportCycles=false
 
 from __future__ import annotations
@@ -25,19 +25,20 @@ if TYPE_CHECKING:
     from celeriac.model.ports import Broker
 
 _RETRIES_MAX = 100
-"""So often a broker that is away is tried where nobody says: no program waits for ever."""
+"""The default number of connection retries, so that no program waits forever."""
 
 
 class Connection(MissingAttributeHints):
-    """A connection to the broker of its own, made when it is asked for. As a context manager it is closed at the end.
+    """A dedicated broker connection, opened on demand. As a context manager, it is closed on exit.
 
-    :param broker: a new, closed one
-    :param uri: its address, without a password
+    Args:
+        broker: A new, unopened broker.
+        uri: The broker's URL with the password masked.
     """
 
     instead: ClassVar[Mapping[str, str]] = dict.fromkeys(
         ("default_channel", "channel", "SimpleQueue", "Producer", "Consumer", "publish"),
-        "it has no channels; `celeriac queues --json` counts what waits, and app.send_task() sends",
+        "it has no channels; use `celeriac queues --json` to count waiting messages and app.send_task() to send",
     )
 
     def __init__(self, broker: Broker, uri: str) -> None:
@@ -46,7 +47,12 @@ class Connection(MissingAttributeHints):
         self.connected = False
 
     def connect(self) -> Connection:
-        """Connect. Raises BrokerUnavailable, within the connection timeout, and BrokerMisconfigured."""
+        """Open the connection if it is not open, and return it.
+
+        Raises:
+            BrokerUnavailable: The broker cannot be reached within the connection timeout.
+            BrokerMisconfigured: The broker's URL or options are invalid.
+        """
         if not self.connected:
             self._broker.open()
             self.connected = True
@@ -63,8 +69,21 @@ class Connection(MissingAttributeHints):
         reraise_as_library_errors: bool = True,
         timeout: float | None = None,
     ) -> Connection:
-        """`connect`, again and again while the broker is away: at most `max_retries` times more (100 if nothing is said) and
-        for about `timeout` seconds. `errback` is told of each failure and of the pause that follows."""
+        """Open the connection, retrying while the broker is unavailable, and return it.
+
+        Args:
+            errback: Called before each retry with the error and the delay in seconds.
+            max_retries: The maximum number of retries. None or 0 means 100.
+            interval_start: Seconds to wait before the first retry.
+            interval_step: Seconds added to the delay after each retry.
+            interval_max: The longest delay in seconds.
+            callback: Called without arguments before each retry.
+            reraise_as_library_errors: Ignored; accepted for compatibility with Celery.
+            timeout: Approximate limit on the total time in seconds.
+
+        Raises:
+            BrokerUnavailable: The retries or the timeout ran out.
+        """
         pause_s, end = interval_start, None if timeout is None else time.monotonic() + timeout
         for left in range(max_retries or _RETRIES_MAX, -1, -1):
             try:
@@ -81,11 +100,11 @@ class Connection(MissingAttributeHints):
         raise AssertionError("the last try returns or raises")
 
     def as_uri(self, include_password: bool = False) -> str:
-        """The address; its password is never shown."""
+        """Return the broker's URL. The password is always masked, regardless of `include_password`."""
         return self._uri
 
     def release(self) -> None:
-        """Close it; `connect` opens it again."""
+        """Close the connection. `connect` opens it again."""
         if self.connected:
             self.connected = False
             self._broker.close()
@@ -103,36 +122,49 @@ class Connection(MissingAttributeHints):
 
 
 class ConnectionPool:
-    """`app.pool`. It has no limit, so nobody waits; a connection that is only handed to a call is never opened."""
+    """The type of `app.pool`. It has no size limit, so `acquire` never blocks.
+
+    A connection that is only passed to a call is never opened.
+    """
 
     def __init__(self, connect: Callable[[], Connection]) -> None:
         self._connect = connect
 
     def acquire(self, block: bool = False, timeout: float | None = None) -> Connection:
-        """A connection, for ``with`` or to be released."""
+        """Return a new, unopened connection. Use it in a ``with`` block or release it."""
         return self._connect()
 
     def release(self, connection: Connection) -> None:
-        """Give it back, which closes it."""
+        """Close a connection returned by `acquire`."""
         connection.release()
 
 
 class Connects:
-    """An app as the owner of connections."""
+    """Mixin with the app's connection methods."""
 
     @property
     def pool(self) -> ConnectionPool:
-        """For ``with app.pool.acquire(block=True) as connection:``."""
+        """The connection pool, as in ``with app.pool.acquire(block=True) as connection:``."""
         return ConnectionPool(self.connection_for_write)
 
     producer_pool = pool
 
     def connection_for_read(self, url: str | None = None, heartbeat: float | None = None) -> Connection:
-        """A connection to where workers take tasks from, or to another address."""
+        """Return an unopened connection to the broker that workers consume from.
+
+        Args:
+            url: A broker URL to use instead of the configured one.
+            heartbeat: Ignored; use the setting `broker_heartbeat`.
+        """
         return self._connection(url, for_writing=False)
 
     def connection_for_write(self, url: str | None = None, heartbeat: float | None = None) -> Connection:
-        """A connection to where tasks are sent, or to another address."""
+        """Return an unopened connection to the broker that tasks are published to.
+
+        Args:
+            url: A broker URL to use instead of the configured one.
+            heartbeat: Ignored; use the setting `broker_heartbeat`.
+        """
         return self._connection(url, for_writing=True)
 
     connection = connection_for_write
@@ -140,7 +172,7 @@ class Connects:
 
     @contextmanager
     def connection_or_acquire(self, connection: Any = None, pool: bool = True) -> Iterator[Any]:
-        """The given connection, or one for the time of the block."""
+        """Yield the given connection, or a new one that is closed when the block exits."""
         if connection is not None:
             yield connection
         else:
@@ -149,8 +181,11 @@ class Connects:
 
     @contextmanager
     def producer_or_acquire(self, producer: Any = None) -> Iterator[Any]:
-        """Something to hand to ``apply_async(producer=...)``, which takes it and needs none: all sends of a process share a
-        connection. To send many as one, see `Celeriac.batch`."""
+        """Yield an object to pass as ``apply_async(producer=...)``, for compatibility with Celery.
+
+        No producer is needed, because all sends of a process share a connection. To send many tasks at once, use
+        `Celeriac.batch`.
+        """
         yield cast("Celeriac", self).sender if producer is None else producer
 
     default_connection = connection_or_acquire

@@ -1,4 +1,4 @@
-"""`app.control`: ask the workers, and tell them what to do. Names and return values are Celery's."""
+"""Remote control and inspection of workers (`app.control`). Names and return values match Celery's."""
 
 from __future__ import annotations
 
@@ -10,21 +10,22 @@ from celeriac.control.asking import NO_REPLY_TTL_S, ControlChannel, ControlRepli
 from celeriac.control.words import Reply, Request
 from celeriac.model.ids import one_or_many
 from celeriac.model.ports import BrokerAdmin, Bus
-from celeriac.revocation import revoke_marked, revoke_requests, voice_of
+from celeriac.revocation import make_control_channel, revoke_and_notify, revoke_requests
 
 if TYPE_CHECKING:
     from celeriac.app import Celeriac
 
 TIMEOUT_S = 1.0
-"""How long replies are waited for, as Celery has it. It is waited out only if a node that listens does not answer."""
+"""Celery's default reply timeout in seconds. The full time is spent only if a subscribed node does not reply."""
 
 Matcher = str | Callable[[str, str], bool]
 
 
 class Control:
-    """Remote control of the workers of one app.
+    """Remote control of an app's workers.
 
-    A request reaches the nodes that listen now; a node that stood still and wakes up later neither answers nor obeys.
+    A command reaches only the nodes that are listening when it is sent; a suspended node that resumes later ignores it.
+    Methods that take `destination` and ``**options`` pass them to `broadcast` and return its result.
     """
 
     def __init__(self, app: Celeriac) -> None:
@@ -40,7 +41,7 @@ class Control:
         pattern: str | None = None,
         matcher: Matcher | None = None,
     ) -> Inspect:
-        """Questions to these nodes, as an object with a method for each."""
+        """Return an `Inspect` object for querying the selected nodes. The arguments are those of `broadcast`."""
         return Inspect(destination, timeout, callback, connection, self.app, limit, pattern, matcher)
 
     def ask(
@@ -54,10 +55,10 @@ class Control:
         pattern: str | None = None,
         matcher: Matcher | None = None,
     ) -> ControlReplies:
-        """Say a command and gather what comes back; see `broadcast`. Returns as soon as all who can answer have."""
+        """Send a command and collect the replies, returning as soon as all nodes have replied. See `broadcast`."""
         request = self._request(command, arguments, destination, pattern, matcher)
         on_reply = None if callback is None else (lambda reply: callback(_as_dict(reply)))
-        return request_replies(self._voice(), request, timeout, limit, on_reply)
+        return request_replies(self._channel(), request, timeout, limit, on_reply)
 
     def broadcast(
         self,
@@ -74,25 +75,42 @@ class Control:
         matcher: Matcher | None = None,
         **extra: Any,
     ) -> list[dict[str, Any]] | None:
-        """Say a command to all nodes, or to those that `destination` names or `pattern` matches.
+        """Send a command to all nodes, or to those selected by `destination` or `pattern`.
 
-        With `reply` it returns what they answer, as a list of ``{node: answer}``, after `timeout` seconds at the
-        latest and at most `limit` answers; `callback` gets each as it comes. `matcher` says what a pattern is:
-        ``glob`` (the default), ``pcre`` (a regular expression), or a function of a node's name and the pattern.
+        Args:
+            command: The command's name.
+            arguments: The command's arguments.
+            destination: A node name or a list of names. Defaults to all nodes.
+            connection: Ignored; accepted for compatibility with Celery.
+            reply: Whether to wait for replies.
+            timeout: The longest wait for replies, in seconds.
+            limit: The maximum number of replies to wait for.
+            callback: Called with each ``{node: answer}`` as it arrives.
+            channel: Ignored; accepted for compatibility with Celery.
+            pattern: A pattern that selects nodes by name, if there is no `destination`.
+            matcher: How to match `pattern`: ``"glob"`` (the default), ``"pcre"`` (a regular expression), or a function
+                of the node name and the pattern.
+            **extra: Further arguments of the command.
 
-        Raises BrokerUnavailable, NotImplementedError if the broker carries no broadcast.
+        Returns:
+            A list of ``{node: answer}`` if `reply` is True, otherwise None.
+
+        Raises:
+            BrokerUnavailable: The broker cannot be reached.
+            NotImplementedError: The broker does not support broadcast.
+            ValueError: `destination` or `matcher` is invalid.
         """
         given = {**(arguments or {}), **extra}
         if reply:
             answers = self.ask(command, given, destination, timeout, limit, callback, pattern, matcher)
             return [_as_dict(one) for one in answers.replies]
-        send_request(self._voice(), self._request(command, given, destination, pattern, matcher))
+        send_request(self._channel(), self._request(command, given, destination, pattern, matcher))
         return None
 
     def ping(
         self, destination: str | Sequence[str] | None = None, timeout: float = TIMEOUT_S, **options: Any
     ) -> list[dict[str, Any]]:
-        """Which nodes answer: a list of ``{node: {"ok": "pong"}}``."""
+        """Ping the nodes and return a ``{node: {"ok": "pong"}}`` for each one that replies."""
         return self.broadcast("ping", destination=destination, timeout=timeout, reply=True, **options) or []
 
     def revoke(
@@ -103,21 +121,36 @@ class Control:
         signal: str | int = "SIGTERM",
         **options: Any,
     ) -> list[dict[str, Any]] | None:
-        """Tasks must not run, wherever they are; with `terminate` the nodes end those that run.
+        """Revoke tasks so that they do not run on any worker.
 
-        They are marked in the store, so it holds for nodes that start later too, and `destination` only narrows who is
-        told at once. Where there is no store for it (RabbitMQ without `state_backend`), those nodes remember it that are
-        told, as long as they live.
+        The revocation is stored, so it also applies to nodes that start later. Without a store for it (RabbitMQ without
+        `state_backend`), only the notified nodes remember it, until they exit.
+
+        Args:
+            task_id: One task id or a sequence of ids.
+            destination: The nodes to notify immediately. Does not limit a stored revocation.
+            terminate: Whether to also terminate tasks that are already running.
+            signal: The name or number of the signal used to terminate them.
+            **options: Options of `broadcast`.
+
+        Returns:
+            The replies with ``reply=True``, otherwise None.
+
+        Raises:
+            ValueError: `signal` is not a signal.
+            BrokerUnavailable: The broker cannot be reached.
+            BackendUnavailable: The result backend cannot be reached.
+            NotImplementedError: The broker does not support revocation.
         """
         ids = one_or_many(task_id)
         replies: list[dict[str, Any]] = []
 
-        def spread() -> None:
+        def notify_workers() -> None:
             for request in revoke_requests(self.app, ids, terminate, str(signal)):
-                said = self.broadcast(request.command, dict(request.arguments), destination, **options)
-                replies.extend(said or ())
+                batch_replies = self.broadcast(request.command, dict(request.arguments), destination, **options)
+                replies.extend(batch_replies or ())
 
-        revoke_marked(self.app, ids, str(signal), spread)
+        revoke_and_notify(self.app, ids, str(signal), notify_workers)
         return replies if options.get("reply") else None
 
     def terminate(
@@ -127,7 +160,7 @@ class Control:
         signal: str | int = "SIGTERM",
         **options: Any,
     ) -> list[dict[str, Any]] | None:
-        """End tasks: `revoke` with ``terminate=True``."""
+        """Revoke tasks and terminate those that are running. Equivalent to `revoke` with ``terminate=True``."""
         return self.revoke(task_id, destination, True, signal, **options)
 
     def revoke_by_stamped_headers(
@@ -138,11 +171,18 @@ class Control:
         signal: str | int = "SIGTERM",
         **options: Any,
     ) -> list[dict[str, Any]] | None:
-        """Revoke the tasks that have one of these stamps, such as ``{"customer": ["acme"]}``.
+        """Revoke the tasks that have one of the given stamps.
 
-        Running nodes remember the stamps until they end. The call waits until they have confirmed, so that a task sent
+        Running nodes remember the stamps until they exit. The call waits for their confirmation, so that a task sent
         afterwards is revoked too. It waits for `timeout` seconds at most, and always that long if the broker cannot
         count the nodes and no `destination` is given.
+
+        Args:
+            headers: Stamp names and values, such as ``{"customer": ["acme"]}``.
+            destination: A node name or a list of names. Defaults to all nodes.
+            terminate: Whether to also terminate tasks that are already running.
+            signal: The name or number of the signal used to terminate them.
+            **options: Options of `broadcast`.
 
         Returns:
             The replies with ``reply=True``, otherwise None.
@@ -152,7 +192,7 @@ class Control:
         request = self._request("revoke_by_stamped_headers", given, destination, pattern, matcher)
         on_reply = None if callback is None else (lambda reply: callback(_as_dict(reply)))
         timeout_s = options.get("timeout", TIMEOUT_S)
-        answers = request_replies(self._voice(), request, timeout_s, options.get("limit"), on_reply, NO_REPLY_TTL_S)
+        answers = request_replies(self._channel(), request, timeout_s, options.get("limit"), on_reply, NO_REPLY_TTL_S)
         return [_as_dict(one) for one in answers.replies] if options.get("reply") else None
 
     def time_limit(
@@ -163,7 +203,15 @@ class Control:
         destination: str | Sequence[str] | None = None,
         **options: Any,
     ) -> list[dict[str, Any]] | None:
-        """Other time limits for a task, from its next run on; None: the worker's own."""
+        """Change the time limits of a task, starting with its next run.
+
+        Args:
+            task_name: The task's registered name.
+            soft: The soft time limit in seconds, or None for the worker's default.
+            hard: The hard time limit in seconds, or None for the worker's default.
+            destination: A node name or a list of names. Defaults to all nodes.
+            **options: Options of `broadcast`.
+        """
         return self.broadcast(
             "time_limit", {"task_name": task_name, "hard": hard, "soft": soft}, destination, **options
         )
@@ -175,7 +223,7 @@ class Control:
         destination: str | Sequence[str] | None = None,
         **options: Any,
     ) -> list[dict[str, Any]] | None:
-        """Another rate limit for a task. Workers of ours answer that they have none."""
+        """Change the rate limit of a task. Celeriac workers reply that they do not support this."""
         return self.broadcast("rate_limit", {"task_name": task_name, "rate_limit": rate_limit}, destination, **options)
 
     def add_consumer(
@@ -188,38 +236,38 @@ class Control:
         destination: str | Sequence[str] | None = None,
         **others: Any,
     ) -> list[dict[str, Any]] | None:
-        """Nodes take from this queue, too. Those of ours know queues alone, and refuse an exchange of another name."""
+        """Make nodes consume from another queue. Celeriac workers refuse an exchange named differently from the queue."""
         given = {"queue": queue, "exchange": exchange, "exchange_type": exchange_type, "routing_key": routing_key}
         return self.broadcast("add_consumer", {**given, **(options or {})}, destination, **others)
 
     def cancel_consumer(
         self, queue: str, destination: str | Sequence[str] | None = None, **options: Any
     ) -> list[dict[str, Any]] | None:
-        """Nodes take no longer from this queue; what they hold is run."""
+        """Make nodes stop consuming from a queue. Tasks that they have already reserved still run."""
         return self.broadcast("cancel_consumer", {"queue": queue}, destination, **options)
 
     def enable_events(self, destination: str | Sequence[str] | None = None, **options: Any) -> Any:
-        """Nodes tell of their tasks by events."""
+        """Make nodes send task events."""
         return self.broadcast("enable_events", {}, destination, **options)
 
     def disable_events(self, destination: str | Sequence[str] | None = None, **options: Any) -> Any:
-        """Nodes tell no longer of their tasks."""
+        """Make nodes stop sending task events."""
         return self.broadcast("disable_events", {}, destination, **options)
 
     def heartbeat(self, destination: str | Sequence[str] | None = None, **options: Any) -> Any:
-        """Nodes send a heartbeat event at once."""
+        """Make nodes send a heartbeat event now."""
         return self.broadcast("heartbeat", {}, destination, **options)
 
     def pool_grow(self, n: int = 1, destination: str | Sequence[str] | None = None, **options: Any) -> Any:
-        """More children. Workers of ours answer that they cannot."""
+        """Add `n` pool processes. Celeriac workers reply that they do not support this."""
         return self.broadcast("pool_grow", {"n": n}, destination, **options)
 
     def pool_shrink(self, n: int = 1, destination: str | Sequence[str] | None = None, **options: Any) -> Any:
-        """Fewer children. Workers of ours answer that they cannot."""
+        """Remove `n` pool processes. Celeriac workers reply that they do not support this."""
         return self.broadcast("pool_shrink", {"n": n}, destination, **options)
 
     def autoscale(self, max: int, min: int, destination: str | Sequence[str] | None = None, **options: Any) -> Any:  # noqa: A002 - Celery's names
-        """Other bounds for the number of children. Workers of ours answer that they cannot."""
+        """Change the bounds of the pool size. Celeriac workers reply that they do not support this."""
         return self.broadcast("autoscale", {"max": max, "min": min}, destination, **options)
 
     def pool_restart(
@@ -230,35 +278,39 @@ class Control:
         destination: str | Sequence[str] | None = None,
         **options: Any,
     ) -> Any:
-        """Start children anew. Workers of ours answer that they cannot."""
+        """Restart the pool processes. Celeriac workers reply that they do not support this."""
         given = {"modules": modules, "reload": reload, "reloader": reloader}
         return self.broadcast("pool_restart", given, destination, **options)
 
     def election(self, id: str, topic: str, action: Any = None, connection: Any = None) -> None:  # noqa: A002 - Celery's names
-        """Have workers of Celery elect one of them; those of ours take no part."""
+        """Start an election among Celery workers. Celeriac workers do not take part."""
         self.broadcast("election", {"id": id, "topic": topic, "action": action})
 
     def shutdown(self, destination: str | Sequence[str] | None = None, **options: Any) -> list[dict[str, Any]] | None:
-        """End all workers, or those named: what runs may finish, the rest goes back to its queue."""
+        """Shut down all workers, or the named ones. Running tasks may finish; reserved tasks are requeued."""
         return self.broadcast("shutdown", destination=destination, **options)
 
     def purge(self, connection: Any = None) -> int:
-        """Delete what waits in the app's queues; how many messages that were.
+        """Delete all waiting messages from the app's queues.
 
-        Raises NotImplementedError if the broker cannot.
+        Returns:
+            The number of deleted messages.
+
+        Raises:
+            NotImplementedError: The broker does not support purging.
         """
         broker: object = self.app.sender.broker()
         if not isinstance(broker, BrokerAdmin):
-            raise NotImplementedError("this broker cannot be purged from here")
+            raise NotImplementedError("this broker does not support purging")
         return sum(broker.purge(queue) for queue in self.app.worker_config().queues)
 
     discard_all = purge
 
-    def _voice(self) -> ControlChannel:
+    def _channel(self) -> ControlChannel:
         broker: object = self.app.sender.broker()
         if not isinstance(broker, Bus):
-            raise NotImplementedError("this broker carries no broadcast, so nodes cannot be asked")
-        return voice_of(self.app, broker)
+            raise NotImplementedError("this broker does not support broadcast, so remote control is unavailable")
+        return make_control_channel(self.app, broker)
 
     def _request(
         self,
@@ -269,18 +321,20 @@ class Control:
         matcher: Matcher | None,
     ) -> Request:
         if destination is not None and not isinstance(destination, (str, list, tuple, set, frozenset)):
-            raise ValueError(f"destination must be a list of names of nodes, not {destination!r}")
+            raise ValueError(f"destination must be a list of node names, not {destination!r}")
         names = (destination,) if isinstance(destination, str) else destination
         if pattern is None or names is not None:
             return Request(command, arguments or {}, None if names is None else tuple(names))
         if not callable(matcher):
-            return Request(command, arguments or {}, pattern=pattern, matcher=_known(pattern, matcher or "glob"))
-        # A function is not for nodes to compute: ask who is there, and choose.
-        there = [reply.node for reply in request_replies(self._voice(), Request("ping"), TIMEOUT_S).replies]
-        return Request(command, arguments or {}, tuple(name for name in there if matcher(name, pattern)))
+            return Request(
+                command, arguments or {}, pattern=pattern, matcher=_check_matcher(pattern, matcher or "glob")
+            )
+        # A matcher function cannot be sent to the nodes, so ping them and match their names here.
+        online = [reply.node for reply in request_replies(self._channel(), Request("ping"), TIMEOUT_S).replies]
+        return Request(command, arguments or {}, tuple(name for name in online if matcher(name, pattern)))
 
 
-def _known(pattern: str, matcher: str) -> str:
+def _check_matcher(pattern: str, matcher: str) -> str:
     if matcher not in {"glob", "pcre"}:
         raise ValueError(f"matcher={matcher!r} is unknown; give 'glob', 'pcre' or a function")
     if matcher == "pcre":
@@ -293,8 +347,11 @@ def _as_dict(reply: Reply) -> dict[str, Any]:
 
 
 class Inspect:
-    """Questions to nodes. Each method returns ``{node: answer}``, the answer alone if `destination` is one name, or
-    None if nobody answered."""
+    """Queries about the state of worker nodes, returned by `Control.inspect`.
+
+    Each method returns ``{node: answer}``, only the answer if `destination` is a single name, or None if no node
+    replied. The method descriptions refer to one node's answer.
+    """
 
     def __init__(
         self,
@@ -332,71 +389,71 @@ class Inspect:
         return found.get(self.destination) if isinstance(self.destination, str) else found
 
     def ping(self, destination: str | Sequence[str] | None = None) -> Any:
-        """Who is there: ``{"ok": "pong"}``."""
+        """Return ``{"ok": "pong"}``."""
         if destination:
             self.destination = destination
         return self._ask("ping")
 
     def active(self, safe: bool | None = None) -> Any:
-        """Tasks that run now."""
+        """Return the tasks that are running."""
         return self._ask("active", safe=safe)
 
     def reserved(self, safe: bool | None = None) -> Any:
-        """Tasks that nodes hold and have not begun."""
+        """Return the tasks that are reserved but not started."""
         return self._ask("reserved", safe=safe)
 
     def scheduled(self, safe: bool | None = None) -> Any:
-        """Tasks that wait for their time in the nodes' queues; all nodes of a queue show the same ones."""
+        """Return the tasks in the node's queues that wait for their ETA. All consumers of a queue list the same ones."""
         return self._ask("scheduled", safe=safe)
 
     def revoked(self) -> Any:
-        """Ids of tasks whose revocation the node has heard of, the newest 10,000."""
+        """Return the ids of the latest 10,000 revoked tasks that the node was notified of."""
         return self._ask("revoked")
 
     def registered(self, *taskinfoitems: str) -> Any:
-        """Names of the tasks that nodes can run, with these attributes of theirs."""
+        """Return the names of the registered tasks, with the task attributes named in `taskinfoitems`."""
         return self._ask("registered", taskinfoitems=list(taskinfoitems))
 
     registered_tasks = registered
 
     def stats(self) -> Any:
-        """Numbers of nodes: tasks done, processes, pool, memory, uptime."""
+        """Return statistics: task counts, processes, pool, memory and uptime."""
         return self._ask("stats")
 
     def active_queues(self) -> Any:
-        """The queues that nodes take from."""
+        """Return the queues that the node consumes from."""
         return self._ask("active_queues")
 
     def query_task(self, *ids: Any) -> Any:
-        """What nodes do with these tasks: ``{id: [state, info]}``."""
+        """Return ``{id: [state, info]}`` for those of the given tasks that the node holds."""
         if len(ids) == 1 and isinstance(ids[0], (list, tuple)):
             ids = tuple(ids[0])
         return self._ask("query_task", ids=list(ids))
 
     def report(self) -> Any:
-        """Versions and settings of nodes: ``{"ok": text}``."""
+        """Return versions and settings as ``{"ok": text}``."""
         return self._ask("report")
 
     def conf(self, with_defaults: bool = False) -> Any:
-        """The settings of nodes, without secrets."""
+        """Return the settings, with secrets masked."""
         return self._ask("conf", with_defaults=with_defaults)
 
     def clock(self) -> Any:
-        """The logical clocks of nodes."""
+        """Return the value of the logical clock."""
         return self._ask("clock")
 
     def hello(self, from_node: str, revoked: Any = None) -> Any:
-        """What a node that starts asks the others: which revoked ids they know, and their clocks."""
+        """Return the revoked ids and the logical clock. A starting node uses this to synchronize with the others."""
         return self._ask("hello", from_node=from_node, revoked=revoked)
 
     def memsample(self) -> Any:
-        """How much memory nodes' own processes take now, as text."""
+        """Return the current memory use of the node process, as text."""
         return self._ask("memsample")
 
     def memdump(self, samples: int = 10) -> Any:
-        """How much they took at earlier questions, and take now, as text."""
+        """Return the earlier memory samples and the current memory use, as text."""
         return self._ask("memdump", samples=samples)
 
     def objgraph(self, type: str = "Request", n: int = 200, max_depth: int = 10) -> Any:  # noqa: A002 - Celery's names
-        """A picture of objects. Workers of ours answer that they draw none."""
+        """Request a graph of objects in memory. Celeriac workers reply that they do not support this."""
         return self._ask("objgraph", num=n, max_depth=max_depth, type=type)

@@ -1,4 +1,4 @@
-"""Builds the function that turns plain data into the models that an annotation names."""
+"""Converters from plain data to the models that an annotation names."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ from celeriac.model.introspection import resolved_hints
 from celeriac.wire.models import is_model, is_pydantic, pydantic_from_plain
 
 Converter = Callable[[Any], Any]
-"""Makes an annotated value of plain data. Raises ValueError, saying where it does not fit."""
+"""Converts plain data to an annotated type. Raises ValueError naming the part that does not fit."""
 
 _NESTED_MAX = 10
-"""So deep in an annotation models are looked for."""
+"""The maximum nesting depth at which models are found in an annotation."""
 
 
 def models_in(annotation: Any, depth: int = 0) -> list[type]:
@@ -33,7 +33,7 @@ def models_in(annotation: Any, depth: int = 0) -> list[type]:
     return [cls for inner in typing.get_args(annotation) for cls in models_in(inner, depth + 1)]
 
 
-def converter_of(annotation: Any) -> Converter | None:
+def make_converter(annotation: Any) -> Converter | None:
     """Return the converter for an annotation, or None if it names no model or leaves open which one is meant."""
     models = models_in(annotation)
     if not models:
@@ -53,7 +53,9 @@ def import_pydantic() -> Any:
     try:
         return importlib.import_module("pydantic")
     except ImportError:
-        raise ImproperlyConfigured("the task option pydantic needs it; run: pip install 'celeriac[pydantic]'") from None
+        raise ImproperlyConfigured(
+            "the task option pydantic requires the pydantic package; run: pip install 'celeriac[pydantic]'"
+        ) from None
 
 
 def _convert(annotation: Any, value: Any) -> Any:

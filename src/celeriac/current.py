@@ -1,9 +1,9 @@
-"""The app that is meant where none is named, and the tasks that every app shares.
+"""The current app, the current task, and the list of shared tasks.
 
-`current_app` and `current_task` stand for whatever is current at the moment they are used.
+`current_app` and `current_task` are proxies that are resolved on each use.
 """
 
-# An app and its tasks know each other's types; at run time the imports go one way.
+# The import cycle is for type annotations only; runtime imports go one way.
 # pyright: reportImportCycles=false
 
 from __future__ import annotations
@@ -20,23 +20,23 @@ if TYPE_CHECKING:
     from celeriac.app import Celeriac
     from celeriac.task import Task
 
-_here: ContextVar[Celeriac | None] = ContextVar("celeriac_app", default=None)
+_context_app: ContextVar[Celeriac | None] = ContextVar("celeriac_app", default=None)
 _default: Celeriac | None = None
 _make_default: Callable[[], Celeriac] | None = None
 _apps: weakref.WeakSet[Celeriac] = weakref.WeakSet()
 _shared: list[Callable[[Celeriac], object]] = []
 
 
-def offer_default(make: Callable[[], Celeriac]) -> None:
-    """`make` makes the app that is used when a program has made none."""
+def set_default_app_factory(make: Callable[[], Celeriac]) -> None:
+    """Set the function that creates the fallback app for programs that create none."""
     global _make_default
     _make_default = make
 
 
 def get_current_app() -> Celeriac:
-    """The current app: of this context, else the last one made current in this process, else a new default one."""
+    """Return the current app of this context, else the process's default app, creating one if necessary."""
     global _default
-    app = _here.get() or _default
+    app = _context_app.get() or _default
     if app is None:
         assert _make_default is not None
         app = _default = _make_default()
@@ -44,67 +44,67 @@ def get_current_app() -> Celeriac:
 
 
 def has_current_app() -> bool:
-    """True if a program has made an app current."""
-    return (_here.get() or _default) is not None
+    """Return whether there is a current or default app, without creating one."""
+    return (_context_app.get() or _default) is not None
 
 
 def set_current(app: Celeriac) -> None:
-    """`app` is current in this context, and in every other that has none of its own."""
+    """Make `app` current in this context, and the default for contexts without a current app."""
     global _default
-    _here.set(app)
+    _context_app.set(app)
     _default = app
 
 
 def set_default(app: Celeriac) -> None:
-    """`app` is current wherever nothing else is."""
+    """Make `app` the default for contexts without a current app."""
     global _default
     _default = app
 
 
 @contextmanager
-def standing(app: Any) -> Iterator[None]:
-    """Inside, `app` is current here and everywhere; afterwards what was before."""
+def use_as_current(app: Any) -> Iterator[None]:
+    """Make `app` the current and default app for the duration of the block."""
     global _default
-    before = _here.get(), _default
+    before = _context_app.get(), _default
     set_current(app)
     try:
         yield
     finally:
-        _here.set(before[0])
+        _context_app.set(before[0])
         _default = before[1]
 
 
-def unset(app: Celeriac) -> None:
-    """`app` is no longer current anywhere here."""
+def unset_current(app: Celeriac) -> None:
+    """Stop using `app` as this context's current app and as the default app."""
     global _default
-    if _here.get() is app:
-        _here.set(None)
+    if _context_app.get() is app:
+        _context_app.set(None)
     if _default is app:
         _default = None
 
 
-def join(app: Celeriac) -> None:
-    """A new app: it gets every shared task, those of later too."""
+def register_app(app: Celeriac) -> None:
+    """Register a new app so that it receives all present and future shared tasks."""
     _apps.add(app)
     for make in tuple(_shared):
         make(app)
 
 
-def share(make: Callable[[Celeriac], object]) -> None:
-    """Make a task in every app there is and will be."""
+def register_app_callback(make: Callable[[Celeriac], object]) -> None:
+    """Call `make` with every present and future app, for example to create a shared task in it."""
     _shared.append(make)
     for app in list(_apps):
         make(app)
 
 
 def get_current_task() -> Task[Any, Any] | None:
-    """The innermost task that is running here, be it called as a plain function; None outside of tasks."""
+    """Return the innermost running task, including one called directly as a function, or None outside a task."""
     run = get_current_run()
     return None if run is None else _as_task(run.task)
 
 
 def get_current_worker_task() -> Task[Any, Any] | None:
-    """The task that the worker began; None outside of tasks."""
+    """Return the task that the worker is running, or None outside a task."""
     run = get_worker_run()
     return None if run is None else _as_task(run.task)
 
@@ -115,7 +115,7 @@ def _as_task(task: Any) -> Task[Any, Any]:
 
 
 class Proxy:
-    """Stands for the object that `find` returns at the moment of use."""
+    """A proxy for the object that `find` returns on each use."""
 
     __slots__ = ("__weakref__", "_find")
 
@@ -127,21 +127,21 @@ class Proxy:
 
     @property
     def __class__(self) -> type:
-        """That of the object: `isinstance` sees through."""
+        """The target's class, so that `isinstance` checks the target."""
         return type(self._get_current_object())
 
     @__class__.setter
     def __class__(self, cls: type) -> None:
-        raise AttributeError("the class of a stand-in cannot be set")
+        raise AttributeError("the class of a proxy cannot be set")
 
     @property
     def __doc__(self) -> str | None:  # type: ignore[override]
-        """That of the object, for `help` and for pages that are made of it."""
+        """The target's docstring, for `help` and documentation generators."""
         found: str | None = self._get_current_object().__doc__
         return found
 
     def __reduce_ex__(self, protocol: Any) -> Any:
-        """Pickled as the object."""
+        """Pickle the target instead of the proxy."""
         return self._get_current_object().__reduce_ex__(protocol)
 
     def __getattr__(self, name: str) -> Any:
@@ -154,7 +154,7 @@ class Proxy:
         delattr(self._get_current_object(), name)
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        """Call the object."""
+        """Call the target."""
         return self._get_current_object()(*args, **kwargs)
 
     def __bool__(self) -> bool:
@@ -188,5 +188,5 @@ current_task: Task[Any, Any] = _proxy(get_current_task)
 
 
 def task_named(name: str) -> Task[Any, Any]:
-    """The current app's task of that name; how a pickled task is found again."""
+    """Return the current app's task with that name. Pickled tasks refer to this function."""
     return get_current_app().tasks[name]

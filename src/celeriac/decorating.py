@@ -1,9 +1,9 @@
-"""Making tasks of functions and classes: what an app, or `shared_task`, offers as decorators."""
+"""The `app.task` decorator and the registration of class-based tasks."""
 
-# An app and its tasks know each other's types; at run time the imports go one way.
+# The import cycle is for type annotations only; runtime imports go one way.
 # pyright: reportImportCycles=false
 
-# A coroutine function is a function too; the narrower kind is asked for first.
+# The overloads overlap because a coroutine function is also a function; the narrower one comes first.
 # pyright: reportOverlappingOverload=false
 
 from __future__ import annotations
@@ -11,12 +11,12 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, Protocol, TypeVar, cast, overload
 
-from celeriac.annotated import validated
+from celeriac.annotated import with_pydantic_validation
 from celeriac.registry import TaskRegistry
 from celeriac.settings_source import resolve
 from celeriac.task import CoroutineTask, TaskBase
 from celeriac.task import Task as BaseTask
-from celeriac.task_class import check_task_options, task_class, warn_of_twin
+from celeriac.task_class import check_task_options, task_class, warn_if_duplicate
 
 if TYPE_CHECKING:
     from celeriac.app import Celeriac
@@ -26,32 +26,32 @@ R = TypeVar("R")
 T = TypeVar("T", bound="TaskBase[Any, Any, Any]")
 
 
-class Decorator(Protocol):
-    """Makes a task of a function."""
+class TaskDecorator(Protocol):
+    """A decorator that turns a function into a task."""
 
     @overload
     def __call__(self, fun: Callable[P, Coroutine[Any, Any, R]], /) -> CoroutineTask[P, R]: ...  # type: ignore[overload-overlap]
     @overload
     def __call__(self, fun: Callable[P, R], /) -> BaseTask[P, R]: ...
     def __call__(self, fun: Any, /) -> Any:
-        """The task whose body is `fun`."""
+        """Return the task whose body is `fun`."""
         ...
 
 
-class BindingDecorator(Protocol):
-    """Makes a task of a function whose first parameter is the task."""
+class BoundTaskDecorator(Protocol):
+    """A decorator that turns a function into a bound task, which receives the task as its first argument."""
 
     @overload
     def __call__(self, fun: Callable[Concatenate[Any, P], Coroutine[Any, Any, R]], /) -> CoroutineTask[P, R]: ...  # type: ignore[overload-overlap]
     @overload
     def __call__(self, fun: Callable[Concatenate[Any, P], R], /) -> BaseTask[P, R]: ...
     def __call__(self, fun: Any, /) -> Any:
-        """The task whose body is `fun`."""
+        """Return the task whose body is `fun`."""
         ...
 
 
 class MakesTasks:
-    """What an app offers to define tasks."""
+    """Mixin with the app's methods for defining tasks."""
 
     main: str | None
     _task_cls: type[BaseTask[Any, Any]] | str | None
@@ -75,25 +75,36 @@ class MakesTasks:
     @overload
     def task(
         self, *, bind: Literal[True], name: str | None = None, base: Any = None, **options: Any
-    ) -> BindingDecorator: ...
+    ) -> BoundTaskDecorator: ...
     @overload
     def task(
         self, *, bind: Literal[False] = False, name: str | None = None, base: Any = None, **options: Any
-    ) -> Decorator: ...
+    ) -> TaskDecorator: ...
     def task(self, *args: Any, **options: Any) -> Any:
-        """Make a task of a function: ``@app.task`` or ``@app.task(option=...)``.
+        """Turn a function into a task: ``@app.task`` or ``@app.task(option=...)``.
 
-        Options: name, bind (the function takes the task first), base, and every attribute of `Task`. Raises
-        UnknownOption for a name that must be a typo; other names become attributes.
+        Args:
+            *args: The function, when the decorator is used without parentheses.
+            **options: ``name`` (by default the module and function name), ``bind`` (pass the task as the first
+                argument), ``base`` (the task's base class), and any option of `Task`. Other names become attributes of
+                the task.
+
+        Returns:
+            The registered task, or a decorator that returns it.
+
+        Raises:
+            UnknownOption: An option name is misspelled.
+            TypeError: An option has the wrong type or is passed positionally.
+            ValueError: An option has an invalid value.
         """
         if len(args) > 1 or (args and not callable(args[0])):
             raise TypeError("@app.task takes keyword arguments only, as in @app.task(name='add')")
         check_task_options(options)
         if args:
-            return self._task_of(args[0], **options)
-        return lambda function: self._task_of(function, **options)
+            return self._task_from_function(args[0], **options)
+        return lambda function: self._task_from_function(function, **options)
 
-    def _task_of(
+    def _task_from_function(
         self,
         function: Callable[..., Any],
         name: str | None = None,
@@ -103,14 +114,25 @@ class MakesTasks:
     ) -> BaseTask[Any, Any]:
         name = name or self.gen_task_name(getattr(function, "__name__", "task"), function.__module__)
         if name in self._tasks:
-            warn_of_twin(self._tasks[name], function)
+            warn_if_duplicate(self._tasks[name], function)
             return self._tasks[name]
         if options.get("pydantic"):
-            function = validated(function, name, cast("Celeriac", self), options)
+            function = with_pydantic_validation(function, name, cast("Celeriac", self), options)
         return self._register(task_class(function, name, base or self.Task, bind, options)())
 
     def register_task(self, task: T | type[T], **options: Any) -> T:
-        """Register a class-based task, given as class or instance; returns the instance."""
+        """Register a class-based task.
+
+        Args:
+            task: The task class or an instance of it.
+            **options: Task options to set on the instance.
+
+        Returns:
+            The registered instance.
+
+        Raises:
+            UnknownOption: An option name is misspelled.
+        """
         instance = task() if isinstance(task, type) else task
         check_task_options(options)
         for option, value in options.items():
@@ -127,5 +149,5 @@ class MakesTasks:
         return task
 
     def gen_task_name(self, name: str, module: str) -> str:
-        """The name of a task without one: module and function, with `main` in place of ``__main__``."""
+        """Return the default task name ``<module>.<name>``, with the app's `main` replacing ``__main__``."""
         return f"{self.main if module == '__main__' and self.main else module}.{name}"

@@ -1,4 +1,4 @@
-"""Pictures of what follows from what, as text for Graphviz and Mermaid."""
+"""Rendering of workflow and result graphs as Graphviz or Mermaid text."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 
 class Arrow(NamedTuple):
-    """From one box to another, by their numbers."""
+    """An edge of a drawing, from the box with index `start` to the box with index `end`."""
 
     start: int
     end: int
@@ -15,9 +15,11 @@ class Arrow(NamedTuple):
 
 
 class Drawing:
-    """Boxes with names, and arrows between them.
+    """A directed graph of labelled boxes and the arrows between them.
 
-    :param boxes: their names, in order
+    Args:
+        boxes: The labels of the boxes.
+        arrows: The edges, which refer to boxes by index.
     """
 
     def __init__(self, boxes: Sequence[str], arrows: Sequence[Arrow]) -> None:
@@ -25,14 +27,14 @@ class Drawing:
         self.arrows = tuple(arrows)
 
     def dot(self) -> str:
-        """In the language of Graphviz."""
+        """Return the graph in the Graphviz DOT language."""
         lines = [f"    {number} [label={_quoted(name)}];" for number, name in enumerate(self.boxes)]
         for start, end, label in self.arrows:
             lines.append(f"    {start} -> {end}{f' [label={_quoted(label)}]' if label else ''};")
         return "\n".join(["digraph workflow {", *lines, "}"])
 
     def mermaid(self) -> str:
-        """In the language of Mermaid, which GitHub and others show in Markdown."""
+        """Return the graph as a Mermaid flowchart, which GitHub and other sites render in Markdown."""
         lines = [f'    n{number}["{_entities(name)}"]' for number, name in enumerate(self.boxes)]
         for start, end, label in self.arrows:
             lines.append(f"    n{start} -->{f'|{_entities(label)}|' if label else ''} n{end}")
@@ -47,7 +49,7 @@ def _quoted(text: str) -> str:
 
 
 def _entities(text: str) -> str:
-    """Text as Mermaid takes it between quotes."""
+    """Escape text for use inside a quoted Mermaid label."""
     for character in '#&"<>|`':
         text = text.replace(character, f"#{ord(character)};" if character != "#" else "#35;")
     return text.replace("\n", " ")

@@ -1,5 +1,8 @@
-"""Runs a task in the caller's process, on the same path as a worker: arguments and result pass the serializer, options
-and route are checked, hooks are called. Limits, ETA and expiry are ignored; retries follow at once."""
+"""Eager execution: running tasks in the caller's process, on the same code path as a worker.
+
+Arguments and results pass through the serializer, options and routes are validated, and hooks are called. Limits, ETA
+and expiry are ignored, and retries run immediately.
+"""
 
 # An app and its tasks know each other's types; at run time the imports go one way.
 # pyright: reportImportCycles=false
@@ -29,7 +32,7 @@ from celeriac.model.message import Message
 from celeriac.model.result_handle import tuple_if_handle
 from celeriac.model.run import Outcome, ResultPolicy
 from celeriac.result import EagerResult
-from celeriac.settled import Settled
+from celeriac.settled import ResolvedOptions
 from celeriac.wire.protocol2 import decode_request, encode_call
 from celeriac.wire.records import RecordHead, ResultMeta, decode_record, encode_failure, encode_success
 from celeriac.wire.serializers import serializer_named
@@ -51,13 +54,16 @@ def run_eagerly(
     retries: int,
     throw: bool | None,
 ) -> EagerResult[Any]:
-    """Run `task` now, with its retries and all that follows, and return its result; with `throw` raise what failed.
+    """Run a task now, with its retries, callbacks and later steps, and return its result.
 
-    Raises what `apply_async` raises for wrong options and arguments that cannot be encoded, NotRegistered for a task
-    that follows and is not known here.
+    With `throw` (default: the `task_eager_propagates` setting), the first exception of a task is raised at the end.
+    Invalid options and arguments that cannot be serialized raise the same errors as in `apply_async`.
+
+    Raises:
+        NotRegistered: A later task is not registered in this process.
     """
-    app, settled = task.app, task.settled()
-    send, parent = settled.send, get_worker_run()
+    app, resolved = task.app, task.resolved()
+    send, parent = resolved.send, get_worker_run()
     call = prepare(
         send,
         args,
@@ -67,10 +73,10 @@ def run_eagerly(
         time.time(),
         new_id,
     )
-    call = with_models(app, settled, call)
+    call = with_models(app, resolved, call)
     if retries:
         call = structs.replace(call, retries=retries)
-    session = _Session(app)
+    session = _EagerSession(app)
     session.run([encode_call(call)])
     session.raise_if(throw)
     return EagerResult.of(session.metas[call.id], task.name, app, session.metas)
@@ -79,37 +85,39 @@ def run_eagerly(
 def run_all_eagerly(
     app: Celeriac, messages: Sequence[Message], headers: Sequence[Header], throw: bool | None
 ) -> Mapping[str, ResultMeta]:
-    """Run what these messages ask for, and all that follows, in order; what came of each, by id. `headers` are of the
-    chords that begin with them. Raises as `run_eagerly`."""
-    session = _Session(app)
+    """Run the tasks in `messages` and all later steps in order, and return the outcome of each task by id.
+
+    `headers` describes the chords that start with these messages. Raises the same errors as `run_eagerly`.
+    """
+    session = _EagerSession(app)
     session.counter.expect(headers)
     session.run(messages)
     session.raise_if(throw)
     return session.metas
 
 
-class _Counter:
-    """Counts the parts of chords that are run in place: each once, and none is ever lost."""
+class _ChordCounter:
+    """An in-memory chord store for eager workflows, where each header task is reported exactly once."""
 
     def __init__(self) -> None:
         self._headers: dict[str, Header] = {}
         self._parts: dict[str, list[Part]] = {}
 
     def can_join(self) -> bool:
-        """It can."""
+        """Return True, because eager mode always supports chords."""
         return True
 
     def expect(self, headers: Sequence[Header]) -> None:
-        """Note how many parts each chord has."""
+        """Record the header size of each chord."""
         self._headers.update((header.group_id, header) for header in headers)
 
     def enlarge(self, group_id: str) -> None:
-        """Expect one more part in this chord."""
+        """Add one to the header size of a chord."""
         header = self._headers[group_id]
         self._headers[group_id] = structs.replace(header, size=header.size + 1)
 
     def join(self, part: Part) -> Whole | None:
-        """Count a part; all of them if it was the last."""
+        """Record one finished header task. Return all header results if it completed the chord, else None."""
         parts = self._parts.setdefault(part.group_id, [])
         parts.append(part)
         header = self._headers.get(part.group_id)
@@ -119,30 +127,30 @@ class _Counter:
         return Whole(tuple(each.entry for each in parts), header.saved)
 
 
-_counter: ContextVar[_Counter | None] = ContextVar("celeriac_eager_chords", default=None)
+_counter: ContextVar[_ChordCounter | None] = ContextVar("celeriac_eager_chords", default=None)
 """The counter of the running eager workflow. Nested eager calls share it, so that they can be parts of its chords."""
 
 
 def enlarge_eager_chord(group_id: str) -> None:
-    """Expect one more part in a chord of the running eager workflow."""
+    """Add one to the header size of a chord in the running eager workflow."""
     counter = _counter.get()
     assert counter is not None
     counter.enlarge(group_id)
 
 
-class _Session:
-    """One workflow that is run in place: what waits, and what came of each task."""
+class _EagerSession:
+    """The state of one eager workflow run, including the outcome of each task."""
 
     def __init__(self, app: Celeriac) -> None:
         self.app = app
         self.metas: dict[str, ResultMeta] = {}
         self.error: BaseException | None = None
-        """What the first task that failed has raised."""
+        """The exception of the first task that failed."""
         conf = app.conf
         self.tasks = app.tasks
         self.clock = _CLOCK
-        self.counter = _counter.get() or _Counter()
-        self.place = RunEnvironment(hostname=app.sender.origin)
+        self.counter = _counter.get() or _ChordCounter()
+        self.environment = RunEnvironment(hostname=app.sender.origin)
         self.accept = frozenset(conf["accept_content"])
         self.serializer = serializer_named(conf["result_serializer"])
         self.results = ResultPolicy(
@@ -150,7 +158,7 @@ class _Session:
         )
 
     def run(self, messages: Sequence[Message]) -> None:
-        """Run these, and what follows from them, until nothing is left."""
+        """Run the messages, and the messages that they produce, until none are left."""
         waiting = deque(messages)
         token = _counter.set(self.counter)
         try:
@@ -161,36 +169,36 @@ class _Session:
             _counter.reset(token)
 
     def raise_if(self, throw: bool | None) -> None:
-        """Raise the first error, if that is wanted."""
+        """Raise the first task error if `throw` is true, or if it is None and `task_eager_propagates` is set."""
         raises = bool(self.app.conf["task_eager_propagates"]) if throw is None else throw
         if raises and self.error is not None:
             raise self.error
 
     def _run_task(self, task: Task[Any, Any], fields: RequestFields) -> Sequence[Message]:
-        """Run one task with its retries; what follows."""
-        settled = task.settled()
+        """Run one task with its retries, and return the messages that follow it."""
+        resolved = task.resolved()
         while True:
-            run, outcome, workflow = self._run_once(task, settled, fields)
+            run, outcome, workflow = self._run_once(task, resolved, fields)
             if not run.retry_calls:
                 break
             fields = decode_request(encode_call(run.retry_calls[-1]), self.accept)
         if isinstance(outcome.raised, Replaced):
             self.counter.expect(outcome.raised.headers)
             return outcome.raised.messages
-        _store(task, settled, fields, outcome)
+        _store(task, resolved, fields, outcome)
         self.metas[fields.id] = _meta(task, fields, run, outcome)
         if outcome.state == states.FAILURE and self.error is None:
             self.error = outcome.error
         if workflow is None:
             return ()
         for record in workflow.records:
-            self.metas[record.id] = decode_record(record, {self.serializer.name})  # our own
+            self.metas[record.id] = decode_record(record, {self.serializer.name})  # written by this process, so trusted
         return workflow.messages
 
     def _run_once(
-        self, task: Task[Any, Any], settled: Settled, fields: RequestFields
+        self, task: Task[Any, Any], resolved: ResolvedOptions, fields: RequestFields
     ) -> tuple[Run, Outcome, Workflow | None]:
-        context = context_of(fields, settled.policy, self.place)
+        context = context_of(fields, resolved.policy, self.environment)
         context.update(is_eager=True)
         run = Run(task, context, collects=True)
         workflow = read_workflow(self, self.tasks, run, fields) if fields.is_linked else None
@@ -203,20 +211,20 @@ class _Session:
                     workflow = read_workflow(self, self.tasks, run, amend_fields(fields, context))
                 if workflow is not None and sealed.state == states.SUCCESS:
                     workflow.succeed(sealed.value)
-            except Exception as error:  # noqa: BLE001 - what follows cannot be sent: the task has failed
+            except Exception as error:  # noqa: BLE001 - the task fails if its next steps cannot be sent
                 if sealed.state == states.SUCCESS:
                     sealed = raised_outcome(error, outcome.runtime_s)
             return sealed
 
         outcome = execute(run, fields.args, fields.kwargs, _CLOCK, seal=seal, run_coroutine=_run_coroutine)
         if workflow is not None and outcome.state != states.SUCCESS:
-            workflow.end(outcome)  # after the hooks: one that asks for a retry carries the workflow on
+            workflow.end(outcome)  # after the hooks, because a hook that retries keeps the workflow going
         if workflow is not None and not isinstance(outcome.raised, Replaced):
             workflow.join(outcome)
         return run, outcome, workflow
 
     def _sealed(self, run: Run, outcome: Outcome) -> Outcome:
-        """A result comes back as a reader of the backend would see it; one that cannot be encoded fails the run."""
+        """Round-trip the return value through the result serializer. A value that cannot be encoded fails the task."""
         if outcome.state != states.SUCCESS:
             return outcome
         value = tuple_if_handle(outcome.value)
@@ -236,9 +244,9 @@ def _run_coroutine(coroutine: Coroutine[Any, Any, Any]) -> Any:
         runner.close()
 
 
-def _store(task: Task[Any, Any], settled: Settled, fields: RequestFields, outcome: Outcome) -> None:
-    """Write the result to the backend, if `store_eager_result` says so."""
-    ignored = settled.policy.ignore_result if fields.ignore_result is None else fields.ignore_result
+def _store(task: Task[Any, Any], resolved: ResolvedOptions, fields: RequestFields, outcome: Outcome) -> None:
+    """Write the result to the backend if the task has `store_eager_result` set."""
+    ignored = resolved.policy.ignore_result if fields.ignore_result is None else fields.ignore_result
     if not task.store_eager_result or ignored or not task.app.watcher.keeps_results():
         return
     conf = task.app.conf

@@ -1,6 +1,6 @@
-"""`app.events`: listen to what workers and tasks tell, and tell events of one's own. Names are Celery's."""
+"""Receiving and sending monitoring events (`app.events`), with Celery's API."""
 
-# An app and its parts know each other's types; at run time the imports go one way.
+# The import cycle is for type annotations only; runtime imports go one way.
 # pyright: reportImportCycles=false
 
 from __future__ import annotations
@@ -33,44 +33,49 @@ _Dispatcher = Dispatcher
 
 
 class Events:
-    """Events of one app. It holds nothing but the app."""
+    """The event interface of an app. It has no state of its own."""
 
     State = State
 
     def __init__(self, app: Celeriac) -> None:
         self._app = app
 
-    # what the parts ask for
+    # used by receivers and dispatchers
 
     def bus(self) -> Bus:
-        """Where events are said, opened. Raises BrokerUnavailable, NotImplementedError."""
+        """Return the open bus that carries events.
+
+        Raises:
+            BrokerUnavailable: The broker cannot be reached.
+            NotImplementedError: The broker does not support broadcast.
+        """
         broker: object = self._app.sender.broker()
         if not isinstance(broker, Bus):
-            raise NotImplementedError("this broker carries no broadcast, so there are no events")
+            raise NotImplementedError("this broker does not support broadcast, so events are unavailable")
         return broker
 
     @property
     def clock(self) -> LogicalClock:
-        """This process's."""
+        """The app's logical clock in this process."""
         return self._app.clock
 
     @property
     def exchange(self) -> str:
-        """Under which name events are said."""
+        """The name of the exchange that events are published to."""
         return str(self._app.conf["event_exchange"] or EXCHANGE)
 
     @property
     def accept(self) -> Collection[str]:
-        """Content types that are read: the setting `accept_content`, and always JSON."""
+        """The accepted content types: JSON and those in the setting `accept_content`."""
         return frozenset({"json", *self._app.conf["accept_content"]})
 
     @property
     def origin(self) -> str:
-        """The name of this process among those that tell."""
+        """The name that identifies this process as the source of events."""
         return self._app.sender.origin
 
     def ask_for_heartbeats(self) -> None:
-        """Have all workers say at once that they are there. Raises BrokerUnavailable."""
+        """Ask all workers to send a heartbeat now. Raises BrokerUnavailable."""
         self._app.control.broadcast("heartbeat")
 
     # Celery's names
@@ -84,7 +89,7 @@ class Events:
         queue_prefix: str | None = None,
         accept: Collection[str] | None = None,
     ) -> Receiver:
-        """Calls a function for each event; see `events.receiver.Receiver`."""
+        """Return a receiver that calls a handler for each event. See `celeriac.events.receiver.Receiver`."""
         return Receiver(channel, handlers, routing_key, node_id, self, queue_prefix, accept)
 
     def Dispatcher(  # noqa: N802 - Celery's public name
@@ -101,7 +106,7 @@ class Events:
         buffer_limit: int = BUFFER_LIMIT,
         on_send_buffered: Callable[[], object] | None = None,
     ) -> _Dispatcher:
-        """Says events; see `events.dispatcher.Dispatcher`."""
+        """Return a dispatcher that sends events. See `celeriac.events.dispatcher.Dispatcher`."""
         made = Dispatcher(
             self,
             hostname,
@@ -116,40 +121,41 @@ class Events:
 
     @contextmanager
     def default_dispatcher(self, hostname: str | None = None, enabled: bool = True) -> Iterator[_Dispatcher]:
-        """A dispatcher for the time of a ``with`` block."""
+        """Yield a dispatcher that is closed when the ``with`` block exits."""
         with self.Dispatcher(hostname=hostname, enabled=enabled) as dispatcher:
             yield dispatcher
 
 
 def send_from_task(app: Celeriac, kind: str, hostname: str | None, fields: dict[str, Any]) -> None:
-    """An event that a task tells of itself. It never fails the task: one that cannot be said now is logged, and lost.
+    """Send a custom event from a running task. If the broker cannot take it, log it and drop it.
 
-    Raises EncodeError for a field that cannot be written.
+    Raises:
+        EncodeError: A field cannot be serialized.
     """
     guard = shield.mine
-    guard.enter()  # a time limit that broke in here could leave a connection half used
+    guard.enter()  # a time limit raised here could leave the connection in mid-operation
     try:
         dispatcher = Dispatcher(Events(app), hostname, buffer_while_offline=False)
         try:
             dispatcher.send(kind, **fields)
         except (OperationalError, NotImplementedError) as exc:
-            log.warning("an event of a task is lost: %s", exc, extra={"action": "task_event_lost", "data": fields})
+            log.warning("Could not send a task event: %s", exc, extra={"action": "task_event_lost", "data": fields})
     finally:
         guard.leave()
 
 
-def tell_of_sending(app: Celeriac) -> Callable[[Sequence[Message]], None]:
-    """What tells, after messages were sent, that they were: ``task-sent`` for each. It never raises."""
+def make_sent_event_publisher(app: Celeriac) -> Callable[[Sequence[Message]], None]:
+    """Return a callback that sends a ``task-sent`` event for each published message and never raises."""
     dispatcher = Dispatcher(Events(app), enabled=True)
 
-    def tell(messages: Sequence[Message]) -> None:
+    def publish(messages: Sequence[Message]) -> None:
         for message in messages:
             try:
                 dispatcher.send("task-sent", **_sent_fields(message))
-            except Exception as exc:  # noqa: BLE001 - the task is sent, whoever hears of it
-                log.warning("a task-sent event is lost: %s", exc, extra={"action": "sent_event_lost"})
+            except Exception as exc:  # noqa: BLE001 - the task was sent, so a lost event must not fail the call
+                log.warning("Could not send a task-sent event: %s", exc, extra={"action": "sent_event_lost"})
 
-    return tell
+    return publish
 
 
 def _sent_fields(message: Message) -> dict[str, Any]:

@@ -1,4 +1,4 @@
-"""All exceptions, under Celery's names."""
+"""All exceptions and warnings, with Celery's names."""
 
 from __future__ import annotations
 
@@ -53,31 +53,31 @@ from celeriac.model.errors import (
 CeleryWarning = CeleriacWarning
 
 BackendGetMetaError = BackendStoreError = BackendError
-"""Celery has one for reading and one for writing; what is raised here is caught by either."""
+"""Aliases of `BackendError`. Celery distinguishes read and write errors; here either name catches both."""
 
 
 class CDeprecationWarning(DeprecationWarning):
-    """Given by Celery alone; here so that filters of warnings can name it, as the others below."""
+    """Never issued. Defined so that warning filters written for Celery keep working."""
 
 
 class CPendingDeprecationWarning(PendingDeprecationWarning):
-    """See CDeprecationWarning."""
+    """Never issued. Defined so that warning filters written for Celery keep working."""
 
 
 class DuplicateNodenameWarning(CeleriacWarning):
-    """See CDeprecationWarning: here two workers of one name are told from each other."""
+    """Never issued, because workers with the same name are told apart. Defined for Celery's warning filters."""
 
 
 class FixupWarning(CeleriacWarning):
-    """See CDeprecationWarning."""
+    """Never issued. Defined so that warning filters written for Celery keep working."""
 
 
 class NotConfigured(CeleriacWarning):
-    """See CDeprecationWarning: here an app needs no configuration."""
+    """Never issued, because an app needs no configuration. Defined for Celery's warning filters."""
 
 
 class SecurityWarning(CeleriacWarning):
-    """See CDeprecationWarning."""
+    """Never issued. Defined so that warning filters written for Celery keep working."""
 
 
 __all__ = [

@@ -1,4 +1,4 @@
-"""Where large bodies of messages and results are kept, as settings say."""
+"""Construction of the blob store for large message and result bodies from the settings."""
 
 from __future__ import annotations
 
@@ -12,51 +12,55 @@ from celeriac.model.message import Message
 from celeriac.model.ports import Kv
 from celeriac.model.urls import mask_url
 from celeriac.settings import Settings
-from celeriac.worker.blobs import Blobs, KvShelf
+from celeriac.worker.blobs import BlobOffloader, KvBlobStore
 
 _FOLDER = "file://"
 
 
 def blob_bytes_min(conf: Settings) -> int | None:
-    """From this size on bodies are put away; None: none are. Raises ImproperlyConfigured if no place is named."""
+    """Return the size in bytes from which bodies go to the blob store, or None if offloading is off.
+
+    Raises:
+        ImproperlyConfigured: A size is set but `task_blob_store` is not.
+    """
     least: int | None = conf["task_blob_bytes_min"]
     if least is not None:
-        _place(conf)
+        _store_location(conf)
     return least
 
 
-def lightener(conf: Settings) -> Callable[[Sequence[Message]], Sequence[Message]] | None:
-    """What takes large bodies out of messages; None if they stay there."""
+def make_body_offloader(conf: Settings) -> Callable[[Sequence[Message]], Sequence[Message]] | None:
+    """Return the function that moves large message bodies to the blob store, or None if offloading is off."""
     return None if blob_bytes_min(conf) is None else conf.derived(make_blobs).away
 
 
-def _place(conf: Settings) -> str:
-    place = conf["task_blob_store"]
-    if not place:
+def _store_location(conf: Settings) -> str:
+    location = conf["task_blob_store"]
+    if not location:
         raise ImproperlyConfigured(
-            "setting task_blob_store is missing: name a folder that all machines share, or the address of a Redis or SQLite"
+            "setting task_blob_store is missing: set it to a directory that all machines share, or a Redis or SQLite URL"
         )
-    return str(place)
+    return str(location)
 
 
-def make_blobs(conf: Settings) -> Blobs:
-    """The large bodies of an app; nothing is opened before the first one. Raises ImproperlyConfigured."""
-    place, clock = _place(conf), SystemClock()
+def make_blobs(conf: Settings) -> BlobOffloader:
+    """Return the app's blob storage, which is opened on first use. Raises ImproperlyConfigured."""
+    location, clock = _store_location(conf), SystemClock()
     keep_s = conf.seconds("task_blob_expires_s") or 1.0
 
-    def open_shelf() -> Shelf:
-        if "://" not in place or place.startswith(_FOLDER):
-            return open_blob_folder(conf.resolve_path(place.removeprefix(_FOLDER)), clock)
+    def open_store() -> Shelf:
+        if "://" not in location or location.startswith(_FOLDER):
+            return open_blob_folder(conf.resolve_path(location.removeprefix(_FOLDER)), clock)
         options = {
             "connect_timeout_s": conf.seconds("broker_connection_timeout") or 4.0,
             "base_dir": conf.resolve_path(),
         }
-        backend = open_backend_class(place, options, conf["override_backends"] or {})
+        backend = open_backend_class(location, options, conf["override_backends"] or {})
         if backend is None or not isinstance(backend, Kv):
             raise ImproperlyConfigured(
-                f"task_blob_store: {mask_url(place)!r} keeps no keys; name a folder, a Redis or a SQLite"
+                f"task_blob_store: {mask_url(location)!r} is not a key-value store; use a directory, Redis or SQLite"
             )
         backend.open()
-        return KvShelf(backend)
+        return KvBlobStore(backend)
 
-    return Blobs(open_shelf, conf["task_blob_bytes_min"] or 1, keep_s, clock)
+    return BlobOffloader(open_store, conf["task_blob_bytes_min"] or 1, keep_s, clock)

@@ -1,4 +1,4 @@
-"""Imports what an app names: modules of tasks, routers, time zones."""
+"""Loading of the task modules, routers and time zones that the settings name."""
 
 from __future__ import annotations
 
@@ -20,11 +20,12 @@ from celeriac.settings_source import read_source, resolve
 from celeriac.stores_of import broker_url
 
 
-class Discovery:
-    """One request to look for task modules in packages.
+class TaskDiscovery:
+    """One `autodiscover_tasks` request.
 
-    :param packages: names, or a function that returns them when tasks are loaded; None: the apps of a site of Django's
-    :param related_name: module looked for in each; None: the packages themselves
+    Args:
+        packages: Package names, a function that returns them at load time, or None for Django's installed apps.
+        related_name: The module to look for in each package. None imports only the packages.
     """
 
     def __init__(self, packages: Iterable[str] | Callable[[], Iterable[str]] | None, related_name: str | None) -> None:
@@ -32,15 +33,17 @@ class Discovery:
         self.related_name = related_name
 
     def load(self) -> None:
-        """Import what is there. A package without such a module is passed over; errors inside modules come through."""
-        packages = _apps_of_django if self.packages is None else self.packages
+        """Import the task modules. Packages without one are skipped; errors raised inside a module propagate."""
+        packages = _django_apps if self.packages is None else self.packages
         for package in packages() if callable(packages) else packages:
             _import_related(package, self.related_name)
 
 
-def _apps_of_django() -> list[str]:
-    """What is installed in the site whose settings the environment names, as `manage.py` has it; nothing without one. It is
-    set up first, because modules of tasks import models."""
+def _django_apps() -> list[str]:
+    """Return Django's installed apps, or an empty list without Django or ``DJANGO_SETTINGS_MODULE``.
+
+    Django is set up first, because task modules import models.
+    """
     if not os.environ.get("DJANGO_SETTINGS_MODULE") or importlib.util.find_spec("django") is None:
         return []
     apps = importlib.import_module("django.apps").apps
@@ -51,7 +54,7 @@ def _apps_of_django() -> list[str]:
 
 def _import_related(package: str, related_name: str | None) -> None:
     named = resolve(package)
-    if isinstance(named, type):  # an app of Django's may be named by the class of its configuration
+    if isinstance(named, type):  # a Django app may be named by its AppConfig class
         package = named.name  # type: ignore[attr-defined]
         importlib.import_module(package)
     if related_name is None:
@@ -69,7 +72,7 @@ _DEFAULT_MODULE = "celeryconfig"
 
 
 def read_default_module() -> Mapping[str, Any]:
-    """The settings of the module that programs without an app of their own are configured by; none if it is not there."""
+    """Return the settings in the ``celeryconfig`` module, or an empty mapping if there is no such module."""
     try:
         module = importlib.import_module(_DEFAULT_MODULE)
     except ModuleNotFoundError as exc:
@@ -80,7 +83,7 @@ def read_default_module() -> Mapping[str, Any]:
 
 
 def resolved_routes(routes: Any) -> Any:
-    """`task_routes` with dotted names of routers replaced by what they name. Raises ImproperlyConfigured."""
+    """Return `task_routes` with the dotted names of routers imported. Raises ImproperlyConfigured."""
     if isinstance(routes, str):
         routes = [routes]
     if not isinstance(routes, (list, tuple)):
@@ -99,7 +102,7 @@ def _router(name: str) -> Any:
 
 
 def make_router(conf: Settings) -> Router:
-    """Where calls go by these settings. Raises ImproperlyConfigured."""
+    """Build the router for these settings. Raises ImproperlyConfigured."""
     url = broker_url(conf, for_writing=True)
     router = Router(
         resolved_routes(conf["task_routes"]),
@@ -115,10 +118,11 @@ def make_router(conf: Settings) -> Router:
     return router
 
 
-def zone_of(name: Any, utc: bool) -> tzinfo | None:
-    """The zone of that name; without one UTC, or None (the machine's own) when `utc` is False.
+def resolve_timezone(name: Any, utc: bool) -> tzinfo | None:
+    """Return the named time zone. Without a name, return UTC if `utc` is True, otherwise None for local time.
 
-    Raises ImproperlyConfigured for a name that no zone has.
+    Raises:
+        ImproperlyConfigured: The name is unknown.
     """
     if name is None:
         return timezone.utc if utc else None
@@ -132,5 +136,5 @@ def zone_of(name: Any, utc: bool) -> tzinfo | None:
         return ZoneInfo(str(name))
     except (KeyError, ValueError, OSError) as exc:
         raise ImproperlyConfigured(
-            f"setting timezone: {name!r} is no known time zone; write it like Europe/London"
+            f"setting timezone: {name!r} is not a known time zone; use a name such as Europe/London"
         ) from exc

@@ -1,4 +1,4 @@
-"""Blocking calls made on an event loop: noticed in development, and how to make them beside the loop."""
+"""Detection of blocking calls on an event loop in development mode, and a helper to run them in a thread."""
 
 from __future__ import annotations
 
@@ -14,18 +14,16 @@ from celeriac.worker.sender import BatchBlock, current_batch
 T = TypeVar("T")
 
 
-class Notice:
-    """Warns of calls that block an event loop, once per process: that says it all, and calls stay as fast as they
-    are."""
+class BlockingCallDetector:
+    """Warns about calls that block an event loop. It warns only once per process, so that later calls stay fast."""
 
     is_on = bool(sys.flags.dev_mode or os.environ.get("PYTHONASYNCIODEBUG"))
-    """True in development, that is with ``python -X dev``, ``PYTHONDEVMODE`` or ``PYTHONASYNCIODEBUG`` set, until it
-    has warned."""
+    """True with ``python -X dev``, ``PYTHONDEVMODE`` or ``PYTHONASYNCIODEBUG``, until the first warning."""
 
     def warn(self, blocking: str, instead: str) -> None:
-        """Warn if the caller's thread runs an event loop now, which a call that blocks holds up."""
+        """Warn if the calling thread is running an event loop, naming the `blocking` calls and what to use `instead`."""
         asyncio = sys.modules.get("asyncio")
-        if asyncio is None or current_batch() is not None:  # what lies in a batch was not sent, so nothing blocked
+        if asyncio is None or current_batch() is not None:  # inside a batch nothing is sent yet, so nothing blocks
             return
         try:
             asyncio.get_running_loop()
@@ -33,44 +31,44 @@ class Notice:
             return
         self.is_on = False
         warnings.warn(
-            f"{blocking} on an event loop hold it up while the broker works; there, use {instead}. "
-            "This is said once, in development only",
+            f"{blocking} block the event loop while waiting for the broker; use {instead} instead. "
+            "This warning is shown once, in development mode only",
             BlockingCallWarning,
-            stacklevel=frames_of_ours() + 1,
+            stacklevel=count_internal_frames() + 1,
         )
 
 
-notice = Notice()
-"""That of this process."""
+blocking_detector = BlockingCallDetector()
+"""The detector of this process."""
 
 
-def notice_send() -> None:
-    """Warn if the caller, who sends by `delay` or `apply_async`, is on an event loop."""
-    notice.warn("delay() and apply_async()", "await adelay() or aapply_async()")
+def warn_if_send_blocks() -> None:
+    """Warn if `delay` or `apply_async` is being called on an event loop."""
+    blocking_detector.warn("delay() and apply_async()", "await adelay() or aapply_async()")
 
 
-class NoticingBlock(BatchBlock):
-    """The block of a batch; in development it is noticed when its end holds up an event loop."""
+class LoopAwareBatchBlock(BatchBlock):
+    """A batch context manager that warns in development mode if a plain ``with`` would block an event loop."""
 
     def __enter__(self) -> None:
-        if notice.is_on:
-            notice.warn("batches that are left by a plain `with`", "async with app.batch()")
+        if blocking_detector.is_on:
+            blocking_detector.warn("batches in a plain `with` statement", "async with app.batch()")
         super().__enter__()
 
     async def __aenter__(self) -> None:
         super().__enter__()
 
 
-def frames_of_ours() -> int:
-    """How many frames lie between the caller and who called the package, the caller's included."""
+def count_internal_frames() -> int:
+    """Return the number of consecutive stack frames inside this package, starting with the caller's."""
     frame, count = sys._getframe(1), 0  # noqa: SLF001 - as `warnings` itself does it
     while frame.f_back is not None and frame.f_globals.get("__name__", "").startswith("celeriac."):
         frame, count = frame.f_back, count + 1
     return count
 
 
-async def run_beside(call: Callable[[], T]) -> T:
-    """What `call` returns, made on another thread: the loop goes on meanwhile."""
+async def run_in_thread(call: Callable[[], T]) -> T:
+    """Run `call` in another thread without blocking the event loop, and return its result."""
     import asyncio  # loaded already: this runs on a loop
 
     return await asyncio.to_thread(call)

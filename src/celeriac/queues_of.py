@@ -1,4 +1,4 @@
-"""The queues and exchanges that settings declare."""
+"""Construction of the queue and exchange declarations from the settings."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from celeriac.model.entities import Entities, Exchange, Queue, queue_of
 
 
 def make_entities(conf: Mapping[str, Any]) -> Entities:
-    """What these settings say of queues and exchanges. Raises ImproperlyConfigured."""
+    """Return the queues and exchanges that the settings declare. Raises ImproperlyConfigured."""
     default: str = conf["task_default_queue"]
     exchange = Exchange(conf["task_default_exchange"] or default, conf["task_default_exchange_type"] or "direct")
     key = conf["task_default_routing_key"] or default

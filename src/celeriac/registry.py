@@ -1,4 +1,4 @@
-"""The tasks of an app, by name."""
+"""The registry of an app's tasks."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ if TYPE_CHECKING:
 
 
 class TaskRegistry(dict[str, "Task[Any, Any]"]):
-    """Name to task; a missing name raises NotRegistered."""
+    """A mapping of task names to tasks. Looking up a missing name raises NotRegistered."""
 
     NotRegistered = NotRegistered
 
@@ -23,7 +23,11 @@ class TaskRegistry(dict[str, "Task[Any, Any]"]):
         self[task.name] = task
 
     def unregister(self, name: str | Task[Any, Any]) -> None:
-        """Remove a task, by name or itself. Raises NotRegistered."""
+        """Remove a task, given by name or as the task object.
+
+        Raises:
+            NotRegistered: The task is not registered.
+        """
         key = name if isinstance(name, str) else name.name
         try:
             del self[key]
@@ -31,9 +35,9 @@ class TaskRegistry(dict[str, "Task[Any, Any]"]):
             raise NotRegistered(key) from None
 
     def regular(self) -> dict[str, Task[Any, Any]]:
-        """All but periodic tasks."""
+        """Return all non-periodic tasks, which is all tasks."""
         return dict(self)
 
     def periodic(self) -> dict[str, Task[Any, Any]]:
-        """Periodic task classes: there are none, schedules belong to the app."""
+        """Return an empty dict. There are no periodic task classes; schedules belong to the app."""
         return {}

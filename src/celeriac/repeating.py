@@ -1,6 +1,6 @@
-"""What a retry repeats: the call of the present run, a little later."""
+"""Construction of the call that retries the current run."""
 
-# The type of a task is needed here, and a task's module imports this one.
+# `Task` is needed for annotations here, and its module imports this one.
 # pyright: reportImportCycles=false
 
 from __future__ import annotations
@@ -26,23 +26,25 @@ def collect_retry(
     options: Mapping[str, Any],
     cause: BaseException | None,
 ) -> None:
-    """Put the repetition on the present run, which commits it with its end.
+    """Attach the retry call to the current run, to be committed with the run's outcome.
 
-    Raises Reject if `options` are wrong, RuntimeError outside of a run that a worker or `apply` began.
+    Raises:
+        Reject: The options or arguments are invalid.
+        RuntimeError: The task is not being run by a worker or by `apply`.
     """
     request, run = task.request, get_current_run()
     fields = request.fields
     while run is not None and run.context is not request:
         run = run.parent
     if run is None or fields is None:
-        raise RuntimeError(f"{task.name}: retry() needs a run that a worker or apply() began")
+        raise RuntimeError(f"{task.name}: retry() can only be used in a task run by a worker or by apply()")
     fields = amend_fields(fields, request)
     try:
         call = prepare_retry(
             fields,
             task.app.router(),
             by_content_type(fields.content_type).name,
-            {**_untold(fields, args, kwargs), **task.app.times.placed(options)},
+            {**_redacted_reprs(fields, args, kwargs), **task.app.times.placed(options)},
             fields.args if args is None else args,
             fields.kwargs if kwargs is None else kwargs,
             task.app.times.wall(),
@@ -54,21 +56,22 @@ def collect_retry(
     run.retry_calls.append(call)
 
 
-def _untold(fields: RequestFields, args: Sequence[Any] | None, kwargs: Mapping[str, Any] | None) -> dict[str, str]:
-    """What logs and events say of new arguments if the caller had words of its own for the first ones: nothing, since
-    those words may be there to hide them."""
-    said: dict[str, str] = {}
+def _redacted_reprs(
+    fields: RequestFields, args: Sequence[Any] | None, kwargs: Mapping[str, Any] | None
+) -> dict[str, str]:
+    """Return placeholder reprs for new arguments if the original call had custom ones, which may hide secrets."""
+    reprs: dict[str, str] = {}
     if args is not None and fields.argsrepr:
         plain = (saferepr(tuple(fields.args)), saferepr(list(fields.args)))  # JSON makes lists of tuples
         if fields.argsrepr not in plain:
-            said["argsrepr"] = "(...)"
+            reprs["argsrepr"] = "(...)"
     if kwargs is not None and fields.kwargsrepr and fields.kwargsrepr != saferepr(fields.kwargs):
-        said["kwargsrepr"] = "{...}"
-    return said
+        reprs["kwargsrepr"] = "{...}"
+    return reprs
 
 
 def raise_original(exc: BaseException | None, current: BaseException | None) -> NoReturn:
-    """Raise `exc`, else the exception being handled, else Retry: there is no run to repeat."""
+    """Raise `exc`, else the exception being handled, else Retry. Used when a directly called task cannot be retried."""
     if exc is None and current is None:
         raise Retry("Task can be retried", None)
     if exc is None or exc is current:

@@ -1,4 +1,4 @@
-"""What a bug report needs of an app, as text without secrets."""
+"""The text of a bug report, with secrets masked."""
 
 from __future__ import annotations
 
@@ -14,12 +14,16 @@ if TYPE_CHECKING:
 
 
 def bugreport(app: Celeriac | None = None) -> str:
-    """Versions, platform, and the settings that somebody has set, of this app or of the current one."""
-    import platform  # slow to load, and few programs ask for it
+    """Return versions, platform and explicitly set settings as text, with secrets masked.
+
+    Args:
+        app: The app to describe. Defaults to the current app.
+    """
+    import platform  # imported lazily: slow to load and rarely needed
 
     app = get_current_app() if app is None else app
-    settings = app.conf.humanize(with_defaults=False, censored=True) or "all as by default"
-    version = sys.modules["celeriac"].__version__  # the package imports us
+    settings = app.conf.humanize(with_defaults=False, censored=True) or "all defaults"
+    version = sys.modules["celeriac"].__version__  # the package imports this module
     return "\n".join(
         (
             f"software -> celeriac:{version} msgspec:{msgspec.__version__} py:{platform.python_version()}",

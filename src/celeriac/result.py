@@ -1,11 +1,10 @@
-"""Handles of results: `AsyncResult` of one task, `GroupResult` and `ResultSet` of many, `EagerResult` of one run in
-place."""
+"""Task results: `AsyncResult` for one task, `GroupResult` and `ResultSet` for many, `EagerResult` for eager runs."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from celeriac.results.base import ResultBase, offer_rebuild
+from celeriac.results.base import ResultBase, register_rebuilder
 from celeriac.results.eager import EagerResult
 from celeriac.results.groups import GroupResult
 from celeriac.results.handle import AsyncResult
@@ -29,13 +28,20 @@ __all__ = [
 ]
 
 for _class in (ResultBase, AsyncResult, EagerResult, ResultSet, GroupResult):
-    # What is pickled is found again where users import it from.
+    # Pickles refer to the public import path.
     _class.__module__ = __name__
 
 
 def result_from_tuple(value: Any, app: Celeriac | None = None) -> Any:
-    """The handle that `as_tuple` described: an AsyncResult, or a GroupResult if members are listed. A handle is
-    returned as it is."""
+    """Rebuild a result from the value that `as_tuple` returned.
+
+    Args:
+        value: The tuple, or its deserialized form. A result object is returned unchanged.
+        app: The app whose result backend is queried. Defaults to the current app.
+
+    Returns:
+        A GroupResult if the tuple lists members, otherwise an AsyncResult.
+    """
     if isinstance(value, ResultBase):
         return value
     head, members = value
@@ -46,4 +52,4 @@ def result_from_tuple(value: Any, app: Celeriac | None = None) -> Any:
     return AsyncResult[Any](known_id, app=app, parent=before)
 
 
-offer_rebuild(result_from_tuple)
+register_rebuilder(result_from_tuple)

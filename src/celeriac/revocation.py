@@ -1,6 +1,6 @@
-"""Revocation of tasks by a program: marked in the store, told to all nodes, and written where nobody else will."""
+"""Client-side revocation: store the cancellation, notify all nodes, and write REVOKED for tasks that no node holds."""
 
-# An app and its tasks know each other's types; at run time the imports go one way.
+# The import cycle is for type annotations only; runtime imports go one way.
 # pyright: reportImportCycles=false
 
 from __future__ import annotations
@@ -16,45 +16,48 @@ from celeriac.model.errors import TaskRevokedError
 from celeriac.model.ids import one_or_many
 from celeriac.model.ports import Broker, BrokerAdmin, Bus
 from celeriac.model.process_signals import signal_number
-from celeriac.storing import head_of
+from celeriac.storing import make_record_head
 from celeriac.wire.records import encode_failure
-from celeriac.worker.revoking import knows_what_waits, to_be_told
+from celeriac.worker.revoking import can_revoke_waiting, unclaimed_unfinished_ids
 
 if TYPE_CHECKING:
     from celeriac.app import Celeriac
 
-_IDS_PER_WORD = 5000
-"""So many ids are told at once: a word has a largest size, and an id is a text of any length up to about 200."""
+_IDS_PER_REQUEST = 5000
+"""The most ids in one control request. Broadcast messages are limited in size, and an id may be about 200 long."""
 
 
-def voice_of(app: Celeriac, bus: Bus) -> ControlChannel:
-    """How this app speaks to nodes over that bus."""
+def make_control_channel(app: Celeriac, bus: Bus) -> ControlChannel:
+    """Return the channel through which the app sends control commands over `bus`."""
     name = app.conf["control_exchange"] or CONTROL_NAME
     return ControlChannel(bus, app.clock, str(name), frozenset(app.conf["accept_content"]))
 
 
 def revoke_tasks(app: Celeriac, task_id: str | Sequence[str], terminate: bool, signal: str | None) -> None:
-    """Mark tasks as cancelled in the store, tell all nodes, and write REVOKED for those that wait.
-
-    Raises what `revoke_marked` raises.
-    """
+    """Revoke tasks and notify all nodes. See `revoke_and_notify` for details and errors."""
     broker: object = app.sender.broker()
     ids = one_or_many(task_id)
 
-    def spread() -> None:
+    def notify_workers() -> None:
         if isinstance(broker, Bus):
             for request in revoke_requests(app, ids, terminate, signal):
-                send_request(voice_of(app, broker), request)
+                send_request(make_control_channel(app, broker), request)
 
-    revoke_marked(app, ids, signal, spread)
+    revoke_and_notify(app, ids, signal, notify_workers)
 
 
-def revoke_marked(app: Celeriac, ids: Sequence[str], signal: str | None, spread: Callable[[], object]) -> None:
-    """Mark tasks as cancelled in the store, have `spread` tell the nodes, and write REVOKED for those that wait. Those
-    that a node has end as it says.
+def revoke_and_notify(
+    app: Celeriac, ids: Sequence[str], signal: str | None, notify_workers: Callable[[], object]
+) -> None:
+    """Store the cancellations, call `notify_workers`, and write REVOKED for the tasks that are still waiting.
 
-    Raises ValueError for no signal, BrokerUnavailable, BackendUnavailable, NotImplementedError if the broker cannot
-    keep cancellations.
+    The outcome of a task that a node already holds is written by that node.
+
+    Raises:
+        ValueError: `signal` is not a signal.
+        BrokerUnavailable: The broker cannot be reached.
+        BackendUnavailable: The result backend cannot be reached.
+        NotImplementedError: The broker does not support revocation.
     """
     if not ids:
         return
@@ -62,20 +65,20 @@ def revoke_marked(app: Celeriac, ids: Sequence[str], signal: str | None, spread:
         signal_number(signal)
     broker: Broker = app.sender.broker()
     if not isinstance(broker, BrokerAdmin):
-        raise NotImplementedError(f"the {broker.facts.name} broker cannot keep cancellations")
+        raise NotImplementedError(f"the {broker.facts.name} broker cannot store cancellations")
     if not (broker.facts.cancels or isinstance(broker, Bus)):
-        raise NotImplementedError(f"the {broker.facts.name} broker keeps no cancellations, and carries no broadcast")
+        raise NotImplementedError(f"the {broker.facts.name} broker supports neither cancellations nor broadcast")
     broker.cancel(ids)
-    spread()
-    if knows_what_waits(broker):
+    notify_workers()
+    if can_revoke_waiting(broker):
         _write_revoked(app, broker, ids)
 
 
 def revoke_requests(app: Celeriac, ids: Sequence[str], terminate: bool, signal: str | None) -> Iterator[Request]:
-    """What the nodes are told of tasks, which are marked in the store already if there is one for it."""
+    """Yield the revoke requests for the nodes. The cancellations must already be stored, if the broker stores them."""
     stored = app.sender.broker().facts.cancels
-    for start in range(0, len(ids), _IDS_PER_WORD):
-        arguments = {"task_id": list(ids[start : start + _IDS_PER_WORD]), "terminate": terminate, "stored": stored}
+    for start in range(0, len(ids), _IDS_PER_REQUEST):
+        arguments = {"task_id": list(ids[start : start + _IDS_PER_REQUEST]), "terminate": terminate, "stored": stored}
         yield Request("revoke", arguments if signal is None else {**arguments, "signal": str(signal)})
 
 
@@ -84,12 +87,12 @@ def _write_revoked(app: Celeriac, broker: BrokerAdmin, ids: Sequence[str]) -> No
         return
     backend = app.watcher.backend()
     if backend.facts.addressed:
-        return  # who waits is told by the worker that drops the task
+        return  # the worker that discards the task sends the reply
     error = TaskRevokedError("revoked")
     now = time.time()
     backend.write(
         [
-            encode_failure(head_of(app, task_id, None), error, None, now, states.REVOKED)
-            for task_id in to_be_told(broker, backend, ids)
+            encode_failure(make_record_head(app, task_id, None), error, None, now, states.REVOKED)
+            for task_id in unclaimed_unfinished_ids(broker, backend, ids)
         ]
     )

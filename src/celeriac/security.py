@@ -1,4 +1,4 @@
-"""Signed messages: `app.setup_security`."""
+"""Message signing, set up by `app.setup_security`."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ _NEEDED = "app.setup_security() needs {0}: set security_key, security_certificat
 
 
 class SignsMessages:
-    """What an app offers to sign what it sends, and to check what it gets."""
+    """Mixin with the app's method for signing and verifying messages."""
 
     conf: Settings
 
@@ -27,20 +27,29 @@ class SignsMessages:
         digest: str | None = None,
         serializer: str = "json",
     ) -> None:
-        """Sign messages with `key` and `cert`, and refuse those that no certificate in `store` has signed.
+        """Sign outgoing messages and reject messages that are not signed by a trusted certificate.
 
-        The settings ``security_...`` stand for what is not given. `serializer` writes the signed body. Of pickle, yaml
-        and msgpack only `allowed_serializers` can be used any more. This holds for the whole process.
+        Call this where the app is created, with the settings ``task_serializer="auth"`` and
+        ``accept_content=["auth"]``. It affects the whole process.
 
-        Call it where the app is made, with ``task_serializer="auth"`` and ``accept_content=["auth"]``. Raises
-        ImproperlyConfigured if these, a file or the library are missing, SecurityError for a key or certificate that
-        cannot be used.
+        Args:
+            allowed_serializers: Which of pickle, yaml and msgpack stay enabled. The others are disabled.
+            key: The path of the private key. Defaults to `security_key`.
+            key_password: The key's password. Defaults to `security_key_password`.
+            cert: The path of the key's certificate. Defaults to `security_certificate`.
+            store: A directory or glob pattern of trusted certificates. Defaults to `security_cert_store`.
+            digest: The hash algorithm. Defaults to `security_digest`.
+            serializer: The serializer of the signed body.
+
+        Raises:
+            ImproperlyConfigured: A required setting, a file or the cryptography package is missing.
+            SecurityError: The key or a certificate cannot be used.
         """
         conf = self.conf
         if conf["task_serializer"] != "auth" or list(conf["accept_content"]) != ["auth"]:
             raise ImproperlyConfigured(
-                "signing needs the settings task_serializer='auth' and accept_content=['auth']: there is no point in "
-                "signing messages if others are accepted, too"
+                "signing needs the settings task_serializer='auth' and accept_content=['auth']; otherwise unsigned "
+                "messages would be accepted too"
             )
         given = {
             name: path or (conf[name] and conf.resolve_path(str(conf[name])))
@@ -56,19 +65,23 @@ class SignsMessages:
         own_key = signing.read_key(*_read(given, "security_key"), _as_bytes(password))
         own = signing.read_certificate(*_read(given, "security_certificate"))
         if own.is_expired():
-            raise SecurityError(f"{given['security_certificate']} has expired: nobody would accept what it signs")
+            raise SecurityError(f"{given['security_certificate']} has expired; renew the certificate")
         if own.key.public_numbers() != own_key.public_key().public_numbers():
             raise SecurityError(f"{given['security_certificate']} does not belong to the key {given['security_key']}")
         disable_insecure_serializers(allowed)
         trusted = signing.read_store(str(given["security_cert_store"]))
         hash_name = digest or conf["security_digest"] or "sha256"
-        insists = bool(conf["security_signed_headers"])
-        add(signing.SignedSerializer(own_key, own, trusted, hash_name, serializer, {"json", *allowed}, insists))
+        require_signed_headers = bool(conf["security_signed_headers"])
+        add(
+            signing.SignedSerializer(
+                own_key, own, trusted, hash_name, serializer, {"json", *allowed}, require_signed_headers
+            )
+        )
 
 
 def _read(given: dict[str, Any], name: str) -> tuple[bytes, str]:
-    """What is in the file of that setting, and its path."""
-    from pathlib import Path  # few programs sign
+    """Return the contents and the path of the file that a setting names."""
+    from pathlib import Path  # imported lazily: rarely needed
 
     path = str(given[name])
     try:

@@ -1,4 +1,4 @@
-"""Sending by name, without the task's code."""
+"""Sending a task by name, without its code."""
 
 from __future__ import annotations
 
@@ -6,12 +6,12 @@ import warnings
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from celeriac.calling import adopt, make_call
+from celeriac.calling import make_call, record_child
 from celeriac.model.errors import AlwaysEagerIgnored
 from celeriac.model.ids import as_text
-from celeriac.on_loops import notice
+from celeriac.on_loops import blocking_detector
 from celeriac.result import AsyncResult
-from celeriac.settled import settle_by_name
+from celeriac.settled import resolve_options_by_name
 
 if TYPE_CHECKING:
     from celeriac.app import Celeriac
@@ -24,10 +24,10 @@ def send_by_name(
     kwargs: Mapping[str, Any] | None,
     options: dict[str, Any],
 ) -> AsyncResult[Any]:
-    """Send the task `name`; a task of that name registered here lends its options as defaults."""
+    """Send the task `name`. If it is registered in this app, its options are used as defaults."""
     if app.conf["task_always_eager"]:
         warnings.warn(
-            "task_always_eager has no effect on send_task: there is no code to run; the task is sent",
+            "task_always_eager has no effect on send_task; the task is sent to the broker",
             AlwaysEagerIgnored,
             stacklevel=3,
         )
@@ -35,12 +35,12 @@ def send_by_name(
         raise TypeError(f"args of {name} must be a list or tuple, not {args!r}")
     if kwargs is not None and not isinstance(kwargs, Mapping):
         raise TypeError(f"kwargs of {name} must be a mapping, not {kwargs!r}")
-    if notice.is_on:
-        notice.warn("calls of send_task()", "await asend_task()")
+    if blocking_detector.is_on:
+        blocking_detector.warn("calls of send_task()", "await asend_task()")
     if "task_id" in options:
         options["task_id"] = as_text(options["task_id"])
-    settled = settle_by_name(app, name)
-    message, retries, result = make_call(app, settled, args or (), kwargs or {}, options, app.tasks.get(name))
+    resolved = resolve_options_by_name(app, name)
+    message, retries, result = make_call(app, resolved, args or (), kwargs or {}, options, app.tasks.get(name))
     app.sender.send(message, retries)
-    adopt(result, settled, options)
+    record_child(result, resolved, options)
     return result

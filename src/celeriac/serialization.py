@@ -1,4 +1,4 @@
-"""Serializers of your own, and types that JSON shall carry. The names are those of `kombu.serialization`."""
+"""Registration of custom serializers and custom JSON types. The API matches `kombu.serialization`."""
 
 from __future__ import annotations
 

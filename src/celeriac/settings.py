@@ -1,4 +1,4 @@
-"""`app.conf`: the settings of one app, in layers: what was changed at run time, what was configured, the defaults."""
+"""The settings of an app (`app.conf`), in layers: runtime changes, the configuration source, and defaults."""
 
 from __future__ import annotations
 
@@ -19,20 +19,26 @@ _ENVIRONMENT = {
     "broker_write_url": ("CELERY_BROKER_WRITE_URL", "CELERIAC_BROKER_WRITE_URL"),
     "result_backend": ("CELERY_RESULT_BACKEND", "CELERIAC_RESULT_BACKEND"),
 }
-"""Variables that win over everything configured, as Celery has it."""
+"""Environment variables that override all other configuration, as in Celery."""
 
 _LOAD_S_MAX = 30.0
-"""Longest wait for another thread that loads the configuration: two that import each other's modules would wait for
-ever."""
+"""The longest wait for another thread to load the configuration. Threads that import each other's modules would
+otherwise deadlock.
+"""
 
 
 T = TypeVar("T")
 
 
 class Settings(MutableMapping[str, Any]):
-    """Settings as attributes and as items. Reading loads the configuration; assigning checks name and value at once.
+    """An app's settings, accessible as attributes and as items.
 
-    :param load: called once, at the first reading; returns what was configured, under the names of today
+    The first read loads the configuration. An assignment validates the name and the value immediately, and raises
+    ImproperlyConfigured if either is invalid.
+
+    Args:
+        changes: Settings that override the configuration.
+        load: Called once, on the first read. Returns the configured settings by their lowercase names.
     """
 
     _load: Callable[[], Mapping[str, Any]]
@@ -74,7 +80,7 @@ class Settings(MutableMapping[str, Any]):
             return added[name]
         if name in SETTINGS:
             default = SETTINGS[name].default
-            # A container is the caller's own from now on, so that changing it in place has its effect.
+            # Store a copy of a mutable default, so that changing it in place takes effect.
             if isinstance(default, dict):
                 return self.changes.setdefault(name, dict(default))
             return default
@@ -102,7 +108,7 @@ class Settings(MutableMapping[str, Any]):
         return sum(1 for _ in self)
 
     def seconds(self, name: str) -> float | None:
-        """A duration in seconds; None, and 0 where it means the same, as None."""
+        """Return a duration setting in seconds, or None if it is None or 0."""
         value = self[name]
         if isinstance(value, timedelta):
             value = value.total_seconds()
@@ -114,26 +120,33 @@ class Settings(MutableMapping[str, Any]):
         return os.path.join(base, path) if path else base  # noqa: PTH118 - pathlib is slow to import
 
     def get_by_parts(self, *parts: str) -> Any:
-        """``get_by_parts("worker", "pool")`` is ``worker_pool``."""
+        """Return a setting by the parts of its name: ``get_by_parts("worker", "pool")`` reads ``worker_pool``."""
         return self["_".join(part for part in parts if part)]
 
     def find_option(self, name: str, namespace: str = "") -> tuple[str, str, Any]:
-        """(namespace, key, value) of the setting `name`, with or without its group's prefix. Raises KeyError."""
+        """Look up a setting as `name`, then as ``<namespace>_<name>``.
+
+        Returns:
+            A tuple ``(namespace, key, value)``.
+
+        Raises:
+            KeyError: Neither name is a setting.
+        """
         for key in (name, f"{namespace}_{name}"):
             if key in self:
                 return namespace, key, self[key]
         raise KeyError(name)
 
     def find_value_for_key(self, name: str, namespace: str = "celery") -> Any:
-        """The value `find_option` finds."""
+        """Return the value of the setting that `find_option` finds."""
         return self.find_option(name, namespace)[2]
 
     def first(self, *names: str) -> Any:
-        """The value of the first of these that is known and not None; None if there is none."""
+        """Return the value of the first named setting that exists and is not None, otherwise None."""
         return next((value for value in map(self.get, names) if value is not None), None)
 
     def derived(self, make: Callable[[Settings], T]) -> T:
-        """What `make` makes of these settings: made when first asked for, and anew when one of them has changed."""
+        """Return ``make(self)``, cached until any setting changes."""
         self._configured()
         known: dict[Any, tuple[int, Any]] = self.__dict__["_derived"]
         version, found = known.get(make, (-1, None))
@@ -151,7 +164,7 @@ class Settings(MutableMapping[str, Any]):
         check_name(name)
         self.changes[name] = checked_value(name, value)
         self._touch()
-        if self.__dict__["_source"] is not None:  # else it is told with all others, when these are read
+        if self.__dict__["_source"] is not None:  # otherwise it is reported with the others when they are loaded
             self._report([name])
 
     def __setattr__(self, name: str, value: Any) -> None:
@@ -169,52 +182,62 @@ class Settings(MutableMapping[str, Any]):
             self.__dict__["_base_dir"] = ""
 
     def add_defaults(self, defaults: Mapping[str, Any] | Callable[[], Mapping[str, Any]]) -> None:
-        """Values that stand where nothing is configured, before our own defaults; a callable is asked when needed."""
+        """Add defaults that take precedence over the built-in ones.
+
+        Args:
+            defaults: A mapping of settings, or a function that returns one and is called lazily.
+        """
         self._added.append(defaults if callable(defaults) else lambda: defaults)
         self._touch()
 
     def reload(self, load: Callable[[], Mapping[str, Any]]) -> None:
-        """Forget what was configured, and what was changed since; `load` supplies the configuration from now on.
+        """Discard the loaded configuration and later changes, and use `load` as the new configuration source.
 
-        What the app was made with, or changed before its configuration was first read, stays.
+        Settings passed to the app's constructor, or changed before the configuration was first read, are kept.
         """
         if self.__dict__["_source"] is not None:
             self.__dict__["changes"] = dict(self._pending)
         self.__dict__.update(_load=load, _source=None)
         self._touch()
 
-    # showing
+    # display
 
     def without_defaults(self) -> dict[str, Any]:
-        """What the user set: configured and changed."""
+        """Return the settings that were configured or changed explicitly."""
         return {**self._configured(), **self.changes}
 
     def table(self, with_defaults: bool = False, censored: bool = True) -> dict[str, Any]:
-        """Settings as a plain dict; secrets are asterisks and addresses lose their password when `censored`."""
+        """Return the settings as a dict.
+
+        Args:
+            with_defaults: Whether to include settings that were not set explicitly.
+            censored: Whether to mask secrets and the passwords in URLs.
+        """
         own = self.without_defaults()
         shown = {name: self[name] for name in (self if with_defaults else own)}
         return {name: censor(name, value) for name, value in shown.items()} if censored else shown
 
     def humanize(self, with_defaults: bool = False, censored: bool = True) -> str:
-        """The same as text, a line per setting."""
+        """Return the settings as text, one per line. The arguments are those of `table`."""
         return "\n".join(f"{name}: {value!r}" for name, value in sorted(self.table(with_defaults, censored).items()))
 
     def without_effect(self) -> dict[str, str]:
-        """Settings the user gave that change nothing here: name to what stands in their place, or that they come later."""
-        return {name: words for name in self.without_defaults() if (words := _instead(name))}
+        """Return the explicitly set settings that have no effect, each mapped to the reason."""
+        return {name: reason for name in self.without_defaults() if (reason := _no_effect_reason(name))}
 
-    # inside
+    # internals
 
     def _configured(self) -> Mapping[str, Any]:
         source: Mapping[str, Any] | None = self.__dict__["_source"]
         return self._load_once() if source is None else source
 
     def _load_once(self) -> Mapping[str, Any]:
-        """Load the configuration; threads that come meanwhile wait, and code of the configuration itself sees none."""
+        """Load the configuration. Other threads wait; reads from the configuration's own code see an empty one."""
         own = self.__dict__
         if not own["_lock"].acquire(timeout=_LOAD_S_MAX):
             raise ImproperlyConfigured(
-                f"another thread has been loading the configuration for {_LOAD_S_MAX:g} s; look at what its module does"
+                f"another thread has been loading the configuration for {_LOAD_S_MAX:g} s; "
+                "check whether the configuration module blocks on import"
             )
         try:
             source: Mapping[str, Any] | None = own["_source"]
@@ -245,13 +268,13 @@ class Settings(MutableMapping[str, Any]):
         self.__dict__["version"] += 1
 
     def _report(self, names: Iterable[str]) -> None:
-        lines = "; ".join(f"{name}: {words}" for name in sorted(names) if (words := _instead(name)))
+        lines = "; ".join(f"{name}: {reason}" for name in sorted(names) if (reason := _no_effect_reason(name)))
         if lines:
             warnings.warn(f"settings without effect here: {lines}", NoEffectWarning, stacklevel=4)
 
 
-def _instead(name: str) -> str:
-    """What to say of a setting that changes nothing here; nothing if it has its effect."""
+def _no_effect_reason(name: str) -> str:
+    """Return why a setting has no effect, or an empty string if it has one."""
     row = SETTINGS.get(name)
     if row is None or row.status == "used":
         return ""

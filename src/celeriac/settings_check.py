@@ -1,4 +1,4 @@
-"""Checks one setting's value, and names the field and the fix when it is wrong."""
+"""Validation of setting names and values, and masking of secrets."""
 
 from __future__ import annotations
 
@@ -52,16 +52,16 @@ KINDS: dict[str, tuple[Callable[[Any], bool], str]] = {
     "priority": (_is_priority, "a whole number from 0 to 9, or low, normal or high; on RabbitMQ numbers go up to 255"),
     "mode": (lambda value: value in (1, 2, "persistent", "transient"), "2 (persistent) or 1 (transient)"),
     "protocol": (lambda value: value in (1, 2), "2 or 1"),
-    "text": (lambda value: isinstance(value, str) or callable(value), "a text"),
-    "texts": (_is_texts, "a list or tuple of texts"),
+    "text": (lambda value: isinstance(value, str) or callable(value), "a string"),
+    "texts": (_is_texts, "a list or tuple of strings"),
     "map": (lambda value: isinstance(value, Mapping), "a mapping"),
 }
-"""Kind of value: what belongs to it, and its name for people."""
+"""Kind of value to its validator and its description in error messages."""
 
 
 _NUMERIC = frozenset({"number", "count", "positive", "secs"})
 _ZERO_IS_DEFAULT = frozenset({"task_body_bytes_max", "worker_async_slots"})
-"""Limits that cannot be 0. Those that Celery has too keep their 0, which is interpreted where they are used."""
+"""Limits for which 0 selects the default. Settings shared with Celery keep their 0, which is interpreted on use."""
 
 
 def checked_value(name: str, value: Any) -> Any:
@@ -76,9 +76,9 @@ def checked_value(name: str, value: Any) -> Any:
 
 
 def _check_value(name: str, value: Any) -> None:
-    """Raise ImproperlyConfigured, naming the setting and what it takes, if `value` cannot be its value.
+    """Raise ImproperlyConfigured, naming the setting and the expected type, if `value` is invalid.
 
-    A name that is not in the table is the user's own: nothing is said about its value.
+    Names that are not in the table are user-defined and accept any value.
     """
     setting = SETTINGS.get(name)
     if setting is None or value is setting.default:
@@ -86,17 +86,17 @@ def _check_value(name: str, value: Any) -> None:
     kind = setting.kind
     if isinstance(kind, tuple):
         if value not in kind:
-            raise ImproperlyConfigured(f"setting {name}: {value!r} is none of {', '.join(kind)}")
+            raise ImproperlyConfigured(f"setting {name}: {value!r} is not one of {', '.join(kind)}")
         return
     optional = kind.endswith("?")
     if value is None and optional:
         return
-    accepts, words = KINDS[kind.rstrip("?")]
+    accepts, expected = KINDS[kind.rstrip("?")]
     if not accepts(value):
         also = ", or None" if optional else ""
         hint = _hint(kind.rstrip("?"), value)
         raise ImproperlyConfigured(
-            f"setting {name}: {censor(name, value)!r} ({type(value).__name__}) is not {words}{also}{hint}"
+            f"setting {name}: {censor(name, value)!r} ({type(value).__name__}) is not {expected}{also}{hint}"
         )
 
 
@@ -133,5 +133,5 @@ def check_name(name: str) -> None:
     meant = nearest(name, OLD_NAMES if name.isupper() else SETTINGS)
     if meant is not None:
         raise ImproperlyConfigured(
-            f"unknown setting {name}: did you mean {meant}? (A setting of your own needs a name that is less alike.)"
+            f"unknown setting {name}: did you mean {meant}? (If this is a custom setting, choose a less similar name.)"
         )

@@ -1,4 +1,4 @@
-"""Reads settings out of what a user configures with: a module, class, object, mapping or dotted name."""
+"""Reading settings from a configuration source: a module, class, object, mapping or dotted name."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ from celeriac.settings_table import OLD_NAMES, SETTINGS
 
 
 def resolve(source: Any) -> Any:
-    """The object that a dotted name means: ``pkg.module``, ``pkg.module:attr`` or ``pkg.module.attr``.
+    """Import the object named ``pkg.module``, ``pkg.module:attr`` or ``pkg.module.attr``.
 
-    Anything but text is returned as it is. Raises ImportError.
+    A value that is not a string is returned unchanged. Raises ImportError.
     """
     if not isinstance(source, str):
         return source
@@ -36,24 +36,26 @@ def resolve(source: Any) -> Any:
 
 
 def read_source(source: Any, namespace: str | None = None) -> dict[str, Any]:
-    """All settings of `source` under their names of today, checked.
+    """Return the validated settings of `source` by their canonical names.
 
-    With a namespace only keys with that prefix count. Raises ImproperlyConfigured for values of a wrong type, for names
-    that look like typos, and for a mix of new and old names.
+    With a namespace, only keys with that prefix are read.
+
+    Raises:
+        ImproperlyConfigured: A value has the wrong type, a name is misspelled, or old and new names are mixed.
     """
-    keys = keys_of(source, namespace)
+    keys = read_keys(source, namespace)
     if not namespace:
-        refuse_mix(keys)
+        reject_mixed_styles(keys)
     settings: dict[str, Any] = {}
-    for _, name, value in named(keys):
+    for _, name, value in iter_settings(keys):
         if name not in SETTINGS:
             check_name(name)
         settings[name] = checked_value(name, value)
     return settings
 
 
-def keys_of(source: Any, namespace: str | None = None) -> dict[str, Any]:
-    """What `source` has, by name; with a namespace what begins with it, without that, in today's spelling."""
+def read_keys(source: Any, namespace: str | None = None) -> dict[str, Any]:
+    """Return the items of `source`. With a namespace, return only the prefixed ones, unprefixed and in lowercase."""
     if not namespace:
         return dict(_items(source))
     prefix = namespace.rstrip("_") + "_"
@@ -61,20 +63,20 @@ def keys_of(source: Any, namespace: str | None = None) -> dict[str, Any]:
     return {key.lower() if key.lower() in SETTINGS or key.isupper() else key: keys[key] for key in keys}
 
 
-def named(keys: Mapping[str, Any]) -> Iterator[tuple[str, str, Any]]:
-    """Each setting as it is written, its name of today, and its value."""
+def iter_settings(keys: Mapping[str, Any]) -> Iterator[tuple[str, str, Any]]:
+    """Yield ``(name as written, canonical name, value)`` for each setting."""
     for key, value in keys.items():
         name = key if key in SETTINGS else OLD_NAMES.get(key, key)
         if name not in SETTINGS:
             if callable(value) or isinstance(value, ModuleType):
-                continue  # a function or import of a configuration module is no setting
+                continue  # functions and imports of a configuration module are not settings
         elif name != key and name in keys:
-            continue  # both spellings are there: the one of today counts
+            continue  # both spellings are present; the new one wins
         yield key, name, value
 
 
 def _items(source: Any, prefix: str = "") -> Iterator[tuple[str, Any]]:
-    """What has a name that begins so. Nothing else is looked at: settings of Django may warn of that, or refuse it."""
+    """Yield the items whose names start with `prefix`. Others are not accessed, as Django's settings may warn or raise."""
     if isinstance(source, Mapping):
         yield from ((name, value) for name, value in source.items() if name.startswith(prefix))
         return
@@ -83,8 +85,8 @@ def _items(source: Any, prefix: str = "") -> Iterator[tuple[str, Any]]:
             yield name, getattr(source, name)
 
 
-def refuse_mix(keys: Mapping[str, Any]) -> None:
-    """Raise ImproperlyConfigured, with what to rename, if there are both names of today and of earlier times."""
+def reject_mixed_styles(keys: Mapping[str, Any]) -> None:
+    """Raise ImproperlyConfigured, listing the names to change, if old-style and new-style names are mixed."""
     old = [key for key in keys if key in OLD_NAMES and OLD_NAMES[key] not in keys]
     new = [key for key in keys if key in SETTINGS and not any(OLD_NAMES.get(other) == key for other in keys)]
     if old and new:
@@ -100,9 +102,10 @@ _FALSE = frozenset({"0", "false", "no", "off", ""})
 
 
 def parse_text(name: str, text: str) -> Any:
-    """The value that `text` from a command line means for setting `name`; a prefix such as ``(int)`` says the type.
+    """Parse a command-line value for the setting `name`. A prefix such as ``(int)`` sets the type explicitly.
 
-    Raises ImproperlyConfigured when the text is no such value.
+    Raises:
+        ImproperlyConfigured: The text is not a valid value of that type.
     """
     typed = _TYPED.match(text)
     kind = typed.group(1) if typed else _kind_of(name)
@@ -119,7 +122,7 @@ def parse_text(name: str, text: str) -> Any:
         if kind in {"list", "tuple", "texts"}:
             return [item.strip() for item in text.split(",") if item.strip()]
     except ValueError as exc:
-        raise ImproperlyConfigured(f"setting {name}: {text!r} is no value of type {kind}") from exc
+        raise ImproperlyConfigured(f"setting {name}: {text!r} is not a valid value of type {kind}") from exc
     return text
 
 

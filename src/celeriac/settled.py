@@ -1,4 +1,4 @@
-"""What a task's options and the app's settings come to: settled once, anew when one of them changed."""
+"""Resolution of a task's options against the app's settings. The result is cached until either changes."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec import Struct, structs
 
-from celeriac.annotated import Models
+from celeriac.annotated import TaskModels
 from celeriac.core.options import check_options, drop_conflicting
 from celeriac.core.prepare import SendDefaults, prepare
 from celeriac.model.errors import EncodeError, NoEffectWarning
@@ -26,10 +26,10 @@ if TYPE_CHECKING:
     from celeriac.task import Task
 
 _NAMES_MAX = 1000
-"""So many names of tasks that are not registered here are remembered; a program sends few."""
+"""The most unregistered task names whose options are cached; programs usually send few."""
 
 MAP_TASKS = frozenset({"celery.map", "celery.starmap"})
-"""Built-in tasks whose arguments hold those of another task."""
+"""Built-in tasks whose arguments contain the arguments of another task."""
 
 _TASK_CALL_OPTIONS = (
     "queue",
@@ -43,8 +43,9 @@ _TASK_CALL_OPTIONS = (
     "soft_time_limit",
     "delivery_mode",
 )
-"""Attributes of a task that are defaults of its calls. `ignore_result` is not: the worker knows it from the task, and
-only a call's own choice travels."""
+"""Task attributes that are defaults for its calls. `ignore_result` is not one: the worker reads it from the task, and
+the message carries it only if the call sets it.
+"""
 
 FROM_SETTINGS: Mapping[str, str] = {
     "serializer": "task_serializer",
@@ -61,116 +62,118 @@ FROM_SETTINGS: Mapping[str, str] = {
     "store_eager_result": "task_store_eager_result",
     "store_errors_even_if_ignored": "task_store_errors_even_if_ignored",
 }
-"""Task attributes that, when nobody set them, have the value of a setting."""
+"""Task attribute to the setting that supplies its value when the attribute is unset."""
 
 
-class Settled(Struct, frozen=True):
-    """All that sending and running one task needs to know."""
+class ResolvedOptions(Struct, frozen=True):
+    """The effective options for sending and running one task."""
 
     version: int
     send: SendDefaults
     policy: TaskPolicy
     retries: PublishRetries
     serializer: Serializer
-    """That of a call without options."""
+    """The serializer of a call without options."""
     plain: MessageTemplate | None = None
-    """Makes messages of calls without options, if they differ in nothing but their arguments."""
-    models: Models | None = None
-    """Makes plain data of arguments, if the task's annotations name models."""
+    """The template for calls without options, if their messages differ only in the arguments."""
+    models: TaskModels | None = None
+    """Converts arguments to plain data, if the task's annotations name models."""
     by_name: bool = False
-    """True if the task is sent by its name: then only the worker checks plain data against the annotations."""
+    """Whether the task is sent by name, in which case only the worker checks plain data against the annotations."""
     always_eager: bool = False
     names_shadow: bool = False
-    """True if the task's class has a `shadow_name` of its own."""
+    """Whether the task's class overrides `shadow_name`."""
     own_apply_async: bool = False
     own_send_task: bool = False
-    """The same of the app's class. Both add headers, take locks and the like: no call may go past them."""
+    """Whether the app's class overrides `send_task`. Such overrides, like those of `apply_async`, add headers or take
+    locks, so no call may bypass them.
+    """
     trail: bool = True
     protocol: int = 2
-    """Format of the messages."""
+    """The message protocol version."""
     from_settings: Mapping[str, Any] = {}
-    """What the task's attributes are where nobody set them."""
+    """The values of the task attributes that are not set explicitly."""
 
 
 _WITHOUT_EFFECT: Mapping[str, str] = {
     "rate_limit": "in this version yet",
-    "Strategy": "(the worker's engine is not replaced by a class)",
-    "Request": "(the worker's engine is not replaced by a class)",
+    "Strategy": "(the worker's engine cannot be replaced with a class)",
+    "Request": "(the worker's engine cannot be replaced with a class)",
 }
-"""Task options of Celery that are accepted and change nothing, and why."""
+"""Celery task options that are accepted but have no effect, with the reason."""
 
 
 def check_task(task: Task[Any, Any]) -> None:
-    """Check the call options a task has as attributes. Raises TypeError or ValueError, with the task's name."""
+    """Validate the call options set as attributes of a task. Raises TypeError or ValueError naming the task."""
     try:
-        check_options({name: own_option(task, name) for name in _TASK_CALL_OPTIONS})
+        check_options({name: explicit_option(task, name) for name in _TASK_CALL_OPTIONS})
         if task.pool is not None:
             check_task_pool(task.pool)
     except (TypeError, ValueError) as exc:
         raise type(exc)(f"task {task.name}: {exc}") from None
     for name, why in _WITHOUT_EFFECT.items():
-        if own_option(task, name):
+        if explicit_option(task, name):
             warnings.warn(f"task {task.name}: option {name} has no effect {why}", NoEffectWarning, stacklevel=5)
 
 
 def error_classes(task: Task[Any, Any], name: str) -> tuple[type[BaseException], ...]:
-    """The exception classes that an option of the task names: one or several. Raises TypeError for anything else."""
-    value = own_option(task, name)
+    """Return the exception classes in a task option as a tuple. Raises TypeError if it contains anything else."""
+    value = explicit_option(task, name)
     classes = tuple(value) if isinstance(value, (list, tuple, set, frozenset)) else (value,)
     for cls in classes:
         if not (isinstance(cls, type) and issubclass(cls, BaseException)):
-            raise TypeError(f"task {task.name}: {name}={value!r} is no exception class and no tuple of them")
+            raise TypeError(f"task {task.name}: {name}={value!r} is not an exception class or a tuple of them")
     return classes
 
 
-def missing_attribute(task: Task[Any, Any], name: str) -> str:
-    """What to say of an attribute that a task does not have."""
-    words = f"task {task.__dict__.get('name') or type(task).__name__} has no attribute {name!r}"
+def missing_attribute_message(task: Task[Any, Any], name: str) -> str:
+    """Return the error message for an attribute that the task does not have."""
+    message = f"task {task.__dict__.get('name') or type(task).__name__} has no attribute {name!r}"
     if "app" in task.__dict__:
-        return words
-    return f"{words}: it belongs to no app; use the task that app.register_task({type(task).__name__}()) returns"
+        return message
+    return f"{message}: it is not bound to an app; use the task that app.register_task({type(task).__name__}()) returns"
 
 
-def own_option(task: Task[Any, Any], name: str) -> Any:
-    """The task's attribute as set on it or its classes; None where only settings would speak."""
+def explicit_option(task: Task[Any, Any], name: str) -> Any:
+    """Return an option set on the task or its classes, or None, without falling back to the settings."""
     try:
         return object.__getattribute__(task, name)
     except AttributeError:
         return None
 
 
-def settle(task: Task[Any, Any], app: Celeriac) -> Settled:
-    """Settle one task. Raises TypeError and ValueError naming an option of the task that is wrong."""
-    return _settle(app, task.name, task)
+def resolve_options(task: Task[Any, Any], app: Celeriac) -> ResolvedOptions:
+    """Resolve the options of a task. Raises TypeError or ValueError naming an invalid option."""
+    return _resolve_options(app, task.name, task)
 
 
-def settle_by_name(app: Celeriac, name: str) -> Settled:
-    """Settle the sending of a task by its name; one registered here lends its options."""
+def resolve_options_by_name(app: Celeriac, name: str) -> ResolvedOptions:
+    """Resolve the options for sending a task by name, using the task's own options if it is registered."""
     task = app.tasks.get(name)
     if task is not None:
-        return structs.replace(task.settled(), always_eager=False, by_name=True)
-    known = app.settled_names
-    settled = known.get(name)
-    if settled is None or settled.version != app.version():
-        settled = _settle(app, name, None)
+        return structs.replace(task.resolved(), always_eager=False, by_name=True)
+    known = app.options_by_name
+    resolved = known.get(name)
+    if resolved is None or resolved.version != app.version():
+        resolved = _resolve_options(app, name, None)
         if len(known) >= _NAMES_MAX:
             known.clear()
-        known[name] = settled
-    return settled
+        known[name] = resolved
+    return resolved
 
 
-def _settle(app: Celeriac, name: str, task: Task[Any, Any] | None) -> Settled:
-    send, protocol = _settle_send(app, name, task), int(app.conf["task_protocol"])
+def _resolve_options(app: Celeriac, name: str, task: Task[Any, Any] | None) -> ResolvedOptions:
+    send, protocol = _resolve_send_defaults(app, name, task), int(app.conf["task_protocol"])
     models = None if task is None else task.models()
     if models is not None and not models.has_parameters:
         models = None
-    return Settled(
+    return ResolvedOptions(
         version=app.version(),
         send=send,
         policy=TaskPolicy(name) if task is None else task.policy,
-        retries=_settle_retries(app),
+        retries=_resolve_publish_retries(app),
         serializer=serializer_named(send.options["serializer"]),
-        plain=_plain_form(send) if protocol == 2 and models is None and name not in MAP_TASKS else None,
+        plain=_message_template(send) if protocol == 2 and models is None and name not in MAP_TASKS else None,
         models=models,
         always_eager=task is not None and bool(app.conf["task_always_eager"]),
         names_shadow=task is not None and type(task).shadow_name is not TaskOptions.shadow_name,
@@ -186,19 +189,19 @@ def _is_overridden(owner: object, method: str) -> bool:
     return sum(method in vars(cls) for cls in type(owner).__mro__) > 1
 
 
-def _plain_form(send: SendDefaults) -> MessageTemplate | None:
+def _message_template(send: SendDefaults) -> MessageTemplate | None:
     if not send.router.is_static:
         return None
     try:
         return make_template(prepare(send, (), {}, {}, None, 0.0, lambda: ""))
     except (TypeError, ValueError, EncodeError):
-        return None  # each call meets what is wrong, and says so
+        return None  # each call then hits the same error and reports it
 
 
-def _settle_send(app: Celeriac, name: str, task: Task[Any, Any] | None) -> SendDefaults:
-    """What is the same for every call of the task `name`; `task` is None when this process does not know it."""
+def _resolve_send_defaults(app: Celeriac, name: str, task: Task[Any, Any] | None) -> SendDefaults:
+    """Return the defaults for every call of the task `name`. `task` is None if it is not registered here."""
     conf = app.conf
-    own = {key: own_option(task, key) for key in _TASK_CALL_OPTIONS} if task is not None else {}
+    own = {key: explicit_option(task, key) for key in _TASK_CALL_OPTIONS} if task is not None else {}
     own = {key: value for key, value in own.items() if value is not None}
     check_options(own)
     options: dict[str, Any] = {"serializer": conf["task_serializer"]}
@@ -228,39 +231,39 @@ def _settle_send(app: Celeriac, name: str, task: Task[Any, Any] | None) -> SendD
     )
 
 
-def _settle_retries(app: Celeriac) -> PublishRetries:
-    """How sends are repeated while the broker is unavailable."""
+def _resolve_publish_retries(app: Celeriac) -> PublishRetries:
+    """Return the policy for retrying a publish while the broker is unavailable."""
     conf = app.conf
     if not conf["task_publish_retry"]:
         return NO_RETRIES
     return publish_retries(conf["task_publish_retry_policy"] or {}, conf.seconds("broker_connection_timeout") or 0.0)
 
 
-def retries_of(options: Mapping[str, Any], settled: PublishRetries) -> PublishRetries:
-    """What a call's own `retry` and `retry_policy` make of them."""
+def publish_retries_for_call(options: Mapping[str, Any], resolved: PublishRetries) -> PublishRetries:
+    """Apply a call's `retry` and `retry_policy` options to the default publish retry policy."""
     if options.get("retry") is False:
         return NO_RETRIES
     policy = options.get("retry_policy")
-    return settled if policy is None else publish_retries(policy, settled.patience_s)
+    return resolved if policy is None else publish_retries(policy, resolved.timeout_s)
 
 
-def policy_of(task: Task[Any, Any], app: Celeriac) -> TaskPolicy:
-    """What a worker decides by, as task and settings have it."""
+def make_task_policy(task: Task[Any, Any], app: Celeriac) -> TaskPolicy:
+    """Return the worker's policy for a task, from its options and the settings."""
     conf = app.conf
 
     def choose(name: str, setting: str) -> Any:
-        value = own_option(task, name)
+        value = explicit_option(task, name)
         return conf[setting] if value is None else value
 
-    both = own_option(task, "acks_on_failure_or_timeout")
+    both = explicit_option(task, "acks_on_failure_or_timeout")
     both = conf["task_acks_on_failure_or_timeout"] if both is None else both
     failure = choose("acks_on_failure", "task_acks_on_failure")
     timeout = choose("acks_on_timeout", "task_acks_on_timeout")
-    expires = own_option(task, "expires")
+    expires = explicit_option(task, "expires")
     return TaskPolicy(
         name=task.name,
-        time_limit_s=own_option(task, "time_limit") or None,
-        soft_time_limit_s=own_option(task, "soft_time_limit") or None,
+        time_limit_s=explicit_option(task, "time_limit") or None,
+        soft_time_limit_s=explicit_option(task, "soft_time_limit") or None,
         acks_late=choose("acks_late", "task_acks_late"),
         acks_on_failure=both if failure is None else failure,
         acks_on_timeout=both if timeout is None else timeout,

@@ -1,6 +1,6 @@
-"""`shared_task`: a task for libraries, which know no app. Every app gets it."""
+"""The `shared_task` decorator, for libraries that define tasks without an app."""
 
-# A coroutine function is a function too; the narrower kind is asked for first.
+# The overloads overlap because a coroutine function is also a function; the narrower one comes first.
 # pyright: reportOverlappingOverload=false
 
 from __future__ import annotations
@@ -8,12 +8,12 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any, Literal, ParamSpec, TypeVar, overload
 
-from celeriac.current import Proxy, get_current_app, share
+from celeriac.current import Proxy, get_current_app, register_app_callback
 from celeriac.task_class import check_task_options
 
 if TYPE_CHECKING:
     from celeriac.app import Celeriac
-    from celeriac.decorating import BindingDecorator, Decorator
+    from celeriac.decorating import BoundTaskDecorator, TaskDecorator
     from celeriac.task import CoroutineTask, Task
 
 P = ParamSpec("P")
@@ -27,15 +27,23 @@ def shared_task(fun: Callable[P, R], /) -> Task[P, R]: ...
 @overload
 def shared_task(
     *, bind: Literal[True], name: str | None = None, base: Any = None, **options: Any
-) -> BindingDecorator: ...
+) -> BoundTaskDecorator: ...
 @overload
 def shared_task(
     *, bind: Literal[False] = False, name: str | None = None, base: Any = None, **options: Any
-) -> Decorator: ...
+) -> TaskDecorator: ...
 def shared_task(*args: Any, **options: Any) -> Any:
-    """Make a task of a function, in every app there is and will be; options as for `Celeriac.task`.
+    """Turn a function into a task of every present and future app.
 
-    What it returns stands for the task of the current app.
+    Args:
+        *args: The function, when the decorator is used without parentheses.
+        **options: The options of `Celeriac.task`.
+
+    Returns:
+        A proxy for the current app's task, or a decorator that returns one.
+
+    Raises:
+        UnknownOption: An option name is misspelled.
     """
     if len(args) > 1 or (args and not callable(args[0])):
         raise TypeError("@shared_task takes keyword arguments only, as in @shared_task(name='add')")
@@ -47,7 +55,7 @@ def shared_task(*args: Any, **options: Any) -> Any:
             task: Task[Any, Any] = to_task(function)
             return task
 
-        share(make)
+        register_app_callback(make)
         return Proxy(lambda: make(get_current_app()))
 
     return decorate(args[0]) if args else decorate

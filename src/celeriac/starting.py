@@ -1,6 +1,6 @@
-"""What an app offers to programs that start its workers, or its command line, by themselves."""
+"""Starting a worker or the command line from a program."""
 
-# An app and its tasks know each other's types; at run time the imports go one way.
+# The import cycle is for type annotations only; runtime imports go one way.
 # pyright: reportImportCycles=false
 
 from __future__ import annotations
@@ -17,9 +17,14 @@ if TYPE_CHECKING:
     from celeriac.app import Celeriac
 
 
-class Worker:
-    """A worker that runs in this process, and in the ones it starts. Options are those of `Celeriac.worker_config`, such as
-    `concurrency`, `pool`, `queues`, `loglevel`, and `include`."""
+class AppWorker:
+    """A worker that runs in this process and its child processes, created by ``app.Worker(...)``.
+
+    Args:
+        app: The app whose tasks it runs.
+        include: Further task modules to import.
+        **options: The options of `Celeriac.worker_config`, such as `concurrency`, `pool`, `queues` and `loglevel`.
+    """
 
     def __init__(self, app: Celeriac, include: Iterable[str] = (), **options: Any) -> None:
         if include:
@@ -27,41 +32,57 @@ class Worker:
         self.app = app
         self.config = app.worker_config(**options)
         self.exitcode: int | None = None
-        """How it ended; None: it has not."""
+        """The worker's exit code, or None until it has stopped."""
 
     def start(self) -> None:
-        """Run tasks until told to stop, by a signal or by `stop`. Only on the main thread, for it is told by signals."""
-        from celeriac.worker.main import run_worker  # none of it is there in programs that only send
+        """Run tasks until stopped by a signal or by `stop`. Call it on the main thread, because it handles signals."""
+        from celeriac.worker.main import run_worker  # imported lazily: producers do not need it
 
         self.exitcode = run_worker(self.app, self.config)
 
     def stop(self) -> None:
-        """Have it end as it does at TERM: what runs goes on for a while, all else goes back to the queues."""
+        """Start a warm shutdown, as SIGTERM does. Running tasks get a grace period; reserved tasks are requeued."""
         os.kill(os.getpid(), signal.SIGTERM)
 
 
 class Starts:
-    """An app as a program of its own."""
+    """Mixin with the app's methods for running a worker or the command line."""
 
     @property
-    def Worker(self) -> Callable[..., Worker]:  # noqa: N802 - Celery's public name
-        """Makes a worker of this app: ``app.Worker(concurrency=2).start()``."""
-        return partial(Worker, cast("Celeriac", self))
+    def Worker(self) -> Callable[..., AppWorker]:  # noqa: N802 - Celery's public name
+        """The factory for this app's workers: ``app.Worker(concurrency=2).start()``."""
+        return partial(AppWorker, cast("Celeriac", self))
 
     WorkController = Worker
 
     def start(self, argv: Sequence[str] | None = None) -> int:
-        """Run the command line for this app, as ``celeriac -A`` does, with these words (default: the process's own). Returns
-        its exit code."""
-        # The command line is built on the app; this is the one way back.
+        """Run the command line for this app, as ``celeriac -A`` does.
+
+        Args:
+            argv: The arguments, without the program name. Defaults to those of the process.
+
+        Returns:
+            The exit code.
+        """
+        # The CLI depends on the app; this dynamic import is the only dependency in the other direction.
         main = importlib.import_module("celeriac.cli").main
         return int(main(argv, app=self))
 
     def worker_main(self, argv: Sequence[str] | None = None) -> int:
-        """The same for ``["worker", ...]``. Raises ValueError for words without that one."""
-        words = list(sys.argv[1:] if argv is None else argv)
-        if "worker" not in words:
+        """Run the ``worker`` command for this app.
+
+        Args:
+            argv: The arguments, such as ``["worker", "--loglevel=info"]``. Defaults to those of the process.
+
+        Returns:
+            The exit code.
+
+        Raises:
+            ValueError: The arguments do not contain ``"worker"``.
+        """
+        args = list(sys.argv[1:] if argv is None else argv)
+        if "worker" not in args:
             raise ValueError(
-                f"worker_main({words!r}): the word 'worker' is missing, as in ['worker', '--loglevel=info']"
+                f"worker_main({args!r}): the argument 'worker' is missing, as in ['worker', '--loglevel=info']"
             )
-        return self.start(words)
+        return self.start(args)

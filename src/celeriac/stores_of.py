@@ -1,4 +1,4 @@
-"""The broker and the backend that settings name."""
+"""Construction of the broker and the result backend from the settings."""
 
 from __future__ import annotations
 
@@ -21,25 +21,25 @@ from celeriac.settings import Settings
 from celeriac.wire.result_formats import ResultFormats
 
 DEFAULT_URL = "sqlite:///celeriac.db"
-"""Where an app without any configuration keeps messages and results: a file in the working directory."""
+"""The broker and result backend of an unconfigured app: a file in the working directory."""
 
 
 def broker_url(conf: Settings, for_writing: bool = False) -> str:
-    """The address of the broker, for consuming or for publishing."""
+    """Return the broker URL for consuming or, with `for_writing`, for publishing."""
     url = conf["broker_write_url" if for_writing else "broker_read_url"] or conf["broker_url"] or DEFAULT_URL
     if isinstance(url, (list, tuple)) or ";" in url:
         urls = list(url) if isinstance(url, (list, tuple)) else url.split(";")
         if is_redis(urls[0]) or is_amqp(urls[0]):
-            # Sentinels, or nodes of a cluster: several addresses of one store.
+            # Sentinels or cluster nodes: several URLs of one broker.
             return ";".join(urls)
         if len(urls) != 1:
-            raise BrokerMisconfigured("broker_url: several addresses (failover) come in a later version; give one")
+            raise BrokerMisconfigured("broker_url: several URLs (failover) are planned for a later version; give one")
         url = urls[0]
     return str(url)
 
 
 def backend_url(conf: Settings) -> Any:
-    """The address of the result backend; follows the broker where it can keep results, too."""
+    """Return the result backend URL. It defaults to the broker's URL if the broker can store results."""
     backend = conf["result_backend"]
     if backend is not None:
         return backend
@@ -48,12 +48,12 @@ def backend_url(conf: Settings) -> Any:
 
 
 def make_broker(conf: Settings, for_writing: bool = False, url: str | None = None) -> Broker:
-    """A new, closed broker; with `url` the one there. Raises BrokerMisconfigured."""
+    """Return a new, unopened broker for `url` or the configured URL. Raises BrokerMisconfigured."""
     url = broker_url(conf, for_writing) if url is None else url
     options = {**_options(conf), **_tls(conf["broker_use_ssl"]), **conf["broker_transport_options"]}
     results = backend_url(conf)
     if is_redis(url) and is_redis(results):
-        # On one server both share transactions.
+        # On the same server, broker and backend share transactions.
         options["result_backend"] = {"url": results, "options": _backend_options(conf)}
     if has_exchanges(url):
         options["entities"] = lambda: conf.derived(make_entities)
@@ -65,14 +65,17 @@ def make_broker(conf: Settings, for_writing: bool = False, url: str | None = Non
 
 
 def make_backend(conf: Settings) -> Backend | None:
-    """A new, closed backend; None when results are disabled. Raises BackendMisconfigured."""
+    """Return a new, unopened result backend, or None if results are disabled. Raises BackendMisconfigured."""
     return open_backend_class(backend_url(conf), _backend_options(conf), conf["override_backends"] or {})
 
 
 def make_state(conf: Settings) -> Backend | None:
-    """A new, closed store for what a broker that only moves messages cannot keep, which is a KvAtomic; None if there is none.
+    """Return a new, unopened `KvAtomic` store for the state that an AMQP broker cannot keep, or None.
 
-    It is the result backend if that can, and nothing else is said. Raises BrokerMisconfigured for one that cannot.
+    Without `state_backend`, the result backend is used if it is suitable.
+
+    Raises:
+        BrokerMisconfigured: `state_backend` names an unsuitable store.
     """
     named = conf["state_backend"]
     if named is None:
@@ -86,7 +89,7 @@ def make_state(conf: Settings) -> Backend | None:
     if state is None or _keeps_state(state):
         return state
     raise BrokerMisconfigured(
-        f"state_backend: {state.facts.name} has no keys that all processes share; give the address of a Redis, or "
+        f"state_backend: {state.facts.name} is not a key-value store shared by all processes; use a Redis URL or "
         '"disabled"'
     )
 
@@ -95,11 +98,11 @@ def _keeps_state(backend: Any) -> bool:
     return isinstance(backend, KvAtomic) and backend.facts.shared  # type: ignore[attr-defined]
 
 
-_WAY_IN = (
+_CONNECTION_OPTIONS = (
     "master_name", "sentinel_kwargs", "min_other_sentinels", "cluster", "username", "password", "credential_provider",
     "socket_timeout", "socket_connect_timeout", "client_name",
 )  # fmt: skip
-"""Options of a broker's transport that say how to reach the server, not what is done there."""
+"""The broker transport options that describe how to connect to the server."""
 
 _REDIS_SETTINGS = {
     "redis_host": "host",
@@ -130,18 +133,20 @@ def _backend_options(conf: Settings) -> dict[str, Any]:
         options["result_formats"] = result_formats(conf)
     if is_redis(backend_url(conf)):
         if conf["result_backend"] is None:
-            # It is the broker's server: what leads there leads there.
+            # The backend is on the broker's server, so it inherits the broker's connection options.
             broker = conf["broker_transport_options"]
-            ways = {name: value for name, value in broker.items() if name in _WAY_IN or name.startswith("ssl")}
-            options |= {**_tls(conf["broker_use_ssl"]), **ways}
+            inherited = {
+                name: value for name, value in broker.items() if name in _CONNECTION_OPTIONS or name.startswith("ssl")
+            }
+            options |= {**_tls(conf["broker_use_ssl"]), **inherited}
             if broker.get("cluster") and "global_keyprefix" in broker:
-                # The tag in it says which node has the keys; those of results must be on that node, too.
+                # The prefix's hash tag selects the cluster node; result keys must be on the same node.
                 options["global_keyprefix"] = broker["global_keyprefix"]
         options |= {name: conf[setting] for setting, name in _REDIS_SETTINGS.items() if conf[setting] is not None}
         options |= _tls(conf["redis_backend_use_ssl"])
     if is_rpc(backend_url(conf)):
         options["result_persistent"] = bool(conf["result_persistent"])
-        # Results travel over the broker.
+        # Results are sent through the broker.
         broker = {**_options(conf), **_tls(conf["broker_use_ssl"]), **conf["broker_transport_options"]}
         options["broker"] = {"url": broker_url(conf), "options": {**_amqp_options(conf), **broker}}
     return {**options, **conf["result_backend_transport_options"]}
@@ -151,11 +156,11 @@ _BUS_SETTINGS = (
     "event_exchange", "event_queue_prefix", "event_queue_expires", "event_queue_ttl", "control_queue_expires",
     "control_queue_ttl",
 )  # fmt: skip
-"""Settings that say how broadcasts are heard on RabbitMQ; options have the same names."""
+"""Settings for broadcast queues on RabbitMQ, passed on as options with the same names."""
 
 
 def _amqp_options(conf: Settings) -> dict[str, Any]:
-    """What settings say of connections to RabbitMQ; options of the transport count more."""
+    """Return the RabbitMQ connection options from the settings. Transport options override them."""
     return {
         "heartbeat": conf["broker_heartbeat"],
         "login_method": conf["broker_login_method"],

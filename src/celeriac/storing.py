@@ -1,4 +1,4 @@
-"""Writing records by hand: states of the user's."""
+"""Writing of task states that user code sets, through `Task.update_state` or `app.backend`."""
 
 from __future__ import annotations
 
@@ -18,21 +18,24 @@ if TYPE_CHECKING:
     from celeriac.app import Celeriac
 
 _START_WAIT_S = 1.0
-"""A node writes at once that a task has started. One that takes longer is in trouble, and the task is not to wait for it."""
-_START_LOOK_S = 0.002
+"""How long a task waits for its STARTED record. The node writes it at once, so a longer delay means a fault."""
+_START_POLL_S = 0.002
 
 
 def write_state(
     app: Celeriac, task_id: str, state: str, meta: Any, request: Context | None, traceback: str | None = None
 ) -> None:
-    """Write one record, unless results are disabled; an exception as `meta` is stored as Celery stores it. In a state that only
-    exceptions have, other data is the argument of one: readers find an exception there, or cannot read it."""
+    """Write one state record, unless results are disabled.
+
+    An exception in `meta` is stored in Celery's format. In an exception state, other data is wrapped in an Exception,
+    because readers cannot decode anything else there.
+    """
     if not app.watcher.keeps_results():
         return
     run = get_current_run()
     if run is not None and run.context.id != task_id:
         run = None
-    head = head_of(app, task_id, request if request is not None or run is None else run.context)
+    head = make_record_head(app, task_id, request if request is not None or run is None else run.context)
     if state in states.EXCEPTION_STATES and meta is not None and not _is_exception(meta):
         meta = Exception(meta)
     if isinstance(meta, BaseException):
@@ -42,7 +45,7 @@ def write_state(
     backend = app.watcher.backend()
     if run is not None and run.started is not None:
         if run.started.is_followed or not _is_written(backend, run.started.record):
-            # On the way that STARTED went, none overtakes another. A time limit must not cut the word in two.
+            # Use the same channel as STARTED, which preserves the order. A time limit must not interrupt the write.
             run.started.is_followed = True
             shielded(run.started.write)(record)
             return
@@ -55,20 +58,20 @@ def _is_exception(meta: Any) -> bool:
 
 
 def _is_written(backend: Backend, started: Record) -> bool:
-    """Wait a moment for STARTED to be there: written later, it would replace the state of the user's."""
-    if backend.facts.addressed:  # only who waits for the result could look
+    """Wait briefly for STARTED to be stored, and return True if it is. A later write would replace the user's state."""
+    if backend.facts.addressed:  # only the client that waits for the result can read it
         return False
     end = time.monotonic() + _START_WAIT_S
     while time.monotonic() < end:
         found = backend.read([started.id])[0]
         if found is not None and found.payload == started.payload:
             return True
-        time.sleep(_START_LOOK_S)
+        time.sleep(_START_POLL_S)
     return False
 
 
-def head_of(app: Celeriac, task_id: str, request: Context | None) -> RecordHead:
-    """What the record of a task says beside its state, where no run writes it."""
+def make_record_head(app: Celeriac, task_id: str, request: Context | None) -> RecordHead:
+    """Return the metadata for a record that is written outside a worker's normal handling of a task's outcome."""
     conf = app.conf
     extended = None
     if request is not None and conf["result_extended"]:

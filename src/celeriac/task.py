@@ -1,9 +1,9 @@
-"""`Task`: a function or class that can be sent, run and retried.
+"""The `Task` class: a function or class that can be sent, run and retried.
 
-What becomes of a task's message when a run ends is one table: see `celeriac.worker.perform`.
+See `celeriac.worker.perform` for how each outcome of a run settles the task's message.
 """
 
-# An app and its tasks know each other's types; at run time the imports go one way.
+# The import cycle is for type annotations only; runtime imports go one way.
 # pyright: reportImportCycles=false
 
 from __future__ import annotations
@@ -26,25 +26,30 @@ C = TypeVar("C")
 
 
 class TaskBase(Calls[P, R], RunningTask, Signs[P, R], Generic[P, C, R]):
-    """What all tasks are: `P` are the parameters of the body, `C` what calling it returns, `R` what its result is.
+    """The base of all tasks, generic in the body's parameters `P`, its return type `C` and the task's result `R`.
 
-    There is one instance per app and name, so what you keep on `self` stays between runs of one process.
+    There is one instance per app and task name, so attributes set on `self` persist between runs in a process.
     """
 
     def run(self, *args: P.args, **kwargs: P.kwargs) -> C:
-        """The body. A class-based task defines it."""
+        """Run the task's body. Class-based tasks must override this method."""
         raise NotImplementedError(f"task {self.name} defines no run()")
 
     def bind(self, app: Celeriac) -> TaskBase[P, C, R]:
-        """Belong to `app`; the app calls it. Raises TypeError or ValueError for an option that is wrong."""
+        """Bind the task to `app` and return it. The app calls this when it registers the task.
+
+        Raises:
+            TypeError: A task option has the wrong type.
+            ValueError: A task option has an invalid value.
+        """
         self._bind(app, self.run, None if type(self).__call__ is TaskBase.__call__ else self.__call__)
         return self
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> C:
-        """Run the body here and now, as a plain function."""
+        """Run the task's body directly in this process, like a plain function."""
         run = get_current_run()
         if run is not None and run.task is self and self._calls_itself and not run.context.get("_entered"):
-            # A class's own __call__ handed on to this one: still the run that the worker began.
+            # An overriding __call__ delegated to this one, so this is still the run that the worker started.
             run.context.update(_entered=True)
             return self.run(*args, **kwargs)
         context = Context(args=args, kwargs=kwargs)
@@ -55,22 +60,22 @@ class TaskBase(Calls[P, R], RunningTask, Signs[P, R], Generic[P, C, R]):
             leave_run(token)
 
     def AsyncResult(self, task_id: str, **kwargs: Any) -> AsyncResult[R]:  # noqa: N802 - Celery's public name
-        """The handle of a result of this task."""
+        """Return the `AsyncResult` for a call of this task with the given id."""
         return AsyncResult(task_id, app=self.app, task_name=self.name, **kwargs)
 
 
 class Task(TaskBase[P, R, R]):
-    """A unit of work with a name. `@app.task` makes one of a function; a class of your own defines `run`.
+    """A named unit of work. Create one with ``@app.task``, or subclass it and define `run`.
 
-    ``Task[[int, str], bool]`` takes an int and a str and results in a bool.
+    ``Task[[int, str], bool]`` is a task that takes an int and a str and returns a bool.
     """
 
 
 if TYPE_CHECKING:
 
     class CoroutineTask(TaskBase[P, Coroutine[Any, Any, R], R]):
-        """A task whose body is a coroutine function: calling it gives a coroutine, its result is what that returns."""
+        """A task whose body is a coroutine function. Calling it returns a coroutine, whose value is the result."""
 
 else:
     CoroutineTask = Task
-    """The same class: only types tell them apart."""
+    """Alias of `Task` at run time; only type checkers distinguish the two."""

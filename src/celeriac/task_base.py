@@ -1,6 +1,6 @@
-"""What a task is before anybody calls it: bound to an app, with its options settled."""
+"""Binding a task to an app and caching its resolved options."""
 
-# An app and its tasks know each other's types; at run time the imports go one way.
+# The import cycle is for type annotations only; runtime imports go one way.
 # pyright: reportImportCycles=false
 
 from __future__ import annotations
@@ -8,18 +8,18 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, cast
 
-from celeriac.annotated import Models, may_name_models
+from celeriac.annotated import TaskModels, may_name_models
 from celeriac.core.options import TASK_OPTIONS
 from celeriac.core.prepare import ArgumentCheck
 from celeriac.model.context import Context, context_for
 from celeriac.model.policy import TaskPolicy
 from celeriac.settled import (
     FROM_SETTINGS,
-    Settled,
+    ResolvedOptions,
     check_task,
     error_classes,
-    missing_attribute,
-    settle,
+    missing_attribute_message,
+    resolve_options,
 )
 from celeriac.task_options import HOOKS, TaskOptions
 
@@ -29,46 +29,48 @@ if TYPE_CHECKING:
 
 
 class BoundTask(TaskOptions):
-    """A task of an app, under a name."""
+    """A named task that is bound to an app."""
 
     app: Celeriac
     name: str
-    _settled: Settled | None
+    _resolved: ResolvedOptions | None
     _policy: tuple[int, TaskPolicy] | None
     _calls_itself: bool
-    """True if its class defines what calling it does."""
+    """Whether the task's class overrides `__call__`."""
     _body: Callable[..., Any]
     _check_arguments: ArgumentCheck
     _checks_arguments: bool
-    _models: Models | None
-    _read_models: Callable[[], Models] | None
-    """Finds out, once, what annotations say; None when that is known."""
+    _models: TaskModels | None
+    _read_models: Callable[[], TaskModels] | None
+    """Reads the models from the annotations on first use; None afterwards."""
     _autoretry_for: tuple[type[BaseException], ...]
     _dont_autoretry_for: tuple[type[BaseException], ...]
 
     @classmethod
     def on_bound(cls, app: Celeriac) -> None:
-        """Called once when the task gets its app."""
+        """Called once when the task is bound to `app`. Does nothing unless overridden."""
 
     def _bind(self, app: Celeriac, body: Callable[..., Any], call: Callable[..., Any] | None) -> None:
-        """Belong to `app`. `call` is what calling it does, if its class says so. Raises TypeError or ValueError for an
-        option that is wrong."""
+        """Bind the task to `app`. `call` is the class's own `__call__`, if it overrides it.
+
+        Raises TypeError or ValueError for an invalid option.
+        """
         self.app = app
         self._calls_itself = call is not None
         self._body = call or body
         function = getattr(body, "__func__", body)
-        # A method's first parameter is the task, and no argument of the call.
+        # A method's first parameter is the task, not an argument of the call.
         self._check_arguments = ArgumentCheck(function, self.name, skip_first=function is not body)
         self._models = None
         self._read_models = None
         if not getattr(self, "pydantic", False) and may_name_models(function):
-            self._read_models = lambda: Models(function, self.name, skip_first=function is not body)
+            self._read_models = lambda: TaskModels(function, self.name, skip_first=function is not body)
             self._body = self._first_body(self._body)
         self._read_options()
         self.on_bound(app)
 
     def _read_options(self) -> None:
-        self._settled = None
+        self._resolved = None
         self._policy = None
         task = cast("Task[Any, Any]", self)
         check_task(task)
@@ -80,33 +82,36 @@ class BoundTask(TaskOptions):
         self._find_hooks()
 
     _annotations: Any = None
-    """What `annotate` has put on this task."""
+    """The `task_annotations` value that `annotate` last applied."""
 
     def annotate(self) -> None:
-        """Take over what the setting `task_annotations` says of this task, if it has not been. Raises ImproperlyConfigured,
-        and as the decorator does for a wrong option."""
+        """Apply the setting `task_annotations` to this task, unless it is already applied.
+
+        Raises:
+            ImproperlyConfigured: The setting is malformed. An invalid option raises as in `Celeriac.task`.
+        """
         given = self.app.conf["task_annotations"]
         if given is self._annotations:
             return
         object.__setattr__(self, "_annotations", given)
         if given:
-            from celeriac.annotating import annotate  # few programs ask for it
+            from celeriac.annotating import annotate  # imported lazily: rarely needed
 
             annotate(cast("Task[Any, Any]", self), given)
             self._read_options()
 
     def _first_body(self, body: Callable[..., Any]) -> Callable[..., Any]:
-        """What runs first: it finds out whether arguments are models, and puts the body in its own place."""
+        """Return a wrapper for the first run, which checks for model annotations and then installs the final body."""
 
         def run(*args: Any, **kwargs: Any) -> Any:
             models = self.models()
-            self._body = body if models is None else models.around(body)
+            self._body = body if models is None else models.wrap(body)
             return self._body(*args, **kwargs)
 
         return run
 
-    def models(self) -> Models | None:
-        """The models in its annotations; None if there are none."""
+    def models(self) -> TaskModels | None:
+        """Return the converters for the models in the task's annotations, or None if there are none."""
         read = self._read_models
         if read is not None:
             found = read()
@@ -115,33 +120,36 @@ class BoundTask(TaskOptions):
         return self._models
 
     own_hooks: frozenset[str] = frozenset()
-    """The hooks that this task or its class defines. They are looked for when the task is bound and when an attribute
-    is set on it: one that is put on a class later is not called, unless it replaces another."""
+    """The names of the hooks that this task or its class overrides.
+
+    They are detected when the task is bound and when a hook is set on the instance. A hook added to the class later is
+    not called, unless it replaces another override.
+    """
 
     def _find_hooks(self) -> None:
         own = {name for name in HOOKS if getattr(getattr(self, name), "__func__", None) is not vars(TaskOptions)[name]}
         object.__setattr__(self, "own_hooks", frozenset(own))
 
-    def settled(self) -> Settled:
-        """The options of this task as they hold now. Raises TypeError or ValueError for a wrong one."""
-        settled, app = self._settled, self.app
-        if settled is None or settled.version != app.conf.version + app.sender.generation:
+    def resolved(self) -> ResolvedOptions:
+        """Return the task's effective options. Raises TypeError or ValueError for an invalid option."""
+        resolved, app = self._resolved, self.app
+        if resolved is None or resolved.version != app.conf.version + app.sender.generation:
             self.annotate()
-            settled = settle(cast("Task[Any, Any]", self), app)
-            object.__setattr__(self, "_settled", settled)
-        return settled
+            resolved = resolve_options(cast("Task[Any, Any]", self), app)
+            object.__setattr__(self, "_resolved", resolved)
+        return resolved
 
     @property
     def request(self) -> Context:
-        """The run this task is in: id, args, retries and so on. Outside of one, that of a plain call."""
+        """The context of the current run: id, args, retries and so on. Outside a run, that of a direct call."""
         return context_for(self)
 
     @property
     def backend(self) -> Any:
-        """The app's `backend`."""
+        """The app's result store."""
         return self.app.backend
 
-    if not TYPE_CHECKING:  # what there is, is declared: to type checkers any other name is a slip
+    if not TYPE_CHECKING:  # hidden so that type checkers still report unknown attributes
 
         def __getattr__(self, name: str) -> Any:
             return self._from_settings(name)
@@ -149,31 +157,31 @@ class BoundTask(TaskOptions):
     def _from_settings(self, name: str) -> Any:
         if name not in FROM_SETTINGS:
             if isinstance(getattr(type(self), name, None), property):
-                return object.__getattribute__(self, name)  # it is there, and failed: its own error says at what
-            raise AttributeError(missing_attribute(cast("Task[Any, Any]", self), name))
-        settled, app = self._settled, self.app
-        if settled is None or settled.version != app.conf.version + app.sender.generation:
-            settled = self.settled()
-            if name in self.__dict__:  # the settings speak of this very task
+                return object.__getattribute__(self, name)  # the property failed; raise its own error
+            raise AttributeError(missing_attribute_message(cast("Task[Any, Any]", self), name))
+        resolved, app = self._resolved, self.app
+        if resolved is None or resolved.version != app.conf.version + app.sender.generation:
+            resolved = self.resolved()
+            if name in self.__dict__:  # task_annotations has just set it on this task
                 return self.__dict__[name]
-        return settled.from_settings[name]
+        return resolved.from_settings[name]
 
     def __setattr__(self, name: str, value: Any) -> None:
         object.__setattr__(self, name, value)
         self._changed(name)
 
     def __delattr__(self, name: str) -> None:
-        object.__delattr__(self, name)  # which is how a mock takes its patch back
+        object.__delattr__(self, name)  # this is how a mock undoes its patch
         self._changed(name)
 
     def _changed(self, name: str) -> None:
-        """Forget what was derived from this attribute."""
+        """Invalidate the cached values that depend on this attribute."""
         if name == "run" and self.__dict__.get("_calls_itself") is False:
             run = cast("Task[Any, Any]", self).run
             has_models = self._read_models is not None or self._models is not None
             self._body = self._first_body(run) if has_models else run
         elif name in TASK_OPTIONS:
-            object.__setattr__(self, "_settled", None)
+            object.__setattr__(self, "_resolved", None)
             object.__setattr__(self, "_policy", None)
         elif name in HOOKS:
             self._find_hooks()

@@ -1,4 +1,4 @@
-"""Makes the class of a task out of a function."""
+"""Creation of a task class from a function."""
 
 from __future__ import annotations
 
@@ -12,30 +12,35 @@ from celeriac.model.errors import DuplicateTaskNameWarning, NoEffectWarning
 from celeriac.task import Task
 
 _WITHOUT_EFFECT = frozenset({"app", "backend", "filter", "lazy", "shared"})
-"""Options of Celery's decorator that say how it works inside, and `backend`, which is warned of."""
+"""Ignored options of Celery's decorator: those that control its internals, and `backend`, which causes a warning."""
 
 
 def check_task_options(names: Iterable[str]) -> None:
-    """Raise UnknownOption for a name that must be a typo of a task option."""
+    """Raise UnknownOption for a name that looks like a misspelled task option."""
     for name in names:
         check_name(name, TASK_OPTIONS, "task option")
         if name == "backend":
-            words = "task option backend has no effect: an app has one result_backend for all its tasks"
-            warnings.warn(words, NoEffectWarning, stacklevel=3)
+            message = "task option backend has no effect: an app has one result_backend for all its tasks"
+            warnings.warn(message, NoEffectWarning, stacklevel=3)
 
 
-def warn_of_twin(task: Task[Any, Any], function: Callable[..., Any]) -> None:
-    """Warn that `function` is passed over if the task that has its name is made of another one. A module that is imported
-    twice makes no other."""
+def warn_if_duplicate(task: Task[Any, Any], function: Callable[..., Any]) -> None:
+    """Warn that `function` is ignored because a different function is registered under the same task name.
+
+    Importing a module twice causes no warning.
+    """
     own = getattr(task, "__wrapped__", task.run)
-    if own is not function and _place(own) != _place(function):  # a shared task comes here at each use
-        words = (
-            f"there is a task {task.name} already: it stays, {_place(function)} is passed over; give one another name="
+    if own is not function and _source_location(own) != _source_location(
+        function
+    ):  # a shared task gets here on every use
+        message = (
+            f"a task named {task.name} is already registered, so the function at {_source_location(function)} is "
+            "ignored; give one of them a different name="
         )
-        warnings.warn(words, DuplicateTaskNameWarning, stacklevel=4)
+        warnings.warn(message, DuplicateTaskNameWarning, stacklevel=4)
 
 
-def _place(function: Callable[..., Any]) -> str:
+def _source_location(function: Callable[..., Any]) -> str:
     code = getattr(inspect.unwrap(function), "__code__", None)
     return repr(function) if code is None else f"{code.co_filename}:{code.co_firstlineno}"
 
@@ -43,7 +48,7 @@ def _place(function: Callable[..., Any]) -> str:
 def task_class(
     function: Callable[..., Any], name: str, base: type[Task[Any, Any]], bind: bool, options: Mapping[str, Any]
 ) -> type[Task[Any, Any]]:
-    """A subclass of `base` whose body is `function`; with `bind` it is a method. `options` become attributes."""
+    """Return a subclass of `base` with `function` as its body (a method if `bind`) and `options` as attributes."""
     short_name = getattr(function, "__name__", "task")
     attributes = {
         "name": name,
@@ -51,7 +56,7 @@ def task_class(
         "__wrapped__": staticmethod(function),
         "__doc__": function.__doc__,
         "__module__": function.__module__,
-        "__name__": short_name,  # of the instance; the class has it from below
+        "__name__": short_name,  # for the instance; the class gets its name from type() below
         "__qualname__": getattr(function, "__qualname__", short_name),
         "abstract": False,
         **{option: value for option, value in options.items() if option not in _WITHOUT_EFFECT},

@@ -1,4 +1,4 @@
-"""What a task does while it runs: its body, retries, states."""
+"""The methods used while a task runs: executing the body, retrying and updating the state."""
 
 # pyright: reportImportCycles=false
 
@@ -18,7 +18,7 @@ from celeriac.model.errors import Retry
 from celeriac.model.large import LargeBodies
 from celeriac.model.policy import TaskPolicy
 from celeriac.repeating import collect_retry, raise_original
-from celeriac.settled import policy_of
+from celeriac.settled import make_task_policy
 from celeriac.task_base import BoundTask
 
 if TYPE_CHECKING:
@@ -26,25 +26,28 @@ if TYPE_CHECKING:
 
 
 class RunningTask(BoundTask):
-    """A task as its own code, and the worker, use it."""
+    """The task methods that the worker and the task's own code use."""
 
     @property
     def policy(self) -> TaskPolicy:
-        """What a worker decides by. It does not settle how the task is sent: a child that only runs tasks needs
-        neither broker nor backend, nor their modules."""
+        """The worker's policy for this task.
+
+        It does not resolve the sending options, so a child process that only runs tasks loads neither broker nor
+        backend.
+        """
         known, version = self._policy, self.app.conf.version
         if known is None or known[0] != version:
             self.annotate()
-            known = (version, policy_of(cast("Task[Any, Any]", self), self.app))
+            known = (version, make_task_policy(cast("Task[Any, Any]", self), self.app))
             object.__setattr__(self, "_policy", known)
         return known[1]
 
     def large_bodies(self) -> LargeBodies:
-        """Takes large bodies out of what the worker sends for this app, and puts them back."""
+        """Return the app's blob storage, with which the worker offloads and restores large bodies."""
         return self.app.conf.derived(make_blobs)
 
     def perform(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
-        """Run the body with automatic retries applied; a coroutine is returned as such."""
+        """Run the body with automatic retries applied. A coroutine function's coroutine is returned unawaited."""
         if not self._autoretry_for:
             return self._body(*args, **kwargs)
         try:
@@ -66,10 +69,10 @@ class RunningTask(BoundTask):
             raise again from exc
 
     def _retry_automatically(self, error: BaseException) -> BaseException:
-        """What to raise for `error`: itself, or the retry it leads to. Raises what `retry` gives up with."""
+        """Return the Retry to raise for `error`, or `error` itself. Raises like `retry` when no retries are left."""
         if not retries_automatically(error, self._autoretry_for, self._dont_autoretry_for):
             return error
-        import random  # few programs need it
+        import random  # imported lazily: rarely needed
 
         options = dict(self.retry_kwargs or {})
         factor = 1.0 if self.retry_backoff is True else float(self.retry_backoff) or None
@@ -99,14 +102,28 @@ class RunningTask(BoundTask):
         max_retries: int | None = None,
         **options: Any,
     ) -> Retry:
-        """Run this task again later, under the same id; raises Retry, so that code behind it does not run.
+        """Run this task again later with the same id.
 
-        `exc` is what it failed with: it is stored with the state RETRY, and raised when no retries are left (without
-        it, MaxRetriesExceededError). When: `eta`, else `countdown` seconds from now, else `default_retry_delay`.
-        The repetition is committed together with the end of this run. With ``throw=False`` Retry is returned, and this
-        run ends by its own outcome.
+        The retry is committed together with the outcome of this run. If the task was called directly as a function, it
+        is not retried and the original exception is raised.
 
-        Called in a plain function call, there is nothing to repeat: the original exception is raised.
+        Args:
+            args: Positional arguments for the retry. Defaults to the current ones.
+            kwargs: Keyword arguments for the retry. Defaults to the current ones.
+            exc: The cause. It is stored with the RETRY state, and raised when no retries are left.
+            throw: Whether to raise Retry. If False, Retry is returned and this run ends with its own outcome.
+            eta: The time of the retry. Takes precedence over `countdown`.
+            countdown: Seconds until the retry. Defaults to `default_retry_delay`.
+            max_retries: Overrides the task's `max_retries`.
+            **options: The options of `apply_async`.
+
+        Returns:
+            The Retry exception, if `throw` is False.
+
+        Raises:
+            Retry: To end this run, if `throw` is True.
+            MaxRetriesExceededError: No retries are left and `exc` was not given.
+            Reject: The options or arguments are invalid.
         """
         request = self.request
         current = sys.exc_info()[1]
@@ -141,9 +158,20 @@ class RunningTask(BoundTask):
     def update_state(
         self, task_id: str | None = None, state: str | None = None, meta: Any = None, **kwargs: Any
     ) -> None:
-        """Store a state of your own (by convention in capitals; PROGRESS if none is named) with data, for those who watch the result.
+        """Store a custom state, such as progress, for clients that watch the result.
 
-        It is overwritten when the task ends; where results are disabled, nothing is stored. Raises BackendUnavailable, EncodeError.
+        The state is overwritten when the task ends. Nothing is stored if results are disabled.
+
+        Args:
+            task_id: The task to update. Defaults to the running task.
+            state: The state's name, by convention in uppercase. Defaults to ``"PROGRESS"``.
+            meta: Serializable data to store with the state.
+            **kwargs: ``traceback`` is stored with the state; other names are ignored.
+
+        Raises:
+            BackendUnavailable: The result backend cannot be reached.
+            EncodeError: `meta` cannot be serialized.
+            RuntimeError: No `task_id` was given outside a running task.
         """
         request = self.request
         target = task_id or request.id
@@ -154,18 +182,24 @@ class RunningTask(BoundTask):
         )
 
     def send_event(self, type_: str, retry: bool = True, retry_policy: Any = None, **fields: Any) -> None:
-        """Tell those who watch of something in this run: an event of this type, such as ``task-progress``, with these
-        fields. It never fails the run: an event that cannot be said now is logged, and lost.
+        """Send a custom monitoring event for this run. If the broker cannot take it, it is logged and dropped.
 
-        Raises EncodeError for a field that cannot be written.
+        Args:
+            type_: The event type, such as ``task-progress``.
+            retry: Ignored; accepted for compatibility with Celery.
+            retry_policy: Ignored; accepted for compatibility with Celery.
+            **fields: The event's fields.
+
+        Raises:
+            EncodeError: A field cannot be serialized.
         """
-        from celeriac.eventing import send_from_task  # few tasks ask for it
+        from celeriac.eventing import send_from_task  # imported lazily: rarely needed
 
         request = self.request
         send_from_task(self.app, type_, request.hostname, {"uuid": request.id, **fields})
 
     def push_request(self, *args: Any, **kwargs: Any) -> None:
-        """Make a request by hand the current one, for tests. Undo it with `pop_request`."""
+        """Make a request with the given fields current, for tests. Undo it with `pop_request`."""
         kwargs.setdefault("called_directly", True)
         token = enter_run(Run(cast("Task[Any, Any]", self), Context(*args, **kwargs)))
         self.__dict__.setdefault("_pushed", []).append(token)
@@ -176,7 +210,7 @@ class RunningTask(BoundTask):
         leave_run(token)
 
     def add_trail(self, result: Any) -> Any:
-        """Record a result as a child of this run."""
+        """Record a result as a child of this run if `trail` is on, and return it."""
         if self.trail:
             self.request.children.append(result)
         return result

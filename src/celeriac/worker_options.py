@@ -1,4 +1,4 @@
-"""From settings and command line to the options of one worker."""
+"""Construction of a worker's configuration from the settings and command-line options."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ from celeriac.model.entities import DIRECT
 from celeriac.model.errors import EncodeError, ImproperlyConfigured
 from celeriac.model.policy import EnginePolicy
 from celeriac.model.run import ResultPolicy
-from celeriac.pool_options import ChosenPools
+from celeriac.pool_options import PoolSelection
 from celeriac.settings import Settings
 from celeriac.wire.compression import get_compression
 from celeriac.worker.config import EventOptions, WorkerConfig
 
 _SHOWN_MAX = 80
-"""Characters of what is wrong that an error shows."""
+"""The most characters of an invalid value that an error message shows."""
 
 
 def worker_config(
@@ -45,10 +45,15 @@ def worker_config(
     log_json: bool | None = None,
     **others: Any,
 ) -> WorkerConfig:
-    """Each option given wins over its setting; None and "" mean "not given". `others` are fields of WorkerConfig, or as in
-    `_event_options`.
-    Raises ImproperlyConfigured naming an option that is wrong."""
-    chosen = ChosenPools(conf, pool, concurrency, async_slots)
+    """Build a worker's configuration. Each option overrides its setting, unless it is None or an empty string.
+
+    `others` are fields of `WorkerConfig`, or the options that `_event_options` reads.
+
+    Raises:
+        ImproperlyConfigured: An option is invalid.
+        TypeError: An option is unknown.
+    """
+    chosen = PoolSelection(conf, pool, concurrency, async_slots)
     policy = EnginePolicy(
         pools=chosen.pools,
         time_limit_s=_first(time_limit, conf.seconds("task_time_limit")) or None,
@@ -86,7 +91,7 @@ def worker_config(
 
 
 def _event_options(conf: Settings, others: dict[str, Any]) -> EventOptions:
-    """Takes its own out of `others`: task_events, without_heartbeat, heartbeat_interval, gossip, mingle."""
+    """Pop task_events, without_heartbeat, heartbeat_interval, gossip and mingle from `others` and combine them."""
     silent, heartbeat_s = others.pop("without_heartbeat", None), others.pop("heartbeat_interval", None)
     return EventOptions(
         task_events=bool(_first(others.pop("task_events", None), conf["worker_send_task_events"])),
@@ -94,15 +99,15 @@ def _event_options(conf: Settings, others: dict[str, Any]) -> EventOptions:
         exchange=conf["event_exchange"] or EventOptions().exchange,
         gossip=bool(others.pop("gossip", None)),
         mingle=bool(others.pop("mingle", None)),
-        version=sys.modules["celeriac"].__version__,  # the package imports us
+        version=sys.modules["celeriac"].__version__,  # the package imports this module
     )
 
 
 def _hostname(name: str) -> str:
-    """The name of the node, which lines of logs and tables are made of."""
+    """Return the node name after checking that it is printable, since it appears in logs and tables."""
     if not name.isprintable():
         raise ImproperlyConfigured(
-            f"the node's name (-n, --hostname) {name[:_SHOWN_MAX]!r} has characters that cannot be printed: leave them out"
+            f"the node name (-n, --hostname) {name[:_SHOWN_MAX]!r} has characters that cannot be printed; remove them"
         )
     return name
 
@@ -119,7 +124,7 @@ def _log_fields(conf: Settings, as_json: bool | None) -> dict[str, Any]:
 
 
 def result_policy(conf: Settings) -> ResultPolicy:
-    """How results are written. Raises ImproperlyConfigured for a compression that cannot be used."""
+    """Return the policy for writing results. Raises ImproperlyConfigured for an unusable compression method."""
     return ResultPolicy(
         serializer=conf["result_serializer"],
         accept=tuple(conf["accept_content"]),
@@ -133,7 +138,7 @@ def result_policy(conf: Settings) -> ResultPolicy:
 
 
 def _compression(method: str | None) -> str | None:
-    """Known now: a worker that finds out at the end of a task has lost its result."""
+    """Validate the compression method at startup; finding the error after a task has run would lose its result."""
     if method:
         try:
             get_compression(method)
@@ -146,7 +151,7 @@ def _grace_s(conf: Settings, given: float | None) -> float | None:
     if given is not None:
         return given
     value = conf["worker_shutdown_grace_s"]
-    # 0 is an answer here: hand everything back at once.
+    # 0 is meaningful here: requeue everything immediately.
     return 0.0 if value == 0 else conf.seconds("worker_shutdown_grace_s")
 
 

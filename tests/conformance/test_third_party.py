@@ -182,7 +182,7 @@ def refused(url: str, folder: Path, *folders: Path) -> str:
 
 def test_an_unknown_scheme_names_what_there_is_also_of_others_and_where_more_may_come_from(site: Path, tmp_path: Path):
     said = refused("shelv://user:secret@x", tmp_path, site)
-    assert said.startswith("BrokerMisconfigured broker_url: nothing installed speaks shelv://")
+    assert said.startswith("BrokerMisconfigured broker_url: no installed adapter supports shelv://")
     assert "memory://, " in said
     assert ", shelf:// (celeriac-shelf 1.0)" in said
     assert "entry point celeriac.brokers" in said

@@ -1,6 +1,6 @@
-"""`import celery`, run by Celeriac: the same objects under the names that Celery's users know.
+"""The `celery` package, provided by Celeriac: the same objects under Celery's names.
 
-Sub-modules are imported when they are named, be it as ``import celery.result`` or as ``celery.result``.
+Submodules are imported on first use, through either ``import celery.result`` or the attribute ``celery.result``.
 """
 
 from __future__ import annotations
@@ -27,13 +27,13 @@ from celeriac import (
     xmap,
     xstarmap,
 )
-from celeriac.current import share
+from celeriac.current import register_app_callback
 from celery import _codecs, _kin, _waiting
 from celery._submodules import submodule
 
 
 class version_info_t(NamedTuple):  # noqa: N801 - Celery's name
-    """A version in parts."""
+    """The components of a version number."""
 
     major: int
     minor: int
@@ -43,13 +43,13 @@ class version_info_t(NamedTuple):  # noqa: N801 - Celery's name
 
 
 VERSION = version_info = version_info_t(5, 7, 0, "", "")
-"""Whose names and behaviour these are; the version of what runs them is ``celeriac.__version__``."""
+"""The Celery version that this package is compatible with. Celeriac's own is ``celeriac.__version__``."""
 __version__ = "5.7.0"
 SERIES = "celeriac"
 VERSION_BANNER = f"{__version__} ({SERIES})"
 
 DEFAULTS = {"task_unknown": "fail"}
-"""What every app of a process has by default once it imports `celery`: Celery's ways, where ours are others."""
+"""Celery's defaults for settings where Celeriac differs. Importing `celery` applies them to every app."""
 
 __all__ = [
     "SERIES",
@@ -76,13 +76,13 @@ __all__ = [
     "xstarmap",
 ]
 
-# What packages that extend the class call.
+# Third-party packages that extend `Task` call this method.
 Task._get_app = lambda self: self.app  # type: ignore[attr-defined]  # noqa: SLF001
 _kin.install()
 _codecs.install()
 _waiting.install()
-share(lambda app: app.add_defaults(DEFAULTS))
-# What is logged here reaches the handlers that a program has given to the loggers of Celery's names.
+register_app_callback(lambda app: app.add_defaults(DEFAULTS))
+# Propagate Celeriac's log records to handlers that are attached to Celery's logger names.
 logging.getLogger("celeriac").parent = logging.getLogger("celery")
 logging.getLogger("celeriac.task").parent = logging.getLogger("celery.task")
 

@@ -1,4 +1,4 @@
-"""``celery`` and ``python -m celery``: Celeriac's command line."""
+"""The entry point of ``celery`` and ``python -m celery``, which run Celeriac's command line."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from celeriac.cli import main as _main
 
 
 def main() -> None:
-    """Run the command line of this process, and end it."""
+    """Run the command line and exit with its status."""
     sys.exit(_main(prog_name="celery"))
 
 

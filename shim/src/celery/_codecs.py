@@ -1,5 +1,7 @@
-"""Serializers, compressions and types in JSON that a program registers with kombu, as Celery's users do, are known to
-Celeriac. Kombu is asked for what nobody here knows, and only if the program has imported it."""
+"""Support for serializers, compression methods and JSON types that a program registers with kombu.
+
+Kombu is consulted only for names that Celeriac does not know, and only if the program has imported it.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +14,7 @@ from celeriac.wire import extended_json, registry
 
 
 def install() -> None:
-    """From now on kombu is asked. Twice is once."""
+    """Install the hooks that look up unknown codecs in kombu. Idempotent."""
     if _take_serializer not in registry.LOOKUP_HOOKS:
         registry.LOOKUP_HOOKS.append(_take_serializer)
         compressions.LOOKUP_HOOKS.append(_take_compression)
@@ -20,7 +22,7 @@ def install() -> None:
 
 
 def _take_serializer(wanted: str) -> None:
-    """Register what kombu has under this name or content type."""
+    """Register kombu's serializer for a name or content type, if it has one."""
     kombu: Any = sys.modules.get("kombu.serialization")
     if kombu is None:
         return
@@ -39,7 +41,7 @@ def _take_serializer(wanted: str) -> None:
 
 
 def _take_compression(wanted: str) -> None:
-    """Register what kombu has under this name or MIME type."""
+    """Register kombu's compression method for a name or MIME type, if it has one."""
     kombu: Any = sys.modules.get("kombu.compression")
     if kombu is None:
         return
@@ -51,7 +53,7 @@ def _take_compression(wanted: str) -> None:
 
 
 def _take_type(wanted: type | str) -> None:
-    """Register what kombu does with this class, or with values of this marker."""
+    """Register kombu's JSON encoding for a class or type marker, if it has one."""
     kombu: Any = sys.modules.get("kombu.utils.json")
     if kombu is None:
         return

@@ -1,8 +1,8 @@
-"""``except kombu.exceptions.OperationalError`` catches ours: exceptions that users import from the libraries below Celery
-are base classes of those that stand for them here.
+"""Compatibility with the exceptions of kombu and billiard.
 
-That is arranged at the moment such a module is imported, whoever does it and whether before or after `celery`; a program
-that never imports it does not wait for it either.
+Their exceptions become base classes of Celeriac's equivalents, so ``except kombu.exceptions.OperationalError`` keeps
+working. This happens when such a module is imported, before or after `celery`. A program that never imports it pays no
+import time.
 """
 
 from __future__ import annotations
@@ -29,11 +29,11 @@ KIN: dict[str, tuple[type[Exception], ...]] = {
         exceptions.Terminated,
     ),
 }
-"""Module, and those of our exceptions that it has one of the same name for."""
+"""By module: the Celeriac exceptions that have a namesake in it."""
 
 
 def install() -> None:
-    """Relate the exceptions of every module in `KIN`, now or when it is imported. Twice is once."""
+    """Link the exceptions of every module in `KIN`, now or when it is imported. Idempotent."""
     for name in KIN:
         if name in sys.modules:
             relate(sys.modules[name])
@@ -42,7 +42,7 @@ def install() -> None:
 
 
 def relate(module: ModuleType) -> None:
-    """Make its exceptions base classes of ours of the same name."""
+    """Add the module's exceptions as base classes of their Celeriac namesakes."""
     for ours in KIN[module.__name__]:
         theirs = getattr(module, ours.__name__)
         if not issubclass(ours, theirs):
@@ -50,7 +50,7 @@ def relate(module: ModuleType) -> None:
 
 
 class _Finder:
-    """Finds modules of `KIN` where they are, and has them related when they have run."""
+    """A finder that wraps the loaders of the modules in `KIN` to link their exceptions after import."""
 
     def find_spec(
         self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
@@ -65,7 +65,7 @@ class _Finder:
 
 
 class _Relating:
-    """A loader that relates what it has loaded; in all else it is the one it stands for."""
+    """A loader wrapper that calls `relate` after executing a module and delegates everything else."""
 
     def __init__(self, loader: Any) -> None:
         self._loader = loader

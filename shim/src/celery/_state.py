@@ -1,4 +1,4 @@
-"""Which app and which task are current."""
+"""The current app and the current task."""
 
 from celeriac.current import (
     current_app,
@@ -7,9 +7,9 @@ from celeriac.current import (
     get_current_task,
     get_current_worker_task,
 )
+from celeriac.current import register_app_callback as connect_on_app_finalize
 from celeriac.current import set_current as _set_current_app  # noqa: F401 - the name that programs use
 from celeriac.current import set_default as set_default_app
-from celeriac.current import share as connect_on_app_finalize
 
 __all__ = [
     "connect_on_app_finalize",

@@ -1,4 +1,4 @@
-"""``celery.app.task`` without an ``import celery.app.task`` before: sub-modules are imported when they are named."""
+"""Lazy import of submodules, so that ``celery.app.task`` works without ``import celery.app.task``."""
 
 from __future__ import annotations
 
@@ -7,7 +7,12 @@ from types import ModuleType
 
 
 def submodule(package: str, name: str) -> ModuleType:
-    """The sub-module `name` of `package`. Raises AttributeError if there is none, ImportError if it waits."""
+    """Import and return the submodule `name` of `package`.
+
+    Raises:
+        AttributeError: There is no such submodule.
+        ImportError: The submodule is a part of Celery that is not supported.
+    """
     module = f"{package}.{name}"
     if not name.startswith("__"):
         try:

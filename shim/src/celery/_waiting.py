@@ -1,4 +1,4 @@
-"""What of Celery's modules is not there yet: importing it says so, instead of pretending."""
+"""Import errors that explain which parts of Celery are not supported."""
 
 from __future__ import annotations
 
@@ -31,43 +31,43 @@ WAITING: dict[str, str] = {
     "celery.contrib.rdb": "remote debugging is",
     "celery.contrib.sphinx": "parts for Sphinx are",
 }
-"""A module, or a name in one, and the beginning of the sentence that says why it cannot be imported."""
+"""Unsupported modules and names, each with the start of the sentence that explains its import error."""
 
 TO_COME = {f"celeriac.{name}": f"celery.{name}" for name in ("signals", "bootsteps", "schedules", "beat")}
-"""Modules of ours that those of the same name here stand for: these work from the day on which ours are there."""
+"""Planned Celeriac modules and their aliases here. An alias starts working as soon as its module exists."""
 
 INSIDE: dict[str, tuple[str, str]] = {
     "celery.app": ("annotations autoretry backends builtins routes", "use the settings and options that they serve"),
     "celery.backends": (
         """arangodb asynchronous azureblockblob cache cassandra consul cosmosdbsql couchbase couchdb database dynamodb
         elasticsearch filesystem gcs mongodb redis rpc s3""",
-        "name a result store by its address, in result_backend",
+        "select a result store by its URL, in result_backend",
     ),
     "celery.bin": (
         "amqp base beat call control events graph list logtool migrate multi purge result shell upgrade worker",
         "use app.worker_main(), or celery.bin.celery.main()",
     ),
     "celery.contrib.testing": ("manager mocks", "use start_worker and the fixtures"),
-    "celery.events": ("cursesmon dumper event", "use app.events, or the verb `celery events`"),
+    "celery.events": ("cursesmon dumper event", "use app.events, or the command `celery events`"),
     "celery.fixups": ("django", "settings are read by config_from_object()"),
     "celery.security": ("certificate key serialization utils", "use app.setup_security()"),
     "celery.utils": (
         "abstract annotations debug deprecated dispatch graph quorum_queues static sysinfo term threads timer2",
-        "take it from Python or from a library",
+        "use the standard library or a third-party package",
     ),
 }
-"""Package: modules of Celery's that serve its own engine, which does not run here, and what to do without them."""
+"""By package: Celery's internal modules, which Celeriac does not provide, and the alternative to suggest."""
 
 
 class NotThereYet(ImportError):
-    """A part of Celery that has no counterpart here."""
+    """The error for importing a part of Celery that Celeriac does not provide."""
 
 
 def refusal(name: str) -> NotThereYet:
-    """The error for a name that `WAITING` has."""
+    """Return the import error for a name in `WAITING`."""
     return NotThereYet(
         f"{name} cannot be imported: {WAITING[name]} not in this version of Celeriac yet "
-        "(docs/guides/migrate-from-celery.md lists what waits)",
+        "(docs/guides/migrate-from-celery.md lists the missing features)",
         name=name,
     )
 
@@ -81,20 +81,20 @@ def _refusal_of_inside(name: str) -> NotThereYet | None:
 
 
 def missing(module: str, name: str) -> Exception:
-    """What `module` is to raise for a name that it does not have."""
+    """Return the exception that `module` should raise for a missing attribute."""
     if f"{module}.{name}" in WAITING:
         return refusal(f"{module}.{name}")
     return AttributeError(f"module {module!r} has no attribute {name!r}")
 
 
 def install() -> None:
-    """From now on importing a module that waits says so. Twice is once."""
+    """Install the import hook that explains unsupported modules. Idempotent."""
     if not any(isinstance(finder, _Finder) for finder in sys.meta_path):
         sys.meta_path.append(_Finder())
 
 
 class _Finder:
-    """Is asked last, for what nobody has found."""
+    """The last finder on `sys.meta_path`, consulted only for modules that no other finder has found."""
 
     def find_spec(
         self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None

@@ -1,3 +1,3 @@
-"""`celeriac.beat`, under Celery's name."""
+"""An alias of `celeriac.beat`."""
 
 from celeriac.beat import *  # noqa: F403

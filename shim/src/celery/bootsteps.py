@@ -1,3 +1,3 @@
-"""`celeriac.bootsteps`, under Celery's name."""
+"""An alias of `celeriac.bootsteps`."""
 
 from celeriac.bootsteps import *  # noqa: F403

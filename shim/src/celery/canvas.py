@@ -1,4 +1,4 @@
-"""`celeriac.canvas`, under Celery's name."""
+"""An alias of `celeriac.canvas`."""
 
 from celeriac.canvas import *  # noqa: F403
 from celeriac.canvas import chain as _chain  # noqa: F401 - what packages compare the class of a signature with

@@ -1,4 +1,4 @@
-"""``from celery.decorators import task``: the oldest way to make a task, in apps that know no app."""
+"""The legacy ``from celery.decorators import task``, for programs without an app object."""
 
 from typing import Any
 

@@ -1,4 +1,4 @@
-"""`celeriac.exceptions`, under Celery's name."""
+"""An alias of `celeriac.exceptions`."""
 
 from typing import NoReturn
 
@@ -6,7 +6,7 @@ from celeriac.exceptions import *  # noqa: F403
 
 
 def reraise(_kind: type[BaseException], error: BaseException, traceback: object = None) -> NoReturn:
-    """Raise `error`, with that traceback if it has another one."""
+    """Raise `error`, with `traceback` if one is given."""
     if traceback is not None and error.__traceback__ is not traceback:
         raise error.with_traceback(traceback)  # type: ignore[arg-type]
     raise error

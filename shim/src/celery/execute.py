@@ -1,4 +1,4 @@
-"""``from celery.execute import send_task``: a task of the current app, by its name."""
+"""The legacy import path of `send_task`."""
 
 from typing import Any
 
@@ -6,5 +6,5 @@ from celeriac.current import get_current_app
 
 
 def send_task(name: str, *args: Any, **options: Any) -> Any:
-    """`Celery.send_task` of the current app."""
+    """Call `Celery.send_task` on the current app."""
     return get_current_app().send_task(name, *args, **options)

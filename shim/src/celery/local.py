@@ -1,4 +1,4 @@
-"""Stand-ins for what is found when it is used."""
+"""Proxies for objects that are resolved on use."""
 
 from typing import Any
 
@@ -8,7 +8,7 @@ __all__ = ["PromiseProxy", "Proxy", "maybe_evaluate"]
 
 
 class PromiseProxy(Proxy):
-    """A stand-in that looks once and remembers what it has found."""
+    """A proxy that resolves its target once and caches it."""
 
     __slots__ = ("_found",)
 
@@ -25,5 +25,5 @@ class PromiseProxy(Proxy):
 
 
 def maybe_evaluate(value: Any) -> Any:
-    """What a `PromiseProxy` stands for; anything else as it is."""
+    """Return the target of a `PromiseProxy`, or any other value unchanged."""
     return value.__evaluate__() if type(value) is PromiseProxy else value

@@ -1,4 +1,4 @@
-"""Exit codes, and a switch that is not needed here."""
+"""Exit codes and the `C_FORCE_ROOT` flag."""
 
 import os
 
@@ -9,6 +9,6 @@ from celeriac.cli.failure import EXIT_USAGE as EX_USAGE
 EX_OK = os.EX_OK
 
 C_FORCE_ROOT = False
-"""Programs set it so that a worker runs as root. Here it does in any case; what it accepts is up to `accept_content`."""
+"""Has no effect. A worker may always run as root, and `accept_content` controls what it deserializes."""
 
 __all__ = ["C_FORCE_ROOT", "EX_FAILURE", "EX_OK", "EX_UNAVAILABLE", "EX_USAGE"]

@@ -1,4 +1,4 @@
-"""``from celery.registry import tasks``: the tasks of whatever app is current when they are asked for."""
+"""The legacy ``from celery.registry import tasks``: a proxy for the current app's task registry."""
 
 from collections.abc import Iterator
 

@@ -1,4 +1,4 @@
-"""`celeriac.result`, under Celery's name."""
+"""An alias of `celeriac.result`."""
 
 from typing import Any
 
@@ -7,7 +7,7 @@ from celeriac.result import GroupResult
 
 
 class TaskSetResult(GroupResult[Any]):
-    """A `GroupResult` with the names of Celery 2 and 3."""
+    """A `GroupResult` with the attribute names of Celery 2 and 3."""
 
     taskset_id = property(lambda self: self.id)
     subtasks = property(lambda self: self.results)
@@ -15,6 +15,6 @@ class TaskSetResult(GroupResult[Any]):
 
     @classmethod
     def restore(cls, *args: Any, **options: Any) -> Any:
-        """The set that was saved under an id; None if there is none."""
+        """Return the result set saved under an id, or None if there is none."""
         found = super().restore(*args, **options)
         return found and cls(found.id, found.results, app=found.app)

@@ -1,3 +1,3 @@
-"""`celeriac.schedules`, under Celery's name."""
+"""An alias of `celeriac.schedules`."""
 
 from celeriac.schedules import *  # noqa: F403

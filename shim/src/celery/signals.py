@@ -1,3 +1,3 @@
-"""`celeriac.signals`, under Celery's name."""
+"""An alias of `celeriac.signals`."""
 
 from celeriac.signals import *  # noqa: F403

@@ -1,3 +1,3 @@
-"""`celeriac.states`, under Celery's name."""
+"""An alias of `celeriac.states`."""
 
 from celeriac.states import *  # noqa: F403

@@ -1,8 +1,8 @@
-"""Workflows: tasks to be combined before they are sent.
+"""Workflow primitives, which combine tasks before they are sent.
 
-``add.s(2, 3)`` is a signature, a call that is not sent yet; ``a | b`` or `chain` runs tasks one after the other, `group`
-side by side, `chord` side by side with one more task for all their results; `link` and `link_error` on a signature add what
-follows a success or a failure.
+``add.s(2, 3)`` creates a signature: a task call that has not been sent yet. `chain` (or ``a | b``) runs tasks in
+sequence, `group` runs them in parallel, and `chord` runs them in parallel and passes all their results to one more
+task. `Signature.link` and `Signature.link_error` add callbacks for success and failure.
 """
 
 from __future__ import annotations

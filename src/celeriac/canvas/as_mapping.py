@@ -1,11 +1,11 @@
-"""What a signature is beside a call: a dictionary of six keys, as it travels."""
+"""The dictionary interface of a signature: the six keys of its serialized form."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, ClassVar, NoReturn, TypeVar, cast
 
-from celeriac.canvas.told import Told
+from celeriac.canvas.told import ObservedDict
 from celeriac.model.canvas import Node, parts_of, with_part
 from celeriac.model.errors import DecodeError
 from celeriac.task_base import BoundTask
@@ -14,103 +14,107 @@ from celeriac.wire.signatures import KEYS, mapping_of, node_of
 M = TypeVar("M", bound="NodeMapping")
 
 
-class _Unread:
-    """Lies where encoders written in C look that pass over the methods of a dictionary: they refuse it, instead of writing
-    an empty signature. `__json__` has what they need."""
+class _EncoderGuard:
+    """A placeholder that is stored in the underlying dict and cannot be serialized.
+
+    Some encoders written in C bypass the methods of a dict subclass. The placeholder makes them fail instead of writing
+    an empty signature. `__json__` returns the real contents.
+    """
 
     __slots__ = ()
 
 
-_UNREAD = _Unread()
+_ENCODER_GUARD = _EncoderGuard()
 
 
 class NodeMapping(dict[str, Any]):
-    """A dictionary that shows a node in its form on the wire, and changes with it.
+    """A dictionary view of a workflow node, in its serialized form.
 
-    Its keys are always the same six, their values can be set: ``sig["args"] = (1, 2)``, ``sig.options["queue"] = "slow"``.
+    The six keys are fixed. Setting a value updates the node: ``sig["args"] = (1, 2)``, ``sig.options["queue"] =
+    "slow"``.
     """
 
-    __slots__ = ("at", "held", "node", "whole")
+    __slots__ = ("container", "linked_parts", "node", "part_index")
 
     node: Node
-    """What it says, as a frozen value."""
-    held: tuple[NodeMapping, ...]
-    """Those of its parts that somebody holds: they change with it, and it with them."""
-    whole: NodeMapping | None
-    """What it was taken out of by name, as its part number `at`."""
-    at: int
+    """The immutable value that this mapping presents."""
+    linked_parts: tuple[NodeMapping, ...]
+    """The parts that have been handed out. They are kept in sync with this mapping, in both directions."""
+    container: NodeMapping | None
+    """The workflow that this mapping is part number `part_index` of, if it was obtained from one."""
+    part_index: int
     kind: ClassVar[str] = ""
-    """The ``subtask_type`` of a class that was registered for one."""
+    """The ``subtask_type`` that the class was registered under, or an empty string."""
 
     def __new__(cls: type[M], *_args: Any, **_kwargs: Any) -> M:  # noqa: PYI019 - typing has Self from 3.11 only
-        """One that says nothing yet."""
+        """Create an instance whose node is not set yet."""
         made = dict.__new__(cls)
-        dict.__setitem__(made, "task", _UNREAD)
-        made.held = ()
-        made.whole = None
+        dict.__setitem__(made, "task", _ENCODER_GUARD)
+        made.linked_parts = ()
+        made.container = None
         return made
 
-    # changing it
+    # writing
 
-    def become(self, node: Node) -> None:
-        """Say this from now on; what it is a part of says it, too."""
-        self.show(node)
-        part, whole = self, self.whole
-        while whole is not None:
-            whole.node = with_part(whole.node, part.at, part.node)
-            part, whole = whole, whole.whole
+    def set_node(self, node: Node) -> None:
+        """Replace the node, and update the linked parts and every containing workflow."""
+        self.sync_node(node)
+        part, container = self, self.container
+        while container is not None:
+            container.node = with_part(container.node, part.part_index, part.node)
+            part, container = container, container.container
 
-    def show(self, node: Node) -> None:
-        """Say this from now on, and let the parts that are held do so."""
+    def sync_node(self, node: Node) -> None:
+        """Replace the node and update the linked parts, but not the container."""
         self.node = node
-        if self.held:
+        if self.linked_parts:
             nodes = parts_of(node)
-            if len(nodes) == len(self.held):
-                for part, shown in zip(self.held, nodes, strict=True):
-                    part.show(shown)
-            else:  # of another shape: those that are held are on their own
-                for part in self.held:
-                    part.whole = None
-                self.held = ()
+            if len(nodes) == len(self.linked_parts):
+                for part, part_node in zip(self.linked_parts, nodes, strict=True):
+                    part.sync_node(part_node)
+            else:  # the structure changed, so detach the linked parts
+                for part in self.linked_parts:
+                    part.container = None
+                self.linked_parts = ()
 
     def __setitem__(self, key: str, value: Any) -> None:
         if key not in KEYS:
-            raise KeyError(f"{key!r} is none of the keys of a signature: {', '.join(KEYS)}")
-        self.become(as_node({**mapping_of(self.node), key: value}))
+            raise KeyError(f"{key!r} is not a signature key; the keys are {', '.join(KEYS)}")
+        self.set_node(as_node({**mapping_of(self.node), key: value}))
 
     def update(self, *others: Any, **values: Any) -> None:
-        """Set several keys."""
+        """Set several keys, like `dict.update`."""
         for key, value in dict(*others, **values).items():
             self[key] = value
 
     def setdefault(self, key: str, default: Any = None, /) -> Any:
-        """What is there: no key is ever missing."""
+        """Return the value of `key`. The default is never used, because all six keys always exist."""
         return self[key]
 
     def _refuse(self, *_args: Any) -> NoReturn:
-        raise TypeError(f"a signature always has its keys {', '.join(KEYS)}; set one to None to empty it")
+        raise TypeError(f"cannot remove keys from a signature ({', '.join(KEYS)}); set a key to None to empty it")
 
     __delitem__ = pop = popitem = clear = _refuse
 
-    # reading it
+    # reading
 
     def __json__(self) -> dict[str, Any]:
-        """The mapping of plain dictionaries and lists that stands for it on the wire."""
-        told = mapping_of(self.node)
-        return {**told, "subtask_type": self.kind} if self.kind else told
+        """Return the serialized form, made of plain dictionaries and lists."""
+        mapping = mapping_of(self.node)
+        return {**mapping, "subtask_type": self.kind} if self.kind else mapping
 
     def __getitem__(self, key: str) -> Any:
         value = self.__json__()[key]
         if key in ("options", "kwargs"):
-            return Told(value, lambda changed: self.__setitem__(key, changed))
+            return ObservedDict(value, lambda changed: self.__setitem__(key, changed))
         return value
 
     def get(self, key: str, default: Any = None, /) -> Any:
-        """The value, or `default`."""
+        """Return the value of `key`, or `default` if it is not a signature key."""
         return self[key] if key in KEYS else default
 
     def copy(self) -> dict[str, Any]:
-        """A plain dictionary."""
+        """Return the contents as a plain dictionary."""
         return self.__json__()
 
     def __contains__(self, key: object) -> bool:
@@ -126,29 +130,29 @@ class NodeMapping(dict[str, Any]):
         return len(KEYS)
 
     def keys(self) -> Any:
-        """The six names."""
+        """Return a view of the six keys."""
         return dict.fromkeys(KEYS).keys()
 
     def items(self) -> Any:
-        """Names and values."""
+        """Return a view of the keys and their values."""
         return self.__json__().items()
 
     def values(self) -> Any:
-        """The six values."""
+        """Return a view of the six values."""
         return self.__json__().values()
 
-    # what it says, by name
+    # attribute access
 
     @property
     def task(self) -> str:
-        """The task's name."""
+        """The name of the task."""
         return str(self["task"])
 
     name = task
 
     @property
     def args(self) -> tuple[Any, ...]:
-        """The arguments that are there already."""
+        """The stored positional arguments."""
         return tuple(self["args"])
 
     @args.setter
@@ -157,9 +161,9 @@ class NodeMapping(dict[str, Any]):
 
     @property
     def kwargs(self) -> dict[str, Any]:
-        """The keyword arguments that are there already."""
-        told: dict[str, Any] = self["kwargs"]
-        return told
+        """The stored keyword arguments. Changing this dictionary changes the signature."""
+        mapping: dict[str, Any] = self["kwargs"]
+        return mapping
 
     @kwargs.setter
     def kwargs(self, kwargs: Mapping[str, Any]) -> None:
@@ -167,9 +171,9 @@ class NodeMapping(dict[str, Any]):
 
     @property
     def options(self) -> dict[str, Any]:
-        """Call options, callbacks among them."""
-        told: dict[str, Any] = self["options"]
-        return told
+        """The call options, including callbacks. Changing this dictionary changes the signature."""
+        mapping: dict[str, Any] = self["options"]
+        return mapping
 
     @options.setter
     def options(self, options: Mapping[str, Any]) -> None:
@@ -177,13 +181,13 @@ class NodeMapping(dict[str, Any]):
 
     @property
     def subtask_type(self) -> str | None:
-        """None for a task, ``chain``, ``group``, ``chord``, ``xmap`` or ``xstarmap``."""
+        """The kind of signature: ``chain``, ``group``, ``chord``, ``xmap``, ``xstarmap``, or None for a single task."""
         kind: str | None = self["subtask_type"]
         return kind
 
     @property
     def immutable(self) -> bool:
-        """True if it ignores an earlier result."""
+        """Whether the signature ignores the result of the previous task."""
         return self.node.immutable
 
     @immutable.setter
@@ -192,26 +196,30 @@ class NodeMapping(dict[str, Any]):
 
     @property
     def id(self) -> str | None:
-        """The id it will have, if it has been frozen or was given one."""
+        """The task id, or None if the signature has neither been frozen nor given an id."""
         return self.node.options.get("task_id")
 
     @property
     def parent_id(self) -> str | None:
-        """The id of the task it will be sent from, if that was set."""
+        """The id of the parent task, if it was set."""
         return self.node.options.get("parent_id")
 
     @property
     def root_id(self) -> str | None:
-        """The id of the first task of its workflow, if that was set."""
+        """The id of the first task of the workflow, if it was set."""
         return self.node.options.get("root_id")
 
 
 def as_node(signature: Any) -> Node:
-    """What a signature, or the mapping of one, says. Raises TypeError for something else."""
+    """Return the node of a signature or of its dictionary form.
+
+    Raises:
+        TypeError: The value is not a signature.
+    """
     try:
         return node_of(signature)
     except DecodeError as exc:
-        raise TypeError(f"no signature: {exc}; make one with task.s()") from None
+        raise TypeError(f"not a signature: {exc}; create one with task.s()") from None
 
 
 def signature_if_task(part: Any) -> Any:

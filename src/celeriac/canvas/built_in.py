@@ -1,4 +1,4 @@
-"""The tasks that every app has, under the names that workflows on the wire call them by."""
+"""The built-in ``celery.*`` tasks, which every app has and which serialized workflows refer to by name."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ if TYPE_CHECKING:
 
 
 def add_built_in_tasks(app: Celeriac) -> None:
-    """Give them to an app."""
+    """Register the built-in tasks with an app."""
     for name, body in _BODIES.items():
         app.task(name=f"celery.{name}", bind=True, typing=False)(body)
 
 
 def _accumulate(_self: Any, *args: Any, index: int | None = None) -> Any:
-    """All its arguments, or that at `index`."""
+    """Return all positional arguments, or only the one at `index`."""
     return args if index is None else args[index]
 
 
@@ -35,26 +35,26 @@ def _starmap(self: Any, task: Mapping[str, Any], it: Iterable[Iterable[Any]]) ->
 
 
 def _each(app: Celeriac, mapping: Mapping[str, Any], it: Iterable[Iterable[Any]]) -> Any:
-    """The results of a task for all items, one after the other; for a coroutine task, a coroutine that gives them."""
-    made = signature(mapping, app=app)
-    task = made.type
+    """Call a task with each item in turn and return the results. For an async task, return a coroutine that does so."""
+    sig = signature(mapping, app=app)
+    task = sig.type
     if inspect.iscoroutinefunction(task.run):
-        return _each_awaited(made, it)
-    return [_call(made, items) for items in it]
+        return _each_awaited(sig, it)
+    return [_call(sig, items) for items in it]
 
 
-def _call(made: Any, items: Iterable[Any]) -> Any:
-    """Call a signature with these arguments in front, building the models that its task's annotations name."""
-    models = made.type.models()
+def _call(sig: Any, items: Iterable[Any]) -> Any:
+    """Call a signature with `items` before its own arguments, building the models that the task's annotations name."""
+    models = sig.type.models()
     if models is None:
-        return made(*items)
-    whole = made.clone(tuple(items))
-    args, kwargs = models.made(whole.args, whole.kwargs)
-    return made.type(*args, **kwargs)
+        return sig(*items)
+    merged = sig.clone(tuple(items))
+    args, kwargs = models.load_arguments(merged.args, merged.kwargs)
+    return sig.type(*args, **kwargs)
 
 
-async def _each_awaited(made: Any, it: Iterable[Iterable[Any]]) -> list[Any]:
-    return [await _call(made, items) for items in it]
+async def _each_awaited(sig: Any, it: Iterable[Iterable[Any]]) -> list[Any]:
+    return [await _call(sig, items) for items in it]
 
 
 def _chunks(self: Any, task: Mapping[str, Any], it: Iterable[Any], n: int) -> Any:
@@ -62,7 +62,7 @@ def _chunks(self: Any, task: Mapping[str, Any], it: Iterable[Any], n: int) -> An
 
 
 def _group(self: Any, tasks: Sequence[Any], result: Any, group_id: str, partial_args: Sequence[Any], **_: Any) -> Any:
-    """Of clients that speak the first protocol: the members have their ids, and so has their result."""
+    """Send a group for a protocol 1 client. The members and the group result already have their ids."""
     with self.app.batch():
         for task in tasks:
             signature(task, app=self.app).apply_async(partial_args, group_id=group_id, add_to_parent=False)
@@ -70,16 +70,18 @@ def _group(self: Any, tasks: Sequence[Any], result: Any, group_id: str, partial_
 
 
 def _chord(self: Any, header: Any, body: Any, partial_args: Sequence[Any] = (), **_: Any) -> Any:
-    """Of clients that speak the first protocol."""
+    """Send a chord for a protocol 1 client."""
     return chord(header, body, app=self.app).apply_async(partial_args)
 
 
 def _chain(self: Any, *_args: Any, **_kwargs: Any) -> Any:
-    raise NotImplementedError("a chain is no task: its first step is sent, which takes the others along")
+    raise NotImplementedError(
+        "celery.chain cannot run as a task: send the chain's first step, which carries the others"
+    )
 
 
 def _backend_cleanup(self: Any) -> None:
-    """What schedulers of Celery ask for once a day. Results here go by themselves when their time is over."""
+    """Do nothing. Celery schedulers send this task daily, but Celeriac's results expire by themselves."""
 
 
 _BODIES: Mapping[str, Callable[..., Any]] = {

@@ -1,4 +1,4 @@
-"""`chord`: tasks side by side, and one that gets all their results."""
+"""The `chord` primitive: parallel tasks followed by one task that receives all their results."""
 
 # pyright: reportImportCycles=false
 
@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, TypeVar, overload
 from msgspec.structs import replace
 
 from celeriac.canvas.as_mapping import as_node, signature_if_task
-from celeriac.canvas.composed import app_of, group, parts_given
+from celeriac.canvas.composed import collect_parts, find_app, group
 from celeriac.canvas.signature import Signature
 from celeriac.canvas.streaming import HeaderSource, stream_chord
 from celeriac.model.canvas import NODES, Chain, Chord, Group, Node, apply_partial, is_empty
@@ -27,20 +27,28 @@ R2 = TypeVar("R2")
 
 
 class chord(Signature[R], node=Chord):  # noqa: N801 - Celery's public name
-    """``chord(header)(body)`` sends the tasks of the header, which run side by side; when all have ended, `body` is run
-    once, with the list of their results, in the order of the header. ``chord(header, body)`` is the same as a signature,
-    and so is ``group(...) | body``.
+    """A group of parallel tasks (the header) followed by one task (the body) that receives their results.
 
-    Its result is that of the body, whose `parent` is the `GroupResult` of the header. If a task of the header fails, the
-    body is not run, and its state is a ChordError; `get` on the returned result raises the task's own exception.
-    Arguments given when it is sent are for every task of the header, options
-    for these and the body; `task_id` names the body.
+    ``chord(header)(body)`` sends the chord. ``chord(header, body)`` and ``group(...) | body`` create it as a signature.
+    When all header tasks have finished, the body runs once, with the list of their results in header order.
+
+    The result of a chord is the result of its body, whose `parent` is the `GroupResult` of the header. If a header task
+    fails, the body does not run and its stored result is a ChordError; `get` on the returned result raises the
+    exception of the failed task.
+
+    Arguments given when the chord is sent go to every header task. Options apply to the header tasks and the body,
+    except `task_id`, which sets the id of the body.
+
+    Args:
+        header: The header tasks: a group or an iterable of signatures. An iterator is read lazily; see `apply_async`.
+        body: The signature to call with the results. It can also be given when the chord is called.
+        **options: Call options, and `app`, the app that sends the chord.
     """
 
     __slots__ = ("_lazy",)
 
     _lazy: tuple[Chord, HeaderSource] | None
-    """While `node` is unset: the chord without its members, and the iterator that gives them."""
+    """While `node` is unset: the chord without its members, and the iterator that yields them."""
 
     @overload
     def __init__(self: chord[R2], header: Any, body: Signature[R2], **options: Any) -> None: ...
@@ -50,10 +58,12 @@ class chord(Signature[R], node=Chord):  # noqa: N801 - Celery's public name
     ) -> None: ...
     def __init__(self: Any, header: Any, body: Any = None, **options: Any) -> None:
         is_lazy = isinstance(header, Iterator)
-        parts, body = parts_given((itertools.islice(header, 1) if is_lazy else header,)), signature_if_task(body)
+        parts, body = collect_parts((itertools.islice(header, 1) if is_lazy else header,)), signature_if_task(body)
         own = body if isinstance(body, Signature) else None
-        self._app: Celeriac | None = options.pop("app", None) or app_of((*parts, own))
-        node = apply_partial(Chord(header_of(parts), Chain() if body is None else as_node(body)), options=options)
+        self._app: Celeriac | None = options.pop("app", None) or find_app((*parts, own))
+        node = apply_partial(
+            Chord(build_header_group(parts), Chain() if body is None else as_node(body)), options=options
+        )
         if is_lazy and parts:
             self._lazy = (replace(node, header=Group()), HeaderSource(itertools.chain(parts, header)))
         else:
@@ -68,24 +78,24 @@ class chord(Signature[R], node=Chord):  # noqa: N801 - Celery's public name
             if name != "node" or self._lazy is None:
                 return object.__getattribute__(self, name)
             node, source = self._lazy
-            self.node, self._lazy = replace(node, header=header_of(source)), None
+            self.node, self._lazy = replace(node, header=build_header_group(source)), None
             return self.node
 
     @property
     def tasks(self) -> tuple[Signature[Any], ...]:
-        """The members of its header."""
+        """The signatures in the header."""
         return self.header.parts()
 
     @property
     def header(self) -> group[Any]:
-        """Its header."""
+        """The header, as a group."""
         header, _ = self.parts()
         assert isinstance(header, group)
         return header
 
     @property
     def body(self) -> Signature[R] | None:
-        """Its body; None if it has none yet."""
+        """The body, or None if it has not been set."""
         _, body = self.parts()
         return None if is_empty(body.node) else body
 
@@ -94,13 +104,13 @@ class chord(Signature[R], node=Chord):  # noqa: N801 - Celery's public name
     @overload
     def __call__(self, body: Mapping[str, Any] | Task[Any, Any] | None = None, **options: Any) -> AsyncResult[R]: ...
     def __call__(self, body: Any = None, **options: Any) -> AsyncResult[Any]:
-        """Send it, with this body if one is given. Raises as `apply_async`."""
+        """Send the chord, using `body` if it is given. See `apply_async` for the options, result and errors."""
         if body is None:
             return self.apply_async(**options)
         node = self._chord() if self._lazy is None else self._lazy[0]
-        chosen = self._like(Chord(node.header, as_node(signature_if_task(body)), node.options))
+        chosen = self._copy_with_node(Chord(node.header, as_node(signature_if_task(body)), node.options))
         if self._lazy is not None:
-            chosen._lazy = (chosen._chord(), self._lazy[1])  # noqa: SLF001 - of this class
+            chosen._lazy = (chosen._chord(), self._lazy[1])  # noqa: SLF001 - same class
             del chosen.node
         return chosen.apply_async(**options)
 
@@ -111,10 +121,23 @@ class chord(Signature[R], node=Chord):  # noqa: N801 - Celery's public name
         route_name: str | None = None,
         **options: Any,
     ) -> AsyncResult[R]:
-        """Send it, as `Signature.apply_async` does.
+        """Send the chord.
 
         A header that was given as a generator or another iterator is sent while it is read, except inside a batch. If
-        that raises, the members already sent still run, and the body never does.
+        reading or sending it raises, the members already sent still run, and the body never does.
+
+        Args:
+            args: Positional arguments to put before those of every header task.
+            kwargs: Keyword arguments for every header task.
+            route_name: Ignored; accepted for compatibility with Celery.
+            **options: Call options for the header tasks and the body. `task_id` sets the id of the body.
+
+        Returns:
+            The result of the body.
+
+        Raises:
+            NotImplementedError: The result backend does not support chords. See `Signature.apply_async` for other
+                errors.
         """
         lazy, app = self._lazy, self.app
         if lazy is None or is_empty(lazy[0].body) or current_batch() is not None or app.conf["task_always_eager"]:
@@ -130,7 +153,7 @@ class chord(Signature[R], node=Chord):  # noqa: N801 - Celery's public name
         return len(self._chord().header.members)
 
     def __bool__(self) -> bool:
-        return True  # with an empty header its body runs all the same
+        return True  # the body runs even if the header is empty
 
     def __repr__(self) -> str:
         try:
@@ -139,7 +162,7 @@ class chord(Signature[R], node=Chord):  # noqa: N801 - Celery's public name
             return "chord(...)"
 
 
-def header_of(parts: Iterable[Any]) -> Group:
-    """The members of a header as a group; a group alone is that itself."""
+def build_header_group(parts: Iterable[Any]) -> Group:
+    """Return the header members as a group. A single member that is a group is returned unchanged."""
     members: tuple[Node, ...] = tuple(part if isinstance(part, NODES) else as_node(part) for part in parts)
     return members[0] if len(members) == 1 and isinstance(members[0], Group) else Group(members)

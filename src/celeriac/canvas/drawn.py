@@ -1,4 +1,4 @@
-"""A workflow as a picture."""
+"""Conversion of a workflow to a graph drawing."""
 
 from __future__ import annotations
 
@@ -9,20 +9,20 @@ from celeriac.model.canvas import Chain, Chord, Leaf, Node, parts_of
 from celeriac.wire.saferepr import saferepr
 
 
-def drawn(node: Node) -> Drawing:
-    """Its tasks, and an arrow to each from what it waits for."""
-    pen = _Pen()
-    pen.draw(node, [])
-    return Drawing(pen.boxes, pen.arrows)
+def draw_workflow(node: Node) -> Drawing:
+    """Return a drawing with a box for each task and an arrow from each task that it waits for."""
+    builder = _GraphBuilder()
+    builder.draw(node, [])
+    return Drawing(builder.boxes, builder.arrows)
 
 
-class _Pen:
+class _GraphBuilder:
     def __init__(self) -> None:
         self.boxes: list[str] = []
         self.arrows: list[Arrow] = []
 
     def draw(self, node: Node, before: Sequence[int], label: str = "") -> list[int]:
-        """Draw the node behind these boxes; the boxes at its end."""
+        """Add the node after the boxes in `before`, and return the numbers of its last boxes."""
         if isinstance(node, Leaf):
             number = len(self.boxes)
             self.boxes.append(f"{node.task}{saferepr(node.args) if node.args else '()'}")

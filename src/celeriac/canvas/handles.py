@@ -1,4 +1,4 @@
-"""Handles of results for workflows: from what `core.workflow` says to what users hold."""
+"""Construction of result objects from the handles that `celeriac.core.workflow` returns."""
 
 from __future__ import annotations
 
@@ -14,15 +14,17 @@ if TYPE_CHECKING:
     from celeriac.app import Celeriac
 
 
-def result_of(handle: Handle | None, app: Celeriac, known: Mapping[str, ResultMeta] | None = None) -> Any:
-    """The AsyncResult or GroupResult of a workflow, with its parents; None for an empty chain. `known` is what came of
-    one that was run in place."""
-    line: list[Handle] = []
+def build_result(handle: Handle | None, app: Celeriac, known: Mapping[str, ResultMeta] | None = None) -> Any:
+    """Return the AsyncResult or GroupResult of a workflow, with its parents, or None for an empty chain.
+
+    For a workflow that ran eagerly, `known` holds the outcome of each task by id.
+    """
+    lineage: list[Handle] = []
     while handle is not None:
-        line.append(handle)
+        lineage.append(handle)
         handle = handle.parent
     result: Any = None
-    for step in reversed(line):
+    for step in reversed(lineage):
         if step.members is None and known is not None:
             meta = known.get(step.id) or ResultMeta(task_id=step.id, status=states.PENDING)
             eager: EagerResult[Any] = EagerResult.of(meta, step.task, app, known)
@@ -32,12 +34,12 @@ def result_of(handle: Handle | None, app: Celeriac, known: Mapping[str, ResultMe
                 step.id, task_name=step.task, app=app, parent=result, ignored=_is_ignored(step.task, app)
             )
         else:
-            members = [result_of(member, app, known) for member in step.members]
+            members = [build_result(member, app, known) for member in step.members]
             result = GroupResult(step.id, members, parent=result, app=app)
     return result
 
 
 def _is_ignored(name: str | None, app: Celeriac) -> bool:
-    """True if the task keeps no result: nobody should wait for one."""
+    """Return True if the task stores no result, so that callers must not wait for one."""
     task = app.tasks.get(name) if name else None
     return task is not None and task.policy.ignore_result

@@ -1,4 +1,4 @@
-"""Making signatures of names, tasks and mappings."""
+"""Creation of signatures from task names, tasks and dictionaries, and the workflow methods of apps and tasks."""
 
 # pyright: reportImportCycles=false
 
@@ -28,10 +28,18 @@ R = TypeVar("R")
 
 
 def signature(varies: Any, *args: Any, **kwargs: Any) -> Signature[Any]:
-    """A signature of a task or its name, as ``signature(task, args, kwargs, options)``; or of a mapping that stands for
-    one, of whatever kind. A signature is cloned.
+    """Create a signature: ``signature(task, args, kwargs, options)``.
 
-    Raises TypeError for what is no signature.
+    Args:
+        varies: A task, a task name, a signature (which is cloned), or the dictionary form of any kind of signature.
+        *args: Passed on to `Signature`, or to `Signature.clone` if `varies` is a signature or a dictionary.
+        **kwargs: Passed on in the same way, except `app`, the app that sends the signature.
+
+    Returns:
+        A new signature of the matching class, such as `chain` for the dictionary form of a chain.
+
+    Raises:
+        TypeError: `varies` does not describe a signature.
     """
     app: Celeriac | None = kwargs.pop("app", None)
     if isinstance(varies, Signature):
@@ -44,7 +52,7 @@ def signature(varies: Any, *args: Any, **kwargs: Any) -> Signature[Any]:
 
 
 subtask = signature
-"""The same under its older name."""
+"""The older name of `signature`."""
 
 
 @overload
@@ -54,7 +62,16 @@ def maybe_signature(d: Mapping[str, Any], app: Celeriac | None = None, clone: bo
 def maybe_signature(
     d: Mapping[str, Any] | None, app: Celeriac | None = None, clone: bool = False
 ) -> Signature[Any] | None:
-    """A signature of a mapping that may be one already; with `clone` always a new one. None stays None."""
+    """Convert a dictionary to a signature, unless it already is one.
+
+    Args:
+        d: A signature, its dictionary form, or None.
+        app: The app that a newly created signature is bound to.
+        clone: Return a new signature even if `d` is one.
+
+    Returns:
+        The signature, or None if `d` is None.
+    """
     if d is None:
         return None
     if isinstance(d, Signature) and not clone:
@@ -63,28 +80,30 @@ def maybe_signature(
 
 
 class SignsByName:
-    """What an app offers of workflows."""
+    """The workflow methods of an app."""
 
     def signature(self: Any, *args: Any, **kwargs: Any) -> Signature[Any]:
-        """A signature that this app sends; arguments as for `celeriac.signature`."""
+        """Create a signature that is bound to this app. The arguments are those of `celeriac.signature`."""
         return signature(*args, **{"app": self, **kwargs})
 
     subtask = signature
 
 
 class Signs(Generic[P, R]):
-    """What a task offers of workflows."""
+    """The workflow methods of a task."""
 
     def s(self, *args: Any, **kwargs: Any) -> Signature[R]:
-        """A signature: a call of this task that is not sent yet. In a chain, or as a callback, it gets the earlier
-        result in front of these arguments."""
+        """Create a signature: a call of this task that has not been sent yet.
+
+        In a chain or as a callback, the signature receives the previous result before these arguments.
+        """
         task = cast("Task[Any, R]", self)
-        return Signature.holding(Leaf(task.name, args, kwargs), task.app)
+        return Signature.wrap_node(Leaf(task.name, args, kwargs), task.app)
 
     def si(self, *args: P.args, **kwargs: P.kwargs) -> Signature[R]:
-        """An immutable signature: it ignores earlier results, and arguments given later."""
+        """Create an immutable signature, which ignores the previous result and any arguments given later."""
         task = cast("Task[Any, R]", self)
-        return Signature.holding(Leaf(task.name, args, kwargs, immutable=True), task.app)
+        return Signature.wrap_node(Leaf(task.name, args, kwargs, immutable=True), task.app)
 
     def signature(
         self,
@@ -93,91 +112,131 @@ class Signs(Generic[P, R]):
         options: Mapping[str, Any] | None = None,
         **more: Any,
     ) -> Signature[R]:
-        """A signature with options, such as ``add.signature((2, 2), countdown=10)``; `immutable` may be among them."""
+        """Create a signature with call options, such as ``add.signature((2, 2), countdown=10)``.
+
+        Args:
+            args: Positional arguments for the task.
+            kwargs: Keyword arguments for the task.
+            options: Call options, as for `apply_async`.
+            **more: More call options, or ``immutable=True``.
+
+        Returns:
+            The new signature.
+        """
         return Signature(cast("Task[Any, R]", self), args, kwargs, options, **more)
 
     subtask = signature
 
     def map(self, it: Iterable[Any]) -> xmap[R]:
-        """A signature of one message that runs this task with each item, one after the other."""
+        """Create a signature that calls this task with each item of `it` in turn, in a single message."""
         from celeriac.canvas.mapped import xmap
 
         return xmap(cast("Task[..., R]", self), it)
 
     def starmap(self, it: Iterable[Iterable[Any]]) -> xstarmap[R]:
-        """`map` with several arguments in each item."""
+        """Create a signature like `map`, but unpack each item into positional arguments."""
         from celeriac.canvas.mapped import xstarmap
 
         return xstarmap(cast("Task[..., R]", self), it)
 
     def chunks(self, it: Iterable[Iterable[Any]], n: int) -> chunks[R]:
-        """A group of such messages with `n` items each."""
+        """Create a group of `starmap` signatures, each with up to `n` items of `it`."""
         from celeriac.canvas.mapped import chunks
 
         return chunks(cast("Task[..., R]", self), it, n)
 
-    # in a run
+    # while the task runs
 
     def replace(self, sig: Mapping[str, Any]) -> Any:
-        """End this run, and let `sig` take the place of the task: its id, what follows it, its part of a chord. Whoever
-        waits for the task gets the result of `sig`; of one that ends in a group, the list of results.
+        """End the current task and run `sig` in its place.
 
-        Always write ``return self.replace(...)``: it raises Replaced, an `Ignore`, and nothing behind it runs. Called in a
-        plain function call, it runs `sig` in place and returns its result. Raises ValueError for an empty workflow,
-        and as `apply_async` for what cannot be sent.
+        The replacement inherits the task's id, the steps that follow it and its position in a chord. Callers that wait
+        for the task get the result of `sig`, which is a list if `sig` ends in a group.
+
+        Always write ``return self.replace(...)``. Code after the call does not run. If `sig` cannot be sent, this
+        raises the same errors as `apply_async`.
+
+        Args:
+            sig: The signature or workflow that replaces the task.
+
+        Returns:
+            The result of running `sig` in this process, if the task was called as a plain function. Otherwise the
+                method does not return.
+
+        Raises:
+            Replaced: Ends the task. It is a subclass of `Ignore`; do not catch it.
+            ValueError: `sig` is an empty workflow.
+            ImproperlyConfigured: `sig` already belongs to a chord.
         """
         return self.on_replace(sig)
 
     def on_replace(self, sig: Mapping[str, Any]) -> Any:
-        """What `replace` does. A class may override it to see or change `sig`, and returns ``super().on_replace(sig)``."""
+        """Perform the replacement for `replace`.
+
+        Override this method to inspect or change `sig`, and return ``super().on_replace(sig)``.
+        """
         from celeriac.canvas.replacing import replace_task
 
         return replace_task(cast("Task[Any, Any]", self), sig)
 
     def add_to_chord(self, sig: Mapping[str, Any], lazy: bool = False) -> Any:
-        """Send `sig` as one more part of the chord in whose header this task runs; its result. With `lazy` it is returned,
-        to be sent with ``.delay()``: the body waits for it in any case. Raises ValueError outside of a header."""
+        """Add a task to the header of the chord that the current task belongs to.
+
+        Args:
+            sig: The signature to add.
+            lazy: Return the signature instead of sending it. Send it later with ``.delay()``, because the chord's body
+                waits for it in any case.
+
+        Returns:
+            The result of the added task, or its signature if `lazy` is true.
+
+        Raises:
+            ValueError: The current task is not in the header of a chord.
+        """
         from celeriac.canvas.replacing import add_to_chord
 
         return add_to_chord(cast("Task[Any, Any]", self), sig, lazy)
 
-    # what a worker asks for
+    # called by the worker
 
     def takes_errors(self: Any, errback: Leaf) -> bool:
-        """Return True if this error callback is called in place, with request, exception and traceback before its stored
-        arguments. Otherwise it is sent as a task, with the id of the failed task before them."""
+        """Return True if this task, as an error callback, is called directly instead of being sent.
+
+        A direct call passes the request, the exception and the traceback before the stored arguments. A callback that
+        is sent as a task receives the id of the failed task instead.
+        """
         return _takes_errors(self.run, errback)
 
     def can_join(self: Any) -> bool:
-        """True if the app's result store counts the parts of chords."""
+        """Return True if the app's result backend supports chords."""
         return bool(self.app.watcher.can_join())
 
     def expect(self: Any, headers: Sequence[Header]) -> None:
-        """Note how many parts each of these chords has, before they are sent."""
+        """Record the header size of each chord, before its tasks are sent."""
         self.app.watcher.expect(headers)
 
     def join(self: Any, part: Part) -> Whole | None:
-        """Count a part of a chord; all of them for who has told the last one."""
+        """Record one finished header task. Return all header results if it completed the chord, else None."""
         whole: Whole | None = self.app.watcher.join(part)
         return whole
 
     def plans(self: Any) -> Plans:
-        """What follows tasks, where it is kept in the app's result store."""
+        """Return the store of workflow plans in the app's result backend."""
         plans: Plans = self.app.watcher.plans
         return plans
 
     def binder(self: Any, new_id: Callable[[], str]) -> PlanBuilder | None:
-        """What makes plans of what follows; None if all of it travels in messages."""
+        """Return the builder of stored workflow plans, or None if workflows are embedded in messages."""
         return make_binder(self.app, new_id)
 
     def follow_ups(
         self: Any, name: str, args: Sequence[Any], kwargs: Mapping[str, Any], options: dict[str, Any]
     ) -> Sequence[Message]:
-        """The messages of a call that follows from the present run. Raises as sending it would."""
+        """Build the messages for a call that follows from the current task. Raises the same errors as sending it."""
         return make_follow_ups(self.app, name, args, kwargs, options)
 
 
-_SEVERAL_KINDS = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
+_POSITIONAL_KINDS = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
 
 
 def _takes_errors(function: Any, errback: Leaf) -> bool:
@@ -186,10 +245,10 @@ def _takes_errors(function: Any, errback: Leaf) -> bool:
         return False
     try:
         declared = signature_of(function)
-    except (TypeError, ValueError):  # built-in or compiled: nothing is known of it
+    except (TypeError, ValueError):  # a built-in or compiled function that cannot be inspected
         return False
     kinds = [parameter.kind for parameter in declared.parameters.values()]
-    if Parameter.VAR_POSITIONAL not in kinds and sum(kind in _SEVERAL_KINDS for kind in kinds) <= 1:
+    if Parameter.VAR_POSITIONAL not in kinds and sum(kind in _POSITIONAL_KINDS for kind in kinds) <= 1:
         return False
     return errback.immutable or _accepts(declared, 3, errback) or not _accepts(declared, 1, errback)
 

@@ -1,4 +1,4 @@
-"""`xmap`, `xstarmap` and `chunks`: one task over many items, in few messages."""
+"""The `xmap`, `xstarmap` and `chunks` primitives, which apply one task to many items using few messages."""
 
 # pyright: reportImportCycles=false
 
@@ -21,7 +21,7 @@ R = TypeVar("R")
 
 
 class _Mapped(Signature[list[R]]):
-    """One message, whose worker runs a task with each item, one after the other."""
+    """Base class of signatures that call a task with each item in turn, in a single message."""
 
     __slots__ = ()
 
@@ -34,20 +34,27 @@ class _Mapped(Signature[list[R]]):
         self.node = mapped(_node_of(task), it, starred=self._starred, options=options)
 
     def __repr__(self) -> str:
-        told = self.kwargs
-        name = told["task"]["task"] if isinstance(told.get("task"), Mapping) else told.get("task")
-        return f"{name}.{'starmap' if self._starred else 'map'}({told.get('it')!r})"
+        mapping = self.kwargs
+        name = mapping["task"]["task"] if isinstance(mapping.get("task"), Mapping) else mapping.get("task")
+        return f"{name}.{'starmap' if self._starred else 'map'}({mapping.get('it')!r})"
 
 
 class xmap(_Mapped[R], node="celery.map"):  # noqa: N801 - Celery's public name
-    """``add.map([1, 2])``: one message that runs the task with each item in turn; its result is the list of results. If one
-    fails, the whole has failed."""
+    """A signature that calls a task with each item in turn, in a single message: ``add.map([1, 2])``.
+
+    Its result is the list of return values. If one call fails, the whole signature fails.
+
+    Args:
+        task: The task or signature to call.
+        it: The items. Each is passed as one argument.
+        **options: Call options, and `app`, the app that sends the message.
+    """
 
     __slots__ = ()
 
 
 class xstarmap(_Mapped[R], node="celery.starmap"):  # noqa: N801 - Celery's public name
-    """``add.starmap([(1, 2), (3, 4)])``: the same with several arguments in each item."""
+    """A variant of `xmap` that unpacks each item into positional arguments: ``add.starmap([(1, 2), (3, 4)])``."""
 
     __slots__ = ()
 
@@ -55,10 +62,18 @@ class xstarmap(_Mapped[R], node="celery.starmap"):  # noqa: N801 - Celery's publ
 
 
 class chunks(group[list[R]]):  # noqa: N801 - Celery's public name
-    """``add.chunks(items, 10)``: the items in messages of 10, each run like a `starmap`, side by side. It is a group, whose
-    result is a list of lists.
+    """A group that splits items into parallel `xstarmap` messages: ``add.chunks(items, 10)``.
 
-    :param n: how many items are in one message
+    Its result is a list with one list of return values for each message.
+
+    Args:
+        task: The task or signature to call.
+        it: The items. Each is unpacked into positional arguments.
+        n: The number of items in one message.
+        **options: Call options, and `app`, the app that sends the group.
+
+    Raises:
+        ValueError: `n` is less than 1.
     """
 
     __slots__ = ()
@@ -67,19 +82,19 @@ class chunks(group[list[R]]):  # noqa: N801 - Celery's public name
         self, task: Task[..., R] | Signature[R] | Mapping[str, Any], it: Iterable[Any], n: int, **options: Any
     ) -> None:
         if n < 1:
-            raise ValueError(f"chunks of n={n} items would hold nothing; give 1 or more")
+            raise ValueError(f"chunks needs a chunk size of 1 or more, got n={n}")
         self._app: Celeriac | None = options.pop("app", None) or _app_of(task)
         self.node = chunked(_node_of(task), it, n, options)
 
     def group(self) -> group[list[R]]:
-        """The same as a plain group."""
+        """Return the chunks as a plain `group`."""
         made = Signature.of(self.node, self._app)
         assert isinstance(made, group)
         return made
 
     @classmethod
     def apply_chunks(cls, task: Any, it: Iterable[Any], n: int, app: Celeriac | None = None) -> GroupResult[Any]:
-        """Send them."""
+        """Split `it` into chunks of `n` items, send them, and return the group's result."""
         return cls(task, it, n, app=app)()
 
 

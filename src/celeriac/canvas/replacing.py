@@ -1,4 +1,4 @@
-"""What a task does with its own place in a workflow while it runs: give it to others, or add to its chord."""
+"""Changes that a running task makes to its workflow: replacing itself, and adding a task to its chord."""
 
 # pyright: reportImportCycles=false
 
@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from celeriac.annotated_steps import check_workflow
 from celeriac.canvas.as_mapping import as_node
 from celeriac.canvas.binding import make_binder
-from celeriac.canvas.sending import sorted_starts
+from celeriac.canvas.sending import split_start_actions
 from celeriac.canvas.signature import Signature
 from celeriac.core.workflow.replacing import ReplacedTask, replacement
 from celeriac.core.workflow.start import as_part, freeze, options_of, part_ids
@@ -26,11 +26,11 @@ if TYPE_CHECKING:
 
 
 def replace_task(task: Task[Any, Any], sig: Any) -> Any:
-    """What `Task.replace` does. Called in a plain function call, `sig` is run in place, and its result returned."""
+    """Implement `Task.replace`. If the task was called as a plain function, run `sig` eagerly and return its result."""
     node = as_node(sig)
     if "chord" in node.options:
         raise ImproperlyConfigured(
-            "what replaces a task must not be a part of a chord itself: it takes the task's own place"
+            "the replacement of a task must not belong to a chord: it inherits the chord of the task that it replaces"
         )
     request = task.request
     fields = request.fields
@@ -39,9 +39,11 @@ def replace_task(task: Task[Any, Any], sig: Any) -> Any:
     check_workflow(task.app, node)
     ids = DerivedIds(fields.id, f"REPLACED {fields.replaced_task_nesting}")
     binder = make_binder(task.app, DerivedIds(fields.id, f"REPLACED {fields.replaced_task_nesting} PLAN"))
-    sends, headers = sorted_starts(task.app, replacement(node, _standing(amend_fields(fields, request)), ids, binder))
+    sends, headers = split_start_actions(
+        task.app, replacement(node, _describe_replaced_task(amend_fields(fields, request)), ids, binder)
+    )
     if headers and not request.is_eager and not task.app.watcher.can_join():
-        task.app.watcher.joins()  # says what is missing
+        task.app.watcher.joins()  # raises an error that names the missing setting
     messages = [
         message
         for send in sends
@@ -52,30 +54,30 @@ def replace_task(task: Task[Any, Any], sig: Any) -> Any:
     raise Replaced(messages, headers)
 
 
-def _standing(fields: RequestFields) -> ReplacedTask:
-    place = {"group_id": fields.group, "group_index": fields.group_index, "chord": fields.chord}
+def _describe_replaced_task(fields: RequestFields) -> ReplacedTask:
+    position = {"group_id": fields.group, "group_index": fields.group_index, "chord": fields.chord}
     return ReplacedTask(
         fields.id,
         fields.replaced_task_nesting,
         tuple(node_of(signature) for signature in fields.callbacks or ()),
         tuple(node_of(signature) for signature in fields.errbacks or ()),
         fields.chain,
-        {name: value for name, value in place.items() if value is not None} if fields.group else {},
+        {name: value for name, value in position.items() if value is not None} if fields.group else {},
         fields.stamps,
         fields.reply_to,
     )
 
 
 def add_to_chord(task: Task[Any, Any], sig: Any, lazy: bool) -> Any:
-    """What `Task.add_to_chord` does."""
+    """Implement `Task.add_to_chord`."""
     fields = task.request.fields
     if fields is None or not fields.chord or not fields.group:
-        raise ValueError(f"{task.name}: add_to_chord() needs a run that is in the header of a chord; this one is not")
+        raise ValueError(f"{task.name}: add_to_chord() can only be called by a task in the header of a chord")
     own = task.request.__dict__
     own["_added"] = added = own.get("_added", 0) + 1
     frozen = freeze(as_node(sig), DerivedIds(fields.id, f"ADDED {added}"), None, fields.reply_to)
-    place = {"group_id": fields.group, "chord": fields.chord, "group_index": fields.group_index}
-    node = as_part(frozen, place)
+    position = {"group_id": fields.group, "chord": fields.chord, "group_index": fields.group_index}
+    node = as_part(frozen, position)
     made = Signature.of(node, task.app)
     if task.request.is_eager:
         from celeriac.eager import enlarge_eager_chord

@@ -1,4 +1,4 @@
-"""Sending a workflow: all ids first, then what begins now, as one batch."""
+"""Sending of workflows: assign all task ids, then publish the first tasks in one batch."""
 
 # An app and its tasks know each other's types; at run time the imports go one way.
 # pyright: reportImportCycles=false
@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from celeriac.annotated_steps import check_workflow
 from celeriac.calling import make_message
 from celeriac.canvas.binding import make_binder, require_store, stores_plans
-from celeriac.canvas.handles import result_of
+from celeriac.canvas.handles import build_result
 from celeriac.core.prepare import check_deferred_options
 from celeriac.core.workflow.start import BeginChord, SendCall, StartAction, freeze, handle_of, options_of, starts
 from celeriac.model.canvas import (
@@ -40,7 +40,7 @@ from celeriac.model.errors import CeleriacWarning, EncodeError
 from celeriac.model.ids import new_id
 from celeriac.model.joining import Header
 from celeriac.model.plans import PlanPage
-from celeriac.on_loops import frames_of_ours, notice, notice_send, run_beside
+from celeriac.on_loops import blocking_detector, count_internal_frames, run_in_thread, warn_if_send_blocks
 from celeriac.wire.compression import get_compression
 from celeriac.wire.serializers import serializer_named
 from celeriac.wire.signatures import node_of
@@ -49,19 +49,19 @@ from celeriac.worker.joining import header_of
 if TYPE_CHECKING:
     from celeriac.app import Celeriac
 
-_STEPS_MANY = 200
-"""A chain of more steps is worth a word: its cost grows with the square of their number."""
+_LONG_CHAIN_STEPS = 200
+"""Longer chains trigger a warning, because their cost grows with the square of their length."""
 
-OF_THE_WHOLE = frozenset({"task_id", "link", "link_error", "add_to_parent"})
-"""Options of a send that are for the workflow as a whole."""
+WORKFLOW_OPTIONS = frozenset({"task_id", "link", "link_error", "add_to_parent"})
+"""Call options that apply to the workflow as a whole and are not passed on to its tasks."""
 
 
 def send_node(
     node: Node, app: Celeriac, args: Sequence[Any], kwargs: Mapping[str, Any], options: Mapping[str, Any]
 ) -> Any:
-    """Send what begins a workflow; return the handle of its result, None for an empty chain.
+    """Send the first tasks of a workflow and return its result, or None for an empty chain.
 
-    Raises like `Task.apply_async`; nothing was sent then.
+    Raises the same errors as `Task.apply_async`, in which case nothing was sent.
     """
     if isinstance(node, Leaf):
         leaf = with_links(node, options)
@@ -69,17 +69,17 @@ def send_node(
         return send_leaf(app, SendCall(leaf), args, kwargs, without(options, "link", "link_error"))
     if app.conf["task_always_eager"]:
         return apply_node(node, app, args, kwargs, options)
-    if notice.is_on:
-        notice_send()
-    ready = _made_ready(node, app, args, kwargs, options)
+    if blocking_detector.is_on:
+        warn_if_send_blocks()
+    ready = _prepare_workflow(node, app, args, kwargs, options)
     if ready is None:
         return None
-    ready.note(app)
+    ready.write_metadata(app)
     return ready.send(app, options)
 
 
-class _Ready(Struct, frozen=True):
-    """What begins a workflow."""
+class _PreparedWorkflow(Struct, frozen=True):
+    """A workflow that is ready to send: its first calls, and the data to store before them."""
 
     result: Any
     sends: Sequence[SendCall]
@@ -87,19 +87,19 @@ class _Ready(Struct, frozen=True):
     headers: Sequence[Header]
     is_chain: bool
 
-    def note(self, app: Celeriac) -> None:
-        """Write what must be known before the first message is sent."""
+    def write_metadata(self, app: Celeriac) -> None:
+        """Write the plans and chord sizes that must be stored before the first message is sent."""
         if self.pages:  # before any message that refers to them
             app.watcher.plans.write(self.pages)
-        if self.headers:  # who counts a part must know how many there are
+        if self.headers:  # a worker needs the header size to count a finished task
             app.watcher.expect(self.headers)
 
     def send(self, app: Celeriac, options: Mapping[str, Any]) -> Any:
-        """Send it as one; the handle of its result."""
+        """Send the first calls in one batch and return the workflow's result."""
         with app.batch():
             sent = send_all(app, self.sends)
-        # The rest of a chain is found from its first task.
-        adopt(sent[0] if self.is_chain and len(sent) == 1 else self.result, options)
+        # The rest of a chain is reachable through the children of its first task.
+        add_to_parent_task(sent[0] if self.is_chain and len(sent) == 1 else self.result, options)
         return self.result
 
 
@@ -108,29 +108,29 @@ def send_all(app: Celeriac, sends: Iterable[SendCall]) -> list[Any]:
     return [_send(app, send.leaf, {**options_of(send), "add_to_parent": False}) for send in sends]
 
 
-def _made_ready(
+def _prepare_workflow(
     node: Node, app: Celeriac, args: Sequence[Any], kwargs: Mapping[str, Any], options: Mapping[str, Any]
-) -> _Ready | None:
-    """What begins a workflow; None for an empty chain. Nothing is sent or written."""
+) -> _PreparedWorkflow | None:
+    """Prepare a workflow without sending or writing anything. Return None for an empty chain."""
     require_store(app)
-    frozen, has_chords = frozen_for(node, app, options)
+    frozen, has_chords = validate_and_freeze(node, app, options)
     handle = handle_of(frozen)
     if handle is None:
         return None
     if has_chords and not app.watcher.can_join():
-        app.watcher.joins()  # says what is missing
+        app.watcher.joins()  # raises an error that names the missing setting
     binder = make_binder(app, new_id)
-    begun = starts(frozen, tuple(args), kwargs, without(options, *OF_THE_WHOLE), binder=binder)
-    sends, headers = sorted_starts(app, begun)
+    actions = starts(frozen, tuple(args), kwargs, without(options, *WORKFLOW_OPTIONS), binder=binder)
+    sends, headers = split_start_actions(app, actions)
     pages = {} if binder is None else binder.pages
-    return _Ready(result_of(handle, app), sends, pages, headers, isinstance(node, Chain))
+    return _PreparedWorkflow(build_result(handle, app), sends, pages, headers, isinstance(node, Chain))
 
 
-def sorted_starts(app: Celeriac, begun: Iterable[StartAction]) -> tuple[list[SendCall], list[Header]]:
-    """What is to be sent, and what the result store must know of the chords that begin."""
+def split_start_actions(app: Celeriac, actions: Iterable[StartAction]) -> tuple[list[SendCall], list[Header]]:
+    """Split start actions into the calls to send and the chord headers to record in the result backend."""
     sends: list[SendCall] = []
     joins: list[BeginChord] = []
-    for start in begun:
+    for start in actions:
         if isinstance(start, SendCall):
             sends.append(start)
         else:
@@ -144,26 +144,29 @@ def sorted_starts(app: Celeriac, begun: Iterable[StartAction]) -> tuple[list[Sen
 async def aapply_node(
     node: Node, app: Celeriac, args: Sequence[Any], kwargs: Mapping[str, Any], options: Mapping[str, Any]
 ) -> Any:
-    """`send_node` for coroutines: the loop goes on meanwhile, and what others send at the same time leaves together."""
+    """Send a workflow like `send_node`, without blocking the event loop. Concurrent sends are published together."""
     if app.conf["task_always_eager"]:
-        return await run_beside(lambda: send_node(node, app, args, kwargs, options))
+        return await run_in_thread(lambda: send_node(node, app, args, kwargs, options))
     if isinstance(node, Leaf):
         return await app.sender.sending(lambda: send_node(node, app, args, kwargs, options))
-    ready = _made_ready(node, app, args, kwargs, options)
+    ready = _prepare_workflow(node, app, args, kwargs, options)
     if ready is None:
         return None
     if ready.pages or ready.headers:
-        await run_beside(lambda: ready.note(app))
+        await run_in_thread(lambda: ready.write_metadata(app))
     return await app.sender.sending(lambda: ready.send(app, options))
 
 
 def apply_node(
     node: Node, app: Celeriac, args: Sequence[Any], kwargs: Mapping[str, Any], options: Mapping[str, Any]
 ) -> Any:
-    """Run a workflow in this process, with all that follows; None for an empty chain.
+    """Run a whole workflow in this process and return its result, or None for an empty chain.
 
-    With `throw` (default: setting `task_eager_propagates`) the first exception of a task is raised in the end. Raises
-    NotRegistered for a task that this process does not know.
+    With the `throw` option (default: the `task_eager_propagates` setting), the first exception of a task is raised at
+    the end.
+
+    Raises:
+        NotRegistered: A task is not registered in this process.
     """
     from celeriac.eager import run_all_eagerly
 
@@ -173,33 +176,38 @@ def apply_node(
         leaf = apply_partial(node, tuple(args), kwargs, options)
         assert isinstance(leaf, Leaf)
         return app.tasks[leaf.task].apply(leaf.args, dict(leaf.kwargs), throw=throw, **options_of(SendCall(leaf)))
-    frozen, _ = frozen_for(node, app, options)
+    frozen, _ = validate_and_freeze(node, app, options)
     handle = handle_of(frozen)
     if handle is None:
         return None
-    sends, headers = sorted_starts(app, starts(frozen, tuple(args), kwargs, without(options, *OF_THE_WHOLE)))
+    sends, headers = split_start_actions(app, starts(frozen, tuple(args), kwargs, without(options, *WORKFLOW_OPTIONS)))
     messages = [make_message(app, send.leaf.task, send.leaf.args, send.leaf.kwargs, options_of(send)) for send in sends]
-    return result_of(handle, app, run_all_eagerly(app, messages, headers, throw))
+    return build_result(handle, app, run_all_eagerly(app, messages, headers, throw))
 
 
-def frozen_for(node: Node, app: Celeriac, options: Mapping[str, Any]) -> tuple[Node, bool]:
-    """The workflow with its ids and the callbacks of this send, and whether there is a chord in it. Raises UnknownOption,
-    TypeError, ValueError and EncodeError for an option that is wrong, anywhere in it: not when its turn comes in a
-    worker."""
+def validate_and_freeze(node: Node, app: Celeriac, options: Mapping[str, Any]) -> tuple[Node, bool]:
+    """Validate a workflow, add the callbacks in `options`, and assign its task ids.
+
+    An invalid option anywhere in the workflow raises UnknownOption, TypeError, ValueError or EncodeError here, instead
+    of later in a worker.
+
+    Returns:
+        The frozen workflow, and whether it contains a chord.
+    """
     if isinstance(node, Group) and options.get("link"):
-        raise TypeError("link: a group has no result of its own that a callback could get; link to its members")
+        raise TypeError("link: a group has no result of its own to pass to a callback; link to its members instead")
     try:
         ids = DerivedIds(new_id(), "SENT")
-        whole = with_links(node, options)
-        has_chords = check(whole, app.router().priority_max, is_told=not stores_plans(app))
-        check_workflow(app, whole)
-        return freeze(whole, ids, options.get("task_id"), app.watcher.address()), has_chords
+        linked = with_links(node, options)
+        has_chords = check_node_options(linked, app.router().priority_max, warn_long_chains=not stores_plans(app))
+        check_workflow(app, linked)
+        return freeze(linked, ids, options.get("task_id"), app.watcher.address()), has_chords
     except RecursionError:
         raise EncodeError(E_NESTED) from None
 
 
 def with_links(node: Node, options: Mapping[str, Any]) -> Node:
-    """The node with the callbacks of one send."""
+    """Return the node with the `link` and `link_error` callbacks in `options` added."""
     for callback in as_signatures(options.get("link")):
         node = add_link(node, node_of(callback))
     for errback in as_signatures(options.get("link_error")):
@@ -208,37 +216,38 @@ def with_links(node: Node, options: Mapping[str, Any]) -> Node:
 
 
 def without(options: Mapping[str, Any], *names: str) -> dict[str, Any]:
-    """The options but for some."""
+    """Return a copy of `options` without the given names."""
     return {name: value for name, value in options.items() if name not in names}
 
 
-class LongChains:
-    """Says once per process what long chains cost."""
+class LongChainWarner:
+    """Emitter of the warning about the cost of long chains, which is shown once per process."""
 
     is_on = True
 
-    def look(self, chain: Chain) -> None:
-        """Warn if it is a long one."""
-        if len(chain.steps) > _STEPS_MANY and self.is_on:
+    def warn_if_long(self, chain: Chain) -> None:
+        """Warn if the chain is long and no warning has been shown yet."""
+        if len(chain.steps) > _LONG_CHAIN_STEPS and self.is_on:
             self.is_on = False
             warnings.warn(
-                f"a chain of {len(chain.steps)} steps: all that is left of a chain travels in each of its messages, so "
-                f"the cost grows with the square of its length. Over {_STEPS_MANY} steps, let the last task of a part "
-                "send the next part, or, where no worker of Celery listens, set workflow_form to 'stored'. This is said once",
+                f"a chain of {len(chain.steps)} steps is slow: each message carries all remaining steps, so the cost grows "
+                f"with the square of its length. Above {_LONG_CHAIN_STEPS} steps, split the chain and let the last task of "
+                "each part send the next, or set workflow_form to 'stored' if no Celery worker consumes these tasks. "
+                "This warning is shown once",
                 CeleriacWarning,
-                stacklevel=frames_of_ours() + 1,
+                stacklevel=count_internal_frames() + 1,
             )
 
 
-long_chains = LongChains()
-"""Those of this process."""
+long_chain_warner = LongChainWarner()
+"""The warner of this process."""
 
 
-def check(node: Node, priority_max: int, *, is_told: bool) -> bool:
-    """Check the options of every part of a workflow: a mistake is the caller's, not of the worker whose turn it is. True if
-    there is a chord in it. With `is_told` somebody is told what long chains cost.
+def check_node_options(node: Node, priority_max: int, *, warn_long_chains: bool) -> bool:
+    """Validate the options of every part of a workflow, and return True if it contains a chord.
 
-    Raises as `Task.apply_async` does, but for what the settings of the worker say.
+    Validating now reports a mistake to the caller instead of to the worker that sends that part. Raises the same errors
+    as `Task.apply_async`, except those that depend on the worker's settings.
     """
     options = node.options
     if options:
@@ -248,17 +257,19 @@ def check(node: Node, priority_max: int, *, is_told: bool) -> bool:
             serializer_named(serializer)
         if compression:
             get_compression(compression)
-    if is_told and isinstance(node, Chain):
-        long_chains.look(node)
+    if warn_long_chains and isinstance(node, Chain):
+        long_chain_warner.warn_if_long(node)
     parts = (*node.links, *node.errlinks) if isinstance(node, Leaf) else parts_of(node)
     is_chord = isinstance(node, Chord) and not is_empty(node.body)
-    return any([is_chord, *[check(part, priority_max, is_told=is_told) for part in parts]])
+    return any(
+        [is_chord, *[check_node_options(part, priority_max, warn_long_chains=warn_long_chains) for part in parts]]
+    )
 
 
 def send_leaf(
     app: Celeriac, send: SendCall, args: Sequence[Any], kwargs: Mapping[str, Any], options: Mapping[str, Any]
 ) -> Any:
-    """Send one call, by its task if this process knows it."""
+    """Merge arguments and options into a single call and send it, through its task object if that is registered."""
     leaf, chosen = send.leaf, merge_node_options(options_of(send), options)
     if not leaf.immutable:
         args, kwargs = (*args, *leaf.args), {**leaf.kwargs, **kwargs}
@@ -268,15 +279,15 @@ def send_leaf(
 
 
 def _send(app: Celeriac, leaf: Leaf, options: Mapping[str, Any]) -> Any:
-    """Send this very call, with these options alone."""
+    """Send the call with exactly these options, without merging those of the leaf."""
     task = app.tasks.get(leaf.task)
     if task is None:
         return app.send_task(leaf.task, leaf.args, leaf.kwargs, **options)
     return task.apply_async(leaf.args, leaf.kwargs, **options)
 
 
-def adopt(result: Any, options: Mapping[str, Any]) -> None:
-    """What was sent is a child of the run it was sent from, if there is one and nobody objects."""
+def add_to_parent_task(result: Any, options: Mapping[str, Any]) -> None:
+    """Add `result` to the children of the running task, if any, unless `add_to_parent` or `trail` is false."""
     run = get_worker_run()
     if run is not None and options.get("add_to_parent", True) and getattr(run.task, "trail", True):
         run.context.children.append(result)

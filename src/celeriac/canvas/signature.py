@@ -1,4 +1,4 @@
-"""`Signature`: a call that is not sent yet, maybe with arguments missing, as a value to pass around and combine."""
+"""The `Signature` class: a task call, possibly with partial arguments, that can be passed around and combined."""
 
 # An app and its tasks know each other's types; at run time the imports go one way.
 # pyright: reportImportCycles=false
@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Generic, TypeVar, cast, overloa
 from msgspec.structs import replace
 
 from celeriac.canvas.as_mapping import NodeMapping, as_node, signature_if_task
-from celeriac.canvas.handles import result_of
+from celeriac.canvas.handles import build_result
 from celeriac.canvas.sending import aapply_node, apply_node, send_node
 from celeriac.core.workflow.build import concatenate
 from celeriac.core.workflow.start import NewId, freeze, handle_of
@@ -48,23 +48,33 @@ C = TypeVar("C", bound="Signature[Any] | Mapping[str, Any]")
 
 
 class Signature(NodeMapping, Generic[R_co]):
-    """A call to make later: a task's name, arguments and options.
+    """A task call that has not been sent yet: a task name, arguments and options.
 
-    It is a dictionary with the keys ``task, args, kwargs, options, subtask_type, immutable``, which can be sent as an
-    argument, written as JSON, and read back by `signature`. Combining and cloning make new ones. `set`, `link`, `freeze`
-    and the like change this one in place, never one that it was made from or combined into; what was taken out of a
-    workflow by name, as ``workflow.tasks[0]``, is a part of that and changes it.
+    A signature is a dictionary with the keys ``task, args, kwargs, options, subtask_type, immutable``. It can be passed
+    as a task argument, written as JSON, and read back with `signature`.
 
-    :param task: a task, its name, or a signature as a mapping
-    :param immutable: True: an earlier result, or arguments given later, are ignored
+    Combining and cloning create new signatures. Methods such as `set`, `link` and `freeze` change this signature in
+    place, but never one that it was created from or combined into. The exception is a part obtained from a workflow,
+    such as ``workflow.tasks[0]``: changing it changes the workflow.
+
+    Args:
+        task: A task, a task name, or the dictionary form of a signature.
+        args: Positional arguments for the task.
+        kwargs: Keyword arguments for the task.
+        options: Call options, as for `Task.apply_async`.
+        type: The task object whose app is used if `app` is not given.
+        subtask_type: The kind of signature, or None for a single task.
+        immutable: Ignore the result of the previous task, and any arguments given later.
+        app: The app that sends the signature. Defaults to the task's app, or else the current app.
+        **more: More call options, which override `options`.
     """
 
     __slots__ = ("__weakref__", "_app")
 
     _class_of: ClassVar[dict[type[Any] | str, type[Signature[Any]]]] = {}
-    """Classes by the kind of node that they hold, or by the task that is called."""
+    """Signature classes by node type, or by the name of the built-in task that they call."""
     _by_kind: ClassVar[dict[str, type[Signature[Any]]]] = {}
-    """Those that others have registered, by name."""
+    """The classes added with `register_type`, by name."""
 
     def __init__(
         self,
@@ -98,14 +108,20 @@ class Signature(NodeMapping, Generic[R_co]):
 
     @classmethod
     def of(cls, node: Node, app: Celeriac | None = None) -> Signature[Any]:
-        """The signature that says what `node` says, of the class for its kind."""
+        """Return a signature for `node`, of the class that matches the node's kind."""
         kind = node.task if isinstance(node, Leaf) else type(node)
-        return Signature._class_of.get(kind, Signature).holding(node, app)
+        return Signature._class_of.get(kind, Signature).wrap_node(node, app)
 
     @staticmethod
     def register_type(name: str | None = None) -> Callable[[type[S]], type[S]]:
-        """``@Signature.register_type()`` on a class that extends one of workflows: mappings whose ``subtask_type`` is its
-        name are read as it. Within a workflow it is what it extends."""
+        """Return a decorator that registers a signature subclass: ``@Signature.register_type()``.
+
+        Dictionaries whose ``subtask_type`` is the registered name are then read as that class. Inside a workflow, an
+        instance behaves like the primitive that its class extends.
+
+        Args:
+            name: The ``subtask_type`` of the class. Defaults to the class name.
+        """
 
         def register(cls: type[S]) -> type[S]:
             cls.kind = name or cls.__name__
@@ -116,16 +132,27 @@ class Signature(NodeMapping, Generic[R_co]):
 
     @classmethod
     def from_dict(cls: type[S], d: Mapping[str, Any], app: Celeriac | None = None) -> S:
-        """The signature that a mapping stands for, of the class that is registered for its type."""
+        """Create a signature from its dictionary form.
+
+        Args:
+            d: The dictionary form.
+            app: The app that sends the signature. Defaults to the current app.
+
+        Returns:
+            A signature of the class that is registered for the dictionary's ``subtask_type``.
+
+        Raises:
+            TypeError: The dictionary does not describe a signature.
+        """
         kind = d.get("subtask_type")
         found = Signature._by_kind.get(kind) if isinstance(kind, str) else None
         if found is None:
             return cast("S", Signature.of(as_node(d), app))
-        return cast("S", found.holding(as_node({**d, "subtask_type": found.base_kind()}), app))
+        return cast("S", found.wrap_node(as_node({**d, "subtask_type": found.base_kind()}), app))
 
     @classmethod
-    def holding(cls, node: Node, app: Celeriac | None) -> Signature[Any]:
-        """One of this very class."""
+    def wrap_node(cls, node: Node, app: Celeriac | None) -> Signature[Any]:
+        """Return an instance of exactly this class for `node`, without calling `__init__`."""
         made: Signature[Any] = cls.__new__(cls)
         made.node = node
         made._app = app
@@ -133,42 +160,50 @@ class Signature(NodeMapping, Generic[R_co]):
 
     @classmethod
     def base_kind(cls) -> str | None:
-        """The type on the wire of what a registered class extends."""
+        """Return the ``subtask_type`` of the primitive that this class extends, or None for a single task."""
         nodes = {found: node for node, found in cls._class_of.items() if isinstance(node, type)}
         node = next((nodes[base] for base in cls.__mro__ if base in nodes), None)
         return None if node is None else node.__name__.lower()
 
-    # what it says
+    # attributes
 
     @property
     def app(self) -> Celeriac:
-        """The app that sends it."""
+        """The app that sends the signature: the one it is bound to, or else the current app."""
         return self._app if self._app is not None else get_current_app()
 
     @property
     def type(self) -> Any:
-        """The task. Raises NotRegistered if this process does not know it."""
+        """The task object. Raises NotRegistered if the task is not registered in this process."""
         return self.app.tasks[self.task]
 
     def parts(self) -> tuple[Signature[Any], ...]:
-        """What it is made of, callbacks apart. Changing one of these in place changes this one."""
-        if not self.held:
-            held = tuple(Signature.of(node, self._app) for node in parts_of(self.node))
-            for at, part in enumerate(held):
-                part.whole, part.at = self, at
-            self.held = held
-        return cast("tuple[Signature[Any], ...]", self.held)
+        """Return the component signatures, without callbacks. Changing one in place changes this signature."""
+        if not self.linked_parts:
+            linked_parts = tuple(Signature.of(node, self._app) for node in parts_of(self.node))
+            for part_index, part in enumerate(linked_parts):
+                part.container, part.part_index = self, part_index
+            self.linked_parts = linked_parts
+        return cast("tuple[Signature[Any], ...]", self.linked_parts)
 
     # calling
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        """Run the task here and now, as a plain function."""
+        """Call the task directly in this process, as a plain function, and return its value."""
         node = apply_partial(self._leaf(), args, kwargs)
         assert isinstance(node, Leaf)
         return self.type(*node.args, **node.kwargs)
 
     def delay(self, *args: Any, **kwargs: Any) -> AsyncResult[R_co]:
-        """Send it, with `args` in front of its own arguments and `kwargs` over its own."""
+        """Send the signature. This is a shortcut for ``apply_async(args, kwargs)``.
+
+        Args:
+            *args: Positional arguments to put before the stored ones.
+            **kwargs: Keyword arguments that override the stored ones.
+
+        Returns:
+            The result of the task or workflow.
+        """
         return self.apply_async(args, kwargs)
 
     def apply_async(
@@ -178,40 +213,68 @@ class Signature(NodeMapping, Generic[R_co]):
         route_name: str | None = None,
         **options: Any,
     ) -> AsyncResult[R_co]:
-        """Send it; `args`, `kwargs` and `options` are merged with its own, later ones win.
+        """Send the signature.
 
-        Raises like `Task.apply_async`; nothing was sent then.
+        Raises the same errors as `Task.apply_async`, in which case nothing was sent.
+
+        Args:
+            args: Positional arguments to put before the stored ones. Ignored if the signature is immutable.
+            kwargs: Keyword arguments that override the stored ones. Ignored if the signature is immutable.
+            route_name: Ignored; accepted for compatibility with Celery.
+            **options: Call options that override the stored ones. See `Task.apply_async`.
+
+        Returns:
+            The result of the task or workflow, or None for an empty chain.
         """
         result: AsyncResult[R_co] = send_node(self.node, self.app, args or (), kwargs or {}, options)
         return result
 
     async def adelay(self, *args: Any, **kwargs: Any) -> AsyncResult[R_co]:
-        """Like `delay`, without blocking the event loop."""
+        """Send the signature like `delay`, without blocking the event loop."""
         return await self.aapply_async(args, kwargs)
 
     async def aapply_async(
         self, args: Sequence[Any] | None = None, kwargs: Mapping[str, Any] | None = None, **options: Any
     ) -> AsyncResult[R_co]:
-        """Like `apply_async`, without blocking the event loop."""
+        """Send the signature like `apply_async`, without blocking the event loop."""
         result: AsyncResult[R_co] = await aapply_node(self.node, self.app, args or (), kwargs or {}, options)
         return result
 
     def apply(
         self, args: Sequence[Any] | None = None, kwargs: Mapping[str, Any] | None = None, **options: Any
     ) -> AsyncResult[R_co]:
-        """Run it in this process, as a worker would, with all that follows."""
+        """Run the signature in this process as a worker would, including its callbacks and later steps.
+
+        Args:
+            args: Positional arguments to put before the stored ones.
+            kwargs: Keyword arguments that override the stored ones.
+            **options: Call options, and `throw`, which raises the first exception of a task (default: the
+                `task_eager_propagates` setting).
+
+        Returns:
+            The finished result.
+
+        Raises:
+            NotRegistered: A task is not registered in this process.
+        """
         result: AsyncResult[R_co] = apply_node(self.node, self.app, args or (), kwargs or {}, options)
         return result
 
     def __invert__(self) -> R_co:
-        """``~signature`` sends it and waits for its result."""
+        """Send the signature, wait for it, and return its value: ``~signature``."""
         return self.apply_async().get()
 
-    # making others of it
+    # copying and combining
 
     def clone(self: S, args: Sequence[Any] | None = None, kwargs: Mapping[str, Any] | None = None, **options: Any) -> S:
-        """Another one, with these arguments in front, these keyword arguments and options over its own."""
-        return self._like(_with_options(apply_partial(self.node, tuple(args or ()), kwargs), options))
+        """Return a copy with additional arguments and options.
+
+        Args:
+            args: Positional arguments to put before the stored ones.
+            kwargs: Keyword arguments that override the stored ones.
+            **options: Call options that override the stored ones. `link` and `link_error` add callbacks.
+        """
+        return self._copy_with_node(_with_options(apply_partial(self.node, tuple(args or ()), kwargs), options))
 
     partial = clone
 
@@ -221,10 +284,16 @@ class Signature(NodeMapping, Generic[R_co]):
         kwargs: Mapping[str, Any] | None = None,
         options: Mapping[str, Any] | None = None,
     ) -> S:
-        """Another one, with other arguments or options in place of its own."""
+        """Return a copy with its arguments or options replaced.
+
+        Args:
+            args: The new positional arguments, or None to keep the stored ones.
+            kwargs: The new keyword arguments, or None to keep the stored ones.
+            options: The new call options, or None to keep the stored ones.
+        """
         given = self.__json__()
         given.update({k: v for k, v in (("args", args), ("kwargs", kwargs), ("options", options)) if v is not None})
-        return self._like(as_node(given))
+        return self._copy_with_node(as_node(given))
 
     @overload  # type: ignore[override]
     def __or__(self, other: Signature[R2]) -> chain[R2]: ...
@@ -233,7 +302,7 @@ class Signature(NodeMapping, Generic[R_co]):
     @overload
     def __or__(self, other: Mapping[str, Any]) -> chain[Any]: ...
     def __or__(self, other: Any) -> Any:
-        """A chain: `other` after this, with the result of this; after a group a chord, whose body it is."""
+        """Return a chain that passes this signature's result to `other`. After a group, `other` is a chord's body."""
         other = signature_if_task(other)
         if not isinstance(other, Mapping):
             return NotImplemented
@@ -241,56 +310,88 @@ class Signature(NodeMapping, Generic[R_co]):
         return Signature.of(concatenate(self.node, as_node(other)), app)
 
     def __ior__(self, other: Any) -> Any:  # type: ignore[misc]
-        """``a |= b`` is ``a = a | b``: what `a` was before stays as it is."""
+        """Treat ``a |= b`` as ``a = a | b``, leaving the original signature unchanged."""
         return self.__or__(other)
 
     def __ror__(self, other: Any) -> Any:
         return NotImplemented
 
-    # changing it
+    # changing in place
 
     def set(self: S, immutable: bool | None = None, **options: Any) -> S:
-        """Set options of this one; returns itself."""
+        """Set call options in place.
+
+        Args:
+            immutable: Whether the signature is immutable, or None to leave that unchanged.
+            **options: Call options, as for `Task.apply_async`. On a single task, `link` and `link_error` replace the
+                existing callbacks.
+
+        Returns:
+            This signature.
+        """
         node = self.node if immutable is None else set_immutable(self.node, immutable)
-        self.become(_with_options(node, options, anew=True))
+        self.set_node(_with_options(node, options, replace_links=True))
         return self
 
     def set_immutable(self, immutable: bool) -> None:
-        """Whether an earlier result, and arguments given later, are ignored."""
-        self.become(set_immutable(self.node, immutable))
+        """Set whether the signature ignores the result of the previous task and any arguments given later."""
+        self.set_node(set_immutable(self.node, immutable))
 
     def link(self, callback: C) -> C:
-        """Let `callback` run after a success, with the result in front of its arguments; returns it.
+        """Add a callback that runs after success, with the result as its first argument.
 
-        A chain runs it after its last task, a chord after its body, a group after its first member, without the result.
+        A chain runs the callback after its last task, and a chord after its body. A group runs it after its first
+        member, without passing the result.
+
+        Args:
+            callback: The signature to run.
+
+        Returns:
+            The callback. Use the original signature, not this value, to send the task.
         """
-        self.become(add_link(self.node, as_node(callback)))
+        self.set_node(add_link(self.node, as_node(callback)))
         return callback
 
     def link_error(self, errback: C) -> C:
-        """Let `errback` run after a failure; returns it. In a chain or group, after that of any task in it; in a chord, after
-        that of its body, which fails if one of the header has, and with the setting
-        `task_allow_error_cb_on_chord_header` also after that one."""
+        """Add a callback that runs after a failure.
+
+        In a chain or group, it runs when any task fails. In a chord, it runs when the body fails, which includes the
+        failure of a header task. With the `task_allow_error_cb_on_chord_header` setting, it also runs for the failed
+        header task itself.
+
+        Args:
+            errback: The signature to run.
+
+        Returns:
+            The error callback. Use `on_error` to get this signature back instead.
+        """
         self.on_error(errback)
         return errback
 
     def on_error(self: S, errback: Mapping[str, Any]) -> S:
-        """Like `link_error`; returns this signature."""
+        """Add an error callback like `link_error`, but return this signature so that calls can be chained."""
         on_headers = has_chord(self.node) and bool(self.app.conf["task_allow_error_cb_on_chord_header"])
-        self.become(add_error_link(self.node, as_node(errback), on_headers=on_headers))
+        self.set_node(add_error_link(self.node, as_node(errback), on_headers=on_headers))
         return self
 
     def stamp(self: S, visitor: StampingVisitor | None = None, append_stamps: bool = False, **headers: Any) -> S:
-        """Put stamps, names with values, into all its messages and those of its callbacks; returns itself. A `visitor` says
-        what each part gets. A later stamp of a name takes the place of an earlier one; with `append_stamps` both are kept,
-        as a list. What is stamped can be revoked by it."""
-        from celeriac.canvas.stamping import stamped
+        """Add stamps to all messages of this signature and its callbacks. Tasks can be revoked by their stamps.
 
-        self.become(stamped(self.node, partial(Signature.of, app=self._app), visitor, append_stamps, headers))
+        Args:
+            visitor: Chooses additional stamps for each part of a workflow.
+            append_stamps: Collect repeated values of a stamp in a list, instead of keeping the last one.
+            **headers: The stamps, as names and values.
+
+        Returns:
+            This signature.
+        """
+        from celeriac.canvas.stamping import stamp_node
+
+        self.set_node(stamp_node(self.node, partial(Signature.of, app=self._app), visitor, append_stamps, headers))
         return self
 
     def flatten_links(self) -> list[Signature[Any]]:
-        """This one and all its success callbacks, and theirs."""
+        """Return this signature and all its success callbacks, recursively."""
         found: list[Signature[Any]] = [self]
         for link in self.node.links if isinstance(self.node, Leaf) else ():
             found.extend(Signature.of(link, self._app).flatten_links())
@@ -305,8 +406,20 @@ class Signature(NodeMapping, Generic[R_co]):
         parent_id: str | None = None,
         group_index: int | None = None,
     ) -> AsyncResult[R_co]:
-        """Give it, and every part of it, the ids it will be sent with; returns its future result."""
-        place = {
+        """Assign the ids that the signature and all its parts will be sent with.
+
+        Args:
+            _id: The id to use. By default a new one is generated.
+            group_id: The id of the group that the task belongs to.
+            chord: The body of the chord whose header the task belongs to.
+            root_id: The id of the first task of the workflow.
+            parent_id: The id of the parent task.
+            group_index: The position of the task in its group.
+
+        Returns:
+            The result that the signature will have once it is sent.
+        """
+        position = {
             "group_id": group_id,
             "chord": chord,
             "root_id": root_id,
@@ -314,16 +427,16 @@ class Signature(NodeMapping, Generic[R_co]):
             "group_index": group_index,
         }
         make: NewId = new_id
-        node = apply_partial(self.node, options={name: value for name, value in place.items() if value is not None})
-        self.become(freeze(node, make, _id))
-        return cast("AsyncResult[R_co]", result_of(handle_of(self.node), self.app))
+        node = apply_partial(self.node, options={name: value for name, value in position.items() if value is not None})
+        self.set_node(freeze(node, make, _id))
+        return cast("AsyncResult[R_co]", build_result(handle_of(self.node), self.app))
 
     @property
     def graph(self) -> Drawing:
-        """What will run, and what follows from what: ``print(workflow.graph.mermaid())``."""
-        from celeriac.canvas.drawn import drawn
+        """A drawing of the tasks and their dependencies: ``print(workflow.graph.mermaid())``."""
+        from celeriac.canvas.drawn import draw_workflow
 
-        return drawn(self.node)
+        return draw_workflow(self.node)
 
     def __eq__(self, other: object) -> bool:
         if isinstance(other, Signature):
@@ -336,36 +449,36 @@ class Signature(NodeMapping, Generic[R_co]):
     __hash__ = None  # type: ignore[assignment]
 
     def __copy__(self: S) -> S:
-        return self._like(self.node)
+        return self._copy_with_node(self.node)
 
     def __deepcopy__(self: S, memo: dict[int, Any]) -> S:
-        return self._like(deepcopy(self.node, memo))
+        return self._copy_with_node(deepcopy(self.node, memo))
 
     def __reduce__(self) -> tuple[Any, ...]:
         return (_unpickled, (self.__json__(),))
 
     def __repr__(self) -> str:
         leaf = self._leaf()
-        words = [repr(arg) for arg in leaf.args]
-        words += (f"{name}={value!r}" for name, value in leaf.kwargs.items())
-        return f"{leaf.task}({', '.join(words)})"
+        arguments = [repr(arg) for arg in leaf.args]
+        arguments += (f"{name}={value!r}" for name, value in leaf.kwargs.items())
+        return f"{leaf.task}({', '.join(arguments)})"
 
     def _leaf(self) -> Leaf:
         assert isinstance(self.node, Leaf)
         return self.node
 
-    def _like(self: S, node: Node) -> S:
-        return cast("S", self.holding(node, self._app) if self.kind else Signature.of(node, self._app))
+    def _copy_with_node(self: S, node: Node) -> S:
+        return cast("S", self.wrap_node(node, self._app) if self.kind else Signature.of(node, self._app))
 
 
-def _with_options(node: Node, options: Mapping[str, Any], *, anew: bool = False) -> Node:
-    """The node with options; callbacks among them are added, with `anew` they replace those of a task."""
+def _with_options(node: Node, options: Mapping[str, Any], *, replace_links: bool = False) -> Node:
+    """Return the node with `options` applied. Callbacks are added; with `replace_links` they replace a task's own."""
     if not options:
         return node
     own = dict(options)
     callbacks, errbacks = own.pop("link", None), own.pop("link_error", None)
     node = apply_partial(node, options=own)
-    if anew and isinstance(node, Leaf):
+    if replace_links and isinstance(node, Leaf):
         node = replace(
             node,
             links=node.links if callbacks is None else (),

@@ -1,4 +1,4 @@
-"""Stamps: names and values that a workflow bears in all its messages, to be found, or revoked, by them."""
+"""Stamps: headers that all messages of a workflow carry, so that its tasks can be found or revoked by them."""
 
 from __future__ import annotations
 
@@ -14,151 +14,165 @@ if TYPE_CHECKING:
     from celeriac.canvas.signature import Signature
 
 _NAMES = "stamped_headers"
-"""Lists which names of a mapping are stamps; without it, all are. The others are headers of the message."""
+"""The key that lists which headers are stamps. Without it, all are. Unlisted ones become plain message headers."""
 
 Headers = dict[str, Any]
 
 
 class StampingVisitor(ABC):
-    """Decides what each part of a workflow is stamped with: ``workflow.stamp(visitor=MyVisitor())``.
+    """Base class of visitors that choose the stamps for parts of a workflow: ``workflow.stamp(visitor=MyVisitor())``.
 
-    Methods are given the part and what it is stamped with so far, and return what is to be added: ``{"tenant": "acme"}``.
-    With ``stamped_headers`` among it, a list of names, only those are stamps; others become plain headers.
+    Each method receives a part of the workflow and, as keyword arguments, the stamps collected so far. It returns the
+    stamps to add, such as ``{"tenant": "acme"}``, or None. If the returned dictionary has a ``stamped_headers`` list,
+    only the names in it become stamps; the others become plain message headers.
     """
 
     @abstractmethod
     def on_signature(self, sig: Signature[Any], **headers: Any) -> Headers | None:
-        """For a single task."""
+        """Return the stamps for a single task."""
 
     def on_group_start(self, group: Signature[Any], **headers: Any) -> Headers | None:
-        """For all members of a group, before them."""
+        """Return the stamps for all members of a group. Called before the members are visited."""
         return {}
 
     def on_group_end(self, group: Signature[Any], **headers: Any) -> None:  # noqa: B027 - most visitors need none
-        """After the members of a group."""
+        """Handle the end of a group. Called after its members have been visited."""
 
     def on_chain_start(self, chain: Signature[Any], **headers: Any) -> Headers | None:
-        """For all steps of a chain, before them."""
+        """Return the stamps for all steps of a chain. Called before the steps are visited."""
         return {}
 
     def on_chain_end(self, chain: Signature[Any], **headers: Any) -> None:  # noqa: B027 - as above
-        """After the steps of a chain."""
+        """Handle the end of a chain. Called after its steps have been visited."""
 
     def on_chord_header_start(self, sig: Signature[Any], **header: Any) -> Headers | None:
-        """For all of a chord, before its header; as for the group that this is, unless it is defined."""
+        """Return the stamps for a whole chord. Called before its header is visited; defaults to `on_group_start`."""
         node = sig.node
         assert isinstance(node, Chord)
         return self.on_group_start(sig.of(node.header, sig.app), **header)
 
     def on_chord_header_end(self, sig: Signature[Any], **header: Any) -> None:
-        """After the header of a chord; as for a group, unless it is defined."""
+        """Handle the end of a chord's header. Defaults to `on_group_end`."""
         node = sig.node
         assert isinstance(node, Chord)
         self.on_group_end(sig.of(node.header, sig.app), **header)
 
     def on_chord_body(self, sig: Signature[Any], **header: Any) -> Headers | None:
-        """For the body of a chord."""
+        """Return the stamps for the body of a chord."""
         return {}
 
     def on_callback(self, callback: Signature[Any], **header: Any) -> Headers | None:
-        """For what follows a success."""
+        """Return the stamps for a success callback."""
         return {}
 
     def on_errback(self, errback: Signature[Any], **header: Any) -> Headers | None:
-        """For what follows a failure."""
+        """Return the stamps for an error callback."""
         return {}
 
 
-def stamped(
-    node: Node, shown: Callable[[Node], Signature[Any]], visitor: StampingVisitor | None, append: bool, given: Headers
+def stamp_node(
+    node: Node,
+    to_signature: Callable[[Node], Signature[Any]],
+    visitor: StampingVisitor | None,
+    append: bool,
+    given: Headers,
 ) -> Node:
-    """The node with `given`, and what the visitor adds, as stamps in all its tasks and their callbacks. A chord's body is
-    stamped by a visitor alone. `shown` makes what the visitor sees of a node. With `append`, a second value for a name makes a list; else the later one holds."""
-    return _Stamper(shown, visitor, append).stamp(node, _with(given, {}, append))
+    """Return the node with stamps added to all its tasks and their callbacks.
+
+    Args:
+        node: The workflow to stamp.
+        to_signature: Converts a node to the signature that the visitor receives.
+        visitor: Adds stamps for each part. The body of a chord is stamped only if there is a visitor.
+        append: Collect repeated values of a stamp in a list, instead of keeping the last one.
+        given: The stamps for all tasks.
+    """
+    return _Stamper(to_signature, visitor, append).stamp(node, _add_stamps(given, {}, append))
 
 
-class _Nobody(StampingVisitor):
-    """Adds nothing."""
+class _NullVisitor(StampingVisitor):
+    """A visitor that adds no stamps."""
 
     def on_signature(self, sig: Signature[Any], **headers: Any) -> Headers | None:
         return None
 
 
 class _Stamper:
-    """One walk through a workflow."""
+    """One stamping pass over a workflow."""
 
-    def __init__(self, shown: Callable[[Node], Signature[Any]], visitor: StampingVisitor | None, append: bool) -> None:
-        self._shown = shown
-        self._visitor = _Nobody() if visitor is None else visitor
+    def __init__(
+        self, to_signature: Callable[[Node], Signature[Any]], visitor: StampingVisitor | None, append: bool
+    ) -> None:
+        self._to_signature = to_signature
+        self._visitor = _NullVisitor() if visitor is None else visitor
         self._with_bodies = visitor is not None
         self._append = append
 
     def stamp(self, node: Node, given: Headers) -> Node:
         visitor = self._visitor
         if isinstance(node, Leaf):
-            links = tuple(self._follower(link, given, visitor.on_callback) for link in node.links)
-            errlinks = tuple(self._follower(link, given, visitor.on_errback) for link in node.errlinks)
-            node, given = self._ask(replace(node, links=links, errlinks=errlinks), given, visitor.on_signature)
-            stamped: Node = replace(node, options=_onto(node.options, given, self._append))
+            links = tuple(self._stamp_callback(link, given, visitor.on_callback) for link in node.links)
+            errlinks = tuple(self._stamp_callback(link, given, visitor.on_errback) for link in node.errlinks)
+            node, given = self._visit(replace(node, links=links, errlinks=errlinks), given, visitor.on_signature)
+            stamped: Node = replace(node, options=_stamp_options(node.options, given, self._append))
             return stamped
         if isinstance(node, Chord):
             return self._chord(node, given)
         is_chain = isinstance(node, Chain)
         start = visitor.on_chain_start if is_chain else visitor.on_group_start
-        node, given = self._ask(node, given, start)
+        node, given = self._visit(node, given, start)
         parts = tuple(self.stamp(part, given) for part in parts_of(node))
         end = visitor.on_chain_end if is_chain else visitor.on_group_end
-        end(self._shown(node), **given)
+        end(self._to_signature(node), **given)
         return replace(node, steps=parts) if isinstance(node, Chain) else replace(node, members=parts)
 
     def _chord(self, node: Chord, given: Headers) -> Node:
         visitor = self._visitor
-        _, given = self._ask(node, given, visitor.on_chord_header_start)
+        _, given = self._visit(node, given, visitor.on_chord_header_start)
         header = Group(tuple(self.stamp(member, given) for member in node.header.members), node.header.options)
         node = replace(node, header=header)
-        visitor.on_chord_header_end(self._shown(node), **given)
+        visitor.on_chord_header_end(self._to_signature(node), **given)
         if not self._with_bodies:
             return node
-        _, given = self._ask(node, given, visitor.on_chord_body)
+        _, given = self._visit(node, given, visitor.on_chord_body)
         return replace(node, body=self.stamp(node.body, given))
 
-    def _follower(self, node: Node, given: Headers, ask: Callable[..., Headers | None]) -> Node:
-        node, given = self._ask(node, given, ask)
+    def _stamp_callback(self, node: Node, given: Headers, hook: Callable[..., Headers | None]) -> Node:
+        node, given = self._visit(node, given, hook)
         return self.stamp(node, given)
 
-    def _ask(self, node: Any, given: Headers, ask: Callable[..., Headers | None]) -> tuple[Any, Headers]:
-        """The node, which a visitor may have changed, and what it is to be stamped with."""
-        sig = self._shown(node)
-        said = ask(sig, **given)
-        return sig.node, _with(given, said or {}, self._append)
+    def _visit(self, node: Any, given: Headers, hook: Callable[..., Headers | None]) -> tuple[Any, Headers]:
+        """Call a visitor method. Return the node, which the visitor may have changed, and its stamps."""
+        sig = self._to_signature(node)
+        added = hook(sig, **given)
+        return sig.node, _add_stamps(given, added or {}, self._append)
 
 
-def _with(given: Mapping[str, Any], more: Mapping[str, Any], append: bool) -> Headers:
-    """`more` added to `given`, and which of all these are stamps."""
-    names = dict.fromkeys([*_names(given), *_names(more)])
-    return {**_joined(given, more, append), _NAMES: list(names)}
+def _add_stamps(given: Mapping[str, Any], more: Mapping[str, Any], append: bool) -> Headers:
+    """Merge `more` into `given`, and update the list of names that are stamps."""
+    names = dict.fromkeys([*_stamp_names(given), *_stamp_names(more)])
+    return {**_merge_headers(given, more, append), _NAMES: list(names)}
 
 
-def _names(headers: Mapping[str, Any]) -> list[str]:
-    told = headers.get(_NAMES)
-    return list(headers) if told is None else list(told)
+def _stamp_names(headers: Mapping[str, Any]) -> list[str]:
+    listed = headers.get(_NAMES)
+    return list(headers) if listed is None else list(listed)
 
 
-def _joined(old: Mapping[str, Any], new: Mapping[str, Any], append: bool) -> Headers:
+def _merge_headers(old: Mapping[str, Any], new: Mapping[str, Any], append: bool) -> Headers:
     joined = dict(old)
     for name, value in new.items():
         joined[name] = [*as_signatures(old[name]), *as_signatures(value)] if append and name in old else value
     return joined
 
 
-def _onto(options: Mapping[str, Any], given: Headers, append: bool) -> Headers:
-    """Call options with these stamps, and other names as headers of the message."""
+def _stamp_options(options: Mapping[str, Any], given: Headers, append: bool) -> Headers:
+    """Return call options with the stamps in `given` added, and its other entries added as message headers."""
     names = given[_NAMES]
     stamps = {name: given[name] for name in names if name in given}
     plain = {name: value for name, value in given.items() if name != _NAMES and name not in stamps}
     known = options.get(_NAMES) or ()
     own = {name: options[name] for name in known if name in options}
-    chosen = {**options, **_joined(own, stamps, append), _NAMES: list(dict.fromkeys([*known, *stamps]))}
+    chosen = {**options, **_merge_headers(own, stamps, append), _NAMES: list(dict.fromkeys([*known, *stamps]))}
     if plain:
         chosen["headers"] = {**(options.get("headers") or {}), **plain}
     return chosen

@@ -1,4 +1,4 @@
-"""Send a chord while its header is still being generated."""
+"""Sending of a chord while its header is still being generated."""
 
 # pyright: reportImportCycles=false
 
@@ -14,8 +14,16 @@ from msgspec.structs import replace
 from celeriac.annotated_steps import check_workflow
 from celeriac.canvas.as_mapping import as_node, signature_if_task
 from celeriac.canvas.binding import make_binder, require_store, stores_plans
-from celeriac.canvas.handles import result_of
-from celeriac.canvas.sending import OF_THE_WHOLE, adopt, check, frozen_for, send_all, sorted_starts, without
+from celeriac.canvas.handles import build_result
+from celeriac.canvas.sending import (
+    WORKFLOW_OPTIONS,
+    add_to_parent_task,
+    check_node_options,
+    send_all,
+    split_start_actions,
+    validate_and_freeze,
+    without,
+)
 from celeriac.core.workflow.build import flat_members, split_chord
 from celeriac.core.workflow.start import StartAction, freeze_members, handle_of, streamed_starts
 from celeriac.model.canvas import Chord, Node, apply_partial
@@ -24,7 +32,7 @@ from celeriac.model.ids import new_id
 from celeriac.model.joining import Header
 from celeriac.model.message import Message
 from celeriac.model.plans import PlanBuilder, PlanPage
-from celeriac.on_loops import notice, notice_send
+from celeriac.on_loops import blocking_detector, warn_if_send_blocks
 from celeriac.worker.sender import NO_RETRIES
 
 if TYPE_CHECKING:
@@ -62,9 +70,9 @@ class HeaderSource:
 
 
 class _Outbox:
-    """Encodes messages in the caller's thread, and publishes them in batches from a second thread.
+    """A buffer that encodes messages in the caller's thread and publishes them in batches from a second thread.
 
-    The second thread lets members leave while the generator blocks, without one round trip for each member. An
+    The second thread publishes members while the generator blocks, without one round trip for each member. An
     in-process broker has no round trip, so there each member is published at once.
     """
 
@@ -82,15 +90,15 @@ class _Outbox:
     def send(self, batches: Iterable[Sequence[StartAction]]) -> None:
         """Send everything. If this raises, what was not yet published is dropped."""
         if not self._app.sender.broker().facts.shared:
-            for begun in batches:
-                self._add(begun)
+            for actions in batches:
+                self._add(actions)
                 self._flush()
             return
         flusher = threading.Thread(target=self._keep_flushing, name="celeriac-chord-header", daemon=True)
         flusher.start()
         try:
-            for begun in batches:
-                self._add(begun)
+            for actions in batches:
+                self._add(actions)
                 if self._error is not None:
                     break
         finally:
@@ -100,8 +108,8 @@ class _Outbox:
             raise self._error
         self._flush()
 
-    def _add(self, begun: Sequence[StartAction]) -> None:
-        sends, headers = sorted_starts(self._app, begun)
+    def _add(self, actions: Sequence[StartAction]) -> None:
+        sends, headers = split_start_actions(self._app, actions)
         messages, retries = self._app.sender.collect(partial(send_all, self._app, sends))
         with self._lock:
             if self._binder is not None:
@@ -141,10 +149,10 @@ def stream_chord(
 
     If this raises, members that were already published still run, and the body never does.
     """
-    if notice.is_on:
-        notice_send()
+    if blocking_detector.is_on:
+        warn_if_send_blocks()
     require_store(app)
-    frozen, _ = frozen_for(chord, app, options)
+    frozen, _ = validate_and_freeze(chord, app, options)
     if not app.watcher.can_join():
         app.watcher.joins()  # raises an error that names the missing setting
     header, _ = split_chord(chord)
@@ -153,7 +161,7 @@ def stream_chord(
 
     def checked() -> Iterator[Node]:
         for part in source:
-            check(part, priority_max, is_told=warns)
+            check_node_options(part, priority_max, warn_long_chains=warns)
             check_workflow(app, part)
             yield from flat_members(replace(header, members=(part,)))
 
@@ -163,9 +171,9 @@ def stream_chord(
             yield apply_partial(member, args, kwargs)
 
     binder = make_binder(app, new_id)
-    sent = apply_partial(frozen, options=without(options, *OF_THE_WHOLE))
+    sent = apply_partial(frozen, options=without(options, *WORKFLOW_OPTIONS))
     assert isinstance(sent, Chord)
     _Outbox(app, binder).send(streamed_starts(sent, ready(), binder))
-    result = result_of(handle_of(replace(sent, header=replace(sent.header, members=tuple(members)))), app)
-    adopt(result, options)
+    result = build_result(handle_of(replace(sent, header=replace(sent.header, members=tuple(members)))), app)
+    add_to_parent_task(result, options)
     return result

@@ -1,4 +1,4 @@
-"""`Told`: options or keyword arguments of a signature."""
+"""The dictionary that holds the options or keyword arguments of a signature and writes changes back to it."""
 
 from __future__ import annotations
 
@@ -6,32 +6,34 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 
-class Told(dict[str, Any]):
-    """A dictionary that tells what it was taken from when it is changed.
+class ObservedDict(dict[str, Any]):
+    """A dictionary that calls a function after every change.
 
-    :param tell: called with all of it, after each change
+    Args:
+        values: The initial contents.
+        on_change: Called with a copy of the full contents after each change.
     """
 
-    __slots__ = ("_tell",)
+    __slots__ = ("_on_change",)
 
-    def __init__(self, values: Mapping[str, Any], tell: Callable[[dict[str, Any]], object]) -> None:
+    def __init__(self, values: Mapping[str, Any], on_change: Callable[[dict[str, Any]], object]) -> None:
         super().__init__(values)
-        self._tell = tell
+        self._on_change = on_change
 
     def __reduce__(self) -> tuple[Any, ...]:
         return (dict, (dict(self),))
 
 
-def _telling(name: str) -> Callable[..., Any]:
+def _notifying(name: str) -> Callable[..., Any]:
     change: Callable[..., Any] = getattr(dict, name)
 
-    def changed(self: Told, *args: Any, **kwargs: Any) -> Any:
+    def changed(self: ObservedDict, *args: Any, **kwargs: Any) -> Any:
         value = change(self, *args, **kwargs)
-        self._tell(dict(self))  # pyright: ignore[reportPrivateUsage] # it is a method, made below
+        self._on_change(dict(self))  # pyright: ignore[reportPrivateUsage] # installed as a method below
         return value
 
     return changed
 
 
 for _name in ("__setitem__", "__delitem__", "__ior__", "clear", "pop", "popitem", "setdefault", "update"):
-    setattr(Told, _name, _telling(_name))
+    setattr(ObservedDict, _name, _notifying(_name))

@@ -14,7 +14,7 @@ import click
 from celeriac.cli.verb import DID_YOU_MEAN_CUTOFF
 from celeriac.model.errors import ImproperlyConfigured
 from celeriac.model.message import PRIORITY_MAX
-from celeriac.pool_options import pools_named
+from celeriac.pool_options import parse_pool_names
 
 if TYPE_CHECKING:
     _ParamType = click.ParamType[Any]
@@ -191,7 +191,7 @@ class PoolListType(_ParamType):
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> str:
         """Return the canonical pool names, comma-separated, with the default pool first."""
         try:
-            return ",".join(pools_named(str(value)))
+            return ",".join(parse_pool_names(str(value)))
         except ImproperlyConfigured as exc:
             raise _bad_parameter(str(exc), param, ctx) from exc
 

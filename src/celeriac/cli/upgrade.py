@@ -17,7 +17,7 @@ from celeriac.cli.invocation import Invocation, load_app
 from celeriac.cli.verb import CliCommand, GlobalOptionHint, check_command
 
 if TYPE_CHECKING:
-    from celeriac.settings_review import Finding, Review, Verdict
+    from celeriac.settings_review import SettingFinding, SettingsReview, SettingVerdict
 
 _EPILOG = """
 \b
@@ -42,7 +42,7 @@ Exit codes: 0 the configuration works unchanged, 1 a setting is rejected or has 
 2 there is no such file or module, 70 it raised an error.
 """
 
-_TITLES: tuple[tuple[Verdict, str], ...] = (
+_TITLES: tuple[tuple[SettingVerdict, str], ...] = (
     ("refused", "Rejected: the app will not start with these"),
     ("later", "No effect yet"),
     ("moot", "Not needed: keep or delete"),
@@ -78,7 +78,7 @@ def upgrade() -> None:
 @click.pass_obj
 def settings(invocation: Invocation, /, source: str | None, namespace: str | None, wants_json: bool) -> int:
     """Check the Celery settings in SOURCE: a file, a module, or a class or dict in one. Nothing is modified."""
-    from celeriac.settings_review import namespace_in, review
+    from celeriac.settings_review import detect_namespace, review
 
     if source is None:
         if not invocation.app_path:
@@ -90,7 +90,7 @@ def settings(invocation: Invocation, /, source: str | None, namespace: str | Non
         found, source = load_app(invocation).conf.without_defaults(), f"the app {invocation.app_path}"
     else:
         found = _read(source)
-        namespace = namespace_in(found) if namespace is None else namespace
+        namespace = detect_namespace(found) if namespace is None else namespace
     answer = review(found, namespace or None)
     if wants_json:
         click.echo(dump(_as_data(answer)))
@@ -155,12 +155,12 @@ def _parent_in_path(path: Path) -> Iterator[None]:
         sys.path.remove(folder)
 
 
-def _show(answer: Review, source: str) -> None:
+def _show(answer: SettingsReview, source: str) -> None:
     """Print the review, starting with the settings that need attention."""
     own = answer.of("own")
     click.echo(f"{source}: {_count(len(answer.findings) - len(own), 'setting')}")
-    if answer.trouble:
-        click.echo(f"\n{click.style('Configuration rejected', bold=True)}: {answer.trouble}")
+    if answer.error:
+        click.echo(f"\n{click.style('Configuration rejected', bold=True)}: {answer.error}")
     for verdict, title in _TITLES:
         found = answer.of(verdict)
         if found:
@@ -184,37 +184,37 @@ def _show(answer: Review, source: str) -> None:
     click.echo(f"\n{_summary(answer)}")
 
 
-def _summary(answer: Review) -> str:
+def _summary(answer: SettingsReview) -> str:
     if answer.can_move:
         return "This configuration works unchanged."
-    refused = bool(answer.trouble or answer.of("refused"))
+    refused = bool(answer.error or answer.of("refused"))
     if refused:
         return "Correct the rejected settings; the rest can stay as they are."
     return "This configuration loads, but some settings have no effect yet. See the guide Coming from Celery."
 
 
-def _describe(one: Finding) -> str:
+def _describe(one: SettingFinding) -> str:
     if one.verdict != "used" or one.written == one.name:
-        return one.words
-    return f"{one.name}: {one.words}"
+        return one.explanation
+    return f"{one.name}: {one.explanation}"
 
 
 def _lines(rows: Sequence[tuple[str, str]]) -> None:
     width = max(len(name) for name, _ in rows)
-    for name, words in rows:
-        click.echo(f"  {name:<{width}}  {words}")
+    for name, explanation in rows:
+        click.echo(f"  {name:<{width}}  {explanation}")
 
 
 def _count(number: int, what: str) -> str:
     return f"{number} {what}{'' if number == 1 else 's'}"
 
 
-def _as_data(answer: Review) -> dict[str, Any]:
+def _as_data(answer: SettingsReview) -> dict[str, Any]:
     return {
         "can_move": answer.can_move,
-        "trouble": answer.trouble or None,
+        "trouble": answer.error or None,
         "settings": [
-            {"written": one.written, "name": one.name, "verdict": one.verdict, "words": one.words}
+            {"written": one.written, "name": one.name, "verdict": one.verdict, "words": one.explanation}
             for one in answer.findings
         ],
         "differences": [

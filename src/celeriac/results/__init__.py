@@ -1,1 +1,1 @@
-"""Handles of results, by concept; users import them from `celeriac.result`."""
+"""Implementation of the result classes. Users import them from `celeriac.result`."""

@@ -1,4 +1,4 @@
-"""Waiting for results on an event loop. Imported with the first wait: it brings asyncio."""
+"""Waiting for results on an event loop. This module is imported on first use, because it imports asyncio."""
 
 from __future__ import annotations
 
@@ -11,124 +11,140 @@ from celeriac.model import states
 from celeriac.model.context import get_worker_run
 from celeriac.model.message import Record
 from celeriac.results.joining import waiting
-from celeriac.results.waits import OnMessage, Waited, many_missing, own_ends, own_record, told
-from celeriac.worker.awaiting import Arrivals, arrival
+from celeriac.results.waits import (
+    OnMessage,
+    PendingResults,
+    make_record_callback,
+    make_timeout_error,
+    pick_record,
+    pick_results,
+)
+from celeriac.worker.awaiting import RecordStream, wait_for_record
 
 if TYPE_CHECKING:
     from celeriac.app import Celeriac
     from celeriac.wire.records import ResultMeta
 
-_AT_ONCE_S = 0.005
-"""A task whose result does not come within this is waited for; its pool is told only then."""
+_QUICK_WAIT_S = 0.005
+"""How long a task waits for a result before it reports to its pool that it is waiting."""
 
 
 class StateChange(NamedTuple):
-    """A state that a task was seen in."""
+    """An observed state of a task, as yielded by `AsyncResult.astates`."""
 
     state: str
     info: Any
-    """Its data: progress, the result, or the exception."""
+    """The data of the state: progress metadata, the return value, or the exception."""
 
 
 async def await_end(
     app: Celeriac, task_id: str, followed: Sequence[str], timeout_s: float | None, on_message: OnMessage | None
 ) -> tuple[Record | None, str]:
-    """The final record of a task and its state; no record after `timeout_s`. What one of `followed` fails with before
-    is raised."""
-    lookout = app.watcher.lookout
+    """Wait for a task and return its final record and last seen state. The record is None after `timeout_s`.
+
+    If a task in `followed` fails first, its exception is raised.
+    """
+    listener = app.watcher.listener
     if timeout_s is not None and timeout_s <= 0:
         record = await asyncio.to_thread(app.watcher.read, task_id)
         state = states.PENDING if record is None else record.state
         return (record if state in states.READY_STATES else None), state
     if followed or on_message is not None:
-        return await _end_among(app, task_id, followed, timeout_s, on_message)
+        return await _await_end_following(app, task_id, followed, timeout_s, on_message)
     if get_worker_run() is not None:
-        first_s = _AT_ONCE_S if timeout_s is None else min(timeout_s, _AT_ONCE_S)
-        record, state = await arrival(lookout, task_id, first_s)
+        first_s = _QUICK_WAIT_S if timeout_s is None else min(timeout_s, _QUICK_WAIT_S)
+        record, state = await wait_for_record(listener, task_id, first_s)
         if record is not None or first_s == timeout_s:
             return record, state
     with waiting():
-        return await arrival(lookout, task_id, timeout_s)
+        return await wait_for_record(listener, task_id, timeout_s)
 
 
-async def _end_among(
+async def _await_end_following(
     app: Celeriac, task_id: str, followed: Sequence[str], timeout_s: float | None, on_message: OnMessage | None
 ) -> tuple[Record | None, str]:
-    """As `await_end`, where more is looked at than the end of one task."""
-    tell = told(app, on_message, (task_id,))
+    """Implement `await_end` for waits that also follow parent tasks or report intermediate states."""
+    notify = make_record_callback(app, on_message, (task_id,))
     seen = states.PENDING
-    async with aclosing(_arriving(app, (task_id, *followed), timeout_s, follows=tell is not None)) as arriving:
+    async with aclosing(_stream_records(app, (task_id, *followed), timeout_s, follows=notify is not None)) as arriving:
         async for records in arriving:
             for record in records:
                 if record.id == task_id:
                     seen = record.state
-                    if tell is not None:
-                        tell(record)
-            ended = own_record(app, task_id, [record for record in records if record.state in states.READY_STATES])
+                    if notify is not None:
+                        notify(record)
+            ended = pick_record(app, task_id, [record for record in records if record.state in states.READY_STATES])
             if ended is not None:
                 return ended, seen
     return None, seen
 
 
-async def _arriving(
-    app: Celeriac, ids: Iterable[str], timeout_s: float | None, *, follows: bool, whole: bool = False
+async def _stream_records(
+    app: Celeriac, ids: Iterable[str], timeout_s: float | None, *, follows: bool, single_wait: bool = False
 ) -> AsyncGenerator[list[Record], None]:
-    """Records as they come, until all are final or `timeout_s` is over. With `whole` nothing of the user's runs in
-    between, so that a pool is told of a single wait."""
+    """Yield batches of records as they arrive, until all tasks have finished or `timeout_s` has passed.
+
+    Set `single_wait` if no user code runs between the batches: the pool is then notified of one wait instead of one per
+    batch.
+    """
     loop = asyncio.get_running_loop()
     deadline = None if timeout_s is None else loop.time() + timeout_s
     left = set(ids)
-    arrivals = Arrivals(app.watcher.lookout, left, follows)
+    arrivals = RecordStream(app.watcher.listener, left, follows)
     try:
         if get_worker_run() is not None:
-            records = await arrivals.next(_AT_ONCE_S)
-            left.difference_update(_ended(records))
+            records = await arrivals.next(_QUICK_WAIT_S)
+            left.difference_update(_finished_ids(records))
             yield records
         if not left:
             return
-        with waiting() if whole else nullcontext():
+        with waiting() if single_wait else nullcontext():
             while left:
-                with nullcontext() if whole else waiting():
+                with nullcontext() if single_wait else waiting():
                     records = await arrivals.next(None if deadline is None else max(0.0, deadline - loop.time()))
                 if not records:
                     return
-                left.difference_update(_ended(records))
+                left.difference_update(_finished_ids(records))
                 yield records
     finally:
         arrivals.close()
 
 
-def _ended(records: Iterable[Record]) -> list[str]:
+def _finished_ids(records: Iterable[Record]) -> list[str]:
     return [record.id for record in records if record.state in states.READY_STATES]
 
 
 async def await_ends(
-    app: Celeriac, waited: Waited, timeout_s: float | None, on_message: OnMessage | None
+    app: Celeriac, waited: PendingResults, timeout_s: float | None, on_message: OnMessage | None
 ) -> AsyncGenerator[tuple[str, ResultMeta], None]:
-    """Each task with how it ended, as they end: one wait for all. Raises TimeoutError."""
+    """Yield the id and outcome of each task as it finishes. Raises TimeoutError after `timeout_s` in total."""
     if not waited.ids:
         return
-    tell = told(app, on_message, waited.ids)
+    notify = make_record_callback(app, on_message, waited.ids)
     missing = set(waited.ids)
     wanted = (*waited.ids, *waited.followed)
-    async with aclosing(_arriving(app, wanted, timeout_s, follows=tell is not None, whole=waited.whole)) as arriving:
+    async with aclosing(
+        _stream_records(app, wanted, timeout_s, follows=notify is not None, single_wait=waited.single_wait)
+    ) as arriving:
         async for records in arriving:
-            if tell is not None:
+            if notify is not None:
                 for record in records:
-                    tell(record)
-            for end in own_ends(app, missing, [record for record in records if record.state in states.READY_STATES]):
+                    notify(record)
+            for end in pick_results(
+                app, missing, [record for record in records if record.state in states.READY_STATES]
+            ):
                 yield end
             if not missing:
                 return
-    raise many_missing(app, missing, waited, timeout_s)
+    raise make_timeout_error(app, missing, waited, timeout_s)
 
 
 async def await_states(
     app: Celeriac, task_id: str, timeout_s: float | None, timeout_error: Callable[[float | None, str], Exception]
 ) -> AsyncGenerator[StateChange, None]:
-    """The states of a task as they change, the last one too. Raises TimeoutError."""
+    """Yield each state of a task, including the final one. Raises TimeoutError after `timeout_s`."""
     seen = states.PENDING
-    async with aclosing(_arriving(app, (task_id,), timeout_s, follows=True)) as arriving:
+    async with aclosing(_stream_records(app, (task_id,), timeout_s, follows=True)) as arriving:
         async for records in arriving:
             for record in records:
                 meta = app.decode_result(record)

@@ -1,4 +1,4 @@
-"""What the handle of one task and that of many have in common."""
+"""The base class of single results and result sets."""
 
 from __future__ import annotations
 
@@ -13,44 +13,44 @@ from celeriac.worker.sender import current_batch
 if TYPE_CHECKING:
     from celeriac.app import Celeriac
 
-_TOLD_MAX = 200
-"""So many parents are part of a result's form: it nests, and deeper than about twice that no serializer goes."""
+_SERIALIZED_PARENTS_MAX = 200
+"""The most parents that `as_tuple` includes. The tuples nest, and serializers fail at about twice this depth."""
 
 
 class ResultBase(ResultHandle):
-    """The handle of what one task, or several, will come to."""
+    """Base class of `AsyncResult` and `ResultSet`: a handle to the outcome of one or more tasks."""
 
     TimeoutError = TimeoutError
 
     __slots__ = ()
 
     parent: ResultBase | None
-    """What ran before: of a step of a chain the step before it."""
+    """The result of the previous step of the workflow, or None."""
 
     @property
     def app(self) -> Celeriac:
-        """The app whose backend is asked."""
+        """The app whose result backend is queried."""
         raise NotImplementedError
 
     @property
     def children(self) -> Sequence[ResultBase] | None:
-        """What followed: the tasks that a task sent, the members of a group."""
+        """The results of the tasks that a task sent, or the members of a group."""
         raise NotImplementedError
 
     def leaves(self) -> Sequence[ResultBase]:
-        """The single tasks it consists of."""
+        """Return the single-task results that this result consists of."""
         raise NotImplementedError
 
     def ready(self) -> bool:
-        """True if it has ended, however."""
+        """Return True if the work has finished, successfully or not."""
         raise NotImplementedError
 
     def successful(self) -> bool:
-        """True if it has ended well."""
+        """Return True if the work has succeeded."""
         raise NotImplementedError
 
     def failed(self) -> bool:
-        """True if it has failed."""
+        """Return True if the work has failed."""
         raise NotImplementedError
 
     def get(
@@ -65,11 +65,11 @@ class ResultBase(ResultHandle):
         on_interval: Callable[[], object] | None = None,
         disable_sync_subtasks: bool = True,
     ) -> Any:
-        """Wait for it to end."""
+        """Wait for the work to finish and return its value. See `AsyncResult.get`."""
         raise NotImplementedError
 
     def forget(self) -> None:
-        """Delete what is recorded."""
+        """Delete the stored results."""
         raise NotImplementedError
 
     def revoke(
@@ -80,30 +80,36 @@ class ResultBase(ResultHandle):
         wait: bool = False,
         timeout: float | None = None,
     ) -> None:
-        """It must not run."""
+        """Revoke the tasks so that they do not run. See `AsyncResult.revoke`."""
         raise NotImplementedError
 
     def as_list(self) -> list[str]:
-        """The ids that belong to it."""
+        """Return the ids of the tasks that belong to this result."""
         raise NotImplementedError
 
     def parents(self) -> Iterator[ResultBase]:
-        """What ran before it, the nearest first. To be walked step by step: chains are longer than any stack is deep."""
+        """Yield the results of the earlier steps, nearest first.
+
+        Use this instead of recursion, because a chain can be longer than the recursion limit.
+        """
         parent = self.parent
         while parent is not None:
             yield parent
             parent = parent.parent
 
     def leaves_before(self) -> list[Any]:
-        """The single tasks that ran before it, the nearest first."""
+        """Return the single-task results of all earlier steps, nearest first."""
         found: list[Any] = []
         for parent in self.parents():
             found += parent.leaves()
         return found
 
     def unfinished_before(self) -> list[str]:
-        """The tasks before this one whose end is not known to be good: if one of them fails, this one never runs. What is
-        behind a group is told of a failure in it, and of one before it."""
+        """Return the ids of the earlier tasks that are not known to have succeeded.
+
+        If one of them fails, this task never runs. The search stops at a group, because a failure in or before a group
+        is recorded for the step after it.
+        """
         found: list[str] = []
         for parent in self.parents():
             (*several,) = parent.leaves()
@@ -113,25 +119,31 @@ class ResultBase(ResultHandle):
         return found
 
     def check_sent(self) -> None:
-        """Raise RuntimeError if it, or what runs before it, lies in a batch of the caller's that has not been sent."""
+        """Raise RuntimeError if this task or an earlier step is in a batch that the caller has not sent yet."""
         if current_batch() is None:
             return
         leaves: list[Any] = [*self.leaves()]
         before = {one.id for leaf in leaves for one in leaf.leaves_before()}
         before.update(leaf.id for leaf in self.leaves_before())
         if self.app.sender.is_unsent(before.union(leaf.id for leaf in leaves)):
-            raise RuntimeError(f"{self} has not been sent: its batch ends with the `with` block; call get() after it")
+            raise RuntimeError(
+                f"{self} has not been sent: its batch is sent when the `with` block ends; call get() after the block"
+            )
 
     def as_tuple(self) -> tuple[Any, Any]:
-        """``((id, parent), members)``, a form that can be serialized; `result_from_tuple` reads it. Of a long chain, the
-        nearest 200 before it are told."""
-        before: tuple[Any, Any] | None = None
-        for parent in reversed([*islice(self.parents(), _TOLD_MAX)]):
-            before = parent.form(before)
-        return self.form(before)
+        """Return a serializable form of the result, which `result_from_tuple` reads back.
 
-    def form(self, before: tuple[Any, Any] | None) -> tuple[Any, Any]:
-        """`as_tuple`, given that of what ran before."""
+        Returns:
+            ``((id, parent), members)``, where `members` is None for a single task. Only the nearest 200 parents of a
+                long chain are included.
+        """
+        before: tuple[Any, Any] | None = None
+        for parent in reversed([*islice(self.parents(), _SERIALIZED_PARENTS_MAX)]):
+            before = parent.tuple_with_parent(before)
+        return self.tuple_with_parent(before)
+
+    def tuple_with_parent(self, before: tuple[Any, Any] | None) -> tuple[Any, Any]:
+        """Return the `as_tuple` form, given the tuple of the parent."""
         raise NotImplementedError
 
 
@@ -140,13 +152,13 @@ Rebuild = Callable[[Any, "Celeriac | None"], ResultBase]
 _rebuild: Rebuild | None = None
 
 
-def offer_rebuild(rebuild: Rebuild) -> None:
-    """`rebuild` makes handles of tuples; it knows all classes of handles, which need not know each other."""
+def register_rebuilder(rebuild: Rebuild) -> None:
+    """Register the function that builds results from tuples, so that the result classes need not import each other."""
     global _rebuild
     _rebuild = rebuild
 
 
-def rebuilt(value: Any, app: Celeriac | None) -> ResultBase:
-    """The handle that `as_tuple` described."""
-    assert _rebuild is not None, "import celeriac.result"
+def rebuild_result(value: Any, app: Celeriac | None) -> ResultBase:
+    """Return the result that an `as_tuple` value describes."""
+    assert _rebuild is not None, "celeriac.result must be imported before a result is rebuilt"
     return _rebuild(value, app)

@@ -1,4 +1,4 @@
-"""Calling back when results are there."""
+"""Callbacks that run when results become available, for `AsyncResult.then` and `ResultSet.then`."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from celeriac.model.errors import CeleriacError
 from celeriac.model.states import PROPAGATE_STATES
-from celeriac.results.ends import error_of
-from celeriac.worker.crossing import pass_on
-from celeriac.worker.lookout import Ticket
+from celeriac.results.ends import rebuild_error
+from celeriac.worker.crossing import dispatch_calls
+from celeriac.worker.lookout import ResultSubscription
 
 if TYPE_CHECKING:
     from asyncio import AbstractEventLoop
@@ -22,22 +22,22 @@ if TYPE_CHECKING:
     from celeriac.wire.records import ResultMeta
 
 
-class Leaf(Protocol):
-    """The handle of one task."""
+class SingleResult(Protocol):
+    """The part of `AsyncResult` that this module needs."""
 
     id: str
 
     def known(self) -> ResultMeta | None:
-        """How it ended, if that is known."""
+        """Return the cached outcome, or None."""
         ...
 
-    def end_as(self, meta: ResultMeta) -> None:
-        """Remember how it ended."""
+    def cache_final(self, meta: ResultMeta) -> None:
+        """Cache the final outcome."""
         ...
 
 
-class Callbacks:
-    """What is called with the handle when all has ended, and what with the exception of the first that failed."""
+class ResultCallbacks:
+    """The callbacks of one `then` call: one receives the finished result, the other the first exception."""
 
     def __init__(
         self,
@@ -47,27 +47,27 @@ class Callbacks:
         weak: bool,
     ) -> None:
         if not callable(callback):
-            raise TypeError(f"then() calls a function, not {callback!r}")
+            raise TypeError(f"then() needs a callable, got {callback!r}")
         self._handle = handle
-        self._callback = _weakly(callback) if weak else callback
-        self._on_error = _weakly(on_error) if weak and on_error is not None else on_error
+        self._callback = _weak_callback(callback) if weak else callback
+        self._on_error = _weak_callback(on_error) if weak and on_error is not None else on_error
 
     def ended(self, metas: Sequence[ResultMeta]) -> None:
-        """All has ended like this."""
+        """Call the callback that matches the outcomes of the finished tasks."""
         failed = next((meta for meta in metas if meta.status in PROPAGATE_STATES), None)
         if failed is not None and self._on_error is not None:
-            self._on_error(error_of(failed))
+            self._on_error(rebuild_error(failed))
         else:
             self._callback(self._handle)
 
-    def cannot_know(self, error: BaseException) -> None:
-        """How it ended cannot be learned."""
+    def on_read_error(self, error: BaseException) -> None:
+        """Pass an error from reading the results to `on_error`, or raise it if there is none."""
         if self._on_error is None:
             raise error
         self._on_error(error)
 
 
-def _weakly(function: Callable[[Any], object]) -> Callable[[Any], object]:
+def _weak_callback(function: Callable[[Any], object]) -> Callable[[Any], object]:
     find = weakref.WeakMethod(function) if isinstance(function, MethodType) else weakref.ref(function)
 
     def call(argument: Any) -> object:
@@ -77,8 +77,8 @@ def _weakly(function: Callable[[Any], object]) -> Callable[[Any], object]:
     return call
 
 
-def call_when_ended(app: Celeriac, leaves: Sequence[Leaf], callbacks: Callbacks) -> None:
-    """Call back when these tasks have ended: on the running loop if there is one, else on the thread that waits."""
+def call_when_ended(app: Celeriac, leaves: Sequence[SingleResult], callbacks: ResultCallbacks) -> None:
+    """Run the callbacks when all tasks have finished: on the running event loop if any, else on the listener thread."""
     loop = _running_loop()
     metas = {leaf.id: meta for leaf in leaves if (meta := leaf.known()) is not None}
     missing = {leaf.id for leaf in leaves} - metas.keys()
@@ -89,12 +89,12 @@ def call_when_ended(app: Celeriac, leaves: Sequence[Leaf], callbacks: Callbacks)
         if record is not None:
             try:
                 metas[record.id] = app.decode_result(record)
-            except CeleriacError as exc:  # nothing that is read here, by `result_accept_content` perhaps
+            except CeleriacError as exc:  # the record cannot be decoded, for example because of `result_accept_content`
                 error = exc
         if record is None or error is not None:
             missing.clear()
             assert error is not None
-            callbacks.cannot_know(error)
+            callbacks.on_read_error(error)
             return
         missing.discard(record.id)
         if not missing:
@@ -102,13 +102,13 @@ def call_when_ended(app: Celeriac, leaves: Sequence[Leaf], callbacks: Callbacks)
 
     def end() -> None:
         for leaf in leaves:
-            leaf.end_as(metas[leaf.id])
+            leaf.cache_final(metas[leaf.id])
         callbacks.ended([metas[leaf.id] for leaf in leaves])
 
     if missing:
-        app.watcher.lookout.add([Ticket(task_id, loop, arrived) for task_id in missing])
+        app.watcher.listener.add([ResultSubscription(task_id, loop, arrived) for task_id in missing])
     else:
-        pass_on([(loop, (end, ()))])
+        dispatch_calls([(loop, (end, ()))])
 
 
 def _running_loop() -> AbstractEventLoop | None:

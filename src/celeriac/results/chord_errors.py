@@ -1,8 +1,8 @@
-"""Find the exception of a failed chord header, for callers that wait on the chord's body or on a later step.
+"""Lookup of the exception of a failed chord header, for callers that wait on the chord's body or on a later step.
 
-The body's stored state is a ChordError. A handle that knows the header through its parents raises the exception of the
-failed member instead. Members are read only after a failure, after a timeout, or at intervals during a long wait, so a
-wide chord does not need a subscription for each member.
+The body's stored state is a ChordError. A result that can reach the header through its parents raises the exception of
+the failed member instead. Members are read only after a failure, after a timeout, or at intervals during a long wait,
+so a wide chord does not need a subscription for each member.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ the member's record, which never arrives if it was ignored or has been forgotten
 
 
 class HeaderWatch:
-    """Looks for a failure among the tasks before a result, during one call of `get` or `aget`."""
+    """A check for failures among the tasks before a result, during one call of `get` or `aget`."""
 
     def __init__(self, result: ResultBase) -> None:
         self._app = result.app

@@ -1,7 +1,7 @@
-"""Find out why a task has no result yet, for the message of a TimeoutError.
+"""Diagnosis of why a task has no result yet, for the message of a TimeoutError.
 
-The broker is asked only when the message is first read, so a loop that catches the error pays nothing. The lookup runs in
-a thread with a connection of its own, which bounds the wait for it whatever the broker does.
+The broker is queried only when the message is first read, so a loop that catches the error pays nothing. The lookup
+runs in a thread with its own connection, which bounds the wait for it whatever the broker does.
 """
 
 # An app and its results know each other's types; at run time the imports go one way.
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 WAIT_S = 1.0
 """Longest time that reading the message of an error waits for the lookup."""
 REPLY_TIMEOUT_S = 0.5
-"""How long workers have to say which queues they consume."""
+"""How long to wait for workers to report which queues they consume."""
 LOOKUPS_BURST = 10
 LOOKUP_INTERVAL_S = 10.0
 """After a burst, an app makes one lookup in this time, so that logging every timeout does not load the broker."""
@@ -109,18 +109,18 @@ class Diagnosis:
         depths = admin.depth([queue] if queue else ())
         used = [depth for depth in depths if depth.ready or depth.delayed or depth.claimed or depth.parked]
         for depth in used[:_QUEUES_MAX]:
-            for letter in admin.dead(depth.queue, _MESSAGES_MAX) if depth.parked else ():
-                if letter.parked and letter.message.id in wanted:
+            for entry in admin.dead(depth.queue, _MESSAGES_MAX) if depth.parked else ():
+                if entry.parked and entry.message.id in wanted:
                     return (
-                        f"{self._subject(letter.message.id)} is parked in queue {depth.queue!r}: the worker that received "
-                        f"it has no task named {letter.message.task!r}"
+                        f"{self._subject(entry.message.id)} is parked in queue {depth.queue!r}: the worker that received "
+                        f"it has no task named {entry.message.task!r}"
                     )
             # On RabbitMQ, looking at a message would mark it as redelivered.
             found = _find(admin, depth, wanted) if broker.facts.sees_inside else None
             if found is not None:
                 return self._describe(broker, depth, found)
         if eta_at is not None and eta_at > time.time():
-            return f"it is not due until {_moment(eta_at)}"
+            return f"it is not due until {_format_timestamp(eta_at)}"
         unsearched = [depth for depth in depths if not broker.facts.sees_inside or depth.ready > _MESSAGES_MAX]
         if queue:
             return self._describe_queue(broker, depths[0], may_hold_it=bool(unsearched))
@@ -135,7 +135,7 @@ class Diagnosis:
     def _describe(self, broker: Broker, depth: Depth, found: Waiting) -> str:
         subject = self._subject(found.message.id)
         if found.state == "delayed" and found.due_at is not None:
-            return f"{subject} is not due until {_moment(found.due_at)}"
+            return f"{subject} is not due until {_format_timestamp(found.due_at)}"
         if found.state == "claimed":
             if self._unconsumed(broker, [depth.queue]):
                 return f"{subject} was taken by a worker, but no worker consumes queue {depth.queue!r} now"
@@ -149,7 +149,7 @@ class Diagnosis:
         return obstacle or f"it was sent to queue {depth.queue!r}, which has {depth.ready} ready messages"
 
     def _obstacle(self, broker: Broker, depths: Sequence[Depth]) -> str:
-        """Return what keeps one of these queues from being worked off, or an empty string."""
+        """Return the reason why one of these queues is not being consumed, or an empty string."""
         for depth in depths:
             if depth.paused:
                 return f"queue {depth.queue!r} is paused"
@@ -161,13 +161,13 @@ class Diagnosis:
         """Return the queues that no worker consumes; none if that cannot be known."""
         from celeriac.control.asking import request_replies  # few programs use remote control
         from celeriac.control.words import Request
-        from celeriac.revocation import voice_of
+        from celeriac.revocation import make_control_channel
 
         # No consumer proves nothing: a worker without a free slot may have cancelled its consumer.
         unsure = [queue for queue in queues if not (isinstance(broker, CountsConsumers) and broker.consumers(queue))]
         if not unsure or not isinstance(broker, Bus) or not self._app.conf["worker_enable_remote_control"]:
             return []
-        answers = request_replies(voice_of(self._app, broker), Request("active_queues"), REPLY_TIMEOUT_S)
+        answers = request_replies(make_control_channel(self._app, broker), Request("active_queues"), REPLY_TIMEOUT_S)
         lists = [reply.answer for reply in answers.replies if isinstance(reply.answer, list)]
         if len(lists) < (answers.listeners or 0):
             return []
@@ -182,5 +182,5 @@ def _find(admin: BrokerAdmin, depth: Depth, ids: Collection[str]) -> Waiting | N
     return next((view for view in views if view.message.id in ids), None)
 
 
-def _moment(at: float) -> str:
+def _format_timestamp(at: float) -> str:
     return datetime.fromtimestamp(at, timezone.utc).isoformat(timespec="seconds")

@@ -1,4 +1,4 @@
-"""`EagerResult`: the result of a task that ran in place."""
+"""The result of a task that ran eagerly, in the caller's process."""
 
 from __future__ import annotations
 
@@ -17,13 +17,19 @@ if TYPE_CHECKING:
 
 
 class EagerResult(AsyncResult[R_co]):
-    """The result of a task that ran in place: it is known already. Tests make some, too, to hand to the code under test.
+    """The result of a task that ran eagerly, so its outcome is already known.
 
-    :param id: None: a new one
-    :param ret_value: what the task returned, or the exception
+    Tests can also create one directly, to pass to the code under test.
+
+    Args:
+        id: The task id, or None to generate one.
+        ret_value: The return value or the exception of the task.
+        state: The state of the task, such as ``SUCCESS``.
+        traceback: The traceback as text, if the task raised.
+        name: The name of the task.
     """
 
-    __slots__ = ("_meta_known", "_told")
+    __slots__ = ("_meta_known", "_metas")
 
     def __init__(
         self: EagerResult[Any],
@@ -35,7 +41,7 @@ class EagerResult(AsyncResult[R_co]):
     ) -> None:
         super().__init__(new_id() if id is None else id, task_name=name)
         self._meta_known = ResultMeta(task_id=self.id, status=state, result=ret_value, traceback=traceback, name=name)
-        self._told: Mapping[str, ResultMeta] = {}
+        self._metas: Mapping[str, ResultMeta] = {}
 
     @classmethod
     def of(
@@ -43,40 +49,46 @@ class EagerResult(AsyncResult[R_co]):
         meta: ResultMeta,
         name: str | None = None,
         app: Celeriac | None = None,
-        told: Mapping[str, ResultMeta] | None = None,
+        metas: Mapping[str, ResultMeta] | None = None,
     ) -> EagerResult[R_co]:
-        """The result that a record tells of. `told` is what came of all tasks that ran with it, by id: its children
-        are among them."""
+        """Create a result from a decoded record.
+
+        Args:
+            meta: The outcome of the task.
+            name: The name of the task.
+            app: The app that ran the task.
+            metas: The outcomes of all tasks in the same eager run, including this task's children, by id.
+        """
         made = cls(meta.task_id, meta.result, meta.status, meta.traceback, name)
         made._app = app
         made._meta_known = meta
-        made._told = told or {}
+        made._metas = metas or {}
         return made
 
     @property
     def children(self) -> list[ResultBase] | None:
-        """Handles of the tasks and groups that this one led to; what ran in place, too, is known."""
+        """The results of the tasks and groups that this task sent. Those that also ran eagerly are eager results."""
         children = super().children
         return None if children is None else [self._as_known(child) for child in children]
 
     def _as_known(self, child: ResultBase) -> ResultBase:
-        """The handle, or one that knows what came of it; those before it likewise."""
+        """Return `child` and its parents as eager results, where their outcomes are known."""
         before: ResultBase | None = None
         for one in (*reversed([*child.parents()]), child):
             if isinstance(one, GroupResult):
                 before = GroupResult(one.id, [self._as_known(member) for member in one.results], before, self._app)
                 continue
-            meta = self._told.get(one.id) if isinstance(one, AsyncResult) else None
+            meta = self._metas.get(one.id) if isinstance(one, AsyncResult) else None
             if meta is None:
                 before = one
             else:
-                known: EagerResult[Any] = EagerResult.of(meta, meta.name, self._app, self._told)
+                known: EagerResult[Any] = EagerResult.of(meta, meta.name, self._app, self._metas)
                 known.parent, before = before, known
         assert before is not None
         return before
 
     def known(self) -> ResultMeta | None:
-        """How it ended."""
+        """Return the outcome of the task."""
         return self._meta_known
 
     def _wait(
@@ -98,14 +110,14 @@ class EagerResult(AsyncResult[R_co]):
         return self._meta_known
 
     def exists(self) -> bool:
-        """Always: it is known."""
+        """Return True, because an eager result is always known."""
         return True
 
     def forget(self) -> None:
-        """Nothing is kept anywhere."""
+        """Do nothing, because an eager result is held in this object."""
 
     def revoke(self, *args: Any, **kwargs: Any) -> None:
-        """The state is REVOKED from now on."""
+        """Set the state of this result to REVOKED."""
         self._final = None
         self._meta_known = ResultMeta(task_id=self.id, status=states.REVOKED, name=self._meta_known.name)
 

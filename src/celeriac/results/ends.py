@@ -1,4 +1,4 @@
-"""How a result that is there is told: raised, or shown as a mapping."""
+"""Conversion of a task's stored outcome to an exception or a dictionary."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ class RemoteTraceback(Exception):
         return f"\n\n{self.args[0]}"
 
 
-def error_of(meta: ResultMeta) -> Exception:
-    """What a task failed with, the worker's traceback being its cause.
+def rebuild_error(meta: ResultMeta) -> Exception:
+    """Return the exception of a failed task, with the worker's traceback as its cause.
 
-    What is no `Exception` would not mean here what it meant in the worker: a CancelledError would pass for the
-    cancellation of who waits, a SystemExit would end his process. So a TaskError that names it stands for it, with it
-    as its cause.
+    A BaseException that is not an `Exception` would mean something else in the caller: CancelledError would look like
+    the caller's own cancellation, and SystemExit would end its process. It is therefore wrapped in a TaskError that
+    names it and has it as its cause.
     """
     error: BaseException
     if isinstance(meta.result, BaseException):
@@ -35,18 +35,18 @@ def error_of(meta: ResultMeta) -> Exception:
     if meta.traceback:
         error.__cause__ = RemoteTraceback(meta.traceback)
     if not isinstance(error, Exception):
-        told = TaskError(f"the task ended with {format_exception(error)}")
-        told.__cause__ = error
-        return told
+        wrapper = TaskError(f"the task ended with {format_exception(error)}")
+        wrapper.__cause__ = error
+        return wrapper
     return error
 
 
 def throw(meta: ResultMeta, propagated: Collection[str] = states.PROPAGATE_STATES) -> None:
-    """Raise what a task failed with; nothing if its state is none of `propagated`."""
+    """Raise the task's exception if its state is in `propagated`."""
     if meta.status in propagated:
-        raise error_of(meta)
+        raise rebuild_error(meta)
 
 
 def as_dict(meta: ResultMeta) -> dict[str, Any]:
-    """A record as the mapping that callbacks are told."""
+    """Return a decoded record as the dictionary that callbacks receive."""
     return {name: getattr(meta, name) for name in meta.__struct_fields__}

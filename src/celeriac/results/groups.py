@@ -1,4 +1,4 @@
-"""`GroupResult`: the results of a group, which can be saved and found again."""
+"""The `GroupResult` class: the results of a group, which can be saved and restored by id."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any, cast
 
 from celeriac.current import get_current_app
-from celeriac.results.base import ResultBase, rebuilt
+from celeriac.results.base import ResultBase, rebuild_result
 from celeriac.results.handle import R_co
 from celeriac.results.sets import ResultSet
 from celeriac.wire.records import SAVED_GROUP, RecordHead, encode_group
@@ -17,7 +17,14 @@ if TYPE_CHECKING:
 
 
 class GroupResult(ResultSet[R_co]):
-    """The results of a group: as a `ResultSet`, with an id, by which it can be saved and found again."""
+    """The results of a group: a `ResultSet` with an id under which it can be saved and restored.
+
+    Args:
+        id: The id of the group.
+        results: The results of the members, in order.
+        parent: The result of the previous step of the workflow.
+        app: The app whose result backend is queried. Defaults to the app of the members.
+    """
 
     __slots__ = ("id",)
 
@@ -34,18 +41,28 @@ class GroupResult(ResultSet[R_co]):
         self.parent = parent
 
     def save(self, backend: Any = None) -> GroupResult[R_co]:
-        """Keep ids and order of the members in the backend, for `restore`. Raises ValueError without an id,
-        NotImplementedError where the backend keeps nothing for others."""
+        """Store the ids and order of the members in the result backend, for `restore`.
+
+        Args:
+            backend: The `app.backend` to store the group in. Defaults to that of this result's app.
+
+        Returns:
+            This result.
+
+        Raises:
+            ValueError: The group has no id.
+            NotImplementedError: The backend does not store results, as with ``rpc://``.
+        """
         app = self.app
-        saved = _storing(app, backend)
+        saved = _get_storing_backend(app, backend)
         expires_s, serializer = app.conf.seconds("result_expires"), serializer_named(app.conf["result_serializer"])
         head = RecordHead(self._saved_id(), children=None, expires_s=expires_s, serializer=serializer)
         saved.write([encode_group(head, self.as_tuple())])
         return self
 
     def delete(self, backend: Any = None) -> None:
-        """Undo `save`; the results stay."""
-        _storing(self.app, backend).forget([self._saved_id()])
+        """Delete the saved group, but not the results of its members. Arguments and errors are as for `save`."""
+        _get_storing_backend(self.app, backend).forget([self._saved_id()])
 
     def _saved_id(self) -> str:
         if not self.id:
@@ -59,16 +76,28 @@ class GroupResult(ResultSet[R_co]):
         backend: Any = None,
         app: Celeriac | None = None,
     ) -> GroupResult[Any] | None:
-        """The group that was saved under this id; None if there is none."""
+        """Load a group that was stored with `save`.
+
+        Args:
+            id: The id of the group.
+            backend: The `app.backend` to read from. Defaults to that of `app`.
+            app: The app of the restored results. Defaults to the app of `backend`, or else the current app.
+
+        Returns:
+            The group, or None if none is stored under this id.
+
+        Raises:
+            NotImplementedError: The backend does not store results, as with ``rpc://``.
+        """
         app = app or (get_current_app() if backend is None else cast("Celeriac", backend.app))
-        (record,) = _storing(app, backend).read([f"{SAVED_GROUP}{id}"])
+        (record,) = _get_storing_backend(app, backend).read([f"{SAVED_GROUP}{id}"])
         if record is None:
             return None
-        return cast("GroupResult[Any]", rebuilt(app.decode_result(record).result, app))
+        return cast("GroupResult[Any]", rebuild_result(app.decode_result(record).result, app))
 
-    def form(self, before: tuple[Any, Any] | None) -> tuple[Any, Any]:
-        """``((id, parent), members)``."""
-        (_, parent), members = super().form(before)
+    def tuple_with_parent(self, before: tuple[Any, Any] | None) -> tuple[Any, Any]:
+        """Return ``((id, parent), members)``."""
+        (_, parent), members = super().tuple_with_parent(before)
         return (self.id, parent), members
 
     def __bool__(self) -> bool:
@@ -94,19 +123,19 @@ class GroupResult(ResultSet[R_co]):
         return (type(self), (self.id, self.results, self.parent))
 
 
-def _storing(app: Celeriac, backend: Any) -> Any:
-    """The backend, if it keeps what is to be found again."""
+def _get_storing_backend(app: Celeriac, backend: Any) -> Any:
+    """Return the backend adapter. Raises NotImplementedError if it only delivers results and does not store them."""
     backend = (app if backend is None else backend.app).watcher.backend()
     if backend.facts.addressed:
         raise NotImplementedError(
-            f"groups cannot be saved with result_backend={backend.facts.name}://: results go to the process that sent the task "
-            "and are kept nowhere; set result_backend to one that stores them, for instance redis://"
+            f"groups cannot be saved with result_backend={backend.facts.name}://: it sends results to the process that sent "
+            "the task and does not store them; set result_backend to one that stores them, such as redis://"
         )
     return backend
 
 
-class GroupsOf:
-    """`GroupResult` for one app: ``app.GroupResult(id, results)`` and ``app.GroupResult.restore(id)``."""
+class BoundGroupResult:
+    """`GroupResult` bound to one app: ``app.GroupResult(id, results)`` and ``app.GroupResult.restore(id)``."""
 
     def __init__(self, app: Celeriac) -> None:
         self._app = app
@@ -117,9 +146,9 @@ class GroupsOf:
         results: Iterable[ResultBase] | None = None,
         parent: ResultBase | None = None,
     ) -> GroupResult[Any]:
-        """The handle of a group."""
+        """Create a `GroupResult` for the app."""
         return GroupResult(id, results, parent, self._app)
 
     def restore(self, id: str, backend: Any = None) -> GroupResult[Any] | None:  # noqa: A002 - Celery's public name
-        """The group that was saved under this id; None if there is none."""
+        """Return the group that was saved under this id, or None. See `GroupResult.restore`."""
         return GroupResult.restore(id, backend, self._app)

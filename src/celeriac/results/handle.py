@@ -1,4 +1,4 @@
-"""`AsyncResult`: the handle of one task's result."""
+"""The `AsyncResult` class: a handle to the result of one task."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from celeriac.model import states
 from celeriac.model.context import get_current_run
 from celeriac.model.errors import ChordError, TimeoutError  # noqa: A004 - Celery's public name
 from celeriac.results.base import ResultBase
-from celeriac.results.callbacks import Callbacks, call_when_ended
+from celeriac.results.callbacks import ResultCallbacks, call_when_ended
 from celeriac.results.chord_errors import watch_header
 from celeriac.results.diagnosis import Diagnosis
 from celeriac.results.ends import as_dict, throw
 from celeriac.results.joining import assert_will_not_block
-from celeriac.results.looks import MODELS_ARE, ResultLooks
+from celeriac.results.looks import ENCODED_MODEL_TYPES, ResultLooks
 from celeriac.results.waits import wait_for_end
 from celeriac.wire.records import ResultMeta
 from celeriac.worker.sender import current_batch
@@ -29,9 +29,21 @@ R_co = TypeVar("R_co", covariant=True)
 
 
 class AsyncResult(ResultLooks, Generic[R_co]):
-    """The result of a task by its id. Two handles of one id are equal.
+    """A handle to the state and result of a task. Two handles with the same id are equal.
 
-    A task nobody knows of is PENDING. Asked is the app whose `backend` is given, else `app`, else the current one.
+    An unknown task has the state PENDING.
+
+    Args:
+        id: The id of the task.
+        backend: The `app.backend` to query. Takes precedence over `app`.
+        task_name: The name of the task, if it is known.
+        app: The app whose result backend is queried. Defaults to the current app.
+        parent: The result of the previous step of the workflow.
+        ignored: Whether the task stores no result.
+        sent: For internal use: the task has just been sent by this process.
+
+    Raises:
+        ValueError: `id` is neither a non-empty string nor a UUID.
     """
 
     __slots__ = ("__weakref__", "_app", "_final", "_ignored", "_name", "_sent", "destination", "id", "parent")
@@ -51,13 +63,13 @@ class AsyncResult(ResultLooks, Generic[R_co]):
                 raise ValueError(f"AsyncResult needs the id of a task, not {id!r}")
             id = str(id)  # noqa: A001 - as above
         if not id.isascii():
-            require_text("id", id)  # a store refuses it, and with it all that it is asked for in the same breath
+            require_text("id", id)  # a backend would reject it, and with it every id in the same request
         self.id = id
         self._app = app if backend is None else backend.app
         self._name = task_name
         self._ignored = ignored
         self._sent = sent
-        """Made by the send itself: the result is not there yet, most likely."""
+        """Whether the handle was created by sending the task, so that the result is unlikely to exist yet."""
         self._final: ResultMeta | None = None
         self.parent = parent
         self.destination: tuple[str | None, float | None] = (None, None)
@@ -65,7 +77,7 @@ class AsyncResult(ResultLooks, Generic[R_co]):
 
     @property
     def ignored(self) -> bool:
-        """True if the task keeps no result: then nothing is waited for."""
+        """Whether the task stores no result. If so, `get` returns None without waiting."""
         return self._ignored
 
     @ignored.setter
@@ -88,18 +100,31 @@ class AsyncResult(ResultLooks, Generic[R_co]):
         EXCEPTION_STATES: Any = states.EXCEPTION_STATES,  # noqa: N803 - Celery's public name
         PROPAGATE_STATES: Any = states.PROPAGATE_STATES,  # noqa: N803 - Celery's public name
     ) -> R_co:
-        """Wait for the task to end and return its result, or raise what it raised.
+        """Wait for the task to finish and return its result.
 
-        The exception is rebuilt from its record; the worker's traceback stands behind it as its cause. What is no
-        `Exception` (CancelledError, say) is the cause of a TaskError instead. With ``propagate=False`` it is returned. `callback` gets id and value, `on_message` each state on the
-        way as a mapping, `on_interval` is called about every `interval` seconds.
+        If the task failed, its exception is rebuilt from the stored record and raised, with the worker's traceback as
+        its cause. A BaseException that is not an `Exception`, such as CancelledError, is wrapped in a TaskError.
 
-        With `follow_parents`, a handle whose parents include a chord header raises the exception of the failed member
-        instead of the stored ChordError.
+        Args:
+            timeout: Seconds to wait, or None to wait indefinitely.
+            propagate: Raise the exception of a failed task. If false, return the exception.
+            interval: Approximate seconds between calls of `on_interval`.
+            no_ack: Ignored; accepted for compatibility with Celery.
+            follow_parents: Also raise if an earlier step of the workflow fails. After a failed chord header, raise the
+                exception of the failed member instead of the stored ChordError.
+            callback: Called with the task id and the value before the value is returned.
+            on_message: Called with a dictionary for each state that is received while waiting.
+            on_interval: Called without arguments while waiting.
+            disable_sync_subtasks: Refuse to wait inside a task, where waiting can deadlock.
+            EXCEPTION_STATES: Ignored; accepted for compatibility with Celery.
+            PROPAGATE_STATES: The states in which `propagate` raises.
 
-        Raises TimeoutError after `timeout` seconds (the task goes on; the message says why where that is known),
-        RuntimeError within a task if the end is not known
-        to this handle, and when the task lies in a batch that has not been sent.
+        Returns:
+            The return value of the task, or None if its result is ignored.
+
+        Raises:
+            TimeoutError: `timeout` has passed. The task is not cancelled. The message gives the cause if it is known.
+            RuntimeError: The call would wait inside a task, or the task is in a batch that has not been sent.
         """
         if self._ignored:
             return None  # type: ignore[return-value]
@@ -119,7 +144,7 @@ class AsyncResult(ResultLooks, Generic[R_co]):
             if header is not None:
                 header.explain(error, timeout)
             raise
-        value: R_co = self.value_of(meta) if type(meta.result) in MODELS_ARE else meta.result
+        value: R_co = self.value_of(meta) if type(meta.result) in ENCODED_MODEL_TYPES else meta.result
         if callback is not None:
             callback(self.id, value)
         return value
@@ -134,12 +159,24 @@ class AsyncResult(ResultLooks, Generic[R_co]):
         callback: Callable[[str, Any], object] | None = None,
         on_message: Callable[[Any], object] | None = None,
     ) -> R_co:
-        """`get` for coroutines: the loop goes on meanwhile. However many wait, one thread of the process waits for
-        all of them. ``await result`` is the same without options.
+        """Wait for the task like `get`, without blocking the event loop. ``await result`` does so with the defaults.
 
-        Cancelling it changes nothing about the task. Within a task it is allowed: no slot is occupied by waiting.
+        One thread per process serves all waiting coroutines. Cancelling the wait does not affect the task. Unlike
+        `get`, this is allowed inside a task, because the wait does not occupy a slot.
 
-        Raises what `get` raises.
+        Args:
+            timeout: Seconds to wait, or None to wait indefinitely.
+            propagate: Raise the exception of a failed task. If false, return the exception.
+            follow_parents: Also raise if an earlier step of the workflow fails.
+            callback: Called with the task id and the value before the value is returned.
+            on_message: Called with a dictionary for each state that is received while waiting.
+
+        Returns:
+            The return value of the task, or None if its result is ignored.
+
+        Raises:
+            TimeoutError: `timeout` has passed. The task is not cancelled.
+            RuntimeError: The task is in a batch that has not been sent.
         """
         if self._ignored:
             return None  # type: ignore[return-value]
@@ -158,7 +195,7 @@ class AsyncResult(ResultLooks, Generic[R_co]):
             if header is not None:
                 await header.aexplain(error, timeout)
             raise
-        value: R_co = self.value_of(meta) if type(meta.result) in MODELS_ARE else meta.result
+        value: R_co = self.value_of(meta) if type(meta.result) in ENCODED_MODEL_TYPES else meta.result
         if callback is not None:
             callback(self.id, value)
         return value
@@ -167,13 +204,20 @@ class AsyncResult(ResultLooks, Generic[R_co]):
         return self.aget().__await__()
 
     async def astates(self, timeout: float | None = None) -> AsyncIterator[StateChange]:
-        """``async for state, info in result.astates()``: the states of the task as they change, the last one too:
-        progress without polling. A failure is not raised, its exception is the info. Of changes that follow each other
-        at once some may be left out.
+        """Follow the task's progress without polling: ``async for state, info in result.astates()``.
 
-        Raises TimeoutError.
+        States that change in quick succession may be skipped. A failure is not raised; its exception is the `info`.
+
+        Args:
+            timeout: Seconds to wait in total, or None to wait indefinitely.
+
+        Yields:
+            A ``(state, info)`` pair for each state, including the final one.
+
+        Raises:
+            TimeoutError: The task has not finished within `timeout`.
         """
-        from celeriac.results.awaiting import StateChange, await_states  # brings asyncio
+        from celeriac.results.awaiting import StateChange, await_states  # imports asyncio
 
         known = self.known()
         if known is not None:
@@ -189,14 +233,22 @@ class AsyncResult(ResultLooks, Generic[R_co]):
         on_error: Callable[[BaseException], object] | None = None,
         weak: bool = False,
     ) -> None:
-        """Call `callback` with this handle when the task has ended, however it did; with `on_error`, that is called
-        with the exception of a task that failed instead.
+        """Register a callback for when the task finishes.
 
-        On a running loop the call comes on it, elsewhere on the thread that waits for results; it must not block. What
-        it raises is logged. With `weak` it is forgotten when nobody else holds it.
+        The callback runs on the running event loop if there is one, otherwise on the result listener thread. It must
+        not block. Exceptions that it raises are logged.
+
+        Args:
+            callback: Called with this result, whatever the outcome, unless `on_error` is called.
+            on_error: Called with the exception, instead of `callback`, if the task fails.
+            weak: Hold only weak references to the callbacks.
+
+        Raises:
+            TypeError: `callback` is not callable.
+            RuntimeError: The task is in a batch that has not been sent.
         """
         self.check_sent()
-        call_when_ended(self.app, (self,), Callbacks(self, callback, on_error, weak))
+        call_when_ended(self.app, (self,), ResultCallbacks(self, callback, on_error, weak))
 
     def _wait(
         self,
@@ -225,7 +277,7 @@ class AsyncResult(ResultLooks, Generic[R_co]):
     async def _await_end(
         self, timeout_s: float | None, on_message: Callable[[Any], object] | None, follows: bool
     ) -> ResultMeta:
-        from celeriac.results.awaiting import await_end  # brings asyncio
+        from celeriac.results.awaiting import await_end  # imports asyncio
 
         app = self._app or self.app
         self.check_sent()
@@ -242,7 +294,12 @@ class AsyncResult(ResultLooks, Generic[R_co]):
         return TimeoutError(f"no result of {shown} after {timeout_s} s; its state is {state}", diagnosis=diagnosis)
 
     def maybe_throw(self, propagate: bool = True, callback: Callable[[str, Any], object] | None = None) -> Any:
-        """The result as it is now, without waiting; raises the task's exception if it failed."""
+        """Return the current result without waiting, or raise the task's exception if it has failed.
+
+        Args:
+            propagate: Raise the exception of a failed task. If false, return the exception.
+            callback: Called with the task id and the value before the value is returned.
+        """
         meta = self._meta()
         if propagate:
             throw(meta, states.PROPAGATE_STATES)
@@ -254,19 +311,19 @@ class AsyncResult(ResultLooks, Generic[R_co]):
     maybe_reraise = maybe_throw
 
     def throw(self, exc: BaseException | None = None, tb: Any = None) -> None:
-        """Raise `exc`; without it, what the task has failed with, or nothing if it has not."""
+        """Raise `exc` if it is given; otherwise raise the task's exception if it has failed. `tb` is ignored."""
         if exc is not None:
             raise exc
         self.maybe_throw()
 
-    # acting
+    # forgetting and revoking
 
     def forget(self) -> None:
-        """Delete the record, and those of its parents. The ids are PENDING again."""
-        line, before = self._line()
-        for result in line:
-            result._final = None  # noqa: SLF001 - of this class
-        self.app.watcher.backend().forget([result.id for result in line])
+        """Delete the stored results of this task and its parents. Their state becomes PENDING again."""
+        lineage, before = self._lineage()
+        for result in lineage:
+            result._final = None  # noqa: SLF001 - same class
+        self.app.watcher.backend().forget([result.id for result in lineage])
         if before is not None:
             before.forget()
 
@@ -278,7 +335,15 @@ class AsyncResult(ResultLooks, Generic[R_co]):
         wait: bool = False,
         timeout: float | None = None,
     ) -> None:
-        """The task must not run: a waiting one becomes REVOKED. With `terminate` a running one is ended."""
+        """Revoke the task. A task that has not started does not run, and its state becomes REVOKED.
+
+        Args:
+            connection: Ignored; accepted for compatibility with Celery.
+            terminate: Also stop the task if it is already running.
+            signal: The name of the signal that `terminate` uses.
+            wait: Ignored; accepted for compatibility with Celery.
+            timeout: Ignored; accepted for compatibility with Celery.
+        """
         self.app.revoke(self.id, terminate=terminate, signal=signal)
 
     def revoke_by_stamped_headers(
@@ -290,44 +355,54 @@ class AsyncResult(ResultLooks, Generic[R_co]):
         wait: bool = False,
         timeout: float | None = None,
     ) -> None:
-        """All tasks with one of these stamps must not run: as `Control.revoke_by_stamped_headers`. It returns when all
-        nodes have confirmed, after `timeout` seconds at the latest (default: 1)."""
+        """Revoke all tasks that carry one of these stamps. See `Control.revoke_by_stamped_headers`.
+
+        The call returns when all workers have confirmed, or after `timeout` at the latest.
+
+        Args:
+            headers: The stamps, as names and values.
+            connection: Ignored; accepted for compatibility with Celery.
+            terminate: Also stop matching tasks that are already running.
+            signal: The name of the signal that `terminate` uses. Defaults to SIGTERM.
+            wait: Passed on as the `reply` option.
+            timeout: Seconds to wait for the workers. Defaults to 1.
+        """
         given: dict[str, Any] = {"reply": wait} if timeout is None else {"reply": wait, "timeout": timeout}
         self.app.control.revoke_by_stamped_headers(headers, terminate=terminate, signal=signal or "SIGTERM", **given)
 
-    def form(self, before: tuple[Any, Any] | None) -> tuple[Any, Any]:
-        """``((id, parent), None)``."""
+    def tuple_with_parent(self, before: tuple[Any, Any] | None) -> tuple[Any, Any]:
+        """Return ``((id, parent), None)``."""
         return (self.id, before), None
 
     def as_list(self) -> list[str]:
-        """The ids of this task and its parents."""
-        line, before = self._line()
-        return [*(result.id for result in line), *(() if before is None else before.as_list())]
+        """Return the ids of this task and its parents."""
+        lineage, before = self._lineage()
+        return [*(result.id for result in lineage), *(() if before is None else before.as_list())]
 
-    def _line(self) -> tuple[list[AsyncResult[Any]], ResultBase | None]:
-        """This task and the single tasks before it, the nearest first; and the group before those, if there is one."""
-        line: list[AsyncResult[Any]] = [self]
+    def _lineage(self) -> tuple[list[AsyncResult[Any]], ResultBase | None]:
+        """Return this result and its single-task parents, nearest first, and the group before them if there is one."""
+        lineage: list[AsyncResult[Any]] = [self]
         for parent in self.parents():
             if not isinstance(parent, AsyncResult):
-                return line, parent
-            line.append(parent)
-        return line, None
+                return lineage, parent
+            lineage.append(parent)
+        return lineage, None
 
     def leaves(self) -> list[AsyncResult[Any]]:
-        """This task alone."""
+        """Return a list that contains only this result."""
         return [self]
 
     def known(self) -> ResultMeta | None:
-        """How it ended, if that is known here without asking the backend."""
+        """Return the outcome if it is known without querying the result backend, else None."""
         return ResultMeta(task_id=self.id, status=states.SUCCESS) if self._ignored else self._final
 
-    def keep(self, meta: ResultMeta) -> None:
-        """Remember how it ended. A failure may be revived and become another result; a success stays."""
+    def cache_if_successful(self, meta: ResultMeta) -> None:
+        """Cache a successful outcome. A failure is not cached, because the task may be requeued and end differently."""
         if meta.status == states.SUCCESS:
             self._final = meta
 
-    def end_as(self, meta: ResultMeta) -> None:
-        """Remember how it ended, also a failure: this handle was given to somebody as one of an end."""
+    def cache_final(self, meta: ResultMeta) -> None:
+        """Cache any outcome, even a failure, because this result is being handed to user code as finished."""
         self._final = meta
 
     def _meta(self) -> ResultMeta:
@@ -335,11 +410,11 @@ class AsyncResult(ResultLooks, Generic[R_co]):
             return self._final
         record = self.app.watcher.read(self.id)
         meta = ResultMeta(task_id=self.id, status=states.PENDING) if record is None else self.app.decode_result(record)
-        self.keep(meta)
+        self.cache_if_successful(meta)
         return meta
 
     def _get_task_meta(self) -> dict[str, Any]:
-        """What is known now, as a mapping in Celery's form. It is private there, too; progress bars ask for it."""
+        """Return the current record in Celery's dictionary format. Private in Celery too, but progress bars use it."""
         return as_dict(self._meta())
 
     def __eq__(self, other: object) -> bool:
@@ -361,15 +436,15 @@ class AsyncResult(ResultLooks, Generic[R_co]):
     def __reduce__(self) -> tuple[Any, ...]:
         if self.parent is None:
             return (type(self), (self.id, None, self._name, None, None, self._ignored))
-        told: list[tuple[Any, ...]] = []
+        entries: list[tuple[Any, ...]] = []
         result: ResultBase | None = self
         while isinstance(result, AsyncResult) and type(result).__reduce__ is AsyncResult.__reduce__:
-            told.append((type(result), result.id, result._name, result._ignored))  # noqa: SLF001 - of this class
+            entries.append((type(result), result.id, result._name, result._ignored))  # noqa: SLF001 - same class
             result = result.parent
-        return (_unpickled, (told, result))
+        return (_unpickled, (entries, result))
 
 
-def _unpickled(line: list[tuple[Any, ...]], before: ResultBase | None) -> Any:
-    for cls, task_id, name, ignored in reversed(line):
+def _unpickled(lineage: list[tuple[Any, ...]], before: ResultBase | None) -> Any:
+    for cls, task_id, name, ignored in reversed(lineage):
         before = cls(task_id, None, name, None, before, ignored)
     return before

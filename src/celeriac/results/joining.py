@@ -1,4 +1,4 @@
-"""Waiting for a result inside a task: when it is allowed, and what it tells the pool."""
+"""Waiting for a result inside a task: the deadlock guard, and the notification of the task's pool."""
 
 from __future__ import annotations
 
@@ -11,16 +11,16 @@ from celeriac.model.context import get_worker_run
 _may_join: ContextVar[bool] = ContextVar("celeriac_may_join", default=False)
 
 E_WOULD_BLOCK = (
-    "Never call result.get() within a task: it may wait for a slot that it occupies itself. Let a retry or another "
-    "task go on with the result; if you are sure, use allow_join_result() or disable_sync_subtasks=False."
+    "Never call result.get() within a task: it can deadlock by waiting for the slot that it occupies. Use a retry or "
+    "another task to process the result; to wait anyway, use allow_join_result() or disable_sync_subtasks=False."
 )
 
-_NOTHING_TO_TELL: AbstractContextManager[None] = nullcontext()
+_NO_OP_CONTEXT: AbstractContextManager[None] = nullcontext()
 
 
 @contextmanager
 def allow_join_result() -> Iterator[None]:
-    """Inside, waiting for results within a task is allowed."""
+    """Allow a task to wait for results inside the ``with`` block."""
     token = _may_join.set(True)
     try:
         yield
@@ -30,7 +30,7 @@ def allow_join_result() -> Iterator[None]:
 
 @contextmanager
 def denied_join_result() -> Iterator[None]:
-    """Inside, waiting for results within a task is refused, also where it was allowed."""
+    """Forbid a task to wait for results inside the ``with`` block, even within `allow_join_result`."""
     token = _may_join.set(False)
     try:
         yield
@@ -39,14 +39,19 @@ def denied_join_result() -> Iterator[None]:
 
 
 def assert_will_not_block() -> None:
-    """Raise RuntimeError if the caller is inside a task and may not wait."""
+    """Raise RuntimeError if the caller is inside a task and is not allowed to wait for results."""
     if not _may_join.get() and get_worker_run() is not None:
         raise RuntimeError(E_WOULD_BLOCK)
 
 
 def waiting() -> AbstractContextManager[None]:
-    """To be entered around a wait that is not answered at once: inside a task, its pool learns that the task's slot is
-    free for others meanwhile. Raises RuntimeError where nobody else could run what is waited for."""
+    """Return a context manager to enter around a wait that does not finish immediately.
+
+    Inside a task, it notifies the pool that the task's slot is available to other tasks for the duration.
+
+    Raises:
+        RuntimeError: No other slot could run the awaited task.
+    """
     run = get_worker_run()
     enter = None if run is None else getattr(run, "waiting", None)
-    return _NOTHING_TO_TELL if enter is None else enter()
+    return _NO_OP_CONTEXT if enter is None else enter()

@@ -1,4 +1,4 @@
-"""`ResultSet` and `GroupResult`: handles of many results at once."""
+"""The `ResultSet` class: a handle to the results of several tasks."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from celeriac.model.context import get_current_run
 from celeriac.model.errors import ChordError, TimeoutError  # noqa: A004 - Celery's public name
 from celeriac.model.message import Record
 from celeriac.results.base import ResultBase
-from celeriac.results.callbacks import Callbacks, call_when_ended
+from celeriac.results.callbacks import ResultCallbacks, call_when_ended
 from celeriac.results.chord_errors import watch_header
 from celeriac.results.ends import as_dict, throw
 from celeriac.results.handle import AsyncResult, R_co
 from celeriac.results.joining import assert_will_not_block
-from celeriac.results.waits import Waited, wait_for_ends
+from celeriac.results.waits import PendingResults, wait_for_ends
 from celeriac.wire.records import ResultMeta
 
 if TYPE_CHECKING:
@@ -25,7 +25,13 @@ if TYPE_CHECKING:
 
 
 class ResultSet(ResultBase, Generic[R_co]):
-    """Several results, in an order; each is there once."""
+    """An ordered collection of results, without duplicates.
+
+    Args:
+        results: The members.
+        app: The app whose result backend is queried. Defaults to the app of the members.
+        ready_barrier: Ignored; accepted for compatibility with Celery.
+    """
 
     __slots__ = ("__weakref__", "_app", "parent", "results")
 
@@ -44,12 +50,19 @@ class ResultSet(ResultBase, Generic[R_co]):
     # members
 
     def add(self, result: ResultBase) -> None:
-        """Add a member, unless it is one."""
+        """Add a result, unless it is already a member."""
         if result not in self.results:
             self.results.append(result)
 
     def remove(self, result: ResultBase | str) -> None:
-        """Remove a member, given as handle or id. Raises KeyError if it is none."""
+        """Remove a member.
+
+        Args:
+            result: The result or its id.
+
+        Raises:
+            KeyError: The result is not a member.
+        """
         handle = AsyncResult[Any](result, app=self._app) if isinstance(result, str) else result
         try:
             self.results.remove(handle)
@@ -57,13 +70,13 @@ class ResultSet(ResultBase, Generic[R_co]):
             raise KeyError(result) from None
 
     def discard(self, result: ResultBase | str) -> None:
-        """Remove a member if it is one."""
+        """Remove a result, given as an object or an id, if it is a member."""
         handle = AsyncResult[Any](result, app=self._app) if isinstance(result, str) else result
         if handle in self.results:
             self.results.remove(handle)
 
     def update(self, results: Iterable[ResultBase]) -> None:
-        """Add those that are no members yet."""
+        """Add the results that are not members yet."""
         known = {id(result) for result in self.results}
         seen = set(self.results)
         for result in results:
@@ -72,7 +85,7 @@ class ResultSet(ResultBase, Generic[R_co]):
                 self.results.append(result)
 
     def clear(self) -> None:
-        """Remove all."""
+        """Remove all members."""
         self.results.clear()
 
     def __iter__(self) -> Iterator[AsyncResult[R_co]]:
@@ -86,34 +99,34 @@ class ResultSet(ResultBase, Generic[R_co]):
 
     @property
     def children(self) -> Sequence[ResultBase]:
-        """The members."""
+        """The members of the set."""
         return self.results
 
-    # looking
+    # current state
 
     @property
     def app(self) -> Celeriac:
-        """The app whose backend is asked."""
+        """The app whose result backend is queried."""
         if self._app is not None:
             return self._app
         return next((leaf.app for leaf in self.leaves()), None) or get_current_app()
 
     @property
     def backend(self) -> Any:
-        """That app's `backend`."""
+        """The result backend of the app, `app.backend`."""
         return self.app.backend
 
     supports_native_join = True
 
     def leaves(self) -> list[AsyncResult[Any]]:
-        """The single tasks: members, and members of members."""
+        """Return the single-task results, including those of nested sets."""
         found: list[AsyncResult[Any]] = []
         for member in self.results:
             found += cast("Sequence[AsyncResult[Any]]", member.leaves())
         return found
 
-    def _known_now(self) -> tuple[list[AsyncResult[Any]], list[ResultMeta | Record | None]]:
-        """All single tasks, and what is known of each now; the backend is asked once."""
+    def _read_current(self) -> tuple[list[AsyncResult[Any]], list[ResultMeta | Record | None]]:
+        """Return the single-task results and the cached outcome or current record of each, with one backend read."""
         leaves = self.leaves()
         found: list[ResultMeta | Record | None] = [leaf.known() for leaf in leaves]
         missing = [index for index, meta in enumerate(found) if meta is None]
@@ -124,36 +137,41 @@ class ResultSet(ResultBase, Generic[R_co]):
         return leaves, found
 
     def _states(self) -> list[str]:
-        """The states of all single tasks now."""
+        """Return the current state of every task."""
         return [
             states.PENDING if known is None else known.status if isinstance(known, ResultMeta) else known.state
-            for known in self._known_now()[1]
+            for known in self._read_current()[1]
         ]
 
     def ready(self) -> bool:
-        """True if all have ended."""
+        """Return True if all tasks have finished, successfully or not."""
         return all(state in states.READY_STATES for state in self._states())
 
     def successful(self) -> bool:
-        """True if all have returned."""
+        """Return True if all tasks have succeeded."""
         return all(state == states.SUCCESS for state in self._states())
 
     def failed(self) -> bool:
-        """True if one has raised."""
+        """Return True if any task has failed."""
         return any(state == states.FAILURE for state in self._states())
 
     def waiting(self) -> bool:
-        """True if one has not ended."""
+        """Return True if any task has not finished."""
         return any(state not in states.READY_STATES for state in self._states())
 
     def completed_count(self) -> int:
-        """How many have returned."""
+        """Return the number of tasks that have succeeded."""
         return sum(state == states.SUCCESS for state in self._states())
 
     def maybe_throw(self, propagate: bool = True, callback: Callable[[str, Any], object] | None = None) -> None:
-        """Raise what the first member that failed has raised; nothing if none has, so far."""
+        """Raise the exception of the first member that has failed so far, if any. Does not wait.
+
+        Args:
+            propagate: If false, raise nothing.
+            callback: Called with the id and current value of each task.
+        """
         app = self.app
-        for leaf, known in zip(*self._known_now(), strict=True):
+        for leaf, known in zip(*self._read_current(), strict=True):
             if known is None:
                 meta = ResultMeta(task_id=leaf.id, status=states.PENDING)
             else:
@@ -179,11 +197,25 @@ class ResultSet(ResultBase, Generic[R_co]):
         on_interval: Callable[[], object] | None = None,
         disable_sync_subtasks: bool = True,
     ) -> list[R_co]:
-        """Wait for all and return their results in the order of the members. As soon as one fails, or with
-        `follow_parents` a task before them, its exception is raised; with ``propagate=False`` exceptions stand in the
-        list.
+        """Wait for all tasks to finish and return their results.
 
-        Raises TimeoutError, RuntimeError as `AsyncResult.get` does.
+        Args:
+            timeout: Seconds to wait in total, or None to wait indefinitely.
+            propagate: Raise the exception of a task as soon as it fails. If false, exceptions are returned in the list.
+            interval: Approximate seconds between calls of `on_interval`.
+            no_ack: Ignored; accepted for compatibility with Celery.
+            follow_parents: Also raise if an earlier step of the workflow fails.
+            callback: Called with the id and value of each task as it finishes.
+            on_message: Called with a dictionary for each state that is received while waiting.
+            on_interval: Called without arguments while waiting.
+            disable_sync_subtasks: Refuse to wait inside a task, where waiting can deadlock.
+
+        Returns:
+            The values in member order. A nested set gives a nested list.
+
+        Raises:
+            TimeoutError: `timeout` has passed. The tasks are not cancelled.
+            RuntimeError: The call was made inside a task, or a task is in a batch that has not been sent.
         """
         if disable_sync_subtasks and get_current_run() is not None:
             assert_will_not_block()
@@ -193,7 +225,9 @@ class ResultSet(ResultBase, Generic[R_co]):
         if header is not None:
             on_interval = header.polling(on_interval)
         try:
-            with closing(self._ends(timeout, interval, on_message, on_interval, whole=True, followed=followed)) as ends:
+            with closing(
+                self._ends(timeout, interval, on_message, on_interval, single_wait=True, followed=followed)
+            ) as ends:
                 for leaf, meta in ends:
                     if propagate:
                         throw(meta)
@@ -220,8 +254,19 @@ class ResultSet(ResultBase, Generic[R_co]):
         return found
 
     def iterate(self, timeout: float | None = None, propagate: bool = True, interval: float = 0.5) -> Iterator[Any]:
-        """The results of the tasks, as they end. What a failed one raised is raised, or with ``propagate=False``
-        given."""
+        """Iterate over the values of the tasks in the order in which they finish.
+
+        Args:
+            timeout: Seconds to wait in total, or None to wait indefinitely.
+            propagate: Raise the exception of a failed task. If false, yield the exception.
+            interval: As for `get`.
+
+        Yields:
+            The value of each task.
+
+        Raises:
+            TimeoutError: `timeout` has passed.
+        """
         for leaf, meta in self._ends(timeout, interval, None, None):
             if propagate:
                 throw(meta)
@@ -235,7 +280,14 @@ class ResultSet(ResultBase, Generic[R_co]):
         on_message: Callable[[Any], object] | None = None,
         on_interval: Callable[[], object] | None = None,
     ) -> Iterator[tuple[str, dict[str, Any]]]:
-        """``(id, record as a mapping)`` of each task, as they end. Nothing is raised for one that failed."""
+        """Iterate over the records of the tasks in the order in which they finish. The arguments are as for `get`.
+
+        Yields:
+            ``(id, record)`` pairs, where the record is a dictionary. A failed task is yielded, not raised.
+
+        Raises:
+            TimeoutError: `timeout` has passed.
+        """
         for leaf, meta in self._ends(timeout, interval, on_message, on_interval):
             yield leaf.id, as_dict(meta)
 
@@ -246,20 +298,20 @@ class ResultSet(ResultBase, Generic[R_co]):
         on_message: Callable[[Any], object] | None,
         on_interval: Callable[[], object] | None,
         *,
-        whole: bool = False,
+        single_wait: bool = False,
         followed: Sequence[str] = (),
     ) -> Generator[tuple[AsyncResult[Any], ResultMeta], None, None]:
-        """Each single task with how it ended, as they end."""
-        known, waited = self._sorted()
+        """Yield each single-task result with its outcome, as the tasks finish."""
+        known, waited = self._split_cached()
         yield from known
-        wanted = Waited(tuple(waited), followed, whole)
+        wanted = PendingResults(tuple(waited), followed, single_wait)
         for task_id, meta in wait_for_ends(self.app, wanted, timeout_s, on_message, on_interval, interval_s):
             for leaf in waited[task_id]:
-                leaf.keep(meta)
+                leaf.cache_if_successful(meta)
                 yield leaf, meta
 
-    def _sorted(self) -> tuple[list[tuple[AsyncResult[Any], ResultMeta]], dict[str, list[AsyncResult[Any]]]]:
-        """The tasks of which it is known how they ended, and the others by id."""
+    def _split_cached(self) -> tuple[list[tuple[AsyncResult[Any], ResultMeta]], dict[str, list[AsyncResult[Any]]]]:
+        """Return the results that have a cached outcome, and the remaining results by id."""
         known: list[tuple[AsyncResult[Any], ResultMeta]] = []
         waited: dict[str, list[AsyncResult[Any]]] = {}
         self.check_sent()
@@ -279,7 +331,22 @@ class ResultSet(ResultBase, Generic[R_co]):
         callback: Callable[[str, Any], object] | None = None,
         on_message: Callable[[Any], object] | None = None,
     ) -> list[R_co]:
-        """`get` for coroutines: the loop goes on meanwhile. ``await results`` is the same without options."""
+        """Wait for all tasks like `get`, without blocking the event loop. ``await results`` does so with the defaults.
+
+        Args:
+            timeout: Seconds to wait in total, or None to wait indefinitely.
+            propagate: Raise the exception of a task as soon as it fails. If false, exceptions are returned in the list.
+            follow_parents: Also raise if an earlier step of the workflow fails.
+            callback: Called with the id and value of each task as it finishes.
+            on_message: Called with a dictionary for each state that is received while waiting.
+
+        Returns:
+            The values in member order.
+
+        Raises:
+            TimeoutError: `timeout` has passed. The tasks are not cancelled.
+            RuntimeError: A task is in a batch that has not been sent.
+        """
         follows = follow_parents and propagate
         header = watch_header(self) if follows else None
         joining = self._ajoin(timeout, propagate, self.unfinished_before() if follows else (), callback, on_message)
@@ -300,11 +367,11 @@ class ResultSet(ResultBase, Generic[R_co]):
         on_message: Callable[[Any], object] | None,
     ) -> list[R_co]:
         values: dict[str, Any] = {}
-        async with aclosing(self._await_ends(timeout, on_message, whole=True, followed=followed)) as ends:
+        async with aclosing(self._await_ends(timeout, on_message, single_wait=True, followed=followed)) as ends:
             async for leaf, meta in ends:
                 if propagate:
                     throw(meta)
-                leaf.keep(meta)
+                leaf.cache_if_successful(meta)
                 value = values[leaf.id] = leaf.value_of(meta)
                 if callback is not None:
                     callback(leaf.id, value)
@@ -314,10 +381,10 @@ class ResultSet(ResultBase, Generic[R_co]):
         return self.aget().__await__()
 
     async def __aiter__(self) -> AsyncIterator[AsyncResult[R_co]]:
-        """The single tasks, as they end: what each has come to is known then."""
+        """Yield the single-task results as they finish, each with its outcome cached."""
         async with aclosing(self._await_ends(None, None)) as ends:
             async for leaf, meta in ends:
-                leaf.end_as(meta)
+                leaf.cache_final(meta)
                 yield leaf
 
     async def _await_ends(
@@ -325,15 +392,15 @@ class ResultSet(ResultBase, Generic[R_co]):
         timeout_s: float | None,
         on_message: Callable[[Any], object] | None,
         *,
-        whole: bool = False,
+        single_wait: bool = False,
         followed: Sequence[str] = (),
     ) -> AsyncGenerator[tuple[AsyncResult[Any], ResultMeta], None]:
-        from celeriac.results.awaiting import await_ends  # brings asyncio
+        from celeriac.results.awaiting import await_ends  # imports asyncio
 
-        known, waited = self._sorted()
+        known, waited = self._split_cached()
         for leaf, meta in known:
             yield leaf, meta
-        wanted = Waited(tuple(waited), followed, whole)
+        wanted = PendingResults(tuple(waited), followed, single_wait)
         async with aclosing(await_ends(self.app, wanted, timeout_s, on_message)) as ends:
             async for task_id, meta in ends:
                 for leaf in waited[task_id]:
@@ -345,16 +412,21 @@ class ResultSet(ResultBase, Generic[R_co]):
         on_error: Callable[[BaseException], object] | None = None,
         weak: bool = False,
     ) -> None:
-        """Call `callback` with this set when all have ended; with `on_error`, that is called with what the first of
-        those that failed has raised instead. Where: as `AsyncResult.then`."""
+        """Register a callback for when all tasks have finished. See `AsyncResult.then` for where it runs.
+
+        Args:
+            callback: Called with this set, whatever the outcomes, unless `on_error` is called.
+            on_error: Called with the exception of the first failed member, instead of `callback`, if any failed.
+            weak: Hold only weak references to the callbacks.
+        """
         leaves = self.leaves()
         self.check_sent()
-        call_when_ended(self.app, leaves, Callbacks(self, callback, on_error, weak))
+        call_when_ended(self.app, leaves, ResultCallbacks(self, callback, on_error, weak))
 
-    # acting
+    # forgetting and revoking
 
     def forget(self) -> None:
-        """Delete the records of all members."""
+        """Delete the stored results of all members."""
         for member in self.results:
             member.forget()
 
@@ -366,15 +438,15 @@ class ResultSet(ResultBase, Generic[R_co]):
         wait: bool = False,
         timeout: float | None = None,
     ) -> None:
-        """None of them must run; one order for all."""
+        """Revoke all tasks in the set with a single request. The arguments are as for `AsyncResult.revoke`."""
         self.app.revoke([leaf.id for leaf in self.leaves()], terminate=terminate, signal=signal)
 
     def as_list(self) -> list[str]:
-        """The ids of all members."""
+        """Return the ids of all members and their parents."""
         return [task_id for member in self.results for task_id in member.as_list()]
 
-    def form(self, before: tuple[Any, Any] | None) -> tuple[Any, Any]:
-        """``((None, parent), members)``."""
+    def tuple_with_parent(self, before: tuple[Any, Any] | None) -> tuple[Any, Any]:
+        """Return ``((None, parent), members)``."""
         return (None, before), [member.as_tuple() for member in self.results]
 
     def __eq__(self, other: object) -> bool:

@@ -1,6 +1,7 @@
-"""`app.backend`: results by the ids of their tasks, under the names that programs for Celery use.
+"""The object behind `app.backend`: access to results by task id, with Celery's method names.
 
-What keeps them only writes, reads and forgets records (`model.ports.Backend`). The rest is here, once for all of them.
+Backend adapters only write, read and delete records (`celeriac.model.ports.Backend`). The rest of Celery's backend API
+is implemented here, once for all of them.
 """
 
 # An app and its results know each other's types; at run time the imports go one way.
@@ -28,66 +29,86 @@ if TYPE_CHECKING:
 
 
 class ResultStore(MissingAttributeHints):
-    """The results of one app. Nothing is cached, and nothing is opened before it is needed.
+    """The result backend of an app, available as `app.backend`.
 
-    All that reads or writes raises BackendUnavailable while the store is away. Where results are disabled, writing does nothing
-    and reading raises NotImplementedError.
+    It caches nothing and connects on first use. Methods that read or write raise BackendUnavailable while the backend
+    is unreachable. If results are disabled, writing does nothing and reading raises NotImplementedError.
     """
 
     instead: ClassVar[Mapping[str, str]] = {
         **dict.fromkeys(
             ("apply_chord", "on_chord_part_return", "set_chord_size", "add_to_chord", "on_task_call"),
-            "workers count the parts of chords as they end; send a chord(), and enlarge it with task.add_to_chord()",
+            "workers count chord header tasks as they finish; send a chord(), and add tasks to it with task.add_to_chord()",
         ),
-        **dict.fromkeys(("client", "get", "set", "delete"), "make a client of your own for keys of your own"),
+        **dict.fromkeys(("client", "get", "set", "delete"), "create your own client to read and write your own keys"),
     }
 
     def __init__(self, app: Celeriac) -> None:
         self.app = app
 
     def as_uri(self, include_password: bool = False) -> str:
-        """Its address, without the password unless that is asked for."""
+        """Return the URL of the backend, with the password masked unless `include_password` is true."""
         address = str(backend_url(self.app.conf)) if self.app.watcher.keeps_results() else "disabled://"
         return address if include_password else mask_url(address)
 
     def ensure_chords_allowed(self) -> None:
-        """Raise NotImplementedError, naming the setting, if it cannot count the parts of chords."""
+        """Raise NotImplementedError, naming the setting to change, if the backend does not support chords."""
         self.app.watcher.joins()
 
     # reading
 
     def get_task_meta(self, task_id: str, cache: bool = True) -> dict[str, Any]:
-        """The record of a task: ``status``, ``result``, ``traceback``, ``children``, ``date_done``, ... An unknown one is
-        PENDING."""
+        """Return the stored record of a task.
+
+        Args:
+            task_id: The id of the task.
+            cache: Ignored; accepted for compatibility with Celery.
+
+        Returns:
+            A dictionary with ``status``, ``result``, ``traceback``, ``children``, ``date_done`` and other keys. The
+                status of an unknown task is PENDING.
+        """
         return as_dict(self._meta(task_id))
 
     def get_state(self, task_id: str) -> str:
-        """Its state now."""
+        """Return the current state of a task. An unknown task is PENDING."""
         return self._meta(task_id).status
 
     get_status = get_state
 
     def get_result(self, task_id: str) -> Any:
-        """What it returned or raised, or the data of the state it is in."""
+        """Return the return value or exception of a task, or the metadata of its current state."""
         return self._meta(task_id).result
 
     def get_traceback(self, task_id: str) -> str | None:
-        """The worker's traceback as text, if something was raised."""
+        """Return the worker's traceback as text, or None if the task has not raised."""
         return self._meta(task_id).traceback
 
     def get_children(self, task_id: str) -> Sequence[Any] | None:
-        """What it has sent, each as `result_from_tuple` takes it."""
+        """Return the results of the tasks that a task sent, as tuples for `result_from_tuple`."""
         return self._meta(task_id).children
 
     def get_many(
         self, task_ids: Iterable[str], timeout: float | None = None, **options: Any
     ) -> Iterator[tuple[str, dict[str, Any]]]:
-        """``(id, record)`` of each task as it ends; options as for `ResultSet.iter_native`. Raises TimeoutError after `timeout`
-        seconds."""
+        """Wait for several tasks.
+
+        Args:
+            task_ids: The ids of the tasks.
+            timeout: Seconds to wait in total, or None to wait indefinitely.
+            **options: Passed to `ResultSet.iter_native`.
+
+        Returns:
+            An iterator of ``(id, record)`` pairs in the order in which the tasks finish. Records are as for
+                `get_task_meta`.
+
+        Raises:
+            TimeoutError: `timeout` passed during iteration.
+        """
         return self.app.ResultSet(map(self.app.AsyncResult, task_ids)).iter_native(timeout, **options)
 
     def wait_for(self, task_id: str, timeout: float | None = None, **options: Any) -> dict[str, Any]:
-        """The record of one task when it has ended, however it did; as `get_many`."""
+        """Wait for one task and return its record, even if it failed. Arguments and errors are as for `get_many`."""
         return dict(self.get_many([task_id], timeout, **options))[task_id]
 
     def _meta(self, task_id: str) -> ResultMeta:
@@ -98,21 +119,32 @@ class ResultStore(MissingAttributeHints):
     def store_result(
         self, task_id: str, result: Any, state: str, traceback: str | None = None, request: Context | None = None
     ) -> Any:
-        """Record a state with its data, or its exception, and return that. Who waits is told; a SUCCESS is never replaced.
+        """Store the state of a task and notify waiting clients. A stored SUCCESS is never replaced.
 
-        With the task's `request` the record names group and parent, and finds its way with ``rpc://``. Raises EncodeError.
+        Args:
+            task_id: The id of the task.
+            result: The return value, exception or metadata that belongs to the state.
+            state: The state, such as ``SUCCESS`` or a custom one.
+            traceback: The traceback as text.
+            request: The task's request. It supplies the group and parent ids, and the reply queue for ``rpc://``.
+
+        Returns:
+            `result`, unchanged.
+
+        Raises:
+            EncodeError: `result` cannot be serialized.
         """
         write_state(self.app, task_id, state, result, request, traceback)
         return result
 
     def mark_as_started(self, task_id: str, **meta: Any) -> None:
-        """Record STARTED."""
+        """Store the state STARTED, with `meta` as its metadata."""
         self.store_result(task_id, meta, states.STARTED)
 
     def mark_as_retry(
         self, task_id: str, exc: BaseException, traceback: str | None = None, request: Context | None = None
     ) -> None:
-        """Record RETRY, and why. Nothing is sent again by that."""
+        """Store the state RETRY, with `exc` as its cause. This does not send the task again."""
         self.store_result(task_id, exc, states.RETRY, traceback, request)
 
     def mark_as_done(
@@ -123,7 +155,18 @@ class ResultStore(MissingAttributeHints):
         store_result: bool = True,
         state: str = states.SUCCESS,
     ) -> None:
-        """Record a result. Workflows go on from the end of a run alone: a `request` that is part of one is warned of."""
+        """Store the return value of a task.
+
+        This does not continue the task's workflow, which advances only when the task itself finishes. A NoEffectWarning
+        is issued if `request` has a chord, a chain or error callbacks.
+
+        Args:
+            task_id: The id of the task.
+            result: The return value.
+            request: The task's request, as for `store_result`.
+            store_result: If false, store nothing.
+            state: The state to store.
+        """
         _warn_of_workflow(request)
         if store_result:
             self.store_result(task_id, result, state, request=request)
@@ -138,7 +181,17 @@ class ResultStore(MissingAttributeHints):
         call_errbacks: bool = True,
         state: str = states.FAILURE,
     ) -> None:
-        """Record an exception. No error callback is called, see `mark_as_done`."""
+        """Store the exception of a task. Like `mark_as_done`, this does not continue the task's workflow.
+
+        Args:
+            task_id: The id of the task.
+            exc: The exception.
+            traceback: The traceback as text.
+            request: The task's request, as for `store_result`.
+            store_result: If false, store nothing.
+            call_errbacks: Ignored. Error callbacks are never called.
+            state: The state to store.
+        """
         _warn_of_workflow(request)
         if store_result:
             self.store_result(task_id, exc, state, traceback, request)
@@ -151,39 +204,47 @@ class ResultStore(MissingAttributeHints):
         store_result: bool = True,
         state: str = states.REVOKED,
     ) -> None:
-        """Record REVOKED, as `mark_as_done` does a result. To keep the task from running, use `AsyncResult.revoke`."""
+        """Store the state REVOKED. This does not keep the task from running; use `AsyncResult.revoke` for that.
+
+        Args:
+            task_id: The id of the task.
+            reason: The message of the stored TaskRevokedError.
+            request: The task's request, as for `mark_as_done`.
+            store_result: If false, store nothing.
+            state: The state to store.
+        """
         _warn_of_workflow(request)
         if store_result:
             self.store_result(task_id, TaskRevokedError(reason), state, request=request)
 
     def forget(self, task_id: str) -> None:
-        """Delete the record: the id is PENDING again."""
+        """Delete the stored result of a task. Its state becomes PENDING again."""
         self.app.AsyncResult(task_id).forget()
 
     # groups
 
     def save_group(self, group_id: str, result: GroupResult[Any]) -> GroupResult[Any]:
-        """Keep the members of `result` under this id; as `GroupResult.save`."""
+        """Store the members of `result` under `group_id`, and return `result`. See `GroupResult.save`."""
         self.app.GroupResult(group_id, result.results, result.parent).save()
         return result
 
     def restore_group(self, group_id: str, cache: bool = True) -> GroupResult[Any] | None:
-        """The group that was saved under this id; None if there is none."""
+        """Return the group that was saved under this id, or None. `cache` is ignored."""
         return self.app.GroupResult.restore(group_id)
 
     def delete_group(self, group_id: str) -> None:
-        """Undo `save_group`; the results stay."""
+        """Delete a saved group, but not the results of its members."""
         self.app.GroupResult(group_id).delete()
 
-    # what is so without being asked for
+    # no-ops for compatibility with Celery
 
     def cleanup(self) -> None:
-        """Nothing is left to do: results go by themselves when `result_expires` is over."""
+        """Do nothing, because results expire by themselves after `result_expires`."""
 
     process_cleanup = cleanup
 
     def reload_task_result(self, task_id: str) -> None:
-        """Nothing is left to do: each look asks the store."""
+        """Do nothing, because results are not cached."""
 
     reload_group_result = reload_task_result
 
@@ -192,14 +253,14 @@ class ResultStore(MissingAttributeHints):
 
 
 class DisabledBackend(ResultStore):
-    """That of an app which keeps no results; programs tell it by its class."""
+    """The `app.backend` of an app that stores no results. Programs detect this case with `isinstance`."""
 
 
 def _warn_of_workflow(request: Context | None) -> None:
     if request is not None and (request.chord or request.chain or request.errbacks):
         warnings.warn(
-            f"marking task {request.id} by hand writes its record alone: its chord, chain and error callbacks follow from "
-            "what the task itself returns or raises",
+            f"marking task {request.id} manually only stores its result: its chord, chain and error callbacks run only "
+            "when the task itself returns or raises",
             NoEffectWarning,
             stacklevel=3,
         )

@@ -1,4 +1,4 @@
-"""Walking from a result to what followed from it."""
+"""Traversal of a result and its descendants."""
 
 from __future__ import annotations
 
@@ -12,16 +12,21 @@ from celeriac.results.base import ResultBase
 
 
 class ResultTree(ResultBase):
-    """A result from which others followed: the tasks that a task sent, the steps after a step of a chain."""
+    """The methods of a result that traverse its descendants: the tasks it sent and the later steps of its chain."""
 
     __slots__ = ()
 
     def iterdeps(self, intermediate: bool = False) -> Iterator[tuple[ResultBase | None, ResultBase]]:
-        """``(parent, result)`` of this result and all that followed, level by level. What follows from itself, as odd
-        records have it, is gone into once.
+        """Iterate over this result and its descendants, breadth first. Each result is expanded once, even in a cycle.
 
-        Raises IncompleteStream at one that has not ended; with `intermediate` it is given, and what is behind it is
-        left out.
+        Args:
+            intermediate: Skip the descendants of an unfinished result instead of raising.
+
+        Yields:
+            ``(parent, result)`` pairs. The parent of this result is None.
+
+        Raises:
+            IncompleteStream: A result has not finished and `intermediate` is false.
         """
         queue: deque[tuple[ResultBase | None, ResultBase]] = deque([(None, self)])
         known: set[ResultBase] = set()
@@ -34,38 +39,57 @@ class ResultTree(ResultBase):
             if result.ready():
                 queue.extend((result, child) for child in result.children or ())
             elif not intermediate:
-                raise IncompleteStream(f"{result} has not ended, so what follows from it is not known; wait for it")
+                raise IncompleteStream(
+                    f"{result} has not finished, so its children are not known yet; wait for it first"
+                )
 
     def collect(self, intermediate: bool = False, **kwargs: Any) -> Iterator[tuple[ResultBase, Any]]:
-        """``(result, value)`` of this result and all that followed, each waited for; `kwargs` are those of `get`.
+        """Wait for this result and each of its descendants in turn.
 
-        Raises IncompleteStream as `iterdeps` does.
+        Args:
+            intermediate: Skip the descendants of an unfinished result instead of raising.
+            **kwargs: Passed to `get`.
+
+        Yields:
+            ``(result, value)`` pairs, breadth first.
+
+        Raises:
+            IncompleteStream: A result has not finished and `intermediate` is false.
         """
         for _, result in self.iterdeps(intermediate=intermediate):
             yield result, result.get(**kwargs)
 
     def get_leaf(self) -> Any:
-        """The value of the last of all that followed."""
+        """Wait for this result and all its descendants, and return the value of the last one."""
         value: Any = None
         for _, result in self.iterdeps():
             value = result.get()
         return value
 
     def build_graph(self, intermediate: bool = False, formatter: Callable[[Any], str] | None = None) -> ResultGraph:
-        """What followed from what."""
+        """Return the graph of this result and its descendants.
+
+        Args:
+            intermediate: Skip the descendants of an unfinished result instead of raising.
+            formatter: Returns the label of a result. Defaults to its id.
+
+        Raises:
+            IncompleteStream: A result has not finished and `intermediate` is false.
+        """
         return ResultGraph(self.iterdeps(intermediate=intermediate), formatter)
 
     @property
     def graph(self) -> ResultGraph:
-        """What followed from what. Raises IncompleteStream if a result has not ended."""
+        """The graph of this result and its descendants. Raises IncompleteStream if one of them has not finished."""
         return self.build_graph()
 
 
 class ResultGraph:
-    """Results, and from which each followed.
+    """A graph of results, with an edge from each result to its children.
 
-    :param steps: pairs of parent and result
-    :param formatter: what a result is called; default: its id
+    Args:
+        steps: ``(parent, result)`` pairs.
+        formatter: Returns the label of a result. Defaults to its id.
     """
 
     def __init__(
@@ -73,25 +97,25 @@ class ResultGraph:
     ) -> None:
         self._name = formatter or str
         self.adjacent: dict[ResultBase, list[ResultBase]] = {}
-        """Of each result those that followed from it."""
+        """The children of each result."""
         for parent, result in steps:
             self.adjacent.setdefault(result, [])
             if parent is not None:
                 self.adjacent.setdefault(parent, []).append(result)
 
     def edges(self) -> Iterator[tuple[ResultBase, ResultBase]]:
-        """``(parent, result)`` of each that has a parent."""
+        """Return an iterator over the ``(parent, result)`` edges."""
         return ((parent, result) for parent, followers in self.adjacent.items() for result in followers)
 
     def drawing(self, formatter: Callable[[Any], str] | None = None) -> Drawing:
-        """A picture of it: ``print(result.graph.drawing().mermaid())``."""
+        """Return a drawing of the graph: ``print(result.graph.drawing().mermaid())``."""
         name = formatter or self._name
         numbers = {result: number for number, result in enumerate(self.adjacent)}
         arrows = [Arrow(numbers[parent], numbers[result]) for parent, result in self.edges()]
         return Drawing([name(result) for result in self.adjacent], arrows)
 
     def to_dot(self, fh: TextIO, formatter: Callable[[Any], str] | None = None) -> None:
-        """Write it in the language of Graphviz."""
+        """Write the graph to the file `fh` in the Graphviz DOT language."""
         fh.write(self.drawing(formatter).dot() + "\n")
 
     def __iter__(self) -> Iterator[ResultBase]:

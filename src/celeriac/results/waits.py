@@ -1,4 +1,4 @@
-"""Waiting for results in the caller's own thread."""
+"""Blocking waits for results, in the caller's thread."""
 
 from __future__ import annotations
 
@@ -22,12 +22,14 @@ OnMessage = Callable[[Any], object]
 OnInterval = Callable[[], object]
 
 
-def told(app: Celeriac, on_message: OnMessage | None, ids: Iterable[str]) -> Callable[[Record], object] | None:
-    """`on_message` as one who takes records, and is told those of `ids`; None if nobody wants them."""
+def make_record_callback(
+    app: Celeriac, on_message: OnMessage | None, ids: Iterable[str]
+) -> Callable[[Record], object] | None:
+    """Return a function that decodes the records of `ids` and passes them to `on_message`, or None without one."""
     if on_message is None:
         return None
-    tell, own = on_message, frozenset(ids)
-    return lambda record: tell(as_dict(app.decode_result(record))) if record.id in own else None
+    notify, own = on_message, frozenset(ids)
+    return lambda record: notify(as_dict(app.decode_result(record))) if record.id in own else None
 
 
 def wait_for_end(
@@ -39,24 +41,27 @@ def wait_for_end(
     on_interval: OnInterval | None,
     interval_s: float,
 ) -> Record | None:
-    """The final record of a task; None after `timeout_s`. What one of `followed` fails with before is raised."""
-    tell = told(app, on_message, (task_id,))
+    """Wait for a task and return its final record, or None after `timeout_s`.
+
+    If a task in `followed` fails first, its exception is raised.
+    """
+    notify = make_record_callback(app, on_message, (task_id,))
     if get_current_run() is not None:
         record = app.watcher.read(task_id)
         if record is not None and record.state in states.READY_STATES:
             return record
     with waiting():
         if not followed:
-            return app.watcher.wait(task_id, timeout_s, tell, on_interval, interval_s)
-        for records in app.watcher.wait_many((task_id, *followed), timeout_s, tell, on_interval, interval_s):
-            record = own_record(app, task_id, records)
+            return app.watcher.wait(task_id, timeout_s, notify, on_interval, interval_s)
+        for records in app.watcher.wait_many((task_id, *followed), timeout_s, notify, on_interval, interval_s):
+            record = pick_record(app, task_id, records)
             if record is not None:
                 return record
         return None
 
 
-def own_record(app: Celeriac, task_id: str, records: Sequence[Record]) -> Record | None:
-    """The record of this task among final ones; without it, what another one has failed with is raised."""
+def pick_record(app: Celeriac, task_id: str, records: Sequence[Record]) -> Record | None:
+    """Return the task's record from a batch of final records. If it is absent, raise any other task's exception."""
     for record in records:
         if record.id == task_id:
             return record
@@ -66,26 +71,26 @@ def own_record(app: Celeriac, task_id: str, records: Sequence[Record]) -> Record
     return None
 
 
-class Waited(NamedTuple):
-    """Tasks that are waited for."""
+class PendingResults(NamedTuple):
+    """The tasks that one call waits for."""
 
     ids: Sequence[str]
     followed: Sequence[str] = ()
-    """Tasks before them. What one of those fails with is raised: these may never run then."""
-    whole: bool = False
-    """Nothing of the user's runs between their ends, so that a pool is told of a single wait."""
+    """Earlier steps of the workflow. If one fails, its exception is raised, because the tasks may never run."""
+    single_wait: bool = False
+    """True if no user code runs between results, so that the pool is notified of one wait instead of many."""
 
 
 def wait_for_ends(
     app: Celeriac,
-    waited: Waited,
+    waited: PendingResults,
     timeout_s: float | None,
     on_message: OnMessage | None,
     on_interval: OnInterval | None,
     interval_s: float,
 ) -> Generator[tuple[str, ResultMeta], None, None]:
-    """Each task with how it ended, as they end: one wait for all. Raises TimeoutError."""
-    missing, whole = set(waited.ids), waited.whole
+    """Yield the id and outcome of each task as it finishes. Raises TimeoutError after `timeout_s` in total."""
+    missing, single_wait = set(waited.ids), waited.single_wait
     in_task = get_current_run() is not None
     if in_task:
         ended = [
@@ -93,23 +98,27 @@ def wait_for_ends(
             for one in app.watcher.backend().read(waited.ids)
             if one is not None and one.state in states.READY_STATES
         ]
-        yield from own_ends(app, missing, ended)
+        yield from pick_results(app, missing, ended)
     if not missing:
         return
     wanted = (*missing, *waited.followed)
-    arriving = app.watcher.wait_many(wanted, timeout_s, told(app, on_message, waited.ids), on_interval, interval_s)
-    with closing(arriving), waiting() if whole else nullcontext():
+    arriving = app.watcher.wait_many(
+        wanted, timeout_s, make_record_callback(app, on_message, waited.ids), on_interval, interval_s
+    )
+    with closing(arriving), waiting() if single_wait else nullcontext():
         while missing:
-            with nullcontext() if whole else waiting():
+            with nullcontext() if single_wait else waiting():
                 records = next(arriving, ())
             if not records:
-                raise many_missing(app, missing, waited, timeout_s)
-            yield from own_ends(app, missing, records)
+                raise make_timeout_error(app, missing, waited, timeout_s)
+            yield from pick_results(app, missing, records)
 
 
-def own_ends(app: Celeriac, missing: set[str], records: Sequence[Record]) -> Iterator[tuple[str, ResultMeta]]:
-    """Those of the missing tasks that are among final records, with how each has ended; they are missing no more. If
-    some are after that, what another task has failed with is raised."""
+def pick_results(app: Celeriac, missing: set[str], records: Sequence[Record]) -> Iterator[tuple[str, ResultMeta]]:
+    """Yield the id and outcome of each task in `missing` that has a final record, and remove it from `missing`.
+
+    If tasks are still missing afterwards, raise the exception of any other failed task in `records`.
+    """
     others: list[Record] = []
     for record in records:
         if record.id in missing:
@@ -122,9 +131,11 @@ def own_ends(app: Celeriac, missing: set[str], records: Sequence[Record]) -> Ite
             throw(app.decode_result(record))
 
 
-def many_missing(app: Celeriac, missing: set[str], waited: Waited, timeout_s: float | None) -> TimeoutError:
+def make_timeout_error(
+    app: Celeriac, missing: set[str], waited: PendingResults, timeout_s: float | None
+) -> TimeoutError:
     """Return the error for a wait that ended before all results came."""
     return TimeoutError(
-        f"{len(missing)} of {len(waited.ids)} results did not come within {timeout_s} s, that of {min(missing)} among them",
+        f"{len(missing)} of {len(waited.ids)} results did not arrive within {timeout_s} s, including that of {min(missing)}",
         diagnosis=Diagnosis(app, missing, waited.followed),
     )

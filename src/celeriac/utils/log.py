@@ -1,4 +1,4 @@
-"""Loggers for tasks, under Celery's names."""
+"""Loggers for tasks, with Celery's API."""
 
 from __future__ import annotations
 
@@ -10,21 +10,28 @@ from celeriac.worker.logs import PACKAGE_LOGGER, TASK_LOGGER, level_of
 __all__ = ["ColorFormatter", "TaskFormatter", "get_logger", "get_task_logger", "mlevel"]
 
 RESERVED = frozenset({PACKAGE_LOGGER, TASK_LOGGER, "celery", "celery.task"})
-"""Names that are ours (and Celery's): a task's logger of that name would be its own parent."""
+"""Logger names reserved by Celeriac and Celery. A task logger with such a name would be its own parent."""
 
 
 def get_logger(name: str | logging.Logger) -> logging.Logger:
-    """The logger of that name."""
+    """Return the logger with that name. A logger object is returned unchanged."""
     return logging.getLogger(name) if isinstance(name, str) else name
 
 
 def get_task_logger(name: str) -> logging.Logger:
-    """A logger for use in tasks, usually ``get_task_logger(__name__)``: its lines name the running task.
+    """Return a logger whose records include the name and id of the running task.
 
-    It is the logger `name` with ``celeriac.task`` as its parent. Raises RuntimeError for a name that is ours.
+    Args:
+        name: The logger's name, usually ``__name__``.
+
+    Returns:
+        The logger `name`, with ``celeriac.task`` as its parent.
+
+    Raises:
+        RuntimeError: The name is reserved.
     """
     if name in RESERVED:
-        raise RuntimeError(f"{name!r} is a name of the task queue's own loggers; use get_task_logger(__name__)")
+        raise RuntimeError(f"the logger name {name!r} is reserved; use get_task_logger(__name__)")
     logger = logging.getLogger(name)
     task_logger = logging.getLogger(TASK_LOGGER)
     ancestor: logging.Logger | None = logger
@@ -36,5 +43,5 @@ def get_task_logger(name: str) -> logging.Logger:
 
 
 def mlevel(level: str | int | None) -> int:
-    """A log level as a number; 0 for none."""
+    """Convert a log level name or number to a number. None becomes 0."""
     return level_of(level) if level else 0

@@ -1,4 +1,4 @@
-"""Waiting for records on an event loop. Imported with the first wait: it brings asyncio."""
+"""Waiting for result records on an event loop. Imported on the first wait because it imports asyncio."""
 
 from __future__ import annotations
 
@@ -7,15 +7,15 @@ from collections.abc import Iterable
 from typing import Any
 
 from celeriac.model.message import Record
-from celeriac.worker.lookout import Lookout, Ticket
+from celeriac.worker.lookout import ResultListener, ResultSubscription
 
 
-async def arrival(lookout: Lookout, task_id: str, timeout_s: float | None) -> tuple[Record | None, str]:
-    """The final record of a task, as soon as it is there, and its state; no record after `timeout_s`."""
+async def wait_for_record(listener: ResultListener, task_id: str, timeout_s: float | None) -> tuple[Record | None, str]:
+    """Wait for a task's final record. Return it, or None after `timeout_s` seconds, with the last state seen."""
     loop = asyncio.get_running_loop()
     future: asyncio.Future[Record | None] = loop.create_future()
-    ticket = Ticket(task_id, loop, lambda record, error: _resolve(future, record, error))
-    lookout.add((ticket,))
+    subscription = ResultSubscription(task_id, loop, lambda record, error: _resolve(future, record, error))
+    listener.add((subscription,))
     timer = None if timeout_s is None else loop.call_later(timeout_s, _resolve, future, None, None)
     record: Record | None = None
     try:
@@ -24,8 +24,8 @@ async def arrival(lookout: Lookout, task_id: str, timeout_s: float | None) -> tu
         if timer is not None:
             timer.cancel()
         if record is None:
-            lookout.drop((ticket,))
-    return record, ticket.seen
+            listener.drop((subscription,))
+    return record, subscription.seen
 
 
 def _resolve(future: asyncio.Future[Any], value: Any, error: BaseException | None) -> None:
@@ -37,28 +37,35 @@ def _resolve(future: asyncio.Future[Any], value: Any, error: BaseException | Non
         future.set_exception(error)
 
 
-class Arrivals:
-    """Records of several tasks, as they come; with `follows` those of states on the way, too. Leave it with `close`."""
+class RecordStream:
+    """The final records of several tasks, in order of arrival. The caller must `close` the stream.
 
-    def __init__(self, lookout: Lookout, ids: Iterable[str], follows: bool = False) -> None:
-        self._lookout = lookout
+    With `follows`, records of intermediate states are included.
+    """
+
+    def __init__(self, listener: ResultListener, ids: Iterable[str], follows: bool = False) -> None:
+        self._listener = listener
         self._loop = asyncio.get_running_loop()
-        self._came: list[Record] = []
+        self._received: list[Record] = []
         self._error: BaseException | None = None
         self._future: asyncio.Future[None] | None = None
-        self._tickets = [Ticket(task_id, self._loop, self._tell, follows) for task_id in ids]
-        lookout.add(self._tickets)
+        self._subscriptions = [ResultSubscription(task_id, self._loop, self._on_record, follows) for task_id in ids]
+        listener.add(self._subscriptions)
 
-    def _tell(self, record: Record | None, error: BaseException | None) -> None:
+    def _on_record(self, record: Record | None, error: BaseException | None) -> None:
         if record is not None:
-            self._came.append(record)
+            self._received.append(record)
         self._error = self._error or error
         if self._future is not None:
             _resolve(self._future, None, None)
 
     async def next(self, timeout_s: float | None) -> list[Record]:
-        """What came since, at least one; empty after `timeout_s`. Raises BackendUnavailable."""
-        if not self._came and self._error is None:
+        """Wait for records and return all that arrived since the last call, or none after `timeout_s` seconds.
+
+        Raises:
+            BackendUnavailable: The backend cannot be reached, or the app was closed.
+        """
+        if not self._received and self._error is None:
             self._future = self._loop.create_future()
             timer = None if timeout_s is None else self._loop.call_later(timeout_s, _resolve, self._future, None, None)
             try:
@@ -67,11 +74,11 @@ class Arrivals:
                 self._future = None
                 if timer is not None:
                     timer.cancel()
-        came, self._came = self._came, []
+        came, self._received = self._received, []
         if not came and self._error is not None:
             raise self._error
         return came
 
     def close(self) -> None:
-        """Wait for nothing any more."""
-        self._lookout.drop(self._tickets)
+        """Cancel the remaining subscriptions."""
+        self._listener.drop(self._subscriptions)

@@ -1,7 +1,7 @@
-"""Large bodies in a store of their own: messages and records carry a reference, made of the hash of the content.
+"""Offloading of large bodies to a blob store. Messages and records carry a reference based on the content's hash.
 
-Nothing counts references, so none can be lost with a process that is killed. Each body has a lifetime, which begins anew
-whenever it is sent and, when half of it is over, whenever it is read.
+There are no reference counts that a killed process could leave wrong. Instead, each blob has a lifetime that restarts
+whenever it is sent, and whenever it is read after half of the lifetime has passed.
 """
 
 from __future__ import annotations
@@ -24,22 +24,22 @@ _PREFIX = "celeriac-blob-"
 _KEY_CHARS = 64
 
 
-class Reference(Struct, frozen=True, omit_defaults=True):
-    """What travels in place of a body."""
+class BlobReference(Struct, frozen=True, omit_defaults=True):
+    """The reference that is sent in place of a large body."""
 
     blob: str
-    """SHA-256 of the body, in hexadecimal digits."""
+    """The SHA-256 of the body, in hexadecimal."""
     bytes: int
     content_type: str
     content_encoding: str = "utf-8"
     keep_s: int | None = None
-    """Its lifetime. The same body with another lifetime is another blob, so that none shortens that of another."""
+    """The lifetime in seconds. It is part of the key, so a short-lived copy cannot cut the life of a long-lived one."""
     until: float | None = None
-    """When it will be gone, if nobody uses it again."""
+    """The POSIX time at which the blob expires unless it is used again."""
 
     @property
     def key(self) -> str:
-        """Where it lies."""
+        """The key of the blob in the store."""
         return f"{self.blob}-{self.keep_s or 'ever'}"
 
 
@@ -49,61 +49,63 @@ def _hash(data: bytes) -> str:
     return sha256(data).hexdigest()
 
 
-class KvShelf:
-    """A store of keys and values as a shelf."""
+class KvBlobStore:
+    """A blob store on top of a key-value store."""
 
     def __init__(self, kv: Kv) -> None:
         self._kv = kv
 
     def put(self, key: str, data: bytes, keep_s: float | None) -> None:
-        """Set the key, whose lifetime begins anew."""
+        """Store a blob and restart its lifetime."""
         self._kv.set(_PREFIX + key, data, keep_s)
 
     def get(self, key: str) -> bytes | None:
-        """The value."""
+        """Return a blob, or None if it is absent or has expired."""
         return self._kv.get_many([_PREFIX + key])[0]
 
 
-class Blobs:
-    """`LargeBodies` on a shelf, which each process opens for itself at the first use.
+class BlobOffloader:
+    """An implementation of `LargeBodies` on a blob store, which each process opens on first use.
 
-    :param open_shelf: opens it
-    :param bytes_min: bodies of so many bytes are put there
-    :param keep_s: lifetime of the bodies of messages; those of results have that of the result
+    Args:
+        open_store: Opens the blob store.
+        bytes_min: The size in bytes from which a body is offloaded.
+        keep_s: The lifetime of message bodies in seconds. The body of a result lives as long as the result.
+        clock: The clock for expiry times.
     """
 
-    def __init__(self, open_shelf: Callable[[], Shelf], bytes_min: int, keep_s: float, clock: Clock) -> None:
-        self._open_shelf = open_shelf
+    def __init__(self, open_store: Callable[[], Shelf], bytes_min: int, keep_s: float, clock: Clock) -> None:
+        self._open_store = open_store
         self._bytes_min = bytes_min
         self._keep_s = max(1, math.ceil(keep_s))
         self._clock = clock
         self._opened: tuple[int, Shelf] | None = None
 
-    def _shelf(self) -> Shelf:
+    def _store(self) -> Shelf:
         opened, pid = self._opened, os.getpid()
         if opened is None or opened[0] != pid:
-            # Two threads may both open one at first: the later one stays.
-            opened = self._opened = (pid, self._open_shelf())
+            # Two threads may both open a store at first; the later one is kept.
+            opened = self._opened = (pid, self._open_store())
         return opened[1]
 
     def away(self, messages: Sequence[Message]) -> Sequence[Message]:
-        """The messages as they travel."""
+        """Store the large bodies and return the messages with references in their place."""
         if all(len(message.body) < self._bytes_min for message in messages):
             return messages
-        return [self._away(message) for message in messages]
+        return [self._offload(message) for message in messages]
 
-    def _away(self, message: Message) -> Message:
-        # Without headers the body says what task it is, which nodes must know.
+    def _offload(self, message: Message) -> Message:
+        # Without a task header, the task name is in the body, where nodes must be able to read it.
         if len(message.body) < self._bytes_min or message.content_type == BLOB or b'"task"' not in message.headers:
             return message
         wait_s = 0.0 if message.eta_at is None else max(0.0, message.eta_at - self._clock.wall())
-        # By doubling, so that calls with many different delays share few blobs.
+        # Round up to a power of two, so that calls with many different delays share few blobs.
         keep_s = self._keep_s * 2 ** math.ceil(math.log2(1 + wait_s / self._keep_s))
         body = self._put(message.body, message.content_type, message.content_encoding, keep_s)
         return replace(message, body=body, content_type=BLOB, content_encoding="utf-8")
 
     def back(self, message: Message) -> Message:
-        """The message as it was."""
+        """Return the message with its original body."""
         if message.content_type != BLOB:
             return message
         reference, body = self._get(message.body, "the arguments")
@@ -111,7 +113,7 @@ class Blobs:
         return replace(message, body=body, content_type=kind, content_encoding=charset)
 
     def record_away(self, record: Record) -> Record:
-        """The record as it is kept."""
+        """Store the payload if it is large, and return the record to write to the backend."""
         if len(record.payload) < self._bytes_min or record.content_type == BLOB:
             return record
         keep_s = None if record.expires_s is None else max(1, math.ceil(record.expires_s))
@@ -120,7 +122,7 @@ class Blobs:
         )
 
     def record_back(self, record: Record) -> Record:
-        """The record as it was."""
+        """Return the record with its original payload."""
         if record.content_type != BLOB:
             return record
         reference, payload = self._get(record.payload, "the result")
@@ -128,33 +130,33 @@ class Blobs:
 
     def _put(self, data: bytes, content_type: str, content_encoding: str, keep_s: int | None) -> bytes:
         until = None if keep_s is None else self._clock.wall() + keep_s
-        reference = Reference(_hash(data), len(data), content_type, content_encoding, keep_s, until)
-        self._shelf().put(reference.key, data, keep_s)
+        reference = BlobReference(_hash(data), len(data), content_type, content_encoding, keep_s, until)
+        self._store().put(reference.key, data, keep_s)
         return msgspec.json.encode(reference)
 
-    def _get(self, told: bytes, what: str) -> tuple[Reference, bytes]:
-        reference = _read(told)
-        data = self._shelf().get(reference.key)
+    def _get(self, encoded: bytes, what: str) -> tuple[BlobReference, bytes]:
+        reference = _decode_reference(encoded)
+        data = self._store().get(reference.key)
         if data is None:
             raise DecodeError(
-                f"{what} ({reference.bytes} bytes) cannot be found in the store of large bodies under {reference.key}: "
-                "sender and reader need the same task_blob_store, and it is kept for task_blob_expires_s"
+                f"{what} ({reference.bytes} bytes) cannot be found in the blob store under {reference.key}: "
+                "sender and reader need the same task_blob_store, and blobs expire after task_blob_expires_s"
             )
         if _hash(data) != reference.blob:
-            raise DecodeError(f"{what} in the store of large bodies is not what was sent: {reference.key} was changed")
+            raise DecodeError(f"{what} in the blob store failed the checksum test: {reference.key} was changed")
         keep_s, until = reference.keep_s, reference.until
         if keep_s is not None and until is not None and until - self._clock.wall() < keep_s / 2:
-            self._shelf().put(reference.key, data, keep_s)
+            self._store().put(reference.key, data, keep_s)
         return reference, data
 
 
-def _read(told: bytes) -> Reference:
+def _decode_reference(encoded: bytes) -> BlobReference:
     try:
-        reference: Any = msgspec.json.decode(told, type=Reference)
+        reference: Any = msgspec.json.decode(encoded, type=BlobReference)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as exc:
         raise DecodeError(f"the reference to a large body cannot be read: {exc}") from None
     blob = reference.blob
     if len(blob) != _KEY_CHARS or not set(blob) <= set("0123456789abcdef") or (reference.keep_s or 1) < 1:
-        raise DecodeError(f"{blob[:_KEY_CHARS]!r} is no reference to a large body")
-    made: Reference = reference
+        raise DecodeError(f"{blob[:_KEY_CHARS]!r} is not a valid reference to a large body")
+    made: BlobReference = reference
     return made

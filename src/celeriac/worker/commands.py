@@ -1,6 +1,6 @@
-"""What a node does about each remote command. Handlers run on the desk's thread, never on the node's own.
+"""The handlers of remote commands. They run on the responder thread, never on the node's own.
 
-Each takes the settled arguments and returns the answer, in Celery's shape.
+Each handler takes validated arguments and returns a reply in Celery's format.
 """
 
 from __future__ import annotations
@@ -26,10 +26,10 @@ from celeriac.wire.protocol2 import decode_head, decode_request
 from celeriac.worker.config import Home, WorkerConfig
 from celeriac.worker.finals import final_record
 from celeriac.worker.memory_use import MemoryUse
-from celeriac.worker.revoking import knows_what_waits, to_be_told
+from celeriac.worker.revoking import can_revoke_waiting, unclaimed_unfinished_ids
 from celeriac.worker.sight import (
     SHOWN_MAX,
-    Sight,
+    NodeSnapshot,
     broker_facts,
     pool_facts,
     query,
@@ -39,31 +39,31 @@ from celeriac.worker.sight import (
     task_info,
     usage,
 )
-from celeriac.worker.steering import RevokedStamps, TakeFrom, stamps_of
+from celeriac.worker.steering import RevokedStamps, SetQueues, stamps_of
 
 log = logging.getLogger("celeriac.worker")
 
 REVOKED_MAX = 10_000
-"""So many revoked ids are remembered, the newest; what must not be forgotten is in the store."""
+"""The number of most recently revoked ids that are remembered. Durable revocations are in the store."""
 
 _QUEUE_CHARS_MAX = 255
 _QUEUES_MAX = 1000
-"""So many queues a node can be told to take from: each costs something at each look."""
+"""The maximum number of queues that a node consumes from, since each adds to the cost of every poll."""
 _RUNS_CODE = frozenset({"pickle", "application/x-python-serialize"})
 _CANNOT = "this worker cannot do that: "
 
 Arguments = Mapping[str, Any]
 
 
-class Emitter(Protocol):
-    """What tells events, as far as remote control has a say in it."""
+class EventControl(Protocol):
+    """The part of the event emitter that remote control uses."""
 
     def enable(self) -> bool:
-        """Tell of tasks; False if it did already."""
+        """Enable task events. Return False if they were already enabled."""
         ...
 
     def disable(self) -> bool:
-        """Tell no longer of tasks; False if it did not anyway."""
+        """Disable task events. Return False if they were already disabled."""
         ...
 
     def beat(self) -> object:
@@ -71,8 +71,8 @@ class Emitter(Protocol):
         ...
 
 
-class Commands:
-    """Answers for one node."""
+class CommandHandlers:
+    """The remote command handlers of one node."""
 
     def __init__(
         self,
@@ -91,14 +91,14 @@ class Commands:
         self._revoked: OrderedDict[str, None] = OrderedDict()
         self._memory = MemoryUse()
         self.queues = config.queues
-        """Those that the node was told last to take from."""
-        self.emitter: Emitter | None = None
+        """The queues that the node was last asked to consume from."""
+        self.emitter: EventControl | None = None
         self.post: Callable[[Any], object] = lambda _: None
-        """Leaves an event in the node's mailbox."""
-        self._handlers: dict[str, Callable[[Arguments, Sight], Any]] = {
+        """Posts an event to the node's mailbox."""
+        self._handlers: dict[str, Callable[[Arguments, NodeSnapshot], Any]] = {
             "ping": lambda _, __: {"ok": "pong"},
-            "active": lambda arguments, sight: self._infos(arguments, sight, sight.running),
-            "reserved": lambda arguments, sight: self._infos(arguments, sight, sight.waiting),
+            "active": lambda arguments, snapshot: self._infos(arguments, snapshot, snapshot.running),
+            "reserved": lambda arguments, snapshot: self._infos(arguments, snapshot, snapshot.waiting),
             "scheduled": self._scheduled,
             "revoked": lambda _, __: list(self._revoked),
             "registered": self._registered,
@@ -114,7 +114,7 @@ class Commands:
             "objgraph": lambda _, __: {"error": "ImportError('Requires the objgraph library')"},
             "shutdown": lambda _, __: {"ok": "shutting down"},
             "revoke": self._revoke,
-            "terminate": lambda arguments, sight: self._revoke({**arguments, "terminate": True}, sight),
+            "terminate": lambda arguments, snapshot: self._revoke({**arguments, "terminate": True}, snapshot),
             "revoke_by_stamped_headers": self._revoke_stamps,
             "time_limit": self._time_limit,
             "rate_limit": self._rate_limit,
@@ -123,40 +123,40 @@ class Commands:
             "enable_events": lambda _, __: self._events(True),
             "disable_events": lambda _, __: self._events(False),
             "heartbeat": lambda _, __: self._heartbeat(),
-            "pool_grow": lambda _, __: {"error": _CANNOT + "its pools keep their size (see --concurrency)"},
-            "pool_shrink": lambda _, __: {"error": _CANNOT + "its pools keep their size (see --concurrency)"},
+            "pool_grow": lambda _, __: {"error": _CANNOT + "its pools have a fixed size (see --concurrency)"},
+            "pool_shrink": lambda _, __: {"error": _CANNOT + "its pools have a fixed size (see --concurrency)"},
             "pool_restart": lambda _, __: {"error": "ValueError('Pool restarts not enabled')"},
             "autoscale": lambda _, __: {"error": "ValueError('Autoscale not enabled')"},
             "election": lambda _, __: {"error": _CANNOT + "it takes no part in elections"},
         }
 
-    def answer(self, command: str, arguments: Arguments, sight: Sight) -> Any:
-        """Do what is asked. Raises whatever goes wrong; KeyError for a command that no node has."""
-        return self._handlers[command](arguments, sight)
+    def answer(self, command: str, arguments: Arguments, snapshot: NodeSnapshot) -> Any:
+        """Run a command and return its reply. Handler errors propagate; an unknown command raises KeyError."""
+        return self._handlers[command](arguments, snapshot)
 
-    def _infos(self, arguments: Arguments, sight: Sight, helds: Sequence[Any]) -> list[dict[str, Any]]:
-        infos = [task_info(held, self._config.hostname, sight.now) for held in helds]
+    def _infos(self, arguments: Arguments, snapshot: NodeSnapshot, helds: Sequence[Any]) -> list[dict[str, Any]]:
+        infos = [task_info(held, self._config.hostname, snapshot.now) for held in helds]
         if not arguments["safe"]:
             for info, held in zip(infos, helds, strict=True):
                 info.update(self._values(held.delivery.message))
         return infos
 
     def _values(self, message: Message) -> dict[str, Any]:
-        """The arguments of a message as values; none if it cannot be read without running code of its sender's."""
+        """Decode a message's arguments. Return {} if that fails or would run the sender's code, as pickle does."""
         try:
             fields = decode_request(message, frozenset(self._config.results.accept) - _RUNS_CODE)
         except CeleriacError:
             return {}
         return {"args": fields.args, "kwargs": fields.kwargs}
 
-    def _query(self, arguments: Arguments, sight: Sight) -> dict[str, Any]:
-        found = query(sight, arguments["ids"], self._config.hostname)
-        for held in (*sight.running, *sight.waiting):
+    def _query(self, arguments: Arguments, snapshot: NodeSnapshot) -> dict[str, Any]:
+        found = query(snapshot, arguments["ids"], self._config.hostname)
+        for held in (*snapshot.running, *snapshot.waiting):
             if held.head.id in found:
                 found[held.head.id][1].update(self._values(held.delivery.message))
         return found
 
-    def _scheduled(self, arguments: Arguments, _sight: Sight) -> list[dict[str, Any]]:
+    def _scheduled(self, arguments: Arguments, _snapshot: NodeSnapshot) -> list[dict[str, Any]]:
         broker = self._broker
         if not isinstance(broker, BrokerAdmin):
             return []
@@ -176,47 +176,49 @@ class Commands:
                 break
         return shown
 
-    def _registered(self, arguments: Arguments, _sight: Sight) -> list[str]:
+    def _registered(self, arguments: Arguments, _snapshot: NodeSnapshot) -> list[str]:
         return list(registered_lines(self._tasks, arguments["taskinfoitems"], arguments["builtins"]))
 
-    def _stats(self, _arguments: Arguments, sight: Sight) -> dict[str, Any]:
+    def _stats(self, _arguments: Arguments, snapshot: NodeSnapshot) -> dict[str, Any]:
         config, facts = self._config, self._broker.facts
         return {
-            "total": sight.totals,
-            "active": sight.running_count,
-            "reserved": sight.waiting_count,
-            "pid": sight.pid,
+            "total": snapshot.totals,
+            "active": snapshot.running_count,
+            "reserved": snapshot.waiting_count,
+            "pid": snapshot.pid,
             "clock": str(self._home.clock.value),
             "uptime": int(time.monotonic() - self._began_at),
-            "pool": pool_facts(config.policy, sight, config.tasks_per_child_max),
+            "pool": pool_facts(config.policy, snapshot, config.tasks_per_child_max),
             "broker": broker_facts(facts.name, facts.store_id),
-            "prefetch_count": sight.room,
+            "prefetch_count": snapshot.prefetch_count,
             "queues": list(self.queues),
             "rusage": usage(),
         }
 
-    # What changes something.
+    # Commands that change state.
 
-    def _revoke(self, arguments: Arguments, sight: Sight) -> dict[str, str]:
+    def _revoke(self, arguments: Arguments, snapshot: NodeSnapshot) -> dict[str, str]:
         ids: list[str] = arguments["task_id"]
         signal_number(arguments["signal"])
         if not arguments["stored"]:
-            self._cancel_in_store(ids, sight)
+            self._cancel_in_store(ids, snapshot)
             self.post(TasksCancelled(tuple(ids), arguments["terminate"], arguments["signal"]))
         self.note_revoked(ids)
         if not arguments["terminate"]:
             return {"ok": f"tasks {set(ids)} flagged as revoked"}
         wanted = set(ids)
-        here = [held.head.id for held in sight.running if held.head.id in wanted]
+        here = [held.head.id for held in snapshot.running if held.head.id in wanted]
         return {"ok": f"terminate: {', '.join(here) or 'tasks unknown'}"}
 
-    def _hello(self, arguments: Arguments, _sight: Sight) -> dict[str, Any] | None:
-        """A node starts. What it knows as revoked is a list of ids, or, with older ones, an object with ids as keys; it
-        gets what it gave."""
+    def _hello(self, arguments: Arguments, _snapshot: NodeSnapshot) -> dict[str, Any] | None:
+        """Exchange revoked ids with a node that is starting.
+
+        The ids arrive as a list or, from older nodes, as the keys of a mapping. The reply uses the same form.
+        """
         if arguments["from_node"] == self._config.hostname:
             return None
-        told = arguments["revoked"]
-        news = [task_id for task_id in told or () if isinstance(task_id, str) and task_id not in self._revoked]
+        received = arguments["revoked"]
+        news = [task_id for task_id in received or () if isinstance(task_id, str) and task_id not in self._revoked]
         if news:
             del news[REVOKED_MAX:]
             broker = self._broker
@@ -226,10 +228,10 @@ class Commands:
             self.note_revoked(news)
         known = list(self._revoked)
         at = time.monotonic()
-        revoked: Any = {task_id: [at, task_id] for task_id in known} if isinstance(told, Mapping) else known
+        revoked: Any = {task_id: [at, task_id] for task_id in known} if isinstance(received, Mapping) else known
         return {"revoked": revoked, "clock": self._home.clock.forward()}
 
-    def _revoke_stamps(self, arguments: Arguments, sight: Sight) -> dict[str, str]:
+    def _revoke_stamps(self, arguments: Arguments, snapshot: NodeSnapshot) -> dict[str, str]:
         headers: dict[str, list[Any]] = arguments["headers"]
         signal_number(arguments["signal"])
         terminate: bool = arguments["terminate"]
@@ -237,31 +239,31 @@ class Commands:
         wanted.add(headers)
         if not terminate:
             return {"ok": f"headers {headers} flagged as revoked, but not terminated"}
-        here = any(wanted.cover(stamps_of(held.delivery.message)) for held in sight.running)
+        here = any(wanted.cover(stamps_of(held.delivery.message)) for held in snapshot.running)
         return {"ok": f"headers {headers} {'revoked' if here else 'were not terminated'}"}
 
-    def _time_limit(self, arguments: Arguments, _sight: Sight) -> dict[str, str]:
+    def _time_limit(self, arguments: Arguments, _snapshot: NodeSnapshot) -> dict[str, str]:
         name = arguments["task_name"]
         if name not in self._tasks:
             return {"error": "unknown task"}
         self.post(TimeLimitsChanged(name, arguments["soft"] or None, arguments["hard"] or None))
         return {"ok": "time limits set successfully"}
 
-    def _rate_limit(self, arguments: Arguments, _sight: Sight) -> dict[str, str]:
+    def _rate_limit(self, arguments: Arguments, _snapshot: NodeSnapshot) -> dict[str, str]:
         if arguments["task_name"] not in self._tasks:
             return {"error": "unknown task"}
         return {"error": _CANNOT + "it has no rate limits"}
 
-    def _add_consumer(self, arguments: Arguments, _sight: Sight) -> dict[str, str]:
+    def _add_consumer(self, arguments: Arguments, _snapshot: NodeSnapshot) -> dict[str, str]:
         queue: str = arguments["queue"]
         if not queue or len(queue) > _QUEUE_CHARS_MAX or not queue.isprintable():
-            raise BadArguments(f"add_consumer: queue={queue[:80]!r} is no name of a queue")
+            raise BadArguments(f"add_consumer: queue={queue[:80]!r} is not a valid queue name")
         bound = any(arguments[name] not in {None, "", queue} for name in ("exchange", "routing_key"))
         if bound and not isinstance(self._broker, Exchanges):
             given = arguments["exchange"] or arguments["routing_key"]
-            return {"error": f"{_CANNOT}its broker binds queues to nothing; leave out {given[:80]!r}"}
+            return {"error": f"{_CANNOT}its broker does not support exchange bindings; leave out {given[:80]!r}"}
         if queue not in self.queues and len(self.queues) >= _QUEUES_MAX:
-            return {"error": f"{_CANNOT}it takes from {_QUEUES_MAX} queues already"}
+            return {"error": f"{_CANNOT}it consumes from {_QUEUES_MAX} queues already"}
         if bound:
             exchange = Exchange(arguments["exchange"] or queue, arguments["exchange_type"] or "direct")
             self._broker.bind_queue(queue, exchange, arguments["routing_key"] or queue)
@@ -276,7 +278,7 @@ class Commands:
             self._broker.entity(queue) if isinstance(self._broker, Exchanges) else Queue(queue, Exchange(queue), queue)
         )
 
-    def _cancel_consumer(self, arguments: Arguments, _sight: Sight) -> dict[str, str]:
+    def _cancel_consumer(self, arguments: Arguments, _snapshot: NodeSnapshot) -> dict[str, str]:
         queue = arguments["queue"]
         if queue in self.queues:
             self._take_from(tuple(name for name in self.queues if name != queue))
@@ -284,15 +286,15 @@ class Commands:
 
     def _take_from(self, queues: tuple[str, ...]) -> None:
         self.queues = queues
-        self.post(TakeFrom(queues))
+        self.post(SetQueues(queues))
 
     def _events(self, enable: bool) -> dict[str, str]:
         emitter = self.emitter
         if emitter is None:
             return {"error": _CANNOT + "it sends no events"}
-        word = "enabled" if enable else "disabled"
+        status = "enabled" if enable else "disabled"
         changed = emitter.enable() if enable else emitter.disable()
-        return {"ok": f"task events {word}" if changed else f"task events already {word}"}
+        return {"ok": f"task events {status}" if changed else f"task events already {status}"}
 
     def _heartbeat(self) -> dict[str, str] | None:
         if self.emitter is None:
@@ -301,28 +303,30 @@ class Commands:
         return None
 
     def note_revoked(self, ids: Sequence[str]) -> None:
-        """Remember that these were revoked."""
+        """Remember task ids for the `revoked` and `hello` commands."""
         for task_id in ids:
             self._revoked[task_id] = None
             self._revoked.move_to_end(task_id)
         while len(self._revoked) > REVOKED_MAX:
             self._revoked.popitem(last=False)
 
-    def _cancel_in_store(self, ids: Sequence[str], sight: Sight) -> None:
-        """What our own client has done before it tells; others only tell."""
+    def _cancel_in_store(self, ids: Sequence[str], snapshot: NodeSnapshot) -> None:
+        """Record a revocation in the store. Celeriac clients do this before they broadcast; other clients do not."""
         broker = self._broker
         if not isinstance(broker, BrokerAdmin):
             return
         broker.cancel(ids)
         backend = self._backend
-        if backend is None or not knows_what_waits(self._broker):
+        if backend is None or not can_revoke_waiting(self._broker):
             return
-        here = {held.head.id for held in (*sight.running, *sight.waiting)}
+        here = {held.head.id for held in (*snapshot.running, *snapshot.waiting)}
         wall = time.time()
         final = FinalState(REVOKED, "TaskRevokedError", ("revoked",))
         backend.write(
             [
                 final_record(final, Head(task_id, ""), "", self._config.results, wall)
-                for task_id in to_be_told(broker, backend, [task_id for task_id in ids if task_id not in here])
+                for task_id in unclaimed_unfinished_ids(
+                    broker, backend, [task_id for task_id in ids if task_id not in here]
+                )
             ]
         )

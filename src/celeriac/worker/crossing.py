@@ -1,4 +1,4 @@
-"""From a thread to event loops: calls go over in one crossing per loop, whatever their number."""
+"""Delivery of callbacks from a thread to event loops, with one wakeup per loop however many callbacks there are."""
 
 from __future__ import annotations
 
@@ -12,30 +12,33 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger("celeriac.results")
 
-Call = tuple[Callable[..., object], tuple[Any, ...]]
+DeferredCall = tuple[Callable[..., object], tuple[Any, ...]]
 
 
-def pass_on(calls: Iterable[tuple[AbstractEventLoop | None, Call]]) -> None:
-    """Make calls on their loops; those without one here and now. What they raise is logged; on a loop, what is to end
-    the process does. A loop that is closed makes none: nobody waits there any more."""
-    by_loop: dict[AbstractEventLoop | None, list[Call]] = {}
+def dispatch_calls(calls: Iterable[tuple[AbstractEventLoop | None, DeferredCall]]) -> None:
+    """Schedule calls on their event loops, and run those without a loop immediately.
+
+    Exceptions are logged, except that KeyboardInterrupt and SystemExit propagate on a loop. Calls for a closed loop are
+    dropped.
+    """
+    by_loop: dict[AbstractEventLoop | None, list[DeferredCall]] = {}
     for loop, call in calls:
         by_loop.setdefault(loop, []).append(call)
     for loop, its_calls in by_loop.items():
         if loop is None:
             try:
-                make_calls(its_calls)
+                run_calls(its_calls)
             except (KeyboardInterrupt, SystemExit):
-                _log.exception("a callback of a result wanted to end the process, which only its main thread can")
+                _log.exception("a result callback tried to exit the process, which only the main thread can do")
             continue
         try:
-            loop.call_soon_threadsafe(make_calls, its_calls)
+            loop.call_soon_threadsafe(run_calls, its_calls)
         except RuntimeError:
             continue
 
 
-def make_calls(calls: Sequence[Call]) -> None:
-    """Make each call; one that raises does not keep the others. Raises what is to end the process, at the end."""
+def run_calls(calls: Sequence[DeferredCall]) -> None:
+    """Run every call even if some raise. Re-raise KeyboardInterrupt or SystemExit at the end."""
     ends: BaseException | None = None
     for function, arguments in calls:
         try:
@@ -43,16 +46,16 @@ def make_calls(calls: Sequence[Call]) -> None:
         except (KeyboardInterrupt, SystemExit) as exc:
             ends = exc
         except BaseException:  # noqa: BLE001 - callbacks are user code
-            _log.exception("a callback of a result failed")
+            _log.exception("a result callback failed")
     if ends is not None:
         try:
             raise ends
         finally:
-            ends = None  # it holds this frame
+            ends = None  # break the reference cycle with this frame
 
 
-def own_copy(error: BaseException) -> BaseException:
-    """The same error for one of many who get it: each adds a traceback of his own."""
+def copy_error(error: BaseException) -> BaseException:
+    """Copy an exception for one of several receivers, so that each adds to its own traceback."""
     try:
         copied = copy.copy(error)
     except Exception:  # noqa: BLE001 - its class may want other arguments

@@ -1,8 +1,7 @@
-"""The door from event loops to the broker: messages of coroutines are published by one thread per process, together
-all that wait.
+"""The async producer: one thread per process that publishes the messages of all event loops in batches.
 
-A loop hands over once per turn what its coroutines have sent in it, and a batch is answered by one call into each loop
-that had a part in it. So many concurrent senders share one transaction, and none of them blocks a loop.
+Each loop submits its coroutines' messages once per iteration, and gets one callback per published batch. Concurrent
+senders therefore share a transaction, and none of them blocks its loop.
 """
 
 from __future__ import annotations
@@ -19,125 +18,127 @@ from contextlib import suppress
 from celeriac.model.errors import BrokerRejected, BrokerUnavailable
 from celeriac.model.large import Outlet
 from celeriac.model.message import Message
-from celeriac.worker.crossing import own_copy
-from celeriac.worker.retries import LAST_START, PublishRetries
+from celeriac.worker.crossing import copy_error
+from celeriac.worker.retries import RETRY_CUTOFF_FRACTION, PublishRetries
 
-_LETTERS_MAX = 8192
-"""So many messages of one loop may be on their way; who sends more waits until there is room."""
+_PENDING_MAX = 8192
+"""The maximum number of pending sends per loop. Further senders wait for capacity."""
 _BYTES_MAX = 64 * 1024 * 1024
-"""And so many bytes of bodies: what waits for a broker that is away must not fill the memory."""
-_TOGETHER_MAX = 1024
-"""So many are published at once, so that others get at the broker in between."""
+"""The maximum size of pending bodies per loop, so that a broker outage cannot exhaust memory."""
+_BATCH_MAX = 1024
+"""The maximum number of sends per publish, so that other users of the broker get a turn."""
 _IDLE_S = 10.0
-"""Without anything to send for so long, the thread ends."""
+"""The thread exits after this long without messages."""
 _CLOSE_S = 5.0
-"""How long closing waits for what is being published."""
+"""How long `close` waits for pending publishes."""
 
 
-class _Letter:
-    """What one coroutine sends: mostly a single message, of a workflow all that begins it."""
+class _PendingSend:
+    """One send of a coroutine: usually a single message, or all first messages of a workflow."""
 
-    __slots__ = ("began_at", "comes_again", "due_at", "error", "future", "gate", "messages", "retries", "retry")
+    __slots__ = ("began_at", "buffer", "due_at", "error", "future", "messages", "retries", "retry", "will_retry")
 
     def __init__(
-        self, messages: Sequence[Message], retries: PublishRetries, future: asyncio.Future[None], gate: _Gate
+        self, messages: Sequence[Message], retries: PublishRetries, future: asyncio.Future[None], buffer: _LoopBuffer
     ) -> None:
         self.messages = messages
         self.retries = retries
         self.future = future
-        self.gate = gate
+        self.buffer = buffer
         self.error: BaseException | None = None
-        self.comes_again = False
+        self.will_retry = False
         self.retry = 0
         self.began_at = 0.0
         self.due_at = 0.0
 
     def fail(self, error: BaseException, now: float) -> None:
-        """Could not be published: it either comes again when it is due, or that was the last time."""
+        """Record a failed attempt, and either schedule a retry or keep the error for the sender."""
         retries = self.retries
-        self.comes_again = False
+        self.will_retry = False
         if retries.allows(error, self.retry):
             self.due_at = now + retries.pause_s(self.retry)
             self.retry += 1
-            self.comes_again = self.due_at - self.began_at <= retries.patience_s * LAST_START
-        self.error = None if self.comes_again else own_copy(error)
+            self.will_retry = self.due_at - self.began_at <= retries.timeout_s * RETRY_CUTOFF_FRACTION
+        self.error = None if self.will_retry else copy_error(error)
 
 
-class _Gate:
-    """One loop's side of the door, touched on its thread only. It does not keep the loop alive."""
+class _LoopBuffer:
+    """The pending sends of one event loop. Used only on that loop's thread, and does not keep the loop alive."""
 
-    def __init__(self, take: Callable[[list[_Letter]], None]) -> None:
-        self._take = take
-        self._turn: list[_Letter] = []
-        """Sent in this turn of the loop."""
-        self._letters = 0
+    def __init__(self, submit: Callable[[list[_PendingSend]], None]) -> None:
+        self._submit = submit
+        self._buffered: list[_PendingSend] = []
+        """The sends made in the current iteration of the loop."""
+        self._pending_count = 0
         self._bytes = 0
         self._queue: deque[asyncio.Future[None]] = deque()
-        """Who waits for room, first come first served."""
+        """The senders that wait for capacity, in arrival order."""
 
     async def send(self, loop: asyncio.AbstractEventLoop, messages: Sequence[Message], retries: PublishRetries) -> None:
-        """Return when the broker has the messages."""
-        while self._letters >= _LETTERS_MAX or self._bytes >= _BYTES_MAX:
-            await self._room(loop)
-        self._letters += 1
+        """Queue the messages and wait until the broker has accepted them."""
+        while self._pending_count >= _PENDING_MAX or self._bytes >= _BYTES_MAX:
+            await self._wait_for_capacity(loop)
+        self._pending_count += 1
         self._bytes += _size(messages)
         future: asyncio.Future[None] = loop.create_future()
-        turn = self._turn
-        turn.append(_Letter(messages, retries, future, self))
-        if len(turn) == 1:
-            # After all that is ready now: so what they send goes along.
-            loop.call_soon(self._hand_over)
+        buffered = self._buffered
+        buffered.append(_PendingSend(messages, retries, future, self))
+        if len(buffered) == 1:
+            # Runs after the callbacks that are ready now, so their sends join this batch.
+            loop.call_soon(self._flush)
         await future
 
-    def _hand_over(self) -> None:
-        letters, self._turn = self._turn, []
-        self._take(letters)
+    def _flush(self) -> None:
+        sends, self._buffered = self._buffered, []
+        self._submit(sends)
 
-    async def _room(self, loop: asyncio.AbstractEventLoop) -> None:
+    async def _wait_for_capacity(self, loop: asyncio.AbstractEventLoop) -> None:
         waiting: asyncio.Future[None] = loop.create_future()
         self._queue.append(waiting)
         try:
             await waiting
         except asyncio.CancelledError:
             if waiting.cancelled():
-                with suppress(ValueError):  # its turn came in the same moment, and was passed on
+                with suppress(ValueError):  # `_admit` has already skipped and removed it
                     self._queue.remove(waiting)
             else:
-                self._let_in(1)  # the room that was ours is another's
+                self._admit(1)  # pass the capacity on to the next sender
             raise
 
-    def _let_in(self, count: int) -> None:
+    def _admit(self, count: int) -> None:
         while self._queue and count > 0:
             waiting = self._queue.popleft()
             if not waiting.done():
                 waiting.set_result(None)
                 count -= 1
 
-    def answer(self, letters: Sequence[_Letter]) -> None:
-        """These have arrived, or cannot."""
-        for letter in letters:
-            self._letters -= 1
-            self._bytes -= _size(letter.messages)
-            if letter.future.done():  # cancelled
+    def answer(self, sends: Sequence[_PendingSend]) -> None:
+        """Resolve the futures of finished sends and release their capacity."""
+        for pending in sends:
+            self._pending_count -= 1
+            self._bytes -= _size(pending.messages)
+            if pending.future.done():  # cancelled
                 continue
-            if letter.error is None:
-                letter.future.set_result(None)
+            if pending.error is None:
+                pending.future.set_result(None)
             else:
-                letter.future.set_exception(letter.error)
+                pending.future.set_exception(pending.error)
         if self._queue:
-            self._let_in(_LETTERS_MAX - self._letters)
+            self._admit(_PENDING_MAX - self._pending_count)
 
 
 def _size(messages: Sequence[Message]) -> int:
     return sum(len(message.body) for message in messages)
 
 
-class Door:
-    """Publishes for coroutines of any loop of this process, on a thread of its own, which runs while there is something
-    to send.
+class AsyncProducer:
+    """A producer for the coroutines of all event loops in this process.
 
-    :param open_broker: returns the process's broker, opened; it may take its time
-    :param on_sent: called with what was published; must not raise
+    It publishes on its own thread, which runs only while there is something to send.
+
+    Args:
+        open_broker: Returns the process's open broker. May block.
+        on_sent: Called with the published messages. Must not raise.
     """
 
     def __init__(
@@ -145,37 +146,42 @@ class Door:
     ) -> None:
         self._open_broker = open_broker
         self._on_sent = on_sent
-        self._gates: weakref.WeakKeyDictionary[asyncio.AbstractEventLoop, _Gate] = weakref.WeakKeyDictionary()
+        self._buffers: weakref.WeakKeyDictionary[asyncio.AbstractEventLoop, _LoopBuffer] = weakref.WeakKeyDictionary()
         self._lock = threading.Lock()
         self._thread: threading.Thread | None = None
-        self._arriving: queue.SimpleQueue[list[_Letter]] = queue.SimpleQueue()
-        self._again: list[_Letter] = []
-        """What is to be repeated when it is due. Touched by the thread only."""
+        self._arriving: queue.SimpleQueue[list[_PendingSend]] = queue.SimpleQueue()
+        self._retrying: list[_PendingSend] = []
+        """The sends that wait for a retry. Used only by the publishing thread."""
 
     async def send(self, messages: Sequence[Message], retries: PublishRetries) -> None:
-        """Return when the broker has all the messages; the loop goes on meanwhile.
+        """Wait until the broker has accepted all messages, without blocking the event loop.
 
-        If it is cancelled, they may be sent or not. Raises BrokerUnavailable when the broker stayed unavailable,
-        BrokerRejected, BrokerMisconfigured: each sender gets the error of his own messages.
+        If the call is cancelled, the messages may or may not be sent. A caller gets only the errors of its own
+        messages.
+
+        Raises:
+            BrokerUnavailable: The broker was still unavailable after all retries.
+            BrokerRejected: The broker refused a message.
+            BrokerMisconfigured: The broker's URL or options are invalid.
         """
         loop = asyncio.get_running_loop()
-        gate = self._gates.get(loop)
-        if gate is None:
-            gate = self._gates[loop] = _Gate(self._take)
-        await gate.send(loop, messages, retries)
+        buffer = self._buffers.get(loop)
+        if buffer is None:
+            buffer = self._buffers[loop] = _LoopBuffer(self._submit)
+        await buffer.send(loop, messages, retries)
 
-    def _take(self, letters: list[_Letter]) -> None:
+    def _submit(self, sends: list[_PendingSend]) -> None:
         now = time.monotonic()
-        for letter in letters:
-            letter.began_at = now
+        for pending in sends:
+            pending.began_at = now
         with self._lock:
-            self._arriving.put(letters)
+            self._arriving.put(sends)
             if self._thread is None:
                 self._thread = threading.Thread(target=self._run, name="celeriac-door", daemon=True)
                 self._thread.start()
 
     def close(self) -> None:
-        """Wait for what is being published, within bounds. What is sent later is published all the same."""
+        """Wait a bounded time for pending publishes. The producer remains usable afterwards."""
         with self._lock:
             thread = self._thread
             if thread is not None:
@@ -185,83 +191,83 @@ class Door:
 
     def _run(self) -> None:
         while True:
-            letters, ends = self._next()
-            if letters:
-                self._publish(letters)
+            sends, ends = self._next()
+            if sends:
+                self._publish(sends)
             if ends:
                 with self._lock:
-                    if self._arriving.empty() and not self._again:
+                    if self._arriving.empty() and not self._retrying:
                         self._thread = None
                         return
 
-    def _next(self) -> tuple[list[_Letter], bool]:
-        """What to publish now, and whether the thread may end then: nothing came, or somebody waits for its end."""
+    def _next(self) -> tuple[list[_PendingSend], bool]:
+        """Return the sends to publish now, and whether the thread may then exit because it is idle or being closed."""
         now = time.monotonic()
-        wait_s = min((letter.due_at for letter in self._again), default=now + _IDLE_S) - now
-        letters: list[_Letter] = []
+        wait_s = min((pending.due_at for pending in self._retrying), default=now + _IDLE_S) - now
+        sends: list[_PendingSend] = []
         closes = False
         try:
             if wait_s > 0:
-                letters += self._arriving.get(timeout=wait_s)
-                closes = not letters
-            while len(letters) < _TOGETHER_MAX:
+                sends += self._arriving.get(timeout=wait_s)
+                closes = not sends
+            while len(sends) < _BATCH_MAX:
                 arrived = self._arriving.get_nowait()
-                letters += arrived
+                sends += arrived
                 closes = closes or not arrived
         except queue.Empty:
             pass
-        if self._again:
+        if self._retrying:
             now = time.monotonic()
-            letters += [letter for letter in self._again if letter.due_at <= now]
-            self._again = [letter for letter in self._again if letter.due_at > now]
-        return letters, closes or not letters
+            sends += [pending for pending in self._retrying if pending.due_at <= now]
+            self._retrying = [pending for pending in self._retrying if pending.due_at > now]
+        return sends, closes or not sends
 
-    def _publish(self, letters: list[_Letter]) -> None:
-        for letter in letters:
-            letter.comes_again = False
-        # Nobody waits for those that were cancelled; what is not sent yet need not be.
-        sent = [letter for letter in letters if not letter.future.cancelled()]
-        for start in range(0, len(sent), _TOGETHER_MAX):
-            self._publish_together(sent[start : start + _TOGETHER_MAX])
-        answers: dict[_Gate, list[_Letter]] = {}
-        for letter in letters:
-            if letter.comes_again:
-                self._again.append(letter)
+    def _publish(self, sends: list[_PendingSend]) -> None:
+        for pending in sends:
+            pending.will_retry = False
+        # Cancelled sends have no waiter and need not be published.
+        sent = [pending for pending in sends if not pending.future.cancelled()]
+        for start in range(0, len(sent), _BATCH_MAX):
+            self._publish_batch(sent[start : start + _BATCH_MAX])
+        answers: dict[_LoopBuffer, list[_PendingSend]] = {}
+        for pending in sends:
+            if pending.will_retry:
+                self._retrying.append(pending)
             else:
-                answers.setdefault(letter.gate, []).append(letter)
-        for gate, its_letters in answers.items():
+                answers.setdefault(pending.buffer, []).append(pending)
+        for buffer, loop_sends in answers.items():
             try:
-                its_letters[0].future.get_loop().call_soon_threadsafe(gate.answer, its_letters)
-            except RuntimeError:  # closed: nobody waits there any more
+                loop_sends[0].future.get_loop().call_soon_threadsafe(buffer.answer, loop_sends)
+            except RuntimeError:  # the loop is closed, so nothing waits on it
                 continue
 
-    def _publish_together(self, letters: Sequence[_Letter]) -> None:
-        error = self._try(letters)
+    def _publish_batch(self, sends: Sequence[_PendingSend]) -> None:
+        error = self._try_publish(sends)
         if error is None:
             return
         now = time.monotonic()
-        if len(letters) == 1 or isinstance(error, BrokerUnavailable):
-            for letter in letters:
-                letter.fail(error, now)
+        if len(sends) == 1 or isinstance(error, BrokerUnavailable):
+            for pending in sends:
+                pending.fail(error, now)
             return
         if isinstance(error, BrokerRejected) and error.refused is not None:
             end = 0
-            for letter in letters:
-                begin, end = end, end + len(letter.messages)
-                if any(begin <= place < end for place in error.refused):
-                    letter.fail(error, now)
+            for pending in sends:
+                begin, end = end, end + len(pending.messages)
+                if any(begin <= index < end for index in error.refused):
+                    pending.fail(error, now)
                 else:
-                    self._on_sent(letter.messages)
+                    self._on_sent(pending.messages)
             return
-        # Somebody's message is refused, and nothing was stored: each alone, so that each gets an answer of his own.
-        for letter in letters:
+        # One message was refused and nothing was stored. Publish each send alone to find out which.
+        for pending in sends:
             if not isinstance(error, BrokerUnavailable):
-                error = self._try((letter,))
+                error = self._try_publish((pending,))
             if error is not None:
-                letter.fail(error, now)
+                pending.fail(error, now)
 
-    def _try(self, letters: Sequence[_Letter]) -> BaseException | None:
-        messages = [message for letter in letters for message in letter.messages]
+    def _try_publish(self, sends: Sequence[_PendingSend]) -> BaseException | None:
+        messages = [message for pending in sends for message in pending.messages]
         try:
             self._open_broker().publish(messages)
         except BaseException as exc:  # noqa: BLE001 - raised where it is waited for

@@ -36,7 +36,7 @@ from celeriac.worker.holding import revive_known
 from celeriac.worker.node import Node
 from celeriac.worker.patience import open_stores
 from celeriac.worker.perform import JobSeat
-from celeriac.worker.reception import make_reception
+from celeriac.worker.reception import make_control_service
 from celeriac.worker.threads import Mailbox
 
 log = logging.getLogger("celeriac.worker")
@@ -195,7 +195,7 @@ class EmbeddedWorker:
         revive_known(self._broker, tasks)
         clock = SystemClock()
         end = partial(self._spawner.signalled, "SIGTERM")
-        reception = make_reception(config, home, tasks, self._broker, self._backend, clock, end)
+        reception = make_control_service(config, home, tasks, self._broker, self._backend, clock, end)
         self._node = Node(config, self._broker, self._backend, LivePolicies(tasks), children, clock, reception)
         self._node.set_give_up(lambda: log.critical("the embedded worker has given up"))
         self._thread = threading.Thread(target=self._run, name="node", daemon=True)

@@ -1,4 +1,4 @@
-"""How log lines look: for people, with the task they belong to, or as JSON."""
+"""Log formatters: coloured text, text with the current task, and JSON."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ from celeriac.wire.saferepr import saferepr
 
 FORMAT = "[%(asctime)s: %(levelname)s/%(processName)s] %(message)s"
 TASK_FORMAT = "[%(asctime)s: %(levelname)s/%(processName)s] %(task_name)s[%(task_id)s]: %(message)s"
-"""Both are the defaults that Celery's users have their log readers set up for."""
+"""Both formats match Celery's defaults, so existing log parsers keep working."""
 
 NO_TASK = "???"
-"""Name and id of the task in a line that no task wrote."""
+"""The task name and id in a line logged outside a task."""
 
 _RESET = "\x1b[0m"
 _COLORS: Mapping[int, str] = {
@@ -29,14 +29,16 @@ _COLORS: Mapping[int, str] = {
 
 
 def on_one_line(text: str) -> str:
-    """The text; what would begin a line or steer a terminal is written out, for names and ids come from whoever sends."""
+    """Escape line breaks and terminal control characters. Task names and ids are untrusted input."""
     return text if text.isprintable() else repr(text)[1:-1]
 
 
 class ColorFormatter(logging.Formatter):
-    """A formatter that may colour a line by its level.
+    """A formatter that can colour each line by its level.
 
-    :param use_color: False for files and pipes
+    Args:
+        fmt: A `logging` format string.
+        use_color: Whether to add colour. Pass False for files and pipes.
     """
 
     def __init__(self, fmt: str | None = None, use_color: bool = True) -> None:
@@ -44,17 +46,17 @@ class ColorFormatter(logging.Formatter):
         self.use_color = use_color
 
     def format(self, record: logging.LogRecord) -> str:
-        """The line, or lines, of a record."""
+        """Format a record, in colour if enabled."""
         text = super().format(record)
         color = _COLORS.get(record.levelno) if self.use_color else None
         return text if color is None else f"{color}{text}{_RESET}"
 
 
 class TaskFormatter(ColorFormatter):
-    """Knows ``%(task_name)s`` and ``%(task_id)s`` of the task that wrote the record, for handlers of your own."""
+    """A formatter that provides ``%(task_name)s`` and ``%(task_id)s`` of the current task, also for custom handlers."""
 
     def format(self, record: logging.LogRecord) -> str:
-        """The line, or lines, of a record."""
+        """Format a record with the name and id of the current task."""
         name, task_id = current_task_names()
         values = record.__dict__
         values.setdefault("task_name", name)
@@ -63,8 +65,11 @@ class TaskFormatter(ColorFormatter):
 
 
 class JsonFormatter(logging.Formatter):
-    """One JSON object per record and line: time, level, logger, process, pid, message; `action` and `data` where
-    the record has them, task and task_id inside a task, exception where there is one."""
+    """A formatter that writes one JSON object per line.
+
+    The keys are time, level, logger, process, pid and message, plus hostname, task, task_id, action, data, exception
+    and stack where they apply.
+    """
 
     def __init__(self, hostname: str = "") -> None:
         super().__init__()
@@ -72,7 +77,7 @@ class JsonFormatter(logging.Formatter):
         self._encode = msgspec.json.Encoder(enc_hook=saferepr).encode
 
     def format(self, record: logging.LogRecord) -> str:
-        """The line of a record."""
+        """Format a record as one line of JSON."""
         line: dict[str, Any] = {
             "time": datetime.fromtimestamp(record.created, timezone.utc).isoformat(timespec="milliseconds"),
             "level": record.levelname,
@@ -96,7 +101,7 @@ class JsonFormatter(logging.Formatter):
         try:
             return self._encode(line).decode()
         except (ValueError, TypeError, RecursionError, OverflowError):
-            # Keys that are no text, surrogates, cycles: in words, then.
+            # Non-string keys, surrogates or cycles: fall back to a string for every value.
             return self._encode({key: _plain(value) for key, value in line.items()}).decode()
 
 
@@ -106,7 +111,7 @@ def _plain(value: object) -> str:
 
 
 def current_task_names() -> tuple[str, str]:
-    """Name and id of the task that the calling code runs in."""
+    """Return the name and id of the current task, or `NO_TASK` for both outside a task."""
     run = get_current_run()
     if run is None:
         return NO_TASK, NO_TASK

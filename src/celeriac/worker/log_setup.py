@@ -1,4 +1,4 @@
-"""Logging of a worker's processes, as its configuration says."""
+"""Logging setup from the worker's configuration, and the startup banner."""
 
 from __future__ import annotations
 
@@ -14,9 +14,12 @@ log = logging.getLogger("celeriac.worker")
 
 
 def setup_logging(config: WorkerConfig, process: str, index: int = 0) -> None:
-    """Configure logging in this process, which log lines call `process`.
+    """Configure logging in this process.
 
-    :param index: 0 for main process and node, the number of a child, for ``%i`` in the log file's name
+    Args:
+        config: The worker's configuration.
+        process: The name of the process in log lines.
+        index: The child's number, or 0 in the main and node processes, for ``%i`` in the log file name.
     """
     folder = config.workdir.replace("%", "%%")
     setup_logs(
@@ -37,13 +40,13 @@ def setup_logging(config: WorkerConfig, process: str, index: int = 0) -> None:
     )
 
 
-def name_in_log(pool: str, place: int) -> str:
-    """What log lines call a child: ``Worker-2`` for a process, else the pool with the number."""
-    return f"{'Worker' if pool == 'prefork' else pool.capitalize()}-{place + 1}"
+def name_in_log(pool: str, slot: int) -> str:
+    """Return a child's name in log lines: ``Worker-2`` in the prefork pool, otherwise the pool name and number."""
+    return f"{'Worker' if pool == 'prefork' else pool.capitalize()}-{slot + 1}"
 
 
-def greet(config: WorkerConfig) -> None:
-    """Print the banner, past the redirection of what tasks print, and log that the worker is ready."""
+def announce_ready(config: WorkerConfig) -> None:
+    """Print the banner to the real standard error and log that the worker is ready."""
     if config.banner and not config.quiet and sys.__stderr__ is not None:
         with suppress(OSError, ValueError):
             sys.__stderr__.write(config.banner.rstrip("\n") + "\n")

@@ -1,7 +1,7 @@
-"""Logging of a worker's processes: where records go, how they look, and what tasks print.
+"""Logging setup for worker processes: handlers, formats and the redirection of task output.
 
-`setup_logs` is called once per process, and once more in each child. Writing the log never ends a task: a
-closed or broken output loses the line, not the work.
+`setup_logs` is called once per process, and again in each child. Logging never fails a task: if the output is closed or
+broken, only the line is lost.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ from msgspec import Struct
 
 from celeriac.model.errors import ImproperlyConfigured
 from celeriac.worker.log_format import FORMAT, TASK_FORMAT, ColorFormatter, JsonFormatter, TaskFormatter
-from celeriac.worker.redirect import RedirectedStream, stream_behind
+from celeriac.worker.redirect import RedirectedStream, original_stream
 
 PACKAGE_LOGGER = "celeriac"
 TASK_LOGGER = "celeriac.task"
-"""Parent of the loggers that tasks write to; its lines name the task."""
+"""The parent of all task loggers. Its log lines include the task's name and id."""
 REDIRECT_LOGGER = "celeriac.redirected"
 LEVELS: Mapping[str, int] = {
     "DEBUG": logging.DEBUG,
@@ -37,11 +37,14 @@ LEVELS: Mapping[str, int] = {
 
 
 class LogOptions(Struct, frozen=True):
-    """How a process logs.
+    """The logging options of a process.
 
-    An empty `format` or `task_format` is the default one. `color` None: on a terminal. `process` is what
-    ``%(processName)s`` shows; `index` is the child's number, 0 for the processes above, for ``%i`` and ``%I``
-    in `file`. Without `hijack_root`, handlers that the app has set up itself are left alone.
+    Attributes:
+        format: The format of log lines. Empty selects the default, as it does for `task_format`.
+        color: Whether to colour log lines. None colours them on a terminal.
+        hijack_root: Whether to replace root handlers that the app has installed.
+        process: The value of ``%(processName)s``.
+        index: The child's number, or 0 in the main and node processes, for ``%i`` and ``%I`` in `file`.
     """
 
     level: str | int = "WARNING"
@@ -59,7 +62,11 @@ class LogOptions(Struct, frozen=True):
 
 
 def level_of(level: str | int) -> int:
-    """The number of a level, by name (any case) or number. Raises ImproperlyConfigured."""
+    """Return the number of a log level given by number or by case-insensitive name.
+
+    Raises:
+        ImproperlyConfigured: The level is unknown.
+    """
     if isinstance(level, int):
         return level
     found = LEVELS.get(level.strip().upper())
@@ -68,12 +75,15 @@ def level_of(level: str | int) -> int:
     if level.strip().isdigit():
         return int(level)
     names = ", ".join(name for name in LEVELS if name not in {"WARN", "FATAL"})
-    raise ImproperlyConfigured(f"{level!r} is no log level; use one of {names}")
+    raise ImproperlyConfigured(f"{level!r} is not a log level; use one of {names}")
 
 
 def file_name_of(pattern: str, hostname: str, index: int) -> str:
-    """The log file of one process: ``%i`` its index, ``%I`` the index with a dash in front (nothing for 0),
-    ``%h`` the node name, ``%n`` its part before the @, ``%d`` the part after it, ``%%`` a percent sign."""
+    """Expand the placeholders in a log file name.
+
+    ``%i`` is the process index, and ``%I`` the index with a leading dash (empty for 0). ``%h`` is the node name, ``%n``
+    its part before the @ and ``%d`` its part after it. ``%%`` is a percent sign.
+    """
     name, _, domain = hostname.partition("@")
     values = {
         "i": str(index),
@@ -95,8 +105,11 @@ def file_name_of(pattern: str, hostname: str, index: int) -> str:
 
 
 def wants_color(option: bool | None, stream: TextIO | None, environ: Mapping[str, str]) -> bool:
-    """Whether lines are coloured: never into a file (`stream` None), nor with NO_COLOR or on a dumb terminal;
-    otherwise as the option says, and without one, on a terminal."""
+    """Return whether to colour log lines.
+
+    Colour is always off for a file (`stream` is None) and with NO_COLOR. Otherwise `option` decides; if it is None,
+    colour is on for any terminal except a dumb one.
+    """
     if stream is None or option is False or environ.get("NO_COLOR"):
         return False
     if option is True:
@@ -108,7 +121,7 @@ def wants_color(option: bool | None, stream: TextIO | None, environ: Mapping[str
 
 
 class _NamedProcess(logging.Filter):
-    """Shows the process under the name it has here, which the interpreter does not know."""
+    """A filter that sets `processName` to the worker's name for the process, which Python does not know."""
 
     def __init__(self, process: str) -> None:
         super().__init__()
@@ -120,8 +133,7 @@ class _NamedProcess(logging.Filter):
 
 
 def _handle_error(stream: TextIO | None) -> None:
-    """Report a record that could not be written, if there is where to; never by way of `sys.stderr`, which
-    may lead back here."""
+    """Report a logging error on `stream`, if possible. Avoids `sys.stderr`, which may be redirected to the log."""
     error = sys.exc_info()[1]
     if error is None or isinstance(error, OSError) or stream is None:
         return
@@ -138,10 +150,10 @@ else:
 
 
 class _Terminal(_Stream):
-    """Writes to a stream that may go away."""
+    """A stream handler that tolerates a closed or broken stream."""
 
     def close(self) -> None:
-        """Release the stream if it is our own copy."""
+        """Close the handler, and the stream too if it is a private duplicate."""
         stream = self.stream
         super().close()
         if isinstance(stream, _OwnStream):
@@ -153,28 +165,28 @@ class _Terminal(_Stream):
 
 
 class _LogFile(WatchedFileHandler):
-    """Writes to a file, opened anew when it was moved away."""
+    """A file handler that reopens its file after rotation."""
 
     def handleError(self, record: logging.LogRecord) -> None:  # noqa: N802 - logging's name
         _handle_error(self.stream)
 
 
 class _OwnStream(io.TextIOWrapper):
-    """A stream on a descriptor that belongs to us."""
+    """A stream on a file descriptor that this module owns."""
 
 
 def _own_stderr() -> TextIO:
-    """A descriptor of our own for the standard error, so that a task that closes its one does not close ours."""
-    stderr = stream_behind(sys.stderr)
+    """Return a duplicate of standard error, so that logging survives a task closing `sys.stderr`."""
+    stderr = original_stream(sys.stderr)
     try:
         raw = io.BufferedWriter(io.FileIO(os.dup(stderr.fileno()), "w"))
         return _OwnStream(raw, encoding="utf-8", errors="backslashreplace", line_buffering=True)
-    except (OSError, ValueError, AttributeError):  # no descriptor: captured, or none at all
+    except (OSError, ValueError, AttributeError):  # stderr is captured or missing
         return stderr
 
 
 class _Installed:
-    """What a set-up has changed in this process."""
+    """The undo actions for the logging changes made in this process."""
 
     def __init__(self) -> None:
         self._undo: list[Callable[[], None]] = []
@@ -191,10 +203,13 @@ _installed = _Installed()
 
 
 def setup_logs(options: LogOptions) -> Callable[[], None]:
-    """Configure logging, and the redirection of what tasks print, in this process; return how to undo it.
+    """Configure logging and the redirection of task output in this process, replacing any earlier setup.
 
-    A second call replaces what the first one did. Raises ImproperlyConfigured for an unknown level or a log
-    file that cannot be opened.
+    Returns:
+        A function that undoes the setup.
+
+    Raises:
+        ImproperlyConfigured: A level is unknown or the log file cannot be opened.
     """
     level = level_of(options.level)
     redirect_level = level_of(options.redirect_stdouts_level)
@@ -214,7 +229,7 @@ def setup_logs(options: LogOptions) -> Callable[[], None]:
 
 
 def _handlers(options: LogOptions) -> tuple[logging.Handler, logging.Handler]:
-    """One handler for everything, one for the loggers of tasks."""
+    """Create the root handler and the handler for task loggers."""
     made: list[logging.Handler] = []
     stream = _own_stderr() if options.file is None else None
     color = wants_color(options.color, stream, os.environ)
@@ -266,4 +281,4 @@ def _set(target: Any, name: str, value: object) -> None:
 def _redirect(level: int) -> None:
     logger = logging.getLogger(REDIRECT_LOGGER)
     for name in ("stdout", "stderr"):
-        _set(sys, name, RedirectedStream(logger, level, stream_behind(getattr(sys, name))))
+        _set(sys, name, RedirectedStream(logger, level, original_stream(getattr(sys, name))))

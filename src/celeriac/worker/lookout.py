@@ -1,7 +1,7 @@
-"""One thread that waits for the results of all who cannot block: coroutines of any loop, and callbacks.
+"""The result listener: one thread that waits for results on behalf of coroutines and callbacks.
 
-It is started by the first who waits and ends when nobody has waited for a while. Who waits costs an entry in a table,
-as long as he waits: no thread, no descriptor.
+The thread starts with the first subscription and exits after a while without any. A subscription costs one table entry,
+and no thread or file descriptor.
 """
 
 from __future__ import annotations
@@ -15,85 +15,93 @@ from celeriac.model.message import Record
 from celeriac.model.shield import shield
 from celeriac.model.states import PENDING, READY_STATES
 from celeriac.model.watch import Watch
-from celeriac.worker.crossing import Call, own_copy, pass_on
+from celeriac.worker.crossing import DeferredCall, copy_error, dispatch_calls
 
 if TYPE_CHECKING:
     from asyncio import AbstractEventLoop
 
 _WAIT_S = 5.0
-"""Longest single wait in a backend; with nobody waiting after it, the thread ends."""
+"""The longest single wait in a backend. The thread exits if there are no subscriptions afterwards."""
 _END_S = 5.0
-"""How long closing waits for the thread, which may be in the middle of a look into a slow backend."""
+"""How long `close` waits for the thread, which may be reading from a slow backend."""
 
-Tell = Callable[["Record | None", "BaseException | None"], object]
-"""Takes a record, or why there can be none."""
+RecordCallback = Callable[["Record | None", "BaseException | None"], object]
+"""A callback that receives either a record or the error that ended the wait."""
 
 
-class Ticket:
-    """One who waits for one record.
+class ResultSubscription:
+    """A subscription to the record of one task.
 
-    :param loop: where `tell` is called; None: on the lookout's thread
-    :param follows: tell states on the way, too; without it only the last one
+    Args:
+        task_id: The id of the task.
+        loop: The event loop on which `callback` runs, or None for the listener's thread.
+        callback: Receives a record or an error.
+        follows: Whether to deliver intermediate states as well as the final one.
     """
 
-    __slots__ = ("follows", "id", "loop", "seen", "tell")
+    __slots__ = ("callback", "follows", "id", "loop", "seen")
 
-    def __init__(self, task_id: str, loop: AbstractEventLoop | None, tell: Tell, follows: bool = False) -> None:
+    def __init__(
+        self, task_id: str, loop: AbstractEventLoop | None, callback: RecordCallback, follows: bool = False
+    ) -> None:
         self.id = task_id
         self.loop = loop
-        self.tell = tell
+        self.callback = callback
         self.follows = follows
         self.seen = PENDING
-        """The state last heard of."""
+        """The last state received."""
 
 
-class Lookout:
-    """Waits for records, and tells each ticket what comes for it.
+class ResultListener:
+    """A listener that waits for records and delivers them to subscriptions.
 
-    :param open_watch: a watch on the backend, opened; it may take its time
+    Args:
+        open_watch: Returns a watch on the open backend. May block.
     """
 
     def __init__(self, open_watch: Callable[[], Watch]) -> None:
         self._open_watch = open_watch
         self._lock = threading.Lock()
-        self._tickets: dict[str, list[Ticket]] = {}
+        self._subscriptions: dict[str, list[ResultSubscription]] = {}
         self._last: dict[str, Record] = {}
-        """Of ids somebody waits for: the state they are in, for who comes later."""
+        """The latest record of each subscribed id, for subscriptions that are added later."""
         self._watch: Watch | None = None
         self._thread: threading.Thread | None = None
 
     def __len__(self) -> int:
-        """How many ids are waited for."""
-        return len(self._tickets)
+        """Return the number of subscribed task ids."""
+        return len(self._subscriptions)
 
-    def add(self, tickets: Sequence[Ticket]) -> None:
-        """Tell these what comes. Never blocks."""
+    def add(self, subscriptions: Sequence[ResultSubscription]) -> None:
+        """Register subscriptions without blocking."""
         guard = shield.mine
         guard.enter()
         try:
             with self._lock:
-                calls = self._add_locked(tickets)
+                calls = self._add_locked(subscriptions)
         finally:
             guard.leave()
         if calls:
-            pass_on((ticket.loop, (ticket.tell, (record, None))) for ticket, record in calls)
+            dispatch_calls(
+                (subscription.loop, (subscription.callback, (record, None))) for subscription, record in calls
+            )
 
-    def _add_locked(self, tickets: Sequence[Ticket]) -> list[tuple[Ticket, Record]]:
-        """Tickets that are to be told at once, and what."""
-        known, new = self._tickets, []
-        calls: list[tuple[Ticket, Record]] = []
-        for ticket in tickets:
-            waiting = known.get(ticket.id)
+    def _add_locked(self, subscriptions: Sequence[ResultSubscription]) -> list[tuple[ResultSubscription, Record]]:
+        """Register subscriptions and return those that must get a known record at once, with that record."""
+        known, new = self._subscriptions, []
+        calls: list[tuple[ResultSubscription, Record]] = []
+        for subscription in subscriptions:
+            waiting = known.get(subscription.id)
             if waiting is None:
-                known[ticket.id] = [ticket]
-                new.append(ticket.id)
+                known[subscription.id] = [subscription]
+                new.append(subscription.id)
                 continue
-            waiting.append(ticket)
-            record = self._last.get(ticket.id)
+            waiting.append(subscription)
+            record = self._last.get(subscription.id)
             if record is not None:
-                ticket.seen = record.state
-                if ticket.follows:
-                    calls.append((ticket, record))
+                subscription.seen = record.state
+                if subscription.follows:
+                    calls.append((subscription, record))
         if self._thread is None:
             self._thread = threading.Thread(target=self._run, name="celeriac-results", daemon=True)
             self._thread.start()
@@ -101,34 +109,34 @@ class Lookout:
             self._watch.add(new)
         return calls
 
-    def drop(self, tickets: Sequence[Ticket]) -> None:
-        """Tell these nothing any more. Tickets that were told their last are gone already."""
+    def drop(self, subscriptions: Sequence[ResultSubscription]) -> None:
+        """Remove subscriptions. Those that have received a final record are already removed."""
         guard = shield.mine
         guard.enter()
         try:
             with self._lock:
-                self._drop_locked(tickets)
+                self._drop_locked(subscriptions)
         finally:
             guard.leave()
 
-    def _drop_locked(self, tickets: Sequence[Ticket]) -> None:
+    def _drop_locked(self, subscriptions: Sequence[ResultSubscription]) -> None:
         gone: list[str] = []
-        for ticket in tickets:
-            waiting = self._tickets.get(ticket.id)
-            if waiting is None or ticket not in waiting:
+        for subscription in subscriptions:
+            waiting = self._subscriptions.get(subscription.id)
+            if waiting is None or subscription not in waiting:
                 continue
-            waiting.remove(ticket)
+            waiting.remove(subscription)
             if not waiting:
-                gone.append(ticket.id)
-                del self._tickets[ticket.id]
-                self._last.pop(ticket.id, None)
+                gone.append(subscription.id)
+                del self._subscriptions[subscription.id]
+                self._last.pop(subscription.id, None)
         if gone and self._watch is not None:
             self._watch.discard(gone)
 
     def close(self) -> None:
-        """Tell all who wait that nothing will come, and end the thread. A later `add` starts anew."""
+        """Fail all subscriptions with BackendUnavailable and stop the thread. A later `add` starts a new one."""
         thread = self._thread
-        self._fail(BackendUnavailable("the app was closed while results were waited for; wait again"))
+        self._fail(BackendUnavailable("the app was closed while waiting for results; wait again to reconnect"))
         with self._lock:
             if self._watch is not None:
                 self._watch.wake()
@@ -140,14 +148,14 @@ class Lookout:
         try:
             watch = self._open_watch()
             with self._lock:
-                goes_on = bool(self._tickets)
+                goes_on = bool(self._subscriptions)
                 if goes_on:
                     self._watch = watch
-                    watch.add(list(self._tickets))
-                else:  # closed, or nobody waits any more
+                    watch.add(list(self._subscriptions))
+                else:  # closed, or all subscriptions were dropped
                     self._thread = None
             while goes_on:
-                goes_on = self._go_on(watch)
+                goes_on = self._dispatch_once(watch)
         except BaseException as exc:  # noqa: BLE001 - raised again where it is waited for
             with self._lock:
                 self._thread = self._watch = None
@@ -156,38 +164,40 @@ class Lookout:
             if watch is not None:
                 watch.close()
 
-    def _go_on(self, watch: Watch) -> bool:
-        """Wait once and tell what came; False if the thread is to end."""
+    def _dispatch_once(self, watch: Watch) -> bool:
+        """Wait once and deliver the records that arrived. Return False if the thread should exit."""
         records = watch.wait(_WAIT_S)
-        told: list[tuple[AbstractEventLoop | None, Call]] = []
+        calls_due: list[tuple[AbstractEventLoop | None, DeferredCall]] = []
         with self._lock:
             over: list[str] = []
             for record in records:
                 is_last = record.state in READY_STATES
-                waiting = self._tickets.get(record.id, ())
-                for ticket in waiting:
-                    ticket.seen = record.state
-                    if is_last or ticket.follows:
-                        told.append((ticket.loop, (ticket.tell, (record, None))))
+                waiting = self._subscriptions.get(record.id, ())
+                for subscription in waiting:
+                    subscription.seen = record.state
+                    if is_last or subscription.follows:
+                        calls_due.append((subscription.loop, (subscription.callback, (record, None))))
                 if is_last:
                     over.append(record.id)
-                    self._tickets.pop(record.id, None)
+                    self._subscriptions.pop(record.id, None)
                     self._last.pop(record.id, None)
                 elif waiting:
                     self._last[record.id] = record
             if over:
                 watch.discard(over)
-            goes_on = bool(self._tickets or records)
+            goes_on = bool(self._subscriptions or records)
             if not goes_on:
                 self._thread = self._watch = None
-        pass_on(told)
+        dispatch_calls(calls_due)
         return goes_on
 
     def _fail(self, error: BaseException) -> None:
         with self._lock:
-            waiting = [ticket for tickets in self._tickets.values() for ticket in tickets]
+            waiting = [subscription for subscriptions in self._subscriptions.values() for subscription in subscriptions]
             if self._watch is not None:
-                self._watch.discard(list(self._tickets))
-            self._tickets.clear()
+                self._watch.discard(list(self._subscriptions))
+            self._subscriptions.clear()
             self._last.clear()
-        pass_on((ticket.loop, (ticket.tell, (None, own_copy(error)))) for ticket in waiting)
+        dispatch_calls(
+            (subscription.loop, (subscription.callback, (None, copy_error(error)))) for subscription in waiting
+        )

@@ -28,9 +28,9 @@ from celeriac.pools.marks import Marks
 from celeriac.worker.child import Post, be_child, map_marks
 from celeriac.worker.config import Home, WorkerConfig, with_pools_of
 from celeriac.worker.exec_child import ChildSpec, exec_child
-from celeriac.worker.log_setup import greet, name_in_log, setup_logging
+from celeriac.worker.log_setup import announce_ready, name_in_log, setup_logging
 from celeriac.worker.node_process import EXIT_FATAL, node_main
-from celeriac.worker.pool_notes import tell_of_pools
+from celeriac.worker.pool_notes import log_pool_warnings
 from celeriac.worker.process import (
     STOP_SIGNALS,
     ignore_stops,
@@ -85,7 +85,7 @@ def run_worker(home: Home, config: WorkerConfig) -> int:
     tasks = home.load_tasks()
     policies = [task.policy for task in tasks.values()]
     config = with_pools_of(config, policies)
-    tell_of_pools(config.policy, policies)
+    log_pool_warnings(config.policy, policies)
     if config.is_solo:
         return run_solo(home, config, tasks)
     return _Supervisor(home, config, tasks).run()
@@ -300,7 +300,7 @@ class _Supervisor:
                 self._stopping_at = time.monotonic() + self._patience_of_stop_s()
             if not self._spoken:
                 self._spoken = True
-                greet(self._config)
+                announce_ready(self._config)
         for fd in descriptors:
             os.close(fd)
 

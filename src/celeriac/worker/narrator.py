@@ -1,7 +1,7 @@
-"""What a node's turns mean to those who watch its tasks: events of Celery's kinds, noted for the emitter.
+"""Translation of a node's activity into Celery's task events, which are queued on the emitter.
 
-The node hands over what it sees anyway. A task begins when its child is seen in its body; one that ended before anybody
-looked began its running time before its end.
+The events use only data that the node has anyway. A task starts when its child is seen running it. If it finishes
+before that, its start time is its end time minus its runtime.
 """
 
 from __future__ import annotations
@@ -19,43 +19,43 @@ from celeriac.model.run import OutcomeSummary
 from celeriac.model.states import FAILURE, RETRY, REVOKED, SUCCESS
 from celeriac.wire.frames import DoneFrame
 from celeriac.wire.saferepr import saferepr
-from celeriac.worker.emitter import Emitter
+from celeriac.worker.emitter import EventEmitter
 from celeriac.worker.finals import exception_of
 
 _TEXT_CHARS_MAX = 4096
-"""Of what a message says of its arguments; ours say less, others may say anything."""
-_BEGUN_MAX = 65_536
-"""More are remembered only if the telling was switched off and on; then some beginnings are told twice."""
+"""The maximum length of argument reprs in an event. Celeriac's own are shorter, but other clients' may not be."""
+_STARTED_MAX = 65_536
+"""Reached only if task events were switched off and on again. Some starts are then reported twice."""
 _SIGNALS_MAX = 1000
-"""So many orders to end a task are remembered until it has ended."""
+"""The maximum number of termination signals remembered for tasks that have not ended yet."""
 
 
-class Narrator:
-    """Notes the events of one node, on its thread. Ask `emitter.task_events` first."""
+class TaskEventPublisher:
+    """The publisher of one node's task events. Call it on the node's thread, and only if `emitter.task_events` is set."""
 
-    def __init__(self, emitter: Emitter, state: EngineState, clock: Clock, totals: Mapping[str, int]) -> None:
+    def __init__(self, emitter: EventEmitter, state: EngineState, clock: Clock, totals: Mapping[str, int]) -> None:
         self.emitter = emitter
         self._state = state
         self._clock = clock
-        self._begun: set[int] = set()
-        """Jobs whose beginning is told."""
+        self._started: set[int] = set()
+        """The jobs for which ``task-started`` has been queued."""
         self._signals: dict[str, int] = {}
-        """Task id -> the signal that is to end it."""
+        """The signal sent to terminate a task, by task id."""
         emitter.active = self._active
         emitter.processed = lambda: sum(totals.values())
         self._note = emitter.note
 
     def _active(self) -> int:
-        """How many jobs run. On any thread."""
+        """Return the number of running jobs. May be called from any thread."""
         children = list(self._state.children.values())
         return sum(min(len(child.in_flight), child.slots) for child in children)
 
-    def _tells_of(self, task: str) -> bool:
+    def _sends_events(self, task: str) -> bool:
         policy = self._state.tasks.get(task)
         return policy is None or policy.send_events
 
-    def came(self, head: Head, delivery: Delivery) -> None:
-        """A message has come here for the first time."""
+    def on_received(self, head: Head, delivery: Delivery) -> None:
+        """Report a message that has arrived at this node for the first time."""
         policy = self._state.tasks.get(head.task)
         if policy is None or not policy.send_events:
             return
@@ -72,37 +72,37 @@ class Narrator:
         }
         self._note("task-received", self._clock.wall(), fields)
 
-    def begun(self, seen: Sequence[tuple[int, int, float]]) -> None:
-        """These (child, job, monotonic time) were seen in their bodies."""
+    def on_started(self, seen: Sequence[tuple[int, int, float]]) -> None:
+        """Report jobs that were seen running, given as (child id, job number, monotonic time)."""
         if not seen:
             return
         wall, monotonic = self._clock.wall(), self._clock.monotonic()
         for child_id, seq, at in seen:
             child = self._state.children.get(child_id)
-            flight = child.in_flight.get(seq) if child is not None else None
-            if flight is not None:
-                self._begins(flight, wall - (monotonic - at))
+            job = child.in_flight.get(seq) if child is not None else None
+            if job is not None:
+                self._note_started(job, wall - (monotonic - at))
 
-    def _begins(self, flight: InFlightJob, at: float) -> None:
-        if flight.seq not in self._begun and flight.task.send_events and not flight.concluding:
-            if len(self._begun) >= _BEGUN_MAX:
-                self._begun.clear()
-            self._begun.add(flight.seq)
-            self._note("task-started", at, {"uuid": flight.head.id})
+    def _note_started(self, job: InFlightJob, at: float) -> None:
+        if job.seq not in self._started and job.task.send_events and not job.concluding:
+            if len(self._started) >= _STARTED_MAX:
+                self._started.clear()
+            self._started.add(job.seq)
+            self._note("task-started", at, {"uuid": job.head.id})
 
-    def ended(self, flight: InFlightJob, done: DoneFrame) -> None:
-        """A job has ended in its child."""
-        now, task_id = self._clock.wall(), flight.head.id
-        tells = flight.task.send_events and not flight.lost and not flight.confirming
-        if tells and flight.concluding:
-            if flight.final is not None:
-                self._final(flight.head, flight.final, now)
+    def on_finished(self, job: InFlightJob, done: DoneFrame) -> None:
+        """Report the outcome of a job that has finished in its child."""
+        now, task_id = self._clock.wall(), job.head.id
+        sends_events = job.task.send_events and not job.lost and not job.confirming
+        if sends_events and job.concluding:
+            if job.final is not None:
+                self._note_final(job.head, job.final, now)
             return
-        if tells:
-            self._begins(flight, now - done.runtime_s)
-        self._begun.discard(flight.seq)
-        if not tells or (flight.broken and flight.final is not None and done.state in (FAILURE, RETRY)):
-            return  # what was broken off is concluded elsewhere, by what it was broken off for
+        if sends_events:
+            self._note_started(job, now - done.runtime_s)
+        self._started.discard(job.seq)
+        if not sends_events or (job.broken and job.final is not None and done.state in (FAILURE, RETRY)):
+            return  # an interrupted job is reported later, with the cause of the interruption
         said, verdict = done.said or OutcomeSummary(), done.verdict
         if done.state == SUCCESS:
             self._signals.pop(task_id, None)
@@ -120,14 +120,14 @@ class Narrator:
         elif isinstance(verdict, Release):
             self._note("task-rejected", now, {"uuid": task_id, "requeue": True})
 
-    def settled(self, items: Sequence[SettleItem]) -> None:
-        """The engine ends these, some of them without a child's word."""
+    def on_settled(self, items: Sequence[SettleItem]) -> None:
+        """Report the final states that the engine has decided, some of them without an outcome from a child."""
         for item in items:
             final, head = item.ended, item.head
-            if final is not None and head is not None and self._tells_of(head.task):
-                self._final(head, final, self._clock.wall())
+            if final is not None and head is not None and self._sends_events(head.task):
+                self._note_final(head, final, self._clock.wall())
 
-    def _final(self, head: Head, final: FinalState, now: float) -> None:
+    def _note_final(self, head: Head, final: FinalState, now: float) -> None:
         fields: dict[str, Any] = {"uuid": head.id}
         if final.state == REVOKED:
             terminated = "terminated" in final.args
@@ -141,35 +141,35 @@ class Narrator:
             fields["traceback"] = f"{type(error).__name__}: {error}\n"
         self._note("task-failed", now, fields)
 
-    def told_to_end(self, child_id: int, seq: int, signal: str) -> None:
-        """A running job is being terminated."""
+    def on_terminating(self, child_id: int, seq: int, signal: str) -> None:
+        """Remember the signal that is terminating a running job, for its ``task-revoked`` event."""
         child = self._state.children.get(child_id)
-        flight = child.in_flight.get(seq) if child is not None else None
-        if flight is None:
+        job = child.in_flight.get(seq) if child is not None else None
+        if job is None:
             return
         if len(self._signals) >= _SIGNALS_MAX:
             self._signals.clear()
         try:
-            self._signals[flight.head.id] = signal_number(signal)
-        except ValueError:  # from a client of another system: it ends by TERM
-            self._signals[flight.head.id] = 15
+            self._signals[job.head.id] = signal_number(signal)
+        except ValueError:  # an unknown signal from another client falls back to SIGTERM
+            self._signals[job.head.id] = 15
 
-    def gave_back(self, seqs: Collection[int]) -> None:
-        """These jobs have not begun after all."""
-        self._begun.difference_update(seqs)
+    def on_returned(self, seqs: Collection[int]) -> None:
+        """Forget jobs that a child has returned without starting them."""
+        self._started.difference_update(seqs)
 
-    def died(self, child_id: int, running: Collection[int]) -> None:
-        """A child is gone; it was in these jobs."""
+    def on_child_died(self, child_id: int, running: Collection[int]) -> None:
+        """Handle the death of a child that was running the jobs in `running`."""
         child = self._state.children.get(child_id)
         if child is None:
             return
         now = self._clock.wall()
-        for seq, flight in child.in_flight.items():
-            self._begun.discard(seq)
-            # The node ends and takes what runs with it: others run it again.
-            is_handed_on = seq in running and flight.final is None and not flight.acked and not flight.lost
-            if self._state.over and is_handed_on and flight.task.send_events:
-                self._note("task-cancelled", now, {"uuid": flight.head.id})
+        for seq, job in child.in_flight.items():
+            self._started.discard(seq)
+            # The node is shutting down and kills its running jobs; other nodes will run them again.
+            is_handed_on = seq in running and job.final is None and not job.acked and not job.lost
+            if self._state.over and is_handed_on and job.task.send_events:
+                self._note("task-cancelled", now, {"uuid": job.head.id})
 
 
 def _iso(at: float | None) -> str | None:
@@ -177,5 +177,5 @@ def _iso(at: float | None) -> str | None:
         return None
     try:
         return datetime.fromtimestamp(at, tz=timezone.utc).isoformat()
-    except (OverflowError, OSError, ValueError):  # a moment beyond the calendar
+    except (OverflowError, OSError, ValueError):  # outside the range of datetime
         return None

@@ -37,18 +37,18 @@ from celeriac.wire.frames import (
 from celeriac.wire.protocol2 import decode_head
 from celeriac.worker import task_log
 from celeriac.worker.config import WorkerConfig
-from celeriac.worker.desk import Asked
-from celeriac.worker.emitter import Emitter
+from celeriac.worker.desk import ControlRequest
+from celeriac.worker.emitter import EventEmitter
 from celeriac.worker.finals import final_record
 from celeriac.worker.gathering import GATHER_S, is_worth_gathering
 from celeriac.worker.holding import revive_known
 from celeriac.worker.link import AWAY, Committer, Link
 from celeriac.worker.link_news import Arrived
-from celeriac.worker.narrator import Narrator
-from celeriac.worker.once import trouble
-from celeriac.worker.pool_notes import write_note
-from celeriac.worker.reception import Reception
-from celeriac.worker.steering import Barred, StampsRevoked, TakeFrom
+from celeriac.worker.narrator import TaskEventPublisher
+from celeriac.worker.once import log_server_error
+from celeriac.worker.pool_notes import log_engine_message
+from celeriac.worker.reception import ControlService
+from celeriac.worker.steering import RevokedTasks, StampsRevoked, SetQueues
 from celeriac.worker.stops import Stops
 from celeriac.worker.taker import TakingLink
 from celeriac.worker.threads import Keeper, Mailbox
@@ -75,7 +75,7 @@ class Node:
         tasks: Mapping[str, TaskPolicy],
         pool: HostedPool,
         clock: Clock,
-        reception: Reception | None = None,
+        reception: ControlService | None = None,
     ) -> None:
         self._config = config
         self._broker = broker
@@ -96,27 +96,27 @@ class Node:
         self._mailbox = Mailbox()
         line: Callable[..., Link] = Link if isinstance(broker, Pollable) else TakingLink
         self._link = line(
-            self._broker, Committer(self._broker, backend, trouble), config.queues, selector, clock, trouble
+            self._broker, Committer(self._broker, backend, log_server_error), config.queues, selector, clock, log_server_error
         )
         self._keeper = Keeper(
-            broker, config.lease_s, lambda: list(self._held), lambda: self._moved_at, self._mailbox, clock, trouble
+            broker, config.lease_s, lambda: list(self._held), lambda: self._moved_at, self._mailbox, clock, log_server_error
         )
         self._keeper.unpark, self._keeper.running = (lambda: revive_known(broker, tasks)), pool.keys_running
         self._reception = reception
-        self._asked: list[Asked] = []
-        self._barred = Barred(keeps_ids=not self._broker.facts.cancels)
+        self._asked: list[ControlRequest] = []
+        self._barred = RevokedTasks(keeps_ids=not self._broker.facts.cancels)
         self._totals = dict.fromkeys(tasks, 0)
-        self._narrator: Narrator | None = None
-        self._watched: Narrator | None = None  # the same, while somebody is told of tasks
+        self._narrator: TaskEventPublisher | None = None
+        self._watched: TaskEventPublisher | None = None  # the same, while somebody is told of tasks
 
     def set_give_up(self, give_up: Callable[[], object]) -> None:
         """How to end at once when only a fresh process can go on. Before `run`."""
         self._keeper.give_up = give_up
 
-    def set_emitter(self, emitter: Emitter | None) -> None:
+    def set_emitter(self, emitter: EventEmitter | None) -> None:
         """Who tells of this node and its tasks. Before `run`."""
         if emitter is not None:
-            self._narrator = Narrator(emitter, self._state, self._clock, self._totals)
+            self._narrator = TaskEventPublisher(emitter, self._state, self._clock, self._totals)
         if self._reception is not None:
             self._reception.emitter = emitter
 
@@ -126,7 +126,7 @@ class Node:
         self._selector.register(self._mailbox.fileno(), selectors.EVENT_READ, ("mail", 0))
         self._keeper.start()
         if self._reception is not None:
-            self._reception.start(self._mailbox, trouble)
+            self._reception.start(self._mailbox, log_server_error)
         if self._narrator is not None:
             self._narrator.emitter.start()
         try:
@@ -210,7 +210,7 @@ class Node:
         """What runs is seen only when somebody looks."""
         seen = self._pool.begun()
         if self._watched is not None:
-            self._watched.begun(seen)
+            self._watched.on_started(seen)
         return [ev.JobStarted(child, seq, at) for child, seq, at in seen]
 
     def _gather(self, ready: Sequence[tuple[selectors.SelectorKey, int]], events: list[ev.Event]) -> None:
@@ -233,13 +233,13 @@ class Node:
             if isinstance(event, ev.LeaseLost):
                 for receipt in event.receipts:
                     self._held.pop(receipt, None)
-            elif isinstance(event, Asked):
+            elif isinstance(event, ControlRequest):
                 events += self._begun()
                 self._asked.append(event)
                 if event.cancelled is None:
                     continue
                 event = event.cancelled  # noqa: PLW2901 - the answer tells what it ends, so both go together
-            elif isinstance(event, TakeFrom):
+            elif isinstance(event, SetQueues):
                 self._link.take_from(event.queues)
                 continue
             if isinstance(event, (ev.TasksCancelled, StampsRevoked)):
@@ -255,7 +255,7 @@ class Node:
                 if flight is not None and flight.head.task in totals:
                     totals[flight.head.task] += 1
                 if watched is not None and flight is not None:
-                    watched.ended(flight, frame)
+                    watched.on_finished(flight, frame)
                 events.append(
                     ev.JobFinished(
                         child,
@@ -271,7 +271,7 @@ class Node:
                 )
             elif isinstance(frame, ReturnedFrame):
                 if watched is not None:
-                    watched.gave_back(frame.seqs)
+                    watched.on_returned(frame.seqs)
                 events.append(ev.JobsReturned(child, frame.seqs))
             elif isinstance(frame, RecordFrame):
                 self._records.append(frame.record)
@@ -299,7 +299,7 @@ class Node:
                     gone.child, [word for word in gone.last_words if not isinstance(word, HelloFrame)], events
                 )
                 if self._watched is not None:
-                    self._watched.died(gone.child, gone.running)
+                    self._watched.on_child_died(gone.child, gone.running)
                 events.append(ev.ChildDied(gone.child, gone.running, gone.status, gone.garbled))
             else:
                 events.append(self._stops.heard(item))
@@ -320,7 +320,7 @@ class Node:
                     if log_received:
                         task_log.task_received(head)
                     if watched is not None:
-                        watched.came(head, delivery)
+                        watched.on_received(head, delivery)
                 if self._barred.any and self._barred.covers(delivery.message):
                     delivery = replace(delivery, cancelled=True)  # noqa: PLW2901 - the engine need not know why
                 arrivals.append(ev.Arrival(delivery, head, None))
@@ -361,7 +361,7 @@ class Node:
             self._pool.recall(effect.child, effect.seqs)
         elif isinstance(effect, fx.InterruptJob):
             if self._watched is not None and effect.how == "terminate":
-                self._watched.told_to_end(effect.child, effect.seq, effect.signal)
+                self._watched.on_terminating(effect.child, effect.seq, effect.signal)
             self._pool.interrupt(effect.child, effect.seq, effect.how, effect.signal)
         elif isinstance(effect, fx.SecureDelivery):
             self._link.secure(effect.receipt)
@@ -372,7 +372,7 @@ class Node:
         elif isinstance(effect, fx.RetireChild):
             self._pool.retire(effect.child)
         elif isinstance(effect, fx.LogMessage):
-            write_note(effect, self._pool)
+            log_engine_message(effect, self._pool)
         elif isinstance(effect, fx.Dropped):
             task_log.outcome_dropped(effect.head, task_log.LEASE_LOST)
         elif isinstance(effect, fx.ExitNode):
@@ -382,7 +382,7 @@ class Node:
         settlements: list[Settlement] = []
         confirm: list[Receipt] = []
         if self._watched is not None:
-            self._watched.settled(effect.items)
+            self._watched.on_settled(effect.items)
         for item in effect.items:
             receipt, records = item.receipt, item.records
             if item.final is not None and item.head is not None:
@@ -406,4 +406,4 @@ class Node:
         try:
             self._backend.write(records)
         except AWAY as exc:
-            trouble("started_not_written", f"could not write that tasks have started: {exc}")
+            log_server_error("started_not_written", f"could not write that tasks have started: {exc}")

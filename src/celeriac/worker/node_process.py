@@ -21,13 +21,13 @@ from celeriac.pools.kinds import facts_of, records_of
 from celeriac.pools.marks import RECORD_BYTES, Marks
 from celeriac.worker.child import map_marks
 from celeriac.worker.config import UNREACHABLE, UNREACHABLE_HINT, Home, WorkerConfig
-from celeriac.worker.gossip import introduce
+from celeriac.worker.gossip import make_emitter
 from celeriac.worker.holding import marks_descriptor, revive_known, tell_notices
 from celeriac.worker.log_setup import setup_logging
 from celeriac.worker.node import Node
 from celeriac.worker.patience import open_stores, patiently
 from celeriac.worker.process import die_with_parent, name_process, raise_descriptor_limit
-from celeriac.worker.reception import make_reception
+from celeriac.worker.reception import make_control_service
 from celeriac.worker.tree import TreeSpawner
 
 log = logging.getLogger("celeriac.worker")
@@ -75,9 +75,9 @@ def node_main(
         patiently(lambda: revive_known(broker, tasks))
         pool = HostedPool(spawner, marks, selectors.DefaultSelector(), kinds)
         policies = {name: task.policy for name, task in tasks.items()}
-        reception = make_reception(config, home, tasks, broker, backend, clock, partial(_end_worker, parent_pid))
+        reception = make_control_service(config, home, tasks, broker, backend, clock, partial(_end_worker, parent_pid))
         node = Node(config, broker, backend, policies, pool, clock, reception)
-        node.set_emitter(introduce(config, home, broker, clock, reception))
+        node.set_emitter(make_emitter(config, home, broker, clock, reception))
         spawner.ready()
         return node.run()
     finally:

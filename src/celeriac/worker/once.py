@@ -1,4 +1,4 @@
-"""What goes wrong with servers, in the log; what lasts is told once."""
+"""Logging of server errors, with suppression of repeats."""
 
 from __future__ import annotations
 
@@ -9,24 +9,24 @@ from typing import Any
 log = logging.getLogger("celeriac.worker")
 
 
-def trouble(action: str, text: str, **fields: Any) -> None:
-    """Log what went wrong with a server."""
+def log_server_error(action: str, text: str, **fields: Any) -> None:
+    """Log a server error as a warning, with `fields` as structured data."""
     log.warning("%s", text, extra={"action": action, "data": fields})
 
 
-class Once:
-    """Tells a trouble when it begins, and again when its text changes, not at every try."""
+class LogOnce:
+    """A reporter that logs a persistent error when it starts and when its text changes, not on every attempt."""
 
-    def __init__(self, trouble: Callable[..., None]) -> None:
-        self._trouble = trouble
-        self._told: dict[str, str] = {}
+    def __init__(self, report: Callable[..., None]) -> None:
+        self._report = report
+        self._last_texts: dict[str, str] = {}
 
     def __call__(self, action: str, text: str) -> None:
-        """It is so now."""
-        if self._told.get(action) != text:
-            self._told[action] = text
-            self._trouble(action, text)
+        """Report an error unless it repeats the last one for `action`."""
+        if self._last_texts.get(action) != text:
+            self._last_texts[action] = text
+            self._report(action, text)
 
-    def over(self, action: str) -> None:
-        """This trouble has ended."""
-        self._told.pop(action, None)
+    def clear(self, action: str) -> None:
+        """Mark the error for `action` as resolved, so that it is logged again if it recurs."""
+        self._last_texts.pop(action, None)

@@ -1,4 +1,4 @@
-"""Watching records of a backend that cannot wait: look, with pauses that grow while nothing comes."""
+"""Result polling for backends that cannot push, at an interval that grows while nothing changes."""
 
 from __future__ import annotations
 
@@ -12,42 +12,48 @@ from celeriac.model.ports import Backend
 _PAUSE_S_MIN = 0.002
 _PAUSE_S_MAX = 0.1
 _PAUSE_SHARE = 0.05
-"""The pause is this share of the time since the last news, within the two bounds. So an answer is late by a twentieth
-at most."""
+"""The poll interval as a fraction of the time since the last activity, within the bounds above.
+
+Polling therefore adds at most 5% to a wait.
+"""
 _IDLE_S = 5.0
-"""Longest sleep while there is nothing to look at."""
+"""The longest sleep while no ids are watched."""
 
 
 class PolledWatch:
-    """A `Watch` on a backend that can only be read."""
+    """A `Watch` that polls a backend."""
 
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
         self._changed = threading.Condition()
-        self._told: dict[str, bytes | None] = {}
+        self._last_payloads: dict[str, bytes | None] = {}
         self._woken = False
-        self._news_at = time.monotonic()
+        self._active_at = time.monotonic()
 
     def add(self, ids: Sequence[str]) -> None:
-        """Wait for these too."""
+        """Start watching these task ids."""
         with self._changed:
             for task_id in ids:
-                self._told.setdefault(task_id, None)
-            self._news_at = time.monotonic()
+                self._last_payloads.setdefault(task_id, None)
+            self._active_at = time.monotonic()
             self._changed.notify_all()
 
     def discard(self, ids: Sequence[str]) -> None:
-        """Wait for these no longer."""
+        """Stop watching these task ids."""
         with self._changed:
             for task_id in ids:
-                self._told.pop(task_id, None)
+                self._last_payloads.pop(task_id, None)
 
     def wait(self, wait_s: float) -> Sequence[Record]:
-        """What is new; empty after about `wait_s` or `wake`. Raises BackendUnavailable."""
+        """Return the records that have changed, or nothing after about `wait_s` seconds or a call to `wake`.
+
+        Raises:
+            BackendUnavailable: The backend cannot be reached.
+        """
         deadline = time.monotonic() + wait_s
         while True:
             with self._changed:
-                ids = list(self._told)
+                ids = list(self._last_payloads)
             began_at = time.monotonic()
             records = self._backend.read(ids) if ids else ()
             now = time.monotonic()
@@ -55,28 +61,28 @@ class PolledWatch:
                 found = [
                     record
                     for record in records
-                    if record is not None and self._told.get(record.id, record.payload) != record.payload
+                    if record is not None and self._last_payloads.get(record.id, record.payload) != record.payload
                 ]
                 for record in found:
-                    self._told[record.id] = record.payload
+                    self._last_payloads[record.id] = record.payload
                 if found:
-                    self._news_at = now
+                    self._active_at = now
                 if found or self._woken or now >= deadline:
                     self._woken = False
                     return found
-                pause_s = min(max((now - self._news_at) * _PAUSE_SHARE, _PAUSE_S_MIN), _PAUSE_S_MAX)
-                # Where looking takes long, half of the time is left to others.
+                pause_s = min(max((now - self._active_at) * _PAUSE_SHARE, _PAUSE_S_MIN), _PAUSE_S_MAX)
+                # Pause at least as long as the read took, so that polling uses at most half of the time.
                 pause_s = max(pause_s, now - began_at) if ids else _IDLE_S
                 self._changed.wait(min(pause_s, deadline - now))
 
     def wake(self) -> None:
-        """Have the one who waits return."""
+        """Make a pending `wait` return."""
         with self._changed:
             self._woken = True
             self._changed.notify_all()
 
     def close(self) -> None:
-        """Wait for nothing any more. Idempotent."""
+        """Stop watching all ids. Idempotent."""
         with self._changed:
-            self._told.clear()
+            self._last_payloads.clear()
         self.wake()

@@ -1,4 +1,4 @@
-"""What people should know of a worker's pools, in the log: before it takes work, said once; and which child is meant."""
+"""Log messages about a worker's pools: startup warnings, and engine messages that name a child."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ _NAMES_MAX = 5
 _LEVELS = {"debug": 10, "info": 20, "warning": 30, "error": 40, "critical": 50}
 
 
-def tell_of_pools(policy: EnginePolicy, tasks: Sequence[TaskPolicy]) -> None:
-    """Log which limits do not hold everywhere, and which tasks do not run where they want to."""
+def log_pool_warnings(policy: EnginePolicy, tasks: Sequence[TaskPolicy]) -> None:
+    """Log the limits that some pools cannot enforce, and the tasks whose requested pool is missing."""
     default = policy.pools[0].name
     names = {pool.name for pool in policy.pools}
     if "threads" in names or default == "asyncio":
-        _tell_of_threads(policy, tasks, default)
+        _log_thread_limits(policy, tasks, default)
     if default == "solo":
         return
     astray: dict[str, list[str]] = {}
@@ -32,17 +32,16 @@ def tell_of_pools(policy: EnginePolicy, tasks: Sequence[TaskPolicy]) -> None:
             astray.setdefault(task.pool, []).append(task.name)
     for pool, wanting in sorted(astray.items()):
         log.info(
-            "tasks that want the pool %s run in %s, for this worker has no such pool: %s",
+            "tasks that request the pool %s run in %s because this worker has no such pool: %s",
             pool,
             default,
-            _some(wanting),
+            _abbreviate(wanting),
             extra={"action": "pool_absent", "data": {"pool": pool, "instead": default, "tasks": len(wanting)}},
         )
 
 
-def write_note(note: LogMessage, pool: HostedPool) -> None:
-    """Log what the engine has to say. A child, which it knows by a running number, is told by the name that the child
-    has in its own log lines, and by its process id."""
+def log_engine_message(note: LogMessage, pool: HostedPool) -> None:
+    """Log a message from the engine, replacing a child's internal id with its log name and process id."""
     fields: dict[str, Any] = {}
     for name, value in note.fields.items():
         found = pool.whereabouts(value) if name == "child" else None
@@ -54,7 +53,7 @@ def write_note(note: LogMessage, pool: HostedPool) -> None:
     log.log(_LEVELS[note.level], "%s [%s]", note.text, facts, extra={"action": note.action, "data": fields})
 
 
-def _tell_of_threads(policy: EnginePolicy, tasks: Sequence[TaskPolicy], default: str) -> None:
+def _log_thread_limits(policy: EnginePolicy, tasks: Sequence[TaskPolicy], default: str) -> None:
     limited = [
         task.name
         for task in tasks
@@ -64,14 +63,14 @@ def _tell_of_threads(policy: EnginePolicy, tasks: Sequence[TaskPolicy], default:
     is_limited = bool(limited) or policy.soft_time_limit_s is not None
     log.log(
         logging.WARNING if is_limited else logging.INFO,
-        "a soft time limit cannot break into a blocking call of C code on a thread: there it is raised when the call "
+        "a soft time limit cannot interrupt a blocking C call on a thread and is raised only when the call "
         "returns; a hard limit ends the process%s",
-        f" ({_some(limited)})" if limited else "",
+        f" ({_abbreviate(limited)})" if limited else "",
         extra={"action": "soft_limits_on_threads", "data": {"tasks": len(limited)}},
     )
 
 
-def _some(names: Sequence[str]) -> str:
+def _abbreviate(names: Sequence[str]) -> str:
     shown = sorted(names)[:_NAMES_MAX]
     more = len(names) - len(shown)
     return ", ".join(shown) + (f" and {more} more" if more else "")

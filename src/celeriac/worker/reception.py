@@ -1,6 +1,6 @@
-"""Remote control at a node: an ear that hears requests, and a desk that answers them, each on a thread of its own.
+"""The remote control service of a node: a listener thread receives requests and a responder thread answers them.
 
-The node itself takes part only by showing what it holds.
+The node's own thread only provides a snapshot of its state.
 """
 
 from __future__ import annotations
@@ -16,11 +16,11 @@ from celeriac.core.engine.events import Now, TasksCancelled
 from celeriac.core.engine.state import EngineState
 from celeriac.model.ports import Backend, Bus, Clock, Subscription
 from celeriac.model.run import Runnable
-from celeriac.worker.commands import Commands, Emitter
+from celeriac.worker.commands import CommandHandlers, EventControl
 from celeriac.worker.config import Home, WorkerConfig
-from celeriac.worker.desk import Asked, Desk
+from celeriac.worker.desk import ControlRequest, ControlResponder
 from celeriac.worker.link import AWAY
-from celeriac.worker.sight import look
+from celeriac.worker.sight import take_snapshot
 from celeriac.worker.threads import Ear, Mailbox
 
 log = logging.getLogger("celeriac.worker")
@@ -28,70 +28,75 @@ log = logging.getLogger("celeriac.worker")
 _JOIN_S = 5.0
 
 
-class Reception:
-    """Both threads of one node. Nothing runs before `start`."""
+class ControlService:
+    """The listener and responder threads of one node. Neither runs before `start`."""
 
     def __init__(
-        self, node: str, voice: ControlChannel, commands: Commands, clock: Clock, shut_down: Callable[[], object]
+        self,
+        node: str,
+        channel: ControlChannel,
+        commands: CommandHandlers,
+        clock: Clock,
+        shut_down: Callable[[], object],
     ) -> None:
         self._node = node
-        self._voice = voice
+        self._channel = channel
         self._clock = clock
         self._commands = commands
-        self._desk = Desk(node, commands, voice, shut_down, clock.wall)
-        self._ear: Ear | None = None
+        self._responder = ControlResponder(node, commands, channel, shut_down, clock.wall)
+        self._listener: Ear | None = None
         self._subscription: Subscription | None = None
         self._revoked: tuple[str, ...] = ()
 
     @property
-    def emitter(self) -> Emitter | None:
-        """What tells events, if anything does; set it before `start`."""
+    def emitter(self) -> EventControl | None:
+        """The node's event emitter, if any. Set it before `start`."""
         return self._commands.emitter
 
     @emitter.setter
-    def emitter(self, emitter: Emitter | None) -> None:
+    def emitter(self, emitter: EventControl | None) -> None:
         self._commands.emitter = emitter
 
-    def take_over(self, revoked: Sequence[str]) -> None:
-        """The other nodes know these tasks as revoked. Before `start`."""
+    def adopt_revoked(self, revoked: Sequence[str]) -> None:
+        """Record task ids that other nodes report as revoked. Call it before `start`."""
         self._commands.note_revoked(revoked)
         self._revoked = tuple(revoked)
 
     def listen(self) -> None:
-        """Nothing that is said from now on is missed. What the broker refuses now is tried again once started."""
+        """Subscribe to the control topic so that no later request is missed. A failure is retried after `start`."""
         with suppress(*AWAY, OSError):
-            self._subscription = self._voice.bus.subscribe([control_topic(self._voice.name)])
+            self._subscription = self._channel.bus.subscribe([control_topic(self._channel.name)])
 
-    def start(self, mailbox: Mailbox, trouble: Callable[..., None]) -> None:
-        """Hear and answer from now on."""
+    def start(self, mailbox: Mailbox, on_error: Callable[..., None]) -> None:
+        """Start both threads."""
         self._commands.post = mailbox.post
         if self._revoked:
             mailbox.post(TasksCancelled(self._revoked))
-        self._ear = Ear(self._voice, self._node, mailbox, self._clock, trouble, self._subscription)
-        self._ear.start()
-        self._desk.start()
+        self._listener = Ear(self._channel, self._node, mailbox, self._clock, on_error, self._subscription)
+        self._listener.start()
+        self._responder.start()
 
     def answer(
-        self, asked: Sequence[Asked], state: EngineState, pids: Mapping[int, int], totals: Mapping[str, int]
+        self, asked: Sequence[ControlRequest], state: EngineState, pids: Mapping[int, int], totals: Mapping[str, int]
     ) -> None:
-        """Have these requests answered by what the node is at now. Quick; on the node's own thread."""
+        """Snapshot the node and pass the requests to the responder. Runs on the node's thread and does not block."""
         now = Now(self._clock.monotonic(), self._clock.wall())
-        self._desk.hand_over(asked, look(state, pids, totals, now))
+        self._responder.submit(asked, take_snapshot(state, pids, totals, now))
 
     def stop(self) -> None:
-        """End soon."""
-        self._desk.stop()
-        if self._ear is not None:
-            self._ear.stop()
+        """Ask both threads to stop, without waiting."""
+        self._responder.stop()
+        if self._listener is not None:
+            self._listener.stop()
 
     def close(self) -> None:
-        """Wait until both have ended."""
-        self._desk.close()
-        if self._ear is not None:
-            self._ear.join(timeout=_JOIN_S)
+        """Wait for both threads to exit."""
+        self._responder.close()
+        if self._listener is not None:
+            self._listener.join(timeout=_JOIN_S)
 
 
-def make_reception(
+def make_control_service(
     config: WorkerConfig,
     home: Home,
     tasks: Mapping[str, Runnable],
@@ -99,17 +104,17 @@ def make_reception(
     backend: Backend | None,
     clock: Clock,
     shut_down: Callable[[], object],
-) -> Reception | None:
-    """The reception of a node, listening; None where nobody can ask: the broker carries no broadcast,
-    or remote control is off.
+) -> ControlService | None:
+    """Create a node's control service and subscribe it.
 
-    :param shut_down: begins the warm end of the worker
+    `shut_down` must start a warm shutdown of the worker. Return None if remote control is off or the broker cannot
+    broadcast.
     """
     name = config.control_name
     if name is None or not isinstance(broker, Bus):
         return None
-    voice = ControlChannel(broker, home.clock, name, frozenset(config.results.accept))
-    commands = Commands(config, home, tasks, broker, backend)
-    reception = Reception(config.hostname, voice, commands, clock, shut_down)
-    reception.listen()
-    return reception
+    channel = ControlChannel(broker, home.clock, name, frozenset(config.results.accept))
+    commands = CommandHandlers(config, home, tasks, broker, backend)
+    service = ControlService(config.hostname, channel, commands, clock, shut_down)
+    service.listen()
+    return service

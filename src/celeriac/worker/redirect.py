@@ -1,4 +1,4 @@
-"""What tasks print, as log lines."""
+"""Redirection of task output to the log."""
 
 from __future__ import annotations
 
@@ -9,25 +9,26 @@ from contextlib import suppress
 from typing import Any, TextIO
 
 _LINE_CHARS_MAX = 8192
-"""A longer line without an end is logged in pieces."""
+"""An unterminated line longer than this is logged in pieces."""
 
 
 class _Pending(threading.local):
-    """Per thread: what was printed without a line end, and whether a line of ours is being logged."""
+    """Per-thread state: the unterminated text, and whether a redirected line is being logged."""
 
     text = ""
     logging = False
 
 
 class RedirectedStream(io.TextIOBase):
-    """Stands for `sys.stdout` or `sys.stderr`: each line that is printed becomes a log record.
+    """A replacement for `sys.stdout` or `sys.stderr` that logs each printed line.
 
-    What is printed while such a record is being written (by a handler) goes to the stream behind, so that
-    nothing goes round in circles. Closing it does nothing: it belongs to the worker, not to the task.
+    Anything that a handler prints while it writes such a record goes to the original stream, which prevents recursion.
+    The stream cannot be closed, because it belongs to the worker and not to a task.
 
-    :param logger: takes the lines
-    :param level: with this level
-    :param original: the stream behind
+    Args:
+        logger: The logger that receives the lines.
+        level: The level at which they are logged.
+        original: The stream that this one replaces.
     """
 
     def __init__(self, logger: logging.Logger, level: int, original: TextIO) -> None:
@@ -39,33 +40,33 @@ class RedirectedStream(io.TextIOBase):
 
     @property
     def encoding(self) -> str:  # type: ignore[override]
-        """UTF-8: log lines are text."""
+        """The encoding, always UTF-8."""
         return "utf-8"
 
     @property
     def errors(self) -> str:  # type: ignore[override]
-        """What cannot be written is escaped."""
+        """The error handler, which escapes characters that cannot be encoded."""
         return "backslashreplace"
 
     @property
     def buffer(self) -> Any:
-        """The bytes side of the stream behind: what is written there is not logged."""
+        """The binary buffer of the original stream. Writes to it bypass the log."""
         return self.original.buffer
 
     def writable(self) -> bool:
-        """True."""
+        """Return True."""
         return True
 
     def isatty(self) -> bool:
-        """False: a log is no terminal."""
+        """Return False, because a log is not a terminal."""
         return False
 
     def fileno(self) -> int:
-        """The descriptor of the stream behind."""
+        """Return the file descriptor of the original stream."""
         return self.original.fileno()
 
     def write(self, text: str, /) -> int:
-        """Log the lines that `text` completes; keep the rest until its line ends, or `flush`."""
+        """Log the lines that `text` completes, and buffer the rest until a newline or `flush`."""
         pending = self._pending
         if pending.logging:
             with suppress(OSError, ValueError, AttributeError):
@@ -81,14 +82,14 @@ class RedirectedStream(io.TextIOBase):
         return len(text)
 
     def flush(self) -> None:
-        """Log what has no line end yet."""
+        """Log the buffered partial line."""
         pending = self._pending
         if pending.text and not pending.logging:
             text, pending.text = pending.text, ""
             self._log(text)
 
     def close(self) -> None:
-        """Nothing: tasks after this one print too."""
+        """Flush, but stay open for later tasks."""
         self.flush()
 
     def _log(self, line: str) -> None:
@@ -104,6 +105,6 @@ class RedirectedStream(io.TextIOBase):
             pending.logging = False
 
 
-def stream_behind(stream: TextIO) -> TextIO:
-    """The real stream where `stream` is redirected to the log: for what is no log line, such as a banner."""
+def original_stream(stream: TextIO) -> TextIO:
+    """Return the real stream behind a redirected one, for output such as the banner that must bypass the log."""
     return stream.original if isinstance(stream, RedirectedStream) else stream

@@ -1,4 +1,4 @@
-"""Of tasks that are cancelled: who is told now, and who by the node that holds the task."""
+"""Selection of the revoked tasks that can be marked REVOKED at once. The others are left to the node that gets them."""
 
 from __future__ import annotations
 
@@ -9,21 +9,23 @@ from celeriac.model.ports import Backend, Broker, BrokerAdmin
 from celeriac.model.states import READY_STATES
 
 _CLAIMED_MAX = 10_000
-"""So many claimed messages of a queue are looked at; with more, the nodes tell all who wait."""
+"""The maximum number of claimed messages inspected per queue. Beyond it, all results are left to the nodes."""
 
 
-def knows_what_waits(broker: Broker) -> bool:
-    """True if a task that is cancelled cannot begin, and it can be known that no node has it. Else whoever waits for it is
-    told when a node takes it."""
+def can_revoke_waiting(broker: Broker) -> bool:
+    """Return whether the broker can both keep a revoked task from starting and show that no node holds it.
+
+    Otherwise the REVOKED result is written only when a node takes the task.
+    """
     return broker.facts.cancels and broker.facts.sees_inside
 
 
-def to_be_told(broker: BrokerAdmin, backend: Backend, ids: Sequence[str]) -> list[str]:
-    """Those of tasks that are cancelled already whose end is known by that: no node has them, and they have not ended.
+def unclaimed_unfinished_ids(broker: BrokerAdmin, backend: Backend, ids: Sequence[str]) -> list[str]:
+    """Return those of the already cancelled `ids` that no node holds and that have no final result.
 
-    What a node has may be running, and ends as it ends; what it has only reserved, it ends itself. Since they are
-    cancelled, nothing that is in nobody's hands can begin any more, and an end is in the backend when its claim is
-    gone: so first the claims, then the records.
+    A claimed task is left to its node: it may be running, and if it is only reserved the node revokes it. An unclaimed
+    task can no longer start because it is cancelled. A result is written before its claim is released, so the claims
+    must be read before the records.
     """
     wanted = set(ids)
     for depth in broker.depth():

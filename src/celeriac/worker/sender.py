@@ -1,6 +1,7 @@
-"""The sending side of one process: a broker opened at the first send, publish retries, and batches.
+"""The message producer of a process, with publish retries and batches.
 
-Safe in threads. A forked child starts anew: it shares no broker, lock or origin with its parent.
+The broker is opened on the first send. The producer is thread-safe. A forked child shares no broker, lock or origin
+with its parent.
 """
 
 from __future__ import annotations
@@ -19,24 +20,26 @@ from celeriac.model.large import Outlet
 from celeriac.model.message import Message
 from celeriac.model.ports import Broker
 from celeriac.model.shield import shield
-from celeriac.worker.retries import LAST_START, NO_RETRIES, PublishRetries, publish_retries
+from celeriac.worker.retries import NO_RETRIES, RETRY_CUTOFF_FRACTION, PublishRetries, publish_retries
 
 if TYPE_CHECKING:
-    from celeriac.worker.door import Door
+    from celeriac.worker.door import AsyncProducer
 
 T = TypeVar("T")
 
 _generations = itertools.count(0, 1 << 20)
-"""So far apart that none, with the number of a settings' version added, is taken for another one."""
+"""Spaced so widely that a generation plus a settings version never equals another generation."""
 
-__all__ = ["NO_RETRIES", "Batch", "BatchBlock", "PublishRetries", "Sender", "current_batch", "publish_retries"]
+__all__ = ["NO_RETRIES", "Batch", "BatchBlock", "MessageProducer", "PublishRetries", "current_batch", "publish_retries"]
 
 
 class Batch:
-    """Messages that leave together when the `with` block ends. Threads and coroutines started inside belong to it as
-    long as it is open; what they send later goes at once."""
+    """Messages that are published together when the `with` block ends.
 
-    def __init__(self, sender: Sender, outer: Batch | None) -> None:
+    Threads and coroutines started inside the block add to the batch while it is open. Afterwards they publish at once.
+    """
+
+    def __init__(self, sender: MessageProducer, outer: Batch | None) -> None:
         self.sender = sender
         self.outer = outer
         self.retries = NO_RETRIES
@@ -45,7 +48,7 @@ class Batch:
         self._is_open = True
 
     def add(self, message: Message, retries: PublishRetries) -> bool:
-        """Keep a message; False if the batch has ended, and does not."""
+        """Add a message. Return False, without adding it, if the batch has ended."""
         with self._lock:
             if self._is_open:
                 self._messages.append(message)
@@ -53,7 +56,7 @@ class Batch:
             return self._is_open
 
     def add_all(self, messages: Sequence[Message], retries: PublishRetries) -> bool:
-        """Keep messages; False if the batch has ended, and does not."""
+        """Add several messages. Return False, without adding them, if the batch has ended."""
         with self._lock:
             if self._is_open:
                 self._messages.extend(messages)
@@ -62,16 +65,16 @@ class Batch:
 
     @property
     def is_open(self) -> bool:
-        """True until its block ends."""
+        """Whether the batch still accepts messages."""
         return self._is_open
 
     def holds(self, task_ids: Collection[str]) -> bool:
-        """True if it is open and keeps one of these tasks."""
+        """Return whether the batch is open and contains one of the tasks."""
         with self._lock:
             return self._is_open and any(message.id in task_ids for message in self._messages)
 
     def end(self) -> list[Message]:
-        """What it kept; from now on it keeps nothing."""
+        """Close the batch and return its messages."""
         with self._lock:
             self._is_open = False
             return self._messages
@@ -80,22 +83,22 @@ class Batch:
 _batch: ContextVar[Batch | None] = ContextVar("celeriac_batch", default=None)
 
 current_batch: Callable[[], Batch | None] = _batch.get
-"""The innermost batch that the caller is in, of whatever sender."""
+"""Return the caller's innermost batch, regardless of its producer."""
 
 
 class BatchBlock:
-    """The block of a batch: ``with app.batch():``, on an event loop ``async with app.batch():``.
+    """The context manager behind ``with app.batch():`` and ``async with app.batch():``.
 
-    What this thread (or coroutine) sends inside leaves at the end, as one publish; if it raises, nothing is sent. A
-    batch inside a batch joins the outer one.
+    Messages that the thread or coroutine sends inside the block are published together at its end. If the block raises,
+    nothing is sent. A nested batch joins the outer one.
     """
 
-    def __init__(self, sender: Sender) -> None:
+    def __init__(self, sender: MessageProducer) -> None:
         self._sender = sender
-        self._begun: list[tuple[Batch, Token[Batch | None]] | None] = []
+        self._entered: list[tuple[Batch, Token[Batch | None]] | None] = []
 
     def _end(self, error: object) -> Batch | None:
-        begun = self._begun.pop()
+        begun = self._entered.pop()
         if begun is None:
             return None
         batch, token = begun
@@ -106,7 +109,7 @@ class BatchBlock:
         return batch
 
     def __enter__(self) -> None:
-        self._begun.append(self._sender.begin_batch())
+        self._entered.append(self._sender.begin_batch())
 
     def __exit__(self, kind: object, error: object, trace: object) -> None:
         batch = self._end(error)
@@ -122,47 +125,52 @@ class BatchBlock:
             await self._sender.asend_batch(batch)
 
 
-class Lightened:
-    """A broker for messages whose large bodies are taken out before."""
+class BlobOffloadingBroker:
+    """A broker wrapper that moves large bodies to the blob store before publishing."""
 
-    def __init__(self, broker: Broker, lighten: Callable[[Sequence[Message]], Sequence[Message]]) -> None:
+    def __init__(self, broker: Broker, offload_bodies: Callable[[Sequence[Message]], Sequence[Message]]) -> None:
         self._broker = broker
-        self._lighten = lighten
+        self._offload_bodies = offload_bodies
 
     def publish(self, messages: Sequence[Message]) -> None:
-        """As `Broker.publish`. Raises BackendUnavailable if the bodies cannot be put away now."""
-        self._broker.publish(self._lighten(messages))
+        """Publish as `Broker.publish` does. Also raises BackendUnavailable if the blob store cannot be reached."""
+        self._broker.publish(self._offload_bodies(messages))
 
 
-class Sender:
-    """Publishes messages of one app in this process.
+class MessageProducer:
+    """The producer of one app's messages in this process.
 
-    :param make_broker: returns a new, closed broker
+    Args:
+        make_broker: Returns a new broker that is not yet open.
     """
 
     def __init__(self, make_broker: Callable[[], Broker]) -> None:
         self._make_broker = make_broker
         self.generation: int
-        """Another one, of all senders, when what was settled with this one no longer holds: after a fork, and when it was
-        closed."""
+        """A number, unique among all producers, that changes on fork and on close to invalidate cached options."""
         self.on_sending: Callable[[], None] | None = None
-        """Called before something is published, if set; what it raises, the send raises."""
+        """An optional hook called before each publish. Its exceptions propagate to the sender."""
         self.on_sent: Callable[[Sequence[Message]], None] | None = None
-        """Called with what was published, if set; must not raise."""
-        self.lighten: Callable[[Sequence[Message]], Sequence[Message]] | None = None
-        """Makes what is published of what is sent, if set; for those that send from now on."""
+        """An optional hook called with the published messages. It must not raise."""
+        self.offload_bodies: Callable[[Sequence[Message]], Sequence[Message]] | None = None
+        """An optional function that replaces large bodies with references. It applies to subsequent sends."""
         self._reset()
-        _alive.add(self)
+        _instances.add(self)
 
     def _reset(self) -> None:
         self._lock = threading.Lock()
         self._broker: Broker | None = None
         self.origin = f"gen{os.getpid()}@{platform.node()}"
         self.generation = next(_generations)
-        self._door: Door | None = None
+        self._async_producer: AsyncProducer | None = None
 
     def broker(self) -> Broker:
-        """This process's broker, opened. Raises BrokerUnavailable, BrokerMisconfigured."""
+        """Return this process's broker, opening it if necessary.
+
+        Raises:
+            BrokerUnavailable: The broker cannot be reached.
+            BrokerMisconfigured: The broker's URL or options are invalid.
+        """
         broker = self._broker
         if broker is None:
             with self._lock:
@@ -174,9 +182,12 @@ class Sender:
         return broker
 
     def send(self, message: Message, retries: PublishRetries) -> None:
-        """Publish, or keep until the end of the batch the caller is in.
+        """Publish a message, or add it to the caller's open batch.
 
-        Raises BrokerUnavailable when the broker stayed unavailable, BrokerRejected, BrokerMisconfigured.
+        Raises:
+            BrokerUnavailable: The broker was still unavailable after all retries.
+            BrokerRejected: The broker refused the message.
+            BrokerMisconfigured: The broker's URL or options are invalid.
         """
         batch = current_batch()
         if batch is not None:
@@ -185,7 +196,7 @@ class Sender:
             if batch is not None and batch.add(message, retries):
                 return
         began_at = time.monotonic()
-        # As `_attempt`, without the call: this is on the way of every message.
+        # `_attempt` is inlined here because every message takes this path.
         guard = shield.mine
         guard.inside += 1
         try:
@@ -195,19 +206,19 @@ class Sender:
                 broker = self._broker or self.broker()
                 if self.on_sending is not None:
                     self.on_sending()
-                broker.publish((message,) if self.lighten is None else self.lighten((message,)))
+                broker.publish((message,) if self.offload_bodies is None else self.offload_bodies((message,)))
             finally:
                 guard.inside -= 1
                 if guard.threat is not None:
                     guard.out()
         except retries.errors as exc:
-            self._publish_again([message], retries, exc, began_at)
+            self._retry_publish([message], retries, exc, began_at)
         else:
             if self.on_sent is not None:
                 self.on_sent((message,))
 
     def send_many(self, messages: Sequence[Message], retries: PublishRetries) -> None:
-        """Publish all of them as one, or keep them until the end of the batch the caller is in; raises as `send`."""
+        """Publish messages in one request, or add them to the caller's open batch. Raises as `send` does."""
         if not messages:
             return
         if current_batch() is not None:
@@ -217,18 +228,18 @@ class Sender:
         self._publish(list(messages), retries)
 
     async def asend(self, message: Message, retries: PublishRetries) -> None:
-        """`send` for coroutines: the loop goes on meanwhile. What is sent at the same time leaves together."""
+        """Send a message without blocking the event loop. Concurrent sends are published together."""
         if current_batch() is not None:
             batch = self._own_batch()
             if batch is not None and batch.add(message, retries):
                 return
-        await (self._door or self._make_door()).send((message,), retries)
+        await (self._async_producer or self._make_async_producer()).send((message,), retries)
 
     async def sending(self, call: Callable[[], T]) -> T:
-        """What `call` returns, when the broker has all that it sends: as one, and without blocking the loop.
+        """Run `call`, publish its messages together without blocking the event loop, and return its result.
 
-        Inside a batch, what it sends leaves with that. Raises what `call` raises, and then nothing is sent; else as
-        `send`.
+        Inside a batch, the messages join that batch. If `call` raises, nothing is sent. Publishing raises as `send`
+        does.
         """
         begun = self.begin_batch()
         if begun is None:
@@ -244,8 +255,8 @@ class Sender:
         await self.asend_batch(batch)
         return made
 
-    def withheld(self, call: Callable[[], object]) -> list[Message]:
-        """What `call` sends, of which nothing is published. Raises what it raises."""
+    def collect_messages(self, call: Callable[[], object]) -> list[Message]:
+        """Run `call` and return the messages that it sends, without publishing them."""
         return self.collect(call)[0]
 
     def collect(self, call: Callable[[], object]) -> tuple[list[Message], PublishRetries]:
@@ -259,21 +270,21 @@ class Sender:
             messages = batch.end()
         return messages, batch.retries
 
-    def _make_door(self) -> Door:
-        from celeriac.worker.door import Door  # brings asyncio
+    def _make_async_producer(self) -> AsyncProducer:
+        from celeriac.worker.door import AsyncProducer  # deferred: it imports asyncio
 
         with self._lock:
-            if self._door is None:
-                self._door = Door(self._ready, self._sent)
-            return self._door
+            if self._async_producer is None:
+                self._async_producer = AsyncProducer(self._prepare_outlet, self._notify_sent)
+            return self._async_producer
 
     def is_unsent(self, task_ids: Collection[str]) -> bool:
-        """True if the caller is inside a batch that still holds one of these tasks."""
+        """Return whether one of the tasks is still in the caller's open batch."""
         batch = self._own_batch()
         return batch is not None and batch.holds(task_ids)
 
     def begin_batch(self) -> tuple[Batch, Token[Batch | None]] | None:
-        """Keep what the caller sends from now on, until `end_batch`; None if a batch does so already."""
+        """Start collecting the caller's messages. Return the batch and its context token, or None if one is open."""
         batch = self._own_batch()
         if batch is not None and batch.is_open:
             return None
@@ -281,21 +292,21 @@ class Sender:
         return batch, _batch.set(batch)
 
     def send_batch(self, batch: Batch) -> None:
-        """Publish what it kept."""
+        """Close a batch and publish its messages."""
         messages = batch.end()
         if messages:
             self._publish(messages, batch.retries)
 
     async def asend_batch(self, batch: Batch) -> None:
-        """`send_batch` for coroutines."""
+        """Close a batch and publish its messages without blocking the event loop."""
         messages = batch.end()
         if messages:
-            await (self._door or self._make_door()).send(messages, batch.retries)
+            await (self._async_producer or self._make_async_producer()).send(messages, batch.retries)
 
     def close(self) -> None:
-        """Close the broker, when what coroutines have handed over is sent; the next send opens one anew."""
-        if self._door is not None:
-            self._door.close()
+        """Wait for pending asynchronous sends, then close the broker. The next send opens a new one."""
+        if self._async_producer is not None:
+            self._async_producer.close()
         with self._lock:
             broker, self._broker = self._broker, None
             self.generation = next(_generations)
@@ -313,36 +324,39 @@ class Sender:
         try:
             self._attempt(messages)
         except retries.errors as exc:
-            self._publish_again(messages, retries, exc, began_at)
+            self._retry_publish(messages, retries, exc, began_at)
 
     def _attempt(self, messages: list[Message]) -> None:
-        """Publish. No time limit breaks in halfway: it would leave a broker half opened, or a lock held for ever."""
+        """Publish once, shielded from time limits, which could leave a broker half open or a lock held forever."""
         guard = shield.mine
         guard.enter()
         try:
-            self._ready().publish(messages)
+            self._prepare_outlet().publish(messages)
         finally:
             guard.leave()
-        self._sent(messages)
+        self._notify_sent(messages)
 
-    def _ready(self) -> Outlet:
-        """Where to publish, when all is there that a send needs. Raises as `broker`, BackendUnavailable."""
+    def _prepare_outlet(self) -> Outlet:
+        """Open the broker, run `on_sending` and return the publish target.
+
+        Raises as `broker` does, or BackendUnavailable.
+        """
         broker = self.broker()
         if self.on_sending is not None:
             self.on_sending()
-        return broker if self.lighten is None else Lightened(broker, self.lighten)
+        return broker if self.offload_bodies is None else BlobOffloadingBroker(broker, self.offload_bodies)
 
-    def _sent(self, messages: Sequence[Message]) -> None:
+    def _notify_sent(self, messages: Sequence[Message]) -> None:
         if self.on_sent is not None:
             self.on_sent(messages)
 
-    def _publish_again(
+    def _retry_publish(
         self, messages: list[Message], retries: PublishRetries, error: BaseException, began_at: float
     ) -> None:
         retry = 0
         while retries.allows(error, retry):
             pause_s = retries.pause_s(retry)
-            if time.monotonic() + pause_s - began_at > retries.patience_s * LAST_START:
+            if time.monotonic() + pause_s - began_at > retries.timeout_s * RETRY_CUTOFF_FRACTION:
                 break
             time.sleep(pause_s)
             retry += 1
@@ -355,15 +369,15 @@ class Sender:
         raise error
 
 
-_alive: weakref.WeakSet[Sender] = weakref.WeakSet()
+_instances: weakref.WeakSet[MessageProducer] = weakref.WeakSet()
 
 
-def _start_anew() -> None:
-    """In a forked child: what the parent opened is not ours, and a lock may be held by a thread that is not here."""
+def _reset_after_fork() -> None:
+    """Drop the parent's brokers and locks in a forked child. A lock may be held by a thread that no longer exists."""
     _batch.set(None)
-    for sender in list(_alive):
+    for sender in list(_instances):
         sender._reset()  # noqa: SLF001 - our own object
 
 
 if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_start_anew)
+    os.register_at_fork(after_in_child=_reset_after_fork)

@@ -1,6 +1,6 @@
-"""What a node shows of itself to remote control.
+"""Snapshots of a node's state, and their formatting for remote control replies.
 
-The node's thread only copies references (`look`); what is made of them is made on another thread.
+The node's thread only copies references, in `take_snapshot`. Replies are formatted on the responder thread.
 """
 
 from __future__ import annotations
@@ -22,61 +22,61 @@ from celeriac.model.policy import EnginePolicy
 from celeriac.model.urls import parse_url
 
 SHOWN_MAX = 2000
-"""So many tasks of a kind are shown at most: what is asked often must not cost megabytes."""
+"""The maximum number of tasks listed per category, so that frequent requests do not cost megabytes."""
 _SCHEDULED_PRIORITY = 6
-"""What Celery says of all its timers."""
+"""The priority that Celery reports for all scheduled tasks."""
 _PRIORITIES = {None: 0, "low": 0, "normal": 0, "high": 0}
-"""Named priorities stand for no number of Celery's."""
+"""Named priorities have no numeric equivalent in Celery."""
 
 
-class Held(NamedTuple):
-    """One task in a node's hands."""
+class HeldTask(NamedTuple):
+    """A task that a node is running or has reserved."""
 
     delivery: Delivery
     head: Head
     started_at: float | None
-    """Monotonic; None: it has not begun."""
+    """The monotonic start time, or None if the task has not started."""
     acked: bool
     pid: int | None
 
 
-class Sight(Struct, frozen=True):
-    """A node at one moment."""
+class NodeSnapshot(Struct, frozen=True):
+    """The state of a node at one moment."""
 
     now: Now
-    running: tuple[Held, ...]
-    waiting: tuple[Held, ...]
+    running: tuple[HeldTask, ...]
+    waiting: tuple[HeldTask, ...]
     running_count: int
     waiting_count: int
     pids: tuple[int, ...]
     totals: Mapping[str, int]
-    """Tasks finished since the node began, by name."""
+    """The number of tasks finished since the node started, by task name."""
     stopping: bool
-    """It ends as soon as what runs is done."""
+    """Whether the node will exit once its running tasks finish."""
     pid: int
-    """The node's own process."""
-    room: int
-    """How many messages it would hold if it could get them."""
+    """The process id of the node."""
+    prefetch_count: int
+    """The number of messages that the node holds or has requested."""
 
 
-def look(state: EngineState, pids: Mapping[int, int], totals: Mapping[str, int], now: Now) -> Sight:
-    """Copy what the engine holds; on the node's own thread, so quick."""
-    running: list[Held] = []
-    waiting: list[Held] = []
+def take_snapshot(state: EngineState, pids: Mapping[int, int], totals: Mapping[str, int], now: Now) -> NodeSnapshot:
+    """Copy the engine's state. Runs on the node's thread, so it must be fast."""
+    running: list[HeldTask] = []
+    waiting: list[HeldTask] = []
     running_count = waiting_count = 0
     for child in state.children.values():
         pid = pids.get(child.id)
         running_count += child.seen
         waiting_count += len(child.in_flight) - child.seen
         if len(running) < SHOWN_MAX or len(waiting) < SHOWN_MAX:
-            for flight in child.in_flight.values():
-                if flight.started_at is not None:
-                    running.append(_held(flight, pid))
+            for job in child.in_flight.values():
+                if job.started_at is not None:
+                    running.append(_held(job, pid))
                 else:
-                    waiting.append(_held(flight, None))
+                    waiting.append(_held(job, None))
     waiting_count += len(state.backlog)
-    waiting += [_held(flight, None) for flight in islice(state.backlog, SHOWN_MAX)]
-    return Sight(
+    waiting += [_held(job, None) for job in islice(state.backlog, SHOWN_MAX)]
+    return NodeSnapshot(
         now=now,
         running=tuple(running[:SHOWN_MAX]),
         waiting=tuple(waiting[:SHOWN_MAX]),
@@ -86,16 +86,16 @@ def look(state: EngineState, pids: Mapping[int, int], totals: Mapping[str, int],
         totals={name: count for name, count in totals.items() if count},
         stopping=state.stopping,
         pid=os.getpid(),
-        room=running_count + waiting_count + state.asked,
+        prefetch_count=running_count + waiting_count + state.asked,
     )
 
 
-def _held(flight: InFlightJob, pid: int | None) -> Held:
-    return Held(flight.arrival.delivery, flight.head, flight.started_at, flight.acked, pid)
+def _held(job: InFlightJob, pid: int | None) -> HeldTask:
+    return HeldTask(job.arrival.delivery, job.head, job.started_at, job.acked, pid)
 
 
-def task_info(held: Held, node: str, now: Now) -> dict[str, Any]:
-    """A task as `active` and `reserved` show it; its arguments as the text that came with it."""
+def task_info(held: HeldTask, node: str, now: Now) -> dict[str, Any]:
+    """Format a task for `active` and `reserved`, with the argument reprs from its message."""
     started_at = None if held.started_at is None else now.wall - (now.monotonic - held.started_at)
     return {
         **_described(held.head, held.delivery.message, node),
@@ -128,7 +128,7 @@ def _delivery_info(message: Message, redelivered: bool) -> dict[str, Any]:
 
 
 def scheduled_info(waiting: Waiting, head: Head, node: str) -> dict[str, Any]:
-    """A delayed message as `scheduled` shows it."""
+    """Format a delayed message for `scheduled`."""
     due_at = waiting.due_at or 0.0
     return {
         "eta": datetime.fromtimestamp(due_at, timezone.utc).isoformat(),
@@ -143,24 +143,24 @@ def scheduled_info(waiting: Waiting, head: Head, node: str) -> dict[str, Any]:
     }
 
 
-def query(sight: Sight, ids: Iterable[str], node: str) -> dict[str, Any]:
-    """Of these tasks, those that the node has, with what it does with them."""
+def query(snapshot: NodeSnapshot, ids: Iterable[str], node: str) -> dict[str, Any]:
+    """Return ``[state, info]`` by task id for those of `ids` that the node holds."""
     wanted = set(ids)
     found: dict[str, Any] = {}
-    for state, helds in (("active", sight.running), ("reserved", sight.waiting)):
+    for state, helds in (("active", snapshot.running), ("reserved", snapshot.waiting)):
         for held in helds:
             if held.head.id in wanted:
-                found[held.head.id] = [state, task_info(held, node, sight.now)]
+                found[held.head.id] = [state, task_info(held, node, snapshot.now)]
     return found
 
 
-def pool_facts(policy: EnginePolicy, sight: Sight, tasks_per_child_max: int | None) -> dict[str, Any]:
-    """The pool as `stats` shows it; several pools are told one by one beside their sum."""
+def pool_facts(policy: EnginePolicy, snapshot: NodeSnapshot, tasks_per_child_max: int | None) -> dict[str, Any]:
+    """Format the pools for `stats`, both individually and in total."""
     pools = [{"name": pool.name, "children": pool.children, "slots": pool.slots} for pool in policy.pools]
     return {
         "implementation": "celeriac:" + "+".join(pool.name for pool in policy.pools),
         "max-concurrency": sum(pool.children * pool.slots for pool in policy.pools),
-        "processes": list(sight.pids),
+        "processes": list(snapshot.pids),
         "max-tasks-per-child": tasks_per_child_max or "N/A",
         "put-guarded-by-semaphore": False,
         "timeouts": [policy.soft_time_limit_s or 0, policy.time_limit_s or 0],
@@ -168,11 +168,18 @@ def pool_facts(policy: EnginePolicy, sight: Sight, tasks_per_child_max: int | No
     }
 
 
-_UNSAID = ("login_method", "uri_prefix", "failover_strategy", "credential_provider", "heartbeat", "connect_timeout")
+_NULL_BROKER_FIELDS = (
+    "login_method",
+    "uri_prefix",
+    "failover_strategy",
+    "credential_provider",
+    "heartbeat",
+    "connect_timeout",
+)
 
 
 def broker_facts(name: str, store_id: str) -> dict[str, Any]:
-    """The broker as `stats` shows it, without its password. What has no meaning here is null."""
+    """Format the broker for `stats`, without its password. Fields that do not apply are None."""
     address = store_id.partition("#")[0]
     location = address.partition("://")[2]
     # The path of a store id is not percent-encoded, so only the server is parsed.
@@ -183,24 +190,24 @@ def broker_facts(name: str, store_id: str) -> dict[str, Any]:
         "hostname": url.host or None,
         "port": url.port,
         "userid": url.user or None,
-        # A file is named as it is in the address.
+        # A file path is shown as it appears in the URL.
         "virtual_host": (location if url.host is None else path) or None,
         "insist": False,
         "ssl": False,
         "transport_options": {},
         "alternates": [],
-        **dict.fromkeys(_UNSAID),
+        **dict.fromkeys(_NULL_BROKER_FIELDS),
     }
 
 
 def usage() -> dict[str, float]:
-    """What the node's own process has used."""
+    """Return the resource usage of the node process."""
     used = resource.getrusage(resource.RUSAGE_SELF)
     return {name.removeprefix("ru_"): getattr(used, name) for name in dir(used) if name.startswith("ru_")}
 
 
 def queue_record(queue: Queue) -> dict[str, Any]:
-    """A queue as `active_queues` shows it."""
+    """Format a queue for `active_queues`."""
     return {
         "name": queue.name,
         "exchange": _exchange_record(queue.main_exchange),
@@ -235,20 +242,20 @@ def _exchange_record(exchange: Exchange) -> dict[str, Any]:
 
 
 def _plain(value: Any) -> Any:
-    """An empty mapping says nothing."""
+    """Convert a mapping to a dict, or to None if it is empty."""
     return (dict(value) or None) if isinstance(value, Mapping) else value
 
 
 _TASK_ITEMS = ("exchange", "routing_key", "rate_limit")
-"""Attributes that `registered` shows where it is not told which."""
+"""The task attributes that `registered` shows by default."""
 _BUILT_IN = ("celery.", "celeriac.")
 
 
 def registered_lines(tasks: Mapping[str, Any], items: Iterable[str], builtins: bool) -> Iterator[str]:
-    """Names of tasks, each with those of its attributes that are set."""
+    """Yield each task name with those of the requested attributes that are set."""
     shown = tuple(items) or _TASK_ITEMS
     for name in sorted(tasks):
         if builtins or not name.startswith(_BUILT_IN):
             values = ((item, getattr(tasks[name], item, None)) for item in shown)
-            told = " ".join(f"{item}={value}" for item, value in values if value is not None)
-            yield f"{name} [{told}]" if told else name
+            attributes = " ".join(f"{item}={value}" for item, value in values if value is not None)
+            yield f"{name} [{attributes}]" if attributes else name

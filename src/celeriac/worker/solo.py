@@ -33,14 +33,14 @@ from celeriac.pools.marks import Marks
 from celeriac.pools.spawner import Exited, News, Signalled, Spawned
 from celeriac.worker.child import make_env, map_marks
 from celeriac.worker.config import RESTARTED, Home, WorkerConfig
-from celeriac.worker.gossip import introduce
+from celeriac.worker.gossip import make_emitter
 from celeriac.worker.holding import marks_descriptor, revive_known, tell_notices
-from celeriac.worker.log_setup import greet
+from celeriac.worker.log_setup import announce_ready
 from celeriac.worker.node import Node
 from celeriac.worker.patience import open_stores, patiently
 from celeriac.worker.perform import JobSeat
 from celeriac.worker.process import STOP_SIGNALS, ignore_stops, raise_descriptor_limit
-from celeriac.worker.reception import make_reception
+from celeriac.worker.reception import make_control_service
 from celeriac.worker.threads import EXIT_GIVEN_UP, Mailbox
 
 log = logging.getLogger("celeriac.worker")
@@ -200,9 +200,9 @@ def run_solo(home: Home, config: WorkerConfig, tasks: Mapping[str, Runnable]) ->
     pool = _SoloPool(spawner, marks)
     policies = {name: task.policy for name, task in tasks.items()}
     end = partial(spawner.signalled, "SIGTERM")
-    reception = make_reception(config, home, tasks, broker, backend, clock, end)
+    reception = make_control_service(config, home, tasks, broker, backend, clock, end)
     node = Node(config, broker, backend, policies, pool, clock, reception)
-    node.set_emitter(introduce(config, home, broker, clock, reception))
+    node.set_emitter(make_emitter(config, home, broker, clock, reception))
     # Nobody would start this process again, as a main process does with its node.
     node.set_give_up(partial(restart_process, config.workdir))
     codes: list[int] = []
@@ -224,7 +224,7 @@ def run_solo(home: Home, config: WorkerConfig, tasks: Mapping[str, Runnable]) ->
     for signum in STOP_SIGNALS:
         signal.signal(signum, lambda number, _frame: spawner.signalled(signal.Signals(number).name))
     thread.start()
-    greet(config)
+    announce_ready(config)
     seat = JobSeat(tasks, make_env(config, tasks), waiting=_no_waiting)
     try:
         while thread.is_alive():

@@ -1,6 +1,6 @@
-"""What remote control changes in a node beside what it holds: which queues it takes from, and what must not run.
+"""Node state that remote control changes: the queues to consume from and the revoked tasks.
 
-Both live as long as the node; what must outlive it is kept in the store, where there is one for it.
+Both last only as long as the node. Revocations that must outlive it are kept in the store, if the store supports that.
 """
 
 from __future__ import annotations
@@ -18,19 +18,19 @@ from celeriac.model.message import Message
 from celeriac.wire.protocol2 import decode_stamps
 
 STAMPS_MAX = 10_000
-"""So many revoked values of stamps are remembered, the newest."""
+"""The number of most recently revoked stamp values that are remembered."""
 IDS_MAX = 50_000
-"""So many revoked ids, where nothing else remembers them: as many as a worker of Celery does."""
+"""The number of revoked ids remembered if no store keeps them. A Celery worker has the same limit."""
 
 
-class TakeFrom(Struct, frozen=True):
-    """In the node's mailbox: take from these queues, and no others."""
+class SetQueues(Struct, frozen=True):
+    """A mailbox event: consume from exactly these queues."""
 
     queues: tuple[str, ...]
 
 
 class StampsRevoked(Struct, frozen=True):
-    """In the node's mailbox: tasks with one of these stamps must not run; with `terminate`, running ones end."""
+    """A mailbox event: tasks with one of these stamps are revoked. With `terminate`, running ones are terminated."""
 
     headers: Mapping[str, list[Any]]
     terminate: bool = False
@@ -38,13 +38,13 @@ class StampsRevoked(Struct, frozen=True):
 
 
 class RevokedStamps:
-    """Values of stamps whose tasks must not run."""
+    """A bounded set of revoked stamp values."""
 
     def __init__(self) -> None:
         self.values: OrderedDict[tuple[str, str], None] = OrderedDict()
 
     def add(self, headers: Mapping[str, list[Any]]) -> None:
-        """These too."""
+        """Add stamp values, evicting the oldest beyond `STAMPS_MAX`."""
         for name, values in headers.items():
             for value in values:
                 self.values[name, str(value)] = None
@@ -53,7 +53,7 @@ class RevokedStamps:
             self.values.popitem(last=False)
 
     def cover(self, stamps: Mapping[str, Any]) -> bool:
-        """True if one of the values of one of these stamps is revoked."""
+        """Return whether any value of the given stamps is revoked."""
         return any(
             (name, str(value)) in self.values
             for name, values in stamps.items()
@@ -61,10 +61,11 @@ class RevokedStamps:
         )
 
 
-class Barred:
-    """What must not run on this node.
+class RevokedTasks:
+    """The tasks that must not run on this node, by id or by stamp.
 
-    :param keeps_ids: remember ids, too, since no store does
+    Args:
+        keeps_ids: Whether to remember ids as well as stamps, because no store does.
     """
 
     def __init__(self, keeps_ids: bool) -> None:
@@ -72,32 +73,32 @@ class Barred:
         self._keeps_ids = keeps_ids
         self._ids: OrderedDict[str, None] = OrderedDict()
         self.any = False
-        """Whether anything was ever barred."""
+        """Whether anything has ever been revoked."""
 
-    def note(self, word: TasksCancelled | StampsRevoked, state: EngineState) -> TasksCancelled:
-        """Remember what must not run from now on; what it means for the tasks in a node's hands."""
+    def note(self, event: TasksCancelled | StampsRevoked, state: EngineState) -> TasksCancelled:
+        """Record a revocation and return the engine event for the tasks that the node holds."""
         self.any = True
-        if isinstance(word, StampsRevoked):
-            self._stamps.add(word.headers)
-            # The engine knows ids alone.
-            return cancelled_in(state, word)
+        if isinstance(event, StampsRevoked):
+            self._stamps.add(event.headers)
+            # The engine knows only ids, not stamps.
+            return cancelled_in(state, event)
         if self._keeps_ids:
-            for task_id in word.ids:
+            for task_id in event.ids:
                 self._ids[task_id] = None
                 self._ids.move_to_end(task_id)
             while len(self._ids) > IDS_MAX:
                 self._ids.popitem(last=False)
-        return word
+        return event
 
     def covers(self, message: Message) -> bool:
-        """True if this must not run."""
+        """Return whether the message is revoked."""
         if message.id in self._ids:
             return True
         return bool(self._stamps.values) and self._stamps.cover(stamps_of(message))
 
 
 def stamps_of(message: Message) -> Mapping[str, Any]:
-    """The stamps of a message; none of one that cannot be read."""
+    """Return the stamps of a message, or none if they cannot be decoded."""
     try:
         return decode_stamps(message)
     except CeleriacError:
@@ -105,9 +106,9 @@ def stamps_of(message: Message) -> Mapping[str, Any]:
 
 
 def cancelled_in(state: EngineState, revoked: StampsRevoked) -> TasksCancelled:
-    """Of the tasks in a node's hands, those that bear the stamps."""
+    """Return a cancellation for the node's tasks that have one of the revoked stamps."""
     wanted = RevokedStamps()
     wanted.add(revoked.headers)
-    in_flight = [flight for child in state.children.values() for flight in child.in_flight.values()] + state.backlog
-    found = (flight.head.id for flight in in_flight if wanted.cover(stamps_of(flight.arrival.delivery.message)))
+    in_flight = [job for child in state.children.values() for job in child.in_flight.values()] + state.backlog
+    found = (job.head.id for job in in_flight if wanted.cover(stamps_of(job.arrival.delivery.message)))
     return TasksCancelled(tuple(found), revoked.terminate, revoked.signal)

@@ -20,9 +20,9 @@ from celeriac.core.engine.events import LeaseLost, TasksCancelled
 from celeriac.model.message import Receipt
 from celeriac.model.ports import Clock, Nodes, Running, Subscription, Swept
 from celeriac.model.process_signals import signal_number
-from celeriac.worker.desk import Asked
+from celeriac.worker.desk import ControlRequest
 from celeriac.worker.link import AWAY
-from celeriac.worker.once import Once
+from celeriac.worker.once import LogOnce
 from celeriac.worker.steering import StampsRevoked
 
 log = logging.getLogger("celeriac.worker")
@@ -107,7 +107,7 @@ class Keeper(threading.Thread):
         self._moved_at = moved_at
         self._mailbox = mailbox
         self._clock = clock
-        self._trouble = Once(trouble)
+        self._trouble = LogOnce(trouble)
         self._stopping = threading.Event()
         self._is_node = isinstance(broker, Nodes)
         self._is_swept = isinstance(broker, Swept)
@@ -164,7 +164,7 @@ class Keeper(threading.Thread):
         except AWAY as exc:
             self._trouble("lease_not_renewed", f"the lease could not be renewed, trying again: {exc}")
             return False
-        self._trouble.over("lease_not_renewed")
+        self._trouble.clear("lease_not_renewed")
         if lost:
             self._mailbox.post(LeaseLost(tuple(lost)))
         return True
@@ -180,7 +180,7 @@ class Keeper(threading.Thread):
             self._trouble("running_not_told", f"could not leave word what is being run, trying again: {exc}")
         else:
             self._told = running
-            self._trouble.over("running_not_told")
+            self._trouble.clear("running_not_told")
 
     def _sweep(self, now: float) -> None:
         try:
@@ -194,7 +194,7 @@ class Keeper(threading.Thread):
         except Exception as exc:  # noqa: BLE001 - a node that looks after others must not die of what they left
             self._trouble("sweep_failed", f"could not look after dead workers, trying again: {exc}")
         else:
-            self._trouble.over("sweep_failed")
+            self._trouble.clear("sweep_failed")
 
 
 class Ear(threading.Thread):
@@ -220,7 +220,7 @@ class Ear(threading.Thread):
         self._subscription = subscription
         self._mailbox = mailbox
         self._clock = clock
-        self._trouble = Once(trouble)
+        self._trouble = LogOnce(trouble)
         self._stopping = threading.Event()
 
     def run(self) -> None:
@@ -233,7 +233,7 @@ class Ear(threading.Thread):
                     subscription = self._subscription = self._voice.bus.subscribe(topics)
                 for _, data in subscription.receive(_EAR_S):
                     self._hear(data)
-                self._trouble.over("control_unheard")
+                self._trouble.clear("control_unheard")
             except Exception as exc:  # noqa: BLE001 - whatever it is, the next subscription may hear again
                 self._trouble("control_unheard", f"cannot listen to the control topic, trying again: {exc}")
                 self._close(subscription)
@@ -278,7 +278,7 @@ class Ear(threading.Thread):
         if request.is_late(self._clock.wall()):
             self._trouble("control_late", _LATE)
         else:
-            self._mailbox.post(Asked(request, cancelled, refused))
+            self._mailbox.post(ControlRequest(request, cancelled, refused))
 
 
 def cancelled_by(request: Request) -> TasksCancelled | StampsRevoked | None:

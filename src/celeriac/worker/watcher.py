@@ -1,7 +1,7 @@
-"""The waiting side of one process: a result backend opened at the first use, and waiting for records.
+"""The result consumer of a process, which reads records and waits for them.
 
-Safe in threads. Who blocks waits in his own thread; all who cannot block, coroutines and callbacks, share one
-(`worker.lookout`). A forked child starts anew and shares nothing with its parent.
+The result backend is opened on first use. The consumer is thread-safe. Blocking callers wait in their own thread;
+coroutines and callbacks share the thread of `celeriac.worker.lookout`. A forked child shares nothing with its parent.
 """
 
 from __future__ import annotations
@@ -21,90 +21,98 @@ from celeriac.model.plans import Plans
 from celeriac.model.ports import Backend, Clock, Kv, Reachable, Waiter
 from celeriac.model.states import READY_STATES
 from celeriac.model.watch import Watch
-from celeriac.worker.lookout import Lookout
+from celeriac.worker.lookout import ResultListener
 from celeriac.worker.plans import StoredPlans
 from celeriac.worker.polling import PolledWatch
 
 _WAIT_S_MAX = 5.0
-"""Longest single wait in a backend: bounds what a missed wake-up costs."""
+"""The longest single wait in a backend, which bounds the cost of a missed wakeup."""
 _STEP_S_MIN = 0.002
-"""Shortest interval at which `on_interval` is called."""
+"""The shortest interval between calls of `on_interval`."""
 
 
-class Watcher:
-    """Reads and awaits results of one app in this process.
+class ResultConsumer:
+    """The consumer of one app's results in this process.
 
-    :param make_backend: returns a new, closed backend; None when results are disabled
-    :param clock: the one by which it waits
+    Args:
+        make_backend: Returns a new backend that is not yet open, or None if results are disabled.
+        clock: The clock for timeouts.
     """
 
     def __init__(self, make_backend: Callable[[], Backend | None], clock: Clock | None = None) -> None:
         self._make_backend = make_backend
         self._clock: Clock = SystemClock() if clock is None else clock
         self._reset()
-        _alive.add(self)
+        _instances.add(self)
 
     def _reset(self) -> None:
         self._lock = threading.Lock()
         self._backend: Backend | None = None
-        self._waits = self._is_reached = self._counts = self._keeps = False
-        """Whether the backend is a `Waiter`, a `Reachable`, a `Joins` and a `Kv`: to ask an object each time takes longer
-        than a get."""
+        self._is_waiter = self._is_reachable = self._is_chord_store = self._is_kv = False
+        """Whether the backend is a `Waiter`, `Reachable`, `Joins` and `Kv`. Cached: the checks take longer than a read.
+        """
         self._is_open = False
-        self.lookout = Lookout(self.watch)
-        """Waits for those who cannot block."""
+        self.listener = ResultListener(self.watch)
+        """The listener for callers that cannot block."""
         self.plans: Plans = StoredPlans(self.keys)
-        """What follows tasks, where it is kept in the backend."""
+        """The workflow plans stored in the backend."""
 
     def backend(self) -> Backend:
-        """This process's backend, opened. Raises NotImplementedError when results are disabled, BackendUnavailable,
-        BackendMisconfigured."""
+        """Return this process's backend, opening it if necessary.
+
+        Raises:
+            NotImplementedError: Results are disabled.
+            BackendUnavailable: The backend cannot be reached.
+            BackendMisconfigured: The backend's URL or options are invalid.
+        """
         backend = self._backend
         if backend is None or not self._is_open:
             with self._lock:
-                backend = self._made()
+                backend = self._ensure_backend()
                 if not self._is_open:
                     backend.open()
                     self._is_open = True
         return backend
 
     def address(self) -> str:
-        """The `reply_to` that brings results to this process at once; "" if none can. Opens nothing."""
+        """Return the `reply_to` that pushes results to this process, or "" if there is none. Does not connect."""
         with self._lock:
             try:
-                backend = self._made()
+                backend = self._ensure_backend()
             except NotImplementedError:
                 return ""
         return backend.address if isinstance(backend, Waiter) else ""
 
     def before_sends(self) -> Callable[[], None] | None:
-        """What is to be called before each send, so that its result finds this process; None if nothing is. Opens
-        nothing."""
+        """Return the hook that must run before each send for its result to reach this process, if any.
+
+        Does not connect.
+        """
         with self._lock:
             try:
-                self._made()
+                self._ensure_backend()
             except NotImplementedError:
                 return None
-        return self._reach if self._is_reached else None
+        return self._reach if self._is_reachable else None
 
     def _reach(self) -> None:
         backend: Any = self._backend if self._is_open and self._backend is not None else self.backend()
         backend.reach()
 
     def facts(self) -> BackendFacts | None:
-        """Of the backend; None when results are disabled. Opens nothing."""
+        """Return the backend's facts, or None if results are disabled. Does not connect."""
         with self._lock:
             try:
-                return self._made().facts
+                return self._ensure_backend().facts
             except NotImplementedError:
                 return None
 
-    def _made(self) -> Backend:
+    def _ensure_backend(self) -> Backend:
         if self._backend is None:
             backend = self._make_backend()
-            self._waits, self._is_reached = isinstance(backend, Waiter), isinstance(backend, Reachable)
-            self._counts, self._keeps = isinstance(backend, Joins), isinstance(backend, Kv)
-            self._backend = backend  # last of all: it is read without the lock
+            self._is_waiter, self._is_reachable = isinstance(backend, Waiter), isinstance(backend, Reachable)
+            self._is_chord_store, self._is_kv = isinstance(backend, Joins), isinstance(backend, Kv)
+            self._backend = backend  # assigned last because it is read without the lock
         if self._backend is None:
             raise NotImplementedError(
                 "results are disabled for this app (result_backend='disabled'); "
@@ -113,64 +121,68 @@ class Watcher:
         return self._backend
 
     def keeps_results(self) -> bool:
-        """False when results are disabled. Opens nothing."""
+        """Return whether results are enabled. Does not connect."""
         if self._backend is None:
             with self._lock:
                 try:
-                    self._made()
+                    self._ensure_backend()
                 except NotImplementedError:
                     return False
         return True
 
     def can_join(self) -> bool:
-        """True if the backend counts the parts of chords. Opens nothing."""
-        return self.keeps_results() and self._counts
+        """Return whether the backend can count the header results of chords. Does not connect."""
+        return self.keeps_results() and self._is_chord_store
 
     def joins(self) -> Joins:
-        """The backend, opened, as one that counts the parts of chords. Raises NotImplementedError, naming the setting, if
-        it cannot; BackendUnavailable, BackendMisconfigured."""
+        """Return the open backend as a chord store.
+
+        Raises as `backend` does, and NotImplementedError if the backend does not support chords.
+        """
         backend = self.backend()
-        if not self._counts:
+        if not self._is_chord_store:
             raise NotImplementedError(
-                f"chords need a result store that counts their parts, which result_backend={backend.facts.name}:// does "
-                "not; set result_backend to one that does, for instance redis://"
+                f"chords need a result store that can count header results, and result_backend={backend.facts.name}:// "
+                "cannot; set result_backend to one that can, for instance redis://"
             )
         return cast("Joins", backend)
 
     def keeps_keys(self) -> bool:
-        """True if the backend keeps keys and values, too. Opens nothing."""
-        return self.keeps_results() and self._keeps
+        """Return whether the backend is also a key-value store. Does not connect."""
+        return self.keeps_results() and self._is_kv
 
     def keys(self) -> Kv:
-        """The backend, opened, as a store of keys. Raises NotImplementedError, naming the setting, if it is none;
-        BackendUnavailable, BackendMisconfigured."""
+        """Return the open backend as a key-value store.
+
+        Raises as `backend` does, and NotImplementedError if the backend is not a key-value store.
+        """
         backend = self.backend()
-        if not self._keeps:
+        if not self._is_kv:
             raise NotImplementedError(
-                f"what follows this task was stored, which result_backend={backend.facts.name}:// cannot do; all who send and "
-                "run tasks need the same result_backend"
+                f"the rest of this task's workflow is in a result store, but result_backend={backend.facts.name}:// "
+                "cannot store workflows; all clients and workers need the same result_backend"
             )
         return cast("Kv", backend)
 
     def expect(self, headers: Sequence[Header]) -> None:
-        """As `Joins`; raises as `joins`."""
+        """Call `Joins.expect` on the backend. Also raises as `joins` does."""
         self.joins().expect(headers)
 
     def enlarge(self, group_id: str, task_id: str, expires_s: float | None) -> None:
-        """As `Joins`; raises as `joins`."""
+        """Call `Joins.enlarge` on the backend. Also raises as `joins` does."""
         self.joins().enlarge(group_id, task_id, expires_s)
 
     def join(self, part: Part) -> Whole | None:
-        """As `Joins`; raises as `joins`."""
+        """Call `Joins.join` on the backend. Also raises as `joins` does."""
         return self.joins().join(part)
 
     def read(self, task_id: str) -> Record | None:
-        """The record of a task now; None for an unknown or expired one."""
+        """Return a task's current record, or None if it is unknown or has expired."""
         backend = self._backend if self._is_open and self._backend is not None else self.backend()
         return backend.read((task_id,))[0]
 
     def watch(self) -> Watch:
-        """A standing wait in the backend; a polled one where it cannot wait. Close it."""
+        """Return a watch on the backend, which polls if the backend cannot push. The caller must close it."""
         backend = self.backend()
         return backend.watch() if isinstance(backend, Waiter) else PolledWatch(backend)
 
@@ -184,12 +196,12 @@ class Watcher:
         on_interval: Callable[[], object] | None = None,
         interval_s: float = _WAIT_S_MAX,
     ) -> Record | None:
-        """The final record of a task, as soon as it is there; None after `timeout_s`.
+        """Block until a task's final record arrives and return it, or None after `timeout_s` seconds.
 
-        `on_record` is told each new record on the way, `on_interval` is called about every `interval_s`.
+        `on_record` is called with each new record, and `on_interval` about every `interval_s` seconds.
         """
         backend: Any = self._backend if self._is_open and self._backend is not None else self.backend()
-        if on_record is not None or not self._waits:
+        if on_record is not None or not self._is_waiter:
             for records in self.wait_many((task_id,), timeout_s, on_record, on_interval, interval_s):
                 return records[0]
             return None
@@ -213,7 +225,7 @@ class Watcher:
         on_interval: Callable[[], object] | None = None,
         interval_s: float = _WAIT_S_MAX,
     ) -> Generator[list[Record], None, None]:
-        """The final records of many tasks, as they come; it ends when all have come, or after `timeout_s`."""
+        """Yield lists of final records as they arrive, until all have arrived or `timeout_s` seconds have passed."""
         deadline = None if timeout_s is None else self._clock.monotonic() + timeout_s
         step_s = _WAIT_S_MAX if on_interval is None else max(_STEP_S_MIN, interval_s)
         left = set(ids)
@@ -237,22 +249,22 @@ class Watcher:
                     on_interval()
 
     def close(self) -> None:
-        """Close the backend; the next use opens one anew. Who awaits a result gets BackendUnavailable."""
-        self.lookout.close()
+        """Close the backend. Coroutines that await a result get BackendUnavailable; the next use opens a new backend."""
+        self.listener.close()
         with self._lock:
             backend, self._backend, self._is_open = self._backend, None, False
         if backend is not None:
             backend.close()
 
 
-_alive: weakref.WeakSet[Watcher] = weakref.WeakSet()
+_instances: weakref.WeakSet[ResultConsumer] = weakref.WeakSet()
 
 
-def _start_anew() -> None:
-    """In a forked child: what the parent opened is not ours."""
-    for watcher in list(_alive):
+def _reset_after_fork() -> None:
+    """Drop the parent's backends in a forked child."""
+    for watcher in list(_instances):
         watcher._reset()  # noqa: SLF001 - our own object
 
 
 if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_start_anew)
+    os.register_at_fork(after_in_child=_reset_after_fork)

@@ -16,10 +16,10 @@ from celeriac.core.engine.events import Now
 from celeriac.core.engine.state import EngineState
 from celeriac.exceptions import BrokerRejected
 from celeriac.model.message import Delivery
-from celeriac.worker.commands import Commands
+from celeriac.worker.commands import CommandHandlers
 from celeriac.worker.holding import tell_notices
-from celeriac.worker.sight import look
-from celeriac.worker.steering import TakeFrom
+from celeriac.worker.sight import take_snapshot
+from celeriac.worker.steering import SetQueues
 from servers.rabbit import Vhost
 
 VECTORS = Path(__file__).parents[2] / "golden" / "vectors"
@@ -153,21 +153,21 @@ def test_a_queue_that_may_not_be_had_is_named_in_the_log_and_the_others_are_take
 
 
 @pytest.fixture
-def commands(app: Celeriac) -> Commands:
-    return Commands(app.worker_config(hostname="w1@h"), app, app.load_tasks(), app.sender.broker(), None)
+def commands(app: Celeriac) -> CommandHandlers:
+    return CommandHandlers(app.worker_config(hostname="w1@h"), app, app.load_tasks(), app.sender.broker(), None)
 
 
-def ask(commands: Commands, name: str, **arguments):
-    sight = look(EngineState(commands._config.policy, {}), {}, {}, Now(0.0, time.time()))
+def ask(commands: CommandHandlers, name: str, **arguments):
+    sight = take_snapshot(EngineState(commands._config.policy, {}), {}, {}, Now(0.0, time.time()))
     return commands.answer(name, arguments, sight)
 
 
-def test_a_node_is_told_to_take_what_an_exchange_has_for_a_key(commands: Commands, app: Celeriac, taker: AmqpBroker):
+def test_a_node_is_told_to_take_what_an_exchange_has_for_a_key(commands: CommandHandlers, app: Celeriac, taker: AmqpBroker):
     posted: list[object] = []
     commands.post = posted.append
     given = {"queue": "late2", "exchange": "ex2", "exchange_type": "topic", "routing_key": "a.#"}
     assert ask(commands, "add_consumer", **given) == {"ok": "add consumer late2"}
-    assert isinstance(posted[0], TakeFrom)
+    assert isinstance(posted[0], SetQueues)
     assert posted[0].queues[-1] == "late2"
     told = json.loads((VECTORS / "control-active_queues-after.amqp.json").read_text())["decoded"]["replies"][0]["body"]
     (celerys,) = told.values()
@@ -176,7 +176,7 @@ def test_a_node_is_told_to_take_what_an_exchange_has_for_a_key(commands: Command
     assert taken(taker, "late2", 1)
 
 
-def test_a_queue_that_is_taken_already_gets_one_more_binding(commands: Commands, app: Celeriac, taker: AmqpBroker):
+def test_a_queue_that_is_taken_already_gets_one_more_binding(commands: CommandHandlers, app: Celeriac, taker: AmqpBroker):
     given = {"queue": "orders", "exchange": "tasks", "exchange_type": "topic", "routing_key": "mail"}
     for _ in range(2):
         assert ask(commands, "add_consumer", **given) == {"ok": "add consumer orders"}

@@ -18,7 +18,7 @@ from celeriac import Celeriac
 from celeriac.model.clock import SystemClock
 from celeriac.model.logical_clock import LogicalClock
 from celeriac.worker.config import EventOptions
-from celeriac.worker.emitter import Emitter
+from celeriac.worker.emitter import EventEmitter
 from integration.worker.conftest import HERE, Worker, eventually
 from integration.worker.watching import Listener
 from servers.redis import RedisServer
@@ -70,14 +70,14 @@ def app(redis_url: str) -> Iterator[Celeriac]:
 
 
 @pytest.fixture
-def speak(app: Celeriac) -> Iterator[Callable[..., Emitter]]:
+def speak(app: Celeriac) -> Iterator[Callable[..., EventEmitter]]:
     """Makes nodes that only speak."""
-    made: list[tuple[Emitter, Any]] = []
+    made: list[tuple[EventEmitter, Any]] = []
 
-    def make(address: str | None = None, **options: Any) -> Emitter:
+    def make(address: str | None = None, **options: Any) -> EventEmitter:
         broker: Any = (app if address is None else Celeriac("x", broker=address, set_as_current=False)).make_broker()
         broker.open()
-        emitter = Emitter("w1@h", EventOptions(**options), broker, LogicalClock(), SystemClock())
+        emitter = EventEmitter("w1@h", EventOptions(**options), broker, LogicalClock(), SystemClock())
         made.append((emitter, broker))
         return emitter
 
@@ -100,7 +100,7 @@ def tasks(redis_url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> It
     sys.modules.pop("event_jobs", None)
 
 
-def test_a_worker_speaks_on_the_channels_of_celery(outsider: Outsider, speak: Callable[..., Emitter]):
+def test_a_worker_speaks_on_the_channels_of_celery(outsider: Outsider, speak: Callable[..., EventEmitter]):
     emitter = speak(heartbeat_s=0.05)
     emitter.start()
     (online,) = eventually(lambda: outsider.on("/0.celeryev/worker.online"))
@@ -118,12 +118,12 @@ def test_a_worker_speaks_on_the_channels_of_celery(outsider: Outsider, speak: Ca
     assert [event["uuid"] for event in body_of(words)] == ["a"]
 
 
-def test_a_prefix_stands_before_the_channel(redis_url: str, outsider: Outsider, speak: Callable[..., Emitter]):
+def test_a_prefix_stands_before_the_channel(redis_url: str, outsider: Outsider, speak: Callable[..., EventEmitter]):
     speak(f"{redis_url}?global_keyprefix=mine:").start()
     eventually(lambda: outsider.on("mine:/0.celeryev/worker.online"))
 
 
-def test_a_heartbeat_is_one_command(redis_server: RedisServer, outsider: Outsider, speak: Callable[..., Emitter]):
+def test_a_heartbeat_is_one_command(redis_server: RedisServer, outsider: Outsider, speak: Callable[..., EventEmitter]):
     emitter = speak(heartbeat_s=0.02)
     emitter.start()
     eventually(lambda: outsider.on("/0.celeryev/worker.heartbeat"))
@@ -176,7 +176,7 @@ def test_a_run_on_a_real_worker_is_told_to_all_who_listen(tasks: ModuleType, tmp
 
 
 def test_what_happens_while_the_server_is_gone_is_told_when_it_is_back(
-    make_redis: Callable[..., RedisServer], speak: Callable[..., Emitter]
+    make_redis: Callable[..., RedisServer], speak: Callable[..., EventEmitter]
 ):
     server = make_redis()
     emitter = speak(server.url(), heartbeat_s=None)

@@ -13,10 +13,10 @@ from celeriac.core.engine.events import Now
 from celeriac.core.engine.state import EngineState
 from celeriac.model.errors import BrokerRejected
 from celeriac.model.message import Ack, Message, Settlement
-from celeriac.worker.commands import Commands
+from celeriac.worker.commands import CommandHandlers
 from celeriac.worker.holding import tell_notices
-from celeriac.worker.sight import look
-from celeriac.worker.steering import TakeFrom
+from celeriac.worker.sight import take_snapshot
+from celeriac.worker.steering import SetQueues
 
 TAKEN = [
     "unacked",
@@ -49,7 +49,7 @@ def broker(redis_url):
 def commands(redis_url):
     app = Celeriac("names", broker=redis_url, set_as_current=False)
     config = app.worker_config(hostname="w1@h")
-    made = Commands(config, app, app.load_tasks(), app.sender.broker(), None)
+    made = CommandHandlers(config, app, app.load_tasks(), app.sender.broker(), None)
     yield made
     app.close()
 
@@ -60,7 +60,7 @@ def message(name, queue):
 
 def add(commands, queue):
     arguments = {"queue": queue, "exchange": None, "exchange_type": "direct", "routing_key": None}
-    sight = look(EngineState(commands._config.policy, {}), {}, {}, Now(0.0, time.time()))
+    sight = take_snapshot(EngineState(commands._config.policy, {}), {}, {}, Now(0.0, time.time()))
     return commands.answer("add_consumer", arguments, sight)
 
 
@@ -110,7 +110,7 @@ def test_a_node_is_not_told_to_take_from_what_is_no_queue(commands, client):
             add(commands, name)
     assert commands.queues == ("celery",)
     assert add(commands, "late") == {"ok": "add consumer late"}
-    assert posted == [TakeFrom(("celery", "late"))]
+    assert posted == [SetQueues(("celery", "late"))]
 
 
 def test_a_worker_that_may_not_read_a_queue_says_so_and_takes_from_the_others(make_redis, caplog):

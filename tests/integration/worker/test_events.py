@@ -261,7 +261,7 @@ def test_a_worker_that_mingles_takes_over_what_others_know_as_revoked_and_gossip
         return None
 
     second = eventually(mingled, 30)
-    eventually(lambda: "w1@h is there" in second.output())
+    eventually(lambda: "w1@h joined" in second.output())
     event = {"hostname": "w9@h", "pid": 1, "clock": 10_000, "timestamp": 1.0, "utcoffset": 0}
     election = {**event, "type": "worker-elect", "id": "e1", "topic": "task", "action": None, "cver": 1}
     topic, letter = encode_events(election)

@@ -170,7 +170,7 @@ def test_large_arguments_and_results_go_by_way_of_their_own_store(
         path.unlink()
     # Nobody has taken from there before.
     assert app.control.add_consumer("late", reply=True, timeout=20)
-    assert re.search("arguments .* cannot be found in the store of large bodies", site.reasons(1)["late"])
+    assert re.search("arguments .* cannot be found in the blob store", site.reasons(1)["late"])
     with pytest.raises(DecodeError, match="cannot be found"):
         app.AsyncResult("late").get(timeout=10)
     assert app.send_task("t.same", ["small"]).get(timeout=10) == "small"

@@ -88,7 +88,7 @@ def test_log_lines_name_the_child_and_its_pool(stage: Stage) -> None:
     for process, task in (("Worker-", "sync"), ("Asyncio-", "async"), ("Threads-", "on_thread")):
         wanted = re.compile(rf"INFO/{process}\d\] Task pool_jobs\.where_{task}\[.*succeeded")
         eventually(lambda wanted=wanted: wanted.search(worker.output()))
-    assert worker.output().count("cannot break into a blocking call") == 1
+    assert worker.output().count("cannot interrupt a blocking C call") == 1
 
 
 def test_a_thousand_short_awaits_overlap_in_one_child(stage: Stage) -> None:

@@ -82,7 +82,7 @@ def test_a_signature_is_changed_in_place_as_a_dictionary_and_by_its_attributes(t
     assert whole == before | tasks.mul.s(2)
     with pytest.raises(KeyError, match="subtask_type"):
         sig["queue"] = "d"
-    with pytest.raises(TypeError, match="always has"):
+    with pytest.raises(TypeError, match="cannot remove keys"):
         sig.pop("args")
     with pytest.raises(TypeError, match="'args'"):
         sig["args"] = "text"
@@ -304,7 +304,7 @@ def test_what_is_no_signature_is_refused(tasks, wrong):
 @pytest.mark.parametrize("part", ["options", "kwargs"])
 def test_a_mapping_of_odd_types_is_refused_with_what_is_wrong(kind, part):
     names_odd = {"task": "x", "subtask_type": kind, part: {1: 2}}
-    with pytest.raises(TypeError, match=r"no signature: .*(not a string|unknown type)"):
+    with pytest.raises(TypeError, match=r"not a signature: .*(not a string|unknown type)"):
         signature(names_odd)
 
 

@@ -94,7 +94,7 @@ def test_what_cannot_replace_a_task_fails_it_and_says_why(app, t, drain):
     drain(app)
     with pytest.raises(ValueError, match="empty chain"):
         empty.get(timeout=1)
-    with pytest.raises(ImproperlyConfigured, match="part of a chord"):
+    with pytest.raises(ImproperlyConfigured, match="must not belong to a chord"):
         t.swap.replace(t.add.s(1, 1).set(chord=t.total.s()))
 
 
@@ -143,7 +143,7 @@ def test_a_replacement_whose_parts_nobody_could_count_fails_the_task_and_names_t
     t.by = lambda x: group(t.add.s(x, 1), t.add.s(x, 2))
     result = t.swap.delay(1)
     assert app.watcher.can_join()
-    monkeypatch.setattr(app.watcher, "_counts", False)
+    monkeypatch.setattr(app.watcher, "_is_chord_store", False)
     drain(app)
     with pytest.raises(NotImplementedError, match="result_backend"):
         result.get(timeout=1)

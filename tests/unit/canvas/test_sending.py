@@ -11,7 +11,7 @@ import pytest
 
 from celeriac import AsyncResult
 from celeriac.canvas import chain, chord, group, signature
-from celeriac.canvas.sending import long_chains
+from celeriac.canvas.sending import long_chain_warner
 from celeriac.exceptions import CeleriacWarning, EncodeError, TimeoutError  # noqa: A004 - the public name
 from celeriac.result import GroupResult, result_from_tuple
 from celeriac.wire.protocol2 import decode_request
@@ -48,14 +48,16 @@ def test_the_result_of_a_long_chain_needs_no_deep_stack(tasks, drain):
 
 
 def test_the_cost_of_a_long_chain_is_said_once_where_it_is_sent(tasks, peek, monkeypatch):
-    monkeypatch.setattr(long_chains, "is_on", True)
+    monkeypatch.setattr(long_chain_warner, "is_on", True)
     tasks.app.conf.workflow_form = "embedded"
 
     def work(steps):
         return chain(tasks.add.s(0, 0), *(tasks.add.s(1) for _ in range(steps - 1)))
 
     work(200).delay()
-    with pytest.warns(CeleriacWarning, match="a chain of 201 steps: .* the cost grows .* workflow_form") as caught:
+    with pytest.warns(
+        CeleriacWarning, match="a chain of 201 steps is slow: .* the cost grows .* workflow_form"
+    ) as caught:
         group(tasks.add.s(1, 1), work(201)).delay()
     assert [warning.filename for warning in caught] == [__file__]
     work(300).delay()

@@ -103,7 +103,7 @@ def test_pools_are_taken_by_our_names_by_celerys_and_as_a_list():
 
 
 def test_pools_of_later_versions_are_refused_with_those_that_work():
-    with pytest.raises(click.BadParameter, match=r"'gevent' is not there yet.*prefork.*solo"):
+    with pytest.raises(click.BadParameter, match=r"'gevent' is not supported yet.*prefork.*solo"):
         convert(fields.POOL_NAMES, "gevent")
     with pytest.raises(click.BadParameter, match="Did you mean prefork"):
         convert(fields.POOL_NAMES, "preforc")

@@ -7,7 +7,7 @@ import logging
 import pytest
 
 from celeriac.model.policy import EnginePolicy, PoolPolicy, TaskPolicy
-from celeriac.worker.pool_notes import tell_of_pools
+from celeriac.worker.pool_notes import log_pool_warnings
 
 
 def told(
@@ -16,7 +16,7 @@ def told(
     caplog.clear()
     made = tuple(PoolPolicy(name) for name in pools.split(","))
     with caplog.at_level(logging.INFO, "celeriac.worker"):
-        tell_of_pools(EnginePolicy(pools=made, soft_time_limit_s=soft_time_limit_s), tasks)
+        log_pool_warnings(EnginePolicy(pools=made, soft_time_limit_s=soft_time_limit_s), tasks)
     return [(record.levelno, record.getMessage()) for record in caplog.records]
 
 
@@ -28,7 +28,7 @@ def test_threads_are_told_to_hold_soft_limits_loosely_and_loudly_where_one_is_se
     for pools in ("threads", "prefork,threads", "asyncio"):
         ((level, text),) = told(caplog, pools)
         assert level == logging.INFO
-        assert "cannot break into a blocking call" in text
+        assert "cannot interrupt a blocking C call" in text
     ((level, _),) = told(caplog, "threads", soft_time_limit_s=5)
     assert level == logging.WARNING
     ((level, text),) = told(caplog, "prefork,threads", TaskPolicy("slow", soft_time_limit_s=1, pool="threads"))
@@ -41,7 +41,7 @@ def test_threads_are_told_to_hold_soft_limits_loosely_and_loudly_where_one_is_se
 def test_tasks_whose_pool_is_absent_are_named(caplog: pytest.LogCaptureFixture):
     tasks = [TaskPolicy(f"t{number}", pool="asyncio") for number in range(9)]
     ((_, text),) = told(caplog, "prefork", *tasks)
-    assert text.startswith("tasks that want the pool asyncio run in prefork")
+    assert text.startswith("tasks that request the pool asyncio run in prefork")
     assert text.endswith("t0, t1, t2, t3, t4 and 4 more")
     assert told(caplog, "prefork,asyncio", *tasks) == []
     assert told(caplog, "solo", *tasks) == []

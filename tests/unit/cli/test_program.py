@@ -85,7 +85,7 @@ def test_a_global_option_after_the_verb_is_explained(option: str, capsys: pytest
     [
         (["worker", "-D"], "--detach"),
         (["worker", "--autoscale", "10,3"], "-c"),
-        (["worker", "-P", "gevent"], "not there yet"),
+        (["worker", "-P", "gevent"], "not supported yet"),
         (["worker", "-c", "-1"], "x>=0"),
         (["worker", "--pidfile=worker.pid"], "--pidfile"),
         (["worker", "nonsense"], "name=value"),

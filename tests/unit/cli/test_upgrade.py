@@ -106,7 +106,7 @@ def test_all_that_is_refused_is_told_at_once_with_what_to_write(capsys):
         "CELERYD_CONCURRENCY -> worker_concurrency",
         "did you mean task_acks_late?",
         "write it without quotes",
-        "nothing installed speaks carrier-pigeon://",
+        "no installed adapter supports carrier-pigeon://",
     ):
         assert words in text
 

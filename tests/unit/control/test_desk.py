@@ -21,10 +21,10 @@ from celeriac.control.words import Request, control_topic, decode_reply, encode_
 from celeriac.core.engine.events import Now, TasksCancelled, TimeLimitsChanged
 from celeriac.core.engine.state import EngineState
 from celeriac.model.clock import SystemClock
-from celeriac.worker.commands import Commands
-from celeriac.worker.desk import Asked, Desk, Sparing
-from celeriac.worker.sight import look
-from celeriac.worker.steering import StampsRevoked, TakeFrom
+from celeriac.worker.commands import CommandHandlers
+from celeriac.worker.desk import ControlRequest, ControlResponder, LogThrottle
+from celeriac.worker.sight import take_snapshot
+from celeriac.worker.steering import StampsRevoked, SetQueues
 from celeriac.worker.threads import Ear, Mailbox, cancelled_by
 
 _numbers = itertools.count()
@@ -41,11 +41,11 @@ class Office:
         config = self.app.worker_config(hostname="w1@h")
         self.broker: Any = self.app.sender.broker()
         assert isinstance(self.broker, MemoryBroker)
-        self.commands = Commands(config, self.app, self.app.load_tasks(), self.broker, self.app.watcher.backend())
+        self.commands = CommandHandlers(config, self.app, self.app.load_tasks(), self.broker, self.app.watcher.backend())
         self.posted: list[Any] = []
         self.commands.post = self.posted.append
         self.ended = 0
-        self.desk = Desk("w1@h", self.commands, ControlChannel(self.broker, self.app.clock), self.end, time.time)
+        self.desk = ControlResponder("w1@h", self.commands, ControlChannel(self.broker, self.app.clock), self.end, time.time)
         self.state = EngineState(config.policy, {})
         self.ear = self.broker.subscribe([REPLY_TO])
         self.desk.start()
@@ -55,8 +55,8 @@ class Office:
 
     def hand(self, command: str, arguments: Mapping[str, Any] | None = None, expires_at: float | None = None) -> None:
         request = Request(command, arguments or {}, ticket="t", reply_to=REPLY_TO, expires_at=expires_at)
-        sight = look(self.state, {}, {"proj.add": 3}, Now(0.0, time.time()))
-        self.desk.hand_over([Asked(request)], sight)
+        sight = take_snapshot(self.state, {}, {"proj.add": 3}, Now(0.0, time.time()))
+        self.desk.submit([ControlRequest(request)], sight)
 
     def ask(self, command: str, **arguments: Any) -> Any:
         self.hand(command, arguments)
@@ -161,14 +161,14 @@ def test_long_names_and_many_failures_do_not_fill_the_log(office: Office, caplog
 
 
 def test_what_is_not_told_one_by_one_is_counted():
-    sparing = Sparing(2, 10.0)
-    assert [sparing.is_told(1.0 + number) for number in range(5)] == [True, True, False, False, False]
-    assert sparing.left_out(10.9) == 0
-    assert sparing.left_out(11.0) == 3
-    assert sparing.left_out(11.0) == 0
-    assert [sparing.is_told(12.0) for _ in range(3)] == [True, True, False]
-    assert sparing.is_told(30.0)
-    assert sparing.left_out(30.0) == 1
+    sparing = LogThrottle(2, 10.0)
+    assert [sparing.allow(1.0 + number) for number in range(5)] == [True, True, False, False, False]
+    assert sparing.pop_suppressed(10.9) == 0
+    assert sparing.pop_suppressed(11.0) == 3
+    assert sparing.pop_suppressed(11.0) == 0
+    assert [sparing.allow(12.0) for _ in range(3)] == [True, True, False]
+    assert sparing.allow(30.0)
+    assert sparing.pop_suppressed(30.0) == 1
 
 
 def test_a_command_that_fails_is_answered_with_an_error_and_the_next_one_with_its_answer(
@@ -286,7 +286,7 @@ def test_who_asks_by_a_pattern_that_cannot_be_used_is_told_so_and_nothing_is_don
     endless = Request("shutdown", pattern=".*" * 60 + "!", matcher="pcre", ticket="t", reply_to=REPLY_TO)
     ear.start()
     deadline = time.monotonic() + 30
-    asked: list[Asked] = []
+    asked: list[ControlRequest] = []
     while not asked and time.monotonic() < deadline:
         office.broker.publish_topic(control_topic(), encode_request(endless))
         select.select([mailbox], [], [], 0.2)
@@ -294,7 +294,7 @@ def test_who_asks_by_a_pattern_that_cannot_be_used_is_told_so_and_nothing_is_don
     ear.stop()
     ear.join(10)
     mailbox.close()
-    office.desk.hand_over(asked[:1], look(office.state, {}, {}, Now(0.0, time.time())))
+    office.desk.submit(asked[:1], take_snapshot(office.state, {}, {}, Now(0.0, time.time())))
     (word,) = office.ear.receive(10)
     error = decode_reply(word[1]).answer["error"]
     assert "shutdown" in error
@@ -317,10 +317,10 @@ def test_queues_are_added_and_cancelled_and_shown(office: Office):
     assert office.ask("stats")["queues"] == ["celery", "late"]
     assert office.ask("cancel_consumer", queue="celery") == {"ok": "no longer consuming from celery"}
     assert office.ask("cancel_consumer", queue="unknown") == {"ok": "no longer consuming from unknown"}
-    assert office.posted == [TakeFrom(("celery", "late")), TakeFrom(("late",))]
-    assert "binds queues to nothing" in office.ask("add_consumer", queue="q", exchange="ex2")["error"]
-    assert "binds queues to nothing" in office.ask("add_consumer", queue="q", routing_key="a.#")["error"]
-    assert "no name of a queue" in office.ask("add_consumer", queue="\n")["error"]
+    assert office.posted == [SetQueues(("celery", "late")), SetQueues(("late",))]
+    assert "does not support exchange bindings" in office.ask("add_consumer", queue="q", exchange="ex2")["error"]
+    assert "does not support exchange bindings" in office.ask("add_consumer", queue="q", routing_key="a.#")["error"]
+    assert "not a valid queue name" in office.ask("add_consumer", queue="\n")["error"]
 
 
 def test_time_limits_are_told_to_the_engine(office: Office):

@@ -14,9 +14,9 @@ from celeriac.model.message import Delivery, Head, Message, Receipt
 from celeriac.model.policy import EnginePolicy, PoolPolicy, TaskPolicy
 from celeriac.worker.sight import (
     SHOWN_MAX,
-    Sight,
+    NodeSnapshot,
     broker_facts,
-    look,
+    take_snapshot,
     pool_facts,
     query,
     queue_record,
@@ -52,8 +52,8 @@ def node(slots: int, *events: Event, multiplier: int | None = None) -> EngineSta
     return state
 
 
-def seen(state: EngineState, pids: dict[int, int] | None = None) -> Sight:
-    return look(state, pids or {1: 4711}, {}, now(5.0))
+def seen(state: EngineState, pids: dict[int, int] | None = None) -> NodeSnapshot:
+    return take_snapshot(state, pids or {1: 4711}, {}, now(5.0))
 
 
 def ids(infos: Iterable[dict[str, object]]) -> set[object]:

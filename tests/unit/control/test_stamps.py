@@ -11,7 +11,7 @@ from celeriac.core.engine.events import TasksCancelled
 from celeriac.core.engine.state import EngineState
 from celeriac.model.message import Message
 from celeriac.model.policy import EnginePolicy
-from celeriac.worker.steering import IDS_MAX, STAMPS_MAX, Barred, RevokedStamps, StampsRevoked, stamps_of
+from celeriac.worker.steering import IDS_MAX, STAMPS_MAX, RevokedTasks, RevokedStamps, StampsRevoked, stamps_of
 
 
 def message(**headers: Any) -> Message:
@@ -58,7 +58,7 @@ def test_the_newest_are_remembered():
 
 
 def test_where_no_store_keeps_cancellations_a_node_remembers_the_newest_ids():
-    barred, empty = Barred(keeps_ids=True), EngineState(EnginePolicy(), {})
+    barred, empty = RevokedTasks(keeps_ids=True), EngineState(EnginePolicy(), {})
     word = TasksCancelled(("id", "other"), terminate=True)
     assert barred.note(word, empty) is word
     assert barred.covers(message())
@@ -67,13 +67,13 @@ def test_where_no_store_keeps_cancellations_a_node_remembers_the_newest_ids():
 
 
 def test_where_a_store_keeps_cancellations_a_node_remembers_no_ids():
-    barred = Barred(keeps_ids=False)
+    barred = RevokedTasks(keeps_ids=False)
     barred.note(TasksCancelled(("id",)), EngineState(EnginePolicy(), {}))
     assert not barred.covers(message())
 
 
 def test_messages_with_a_revoked_stamp_are_barred():
-    barred = Barred(keeps_ids=False)
+    barred = RevokedTasks(keeps_ids=False)
     barred.note(StampsRevoked({"tenant": ["acme"]}), EngineState(EnginePolicy(), {}))
     assert barred.covers(message(stamps={"tenant": ["acme"]}))
     assert not barred.covers(message(stamps={"tenant": ["x"]}))

@@ -15,7 +15,7 @@ from celeriac.model.clock import SystemClock
 from celeriac.model.errors import BrokerUnavailable
 from celeriac.model.logical_clock import LogicalClock
 from celeriac.worker.config import EventOptions
-from celeriac.worker.emitter import WAITING_MAX, Emitter
+from celeriac.worker.emitter import WAITING_MAX, EventEmitter
 
 SCALE = float(os.environ.get("CELERIAC_TEST_SCALE", "1"))
 
@@ -60,11 +60,11 @@ def air() -> Air:
 
 
 @pytest.fixture
-def make(air: Air) -> Iterator[Callable[..., Emitter]]:
-    made: list[Emitter] = []
+def make(air: Air) -> Iterator[Callable[..., EventEmitter]]:
+    made: list[EventEmitter] = []
 
-    def make_one(**options: Any) -> Emitter:
-        emitter = Emitter("w1@h", EventOptions(version="9.9", **options), air, LogicalClock(), SystemClock())
+    def make_one(**options: Any) -> EventEmitter:
+        emitter = EventEmitter("w1@h", EventOptions(version="9.9", **options), air, LogicalClock(), SystemClock())
         made.append(emitter)
         return emitter
 
@@ -73,7 +73,7 @@ def make(air: Air) -> Iterator[Callable[..., Emitter]]:
         emitter.stop()
 
 
-def test_a_worker_says_that_it_comes_is_there_and_goes(air: Air, make: Callable[..., Emitter]):
+def test_a_worker_says_that_it_comes_is_there_and_goes(air: Air, make: Callable[..., EventEmitter]):
     emitter = make(heartbeat_s=0.02)
     emitter.active, emitter.processed = (lambda: 3), (lambda: 42)
     emitter.start()
@@ -93,7 +93,7 @@ def test_a_worker_says_that_it_comes_is_there_and_goes(air: Air, make: Callable[
     assert clocks == sorted(set(clocks))
 
 
-def test_events_of_tasks_leave_together_as_a_list(air: Air, make: Callable[..., Emitter]):
+def test_events_of_tasks_leave_together_as_a_list(air: Air, make: Callable[..., EventEmitter]):
     emitter = make(heartbeat_s=None)
     emitter.start()
     for number in range(250):
@@ -105,14 +105,14 @@ def test_events_of_tasks_leave_together_as_a_list(air: Air, make: Callable[..., 
     assert len(air.letters) < 10
 
 
-def test_without_heartbeats_and_task_events_nothing_is_said(air: Air, make: Callable[..., Emitter]):
+def test_without_heartbeats_and_task_events_nothing_is_said(air: Air, make: Callable[..., EventEmitter]):
     emitter = make(heartbeat_s=None)
     emitter.start()
     emitter.stop()
     assert air.tries == 0
 
 
-def test_who_asks_for_a_heartbeat_gets_one_at_once(air: Air, make: Callable[..., Emitter]):
+def test_who_asks_for_a_heartbeat_gets_one_at_once(air: Air, make: Callable[..., EventEmitter]):
     emitter = make(heartbeat_s=None)
     emitter.start()
     emitter.beat()
@@ -121,13 +121,13 @@ def test_who_asks_for_a_heartbeat_gets_one_at_once(air: Air, make: Callable[...,
     assert not {"active", "processed", "loadavg"} & set(event)
 
 
-def test_telling_of_tasks_is_switched_on_and_off_once(make: Callable[..., Emitter]):
+def test_telling_of_tasks_is_switched_on_and_off_once(make: Callable[..., EventEmitter]):
     emitter = make()
     assert [emitter.enable(), emitter.enable(), emitter.disable(), emitter.disable()] == [True, False, True, False]
     assert make(task_events=True).task_events
 
 
-def test_what_cannot_be_said_now_is_said_in_order_when_the_broker_is_back(air: Air, make: Callable[..., Emitter]):
+def test_what_cannot_be_said_now_is_said_in_order_when_the_broker_is_back(air: Air, make: Callable[..., EventEmitter]):
     emitter = make(heartbeat_s=None)
     air.away = True
     emitter.start()
@@ -142,7 +142,7 @@ def test_what_cannot_be_said_now_is_said_in_order_when_the_broker_is_back(air: A
 
 
 def test_of_too_many_events_the_oldest_are_lost_and_counted(
-    air: Air, make: Callable[..., Emitter], caplog: pytest.LogCaptureFixture
+    air: Air, make: Callable[..., EventEmitter], caplog: pytest.LogCaptureFixture
 ):
     emitter = make(heartbeat_s=None)
     for number in range(WAITING_MAX + 7):
@@ -155,7 +155,7 @@ def test_of_too_many_events_the_oldest_are_lost_and_counted(
     eventually(lambda: "7 events were lost" in caplog.text)
 
 
-def test_an_event_that_cannot_be_written_costs_itself_only(air: Air, make: Callable[..., Emitter]):
+def test_an_event_that_cannot_be_written_costs_itself_only(air: Air, make: Callable[..., EventEmitter]):
     emitter = make(heartbeat_s=None)
     emitter.start()
     emitter.note("task-odd", 1.0, {"uuid": object()})
@@ -166,7 +166,7 @@ def test_an_event_that_cannot_be_written_costs_itself_only(air: Air, make: Calla
     eventually(lambda: air.of("task-started"))
 
 
-def test_an_end_comes_in_time_while_the_broker_is_away(air: Air, make: Callable[..., Emitter]):
+def test_an_end_comes_in_time_while_the_broker_is_away(air: Air, make: Callable[..., EventEmitter]):
     emitter = make(heartbeat_s=0.01)
     air.away = True
     emitter.start()

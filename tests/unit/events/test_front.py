@@ -205,7 +205,7 @@ def test_an_event_never_fails_the_task_that_tells_it(caplog: pytest.LogCaptureFi
     with nobody, Celeriac("away", broker=address, set_as_current=False) as app:
         with caplog.at_level(logging.WARNING, "celeriac.events"):
             send_from_task(app, "task-progress", "w1@h", {"uuid": "a"})
-        assert "lost" in caplog.text
+        assert "Could not send a task event" in caplog.text
         with pytest.raises(EncodeError):
             send_from_task(app, "task-progress", "w1@h", {"uuid": "a", "what": object()})
 

@@ -14,7 +14,7 @@ from celeriac.model.errors import ImproperlyConfigured
 from celeriac.utils.log import TaskFormatter, get_logger, get_task_logger
 from celeriac.worker.log_format import ColorFormatter, JsonFormatter
 from celeriac.worker.logs import LogOptions, file_name_of, level_of, setup_logs, wants_color
-from celeriac.worker.redirect import RedirectedStream, stream_behind
+from celeriac.worker.redirect import RedirectedStream, original_stream
 from celeriac.worker.task_log import message_unreadable
 from unit.execute.sample import SampleTask
 
@@ -287,8 +287,8 @@ def test_printing_never_fails_because_of_the_log(redirected):
 
 def test_the_stream_behind_is_at_hand(redirected):
     stream, behind = redirected
-    assert stream_behind(stream) is behind
-    assert stream_behind(behind) is behind
+    assert original_stream(stream) is behind
+    assert original_stream(behind) is behind
 
 
 def test_setting_up_again_and_again_leaves_no_descriptor_open():

@@ -99,7 +99,7 @@ def test_an_awaited_result_times_out_with_the_state_it_is_in(app, div):
         with pytest.raises(TimeoutError, match="PROGRESS"):
             await result.aget(timeout=0.05)
         stays.cancel()
-        await until(lambda: len(app.watcher.lookout) == 0)
+        await until(lambda: len(app.watcher.listener) == 0)
 
     asyncio.run(main())
 
@@ -108,13 +108,13 @@ def test_who_no_longer_waits_leaves_nothing_behind(app, div, drain):
     async def main():
         results = [div.delay(n, 1) for n in range(20)]
         waiting = [asyncio.ensure_future(result.aget()) for result in results]
-        await until(lambda: len(app.watcher.lookout) == 20)
+        await until(lambda: len(app.watcher.listener) == 20)
         for each in waiting[:10]:
             each.cancel()
-        await until(lambda: len(app.watcher.lookout) == 10)
+        await until(lambda: len(app.watcher.listener) == 10)
         await drained(app, drain)
         assert await asyncio.gather(*waiting[10:]) == list(range(10, 20))
-        assert len(app.watcher.lookout) == 0
+        assert len(app.watcher.listener) == 0
         assert await results[0].aget(timeout=5) == 0
 
     asyncio.run(main())
@@ -130,7 +130,7 @@ def test_thousands_who_wait_cost_one_thread(app, drain):
             results = [same.delay(n) for n in range(2000)]
         before = threads()
         waiting = [asyncio.ensure_future(result.aget(timeout=30)) for result in results]
-        await until(lambda: len(app.watcher.lookout) == 2000)
+        await until(lambda: len(app.watcher.listener) == 2000)
         assert set(threads()) - set(before) <= {"celeriac-results"}
         assert threads().count("celeriac-results") == 1
         await drained(app, drain)
@@ -177,7 +177,7 @@ def test_states_are_told_as_they_change(app, drain):
 
     async def run():
         main_task = asyncio.ensure_future(main())
-        await until(lambda: len(app.watcher.lookout) == 1)
+        await until(lambda: len(app.watcher.listener) == 1)
         waiting = app.sender.broker().peek("celery", 5)
         app.backend.store_result(waiting[0].message.id, {"done": 1}, "PROGRESS")
         return await main_task
@@ -297,7 +297,7 @@ def test_then_without_a_loop_calls_on_the_thread_that_waits(app, div, drain, cap
     assert done.wait(20)
     assert names == [("celeriac-results", 3)]
     assert "of the user's" in caplog.text
-    with pytest.raises(TypeError, match="calls a function"):
+    with pytest.raises(TypeError, match="needs a callable"):
         result.then(None)
 
 
@@ -374,7 +374,7 @@ def test_an_id_that_no_store_can_hold_is_refused_and_disturbs_nobody(tmp_path):
 def test_closing_the_app_tells_those_who_wait(app, div):
     async def main():
         waiting = asyncio.ensure_future(div.delay(1, 1).aget(timeout=30))
-        await until(lambda: len(app.watcher.lookout) == 1)
+        await until(lambda: len(app.watcher.listener) == 1)
         app.close()
         with pytest.raises(BackendUnavailable, match="closed"):
             await waiting
@@ -423,7 +423,7 @@ def test_what_followed_from_a_result_is_walked(app, div, drain):
         return [leaf.delay(1).id, leaf.delay(2).id]
 
     result = root.delay()
-    with pytest.raises(IncompleteStream, match="has not ended"):
+    with pytest.raises(IncompleteStream, match="has not finished"):
         list(result.iterdeps())
     assert list(result.iterdeps(intermediate=True)) == [(None, result)]
     drain(app)

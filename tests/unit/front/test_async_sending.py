@@ -18,7 +18,7 @@ from celeriac.exceptions import BrokerRejected, BrokerUnavailable, EncodeError, 
 from celeriac.model.message import Message
 from celeriac.worker import door
 from celeriac.worker.retries import NO_RETRIES, PublishRetries
-from celeriac.worker.sender import Sender
+from celeriac.worker.sender import MessageProducer
 
 SOURCE = str(Path(__file__).resolve().parents[3] / "src")
 
@@ -53,7 +53,7 @@ class Whimsical(MemoryBroker):
 def whim(app):
     """An app on a whimsical broker, and that broker."""
     broker = Whimsical()
-    app.sender = Sender(lambda: broker)
+    app.sender = MessageProducer(lambda: broker)
     return broker
 
 
@@ -192,7 +192,7 @@ def test_a_refusal_and_an_absence_in_one_batch_reach_their_own(app, whim, add):
             super().publish(messages)
 
     broker = LeavesAfterFirst()
-    app.sender = Sender(lambda: broker)
+    app.sender = MessageProducer(lambda: broker)
 
     async def main():
         sends = [add.aapply_async((1, 1), retry=False) for _ in range(5)]
@@ -204,7 +204,7 @@ def test_a_refusal_and_an_absence_in_one_batch_reach_their_own(app, whim, add):
 
 
 def test_with_much_on_its_way_senders_wait_until_there_is_room(whim, add, monkeypatch):
-    monkeypatch.setattr(door, "_LETTERS_MAX", 10)
+    monkeypatch.setattr(door, "_PENDING_MAX", 10)
     most = 0
 
     async def main():
@@ -214,16 +214,16 @@ def test_with_much_on_its_way_senders_wait_until_there_is_room(whim, add, monkey
         for _ in range(20):
             await asyncio.sleep(0)
         (gate,) = whim_gates(add.app)
-        most = gate._letters
+        most = gate._pending_count
         for task in sending[5:40]:  # some on their way, some waiting
             task.cancel()
         whim.open_door.set()
         outcomes = await asyncio.gather(*sending, return_exceptions=True)
-        assert gate._letters == gate._bytes == 0
+        assert gate._pending_count == gate._bytes == 0
         return sum(not isinstance(outcome, asyncio.CancelledError) for outcome in outcomes)
 
     def whim_gates(app):
-        return list(app.sender._door._gates.values())
+        return list(app.sender._async_producer._buffers.values())
 
     arrived = asyncio.run(main())
     assert most == 10
@@ -232,12 +232,12 @@ def test_with_much_on_its_way_senders_wait_until_there_is_room(whim, add, monkey
 
 
 def test_who_is_cancelled_in_the_moment_in_which_there_is_room_is_cancelled_and_no_more(monkeypatch):
-    monkeypatch.setattr(door, "_LETTERS_MAX", 1)
+    monkeypatch.setattr(door, "_PENDING_MAX", 1)
     message = Message("i", "t", "q", b"", b"")
 
     async def main():
         loop, taken = asyncio.get_running_loop(), []
-        gate = door._Gate(taken.extend)
+        gate = door._LoopBuffer(taken.extend)
         sending = [asyncio.ensure_future(gate.send(loop, (message,), NO_RETRIES)) for _ in range(3)]
         await asyncio.sleep(0)
         await asyncio.sleep(0)
@@ -249,7 +249,7 @@ def test_who_is_cancelled_in_the_moment_in_which_there_is_room_is_cancelled_and_
         await asyncio.sleep(0)
         gate.answer(taken[1:])
         await sending[2]
-        assert (gate._letters, len(gate._queue)) == (0, 0)
+        assert (gate._pending_count, len(gate._queue)) == (0, 0)
 
     asyncio.run(main())
 
@@ -323,7 +323,7 @@ def test_closing_is_heard_together_with_what_was_sent_just_before(whim, add):
         whim.open_door.clear()
         first = asyncio.ensure_future(add.adelay(1, 1))
         await until(lambda: "celeriac-door" in threads())
-        arriving = add.app.sender._door._arriving
+        arriving = add.app.sender._async_producer._arriving
         await until(arriving.empty)
         second = asyncio.ensure_future(add.adelay(2, 2))
         closing = asyncio.ensure_future(asyncio.to_thread(add.app.close))
@@ -473,7 +473,7 @@ with warnings.catch_warnings(record=True) as caught:
     asyncio.run(main())
 found = [w for w in caught if w.category.__name__ == "BlockingCallWarning"]
 lines = open(__file__).read().splitlines()
-print(len(found), all("; there, use a" in str(w.message) and "HERE" in lines[w.lineno - 1] for w in found))
+print(len(found), all("; use a" in str(w.message) and "HERE" in lines[w.lineno - 1] for w in found))
 """.replace("CALL", call)
     path = tmp_path / "program.py"
     path.write_text(program)

@@ -241,7 +241,7 @@ def test_the_serializer_of_the_call_decides(app, drain):
     task.apply_async((None, Draft(1)), serializer="pickle")
     drain(app)
     assert received == [Draft(1)]
-    with pytest.raises(EncodeError, match="travel in a json message first"):
+    with pytest.raises(EncodeError, match="are first embedded in a json message"):
         (task.s(None, Invoice(1)) | task.s(Invoice(1)).set(serializer="pickle")).delay()
 
 

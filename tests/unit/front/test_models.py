@@ -218,8 +218,8 @@ def test_tasks_without_models_keep_the_short_way(app):
     def plain(x: int, when: datetime, names: list[str], what: dict[str, Any] | None = None) -> str:
         return "done"
 
-    assert plain.settled().plain is not None
-    assert plain.settled().models is None
+    assert plain.resolved().plain is not None
+    assert plain.resolved().models is None
     body = plain.run
     assert plain.apply((1, AT, [])).get() == "done"
     assert plain._body == body, "nothing stands between the worker and the function"

@@ -29,4 +29,4 @@ def test_the_policy_follows_the_settings_and_the_attributes_of_the_task():
         app.conf.update(task_ignore_result=True)
         task.acks_late = False
         assert (task.policy.ignore_result, task.policy.acks_late) == (True, False)
-        assert task.settled().policy == task.policy
+        assert task.resolved().policy == task.policy

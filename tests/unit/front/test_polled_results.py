@@ -16,7 +16,7 @@ from celeriac.model.message import Record
 from celeriac.model.ports import Waiter
 from celeriac.result import ResultSet
 from celeriac.worker.polling import PolledWatch
-from celeriac.worker.watcher import Watcher
+from celeriac.worker.watcher import ResultConsumer
 from waiting import eventually
 
 _numbers = itertools.count()
@@ -44,7 +44,7 @@ class Plain:
 def plain(app: Celeriac) -> Plain:
     plain = Plain()
     assert not isinstance(plain, Waiter)
-    app.watcher = Watcher(lambda: plain)
+    app.watcher = ResultConsumer(lambda: plain)
     return plain
 
 

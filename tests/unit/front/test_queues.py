@@ -11,7 +11,7 @@ from celeriac.core.prepare import prepare, prepare_retry
 from celeriac.exceptions import ImproperlyConfigured, QueueNotFound
 from celeriac.model.call import RequestFields
 from celeriac.queues_of import make_entities
-from celeriac.settled import settle_by_name
+from celeriac.settled import resolve_options_by_name
 
 TASKS = Exchange("tasks", "topic")
 
@@ -22,7 +22,7 @@ def make_app(broker="amqp://", **settings):
 
 def sent(app, **options):
     """(queue, exchange, routing key) of a call with these options."""
-    settled = settle_by_name(app, "task")
+    settled = resolve_options_by_name(app, "task")
     send = settled.send
     call = prepare(send, (), {}, options, None, 1_700_000_000.0, lambda: "id")
     return call.queue, call.exchange, call.routing_key
@@ -262,7 +262,7 @@ def test_a_retry_goes_to_the_queue_it_came_from_and_not_through_an_exchange():
 )
 def test_the_delivery_mode_is_the_calls_else_the_exchanges_else_the_settings(settings, options, mode):
     app = make_app(**settings)
-    settled = settle_by_name(app, "task")
+    settled = resolve_options_by_name(app, "task")
     call = prepare(settled.send, (), {}, options, None, 1_700_000_000.0, lambda: "id")
     assert call.properties.get("delivery_mode") == mode
     if settled.plain is not None and not options:

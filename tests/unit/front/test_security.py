@@ -148,7 +148,7 @@ def test_a_signer_is_trusted_by_his_certificate_in_the_store(signers, secure, tm
 
 def test_an_expired_certificate_is_told_and_what_it_signed_is_refused(signers, secure, tmp_path, monkeypatch):
     old = make_signer(tmp_path, "old", days=-1)
-    with pytest.raises(SecurityError, match=r"has expired: nobody would accept"):
+    with pytest.raises(SecurityError, match=r"has expired; renew the certificate"):
         secure(old)
     reader = make_signer(tmp_path, "reader")
     brief = make_signer(tmp_path, "brief", days=1)

@@ -18,7 +18,7 @@ from celeriac.exceptions import (
     QueueNotFound,
     UnknownOption,
 )
-from celeriac.settled import settle_by_name
+from celeriac.settled import resolve_options_by_name
 from celeriac.wire.protocol2 import decode_request
 from waiting import limit_s
 
@@ -332,8 +332,8 @@ def test_a_routing_key_means_the_queue_bound_with_it(app, add, peek):
 
 
 def test_how_a_name_is_sent_is_settled_once_and_anew_when_a_setting_changes(app, peek):
-    settled = settle_by_name(app, "somewhere.else")
-    assert settle_by_name(app, "somewhere.else") is settled
+    settled = resolve_options_by_name(app, "somewhere.else")
+    assert resolve_options_by_name(app, "somewhere.else") is settled
     app.conf.task_default_priority = 3
     app.send_task("somewhere.else")
     assert only(peek(app)).priority == 3

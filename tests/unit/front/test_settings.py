@@ -202,9 +202,9 @@ def test_a_far_name_is_the_users_own():
         ("worker_concurrency", 2.5, "a whole number from 0, or None"),
         ("worker_concurrency", -1, "a whole number from 0"),
         ("worker_lease_s", "6", "a number of seconds from 0"),
-        ("accept_content", "json", r"a list or tuple of texts; write \['json'\]"),
+        ("accept_content", "json", r"a list or tuple of strings; write \['json'\]"),
         ("task_default_priority", 256, "0 to 9, or low, normal or high"),
-        ("task_unknown", "explode", "none of park, fail"),
+        ("task_unknown", "explode", "not one of park, fail"),
         ("broker_transport_options", [1], "a mapping"),
         ("task_crash_limit", 0, "a whole number from 1"),
     ],
@@ -235,7 +235,7 @@ def test_a_setting_without_effect_is_told_of_when_it_is_set_late():
 
 def test_settings_without_effect_are_reported_once_with_what_replaces_them():
     app = make(worker_lost_wait=3.0, worker_soft_shutdown_timeout=4.0, beat_sync_every=1)
-    with pytest.warns(CeleriacWarning, match="worker_soft_shutdown_timeout: worker_shutdown_grace_s") as seen:
+    with pytest.warns(CeleriacWarning, match="worker_soft_shutdown_timeout: use worker_shutdown_grace_s") as seen:
         _ = app.conf.task_default_queue
     assert len(seen) == 1
     assert app.conf.without_effect()["beat_sync_every"] == "has no effect in this version yet"

@@ -8,7 +8,7 @@ import pytest
 
 from celeriac import Celeriac, current, current_app
 from celeriac.exceptions import BackendMisconfigured, BrokerUnavailable
-from celeriac.starting import Worker
+from celeriac.starting import AppWorker
 
 
 def test_an_app_runs_the_command_line_on_itself(tmp_path, peek):
@@ -26,7 +26,7 @@ def test_worker_main_wants_the_word_worker(app):
 
 def test_a_worker_is_made_with_the_options_of_the_command_line(app):
     worker = app.Worker(hostname="w1@here", queues=["a", "b"], pool="solo", include=["json"])
-    assert isinstance(worker, Worker)
+    assert isinstance(worker, AppWorker)
     assert (worker.config.hostname, worker.config.queues, worker.exitcode) == ("w1@here", ("a", "b"), None)
     assert app.conf.include == ("json",)
 
@@ -72,7 +72,7 @@ def test_what_is_taken_from_a_pool_serves_calls_and_checks_of_health(app, peek):
 @pytest.mark.parametrize(
     ("name", "words"),
     [
-        ("add_periodic_task", "comes with schedules"),
+        ("add_periodic_task", "support for schedules is planned"),
         ("amqp", "task_queues and task_routes"),
         ("nonsense", "'nonsense'$"),
     ],
@@ -84,15 +84,17 @@ def test_what_an_app_lacks_it_says_with_what_stands_in_its_place(app, name, word
 
 
 def test_a_result_backend_and_a_connection_say_what_to_use_for_methods_of_celerys(app):
-    with pytest.raises(AttributeError, match="'client': make a client of your own"):
+    with pytest.raises(AttributeError, match="'client': create your own client"):
         _ = app.backend.client
-    with pytest.raises(AttributeError, match="'default_channel': it has no channels; `celeriac queues --json` counts"):
+    with pytest.raises(
+        AttributeError, match="'default_channel': it has no channels; use `celeriac queues --json` to count"
+    ):
         _ = app.connection().default_channel
 
 
 def test_results_over_rabbitmq_are_named_rpc():
     app = Celeriac("old", broker="amqp://", backend="amqp://", set_as_current=False)
-    with pytest.raises(BackendMisconfigured, match="results go over RabbitMQ with rpc://"):
+    with pytest.raises(BackendMisconfigured, match="use rpc:// to send results over RabbitMQ"):
         app.make_backend()
 
 
@@ -110,9 +112,9 @@ def test_what_goes_wrong_inside_an_attribute_is_not_taken_for_its_absence():
 def nobody(monkeypatch):
     """No app is current, and none has been."""
     monkeypatch.setattr(current, "_default", None)
-    token = current._here.set(None)
+    token = current._context_app.set(None)
     yield
-    current._here.reset(token)
+    current._context_app.reset(token)
 
 
 @pytest.mark.usefixtures("nobody")

@@ -83,7 +83,7 @@ def test_an_option_that_comes_later_is_said(app):
 
 def test_the_first_of_two_tasks_of_one_name_stays(app):
     first = app.task(name="twice")(lambda: 1)
-    with pytest.warns(DuplicateTaskNameWarning, match="task twice already"):
+    with pytest.warns(DuplicateTaskNameWarning, match="task named twice is already registered"):
         second = app.task(name="twice")(lambda: 2)
     assert second is first
     assert second() == 1
@@ -269,7 +269,7 @@ def test_a_task_that_is_not_registered_says_how_it_is():
         def run(self): ...
 
     with pytest.raises(
-        AttributeError, match=r"it belongs to no app; use the task that app.register_task\(Mailing\(\)\)"
+        AttributeError, match=r"it is not bound to an app; use the task that app.register_task\(Mailing\(\)\)"
     ):
         Mailing().delay()
 
@@ -318,7 +318,7 @@ def test_the_current_app_is_the_last_one_made_and_one_is_made_when_asked():
     hidden = Celeriac("hidden", broker="memory://hidden", set_as_current=False)
     assert current_app != hidden
     app.close()
-    celeriac.current.unset(celeriac.current.get_current_app())
+    celeriac.current.unset_current(celeriac.current.get_current_app())
     assert current_app.main == "default"
 
 
@@ -402,7 +402,7 @@ def test_exception_options_are_one_class_or_several_and_nothing_else(app):
     def several(): ...
 
     assert several.throws == (ValueError,)
-    with pytest.raises(TypeError, match="autoretry_for='KeyError' is no exception class"):
+    with pytest.raises(TypeError, match="autoretry_for='KeyError' is not an exception class"):
         app.task(name="wrong", autoretry_for="KeyError")(lambda: None)
 
 

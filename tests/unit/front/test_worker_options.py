@@ -73,7 +73,7 @@ def test_settings_become_options_and_options_win_over_settings():
 
 @pytest.mark.parametrize("name", ["a\nb@c", "w\x1b[31m@h", "w\u2028@h", "w\udc80@h"])
 def test_the_name_of_a_node_can_be_printed(name: str):
-    with pytest.raises(ImproperlyConfigured, match=r"node's name \(-n, --hostname\) 'w?a?.* cannot be printed"):
+    with pytest.raises(ImproperlyConfigured, match=r"node name \(-n, --hostname\) 'w?a?.* cannot be printed"):
         make().worker_config(hostname=name)
 
 
@@ -193,24 +193,26 @@ def test_the_pool_of_a_task_is_its_option_or_asyncio_for_a_coroutine():
 def test_a_pool_that_is_none_is_refused_where_the_task_is_defined():
     app = make()
     with pytest.raises(
-        ValueError, match=r"task t: pool='thread' is no pool of a task: did you mean 'threads'.*prefork"
+        ValueError, match=r"task t: pool='thread' is not a valid task pool: did you mean 'threads'.*prefork"
     ):
         app.task(name="t", pool="thread")(lambda: None)
-    with pytest.raises(ValueError, match="pool=3 is no pool of a task: there are 'prefork', 'threads', 'asyncio'"):
+    with pytest.raises(
+        ValueError, match="pool=3 is not a valid task pool: choose from 'prefork', 'threads', 'asyncio'"
+    ):
         app.task(name="u", pool=3)(lambda: None)
 
 
 @pytest.mark.parametrize(
     ("options", "words"),
     [
-        ({"pool": "thread"}, "no pool 'thread'. Did you mean threads"),
-        ({"pool": "gevent"}, "'gevent' is not there yet"),
-        ({"pool": "celery.concurrency.eventlet:TaskPool"}, "'eventlet' is not there yet"),
-        ({"pool": "my.pools:TaskPool"}, "no pool 'my.pools:TaskPool'"),
-        ({"pool": ","}, "no pool is named"),
-        ({"pool": "solo,threads"}, "name it alone"),
-        ({"async_slots": 1_000_000}, "worker_async_slots 1000000: from 1 to 20000"),
-        ({"concurrency": -1}, "worker_concurrency -1: from 1 to"),
+        ({"pool": "thread"}, "unknown pool 'thread'. Did you mean threads"),
+        ({"pool": "gevent"}, "'gevent' is not supported yet"),
+        ({"pool": "celery.concurrency.eventlet:TaskPool"}, "'eventlet' is not supported yet"),
+        ({"pool": "my.pools:TaskPool"}, "unknown pool 'my.pools:TaskPool'"),
+        ({"pool": ","}, "no pool was given"),
+        ({"pool": "solo,threads"}, "use it alone"),
+        ({"async_slots": 1_000_000}, "worker_async_slots 1000000: must be from 1 to 20000"),
+        ({"concurrency": -1}, "worker_concurrency -1: must be from 1 to"),
         ({"queues": "a", "exclude_queues": "a"}, "no queue left"),
     ],
 )
@@ -247,6 +249,6 @@ def test_the_backend_follows_the_broker_where_it_can():
 
 
 def test_several_addresses_come_later():
-    with pytest.raises(ImproperlyConfigured, match="several addresses"):
+    with pytest.raises(ImproperlyConfigured, match="several URLs"):
         make(broker="memory://a;memory://b").make_broker()
     assert make(broker=["memory://a"]).make_broker().facts.store_id == "memory://a"

@@ -19,7 +19,7 @@ from celeriac.model.large import BLOB
 from celeriac.model.message import Message, Record
 from celeriac.stores.blob_folder import BlobFolder
 from celeriac.stores.memory_kv import MemoryKv
-from celeriac.worker.blobs import Blobs, KvShelf
+from celeriac.worker.blobs import BlobOffloader, KvBlobStore
 
 DAY_S = 86400.0
 HEADERS = b'{"task": "t", "id": "1"}'
@@ -46,12 +46,12 @@ def clock():
 def shelf(request, tmp_path, clock):
     if request.param == "folder":
         return BlobFolder(str(tmp_path / "deep" / "blobs"), clock)
-    return KvShelf(MemoryKv(threading.RLock(), clock))
+    return KvBlobStore(MemoryKv(threading.RLock(), clock))
 
 
 @pytest.fixture
 def blobs(shelf, clock):
-    return Blobs(lambda: shelf, 100, DAY_S, clock)
+    return BlobOffloader(lambda: shelf, 100, DAY_S, clock)
 
 
 def message(size, **fields):
@@ -72,7 +72,7 @@ def test_a_large_body_comes_back_and_a_small_one_stays(blobs):
 
 def test_what_is_put_away_once_is_not_put_away_again(blobs):
     sent = blobs.away([replace(message(200), body=bytes(range(200)))])
-    again = Blobs(blobs._open_shelf, 1, DAY_S, blobs._clock).away(sent)
+    again = BlobOffloader(blobs._open_shelf, 1, DAY_S, blobs._clock).away(sent)
     assert list(again) == list(sent)
 
 
@@ -235,6 +235,6 @@ def test_the_place_for_large_bodies_must_be_named_and_fit():
         Celeriac(
             "large", broker="memory://", set_as_current=False, task_blob_bytes_min=10, task_blob_store="rpc://"
         ) as app,
-        pytest.raises(ImproperlyConfigured, match="keeps no keys"),
+        pytest.raises(ImproperlyConfigured, match="is not a key-value store"),
     ):
         app.send_task("t", ["x" * 20])

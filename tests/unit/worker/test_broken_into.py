@@ -18,7 +18,7 @@ from celeriac.model.errors import SoftTimeLimitExceeded
 from celeriac.model.shield import shield
 from celeriac.stores.sqlite import _Batch
 from celeriac.wire.records import RecordHead, encode_success
-from celeriac.worker.lookout import Ticket
+from celeriac.worker.lookout import ResultSubscription
 
 PACKAGE = Path(celeriac.__file__).parent
 ROOMS = (*(f"{PACKAGE}/{room}/" for room in ("stores", "brokers", "backends", "worker")), threading.__file__)
@@ -143,20 +143,20 @@ def test_a_wait_for_many_that_is_broken_into_at_any_line_leaves_nothing_behind(a
 
 
 def test_asking_to_be_told_is_broken_into_at_any_line_and_others_are_told_all_the_same(app):
-    backend, lookout = app.watcher.backend(), app.watcher.lookout
+    backend, listener = app.watcher.backend(), app.watcher.listener
 
     def ask() -> None:
-        tickets = [Ticket("one", None, lambda *_: None), Ticket("two", None, lambda *_: None)]
-        lookout.add(tickets)
-        lookout.drop(tickets)
+        tickets = [ResultSubscription("one", None, lambda *_: None), ResultSubscription("two", None, lambda *_: None)]
+        listener.add(tickets)
+        listener.drop(tickets)
 
     line = 1
     while broken_at(line, ask):
         told = threading.Event()
-        ticket = Ticket(f"other-{line}", None, lambda *_, told=told: told.set())
-        assert on_another_thread(lambda ticket=ticket: [lookout.add([ticket])])
+        ticket = ResultSubscription(f"other-{line}", None, lambda *_, told=told: told.set())
+        assert on_another_thread(lambda ticket=ticket: [listener.add([ticket])])
         backend.write([encode_success(RecordHead(ticket.id), None, 0.0)])
         assert told.wait(WAIT_S)
-        lookout.close()  # it has to start anew
+        listener.close()  # it has to start anew
         line += 1
     assert 100 < line < LINES_MAX

@@ -1,4 +1,4 @@
-"""The app, and which one is meant."""
+"""The application class and access to the current app."""
 
 from typing import Any
 
@@ -10,7 +10,7 @@ default_app = current_app
 
 
 def app_or_default(app: Celery | None = None) -> Celery:
-    """`app`, or the current one if none is given."""
+    """Return `app`, or the current app if it is None."""
     return get_current_app() if app is None else app
 
 

@@ -1,4 +1,4 @@
-"""The class of apps."""
+"""The application class."""
 
 from celeriac import Celery
 

@@ -1,4 +1,4 @@
-"""What settings are when nobody sets them: here, not in Celery."""
+"""The default values of settings. They are Celeriac's defaults, which can differ from Celery's."""
 
 from typing import Any
 

@@ -1,4 +1,4 @@
-"""Events of an app."""
+"""The class behind ``app.events``."""
 
 from celeriac.eventing import Events
 

@@ -1,4 +1,4 @@
-"""How lines of logs look."""
+"""Log formatters."""
 
 from typing import Any
 

@@ -1,4 +1,4 @@
-"""The tasks of an app."""
+"""The task registry."""
 
 from celeriac.registry import TaskRegistry
 

@@ -1,4 +1,4 @@
-"""The class of tasks, and what a running one knows of its call."""
+"""The task class and the request context of a running task."""
 
 from celeriac import Task
 from celeriac.model.context import Context

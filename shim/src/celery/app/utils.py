@@ -1,4 +1,4 @@
-"""Parts of an app that programs name."""
+"""Application helpers that programs import by name."""
 
 from celeriac import bugreport
 from celeriac.cli.find_app import find_app

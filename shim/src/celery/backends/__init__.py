@@ -1,4 +1,4 @@
-"""Where results are kept."""
+"""Result backends."""
 
 from typing import Any
 

@@ -1,4 +1,4 @@
-"""What programs ask about result backends."""
+"""The names that programs import to inspect result backends."""
 
 from typing import Any
 

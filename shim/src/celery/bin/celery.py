@@ -1,4 +1,4 @@
-"""The command line: `celery` is the group of its verbs, `main` runs it for this process."""
+"""The command line: `celery` is the command group, and `main` runs it."""
 
 from celeriac.cli.program import program as celery
 from celery.__main__ import main

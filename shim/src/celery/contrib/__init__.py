@@ -1,4 +1,4 @@
-"""Parts that a program may do without."""
+"""Optional extensions."""
 
 from typing import Any
 

@@ -1,3 +1,3 @@
-"""`celeriac.contrib.abortable`, under Celery's name."""
+"""An alias of `celeriac.contrib.abortable`."""
 
 from celeriac.contrib.abortable import *  # noqa: F403

@@ -1,3 +1,3 @@
-"""`celeriac.contrib.pytest`, under Celery's name."""
+"""An alias of `celeriac.contrib.pytest`."""
 
 from celeriac.contrib.pytest import *  # noqa: F403

@@ -1,4 +1,4 @@
-"""Listen to what workers and tasks tell, and tell something."""
+"""Sending and receiving worker and task events."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ __all__ = ["EventDispatcher", "EventReceiver"]
 
 
 class EventReceiver(Receiver):
-    """As ``app.events.Receiver`` makes them, with the app as an argument."""
+    """The equivalent of ``app.events.Receiver`` that takes the app as an argument."""
 
     def __init__(
         self,
@@ -30,7 +30,7 @@ class EventReceiver(Receiver):
 
 
 class EventDispatcher(Dispatcher):
-    """As ``app.events.Dispatcher`` makes them, with the app as an argument."""
+    """The equivalent of ``app.events.Dispatcher`` that takes the app as an argument."""
 
     def __init__(
         self, connection: Any = None, hostname: str | None = None, enabled: bool = True, app: Any = None, **options: Any

@@ -1,4 +1,4 @@
-"""Telling."""
+"""The event dispatcher."""
 
 from celery.events import EventDispatcher
 

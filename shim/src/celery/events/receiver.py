@@ -1,4 +1,4 @@
-"""Listening."""
+"""The event receiver."""
 
 from celery.events import EventReceiver
 

@@ -1,4 +1,4 @@
-"""Cameras."""
+"""Cameras, which take periodic snapshots of the cluster state."""
 
 from celeriac.events.snapshot import Polaroid
 

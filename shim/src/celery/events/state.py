@@ -1,4 +1,4 @@
-"""What is known of a cluster from its events."""
+"""The cluster state built from events."""
 
 from celeriac.eventing import State, Task, Worker
 

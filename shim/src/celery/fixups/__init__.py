@@ -1,4 +1,4 @@
-"""Parts of frameworks."""
+"""Framework integrations."""
 
 from typing import Any
 

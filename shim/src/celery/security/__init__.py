@@ -10,7 +10,7 @@ __all__ = ["SecurityError", "setup_security"]
 
 
 def setup_security(*args: Any, app: Any = None, **options: Any) -> None:
-    """`Celery.setup_security` of `app`, or of the current one."""
+    """Call `Celery.setup_security` on `app`, or on the current app."""
     (app or get_current_app()).setup_security(*args, **options)
 
 

@@ -1,4 +1,4 @@
-"""``from celery.task import task``, and ``from celery import task``, as programs for Celery 3 and 4 have them."""
+"""The ``from celery.task import task`` and ``from celery import task`` of Celery 3 and 4."""
 
 import sys
 from types import ModuleType
@@ -16,7 +16,7 @@ __all__ = ["Task", "TaskSet", "chord", "current", "group", "subtask", "task"]
 
 
 class _Decorator(ModuleType):
-    """``celery.task`` is this module, and a decorator."""
+    """A callable module type, so that ``celery.task`` is both a module and a decorator."""
 
     def __call__(self, *args: Any, **options: Any) -> Any:
         return task(*args, **options)

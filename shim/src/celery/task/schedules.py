@@ -1,3 +1,3 @@
-"""``from celery.task.schedules import crontab``."""
+"""The legacy import path of `crontab`."""
 
 from celeriac.schedules import *  # noqa: F403

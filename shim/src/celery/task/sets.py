@@ -1,4 +1,4 @@
-"""``from celery.task.sets import TaskSet, subtask``: groups, as programs for Celery 2 and 3 have them."""
+"""The `TaskSet` and `subtask` of Celery 2 and 3, implemented with groups."""
 
 from collections.abc import Iterable
 from typing import Any
@@ -19,20 +19,20 @@ class TaskSet(list[Any]):
 
     @property
     def tasks(self) -> list[Any]:
-        """Itself."""
+        """The signatures, which are this list itself."""
         return self
 
     @property
     def total(self) -> int:
-        """How many there are."""
+        """The number of signatures."""
         return len(self)
 
     def apply_async(self, taskset_id: str | None = None, **options: Any) -> TaskSetResult:
-        """Send all of them; as `group.apply_async`."""
+        """Send the tasks as `group.apply_async` does."""
         sent = group(self, app=self.app).apply_async(task_id=taskset_id, **options)
         return TaskSetResult(sent.id, sent.results, app=self.app)
 
     def apply(self, taskset_id: str | None = None) -> TaskSetResult:
-        """Run them in this process."""
+        """Run the tasks in this process."""
         done = group(self, app=self.app).apply(task_id=taskset_id)
         return TaskSetResult(done.id, done.results, app=self.app)

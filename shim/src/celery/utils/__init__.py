@@ -1,4 +1,4 @@
-"""What programs take from `celery.utils`; each name is loaded when it is asked for."""
+"""Utilities that programs import from `celery.utils`. Each is loaded on first use."""
 
 import importlib
 from typing import Any

@@ -1,10 +1,10 @@
-"""A dictionary whose items are attributes, too."""
+"""A dictionary with attribute access."""
 
 from typing import Any
 
 
 class AttributeDict(dict[str, Any]):
-    """``one.name`` is ``one["name"]``."""
+    """A dictionary in which ``d.name`` is the same as ``d["name"]``."""
 
     def __getattr__(self, name: str) -> Any:
         try:

@@ -1,4 +1,4 @@
-"""Small functions that programs for Celery use; most are kombu's."""
+"""Functional helpers that Celery programs use. Most come from kombu."""
 
 from __future__ import annotations
 
@@ -42,22 +42,22 @@ __all__ = [
 
 
 def noop(*_args: Any, **_kwargs: Any) -> None:
-    """Do nothing with whatever is given."""
+    """Accept any arguments and do nothing."""
 
 
 def maybe(kind: Callable[[Any], T], value: Any) -> T | None:
-    """`value` as `kind` makes it; None stays None."""
+    """Return ``kind(value)``, or None if `value` is None."""
     return None if value is None else kind(value)
 
 
 def first(predicate: Callable[[T], object] | None, values: Iterable[T]) -> T | None:
-    """The first value that `predicate` accepts, or the first that is not None; None if there is none."""
+    """Return the first value that satisfies `predicate` (by default, that is not None), or None if none does."""
     accepts = predicate or (lambda value: value is not None)
     return next((value for value in values if accepts(value)), None)
 
 
 def firstmethod(method: str, on_call: Callable[..., Any] | None = None) -> Callable[..., Any]:
-    """A function that calls `method` of each of the objects given, and returns the first answer that is not None."""
+    """Return a function that calls `method` on each given object and returns the first result that is not None."""
 
     def ask(objects: Iterable[Any], *args: Any, **kwargs: Any) -> Any:
         for one in objects:
@@ -71,13 +71,13 @@ def firstmethod(method: str, on_call: Callable[..., Any] | None = None) -> Calla
 
 
 def chunks(values: Iterator[T], size: int) -> Iterator[list[T]]:
-    """Lists of `size` values each; the last may be shorter."""
+    """Yield lists of `size` values. The last may be shorter."""
     for value in values:
         yield [value, *islice(values, size - 1)]
 
 
 def lookahead(values: Iterable[T]) -> Iterator[tuple[T, T | None]]:
-    """Each value with the next; None follows the last."""
+    """Yield each value paired with the next one, and the last paired with None."""
     rest = iter(values)
     for value in rest:
         current = value
@@ -88,21 +88,21 @@ def lookahead(values: Iterable[T]) -> Iterator[tuple[T, T | None]]:
 
 
 def padlist(values: Iterable[T], size: int, default: T | None = None) -> list[T | None]:
-    """Exactly `size` values: cut, or filled up with `default`."""
+    """Return exactly `size` values, truncating or padding with `default`."""
     found: list[T | None] = [*islice(values, size)]
     return found + [default] * (size - len(found))
 
 
 def uniq(values: Iterable[T]) -> Iterator[T]:
-    """Each value once, in the order of their first appearance."""
+    """Iterate over the distinct values in order of first appearance."""
     return iter(dict.fromkeys(values))
 
 
 def regen(values: Iterable[T]) -> list[T] | tuple[T, ...]:
-    """`values` so that they can be looked at more than once."""
+    """Return `values` as a sequence that can be iterated more than once."""
     return values if isinstance(values, (list, tuple)) else [*values]
 
 
 def fun_accepts_kwargs(function: Callable[..., Any]) -> bool:
-    """True if it takes any keyword."""
+    """Return whether a function accepts arbitrary keyword arguments."""
     return any(one.kind is one.VAR_KEYWORD for one in signature_of(function).parameters.values())

@@ -1,4 +1,4 @@
-"""From names to objects, and back."""
+"""Conversion between dotted names and objects."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ get_cls_by_name = symbol_by_name
 
 
 def qualname(obj: Any) -> str:
-    """Module and name of a class or function, or of the class of an object."""
+    """Return the dotted name of a class or function, or of an object's class."""
     named = obj if hasattr(obj, "__qualname__") else type(obj)
     return f"{named.__module__}.{named.__qualname__}"
 
@@ -33,16 +33,16 @@ get_full_cls_name = qualname
 
 
 def instantiate(name: Any, *args: Any, **kwargs: Any) -> Any:
-    """Call the class of that name."""
+    """Import a class by name and instantiate it."""
     return symbol_by_name(name)(*args, **kwargs)
 
 
 def import_from_cwd(module: str) -> ModuleType:
-    """Import a module, from the working folder if it is there."""
+    """Import a module with the working directory on the import path."""
     with cwd_in_path():
         return importlib.import_module(module)
 
 
 def gen_task_name(app: Any, name: str, module_name: str) -> str:
-    """The name that a function's task has by default."""
+    """Return the default task name for a function."""
     return str(app.gen_task_name(name, module_name))

@@ -1,4 +1,4 @@
-"""Moments as text."""
+"""Parsing of ISO 8601 timestamps."""
 
 from celeriac.wire.times import parse_iso as parse_iso8601
 

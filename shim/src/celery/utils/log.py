@@ -1,4 +1,4 @@
-"""`celeriac.utils.log`, under Celery's name, with the loggers that Celery names."""
+"""An alias of `celeriac.utils.log`, plus Celery's named loggers."""
 
 import logging
 

@@ -1,4 +1,4 @@
-"""Objects with little to them."""
+"""Small object utilities."""
 
 from types import SimpleNamespace as Bunch
 

@@ -1,4 +1,4 @@
-"""`repr` with a bound."""
+"""A `repr` with a length limit."""
 
 from celeriac.wire.saferepr import saferepr
 

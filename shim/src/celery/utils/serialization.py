@@ -1,4 +1,4 @@
-"""What programs take from `celery.utils.serialization`."""
+"""Serialization helpers that Celery programs use."""
 
 from __future__ import annotations
 
@@ -17,30 +17,34 @@ _WORDS = {
 
 
 def b64encode(data: str | bytes) -> str:
-    """Base 64, as text."""
+    """Encode data as a Base64 string."""
     return base64.b64encode(data.encode() if isinstance(data, str) else data).decode()
 
 
 def b64decode(text: str | bytes) -> bytes:
-    """What `b64encode` was given."""
+    """Decode Base64 data."""
     return base64.b64decode(text)
 
 
 def strtobool(term: str | bool) -> bool:
-    """True or False from a word such as ``yes``, ``on``, ``0``. Raises TypeError for any other."""
+    """Convert a string such as ``yes``, ``on`` or ``0`` to a bool.
+
+    Raises:
+        TypeError: The string is not a known boolean value.
+    """
     if not isinstance(term, str):
         return term
     try:
         return _WORDS[term.lower()]
     except KeyError:
-        raise TypeError(f"{term!r} means neither True nor False") from None
+        raise TypeError(f"cannot convert {term!r} to a bool") from None
 
 
 def jsonify(value: object) -> object:
-    """`value` in types that JSON has: moments as text, tuples and sets as lists."""
+    """Convert a value to JSON types: datetimes become strings, and tuples and sets become lists."""
     return msgspec.json.decode(msgspec.json.encode(value))
 
 
 def subclass_exception(name: str, parent: type[BaseException], module: str) -> type[BaseException]:
-    """A new class of exceptions that says to be of `module`."""
+    """Create a subclass of `parent` whose ``__module__`` is `module`."""
     return type(name, (parent,), {"__module__": module})

@@ -1,4 +1,4 @@
-"""Moments and durations, as programs for Celery ask for them."""
+"""Date, time and duration helpers that Celery programs use."""
 
 from __future__ import annotations
 
@@ -31,29 +31,29 @@ _UNITS = (("day", 86400.0), ("hour", 3600.0), ("minute", 60.0), ("second", 1.0))
 
 
 class _Zones:
-    """Where programs find UTC, the machine's zone, and zones by name."""
+    """Access to UTC, the local time zone and time zones by name."""
 
     utc: tzinfo = _fixed.utc
 
     @property
     def local(self) -> tzinfo:
-        """The machine's zone, as it counts now."""
+        """The local time zone, at its current UTC offset."""
         zone = datetime.now().astimezone().tzinfo
         assert zone is not None
         return zone
 
     def get_timezone(self, zone: str | tzinfo) -> tzinfo:
-        """The zone of that name. Raises ZoneInfoNotFoundError."""
+        """Return a time zone by name. Raises ZoneInfoNotFoundError for an unknown name."""
         if not isinstance(zone, str):
             return zone
         return self.utc if zone.upper() == "UTC" else ZoneInfo(zone)
 
     def tz_or_local(self, tzinfo: tzinfo | str | None = None) -> tzinfo:
-        """That zone, or the machine's."""
+        """Return the given time zone, or the local one if it is None."""
         return self.local if tzinfo is None else self.get_timezone(tzinfo)
 
     def to_local(self, moment: datetime, local: tzinfo | None = None, orig: tzinfo | None = None) -> datetime:
-        """`moment` on the clocks of `local`; one without a zone is of `orig`, else of UTC."""
+        """Convert a datetime to the zone `local`. A naive one is taken to be in `orig`, or else in UTC."""
         return maybe_make_aware(moment, orig or self.utc).astimezone(local or self.local)
 
 
@@ -61,51 +61,51 @@ timezone = _Zones()
 
 
 def is_naive(moment: datetime) -> bool:
-    """True if it has no zone."""
+    """Return whether a datetime has no time zone."""
     return moment.utcoffset() is None
 
 
 def make_aware(moment: datetime, zone: tzinfo) -> datetime:
-    """The same reading of the clock, in `zone`."""
+    """Attach `zone` to a datetime without changing its wall-clock time."""
     return moment.replace(tzinfo=zone)
 
 
 def maybe_make_aware(moment: datetime, zone: tzinfo | None = None, naive_as_utc: bool = True) -> datetime:
-    """`moment` with a zone: its own, else `zone`, else UTC, or the machine's without `naive_as_utc`."""
+    """Attach a time zone to a naive datetime: `zone` if given, else UTC if `naive_as_utc`, else the local zone."""
     if not is_naive(moment):
         return moment
     return make_aware(moment, zone or (timezone.utc if naive_as_utc else timezone.local))
 
 
 def localize(moment: datetime, zone: tzinfo) -> datetime:
-    """The same moment on the clocks of `zone`."""
+    """Convert a datetime to `zone`."""
     return moment.astimezone(zone)
 
 
 def to_utc(moment: datetime) -> datetime:
-    """The same moment in UTC; one without a zone is of UTC."""
+    """Convert a datetime to UTC. A naive one is taken to be in UTC."""
     return maybe_make_aware(moment).astimezone(timezone.utc)
 
 
 def maybe_timedelta(delta: Any) -> Any:
-    """Seconds as a timedelta; anything else as it is."""
+    """Convert a number of seconds to a timedelta. Other values are returned unchanged."""
     return timedelta(seconds=delta) if isinstance(delta, (int, float)) else delta
 
 
 def maybe_iso8601(moment: datetime | str | None) -> datetime | None:
-    """The moment that the text says."""
+    """Parse an ISO 8601 string. Other values are returned unchanged."""
     return parse_iso(moment) if isinstance(moment, str) else moment
 
 
 def remaining(start: datetime, ends_in: timedelta, now: datetime | None = None, relative: bool = False) -> timedelta:
-    """How long it is until `ends_in` after `start`; less than nothing if that is past."""
+    """Return the time left until ``start + ends_in``, which is negative if that has passed."""
     if relative:
-        raise NotImplementedError("remaining(relative=True) belongs to schedules, which are not there yet")
+        raise NotImplementedError("remaining(relative=True) needs schedules, which are not supported yet")
     return start + ends_in - (now or datetime.now(start.tzinfo))
 
 
 def rate(text: str | float | None) -> float:
-    """How many per second ``10/m`` is; 0 for none."""
+    """Convert a rate such as ``10/m`` to a number per second. None gives 0."""
     if not isinstance(text, str):
         return float(text or 0)
     count, _, unit = text.partition("/")
@@ -113,7 +113,7 @@ def rate(text: str | float | None) -> float:
 
 
 def humanize_seconds(secs: float, prefix: str = "", sep: str = "", now: str = "now", microseconds: bool = False) -> str:
-    """``90`` is ``1.50 minutes``."""
+    """Format a duration for display, for example ``90`` as ``1.50 minutes``."""
     secs = secs if microseconds else int(secs)
     for unit, size in _UNITS:
         count = secs / size
@@ -124,5 +124,8 @@ def humanize_seconds(secs: float, prefix: str = "", sep: str = "", now: str = "n
 
 
 def get_exponential_backoff_interval(factor: int, retries: int, maximum: int, full_jitter: bool = False) -> int:
-    """Seconds until the next try: `factor`, doubled with each, at most `maximum`; with `full_jitter` anything below."""
+    """Return the retry delay in seconds: `factor`, doubled per retry and capped at `maximum`.
+
+    With `full_jitter`, return a random delay up to that value.
+    """
     return backoff_s(factor, retries, maximum, random.random() if full_jitter else None)

@@ -8,7 +8,7 @@ from contextlib import AbstractContextManager, contextmanager
 from typing import Any
 
 from celeriac.app import Celeriac
-from celeriac.current import standing
+from celeriac.current import use_as_current
 
 DEFAULT_TEST_CONFIG: Mapping[str, Any] = {"worker_log_color": False, "enable_utc": True, "timezone": "UTC"}
 """Default settings of a `TestApp`, in addition to its private in-memory broker and result backend."""
@@ -68,11 +68,11 @@ class Trap:
 
 def set_trap(app: Any = None) -> AbstractContextManager[None]:  # noqa: ARG001 - Celery's signature
     """Return a context manager in which any use of the current app raises RuntimeError."""
-    return standing(Trap())
+    return use_as_current(Trap())
 
 
 @contextmanager
 def setup_default_app(app: Celeriac, use_trap: bool = False) -> Iterator[None]:
     """Make `app` the current app in all threads for the duration of the block. With `use_trap`, install a `Trap`."""
-    with standing(Trap() if use_trap else app):
+    with use_as_current(Trap() if use_trap else app):
         yield

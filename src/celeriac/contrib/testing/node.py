@@ -31,9 +31,9 @@ from celeriac.worker.config import WorkerConfig
 from celeriac.worker.embedded import LivePolicies
 from celeriac.worker.finals import final_record
 from celeriac.worker.link import Committer
-from celeriac.worker.once import trouble
+from celeriac.worker.once import log_server_error
 from celeriac.worker.perform import JobSeat
-from celeriac.worker.steering import Barred, StampsRevoked
+from celeriac.worker.steering import RevokedTasks, StampsRevoked
 
 CRASHED = "CRASHED"
 """The state of a run during which the process died."""
@@ -100,13 +100,13 @@ class SandboxNode:
         self._broker, self._backend, self._clock = resources.broker, resources.backend, resources.clock
         self._crashes = crashes
         self._on_ran = on_ran
-        self._committer = Committer(self._broker, self._backend, trouble)
+        self._committer = Committer(self._broker, self._backend, log_server_error)
         self._state = new_state(config.policy, LivePolicies(tasks))
         self._children: dict[int, _Child] = {}
         self._events: list[ev.Event] = []
         self._held: dict[Receipt, Message] = {}
         self._demand = 0
-        self._barred = Barred(keeps_ids=False)
+        self._barred = RevokedTasks(keeps_ids=False)
         self.is_dead = False
         """True after the node itself has crashed. The sandbox must then replace it."""
         self._apply_effects(start(self._state, self._now()))

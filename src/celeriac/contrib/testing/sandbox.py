@@ -19,16 +19,16 @@ from celeriac.contrib.testing.node import SandboxNode, SandboxResources, Sandbox
 from celeriac.contrib.testing.sent import MessageMatcher, SentMessage
 from celeriac.contrib.testing.waiting import SandboxBackend, SandboxResultConsumer, WaitMode
 from celeriac.control.words import control_topic, decode_request
-from celeriac.current import standing
+from celeriac.current import use_as_current
 from celeriac.model.clock import AppClock
 from celeriac.model.message import DeadLetter, Message
-from celeriac.revocation import voice_of
+from celeriac.revocation import make_control_channel
 from celeriac.stores.memory import discard_memory_store, get_memory_store
 from celeriac.worker.holding import revive_known
-from celeriac.worker.sender import Sender
+from celeriac.worker.sender import MessageProducer
 from celeriac.worker.steering import StampsRevoked
 from celeriac.worker.threads import cancelled_by
-from celeriac.worker.watcher import Watcher
+from celeriac.worker.watcher import ResultConsumer
 
 if TYPE_CHECKING:
     from celeriac.app import Celeriac
@@ -51,8 +51,8 @@ _names = itertools.count(1)
 class _SavedAppState(NamedTuple):
     """The app state that the sandbox replaces and restores on exit."""
 
-    sender: Sender
-    watcher: Watcher
+    sender: MessageProducer
+    watcher: ResultConsumer
     times: AppClock
     always_eager: Any
     current: AbstractContextManager[None]
@@ -108,12 +108,12 @@ class Sandbox:
         if self._before is not None:
             raise RuntimeError("this sandbox is open already")
         app = self.app
-        current = standing(app)
+        current = use_as_current(app)
         current.__enter__()
         self._before = _SavedAppState(
             app.sender, app.watcher, app.times, app.conf.changes.get("task_always_eager"), current
         )
-        app.sender = Sender(lambda: _SandboxBroker(self._url, self._on_control))
+        app.sender = MessageProducer(lambda: _SandboxBroker(self._url, self._on_control))
         app.watcher = SandboxResultConsumer(lambda: SandboxBackend(self._url, self), self.clock)
         app.times = self.clock
         # Changing a setting also clears the resolved options that were cached for the previous producer.
@@ -365,7 +365,7 @@ class Sandbox:
 
     def _on_control(self, topic: str, data: bytes) -> None:
         """Apply a revoke by stamps. The sandbox obeys no other remote command."""
-        voice = voice_of(self.app, self._worker_broker())
+        voice = make_control_channel(self.app, self._worker_broker())
         if topic == control_topic(voice.name):
             revoked = cancelled_by(decode_request(data, voice.accept))
             if isinstance(revoked, StampsRevoked):

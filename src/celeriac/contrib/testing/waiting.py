@@ -11,7 +11,7 @@ from typing import Any, Protocol, TypeVar
 from celeriac.backends.memory import MemoryBackend
 from celeriac.model.message import Record
 from celeriac.model.watch import Watch
-from celeriac.worker.watcher import Watcher
+from celeriac.worker.watcher import ResultConsumer
 
 T = TypeVar("T")
 
@@ -35,7 +35,7 @@ class SandboxDriver(Protocol):
         ...
 
 
-class SandboxResultConsumer(Watcher):
+class SandboxResultConsumer(ResultConsumer):
     """Result consumer that waits on the sandbox's clock and records whether each wait has a timeout."""
 
     def wait(self, task_id: str, timeout_s: float | None, *args: Any, **kwargs: Any) -> Record | None:

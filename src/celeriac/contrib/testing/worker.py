@@ -11,7 +11,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from celeriac.app import Celeriac
-from celeriac.current import standing
+from celeriac.current import use_as_current
 from celeriac.model.policy import PoolPolicy
 from celeriac.results.joining import allow_join_result
 from celeriac.worker.embedded import EmbeddedWorker
@@ -57,7 +57,7 @@ def start_worker(
         worker.pop(name, None)
     worker.setdefault("grace_s", shutdown_timeout * _GRACE_PART)
     worker.setdefault("hostname", "celery@test")
-    with standing(app), _logging(app, loglevel):
+    with use_as_current(app), _logging(app, loglevel):
         tasks = app.load_tasks()
         config = app.worker_config(pool="solo", logfile=logfile, **worker)
         threads = PoolPolicy("solo", children=concurrency, kills=False)

@@ -1,4 +1,4 @@
-"""For the tests of programs."""
+"""Helpers for testing applications."""
 
 from typing import Any
 

@@ -1,3 +1,3 @@
-"""`celeriac.contrib.testing.app`, under Celery's name."""
+"""An alias of `celeriac.contrib.testing.app`."""
 
 from celeriac.contrib.testing.app import *  # noqa: F403

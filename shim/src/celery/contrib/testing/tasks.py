@@ -1,3 +1,3 @@
-"""`celeriac.contrib.testing.tasks`, under Celery's name."""
+"""An alias of `celeriac.contrib.testing.tasks`."""
 
 from celeriac.contrib.testing.tasks import *  # noqa: F403

@@ -1,3 +1,3 @@
-"""`celeriac.contrib.testing.worker`, under Celery's name."""
+"""An alias of `celeriac.contrib.testing.worker`."""
 
 from celeriac.contrib.testing.worker import *  # noqa: F403
