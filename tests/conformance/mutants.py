@@ -13,6 +13,7 @@ from celeriac.backends.sqlite import SqliteBackend
 from celeriac.brokers.memory import MemoryBroker
 from celeriac.brokers.sqlite import SqliteBroker
 from celeriac.model.message import Receipt, Release, Settled, Settlement
+from celeriac.worker.process import anonymous_file
 
 MUTANTS = []
 
@@ -826,7 +827,7 @@ class CountsEveryDeathAsACrash(SqliteBroker):
 class HandsOutMarksNobodyReads(SqliteBroker):
     def join(self, marks_bytes):
         super().join(marks_bytes)
-        return os.memfd_create("marks")
+        return anonymous_file("marks")
 
 
 @caught_by("test_the_death_of_a_publisher_loses_nothing_that_was_confirmed")

@@ -6,7 +6,6 @@ claim what is in the inbox, with what else there is. So a waiting node is woken 
 
 from __future__ import annotations
 
-import os
 import select
 import time
 from collections.abc import Sequence
@@ -15,6 +14,7 @@ from typing import Any
 
 from celeriac.model.message import Delivery
 from celeriac.stores.faults import StoreFault, StoreUnavailable
+from celeriac.stores.memory_bells import MemoryBell
 from celeriac.stores.redis_address import Address
 from celeriac.stores.redis_bell import Bell
 from celeriac.stores.redis_claims import Claims, Lost
@@ -77,7 +77,8 @@ class Listener:
         beyond = [keys.list_of(queue, step) for step, queue in lists[LISTS_MAX:]]
         self._bell = Bell(line, keys, beyond) if beyond else None
         self._poll = select.epoll()
-        self._wake_fd = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
+        self._wakeup = MemoryBell(())
+        self._wake_fd = self._wakeup.fileno()
         self._poll.register(self._wake_fd, select.EPOLLIN)
         self._by_fd: dict[int, _Watch] = {}
         self._troubles = claims.troubles
@@ -100,7 +101,7 @@ class Listener:
     def wake(self) -> None:
         """Have whoever waits here come by; any thread."""
         with suppress(OSError):
-            os.eventfd_write(self._wake_fd, 1)
+            self._wakeup.ring()
 
     def wait(self, seconds: float) -> bool:
         """Wait until something came."""
@@ -189,8 +190,7 @@ class Listener:
         got: list[Delivery] = []
         for fd, _ in self._poll.poll(0):
             if fd == self._wake_fd:
-                with suppress(BlockingIOError):
-                    os.eventfd_read(fd)
+                self._wakeup.heard()
             elif fd not in self._by_fd:
                 self._hear_bell()
             else:
@@ -309,7 +309,7 @@ class Listener:
             self._bell.link.close()
         if not self._poll.closed:
             self._poll.close()
-            os.close(self._wake_fd)
+            self._wakeup.close()
 
     def _mistrust(self) -> None:
         """Something went wrong with the server: connections that wait may be dead without knowing it."""

@@ -32,6 +32,8 @@ _LOST_AFTER_S = 3600.0
 _TIDY_MAX = 1000
 # Bells a process keeps open; beyond it begins anew, so that thousands of queues cost no descriptors.
 _OPEN_MAX = 256
+# The value from the kernel's ABI. Python lacks the name when it was built against old C headers.
+_EPOLLEXCLUSIVE = 1 << 28
 
 
 def runtime_dir(path: str) -> str | None:
@@ -222,7 +224,7 @@ class Listener:
                 with suppress(FileExistsError):
                     os.mkfifo(path, 0o600)
                 self._fds.append(_open_fifo(path))
-                self._epoll.register(self._fds[-1], select.EPOLLIN | select.EPOLLEXCLUSIVE)
+                self._epoll.register(self._fds[-1], select.EPOLLIN | _EPOLLEXCLUSIVE)
         except BaseException:
             self.close()
             raise

@@ -25,6 +25,9 @@ _FLOCK = struct.Struct("hhqqi4x")
 # A lock beyond all regions: whoever has it sweeps.
 _SWEEPER_AT = 1 << 60
 _UNITS_MAX = 1 << 20
+# Values from the kernel's ABI. Python lacks the names when it was built against old C headers.
+_F_OFD_GETLK = 36
+_F_OFD_SETLK = 37
 
 
 def lease_now() -> float:
@@ -47,7 +50,7 @@ BOOT_ID = boot_id()
 def try_lock(fd: int, start: int, length: int) -> bool:
     """Take a lock that belongs to this open file, not to the process; False if another has it."""
     try:
-        fcntl.fcntl(fd, fcntl.F_OFD_SETLK, _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, start, length, 0))
+        fcntl.fcntl(fd, _F_OFD_SETLK, _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, start, length, 0))
     except (BlockingIOError, PermissionError):
         return False
     return True
@@ -56,7 +59,7 @@ def try_lock(fd: int, start: int, length: int) -> bool:
 def is_locked(fd: int, start: int, length: int) -> bool:
     """Whether another open file has a lock there."""
     asked = _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, start, length, 0)
-    answer = fcntl.fcntl(fd, fcntl.F_OFD_GETLK, asked)
+    answer = fcntl.fcntl(fd, _F_OFD_GETLK, asked)
     kind: int = _FLOCK.unpack(answer)[0]
     return kind != fcntl.F_UNLCK
 

@@ -26,7 +26,7 @@ from celeriac.worker.holding import marks_descriptor, revive_known, tell_notices
 from celeriac.worker.log_setup import setup_logging
 from celeriac.worker.node import Node
 from celeriac.worker.patience import open_stores, patiently
-from celeriac.worker.process import die_with_parent, name_process, raise_descriptor_limit
+from celeriac.worker.process import anonymous_file, die_with_parent, name_process, raise_descriptor_limit
 from celeriac.worker.reception import make_reception
 from celeriac.worker.tree import TreeSpawner
 
@@ -107,7 +107,7 @@ def _share_marks(broker: Any, spawner: TreeSpawner, records: int) -> Marks:
     size = _MARKS_UNIT_BYTES * -(-records * RECORD_BYTES // _MARKS_UNIT_BYTES)
     kept = marks_descriptor(broker, size)
     if kept is None:
-        fd, offset = os.memfd_create("celeriac-marks"), 0
+        fd, offset = anonymous_file("celeriac-marks"), 0
         os.ftruncate(fd, size)
     else:
         fd, offset = kept

@@ -8,6 +8,7 @@ import os
 import resource
 import signal
 import sys
+import tempfile
 import threading
 from contextlib import suppress
 from pathlib import Path
@@ -22,6 +23,7 @@ _OOM_SCORE_CHILD = 300
 _DESCRIPTORS_NODE = 48
 """Open files of a node without children and doorbells: about thirty, and some to spare."""
 _DESCRIPTORS_CHILD = 2
+_SHARED_MEMORY = "/dev/shm"  # noqa: S108 - only for files without a name
 
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT)
 
@@ -48,6 +50,15 @@ def prefer_for_oom() -> None:
         Path("/proc/self/oom_score_adj").write_text(str(_OOM_SCORE_CHILD), encoding="ascii")
     except OSError:
         return
+
+
+def anonymous_file(name: str) -> int:
+    """Return the descriptor of an empty file that has no path, for memory shared between processes."""
+    if hasattr(os, "memfd_create"):  # missing from builds against an old C library, such as conda-forge's
+        return os.memfd_create(name)
+    folder = _SHARED_MEMORY if os.access(_SHARED_MEMORY, os.W_OK) else None
+    with tempfile.TemporaryFile(prefix=name, dir=folder) as file:
+        return os.dup(file.fileno())
 
 
 def reaped(pid: int) -> int | None:

@@ -10,6 +10,7 @@ import contextlib
 import os
 import signal
 import socket
+import sys
 from collections.abc import Sequence
 from typing import Union
 
@@ -20,7 +21,7 @@ from celeriac.pools.spawner import Exited, News, Signalled, Spawned
 
 _PACKET_BYTES = 1 << 16
 _DESCRIPTORS_MAX = 2
-_KIND = socket.SOCK_SEQPACKET if hasattr(os, "pidfd_open") else socket.SOCK_DGRAM
+_KIND = socket.SOCK_SEQPACKET if sys.platform == "linux" else socket.SOCK_DGRAM
 
 
 class SpawnChild(Struct, frozen=True, array_like=True, tag="spawn"):

@@ -229,3 +229,30 @@ def stage(tmp_path: Path) -> Iterator[Stage]:
     """For workers with pools of any kind."""
     with staged(tmp_path) as made:
         yield made
+
+
+@pytest.fixture(params=["sqlite", "redis", "rabbit"])
+def broker_url(request: pytest.FixtureRequest, tmp_path: Path) -> str:
+    """The address of an empty broker of each kind that processes can share."""
+    if request.param == "sqlite":
+        return f"sqlite:///{tmp_path}/celeriac.db"
+    return request.getfixturevalue(f"{request.param}_url")
+
+
+@contextmanager
+def running(
+    folder: Path, *options: str, url: str = "", environment: dict[str, str] | None = None
+) -> Iterator[tuple[Celeriac, Worker]]:
+    """Start a worker for the tasks of `process_jobs`, on SQLite unless `url` is given; yield a client and the worker."""
+    shutil.copy(HERE / "process_jobs.py", folder)
+    url = url or f"sqlite:///{folder}/celeriac.db"
+    backend = "rpc://" if url.startswith("amqp") else url
+    addresses = {"CELERY_BROKER_URL": url, "CELERY_RESULT_BACKEND": backend}
+    worker = Worker(folder, *options, app="process_jobs", environment={**addresses, **(environment or {})})
+    app = Celeriac("client", broker=url, backend=backend, set_as_current=False)
+    try:
+        yield app, worker.ready()
+    finally:
+        if worker.process.poll() is None:
+            worker.kill_all()
+        app.close()
