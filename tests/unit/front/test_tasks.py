@@ -199,7 +199,7 @@ def test_hooks_are_called_in_order(app, drain):
 
     @app.task(base=Hooked)
     def work(x):
-        return 1 // x
+        return {1: 1}[x]
 
     work.delay(1)
     work.delay(0)
@@ -209,7 +209,7 @@ def test_hooks_are_called_in_order(app, drain):
         ("success", 1),
         ("after", "SUCCESS"),
         ("before", [0]),
-        ("failure", "ZeroDivisionError('integer division or modulo by zero')"),
+        ("failure", "KeyError(0)"),
         ("after", "FAILURE"),
     ]
 
