@@ -41,6 +41,8 @@ if TYPE_CHECKING:
     from celeriac.task import Task
 
 _CLOCK = SystemClock()
+_ENDS_CALLER = (MemoryError, SystemExit, KeyboardInterrupt)
+"""An eager task runs in its caller's process, so these reach the caller, as they would from a function."""
 
 
 def run_eagerly(
@@ -192,7 +194,7 @@ class _Session:
     ) -> tuple[Run, Outcome, Workflow | None]:
         context = context_of(fields, settled.policy, self.place)
         context.update(is_eager=True)
-        run = Run(task, context, collects=True)
+        run = Run(task, context, collects=True, propagates=_ENDS_CALLER)
         workflow = read_workflow(self, self.tasks, run, fields) if fields.is_linked else None
 
         def seal(outcome: Outcome) -> Outcome:

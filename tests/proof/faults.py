@@ -107,8 +107,8 @@ def _removed(group: Path) -> bool:
 
 
 def who_hits_a_memory_limit_is_buried(stage: Stage, *, room_mb: int) -> None:
-    """Where the limit is on the address space of each process, the task that outgrows it ends its child, three times;
-    then it is a dead letter, and others run."""
+    """Where the limit is on the address space of each process, the task that outgrows it fails with MemoryError after
+    one run, and others run."""
     worker = stage.start("-c", "1")
     (child,) = eventually(lambda: worker.children)
     for pid in (worker.process.pid, child):
@@ -116,10 +116,10 @@ def who_hits_a_memory_limit_is_buried(stage: Stage, *, room_mb: int) -> None:
         limit = pages * resource.getpagesize() + room_mb * _MEGABYTE
         resource.prlimit(pid, resource.RLIMIT_AS, (limit, limit))
     jobs = stage.jobs
-    with pytest.raises((WorkerLostError, MemoryError)):
+    with pytest.raises(MemoryError):
         jobs.leak.delay(4096 * _MEGABYTE, "leaks").get(timeout=30 * SCALE)
     assert jobs.add.delay(1, 1).get(timeout=10 * SCALE) == 2
-    assert len(noted(stage.folder / "leaks")) <= 3
+    assert len(noted(stage.folder / "leaks")) == 1
 
 
 # ---------------------------------------------------------------- clocks

@@ -3,8 +3,8 @@
 Order: `before_start`, body, `seal` (the caller encodes the result, and may turn a success into a failure),
 then `on_success`, `on_failure` or `on_retry`, then `after_return` for SUCCESS and FAILURE.
 
-Only MemoryError, SystemExit and KeyboardInterrupt leave `execute`: the process is not fit to go on, or was told
-to end. Everything else that a body raises, whatever its base, is an outcome.
+Every exception of a body is an outcome, SystemExit and MemoryError included: the body has run, and must not run again
+because of how it ended. Only the classes in `Run.propagates` leave `execute`.
 """
 
 from __future__ import annotations
@@ -28,8 +28,6 @@ _PACKAGE = __name__.partition(".")[0]
 
 _LINKS_MAX = 100
 """So many causes and contexts of an exception are released; chains are rarely longer than ten."""
-
-_ENDS_PROCESS = (MemoryError, SystemExit, KeyboardInterrupt)
 
 _BREAK_INS = (SoftTimeLimitExceeded, TimeLimitExceeded, Terminated)
 
@@ -57,8 +55,6 @@ def execute(
     `seal` is given the outcome of the body before the hooks see it and returns the one that counts. A coroutine
     that the body returns is handed to `run_coroutine`. The outcome holds the live exception; a worker calls
     `release` when it is done with it, so that no frame of the body outlives the run.
-
-    Raises MemoryError, SystemExit and KeyboardInterrupt if the body does.
     """
     task = run.task
     task_id = run.context.id or ""
@@ -82,7 +78,7 @@ def execute(
                 run.in_body = False
                 if run.guard is not None:
                     run.guard.close()
-        except _ENDS_PROCESS:
+        except run.propagates:
             raise
         except BaseException as error:  # noqa: BLE001 - whatever a body raises is what became of it
             if run.guard is not None:
@@ -133,7 +129,7 @@ async def execute_async(
                 value = await value
         finally:
             run.in_body = False
-    except _ENDS_PROCESS:
+    except run.propagates:
         raise
     except BaseException as error:  # noqa: BLE001 - whatever a body raises is what became of it
         outcome = raised_outcome(translate(error), clock.monotonic() - started)
@@ -158,6 +154,8 @@ def raised_outcome(error: BaseException, runtime_s: float = 0.0) -> Outcome:
         state = states.REJECTED
     else:
         state = states.FAILURE
+        if isinstance(error, MemoryError):  # free the body's variables first: to record the failure takes memory
+            traceback.clear_frames(error.__traceback__)
     if state in (states.IGNORED, states.REJECTED):
         return Outcome(state, error=error, raised=error, runtime_s=runtime_s)
     return Outcome(
@@ -178,23 +176,25 @@ def call_hooks(
     own = task.own_hooks
     if state == states.SUCCESS:
         if "on_success" in own:
-            _call("on_success", hook_failed, task.on_success, outcome.value, task_id, args, kwargs)
+            _call(run, "on_success", hook_failed, task.on_success, outcome.value, task_id, args, kwargs)
         if "after_return" in own:
-            _call("after_return", hook_failed, task.after_return, state, outcome.value, task_id, args, kwargs, None)
+            _call(
+                run, "after_return", hook_failed, task.after_return, state, outcome.value, task_id, args, kwargs, None
+            )
     elif state == states.FAILURE:
         if "on_failure" in own:
-            _call("on_failure", hook_failed, task.on_failure, error, task_id, args, kwargs, outcome.einfo)
+            _call(run, "on_failure", hook_failed, task.on_failure, error, task_id, args, kwargs, outcome.einfo)
         if "after_return" in own:
             # No einfo here, also for failures: what Celery's tasks are used to.
-            _call("after_return", hook_failed, task.after_return, state, error, task_id, args, kwargs, None)
+            _call(run, "after_return", hook_failed, task.after_return, state, error, task_id, args, kwargs, None)
     elif state == states.RETRY and "on_retry" in own:
-        _call("on_retry", hook_failed, task.on_retry, error, task_id, args, kwargs, outcome.einfo)
+        _call(run, "on_retry", hook_failed, task.on_retry, error, task_id, args, kwargs, outcome.einfo)
 
 
-def _call(name: str, hook_failed: HookFailed | None, hook: Callable[..., None], *values: Any) -> None:
+def _call(run: Run, name: str, hook_failed: HookFailed | None, hook: Callable[..., None], *values: Any) -> None:
     try:
         hook(*values)
-    except KeyboardInterrupt:
+    except run.propagates:
         raise
     except BaseException as error:  # noqa: BLE001 - the task has ended; its hook cannot change how
         if hook_failed is not None:

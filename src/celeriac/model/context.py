@@ -327,6 +327,8 @@ class Run(Struct, eq=False):
     """None once it is known to be written."""
     check_result: Callable[[Any, Any], None] | None = None
     """Called with the result and its serializer before it is stored, if the return annotation names models."""
+    propagates: tuple[type[BaseException], ...] = ()
+    """Exceptions that go from the body or a hook straight to the caller. In a worker there are none."""
 
 
 _current: ContextVar[Run | None] = ContextVar("celeriac_run", default=None)

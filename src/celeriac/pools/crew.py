@@ -289,7 +289,7 @@ def pack_done(job: JobFrame, performed: Performed, retiring: bool, perform: Call
                 performed.passed,
             )
         )
-    except ValueError as exc:  # half of a surrogate pair in an id, gigabytes
+    except Exception as exc:  # noqa: BLE001 - half of a surrogate pair in an id, gigabytes, no memory
         return pack_failure(job, exc, retiring, perform)
 
 

@@ -195,7 +195,7 @@ class Host:
                     performed.passed,
                 )
             )
-        except ValueError as exc:  # half of a surrogate pair in an id, gigabytes
+        except Exception as exc:  # noqa: BLE001 - half of a surrogate pair in an id, gigabytes, no memory
             frame = pack_failure(job, exc, retiring, self._perform)
         with self._send_lock:
             self._data.sendall(frame)
@@ -263,13 +263,13 @@ class Host:
             self._break_in(SoftTimeLimitExceeded())
 
 
-def pack_failure(job: JobFrame, error: ValueError, retiring: bool, perform: Performer) -> bytes:
+def pack_failure(job: JobFrame, error: Exception, retiring: bool, perform: Performer) -> bytes:
     """The frame of a job whose outcome cannot be told: it has failed, once, for that reason."""
     reason = f"its outcome cannot be told: {error}"
     failed = perform(replace(job, conclude=("FAILURE", "EncodeError", (reason,))))
     try:
         return pack(Done(job.seq, failed.state, failed.verdict, 0.0, failed.records, failed.follow_ups, retiring))
-    except ValueError:
+    except Exception:  # noqa: BLE001 - the same again
         return pack(Done(job.seq, "FAILURE", Bury(reason), 0.0, (), (), retiring))
 
 

@@ -10,7 +10,7 @@ import inspect
 from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any
 
-from celeriac.model.errors import SoftTimeLimitExceeded, Terminated, TimeLimitExceeded
+from celeriac.model.errors import SoftTimeLimitExceeded, TaskError, Terminated, TimeLimitExceeded
 from celeriac.model.shield import Guard
 
 if TYPE_CHECKING:
@@ -69,6 +69,9 @@ class Steered:
     def _reason_for(self, error: BaseException) -> BaseException:
         from asyncio import CancelledError
 
+        if isinstance(error, GeneratorExit):
+            # From a future that the coroutine awaits. Thrown in, it would close the coroutine and leave no outcome.
+            return TaskError("an awaited task or future raised GeneratorExit")
         reason = self._error
         if reason is None or not isinstance(error, CancelledError):
             return error

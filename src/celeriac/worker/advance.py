@@ -317,7 +317,7 @@ class Workflow(Struct, eq=False):
             value = task(*given, *errback.args, **errback.kwargs)
             if type(value) is CoroutineType:
                 _run(value)
-        except KeyboardInterrupt:
+        except self.run.propagates:
             raise
         except BaseException as exc:  # noqa: BLE001 - user code; the task has failed already
             task_log.errback_failed(self.fields, errback.task, exc)

@@ -2,7 +2,7 @@
 children.
 
 Each child runs one task at a time. A time limit breaks into a body by an exception; a body that does not end by that is
-left behind on its thread. A task that would end its process elsewhere (`sys.exit`) counts as crashed, and the process stays.
+left behind on its thread.
 """
 
 from __future__ import annotations

@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 import os
 from functools import partial
+from typing import NoReturn
 
 from msgspec import Struct, field
 
@@ -31,6 +32,7 @@ from celeriac.worker.advance import Workflow, read_workflow
 from celeriac.worker.env import Env
 from celeriac.worker.failures import failure_record, require_fit
 from celeriac.worker.joining import patiently
+from celeriac.worker.process import exit_now
 
 ACK = Ack()
 _REASON_CHARS_MAX = 1000
@@ -64,7 +66,7 @@ class Ending(Struct, eq=False):
         In a copy of the process that the body has made and that comes back, this ends the copy.
         """
         if self.run.is_copy:
-            os._exit(0)  # before its hooks run twice, and its end is logged twice
+            _exit_copy(outcome.raised)  # before its hooks run twice, and its end is logged twice
         if self.run.ended_by is not None and outcome.state != states.SUCCESS:
             # The body was broken off for good: nothing it asked for on its way out counts.
             self.run.retry_calls.clear()
@@ -238,16 +240,19 @@ class Ending(Struct, eq=False):
         """All that is to be committed, after `end_workflow`. The run is over; the frames that its exception holds are let
         go."""
         state = outcome.state
-        if state == states.SUCCESS:
-            verdict: Verdict = ACK
-            if task_log.logger.isEnabledFor(logging.INFO):
-                task_log.task_ended(self.run.task, self.fields, outcome)
-        else:
-            verdict = self._verdict(outcome)
-            task_log.task_ended(self.run.task, self.fields, outcome, resent=bool(self.follow_ups))
+        verdict = ACK if state == states.SUCCESS else self._verdict(outcome)
+        said = None
+        try:
+            if state != states.SUCCESS or task_log.logger.isEnabledFor(logging.INFO):
+                task_log.task_ended(self.run.task, self.fields, outcome, resent=bool(self.follow_ups))
+            if self.tells:
+                said = self._said(outcome)
+        except self.run.propagates:
+            raise
+        except BaseException as error:  # noqa: BLE001 - a log line or an event never changes the outcome
+            task_log.outcome_failed(self.fields, error)
         if state == states.REJECTED and self._is_final_reject(outcome):
             state = states.FAILURE
-        said = self._said(outcome) if self.tells else None
         if outcome.raised is not None:
             release(outcome.raised)
         records = (() if self.record is None else (self.record,)) if self.workflow is None else self.records()
@@ -360,6 +365,16 @@ def _extended(fields: RequestFields, hostname: str) -> Extended:
         fields.stamped_headers,
         fields.stamps,
     )
+
+
+def _exit_copy(raised: BaseException | None) -> NoReturn:
+    """End a process that the body forked, with the exit code that it asked for."""
+    code = 0
+    if isinstance(raised, SystemExit):
+        code = raised.code if isinstance(raised.code, int) else int(raised.code is not None)
+    elif isinstance(raised, (MemoryError, KeyboardInterrupt)):
+        code = 1
+    exit_now(code)
 
 
 def _forked() -> None:

@@ -43,6 +43,8 @@ class Env:
         self.serializer = serializer_named(results.serializer)
         self.counter: CountsParts | None = None
         """Counts the parts of chords; None: the result store of the task's app."""
+        self.propagates: tuple[type[BaseException], ...] = ()
+        """`Run.propagates` of every run."""
 
 
 class Seat:

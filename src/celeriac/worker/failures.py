@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from celeriac.model.errors import EncodeError, UnpickleableExceptionWrapper
+from celeriac.model.errors import EncodeError, TaskError, UnpickleableExceptionWrapper
 from celeriac.model.message import Record
 from celeriac.wire.exception_names import name_of
 from celeriac.wire.exceptions import text_of
@@ -22,6 +22,9 @@ def failure_record(
     bytes_max: int | None = None,
 ) -> Record:
     """The record of an exception; shorter and bare if it cannot be told in full."""
+    if isinstance(error, (SystemExit, KeyboardInterrupt)):
+        # A client that raises what it reads, as Celery's does, would exit.
+        error = TaskError(f"the task ended with {text_of(error)}")
     try:
         record = encode_failure(head, error, traceback, done_at, state)
         require_fit(len(record.payload), bytes_max, "the exception")

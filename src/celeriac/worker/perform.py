@@ -10,6 +10,7 @@ What becomes of the message (the options are Celery's):
 | ``Reject(requeue=False)`` | FAILURE, dead letter | FAILURE |
 | retry that cannot be encoded | FAILURE, dead letter | FAILURE |
 | body, or what follows the task, that is not understood | FAILURE, dead letter | FAILURE |
+| an error while the outcome is processed | FAILURE, ack | - |
 | hard time limit (the node decides) | FAILURE, ack; `acks_on_timeout=False`: back to the queue | FAILURE |
 | the process dies (the node decides) | again, up to the crash limit, then FAILURE and dead letter; with `acks_late=True` and `reject_on_worker_lost=False` FAILURE and ack at the first crash | FAILURE |
 
@@ -22,6 +23,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Mapping
 from contextlib import AbstractContextManager
+from functools import partial
 from typing import Any
 
 from celeriac.core.engine.effects import Final
@@ -43,7 +45,8 @@ from celeriac.model.message import Bury, Head, Message, Record, Release
 from celeriac.model.policy import TaskPolicy
 from celeriac.model.run import ExceptionInfo, Outcome, Performed, Runnable
 from celeriac.model.shield import Guard
-from celeriac.pools.steered import plain
+from celeriac.pools.steered import BREAK_INS, plain
+from celeriac.wire.exceptions import text_of
 from celeriac.wire.frames import JobFrame
 from celeriac.wire.protocol2 import decode_head, decode_request
 from celeriac.wire.records import RecordHead
@@ -70,7 +73,7 @@ def perform(
 ) -> Performed:
     """Run what `message` asks for. With `conclude`, only say that the run ended so: hooks and record, no body.
 
-    Raises only what must end the process: MemoryError, SystemExit, KeyboardInterrupt.
+    Once the body has begun, this raises only the classes in `Env.propagates`.
     """
     ending = _begin(tasks, message, seat, redelivered, history, conclude)
     if isinstance(ending, Performed):
@@ -92,9 +95,13 @@ def perform(
         )
         if ending.workflow is not None or run.retry_calls or outcome.state == states.IGNORED:
             outcome = ending.end_workflow(outcome)
+        return ending.performed(outcome)
+    except run.propagates:
+        raise
+    except BaseException as error:  # noqa: BLE001 - to let it end the process would repeat the body
+        return _fail_after_body(tasks, message, seat, ending, error)
     finally:
         seat.run = None
-    return ending.performed(outcome)
 
 
 async def perform_async(
@@ -124,9 +131,13 @@ async def perform_async(
             outcome = await beside(ending.end_workflow, outcome)
         elif ending.workflow is not None or ending.run.retry_calls or outcome.state == states.IGNORED:
             outcome = ending.end_workflow(outcome)
+        return await beside(ending.performed, outcome) if ending.is_heavy() else ending.performed(outcome)
+    except ending.run.propagates:
+        raise
+    except BaseException as error:  # noqa: BLE001 - to let it end the process would repeat the body
+        return await beside(partial(_fail_after_body, tasks, message, seat, ending), error)
     finally:
         seat.run = None
-    return await beside(ending.performed, outcome) if ending.is_heavy() else ending.performed(outcome)
 
 
 class JobSeat(Seat):
@@ -184,6 +195,7 @@ def _begin(
         history = 0  # it would have been acknowledged before its start
     attempt = attempt_of(history) if history else 1
     run = Run(task, context_of(fields, policy, env.place, redelivered, attempt), collects=True, waiting=seat.waiting)
+    run.propagates = env.propagates
     ignored = policy.ignore_result if fields.ignore_result is None else fields.ignore_result
     ending = Ending(env, run, policy, fields, ignored, seat.tells)
     if fields.is_linked:
@@ -207,6 +219,29 @@ def _begin(
     if env.results.track_started if policy.track_started is None else policy.track_started:
         ending.report_start()
     return ending
+
+
+def _fail_after_body(
+    tasks: Mapping[str, Runnable], message: Message, seat: Seat, ending: Ending, error: BaseException
+) -> Performed:
+    """Fail a task whose body has ended but whose outcome could not be processed. The body is not run again."""
+    if isinstance(error, BREAK_INS):  # a second time limit, raised while the first was being handled
+        ending.run.in_body = False
+        if seat.guard is not None:
+            seat.guard.close()
+        final = Final(states.FAILURE, type(error).__name__, error.args)
+    else:
+        task_log.outcome_failed(ending.fields, error)
+        final = Final(
+            states.FAILURE, "CeleriacError", (f"the task ran, but processing its outcome raised {text_of(error)}",)
+        )
+    try:
+        return perform(tasks, message, seat, conclude=final)
+    except BaseException as again:  # noqa: BLE001 - give up on hooks and workflow, and keep the message as a dead letter
+        task_log.outcome_failed(ending.fields, again)
+        cause = exception_of(final)
+        records = _bare_records(message, seat.env, cause, states.FAILURE, ending.policy)
+        return Performed(states.FAILURE, Bury(reason_of(cause)), 0.0, records)
 
 
 def _with_body(tasks: Mapping[str, Runnable], message: Message) -> Message:

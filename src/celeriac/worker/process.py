@@ -12,6 +12,7 @@ import tempfile
 import threading
 from contextlib import suppress
 from pathlib import Path
+from typing import NoReturn
 
 from celeriac.model.errors import ImproperlyConfigured
 
@@ -36,6 +37,15 @@ def die_with_parent(parent_pid: int) -> None:
         _libc.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
     if os.getppid() != parent_pid:
         os._exit(1)
+
+
+def exit_now(code: int) -> NoReturn:
+    """Flush the standard streams and end this process, without running its exit handlers."""
+    try:
+        sys.stdout.flush()
+        sys.stderr.flush()
+    finally:
+        os._exit(code)
 
 
 def name_process(name: str) -> None:

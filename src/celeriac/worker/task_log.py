@@ -32,6 +32,7 @@ LOG_REJECTED = "Task %(name)s[%(id)s] rejected: %(exc)s"
 LOG_NOT_RESENT = "Task %(name)s[%(id)s] raised Retry without calling retry(): nothing was sent again"
 LOG_HOOK = "Task %(name)s[%(id)s]: its hook %(hook)s raised %(exc)s; the state of the task stands"
 LOG_ERRBACK = "Task %(name)s[%(id)s] failed, and its error callback %(errback)s as well: %(exc)s"
+LOG_OUTCOME_FAILED = "Task %(name)s[%(id)s] ran, but processing its outcome raised %(exc)s; it is not run again"
 LOG_UNCOUNTED = "Task %(name)s[%(id)s] has ended, and its part of a chord cannot be counted: %(exc)s"
 LOG_UNREADABLE = "Message %(id)s of task %(name)s cannot be run and is a dead letter: %(exc)s"
 LOG_PUT_OFF = "Message %(id)s of task %(name)s goes back to its queue, since its arguments cannot be had now: %(exc)s"
@@ -156,6 +157,11 @@ def errback_failed(fields: RequestFields, errback: str, error: BaseException) ->
         _write(logging.ERROR, "task.errback_failed", LOG_ERRBACK, data, error)
 
 
+def outcome_failed(fields: RequestFields, error: BaseException) -> None:
+    """Log an error that was raised while the outcome of a task was encoded, logged or passed on."""
+    _write(logging.ERROR, "task.outcome_failed", LOG_OUTCOME_FAILED, _data(fields, exc=text_of(error)), error)
+
+
 def part_uncounted(fields: RequestFields, error: BaseException) -> None:
     """The end of a part of a chord could not be counted."""
     _write(logging.ERROR, "task.part_uncounted", LOG_UNCOUNTED, _data(fields, exc=_text(error)))
@@ -204,6 +210,6 @@ def _data(fields: RequestFields, **more: Any) -> dict[str, Any]:
 def _write(level: int, action: str, text: str, data: Mapping[str, Any], error: BaseException | None = None) -> None:
     if not logger.isEnabledFor(level):  # each task comes by here several times
         return
-    with suppress(Exception):  # a handler is user code; whatever it raises, the task counts more
+    with suppress(Exception, SystemExit):  # a handler is user code; whatever it raises, the task counts more
         shown = {**data, "id": on_one_line(data["id"]), "name": on_one_line(data["name"])}
         logger.log(level, text, shown, exc_info=error, extra={"action": action, "data": data})

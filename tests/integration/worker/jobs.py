@@ -105,7 +105,7 @@ def at_most_once(name: str) -> None:
 
 @app.task
 def exit_with(code: int) -> None:
-    sys.exit(code)
+    os._exit(code)
 
 
 @app.task

@@ -28,3 +28,93 @@ def add(x, y):
 async def add_async(x, y):
     await asyncio.sleep(0)
     return x + y
+
+
+def _raise(kind):
+    if kind == "SystemExit":
+        sys.exit(0)
+    raise getattr(builtins, kind, asyncio.CancelledError)()
+
+
+@app.task
+def raises(name, kind):
+    note(name)
+    _raise(kind)
+
+
+@app.task
+async def raises_async(name, kind):
+    note(name)
+    await asyncio.sleep(0)
+    _raise(kind)
+
+
+@app.task
+async def raises_in_subtask(name, kind):
+    await asyncio.gather(raises_async.run(name, kind))
+
+
+class RaisingHooks(Task):
+    def on_success(self, value, task_id, args, kwargs):
+        _raise(args[1])
+
+    def on_failure(self, error, task_id, args, kwargs, einfo):
+        _raise(args[1])
+
+    def after_return(self, state, value, task_id, args, kwargs, einfo):
+        _raise(args[1])
+
+
+@app.task(base=RaisingHooks)
+def hooks_raise(name, kind, fails):
+    note(name)
+    if fails:
+        raise ValueError("from the body")
+    return "done"
+
+
+@app.task
+def errback_raises(request, error, traceback):
+    _raise(request.args[1])
+
+
+class ExitsWhenShown(Exception):
+    def __repr__(self):
+        sys.exit(4)
+
+    __str__ = __repr__
+
+
+class Unprocessable:
+    """A child of the task's request that cannot be put into a record."""
+
+    def as_tuple(self):
+        sys.exit(5)
+
+
+@app.task(bind=True)
+def bad_outcome(self, name, how):
+    note(name)
+    if how == "repr":
+        raise ValueError(ExitsWhenShown())
+    self.request.children.append(Unprocessable())
+
+
+@app.task(bind=True)
+async def bad_outcome_async(self, name, how):
+    return bad_outcome.run.__func__(self, name, how)
+
+
+@app.task(bind=True)
+def cannot_be_logged(self, name):
+    note(name)
+    self.throws = ["not a class"]
+    raise ValueError("from the body")
+
+
+@app.task
+def exit_code_of_fork():
+    pid = os.fork()
+    if pid == 0:
+        sys.exit(7)
+    return os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])

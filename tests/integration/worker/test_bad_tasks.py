@@ -32,7 +32,7 @@ def test_an_exception_without_pickle_or_text_is_a_failure_like_any_other(jobs: M
     assert works(jobs)
 
 
-def test_a_task_that_exits_is_a_lost_worker(jobs: ModuleType, start: Start) -> None:
+def test_a_task_that_ends_its_process_is_a_lost_worker(jobs: ModuleType, start: Start) -> None:
     start()
     with pytest.raises(WorkerLostError, match="exit code 3"):
         jobs.exit_with.delay(3).get(timeout=15)

@@ -189,16 +189,6 @@ def test_logs_are_json_lines_on_request(jobs: ModuleType, start: Start) -> None:
     eventually(lambda: any("succeeded" in record.get("message", "") for record in records()))
 
 
-def test_solo_outlives_a_task_that_exits_and_counts_it_as_crashed(jobs: ModuleType, start: Start) -> None:
-    worker = start("-P", "solo")
-    pid = worker.process.pid
-    with pytest.raises(WorkerLostError, match="exit code 3"):
-        jobs.exit_with.delay(3).get(timeout=15)
-    assert jobs.pid.delay().get(timeout=10) == pid
-    assert "SystemExit: 3" in worker.output()
-    assert worker.stop() == 0
-
-
 def test_solo_starts_itself_anew_when_its_node_gives_up_and_purges_nothing_then(
     jobs: ModuleType, start: Start, folder: Path
 ) -> None:

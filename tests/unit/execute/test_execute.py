@@ -100,9 +100,17 @@ def test_any_other_exception_is_a_failure(error):
 
 
 @pytest.mark.parametrize("error", [MemoryError(), SystemExit(3), KeyboardInterrupt()])
-def test_what_ends_the_process_passes_through_and_the_run_is_left(error):
+def test_an_exit_is_a_failure(error):
+    task = SampleTask(raising(error))
+    outcome = execute(Run(task, Context(id="id-1")), (), {}, ManualClock())
+    assert (outcome.state, outcome.error) == (states.FAILURE, error)
+
+
+@pytest.mark.parametrize("error", [MemoryError(), SystemExit(3), KeyboardInterrupt()])
+def test_what_is_to_propagate_passes_through_and_the_run_is_left(error):
+    run = Run(SampleTask(raising(error)), Context(id="id-1"), propagates=(type(error),))
     with pytest.raises(type(error)):
-        outcome_of(raising(error))
+        execute(run, (), {}, ManualClock())
     assert get_current_run() is None
 
 
@@ -114,7 +122,7 @@ def test_an_error_in_before_start_fails_the_task_before_its_body():
     assert task.hooks == ["on_failure", "after_return"]
 
 
-@pytest.mark.parametrize("error", [ValueError("hook"), SystemExit(), RootError()])
+@pytest.mark.parametrize("error", [ValueError("hook"), SystemExit(), KeyboardInterrupt(), RootError()])
 def test_what_a_hook_raises_is_reported_and_changes_nothing(error):
     reported = []
     task = SampleTask(lambda: "value")
@@ -139,7 +147,7 @@ def test_a_hook_can_be_interrupted_from_the_keyboard():
 
     task.on_success = on_success
     with pytest.raises(KeyboardInterrupt):
-        execute(Run(task, Context(id="id-1")), (), {}, ManualClock())
+        execute(Run(task, Context(id="id-1"), propagates=(KeyboardInterrupt,)), (), {}, ManualClock())
 
 
 def test_the_seal_decides_what_the_hooks_see():

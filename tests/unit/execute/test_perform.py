@@ -22,6 +22,7 @@ from celeriac.model.errors import (
     Reject,
     Retry,
     SoftTimeLimitExceeded,
+    TaskError,
     TaskRevokedError,
     WorkerLostError,
 )
@@ -86,11 +87,14 @@ def test_exceptions_that_are_no_exception_subclasses_are_failures_too(error):
     assert (performed.state, meta.status) == ("FAILURE", "FAILURE")
 
 
-@pytest.mark.parametrize("error", [MemoryError(), SystemExit(1), KeyboardInterrupt()])
-def test_what_ends_the_process_leaves_perform(error):
+@pytest.mark.parametrize(
+    ("error", "stored"), [(MemoryError(), MemoryError), (SystemExit(1), TaskError), (KeyboardInterrupt(), TaskError)]
+)
+def test_an_exit_is_a_failure_whose_record_cannot_end_its_reader(error, stored):
     seat = seat_of()
-    with pytest.raises(type(error)):
-        run(raising(error), seat=seat)
+    _, performed, meta = run(raising(error), seat=seat)
+    assert (performed.state, performed.verdict, type(meta.result)) == ("FAILURE", Ack(), stored)
+    assert type(error).__name__ in meta.traceback
     assert seat.run is None
 
 
@@ -386,12 +390,11 @@ def test_a_coroutine_that_raises_is_a_failure(seat):
     assert isinstance(run(body, seat=seat)[2].result, ValueError)
 
 
-def test_a_coroutine_that_ends_the_process_leaves_perform(seat):
+def test_a_coroutine_that_exits_is_a_failure(seat):
     async def body():
         raise SystemExit(3)
 
-    with pytest.raises(SystemExit):
-        run(body, seat=seat)
+    assert str(run(body, seat=seat)[2].result) == "the task ended with SystemExit(3)"
 
 
 @pytest.fixture

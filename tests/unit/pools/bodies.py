@@ -229,15 +229,17 @@ ENDS: dict[str, Callable[[], Any]] = {
 
 
 @app.task(name="end_sync")
-def end_sync(number: int, how: str) -> None:
-    """Ends its process."""
+def end_sync(number: int, how: str, escapes: bool = False) -> None:
+    """Ends its process, or raises; with `escapes` the exception reaches the host, as an error of the worker would."""
     board[number] += 1
+    get_current_run().propagates = (BaseException,) if escapes else ()
     ENDS[how]()
 
 
 @app.task(name="end_async")
-async def end_async(number: int, how: str) -> None:
+async def end_async(number: int, how: str, escapes: bool = False) -> None:
     board[number] += 1
+    get_current_run().propagates = (BaseException,) if escapes else ()
     await asyncio.sleep(0)
     ENDS[how]()
 

@@ -7,7 +7,7 @@ import signal
 
 import pytest
 
-from celeriac.model.errors import EncodeError, WorkerLostError
+from celeriac.model.errors import EncodeError, TaskError, WorkerLostError
 from celeriac.model.message import Ack, Bury, Message
 from celeriac.model.run import Performed
 from celeriac.pools.crew import pack_done
@@ -232,7 +232,7 @@ def test_what_ends_the_process_shows_its_job_in_the_marks(host, mode, how):
     hosting = host(mode)
     before = hosting.jobs(3, "note")
     hosting.ended(*before)
-    seq = hosting.job("end", how)
+    seq = hosting.job("end", how, True)
     gone = hosting.left(20)
     assert set(gone.running) - set(before) == {seq}
     assert gone.status != "exit code 0"
@@ -240,11 +240,22 @@ def test_what_ends_the_process_shows_its_job_in_the_marks(host, mode, how):
 
 
 @pytest.mark.parametrize("how", ["exit", "memory", "interrupt"])
+def test_a_body_that_exits_fails_and_its_process_goes_on(host, mode, how):
+    hosting = host(mode)
+    seq = hosting.job("end", how)
+    (error,) = hosting.ended(seq)
+    assert type(error) is (MemoryError if how == "memory" else TaskError)
+    after = hosting.job("note")
+    assert hosting.ended(after) == [after]
+    assert board[seq] == 1
+
+
+@pytest.mark.parametrize("how", ["exit", "memory", "interrupt"])
 def test_neighbours_of_what_ends_the_process_orderly_may_finish_and_are_not_blamed(host, many, how):
     hosting = host(many)
     neighbours = hosting.jobs(2, "hold")
     hosting.begun(*neighbours)
-    seq, after = hosting.job("end", how), hosting.job("note")
+    seq, after = hosting.job("end", how, True), hosting.job("note")
     hosting.begun(seq)
     hosting.pump(0.1)
     hosting.go()

@@ -196,11 +196,9 @@ class SandboxNode:
                 with self._crashes.inside(message if final is None else None):
                     # In a context of its own, as in a process of its own.
                     performed = Context().run(child.seat.perform, frame)
-            except (SystemExit, MemoryError) as exc:
-                # What ends the process of a worker.
+            except Killed:
                 died = True
-                if isinstance(exc, Killed):
-                    self._crashes.forget_kill()
+                self._crashes.forget_kill()
             died = died or self._crashes.forget_kill()
             died = died or (final is None and self._crashes.strikes("after_body", message))
         child.running = 0
@@ -273,6 +271,7 @@ class SandboxNode:
 
         env = make_env(self._config, self._tasks, self._clock)
         env.on_started = lambda record: self._backend.write((record,))
+        env.propagates = (Killed, KeyboardInterrupt)  # Ctrl-C must stop the test
         child = self._children[number] = _Child(number, JobSeat(self._tasks, env, waiting=waiting))
         self._events.append(ev.ChildUp(number, 1))
 
