@@ -333,6 +333,10 @@ class Run(Struct, eq=False):
 
 _current: ContextVar[Run | None] = ContextVar("celeriac_run", default=None)
 
+TASK_SCOPED: list[ContextVar[Any]] = []
+"""Our context variables that a ``with`` block sets. A worker resets them after each task: a time limit can interrupt the
+block before it has done so itself, and the next task must not find, say, a batch that nobody will send."""
+
 get_current_run: Callable[[], Run | None] = _current.get
 """The innermost run that the calling code is in, or None."""
 

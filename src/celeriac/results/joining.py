@@ -6,9 +6,10 @@ from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
 
-from celeriac.model.context import get_worker_run
+from celeriac.model.context import TASK_SCOPED, get_worker_run
 
 _may_join: ContextVar[bool] = ContextVar("celeriac_may_join", default=False)
+TASK_SCOPED.append(_may_join)
 
 E_WOULD_BLOCK = (
     "Never call result.get() within a task: it may wait for a slot that it occupies itself. Let a retry or another "

@@ -23,6 +23,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Mapping
 from contextlib import AbstractContextManager
+from contextvars import copy_context
 from functools import partial
 from typing import Any
 
@@ -30,7 +31,7 @@ from celeriac.core.engine.effects import Final
 from celeriac.core.execute import call_hooks, execute, execute_async, raised_outcome
 from celeriac.model import states
 from celeriac.model.call import RequestFields
-from celeriac.model.context import Run, context_of, enter_run, leave_run
+from celeriac.model.context import TASK_SCOPED, Run, context_of, enter_run, leave_run
 from celeriac.model.errors import (
     BackendError,
     BackendRejected,
@@ -143,7 +144,7 @@ async def perform_async(
 class JobSeat(Seat):
     """A seat that runs jobs as they come from a node, of these tasks."""
 
-    __slots__ = ("_tasks",)
+    __slots__ = ("_at_start", "_tasks")
 
     def __init__(
         self,
@@ -154,6 +155,7 @@ class JobSeat(Seat):
     ) -> None:
         super().__init__(env, guard, waiting)
         self._tasks = tasks
+        self._at_start = copy_context()
 
     def perform(self, job: JobFrame) -> Performed:
         """Run one job. Raises only what must end the process."""
@@ -165,6 +167,9 @@ class JobSeat(Seat):
             )
         finally:
             self.early = None
+            for variable in TASK_SCOPED:
+                if variable.get():
+                    variable.set(self._at_start.get(variable))
 
     def perform_async(self, job: JobFrame) -> Coroutine[Any, Any, Performed]:
         """Run one job of a coroutine task, in an `asyncio.Task` of its own."""

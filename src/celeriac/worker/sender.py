@@ -15,6 +15,7 @@ from collections.abc import Callable, Collection, Sequence
 from contextvars import ContextVar, Token
 from typing import TYPE_CHECKING, TypeVar
 
+from celeriac.model.context import TASK_SCOPED
 from celeriac.model.large import Outlet
 from celeriac.model.message import Message
 from celeriac.model.ports import Broker
@@ -78,6 +79,7 @@ class Batch:
 
 
 _batch: ContextVar[Batch | None] = ContextVar("celeriac_batch", default=None)
+TASK_SCOPED.append(_batch)
 
 current_batch: Callable[[], Batch | None] = _batch.get
 """The innermost batch that the caller is in, of whatever sender."""

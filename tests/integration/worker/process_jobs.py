@@ -10,6 +10,7 @@ import threading
 from pathlib import Path
 
 from celeriac import Celeriac, Task, current_task
+from celeriac.result import allow_join_result
 
 app = Celeriac("process_jobs")
 
@@ -118,3 +119,42 @@ def exit_code_of_fork():
     if pid == 0:
         sys.exit(7)
     return os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
+
+
+application = contextvars.ContextVar("application", default=None)
+_open_blocks = []
+
+
+@app.task
+def swap_variable(value):
+    found = application.get()
+    application.set(value)
+    return found
+
+
+@app.task(bind=True)
+def leave_blocks_open(self):
+    self.push_request(id="pushed")
+    for block in (app.batch(), allow_join_result()):
+        block.__enter__()
+        _open_blocks.append(block)
+
+
+@app.task
+def look_around():
+    """Return what is left of `leave_blocks_open`, and the id of a task sent from here."""
+    sent = add.delay(1, 2)
+    try:
+        sent.get(timeout=0.01)
+    except RuntimeError as error:
+        refusal = str(error)
+    return current_task.name, leave_blocks_open.request.id, refusal, sent.id
+
+
+@app.task
+def hold_the_gil(name):
+    """Stay in one C call that keeps the GIL, until the test writes to the FIFO `release`."""
+    fifo = os.open("release", os.O_RDWR)
+    note(name, f"{os.getpid()} {threading.current_thread().name}")
+    ctypes.PyDLL(None).read(fifo, ctypes.create_string_buffer(1), 1)
+    return "done"

@@ -212,7 +212,10 @@ FAULTS = [
         "asyncio",
     ),
     Fault(
-        "lets variables through", _keep_context, test_running.test_no_run_inherits_the_variables_of_another, "asyncio"
+        "lets variables through",
+        _keep_context,
+        test_running.test_only_functions_in_prefork_inherit_the_variables_of_another_run,
+        "asyncio",
     ),
     Fault(
         "cleans nothing up",

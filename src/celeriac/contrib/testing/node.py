@@ -67,6 +67,8 @@ class _Child(Struct, eq=False):
     id: int
     seat: JobSeat
     jobs: deque[fx.Job] = field(default_factory=deque[fx.Job])
+    context: Context = field(default_factory=Context)
+    """The context variables that its jobs share, as those of a prefork child do."""
     running: int = 0
     """The job it is in, 0 for none."""
     began_at: float = 0.0
@@ -194,8 +196,7 @@ class SandboxNode:
         if not died:
             try:
                 with self._crashes.inside(message if final is None else None):
-                    # In a context of its own, as in a process of its own.
-                    performed = Context().run(child.seat.perform, frame)
+                    performed = child.context.run(child.seat.perform, frame)
             except Killed:
                 died = True
                 self._crashes.forget_kill()
