@@ -24,7 +24,7 @@ from celeriac.model.process_signals import signal_number
 from celeriac.pools.host import SOFT_SIGNAL
 from celeriac.pools.kinds import records_of
 from celeriac.pools.marks import Marks
-from celeriac.pools.spawner import Exited, Spawned, Spawner
+from celeriac.pools.spawner import ABANDON, Exited, Spawned, Spawner
 from celeriac.wire.frames import Break, FrameReader, FromChild, JobFrame, Jobs, Leave, RecallJobs, pack
 
 _RECEIVE_BYTES = 65536
@@ -210,7 +210,8 @@ class HostedPool(Pool):
         """End a child at once; `Gone` follows."""
         post = self._posts.get(child)
         if post is not None:
-            self.spawner.kill(post.place, signal.SIGKILL)
+            is_process = post.facts.kills or not post.facts.by_signal
+            self.spawner.kill(post.place, signal.SIGKILL if is_process else ABANDON)
 
     def writable(self, child: int) -> None:
         """There is room on this child's socket."""

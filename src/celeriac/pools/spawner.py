@@ -8,6 +8,9 @@ from typing import Protocol, Union
 
 from msgspec import Struct
 
+ABANDON = -1
+"""For `Spawner.kill`, in place of a signal: report a child that is no process of its own as exited, and leave it behind."""
+
 
 class Spawned(Struct, frozen=True):
     """A child process exists; the two sockets lead to it."""

@@ -82,7 +82,7 @@ class WorkerConfig(Struct, frozen=True):
 
     @property
     def is_solo(self) -> bool:
-        """True if everything runs in one process."""
+        """True if tasks run in the main process."""
         return self.policy.pools[0].name == "solo"
 
 

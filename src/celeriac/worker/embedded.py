@@ -28,7 +28,7 @@ from celeriac.model.shield import shield
 from celeriac.pools.host import SOFT_SIGNAL, Allowance, Host, MarkOf, Sockets
 from celeriac.pools.hosted import HostedPool
 from celeriac.pools.marks import RECORD_BYTES, Marks
-from celeriac.pools.spawner import Exited, News, Signalled, Spawned
+from celeriac.pools.spawner import ABANDON, Exited, News, Signalled, Spawned
 from celeriac.pools.thread_guard import ThreadGuard
 from celeriac.worker.child import make_env
 from celeriac.worker.config import Home, WorkerConfig
@@ -112,15 +112,17 @@ class _ThreadSpawner:
         ).start()
 
     def kill(self, child: int, signum: int) -> None:
-        """Break into its body."""
+        """Break into its body, or abandon it."""
         thread = self._threads.get(child)
-        if thread is not None:
+        if signum == ABANDON:
+            self._abandon(child)
+        elif thread is not None:
             if signum == SOFT_SIGNAL:
                 thread.strike(SoftTimeLimitExceeded())
             else:
                 thread.strike(TimeLimitExceeded() if signum == signal.SIGKILL else Terminated(signum))
 
-    def end(self, child: int) -> None:
+    def _abandon(self, child: int) -> None:
         """Be done with a thread, whatever it is at."""
         thread = self._threads.pop(child, None)
         if thread is not None:
@@ -162,20 +164,6 @@ class _ThreadSpawner:
                 self._mail.post(Exited(child, os.getpid(), status))
 
 
-class _ThreadPool(HostedPool):
-    """Ends a child by leaving it behind, where others kill a process."""
-
-    def __init__(self, spawner: _ThreadSpawner, marks: Marks, kinds: Mapping[str, PoolFacts]) -> None:
-        super().__init__(spawner, marks, selectors.DefaultSelector(), kinds)
-        self._ours = spawner
-
-    def kill(self, child: int) -> None:
-        """End a child at once; `Gone` follows."""
-        post = self._posts.get(child)
-        if post is not None:
-            self._ours.end(post.place)
-
-
 class EmbeddedWorker:
     """A worker on threads of this process.
 
@@ -190,7 +178,8 @@ class EmbeddedWorker:
         records = pool.children * _PLACES_PER_CHILD + config.policy.extra_max
         marks = Marks(mmap.mmap(-1, records * RECORD_BYTES), records)
         self._spawner = _ThreadSpawner(config, tasks, marks)
-        children = _ThreadPool(self._spawner, marks, {pool.name: PoolFacts(pool.name, 1, kills=False)})
+        kinds = {pool.name: PoolFacts(pool.name, 1, kills=False)}
+        children = HostedPool(self._spawner, marks, selectors.DefaultSelector(), kinds)
         open_stores(self._broker, self._backend)
         revive_known(self._broker, tasks)
         clock = SystemClock()

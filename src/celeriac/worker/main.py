@@ -14,9 +14,7 @@ import os
 import selectors
 import signal
 import socket
-import sys
 import time
-import warnings
 from collections.abc import Callable, Mapping, Sequence
 from math import inf
 from types import FrameType
@@ -33,10 +31,12 @@ from celeriac.worker.node_process import EXIT_FATAL, node_main
 from celeriac.worker.pool_notes import tell_of_pools
 from celeriac.worker.process import (
     STOP_SIGNALS,
+    fork,
     ignore_stops,
     name_process,
     reaped,
     require_descriptors,
+    run_and_exit,
     thread_names,
     why,
 )
@@ -165,7 +165,7 @@ class _Supervisor:
         self._node_exit, self._node_ready = None, False
         try:
             ours, theirs = tree_sockets()
-            pid = self._fork()
+            pid = fork()
         except OSError as exc:
             log.critical("cannot start the node: %s", why(exc), extra={"action": "node_not_started"})
             return False
@@ -186,7 +186,7 @@ class _Supervisor:
             with contextlib.ExitStack() as sockets:
                 data = [sockets.enter_context(sock) for sock in socket.socketpair()]
                 control = [sockets.enter_context(sock) for sock in socket.socketpair()]
-                pid = self._fork()
+                pid = fork()
                 if pid == 0:
                     self._be_child(word, data, control, self._marks)
                 self._children[child] = pid
@@ -212,35 +212,19 @@ class _Supervisor:
 
         self._be(body)
 
-    @staticmethod
-    def _fork() -> int:
-        with warnings.catch_warnings():
-            # Threads of the user's making are dealt with in `_choose_start`; the node runs none of their code.
-            warnings.simplefilter("ignore", DeprecationWarning)
-            return os.fork()
-
     def _be(self, body: Callable[[], int], keep: socket.socket | None = None) -> NoReturn:
         """Turn the forked copy into what it is to be; never returns."""
-        code = 70
-        try:
+
+        def run() -> int:
             signal.set_wakeup_fd(-1)
             for signum in (*STOP_SIGNALS, signal.SIGCHLD):
                 signal.signal(signum, signal.SIG_IGN if keep is not None else signal.SIG_DFL)
             self._selector.close()
             if self._end is not None:
                 self._end.close()
-            code = body()
-        except SystemExit as exc:
-            code = exc.code if isinstance(exc.code, int) else 1
-        except BaseException as exc:
-            log.critical(
-                "the process ends on an error: %s", why(exc), exc_info=True, extra={"action": "process_failed"}
-            )
-        finally:
-            with contextlib.suppress(Exception):
-                sys.stdout.flush()
-                sys.stderr.flush()
-            os._exit(code)
+            return body()
+
+        run_and_exit(run)
 
     # The watch.
 

@@ -8,7 +8,7 @@ import os
 import selectors
 import signal
 import socket
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
 
@@ -56,13 +56,25 @@ def node_main(
     # The main process passes on what concerns us.
     for signum in (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT, signal.SIGHUP):
         signal.signal(signum, signal.SIG_IGN)
+    gc.set_threshold(_GC_THRESHOLD)
+    return run_node(home, config, tasks, sock, parent_pid)
+
+
+def run_node(
+    home: Home,
+    config: WorkerConfig,
+    tasks: Mapping[str, Runnable],
+    sock: socket.socket,
+    main_pid: int,
+    give_up: Callable[[], object] | None = None,
+) -> int:
+    """Connect, then run a node whose requests the main process answers on `sock`; return its exit code."""
     spawner = TreeSpawner(sock)
     clock = SystemClock()
-    gc.set_threshold(_GC_THRESHOLD)
     try:
         broker: Any = home.make_broker()
         backend = home.make_backend()
-        if not broker.facts.shared:
+        if not (broker.facts.shared or config.is_solo):
             raise ImproperlyConfigured(f"{UNREACHABLE}. {UNREACHABLE_HINT}")
         patiently(lambda: open_stores(broker, backend))
     except ImproperlyConfigured as exc:
@@ -75,9 +87,11 @@ def node_main(
         patiently(lambda: revive_known(broker, tasks))
         pool = HostedPool(spawner, marks, selectors.DefaultSelector(), kinds)
         policies = {name: task.policy for name, task in tasks.items()}
-        reception = make_reception(config, home, tasks, broker, backend, clock, partial(_end_worker, parent_pid))
+        reception = make_reception(config, home, tasks, broker, backend, clock, partial(_end_worker, main_pid))
         node = Node(config, broker, backend, policies, pool, clock, reception)
         node.set_emitter(introduce(config, home, broker, clock, reception))
+        if give_up is not None:
+            node.set_give_up(give_up)
         spawner.ready()
         return node.run()
     finally:
@@ -88,7 +102,7 @@ def node_main(
 
 def _end_worker(main_pid: int) -> None:
     """Begin the warm end of the worker: it is the main process that ends it, and starts no new node then."""
-    if os.getppid() == main_pid:
+    if main_pid in (os.getppid(), os.getpid()):
         os.kill(main_pid, signal.SIGTERM)
 
 

@@ -4,17 +4,22 @@ from __future__ import annotations
 
 import ctypes
 import errno
+import logging
 import os
 import resource
 import signal
 import sys
 import tempfile
 import threading
+import warnings
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import NoReturn
 
 from celeriac.model.errors import ImproperlyConfigured
+
+log = logging.getLogger("celeriac.worker")
 
 _PR_SET_PDEATHSIG = 1
 _PR_SET_NAME = 15
@@ -37,6 +42,26 @@ def die_with_parent(parent_pid: int) -> None:
         _libc.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
     if os.getppid() != parent_pid:
         os._exit(1)
+
+
+def fork() -> int:
+    """`os.fork` without the warning about threads: the caller has dealt with those that the app's import started."""
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore", DeprecationWarning)
+        return os.fork()
+
+
+def run_and_exit(body: Callable[[], int]) -> NoReturn:
+    """In a forked process: run `body`, and exit with the code that it returns."""
+    code = 70
+    try:
+        code = body()
+    except SystemExit as exc:
+        code = exc.code if isinstance(exc.code, int) else 1
+    except BaseException as exc:
+        log.critical("the process ends on an error: %s", why(exc), exc_info=True, extra={"action": "process_failed"})
+    finally:
+        exit_now(code)
 
 
 def exit_now(code: int) -> NoReturn:

@@ -1,15 +1,13 @@
-"""The solo pool: one process, one task at a time, on the main thread; for debugging and tiny deployments.
+"""The solo pool: tasks run one at a time on the main thread of the worker's main process.
 
-The node is the same as everywhere and runs on a thread, so that leases are renewed and commands heard while a
-task runs. A task that outlives its hard limit gets an exception; if that does not end it, its failure is stored
-and the process starts itself anew. A task that would end its process elsewhere (`sys.exit`, no memory left) counts as
-crashed here too, and the process stays.
+The node is the ordinary one, in a forked process, so it renews leases even while a task holds the GIL. A thread of the
+main process answers the node's requests as the supervisor of other pools does; but where that forks a child, this lets
+the main thread run a host loop. If the node dies, or a task survives its hard limit, the process replaces itself.
 """
 
 from __future__ import annotations
 
 import logging
-import mmap
 import os
 import selectors
 import signal
@@ -17,158 +15,71 @@ import socket
 import sys
 import threading
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping
+from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
+from math import inf
+from queue import Empty, SimpleQueue
 from types import FrameType
-from typing import Any, NoReturn
+from typing import NoReturn
 
-from celeriac.model.clock import SystemClock
-from celeriac.model.errors import ImproperlyConfigured, SoftTimeLimitExceeded, Terminated, TimeLimitExceeded
-from celeriac.model.facts import PoolFacts
+from celeriac.model.errors import SoftTimeLimitExceeded, Terminated, TimeLimitExceeded
 from celeriac.model.run import Runnable
 from celeriac.pools.host import SOFT_SIGNAL, Allowance, Host, MarkOf, Sockets
-from celeriac.pools.hosted import HostedPool
 from celeriac.pools.marks import Marks
-from celeriac.pools.spawner import Exited, News, Signalled, Spawned
+from celeriac.pools.spawner import ABANDON
 from celeriac.worker.child import make_env, map_marks
 from celeriac.worker.config import RESTARTED, Home, WorkerConfig
-from celeriac.worker.gossip import introduce
-from celeriac.worker.holding import marks_descriptor, revive_known, tell_notices
 from celeriac.worker.log_setup import greet
-from celeriac.worker.node import Node
-from celeriac.worker.patience import open_stores, patiently
+from celeriac.worker.node_process import node_main, run_node
 from celeriac.worker.perform import JobSeat
-from celeriac.worker.process import STOP_SIGNALS, ignore_stops, raise_descriptor_limit
-from celeriac.worker.reception import make_reception
+from celeriac.worker.process import STOP_SIGNALS, fork, ignore_stops, raise_descriptor_limit, run_and_exit, why
 from celeriac.worker.threads import EXIT_GIVEN_UP, Mailbox
+from celeriac.worker.tree import (
+    ChildExited,
+    ChildSpawned,
+    FromNode,
+    GotSignal,
+    MainEnd,
+    ShareMarks,
+    SignalChild,
+    SpawnChild,
+    tree_sockets,
+)
 
 log = logging.getLogger("celeriac.worker")
 
-SOLO_FACTS = PoolFacts(name="solo", slots_per_child=1, kills=False)
-_MARKS_BYTES = 65536
-_WAIT_S = 0.5
-_RESTART_PAUSE_S = 1.0
-"""Keeps a node that fails at its start from filling the log."""
+_POLL_S = 0.5
+_SIGNAL_AGAIN_S = 0.02
 _LEAVE_S = 0.5
-"""For the main thread to leave an idle host loop when the node has ended."""
-_RESTART_S = 7.0
-"""After a task did not end when told to: time for the node to store its failure before the process restarts."""
+"""How long the main thread has to leave its host loop after the node has ended."""
+_RESTART_INTERVAL_S = 1.0
+"""Keeps a node that dies again and again from filling the log."""
+_STUCK_S = 7.0
+"""How long an abandoned task may go on before the process restarts. The node stores its failure meanwhile."""
 
 
-class SoloSpawner:
-    """Hands the one child's sockets to the main thread of this same process.
-
-    A host loop of the main thread stands for the child. It cannot be killed: one that is to end is left behind, and the
-    node goes on, or ends the process.
-    """
-
-    def __init__(self, marks: Marks, workdir: str) -> None:
-        self._marks = marks
-        self._workdir = workdir
-        self._mail = Mailbox()
-        self._main_thread = threading.get_ident()
-        self._lock = threading.Lock()
-        self._offer: tuple[socket.socket, socket.socket] | None = None
-        self._line: socket.socket | None = None
-        """The data socket of the host loop."""
-        self._back = threading.Event()
-        """Clear while the main thread is in a host loop that was left behind."""
-        self._back.set()
-        self._stuck = False
-        self._told = 0
-        """The job that was broken into."""
-        self.error: BaseException = SoftTimeLimitExceeded()
-
-    def fileno(self) -> int:
-        """Readable when `receive` has news."""
-        return self._mail.fileno()
-
-    def receive(self) -> Sequence[News]:
-        """What happened since."""
-        return self._mail.collect()
-
-    def share_marks(self, fd: int, offset: int, size: int) -> None:
-        """One process: nothing to share."""
-
-    def spawn(self, child: int, pool: str, record: int) -> None:
-        """Offer the main thread a pair of sockets; a process whose main thread is stuck starts itself anew."""
-        if self._stuck:
-            threading.Timer(_RESTART_S, restart_process, (self._workdir,)).start()
-            return
-        data_ours, data_theirs = socket.socketpair()
-        control_ours, control_theirs = socket.socketpair()
-        self._mail.post(Spawned(child, os.getpid(), data_ours, control_ours))
-        self._offer = (data_theirs, control_theirs)
-
-    def kill(self, child: int, signum: int) -> None:
-        """Break into the body on the main thread."""
-        if signum == SOFT_SIGNAL:
-            self.error = SoftTimeLimitExceeded()
-        else:
-            self._told, _ = self._marks.running(child)
-            self.error = TimeLimitExceeded() if signum == signal.SIGKILL else Terminated(signum)
-        signal.pthread_kill(self._main_thread, SOFT_SIGNAL)
-
-    def end(self, child: int) -> None:
-        """Be done with the host loop, whatever it is at."""
-        with self._lock:
-            offer, self._offer = self._offer, None
-            if offer is not None:
-                for sock in offer:
-                    sock.close()
-            elif self._line is not None:
-                self._back.clear()
-                # If it is idle it ends now, else when its task does.
-                with suppress(OSError):
-                    self._line.shutdown(socket.SHUT_RD)
-        running, _ = self._marks.running(child)
-        if running and running == self._told:
-            log.critical("a task does not end; this process starts anew", extra={"action": "solo_stuck"})
-            self._stuck = True
-        self._mail.post(Exited(child, os.getpid(), "did not end in time"))
-
-    def take_pair(self) -> tuple[socket.socket, socket.socket] | None:
-        """The sockets of the child to be, once."""
-        with self._lock:
-            pair, self._offer = self._offer, None
-            if pair is not None:
-                self._line = pair[0]
-            return pair
-
-    def left(self, child: int, status: str) -> None:
-        """The main thread has left its host loop; `status` says why, for people."""
-        with self._lock:
-            self._line = None
-            if self._back.is_set():
-                self._mail.post(Exited(child, os.getpid(), status))
-            self._back.set()
-
-    def is_left_behind(self) -> bool:
-        """True if this host loop was given up: nobody hears what becomes of its task."""
-        return not self._back.is_set()
-
-    def is_back(self, wait_s: float) -> bool:
-        """False if the main thread is still in a host loop that was given up."""
-        return self._back.wait(wait_s)
-
-    def signalled(self, name: str) -> None:
-        """A shutdown signal arrived."""
-        self._mail.post(Signalled(name))
-
-
-class _SoloPool(HostedPool):
-    """Ends its child by leaving it behind, where others kill a process."""
-
-    def __init__(self, spawner: SoloSpawner, marks: Marks) -> None:
-        super().__init__(spawner, marks, selectors.DefaultSelector(), {SOLO_FACTS.name: SOLO_FACTS})
-        self._solo = spawner
-
-    def kill(self, child: int) -> None:
-        """End a child at once; `Gone` follows."""
-        post = self._posts.get(child)
-        if post is not None:
-            self._solo.end(post.place)
+def run_solo(home: Home, config: WorkerConfig, tasks: Mapping[str, Runnable]) -> int:
+    """Run tasks on this thread until told to stop, and return the exit code."""
+    raise_descriptor_limit()
+    ours, theirs = tree_sockets()
+    pid = os.getpid()
+    backend = home.make_backend()
+    if home.make_broker().facts.shared and (backend is None or backend.facts.shared):
+        # The node keeps its copy of our end open. So when a task kills this process, the node does not see the end of
+        # the stream and hand the task back uncounted: it is killed by the kernel, and the crash counts.
+        node: _NodeProcess | _NodeThread = _NodeProcess(partial(node_main, home, config, tasks, theirs, pid))
+        theirs.close()
+    else:
+        restart = partial(restart_process, config.workdir)
+        node = _NodeThread(partial(run_node, home, config, tasks, theirs, pid, restart), theirs)
+    try:
+        return _Solo(config, tasks, MainEnd(ours), node).run()
+    finally:
+        ignore_stops()
+        node.kill()
+        ours.close()
 
 
 def restart_process(workdir: str) -> NoReturn:
@@ -178,118 +89,246 @@ def restart_process(workdir: str) -> NoReturn:
         os.chdir(workdir or ".")  # a task may have changed the directory
         os.execve(sys.executable, argv, {**os.environ, RESTARTED: "1"})  # noqa: S606 - our own command line
     except OSError:
-        log.critical("this process cannot start anew; it ends", exc_info=True, extra={"action": "restart_failed"})
+        log.critical("this process cannot restart; it ends", exc_info=True, extra={"action": "restart_failed"})
         os._exit(EXIT_GIVEN_UP)
 
 
-def run_solo(home: Home, config: WorkerConfig, tasks: Mapping[str, Runnable]) -> int:
-    """Run node and tasks in this process until told to stop; the exit code."""
-    raise_descriptor_limit()
-    broker: Any = home.make_broker()
-    backend = home.make_backend()
-    clock = SystemClock()
-    try:
-        patiently(lambda: open_stores(broker, backend))
-    except ImproperlyConfigured as exc:
-        log.critical("%s", exc, extra={"action": "misconfigured"})
-        return 1
-    patiently(lambda: tell_notices(broker, config.queues))
-    patiently(lambda: revive_known(broker, tasks))
-    marks = patiently(lambda: _make_marks(broker))
-    spawner = SoloSpawner(marks, config.workdir)
-    pool = _SoloPool(spawner, marks)
-    policies = {name: task.policy for name, task in tasks.items()}
-    end = partial(spawner.signalled, "SIGTERM")
-    reception = make_reception(config, home, tasks, broker, backend, clock, end)
-    node = Node(config, broker, backend, policies, pool, clock, reception)
-    node.set_emitter(introduce(config, home, broker, clock, reception))
-    # Nobody would start this process again, as a main process does with its node.
-    node.set_give_up(partial(restart_process, config.workdir))
-    codes: list[int] = []
+class _NodeProcess:
+    """The node in a process of its own."""
 
-    def close() -> None:
-        broker.close()
-        if backend is not None:
-            backend.close()
+    def __init__(self, body: Callable[[], int]) -> None:
+        self._pid = fork()
+        if self._pid == 0:
+            run_and_exit(body)
 
-    def be_node() -> None:
-        codes.append(_run_node(node, config.workdir))
-        if not spawner.is_back(_LEAVE_S):
-            # What the task does is handed back, and must not go on.
-            close()
-            os._exit(codes[0])
+    def wait(self) -> int:
+        """Wait for its end; return the exit code, or the negative number of a signal."""
+        pid, self._pid = self._pid, 0
+        try:
+            return os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) if pid else 0
+        except ChildProcessError:  # a task has reaped it, or ignores SIGCHLD
+            return 0
 
-    thread = threading.Thread(target=be_node, name="node", daemon=True)
-    signal.signal(SOFT_SIGNAL, signal.SIG_IGN)
-    for signum in STOP_SIGNALS:
-        signal.signal(signum, lambda number, _frame: spawner.signalled(signal.Signals(number).name))
-    thread.start()
-    greet(config)
-    seat = JobSeat(tasks, make_env(config, tasks), waiting=_no_waiting)
-    try:
-        while thread.is_alive():
-            pair = spawner.take_pair()
-            if pair is None:
-                thread.join(_WAIT_S / 10)
-            else:
-                _host(pair, marks, config, seat, spawner)
-    finally:
-        ignore_stops()
-        close()
-    return codes[0] if codes else 1
+    def kill(self) -> None:
+        """End it at once, if it still runs."""
+        if self._pid:
+            with suppress(ProcessLookupError):
+                os.kill(self._pid, signal.SIGKILL)
+            self.wait()
 
 
-def _make_marks(broker: Any) -> Marks:
-    """Where the broker keeps them for others to read after our death, so that a task which kills this process is
-    counted as crashed; else in memory of our own."""
-    kept = marks_descriptor(broker, _MARKS_BYTES)
-    if kept is None:
-        return Marks(mmap.mmap(-1, _MARKS_BYTES), 1)
-    fd, offset = kept
-    return map_marks(fd, offset, _MARKS_BYTES)
+class _NodeThread:
+    """The node on a thread, for a broker or result store that exists only in the memory of this process."""
+
+    def __init__(self, body: Callable[[], int], sock: socket.socket) -> None:
+        self._code: Future[int] = Future()
+        threading.Thread(target=self._run, args=(body, sock), name="node", daemon=True).start()
+
+    def _run(self, body: Callable[[], int], sock: socket.socket) -> None:
+        with sock:
+            try:
+                self._code.set_result(body())
+            except BaseException as exc:
+                log.critical("the node failed: %s", why(exc), exc_info=True, extra={"action": "node_died"})
+                self._code.set_result(EXIT_GIVEN_UP)
+
+    def wait(self) -> int:
+        """Wait for its end; return the exit code."""
+        return self._code.result()
+
+    def kill(self) -> None:
+        """Do nothing: the thread ends with the process."""
 
 
-def _run_node(node: Node, workdir: str) -> int:
-    """Run the node; if it fails, start the process anew, as the main process of other pools does with its node."""
-    try:
-        return node.run()
-    except BaseException:
-        log.critical("the node failed; this process starts anew", exc_info=True, extra={"action": "node_died"})
-        time.sleep(_RESTART_PAUSE_S)
-        restart_process(workdir)
+class _Child:
+    """What the node takes for a child process: one run of a host loop on the main thread."""
+
+    def __init__(self, place: int, mark: MarkOf, sockets: Sockets) -> None:
+        self.place = place
+        self.mark = mark
+        self.sockets = sockets
+        self.error: BaseException | None = None
+        """What is to be raised in the body; None once the signal handler has taken it."""
+        self.abandoned_at = inf
+        """When the node stopped waiting for it, on the monotonic clock."""
 
 
-def _host(
-    pair: tuple[socket.socket, socket.socket],
-    marks: Marks,
-    config: WorkerConfig,
-    seat: JobSeat,
-    spawner: SoloSpawner,
-) -> None:
-    allowance = Allowance(config.tasks_per_child_max, config.memory_per_child_max_kib)
-    host = Host(Sockets(*pair), MarkOf(marks, 0), seat.perform, seat.break_in, allowance)
-    seat.env.on_started = host.keep
+class _Solo:
+    """The main process of a solo worker."""
 
-    def on_signal(_signum: int, _frame: FrameType | None) -> None:
-        if host.is_asked_to_stop():
-            seat.break_in(spawner.error)
+    def __init__(
+        self, config: WorkerConfig, tasks: Mapping[str, Runnable], end: MainEnd, node: _NodeProcess | _NodeThread
+    ) -> None:
+        self._config = config
+        self._end = end
+        self._node = node
+        self._seat = JobSeat(tasks, make_env(config, tasks), waiting=_no_waiting)
+        self._main_thread = threading.get_ident()
+        self._started_at = time.monotonic()
+        self._to_main: SimpleQueue[_Child | int] = SimpleQueue()
+        """Host loops to run, and last the exit code."""
+        self._from_main = Mailbox()
+        """Stop signals, and host loops that have ended."""
+        self._current: _Child | None = None
+        """The host loop that the main thread is in. Everything below belongs to the supervisor thread."""
+        self._children: dict[int, _Child] = {}
+        self._marks: Marks | None = None
+        self._is_ready = False
+        self._is_stopping = False
 
-    signal.signal(SOFT_SIGNAL, on_signal)
-    status = "left"
-    try:
-        host.serve(soft_signal=False)
-    except BaseException as exc:
-        # What ends a process elsewhere; here it would end the whole worker, without a word.
-        status = _as_exit_status(exc)
-        if not spawner.is_left_behind():
-            log.critical("a task ended with: %s", status, exc_info=True, extra={"action": "solo_task_ended"})
-    finally:
-        # A late limit of the job that is over.
+    # On the main thread.
+
+    def run(self) -> int:
+        """Run host loops until the node has ended, and return the exit code."""
         signal.signal(SOFT_SIGNAL, signal.SIG_IGN)
-        seat.early = None
-        for sock in pair:
+        for signum in STOP_SIGNALS:
+            signal.signal(signum, lambda number, _frame: self._from_main.post(GotSignal(signal.Signals(number).name)))
+        threading.Thread(target=self._supervise, name="supervisor", daemon=True).start()
+        try:
+            while True:
+                # With a timeout, so that a signal that the kernel gave to another thread is handled too.
+                with suppress(Empty):
+                    item = self._to_main.get(timeout=_POLL_S)
+                    if isinstance(item, int):
+                        return item
+                    self._host(item)
+        finally:
+            self._is_stopping = True
+
+    def _host(self, child: _Child) -> None:
+        config, seat = self._config, self._seat
+        allowance = Allowance(config.tasks_per_child_max, config.memory_per_child_max_kib)
+        host = Host(child.sockets, child.mark, seat.perform, seat.break_in, allowance)
+        seat.env.on_started = host.keep
+
+        def on_signal(_signum: int, _frame: FrameType | None) -> None:
+            error, child.error = child.error, None
+            if error is not None and (host.is_asked_to_stop() or child.abandoned_at < inf):
+                seat.break_in(error)
+
+        signal.signal(SOFT_SIGNAL, on_signal)
+        self._current = child
+        status = "left"
+        try:
+            if child.abandoned_at == inf:
+                host.serve(soft_signal=False)
+        except BaseException as exc:
+            status = why(exc)
+            if child.abandoned_at == inf and not isinstance(exc, ConnectionError):
+                log.critical("the task loop failed: %s", status, exc_info=True, extra={"action": "process_failed"})
+        finally:
+            signal.signal(SOFT_SIGNAL, signal.SIG_IGN)
+            self._current = seat.early = None
+            self._from_main.post((child, status))
+
+    # On the supervisor thread.
+
+    def _supervise(self) -> None:
+        try:
+            code = self._serve_node()
+        except BaseException as exc:
+            log.critical("the supervisor failed: %s", why(exc), exc_info=True, extra={"action": "process_failed"})
+            code = None
+        if code is None and not self._is_stopping:
+            log.warning("the worker restarts", extra={"action": "solo_restarts"})
+            self._node.kill()
+            time.sleep(max(0.0, self._started_at + _RESTART_INTERVAL_S - time.monotonic()))
+            restart_process(self._config.workdir)
+        code = 1 if code is None else code
+        self._to_main.put(code)
+        time.sleep(_LEAVE_S)
+        child = self._current
+        if child is not None and (child.abandoned_at < inf or child.mark.marks.running(child.mark.record)[0]):
+            os._exit(code)  # its task goes to another worker, and must not go on here
+
+    def _serve_node(self) -> int | None:
+        """Answer the node until the worker ends; return the exit code, or None if the process must restart."""
+        with selectors.DefaultSelector() as selector:
+            selector.register(self._end, selectors.EVENT_READ)
+            selector.register(self._from_main, selectors.EVENT_READ)
+            while True:
+                selector.select(_SIGNAL_AGAIN_S if self._signal_main_thread() else _POLL_S)
+                try:
+                    while (request := self._end.receive()) is not None:
+                        self._obey(*request)
+                except EOFError:
+                    return self._node_ended()
+                for item in self._from_main.collect():
+                    if not isinstance(item, GotSignal):
+                        self._host_ended(*item)
+                    elif self._is_ready:
+                        self._is_stopping = True
+                        self._end.send(item)
+                    else:  # nothing was taken yet
+                        return int(item.name != "SIGTERM")
+                child = self._current
+                if child is not None and time.monotonic() > child.abandoned_at + _STUCK_S:
+                    log.critical("a task does not end after it was interrupted", extra={"action": "solo_stuck"})
+                    return None
+
+    def _node_ended(self) -> int | None:
+        code = self._node.wait()
+        if not self._is_ready:
+            return code if code >= 0 else 1
+        if self._is_stopping and code in (0, 1):
+            return code
+        log.error("the node ended with status %d", code, extra={"action": "node_died"})
+        return None
+
+    def _obey(self, request: FromNode, descriptors: list[int]) -> None:
+        if isinstance(request, SpawnChild):
+            self._spawn(request)
+        elif isinstance(request, SignalChild):
+            if request.child in self._children:
+                self._interrupt(self._children[request.child], request.signum)
+        elif isinstance(request, ShareMarks):
+            self._marks = map_marks(descriptors[0], request.offset, request.size)
+            os.close(descriptors[0])
+        else:
+            self._is_ready = True
+            greet(self._config)
+
+    def _spawn(self, request: SpawnChild) -> None:
+        assert self._marks is not None
+        data, control = socket.socketpair(), socket.socketpair()
+        with data[0], control[0]:
+            self._end.send(ChildSpawned(request.child, os.getpid()), [data[0].fileno(), control[0].fileno()])
+        child = _Child(request.child, MarkOf(self._marks, request.record), Sockets(data[1], control[1]))
+        self._children[child.place] = child
+        self._to_main.put(child)
+
+    def _interrupt(self, child: _Child, signum: int) -> None:
+        if signum == ABANDON:
+            child.abandoned_at = time.monotonic()
+            with suppress(OSError):  # if it is idle it ends now, else when its task does
+                child.sockets.data.shutdown(socket.SHUT_RDWR)
+            self._report_exit(child, "did not end in time")
+        elif signum == SOFT_SIGNAL:
+            child.error = SoftTimeLimitExceeded()
+        else:
+            child.error = TimeLimitExceeded() if signum == signal.SIGKILL else Terminated(signum)
+
+    def _signal_main_thread(self) -> bool:
+        """Signal the main thread if an interrupt is pending; return whether one is.
+
+        This is repeated until the handler has run: Python does not notice a signal that arrives just before a blocking
+        call, and that is just when the main thread lets this one have the GIL.
+        """
+        child = self._current
+        if child is None or child.error is None:
+            return False
+        signal.pthread_kill(self._main_thread, SOFT_SIGNAL)
+        return True
+
+    def _host_ended(self, child: _Child, status: str) -> None:
+        for sock in child.sockets:
             sock.close()
-        spawner.left(0, status)
+        if child.abandoned_at == inf:
+            self._report_exit(child, status)
+
+    def _report_exit(self, child: _Child, status: str) -> None:
+        del self._children[child.place]
+        self._end.send(ChildExited(child.place, os.getpid(), status))
 
 
 def _no_waiting() -> NoReturn:
@@ -298,13 +337,3 @@ def _no_waiting() -> NoReturn:
         "a task cannot wait for the result of another one in the solo pool, which runs one at a time: start the worker "
         "with -P threads or -P prefork, or let the other task follow as a callback"
     )
-
-
-def _as_exit_status(error: BaseException) -> str:
-    """How the process would have ended by this exception, for people."""
-    if not isinstance(error, SystemExit):
-        return type(error).__name__
-    code = error.code
-    if code is None:
-        return "exit code 0"
-    return f"exit code {code}" if isinstance(code, int) else "exit code 1"

@@ -7,7 +7,6 @@ import ctypes
 import os
 import resource
 import signal
-import sys
 import time
 from contextlib import suppress
 from pathlib import Path

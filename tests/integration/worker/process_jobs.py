@@ -7,6 +7,7 @@ import ctypes
 import os
 import sys
 import threading
+import time
 from pathlib import Path
 
 from celeriac import Celeriac, Task, current_task
@@ -34,7 +35,7 @@ async def add_async(x, y):
 def _raise(kind):
     if kind == "SystemExit":
         sys.exit(0)
-    raise getattr(builtins, kind, asyncio.CancelledError)()
+    raise getattr(builtins, kind, asyncio.CancelledError)
 
 
 @app.task
@@ -152,9 +153,14 @@ def look_around():
 
 
 @app.task
-def hold_the_gil(name):
+def hold_the_gil(name, then_sleep_s=0):
     """Stay in one C call that keeps the GIL, until the test writes to the FIFO `release`."""
     fifo = os.open("release", os.O_RDWR)
     note(name, f"{os.getpid()} {threading.current_thread().name}")
     ctypes.PyDLL(None).read(fifo, ctypes.create_string_buffer(1), 1)
+    time.sleep(then_sleep_s)
     return "done"
+
+
+if "SEND_AT_IMPORT" in os.environ:
+    hooks_raise.delay(os.environ["SEND_AT_IMPORT"], "ValueError", False)

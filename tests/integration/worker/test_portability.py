@@ -28,7 +28,15 @@ pathlib.Path("names-are-hidden").touch()
 """
 
 
-@pytest.mark.parametrize("pools", ["prefork,asyncio", "threads", "solo"])
+POOLS = {"sqlite": "prefork,asyncio", "redis": "solo", "rabbit": "threads"}
+CASES = [
+    pytest.param(broker, pools, marks=() if pools == POOLS[broker] else pytest.mark.proof)
+    for broker in POOLS
+    for pools in POOLS.values()
+]
+
+
+@pytest.mark.parametrize(("broker_url", "pools"), CASES, indirect=["broker_url"])
 def test_a_worker_runs_without_optional_names(tmp_path: Path, broker_url: str, pools: str) -> None:
     (tmp_path / "site").mkdir()
     (tmp_path / "site" / "sitecustomize.py").write_text(SITECUSTOMIZE)

@@ -172,7 +172,7 @@ def test_rejected_tasks_are_dead_letters_and_ignored_ones_leave_no_state(jobs: M
 
 def test_solo_runs_tasks_one_at_a_time_in_one_process(jobs: ModuleType, start: Start) -> None:
     worker = start("-P", "solo")
-    assert worker.tree() == [worker.process.pid]
+    assert worker.tree() == [worker.process.pid, worker.node]
     assert jobs.pid.delay().get(timeout=10) == worker.process.pid
     assert [jobs.add.delay(n, 1).get(timeout=10) for n in range(20)] == [n + 1 for n in range(20)]
     assert jobs.soft_limited.delay(30).get(timeout=10) == "cleaned up"

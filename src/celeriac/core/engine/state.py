@@ -220,7 +220,7 @@ class Pool:
         self.policy = policy
         self.name = policy.name
         self.shared = not policy.kills and policy.name != "solo"
-        """Several jobs may be in one process: that of a solo pool is the node's own, and runs one at a time."""
+        """Several jobs may be in one process: that of a solo pool is the main process, and runs one at a time."""
         self.target = policy.children
         self.dormant = on_demand
         """True until the first task wants this pool."""
