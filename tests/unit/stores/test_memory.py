@@ -161,8 +161,6 @@ def test_a_closed_backend_says_so(backend: MemoryBackend) -> None:
         backend.read(["a"])
 
 
-# From 3.12 on, Python warns of a fork while other threads run; earlier tests may have left some.
-@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
 def test_a_forked_child_starts_empty_with_free_locks(broker: MemoryBroker) -> None:
     broker.publish([message("a")])
     with broker._store.lock:
