@@ -142,7 +142,7 @@ def test_a_result_that_cannot_be_encoded_fails_its_job_alone(host, mode):
 def test_only_functions_in_prefork_inherit_the_variables_of_another_run(host, mode):
     hosting = host(mode)
     found = [value for _ in range(3) for value in hosting.ended(*hosting.jobs(5, "variable"))]
-    assert found == (list(range(15)) if mode == MODES["prefork"] else [0] * 15)
+    assert found == (list(range(15)) if (mode.pool, mode.kind) == ("prefork", "sync") else [0] * 15)
 
 
 def test_the_failure_of_a_run_elsewhere_is_concluded_without_a_body(host, mode):
