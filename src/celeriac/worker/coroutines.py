@@ -5,13 +5,17 @@ from __future__ import annotations
 import contextvars
 import inspect
 import os
+import sys
 import threading
+import weakref
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from celeriac.model.context import get_current_run
 from celeriac.model.shield import Guard
 from celeriac.pools.steered import BREAK_INS, GuardedSteered, Steered, plain
+from celeriac.worker.process import exit_copy
 
 if TYPE_CHECKING:
     import asyncio
@@ -21,6 +25,9 @@ R = TypeVar("R")
 
 _CLEANUP_S = 1.0
 """How long a coroutine that was broken into may take to end before it is left alone."""
+
+_loops: weakref.WeakSet[asyncio.AbstractEventLoop] = weakref.WeakSet()
+"""The loops that runners keep."""
 
 
 class CoroutineRunner:
@@ -126,6 +133,7 @@ class CoroutineRunner:
 
             self._loop = asyncio.new_event_loop()
             self._pid = pid
+            _loops.add(self._loop)
         return self._loop
 
     @staticmethod
@@ -145,7 +153,24 @@ async def _as_itself(coroutine: Coroutine[Any, Any, Any]) -> Any:
         return await coroutine
     except BREAK_INS as error:
         broken_by = plain(error)
+    finally:
+        run = get_current_run()
+        if run is not None and run.is_copy and not run.context.is_eager:  # the body forked; see `_end_copy`
+            exit_copy(sys.exc_info()[1])
     raise broken_by
+
+
+def _end_copy() -> None:
+    """After a fork in a task: end the copy if it returns to the loop, where from Python 3.12 on it would wait for ever."""
+    run = get_current_run()
+    if run is not None and not run.context.is_eager:
+        for loop in _loops:
+            if loop.is_running():
+                loop.call_soon(exit_copy, None)
+
+
+if sys.version_info >= (3, 12):
+    os.register_at_fork(after_in_child=_end_copy)
 
 
 def _is_in_loop() -> bool:

@@ -9,7 +9,6 @@ from __future__ import annotations
 import logging
 import os
 from functools import partial
-from typing import NoReturn
 
 from msgspec import Struct, field
 
@@ -32,7 +31,7 @@ from celeriac.worker.advance import Workflow, read_workflow
 from celeriac.worker.env import Env
 from celeriac.worker.failures import failure_record, require_fit
 from celeriac.worker.joining import patiently
-from celeriac.worker.process import exit_now
+from celeriac.worker.process import exit_copy
 
 ACK = Ack()
 _REASON_CHARS_MAX = 1000
@@ -66,7 +65,7 @@ class Ending(Struct, eq=False):
         In a copy of the process that the body has made and that comes back, this ends the copy.
         """
         if self.run.is_copy:
-            _exit_copy(outcome.raised)  # before its hooks run twice, and its end is logged twice
+            exit_copy(outcome.raised)  # before its hooks run twice, and its end is logged twice
         if self.run.ended_by is not None and outcome.state != states.SUCCESS:
             # The body was broken off for good: nothing it asked for on its way out counts.
             self.run.retry_calls.clear()
@@ -365,16 +364,6 @@ def _extended(fields: RequestFields, hostname: str) -> Extended:
         fields.stamped_headers,
         fields.stamps,
     )
-
-
-def _exit_copy(raised: BaseException | None) -> NoReturn:
-    """End a process that the body forked, with the exit code that it asked for."""
-    code = 0
-    if isinstance(raised, SystemExit):
-        code = raised.code if isinstance(raised.code, int) else int(raised.code is not None)
-    elif isinstance(raised, (MemoryError, KeyboardInterrupt)):
-        code = 1
-    exit_now(code)
 
 
 def _forked() -> None:

@@ -73,6 +73,16 @@ def exit_now(code: int) -> NoReturn:
         os._exit(code)
 
 
+def exit_copy(raised: BaseException | None) -> NoReturn:
+    """End a process that a task forked, with the exit code that it asked for."""
+    code = 0
+    if isinstance(raised, SystemExit):
+        code = raised.code if isinstance(raised.code, int) else int(raised.code is not None)
+    elif isinstance(raised, (MemoryError, KeyboardInterrupt)):
+        code = 1
+    exit_now(code)
+
+
 def name_process(name: str) -> None:
     """Show this name (at most 15 bytes) in process listings."""
     if _libc is not None:

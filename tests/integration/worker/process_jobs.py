@@ -87,10 +87,10 @@ class ExitsWhenShown(Exception):
     __str__ = __repr__
 
 
-class Unprocessable:
-    """A child of the task's request that cannot be put into a record."""
+class Unprocessable(list):
+    """Children of a request that cannot be put into a record."""
 
-    def as_tuple(self):
+    def __iter__(self):
         sys.exit(5)
 
 
@@ -99,7 +99,7 @@ def bad_outcome(self, name, how):
     note(name)
     if how == "repr":
         raise ValueError(ExitsWhenShown())
-    self.request.children.append(Unprocessable())
+    self.request.children = Unprocessable([None])
 
 
 @app.task(bind=True)
