@@ -39,6 +39,7 @@ assert_type(~add.s(1), int)
 assert_type(signature("any", (1,)), Signature[Any])
 assert_type(add.s(1).set(queue="other"), Signature[int])
 assert_type(add.s(1).clone((2,)), Signature[int])
+assert_type(add.s(1) | text, chain[str])
 
 
 async def right() -> None:
@@ -54,7 +55,7 @@ add.si(1, z=2)  # E: [call-arg]
 add.signature(5)  # E: [arg-type]
 add.s(1).apply_async(5)  # E: [arg-type]
 add.s(1).clone(5)  # E: [arg-type]
-add.s(1) | add  # E: [operator]
+add.s(1) | print  # E: [operator]
 add.s(1) | "text"  # E: [operator]
 add.s(1).link(text)  # E: [type-var]
 ended: int = (add.s(1) | text.s()).delay().get()  # E: [assignment]
