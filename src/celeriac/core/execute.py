@@ -3,8 +3,8 @@
 The order is `before_start`, the body, `seal` (the caller encodes the result and may turn a success into a failure),
 then `on_success`, `on_failure` or `on_retry`, and finally `after_return` for SUCCESS and FAILURE.
 
-Only MemoryError, SystemExit and KeyboardInterrupt propagate from `execute`, because they mean that the process cannot
-or should not continue. Any other exception from the body, whatever its base class, becomes an outcome.
+Every exception of a body is an outcome, SystemExit and MemoryError included: the body has run, and must not run again
+because of how it ended. Only the classes in `Run.propagates` leave `execute`.
 """
 
 from __future__ import annotations
@@ -29,9 +29,7 @@ _PACKAGE = __name__.partition(".")[0]
 _LINKS_MAX = 100
 """The maximum number of chained exceptions to release. Chains are rarely longer than ten."""
 
-_ENDS_PROCESS = (MemoryError, SystemExit, KeyboardInterrupt)
-
-_INTERRUPTIONS = (SoftTimeLimitExceeded, TimeLimitExceeded, Terminated)
+_BREAK_INS = (SoftTimeLimitExceeded, TimeLimitExceeded, Terminated)
 
 _GROUPS: tuple[type[BaseException], ...] = tuple(
     value for name, value in vars(builtins).items() if name == "BaseExceptionGroup"
@@ -54,21 +52,9 @@ def execute(
 ) -> Outcome:
     """Run the task of `run` with its hooks.
 
-    Args:
-        run: The run, which is the current run during the call.
-        args: The task's positional arguments.
-        kwargs: The task's keyword arguments.
-        clock: The clock that measures the runtime.
-        seal: Receives the body's outcome before the hooks do, and returns the final outcome.
-        run_coroutine: Runs a coroutine that the body returns.
-        hook_failed: Called when a hook raises.
-
-    Returns:
-        The outcome, which holds the live exception. A worker passes that to `release` afterwards, so that no frame of
-            the body outlives the run.
-
-    Raises:
-        MemoryError, SystemExit, KeyboardInterrupt: The body raised it.
+    `seal` is given the outcome of the body before the hooks see it and returns the one that counts. A coroutine
+    that the body returns is handed to `run_coroutine`. The outcome holds the live exception; a worker calls
+    `release` when it is done with it, so that no frame of the body outlives the run.
     """
     task = run.task
     task_id = run.context.id or ""
@@ -92,7 +78,7 @@ def execute(
                 run.in_body = False
                 if run.guard is not None:
                     run.guard.close()
-        except _ENDS_PROCESS:
+        except run.propagates:
             raise
         except BaseException as error:  # noqa: BLE001 - whatever a body raises is what became of it
             if run.guard is not None:
@@ -143,7 +129,7 @@ async def execute_async(
                 value = await value
         finally:
             run.in_body = False
-    except _ENDS_PROCESS:
+    except run.propagates:
         raise
     except BaseException as error:  # noqa: BLE001 - whatever a body raises is what became of it
         outcome = raised_outcome(translate(error), clock.monotonic() - started)
@@ -168,6 +154,8 @@ def raised_outcome(error: BaseException, runtime_s: float = 0.0) -> Outcome:
         state = states.REJECTED
     else:
         state = states.FAILURE
+        if isinstance(error, MemoryError):  # free the body's variables first: to record the failure takes memory
+            traceback.clear_frames(error.__traceback__)
     if state in (states.IGNORED, states.REJECTED):
         return Outcome(state, error=error, raised=error, runtime_s=runtime_s)
     return Outcome(
@@ -188,23 +176,25 @@ def call_hooks(
     own = task.own_hooks
     if state == states.SUCCESS:
         if "on_success" in own:
-            _call("on_success", hook_failed, task.on_success, outcome.value, task_id, args, kwargs)
+            _call(run, "on_success", hook_failed, task.on_success, outcome.value, task_id, args, kwargs)
         if "after_return" in own:
-            _call("after_return", hook_failed, task.after_return, state, outcome.value, task_id, args, kwargs, None)
+            _call(
+                run, "after_return", hook_failed, task.after_return, state, outcome.value, task_id, args, kwargs, None
+            )
     elif state == states.FAILURE:
         if "on_failure" in own:
-            _call("on_failure", hook_failed, task.on_failure, error, task_id, args, kwargs, outcome.einfo)
+            _call(run, "on_failure", hook_failed, task.on_failure, error, task_id, args, kwargs, outcome.einfo)
         if "after_return" in own:
-            # Celery passes no einfo here, even for failures.
-            _call("after_return", hook_failed, task.after_return, state, error, task_id, args, kwargs, None)
+            # No einfo here, also for failures: what Celery's tasks are used to.
+            _call(run, "after_return", hook_failed, task.after_return, state, error, task_id, args, kwargs, None)
     elif state == states.RETRY and "on_retry" in own:
-        _call("on_retry", hook_failed, task.on_retry, error, task_id, args, kwargs, outcome.einfo)
+        _call(run, "on_retry", hook_failed, task.on_retry, error, task_id, args, kwargs, outcome.einfo)
 
 
-def _call(name: str, hook_failed: HookFailed | None, hook: Callable[..., None], *values: Any) -> None:
+def _call(run: Run, name: str, hook_failed: HookFailed | None, hook: Callable[..., None], *values: Any) -> None:
     try:
         hook(*values)
-    except KeyboardInterrupt:
+    except run.propagates:
         raise
     except BaseException as error:  # noqa: BLE001 - the task has ended; its hook cannot change how
         if hook_failed is not None:

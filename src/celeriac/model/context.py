@@ -330,9 +330,15 @@ class Run(Struct, eq=False):
     """None once it is known to be written."""
     check_result: Callable[[Any, Any], None] | None = None
     """Called with the result and its serializer before it is stored, if the return annotation names models."""
+    propagates: tuple[type[BaseException], ...] = ()
+    """Exceptions that go from the body or a hook straight to the caller. In a worker there are none."""
 
 
 _current: ContextVar[Run | None] = ContextVar("celeriac_run", default=None)
+
+TASK_SCOPED: list[ContextVar[Any]] = []
+"""Our context variables that a ``with`` block sets. A worker resets them after each task: a time limit can interrupt the
+block before it has done so itself, and the next task must not find, say, a batch that nobody will send."""
 
 get_current_run: Callable[[], Run | None] = _current.get
 """Return the innermost run of the calling code, or None."""

@@ -6,7 +6,6 @@ along with any other ready messages. The reply that wakes a node therefore alrea
 
 from __future__ import annotations
 
-import os
 import select
 import time
 from collections.abc import Sequence
@@ -14,10 +13,11 @@ from contextlib import suppress
 from typing import Any
 
 from celeriac.model.message import Delivery
-from celeriac.stores.faults import STORE_ERRORS, StoreUnavailable
-from celeriac.stores.redis_address import RedisAddress
-from celeriac.stores.redis_bell import RedisWakeupSubscriber
-from celeriac.stores.redis_claims import RedisClaims, UnconfirmedClaim
+from celeriac.stores.faults import StoreFault, StoreUnavailable
+from celeriac.stores.memory_bells import MemoryBell
+from celeriac.stores.redis_address import Address
+from celeriac.stores.redis_bell import Bell
+from celeriac.stores.redis_claims import Claims, Lost
 from celeriac.stores.redis_errors import ServerError
 from celeriac.stores.redis_keys import RedisKeys
 from celeriac.stores.redis_line import SharedRedisConnection
@@ -80,7 +80,8 @@ class RedisQueueListener:
         beyond = [keys.list_of(queue, step) for step, queue in lists[LISTS_MAX:]]
         self._wakeup = RedisWakeupSubscriber(shared, keys, beyond) if beyond else None
         self._poll = select.epoll()
-        self._wake_fd = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
+        self._wakeup = MemoryBell(())
+        self._wake_fd = self._wakeup.fileno()
         self._poll.register(self._wake_fd, select.EPOLLIN)
         self._by_fd: dict[int, _ListWaiter] = {}
         self._seen_error_epoch = claims.error_epoch
@@ -103,7 +104,7 @@ class RedisQueueListener:
     def wake(self) -> None:
         """Wake the waiting thread without requesting a poll. Thread-safe."""
         with suppress(OSError):
-            os.eventfd_write(self._wake_fd, 1)
+            self._wakeup.ring()
 
     def wait(self, seconds: float) -> bool:
         """Wait up to `seconds` for a reply or a wakeup, and return whether one arrived."""
@@ -192,8 +193,7 @@ class RedisQueueListener:
         got: list[Delivery] = []
         for fd, _ in self._poll.poll(0):
             if fd == self._wake_fd:
-                with suppress(BlockingIOError):
-                    os.eventfd_read(fd)
+                self._wakeup.heard()
             elif fd not in self._by_fd:
                 self._read_wakeup()
             else:
@@ -312,7 +312,7 @@ class RedisQueueListener:
             self._wakeup.conn.close()
         if not self._poll.closed:
             self._poll.close()
-            os.close(self._wake_fd)
+            self._wakeup.close()
 
     def _reset_connections(self) -> None:
         """Drop all connections after a server error, because blocked ones may have died unnoticed."""

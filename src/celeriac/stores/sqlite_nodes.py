@@ -26,6 +26,9 @@ _FLOCK = struct.Struct("hhqqi4x")
 # Offset of the sweeper lock, beyond all regions.
 _SWEEPER_AT = 1 << 60
 _UNITS_MAX = 1 << 20
+# Values from the kernel's ABI. Python lacks the names when it was built against old C headers.
+_F_OFD_GETLK = 36
+_F_OFD_SETLK = 37
 
 
 def lease_now() -> float:
@@ -52,7 +55,7 @@ BOOT_ID = boot_id()
 def try_lock(fd: int, start: int, length: int) -> bool:
     """Take a lock owned by this open file description, not by the process. Return False if it is already held."""
     try:
-        fcntl.fcntl(fd, fcntl.F_OFD_SETLK, _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, start, length, 0))
+        fcntl.fcntl(fd, _F_OFD_SETLK, _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, start, length, 0))
     except (BlockingIOError, PermissionError):
         return False
     return True
@@ -61,7 +64,7 @@ def try_lock(fd: int, start: int, length: int) -> bool:
 def is_locked(fd: int, start: int, length: int) -> bool:
     """Return whether another open file description has a lock on this range."""
     asked = _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, start, length, 0)
-    answer = fcntl.fcntl(fd, fcntl.F_OFD_GETLK, asked)
+    answer = fcntl.fcntl(fd, _F_OFD_GETLK, asked)
     kind: int = _FLOCK.unpack(answer)[0]
     return kind != fcntl.F_UNLCK
 

@@ -8,7 +8,7 @@ import os
 import selectors
 import signal
 import socket
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
 
@@ -26,8 +26,8 @@ from celeriac.worker.holding import marks_descriptor, revive_known, tell_notices
 from celeriac.worker.log_setup import setup_logging
 from celeriac.worker.node import Node
 from celeriac.worker.patience import open_stores, patiently
-from celeriac.worker.process import die_with_parent, name_process, raise_descriptor_limit
-from celeriac.worker.reception import make_control_service
+from celeriac.worker.process import anonymous_file, die_with_parent, name_process, raise_descriptor_limit
+from celeriac.worker.reception import make_reception
 from celeriac.worker.tree import TreeSpawner
 
 log = logging.getLogger("celeriac.worker")
@@ -56,13 +56,25 @@ def node_main(
     # The main process passes on what concerns us.
     for signum in (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT, signal.SIGHUP):
         signal.signal(signum, signal.SIG_IGN)
+    gc.set_threshold(_GC_THRESHOLD)
+    return run_node(home, config, tasks, sock, parent_pid)
+
+
+def run_node(
+    home: Home,
+    config: WorkerConfig,
+    tasks: Mapping[str, Runnable],
+    sock: socket.socket,
+    main_pid: int,
+    give_up: Callable[[], object] | None = None,
+) -> int:
+    """Connect, then run a node whose requests the main process answers on `sock`; return its exit code."""
     spawner = TreeSpawner(sock)
     clock = SystemClock()
-    gc.set_threshold(_GC_THRESHOLD)
     try:
         broker: Any = home.make_broker()
         backend = home.make_backend()
-        if not broker.facts.shared:
+        if not (broker.facts.shared or config.is_solo):
             raise ImproperlyConfigured(f"{UNREACHABLE}. {UNREACHABLE_HINT}")
         patiently(lambda: open_stores(broker, backend))
     except ImproperlyConfigured as exc:
@@ -75,9 +87,11 @@ def node_main(
         patiently(lambda: revive_known(broker, tasks))
         pool = HostedPool(spawner, marks, selectors.DefaultSelector(), kinds)
         policies = {name: task.policy for name, task in tasks.items()}
-        reception = make_control_service(config, home, tasks, broker, backend, clock, partial(_end_worker, parent_pid))
+        reception = make_reception(config, home, tasks, broker, backend, clock, partial(_end_worker, main_pid))
         node = Node(config, broker, backend, policies, pool, clock, reception)
-        node.set_emitter(make_emitter(config, home, broker, clock, reception))
+        node.set_emitter(introduce(config, home, broker, clock, reception))
+        if give_up is not None:
+            node.set_give_up(give_up)
         spawner.ready()
         return node.run()
     finally:
@@ -88,7 +102,7 @@ def node_main(
 
 def _end_worker(main_pid: int) -> None:
     """Begin the warm end of the worker: it is the main process that ends it, and starts no new node then."""
-    if os.getppid() == main_pid:
+    if main_pid in (os.getppid(), os.getpid()):
         os.kill(main_pid, signal.SIGTERM)
 
 
@@ -107,7 +121,7 @@ def _share_marks(broker: Any, spawner: TreeSpawner, records: int) -> Marks:
     size = _MARKS_UNIT_BYTES * -(-records * RECORD_BYTES // _MARKS_UNIT_BYTES)
     kept = marks_descriptor(broker, size)
     if kept is None:
-        fd, offset = os.memfd_create("celeriac-marks"), 0
+        fd, offset = anonymous_file("celeriac-marks"), 0
         os.ftruncate(fd, size)
     else:
         fd, offset = kept

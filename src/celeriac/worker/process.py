@@ -4,15 +4,22 @@ from __future__ import annotations
 
 import ctypes
 import errno
+import logging
 import os
 import resource
 import signal
 import sys
+import tempfile
 import threading
+import warnings
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
+from typing import NoReturn
 
 from celeriac.model.errors import ImproperlyConfigured
+
+log = logging.getLogger("celeriac.worker")
 
 _PR_SET_PDEATHSIG = 1
 _PR_SET_NAME = 15
@@ -22,6 +29,7 @@ _OOM_SCORE_CHILD = 300
 _DESCRIPTORS_NODE = 48
 """Open files of a node without children and doorbells: about thirty, and some to spare."""
 _DESCRIPTORS_CHILD = 2
+_SHARED_MEMORY = "/dev/shm"  # noqa: S108 - only for files without a name
 
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT)
 
@@ -36,6 +44,45 @@ def die_with_parent(parent_pid: int) -> None:
         os._exit(1)
 
 
+def fork() -> int:
+    """`os.fork` without the warning about threads: the caller has dealt with those that the app's import started."""
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore", DeprecationWarning)
+        return os.fork()
+
+
+def run_and_exit(body: Callable[[], int]) -> NoReturn:
+    """In a forked process: run `body`, and exit with the code that it returns."""
+    code = 70
+    try:
+        code = body()
+    except SystemExit as exc:
+        code = exc.code if isinstance(exc.code, int) else 1
+    except BaseException as exc:
+        log.critical("the process ends on an error: %s", why(exc), exc_info=True, extra={"action": "process_failed"})
+    finally:
+        exit_now(code)
+
+
+def exit_now(code: int) -> NoReturn:
+    """Flush the standard streams and end this process, without running its exit handlers."""
+    try:
+        sys.stdout.flush()
+        sys.stderr.flush()
+    finally:
+        os._exit(code)
+
+
+def exit_copy(raised: BaseException | None) -> NoReturn:
+    """End a process that a task forked, with the exit code that it asked for."""
+    code = 0
+    if isinstance(raised, SystemExit):
+        code = raised.code if isinstance(raised.code, int) else int(raised.code is not None)
+    elif isinstance(raised, (MemoryError, KeyboardInterrupt)):
+        code = 1
+    exit_now(code)
+
+
 def name_process(name: str) -> None:
     """Show this name (at most 15 bytes) in process listings."""
     if _libc is not None:
@@ -48,6 +95,15 @@ def prefer_for_oom() -> None:
         Path("/proc/self/oom_score_adj").write_text(str(_OOM_SCORE_CHILD), encoding="ascii")
     except OSError:
         return
+
+
+def anonymous_file(name: str) -> int:
+    """Return the descriptor of an empty file that has no path, for memory shared between processes."""
+    if hasattr(os, "memfd_create"):  # missing from builds against an old C library, such as conda-forge's
+        return os.memfd_create(name)
+    folder = _SHARED_MEMORY if os.access(_SHARED_MEMORY, os.W_OK) else None
+    with tempfile.TemporaryFile(prefix=name, dir=folder) as file:
+        return os.dup(file.fileno())
 
 
 def reaped(pid: int) -> int | None:

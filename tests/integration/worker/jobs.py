@@ -7,7 +7,6 @@ import ctypes
 import os
 import resource
 import signal
-import sys
 import time
 from contextlib import suppress
 from pathlib import Path
@@ -105,7 +104,7 @@ def at_most_once(name: str) -> None:
 
 @app.task
 def exit_with(code: int) -> None:
-    sys.exit(code)
+    os._exit(code)
 
 
 @app.task

@@ -172,7 +172,7 @@ def test_rejected_tasks_are_dead_letters_and_ignored_ones_leave_no_state(jobs: M
 
 def test_solo_runs_tasks_one_at_a_time_in_one_process(jobs: ModuleType, start: Start) -> None:
     worker = start("-P", "solo")
-    assert worker.tree() == [worker.process.pid]
+    assert worker.tree() == [worker.process.pid, worker.node]
     assert jobs.pid.delay().get(timeout=10) == worker.process.pid
     assert [jobs.add.delay(n, 1).get(timeout=10) for n in range(20)] == [n + 1 for n in range(20)]
     assert jobs.soft_limited.delay(30).get(timeout=10) == "cleaned up"
@@ -187,16 +187,6 @@ def test_logs_are_json_lines_on_request(jobs: ModuleType, start: Start) -> None:
         return [json.loads(line) for line in lines(worker.log) if line.startswith("{")]
 
     eventually(lambda: any("succeeded" in record.get("message", "") for record in records()))
-
-
-def test_solo_outlives_a_task_that_exits_and_counts_it_as_crashed(jobs: ModuleType, start: Start) -> None:
-    worker = start("-P", "solo")
-    pid = worker.process.pid
-    with pytest.raises(WorkerLostError, match="exit code 3"):
-        jobs.exit_with.delay(3).get(timeout=15)
-    assert jobs.pid.delay().get(timeout=10) == pid
-    assert "SystemExit: 3" in worker.output()
-    assert worker.stop() == 0
 
 
 def test_solo_starts_itself_anew_when_its_node_gives_up_and_purges_nothing_then(

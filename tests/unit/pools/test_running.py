@@ -7,7 +7,7 @@ import signal
 
 import pytest
 
-from celeriac.model.errors import EncodeError, WorkerLostError
+from celeriac.model.errors import EncodeError, TaskError, WorkerLostError
 from celeriac.model.message import Ack, Bury, Message
 from celeriac.model.run import JobResult
 from celeriac.pools.crew import pack_done
@@ -139,10 +139,10 @@ def test_a_result_that_cannot_be_encoded_fails_its_job_alone(host, mode):
     assert value == good
 
 
-def test_no_run_inherits_the_variables_of_another(host, mode):
+def test_only_functions_in_prefork_inherit_the_variables_of_another_run(host, mode):
     hosting = host(mode)
-    for _ in range(3):
-        assert hosting.ended(*hosting.jobs(5, "variable")) == [0] * 5
+    found = [value for _ in range(3) for value in hosting.ended(*hosting.jobs(5, "variable"))]
+    assert found == (list(range(15)) if (mode.pool, mode.kind) == ("prefork", "sync") else [0] * 15)
 
 
 def test_the_failure_of_a_run_elsewhere_is_concluded_without_a_body(host, mode):
@@ -236,7 +236,7 @@ def test_what_ends_the_process_shows_its_job_in_the_marks(host, mode, how):
     hosting = host(mode)
     before = hosting.jobs(3, "note")
     hosting.ended(*before)
-    seq = hosting.job("end", how)
+    seq = hosting.job("end", how, True)
     gone = hosting.left(20)
     assert set(gone.running) - set(before) == {seq}
     assert gone.status != "exit code 0"
@@ -244,11 +244,22 @@ def test_what_ends_the_process_shows_its_job_in_the_marks(host, mode, how):
 
 
 @pytest.mark.parametrize("how", ["exit", "memory", "interrupt"])
+def test_a_body_that_exits_fails_and_its_process_goes_on(host, mode, how):
+    hosting = host(mode)
+    seq = hosting.job("end", how)
+    (error,) = hosting.ended(seq)
+    assert type(error) is (MemoryError if how == "memory" else TaskError)
+    after = hosting.job("note")
+    assert hosting.ended(after) == [after]
+    assert board[seq] == 1
+
+
+@pytest.mark.parametrize("how", ["exit", "memory", "interrupt"])
 def test_neighbours_of_what_ends_the_process_orderly_may_finish_and_are_not_blamed(host, many, how):
     hosting = host(many)
     neighbours = hosting.jobs(2, "hold")
     hosting.begun(*neighbours)
-    seq, after = hosting.job("end", how), hosting.job("note")
+    seq, after = hosting.job("end", how, True), hosting.job("note")
     hosting.begun(seq)
     hosting.pump(0.1)
     hosting.go()

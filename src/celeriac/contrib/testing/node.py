@@ -66,6 +66,8 @@ class _Child(Struct, eq=False):
     id: int
     slot: JobSeat
     jobs: deque[fx.Job] = field(default_factory=deque[fx.Job])
+    context: Context = field(default_factory=Context)
+    """The context variables that its jobs share, as those of a prefork child do."""
     running: int = 0
     """Sequence number of the running job, or 0 if idle."""
     began_at: float = 0.0
@@ -198,15 +200,12 @@ class SandboxNode:
         if not died:
             try:
                 with self._crashes.inside(message if final is None else None):
-                    # A fresh context isolates context variables, as a separate process would.
-                    performed = Context().run(child.slot.perform, frame)
-            except (SystemExit, MemoryError) as exc:
-                # These exceptions would end a real child process.
+                    performed = child.context.run(child.seat.perform, frame)
+            except Killed:
                 died = True
-                if isinstance(exc, SandboxKill):
-                    self._crashes.pop_killed()
-            died = died or self._crashes.pop_killed()
-            died = died or (final is None and self._crashes.should_crash("after_body", message))
+                self._crashes.forget_kill()
+            died = died or self._crashes.forget_kill()
+            died = died or (final is None and self._crashes.strikes("after_body", message))
         child.running = 0
         if self.is_dead:
             return  # the child died with its node
@@ -277,6 +276,7 @@ class SandboxNode:
 
         env = make_env(self._config, self._tasks, self._clock)
         env.on_started = lambda record: self._backend.write((record,))
+        env.propagates = (Killed, KeyboardInterrupt)  # Ctrl-C must stop the test
         child = self._children[number] = _Child(number, JobSeat(self._tasks, env, waiting=waiting))
         self._events.append(ev.ChildUp(number, 1))
 

@@ -219,7 +219,7 @@ class PoolState:
         self.policy = policy
         self.name = policy.name
         self.shared = not policy.kills and policy.name != "solo"
-        """Whether one process runs several jobs at once. The solo pool runs one at a time, in the node's process."""
+        """Several jobs may be in one process: that of a solo pool is the main process, and runs one at a time."""
         self.target = policy.children
         self.dormant = on_demand
         """True until the first task needs this on-demand pool."""

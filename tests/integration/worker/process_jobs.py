@@ -1,0 +1,166 @@
+"""Tasks that act on the process that runs them. Broker and result store come from the environment."""
+
+import asyncio
+import builtins
+import contextvars
+import ctypes
+import os
+import sys
+import threading
+import time
+from pathlib import Path
+
+from celeriac import Celeriac, Task, current_task
+from celeriac.result import allow_join_result
+
+app = Celeriac("process_jobs")
+
+
+def note(name, text="run"):
+    with Path(name).open("a") as file:
+        file.write(f"{text}\n")
+
+
+@app.task
+def add(x, y):
+    return x + y
+
+
+@app.task
+async def add_async(x, y):
+    await asyncio.sleep(0)
+    return x + y
+
+
+def _raise(kind):
+    if kind == "SystemExit":
+        sys.exit(0)
+    raise getattr(builtins, kind, asyncio.CancelledError)
+
+
+@app.task
+def raises(name, kind):
+    note(name)
+    _raise(kind)
+
+
+@app.task
+async def raises_async(name, kind):
+    note(name)
+    await asyncio.sleep(0)
+    _raise(kind)
+
+
+@app.task
+async def raises_in_subtask(name, kind):
+    await asyncio.gather(raises_async.run(name, kind))
+
+
+class RaisingHooks(Task):
+    def on_success(self, value, task_id, args, kwargs):
+        _raise(args[1])
+
+    def on_failure(self, error, task_id, args, kwargs, einfo):
+        _raise(args[1])
+
+    def after_return(self, state, value, task_id, args, kwargs, einfo):
+        _raise(args[1])
+
+
+@app.task(base=RaisingHooks)
+def hooks_raise(name, kind, fails):
+    note(name)
+    if fails:
+        raise ValueError("from the body")
+    return "done"
+
+
+@app.task
+def errback_raises(request, error, traceback):
+    _raise(request.args[1])
+
+
+class ExitsWhenShown(Exception):
+    def __repr__(self):
+        sys.exit(4)
+
+    __str__ = __repr__
+
+
+class Unprocessable(list):
+    """Children of a request that cannot be put into a record."""
+
+    def __iter__(self):
+        sys.exit(5)
+
+
+@app.task(bind=True)
+def bad_outcome(self, name, how):
+    note(name)
+    if how == "repr":
+        raise ValueError(ExitsWhenShown())
+    self.request.children = Unprocessable([None])
+
+
+@app.task(bind=True)
+async def bad_outcome_async(self, name, how):
+    return bad_outcome.run.__func__(self, name, how)
+
+
+@app.task(bind=True)
+def cannot_be_logged(self, name):
+    note(name)
+    self.throws = ["not a class"]
+    raise ValueError("from the body")
+
+
+@app.task
+def exit_code_of_fork():
+    pid = os.fork()
+    if pid == 0:
+        sys.exit(7)
+    return os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
+
+
+application = contextvars.ContextVar("application", default=None)
+_open_blocks = []
+
+
+@app.task
+def swap_variable(value):
+    found = application.get()
+    application.set(value)
+    return found
+
+
+@app.task(bind=True)
+def leave_blocks_open(self):
+    self.push_request(id="pushed")
+    for block in (app.batch(), allow_join_result()):
+        block.__enter__()
+        _open_blocks.append(block)
+
+
+@app.task
+def look_around():
+    """Return what is left of `leave_blocks_open`, and the id of a task sent from here."""
+    sent = add.delay(1, 2)
+    try:
+        sent.get(timeout=0.01)
+    except RuntimeError as error:
+        refusal = str(error)
+    return current_task.name, leave_blocks_open.request.id, refusal, sent.id
+
+
+@app.task
+def hold_the_gil(name, then_sleep_s=0):
+    """Stay in one C call that keeps the GIL, until the test writes to the FIFO `release`."""
+    fifo = os.open("release", os.O_RDWR)
+    note(name, f"{os.getpid()} {threading.current_thread().name}")
+    ctypes.PyDLL(None).read(fifo, ctypes.create_string_buffer(1), 1)
+    time.sleep(then_sleep_s)
+    return "done"
+
+
+if "SEND_AT_IMPORT" in os.environ:
+    hooks_raise.delay(os.environ["SEND_AT_IMPORT"], "ValueError", False)
