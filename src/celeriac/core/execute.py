@@ -29,7 +29,7 @@ _PACKAGE = __name__.partition(".")[0]
 _LINKS_MAX = 100
 """The maximum number of chained exceptions to release. Chains are rarely longer than ten."""
 
-_BREAK_INS = (SoftTimeLimitExceeded, TimeLimitExceeded, Terminated)
+_INTERRUPTIONS = (SoftTimeLimitExceeded, TimeLimitExceeded, Terminated)
 
 _GROUPS: tuple[type[BaseException], ...] = tuple(
     value for name, value in vars(builtins).items() if name == "BaseExceptionGroup"

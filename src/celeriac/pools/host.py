@@ -265,9 +265,9 @@ def pack_failure(job: JobFrame, error: Exception, retiring: bool, perform: Perfo
     reason = f"its outcome cannot be told: {error}"
     failed = perform(replace(job, conclude=("FAILURE", "EncodeError", (reason,))))
     try:
-        return pack(Done(job.seq, failed.state, failed.verdict, 0.0, failed.records, failed.follow_ups, retiring))
+        return pack(DoneFrame(job.seq, failed.state, failed.verdict, 0.0, failed.records, failed.follow_ups, retiring))
     except Exception:  # noqa: BLE001 - the same again
-        return pack(Done(job.seq, "FAILURE", Bury(reason), 0.0, (), (), retiring))
+        return pack(DoneFrame(job.seq, "FAILURE", Bury(reason), 0.0, (), (), retiring))
 
 
 def resident_kib() -> int:

@@ -13,11 +13,11 @@ from contextlib import suppress
 from typing import Any
 
 from celeriac.model.message import Delivery
-from celeriac.stores.faults import StoreFault, StoreUnavailable
-from celeriac.stores.memory_bells import MemoryBell
-from celeriac.stores.redis_address import Address
-from celeriac.stores.redis_bell import Bell
-from celeriac.stores.redis_claims import Claims, Lost
+from celeriac.stores.faults import STORE_ERRORS, StoreUnavailable
+from celeriac.stores.memory_bells import MemoryWakeup
+from celeriac.stores.redis_address import RedisAddress
+from celeriac.stores.redis_bell import RedisWakeupSubscriber
+from celeriac.stores.redis_claims import RedisClaims, UnconfirmedClaim
 from celeriac.stores.redis_errors import ServerError
 from celeriac.stores.redis_keys import RedisKeys
 from celeriac.stores.redis_line import SharedRedisConnection
@@ -80,7 +80,7 @@ class RedisQueueListener:
         beyond = [keys.list_of(queue, step) for step, queue in lists[LISTS_MAX:]]
         self._wakeup = RedisWakeupSubscriber(shared, keys, beyond) if beyond else None
         self._poll = select.epoll()
-        self._wakeup = MemoryBell(())
+        self._wakeup = MemoryWakeup(())
         self._wake_fd = self._wakeup.fileno()
         self._poll.register(self._wake_fd, select.EPOLLIN)
         self._by_fd: dict[int, _ListWaiter] = {}
@@ -193,7 +193,7 @@ class RedisQueueListener:
         got: list[Delivery] = []
         for fd, _ in self._poll.poll(0):
             if fd == self._wake_fd:
-                self._wakeup.heard()
+                self._wakeup.was_notified()
             elif fd not in self._by_fd:
                 self._read_wakeup()
             else:

@@ -24,7 +24,7 @@ def failure_record(
     """The record of an exception; shorter and bare if it cannot be told in full."""
     if isinstance(error, (SystemExit, KeyboardInterrupt)):
         # A client that raises what it reads, as Celery's does, would exit.
-        error = TaskError(f"the task ended with {text_of(error)}")
+        error = TaskError(f"the task ended with {format_exception(error)}")
     try:
         record = encode_failure(head, error, traceback, done_at, state)
         require_fit(len(record.payload), bytes_max, "the exception")

@@ -27,7 +27,7 @@ from celeriac.worker.log_setup import setup_logging
 from celeriac.worker.node import Node
 from celeriac.worker.patience import open_stores, patiently
 from celeriac.worker.process import anonymous_file, die_with_parent, name_process, raise_descriptor_limit
-from celeriac.worker.reception import make_reception
+from celeriac.worker.reception import make_control_service
 from celeriac.worker.tree import TreeSpawner
 
 log = logging.getLogger("celeriac.worker")
@@ -87,9 +87,9 @@ def run_node(
         patiently(lambda: revive_known(broker, tasks))
         pool = HostedPool(spawner, marks, selectors.DefaultSelector(), kinds)
         policies = {name: task.policy for name, task in tasks.items()}
-        reception = make_reception(config, home, tasks, broker, backend, clock, partial(_end_worker, main_pid))
+        reception = make_control_service(config, home, tasks, broker, backend, clock, partial(_end_worker, main_pid))
         node = Node(config, broker, backend, policies, pool, clock, reception)
-        node.set_emitter(introduce(config, home, broker, clock, reception))
+        node.set_emitter(make_emitter(config, home, broker, clock, reception))
         if give_up is not None:
             node.set_give_up(give_up)
         spawner.ready()

@@ -47,7 +47,7 @@ from celeriac.model.policy import TaskPolicy
 from celeriac.model.run import ExceptionInfo, JobResult, Outcome, Runnable
 from celeriac.model.shield import Guard
 from celeriac.pools.steered import BREAK_INS, plain
-from celeriac.wire.exceptions import text_of
+from celeriac.wire.exceptions import format_exception
 from celeriac.wire.frames import JobFrame
 from celeriac.wire.protocol2 import decode_head, decode_request
 from celeriac.wire.records import RecordHead
@@ -233,17 +233,17 @@ def _begin(
 
 def _fail_after_body(
     tasks: Mapping[str, Runnable], message: Message, seat: Seat, ending: Ending, error: BaseException
-) -> Performed:
+) -> JobResult:
     """Fail a task whose body has ended but whose outcome could not be processed. The body is not run again."""
     if isinstance(error, BREAK_INS):  # a second time limit, raised while the first was being handled
         ending.run.in_body = False
         if seat.guard is not None:
             seat.guard.close()
-        final = Final(states.FAILURE, type(error).__name__, error.args)
+        final = FinalState(states.FAILURE, type(error).__name__, error.args)
     else:
         task_log.outcome_failed(ending.fields, error)
-        final = Final(
-            states.FAILURE, "CeleriacError", (f"the task ran, but processing its outcome raised {text_of(error)}",)
+        final = FinalState(
+            states.FAILURE, "CeleriacError", (f"the task ran, but processing its outcome raised {format_exception(error)}",)
         )
     try:
         return perform(tasks, message, seat, conclude=final)
@@ -251,7 +251,7 @@ def _fail_after_body(
         task_log.outcome_failed(ending.fields, again)
         cause = exception_of(final)
         records = _bare_records(message, seat.env, cause, states.FAILURE, ending.policy)
-        return Performed(states.FAILURE, Bury(reason_of(cause)), 0.0, records)
+        return JobResult(states.FAILURE, Bury(reason_of(cause)), 0.0, records)
 
 
 def _with_body(tasks: Mapping[str, Runnable], message: Message) -> Message:

@@ -31,7 +31,7 @@ from celeriac.pools.marks import Marks
 from celeriac.pools.spawner import ABANDON
 from celeriac.worker.child import make_env, map_marks
 from celeriac.worker.config import RESTARTED, Home, WorkerConfig
-from celeriac.worker.log_setup import greet
+from celeriac.worker.log_setup import announce_ready
 from celeriac.worker.node_process import node_main, run_node
 from celeriac.worker.perform import JobSeat
 from celeriac.worker.process import STOP_SIGNALS, fork, ignore_stops, raise_descriptor_limit, run_and_exit, why
@@ -286,7 +286,7 @@ class _Solo:
             os.close(descriptors[0])
         else:
             self._is_ready = True
-            greet(self._config)
+            announce_ready(self._config)
 
     def _spawn(self, request: SpawnChild) -> None:
         assert self._marks is not None

@@ -159,7 +159,7 @@ def errback_failed(fields: RequestFields, errback: str, error: BaseException) ->
 
 def outcome_failed(fields: RequestFields, error: BaseException) -> None:
     """Log an error that was raised while the outcome of a task was encoded, logged or passed on."""
-    _write(logging.ERROR, "task.outcome_failed", LOG_OUTCOME_FAILED, _data(fields, exc=text_of(error)), error)
+    _write(logging.ERROR, "task.outcome_failed", LOG_OUTCOME_FAILED, _data(fields, exc=format_exception(error)), error)
 
 
 def part_uncounted(fields: RequestFields, error: BaseException) -> None:

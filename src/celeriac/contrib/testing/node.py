@@ -200,12 +200,12 @@ class SandboxNode:
         if not died:
             try:
                 with self._crashes.inside(message if final is None else None):
-                    performed = child.context.run(child.seat.perform, frame)
-            except Killed:
+                    performed = child.context.run(child.slot.perform, frame)
+            except SandboxKill:
                 died = True
-                self._crashes.forget_kill()
-            died = died or self._crashes.forget_kill()
-            died = died or (final is None and self._crashes.strikes("after_body", message))
+                self._crashes.pop_killed()
+            died = died or self._crashes.pop_killed()
+            died = died or (final is None and self._crashes.should_crash("after_body", message))
         child.running = 0
         if self.is_dead:
             return  # the child died with its node
@@ -276,7 +276,7 @@ class SandboxNode:
 
         env = make_env(self._config, self._tasks, self._clock)
         env.on_started = lambda record: self._backend.write((record,))
-        env.propagates = (Killed, KeyboardInterrupt)  # Ctrl-C must stop the test
+        env.propagates = (SandboxKill, KeyboardInterrupt)  # Ctrl-C must stop the test
         child = self._children[number] = _Child(number, JobSeat(self._tasks, env, waiting=waiting))
         self._events.append(ev.ChildUp(number, 1))
 
