@@ -25,7 +25,16 @@ from celeriac.pools.host import SOFT_SIGNAL
 from celeriac.pools.kinds import records_of
 from celeriac.pools.marks import Marks
 from celeriac.pools.spawner import ABANDON, Exited, Spawned, Spawner
-from celeriac.wire.frames import InterruptFrame, FrameReader, FromChild, JobFrame, JobsFrame, ExitFrame, RecallFrame, pack
+from celeriac.wire.frames import (
+    ExitFrame,
+    FrameReader,
+    FromChild,
+    InterruptFrame,
+    JobFrame,
+    JobsFrame,
+    RecallFrame,
+    pack,
+)
 
 _RECEIVE_BYTES = 65536
 _SOCKET_BUFFER_BYTES = 1 << 20

@@ -80,8 +80,8 @@ class RedisQueueListener:
         beyond = [keys.list_of(queue, step) for step, queue in lists[LISTS_MAX:]]
         self._wakeup = RedisWakeupSubscriber(shared, keys, beyond) if beyond else None
         self._poll = select.epoll()
-        self._wakeup = MemoryWakeup(())
-        self._wake_fd = self._wakeup.fileno()
+        self._pipe = MemoryWakeup(())
+        self._wake_fd = self._pipe.fileno()
         self._poll.register(self._wake_fd, select.EPOLLIN)
         self._by_fd: dict[int, _ListWaiter] = {}
         self._seen_error_epoch = claims.error_epoch
@@ -104,7 +104,7 @@ class RedisQueueListener:
     def wake(self) -> None:
         """Wake the waiting thread without requesting a poll. Thread-safe."""
         with suppress(OSError):
-            self._wakeup.ring()
+            self._pipe.notify()
 
     def wait(self, seconds: float) -> bool:
         """Wait up to `seconds` for a reply or a wakeup, and return whether one arrived."""
@@ -193,7 +193,7 @@ class RedisQueueListener:
         got: list[Delivery] = []
         for fd, _ in self._poll.poll(0):
             if fd == self._wake_fd:
-                self._wakeup.was_notified()
+                self._pipe.drain()
             elif fd not in self._by_fd:
                 self._read_wakeup()
             else:
@@ -312,7 +312,7 @@ class RedisQueueListener:
             self._wakeup.conn.close()
         if not self._poll.closed:
             self._poll.close()
-            self._wakeup.close()
+            self._pipe.close()
 
     def _reset_connections(self) -> None:
         """Drop all connections after a server error, because blocked ones may have died unnoticed."""

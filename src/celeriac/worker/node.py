@@ -48,7 +48,7 @@ from celeriac.worker.narrator import TaskEventPublisher
 from celeriac.worker.once import log_server_error
 from celeriac.worker.pool_notes import log_engine_message
 from celeriac.worker.reception import ControlService
-from celeriac.worker.steering import RevokedTasks, StampsRevoked, SetQueues
+from celeriac.worker.steering import RevokedTasks, SetQueues, StampsRevoked
 from celeriac.worker.stops import Stops
 from celeriac.worker.taker import TakingLink
 from celeriac.worker.threads import Keeper, Mailbox
@@ -96,10 +96,21 @@ class Node:
         self._mailbox = Mailbox()
         line: Callable[..., Link] = Link if isinstance(broker, Pollable) else TakingLink
         self._link = line(
-            self._broker, Committer(self._broker, backend, log_server_error), config.queues, selector, clock, log_server_error
+            self._broker,
+            Committer(self._broker, backend, log_server_error),
+            config.queues,
+            selector,
+            clock,
+            log_server_error,
         )
         self._keeper = Keeper(
-            broker, config.lease_s, lambda: list(self._held), lambda: self._moved_at, self._mailbox, clock, log_server_error
+            broker,
+            config.lease_s,
+            lambda: list(self._held),
+            lambda: self._moved_at,
+            self._mailbox,
+            clock,
+            log_server_error,
         )
         self._keeper.unpark, self._keeper.running = (lambda: revive_known(broker, tasks)), pool.keys_running
         self._reception = reception

@@ -243,7 +243,9 @@ def _fail_after_body(
     else:
         task_log.outcome_failed(ending.fields, error)
         final = FinalState(
-            states.FAILURE, "CeleriacError", (f"the task ran, but processing its outcome raised {format_exception(error)}",)
+            states.FAILURE,
+            "CeleriacError",
+            (f"the task ran, but processing its outcome raised {format_exception(error)}",),
         )
     try:
         return perform(tasks, message, seat, conclude=final)

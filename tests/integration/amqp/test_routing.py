@@ -162,7 +162,9 @@ def ask(commands: CommandHandlers, name: str, **arguments):
     return commands.answer(name, arguments, sight)
 
 
-def test_a_node_is_told_to_take_what_an_exchange_has_for_a_key(commands: CommandHandlers, app: Celeriac, taker: AmqpBroker):
+def test_a_node_is_told_to_take_what_an_exchange_has_for_a_key(
+    commands: CommandHandlers, app: Celeriac, taker: AmqpBroker
+):
     posted: list[object] = []
     commands.post = posted.append
     given = {"queue": "late2", "exchange": "ex2", "exchange_type": "topic", "routing_key": "a.#"}
@@ -176,7 +178,9 @@ def test_a_node_is_told_to_take_what_an_exchange_has_for_a_key(commands: Command
     assert taken(taker, "late2", 1)
 
 
-def test_a_queue_that_is_taken_already_gets_one_more_binding(commands: CommandHandlers, app: Celeriac, taker: AmqpBroker):
+def test_a_queue_that_is_taken_already_gets_one_more_binding(
+    commands: CommandHandlers, app: Celeriac, taker: AmqpBroker
+):
     given = {"queue": "orders", "exchange": "tasks", "exchange_type": "topic", "routing_key": "mail"}
     for _ in range(2):
         assert ask(commands, "add_consumer", **given) == {"ok": "add consumer orders"}

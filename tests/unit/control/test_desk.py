@@ -24,7 +24,7 @@ from celeriac.model.clock import SystemClock
 from celeriac.worker.commands import CommandHandlers
 from celeriac.worker.desk import ControlRequest, ControlResponder, LogThrottle
 from celeriac.worker.sight import take_snapshot
-from celeriac.worker.steering import StampsRevoked, SetQueues
+from celeriac.worker.steering import SetQueues, StampsRevoked
 from celeriac.worker.threads import Ear, Mailbox, cancelled_by
 
 _numbers = itertools.count()
@@ -41,11 +41,15 @@ class Office:
         config = self.app.worker_config(hostname="w1@h")
         self.broker: Any = self.app.sender.broker()
         assert isinstance(self.broker, MemoryBroker)
-        self.commands = CommandHandlers(config, self.app, self.app.load_tasks(), self.broker, self.app.watcher.backend())
+        self.commands = CommandHandlers(
+            config, self.app, self.app.load_tasks(), self.broker, self.app.watcher.backend()
+        )
         self.posted: list[Any] = []
         self.commands.post = self.posted.append
         self.ended = 0
-        self.desk = ControlResponder("w1@h", self.commands, ControlChannel(self.broker, self.app.clock), self.end, time.time)
+        self.desk = ControlResponder(
+            "w1@h", self.commands, ControlChannel(self.broker, self.app.clock), self.end, time.time
+        )
         self.state = EngineState(config.policy, {})
         self.ear = self.broker.subscribe([REPLY_TO])
         self.desk.start()

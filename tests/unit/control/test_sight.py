@@ -16,10 +16,10 @@ from celeriac.worker.sight import (
     SHOWN_MAX,
     NodeSnapshot,
     broker_facts,
-    take_snapshot,
     pool_facts,
     query,
     queue_record,
+    take_snapshot,
     task_info,
     usage,
 )

@@ -11,7 +11,7 @@ from celeriac.core.engine.events import TasksCancelled
 from celeriac.core.engine.state import EngineState
 from celeriac.model.message import Message
 from celeriac.model.policy import EnginePolicy
-from celeriac.worker.steering import IDS_MAX, STAMPS_MAX, RevokedTasks, RevokedStamps, StampsRevoked, stamps_of
+from celeriac.worker.steering import IDS_MAX, STAMPS_MAX, RevokedStamps, RevokedTasks, StampsRevoked, stamps_of
 
 
 def message(**headers: Any) -> Message:
