@@ -49,11 +49,11 @@ def _registry_key(address: AmqpAddress) -> str:
     return f"{address.endpoints[0].user}@{address.store_id}"
 
 
-def _forget_in_child() -> None:
+def _forget_shared_in_child() -> None:
     global _lock
     _lock = threading.Lock()
     _offered.clear()
 
 
 if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_forget_in_child)
+    os.register_at_fork(after_in_child=_forget_shared_in_child)
