@@ -84,11 +84,11 @@ def take_celeriac(url: str, count: int) -> tuple[float, float]:
     """Our codec, behind a plain socket."""
     import socket
 
+    from celeriac.adapters.amqp.codec import methods, replies
+    from celeriac.adapters.amqp.codec.frames import Deliver, FrameParser, Method
+    from celeriac.adapters.amqp.codec.publishing import publish_frames
+    from celeriac.adapters.amqp.messages.tasks import decode_message, encode_message
     from celeriac.model.message import Message
-    from celeriac.wire.amqp import methods, replies
-    from celeriac.wire.amqp.frames import Deliver, FrameParser, Method
-    from celeriac.wire.amqp.publishing import publish_frames
-    from celeriac.wire.amqp_messages import decode_message, encode_message
 
     place = urlsplit(url)
     sock = socket.create_connection((place.hostname, place.port or 5672))

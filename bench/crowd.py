@@ -17,9 +17,9 @@ from celeriac import Celeriac
 from celeriac.model.clock import SystemClock
 from celeriac.model.logical_clock import LogicalClock
 from celeriac.worker.config import EventOptions
-from celeriac.worker.emitter import EventEmitter
-from celeriac.worker.link import Committer, Link
-from celeriac.worker.threads import Keeper, Mailbox
+from celeriac.worker.events.emitter import EventEmitter
+from celeriac.worker.node.consumer import Committer, Link
+from celeriac.worker.node.threads import Keeper, Mailbox
 
 QUEUES = ("celery",)
 LEASE_S = 6.0

@@ -17,11 +17,11 @@ import time
 from typing import Any
 from urllib.parse import unquote, urlsplit
 
-from celeriac.wire.amqp import methods
-from celeriac.wire.amqp.fields import encode_table
-from celeriac.wire.amqp.frames import Deliver, FrameParser, Method, PublisherConfirm
-from celeriac.wire.amqp.properties import Properties, encode_properties
-from celeriac.wire.amqp.publishing import publish_frames
+from celeriac.adapters.amqp.codec import methods
+from celeriac.adapters.amqp.codec.fields import encode_table
+from celeriac.adapters.amqp.codec.frames import Deliver, FrameParser, Method, PublisherConfirm
+from celeriac.adapters.amqp.codec.properties import Properties, encode_properties
+from celeriac.adapters.amqp.codec.publishing import publish_frames
 
 _FRAME_MAX = 131_072
 _BODY = b'[[], {}, {"callbacks": null, "errbacks": null, "chain": null, "chord": null}]'

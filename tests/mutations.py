@@ -12,7 +12,7 @@ from hypothesis import HealthCheck, Phase, given, settings
 from hypothesis import strategies as st
 
 from celeriac.wire.envelope import decode_envelope
-from celeriac.wire.fields import UNREADABLE
+from celeriac.wire.headers import UNREADABLE
 
 T = TypeVar("T")
 

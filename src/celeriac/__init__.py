@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
+from celeriac._state import current_app, current_task
 from celeriac.app import Celeriac, Celery
+from celeriac.app.decorators import shared_task
+from celeriac.app.report import bugreport
+from celeriac.app.task import CoroutineTask, Task
 from celeriac.canvas import Signature, chain, chord, chunks, group, maybe_signature, signature, subtask, xmap, xstarmap
-from celeriac.current import current_app, current_task
 from celeriac.model.entities import Binding, Broadcast, Exchange, Queue
 from celeriac.model.ids import new_id as uuid
-from celeriac.reporting import bugreport
 from celeriac.result import AsyncResult, EagerResult, GroupResult, ResultSet
-from celeriac.shared import shared_task
-from celeriac.task import CoroutineTask, Task
 
 __version__ = "0.1.0"
 

@@ -7,7 +7,7 @@ from typing import Any
 
 from celeriac.model.errors import ImproperlyConfigured, SecurityError
 from celeriac.settings import Settings
-from celeriac.wire.registry import add, disable_insecure_serializers
+from celeriac.wire.serialization.registry import add, disable_insecure_serializers
 
 _NEEDED = "app.setup_security() needs {0}: set security_key, security_certificate and security_cert_store, or pass {1}"
 
@@ -60,7 +60,7 @@ class SignsMessages:
             raise ImproperlyConfigured(_NEEDED.format(missing[0], "key=, cert= and store="))
         password = key_password or conf["security_key_password"]
         allowed = frozenset(allowed_serializers or ())
-        from celeriac.wire import signing
+        from celeriac.wire.serialization import signing
 
         own_key = signing.read_key(*_read(given, "security_key"), _as_bytes(password))
         own = signing.read_certificate(*_read(given, "security_certificate"))

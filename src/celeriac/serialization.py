@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from celeriac.wire.extended_json import register_type
-from celeriac.wire.registry import (
+from celeriac.wire.serialization.json import register_type
+from celeriac.wire.serialization.registry import (
     disable_insecure_serializers,
     enable_insecure_serializers,
     register,

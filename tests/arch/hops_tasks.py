@@ -17,7 +17,7 @@ from typing import Any
 from celeriac import Celeriac
 
 PACKAGE = f"{os.sep}celeriac{os.sep}"
-BROKERS = f"{os.sep}celeriac{os.sep}brokers{os.sep}"
+BROKERS = f"{os.sep}celeriac{os.sep}adapters{os.sep}"
 
 app = Celeriac("hops", broker=os.environ.get("HOPS_STORE", "memory://hops"))
 
@@ -64,7 +64,11 @@ class Recorder:
             return
         elif event == "call":
             self._write("call", frame)
-        elif BROKERS in code.co_filename and code.co_name in {"take", "settle"}:
+        elif (
+            BROKERS in code.co_filename
+            and code.co_filename.endswith("broker.py")
+            and code.co_name in {"take", "settle"}
+        ):
             # Only the outermost return matters: the caller of the port has the answer now.
             if len(getattr(arg, "deliveries", arg or ())) > 0:
                 self._write("taken", frame)

@@ -1,4 +1,4 @@
-"""The source of the package as data: modules, rooms, imports, definitions. Parsed once, read by every test here."""
+"""The source of the package as data: modules, imports, definitions. Parsed once, read by every test here."""
 
 from __future__ import annotations
 
@@ -11,25 +11,8 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[2]
 PACKAGE = ROOT / "src" / "celeriac"
 
-ROOMS = frozenset(
-    {
-        "model",
-        "core",
-        "wire",
-        "stores",
-        "brokers",
-        "backends",
-        "pools",
-        "worker",
-        "control",
-        "events",
-        "cli",
-        "console",
-        "contrib",
-        "testing",
-    }
-)
-"""Folders with import rules. Whatever else lies in the package is the front."""
+PUBLIC_MODULES = frozenset({"backends", "compression", "exceptions", "security", "serialization", "states"})
+"""Modules with Celery's names, for users to import. With ``celeriac`` itself they form the layer ``public``."""
 
 
 @dataclass(frozen=True)
@@ -52,13 +35,11 @@ class Module:
     lines: int
 
     @property
-    def room(self) -> str:
-        """The folder with import rules it lies in, or `front`."""
-        parts = self.name.split(".")
-        if len(parts) > 1 and parts[1] in ROOMS:
-            return parts[1]
-        # `python -m celeriac` is the command line.
-        return "cli" if parts[-1] == "__main__" else "front"
+    def package(self) -> str:
+        """The top-level package that the import rules put it in."""
+        package = package_of(self.name)
+        assert package is not None
+        return package
 
     @property
     def where(self) -> str:
@@ -82,8 +63,10 @@ class Definition:
 
     @property
     def lines(self) -> int:
-        """From `def` to the last line of the body."""
-        return (self.node.end_lineno or self.node.lineno) - self.node.lineno + 1
+        """From `def` to the last line of the body, without the docstring."""
+        first = self.node.body[0]
+        docstring = (first.end_lineno or first.lineno) - first.lineno + 1 if ast.get_docstring(self.node) else 0
+        return (self.node.end_lineno or self.node.lineno) - self.node.lineno + 1 - docstring
 
     @property
     def is_public(self) -> bool:
@@ -207,9 +190,11 @@ def _import_from(module: Module, node: ast.ImportFrom, for_types_only: bool) -> 
         yield Import(base, node.lineno, for_types_only, tuple(plain))
 
 
-def room_of(target: str) -> str | None:
-    """The room of an imported name of ours, or None for a foreign one."""
-    parts = target.split(".")
-    if parts[0] != "celeriac":
+def package_of(name: str) -> str | None:
+    """Return the top-level package of one of our modules, or None for a third-party module."""
+    root, top, *_ = [*name.split("."), ""]
+    if root != "celeriac":
         return None
-    return parts[1] if len(parts) > 1 and parts[1] in ROOMS else "front"
+    if not top or top in PUBLIC_MODULES:
+        return "public"
+    return "cli" if top == "__main__" else top

@@ -3,23 +3,24 @@
 from __future__ import annotations
 
 import ast
+import re
 from collections.abc import Mapping
-from pathlib import Path
 
 from arch import ratchet
-from arch.source import Definition, all_definitions, modules, parameters
+from arch.source import PACKAGE, ROOT, Definition, all_definitions, modules, parameters
 
 MODULE_LINES_MAX = 600
+ROOT_MODULES_MAX = 12
 FUNCTION_LINES_MAX = 60
 PARAMETERS_MAX = 7
 
 NO_MODULE_NAMES = {"utils", "util", "helpers", "helper", "manager", "managers", "common", "misc"}
 """Names that say nothing."""
 
-CELERY_NAMED_MODULES = {"celeriac.utils", "celeriac.utils.log"}
+CELERY_NAMED_MODULES = {"celeriac.utils", "celeriac.utils.graph", "celeriac.utils.log"}
 """Public modules that bear Celery's names because user code imports them."""
 
-CELERY_NAMED_ROOMS = {"front", "contrib"}
+CELERY_NAMED_PACKAGES = {"public", "app", "canvas", "result", "client", "settings", "contrib"}
 """Where signatures are Celery's."""
 
 Functions = (ast.FunctionDef, ast.AsyncFunctionDef)
@@ -56,16 +57,16 @@ def test_a_function_has_at_most_60_lines():
 
 def _is_command(definition: Definition) -> bool:
     """A command of the command line: its parameters are the options people type."""
-    return definition.module.room in {"cli", "console"} and any(
+    return definition.module.package in {"cli", "console"} and any(
         name.split(".")[-1] in {"command", "group"} for name in definition.decorators
     )
 
 
-def test_a_function_has_at_most_7_parameters_outside_the_celery_named_front():
+def test_a_function_has_at_most_7_parameters_outside_the_api_with_celerys_signatures():
     measured = {
         d.key: len(parameters(d.node))
         for d in all_definitions()
-        if isinstance(d.node, Functions) and d.module.room not in CELERY_NAMED_ROOMS and not _is_command(d)
+        if isinstance(d.node, Functions) and d.module.package not in CELERY_NAMED_PACKAGES and not _is_command(d)
     }
     assert not _over(measured, PARAMETERS_MAX, ratchet.PARAMETERS)
 
@@ -83,12 +84,16 @@ def test_every_module_has_a_docstring():
     assert not [module.where for module in modules() if not ast.get_docstring(module.tree)]
 
 
-def test_the_map_names_every_file_of_a_technology():
-    page = (Path(__file__).parents[2] / "ARCHITECTURE.md").read_text(encoding="utf-8")
-    files = [module.name.rpartition(".")[2] for module in modules() if module.room == "stores"]
-    assert not [
-        name for name in files if name.startswith(("sqlite", "redis_", "amqp_", "rpc_")) and f"`{name}`" not in page
-    ]
+def test_the_package_root_has_at_most_12_modules():
+    assert len([module for module in modules() if module.path.parent == PACKAGE]) <= ROOT_MODULES_MAX
+
+
+def test_the_architecture_page_names_every_package_and_only_files_that_exist():
+    page = (ROOT / "ARCHITECTURE.md").read_text(encoding="utf-8")
+    packages = [path.parent.name for path in PACKAGE.glob("*/__init__.py")]
+    assert not [name for name in packages if f"`{name}/`" not in page]
+    paths = re.findall(r"`([\w/]+/[\w/]*(?:\.\w+)?)`", page)
+    assert not [path for path in paths if not (PACKAGE / path).exists() and not (ROOT / path).exists()]
 
 
 def test_everything_public_has_a_docstring():
@@ -97,7 +102,7 @@ def test_everything_public_has_a_docstring():
         if not definition.is_public or definition.is_nested:
             continue
         # In a shipped suite, the name of a test or of a rule is its sentence.
-        if definition.module.room == "testing" and (
+        if definition.module.package == "testing" and (
             definition.name.split(".")[-1].startswith("test_") or "rule" in definition.decorators
         ):
             continue

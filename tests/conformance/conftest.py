@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from celeriac.testing.store_bench import StoreTestBase
+from celeriac.testing.base import StoreTestBase
 
 HERE = Path(__file__).parent
 

@@ -8,10 +8,10 @@ import time
 
 from msgspec.structs import replace
 
-from celeriac.backends.memory import MemoryBackend
-from celeriac.backends.sqlite import SqliteBackend
-from celeriac.brokers.memory import MemoryBroker
-from celeriac.brokers.sqlite import SqliteBroker
+from celeriac.adapters.memory.backend import MemoryBackend
+from celeriac.adapters.memory.broker import MemoryBroker
+from celeriac.adapters.sqlite.backend import SqliteBackend
+from celeriac.adapters.sqlite.broker import SqliteBroker
 from celeriac.model.message import Receipt, Release, Settled, Settlement
 from celeriac.worker.process import anonymous_file
 

@@ -6,12 +6,12 @@ import time
 
 from msgspec.structs import replace
 
-from celeriac.backends.memory import MemoryBackend
-from celeriac.backends.sqlite import SqliteBackend
+from celeriac.adapters.memory.backend import MemoryBackend
+from celeriac.adapters.memory.results import MemoryWatch
+from celeriac.adapters.sqlite.backend import SqliteBackend
 from celeriac.model.errors import BackendRejected, CeleriacError
 from celeriac.model.ids import random_id
 from celeriac.model.states import SUCCESS
-from celeriac.stores.memory_results import MemoryWatch
 from conformance.mutants import caught_by
 
 

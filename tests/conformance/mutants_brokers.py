@@ -7,7 +7,7 @@ from types import MappingProxyType
 
 from msgspec.structs import replace
 
-from celeriac.brokers.sqlite import SqliteBroker
+from celeriac.adapters.sqlite.broker import SqliteBroker
 from celeriac.model.errors import BrokerRejected, CeleriacError
 from celeriac.model.message import Ack, Bury, Depth, Receipt, Release, Settled, Settlement
 from conformance.mutants import Broker, caught_by

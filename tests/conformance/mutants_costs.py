@@ -2,10 +2,10 @@
 
 import time
 
-from celeriac.backends.memory import MemoryBackend
-from celeriac.backends.sqlite import SqliteBackend
-from celeriac.brokers.memory import MemoryBroker
-from celeriac.brokers.sqlite import SqliteBroker
+from celeriac.adapters.memory.backend import MemoryBackend
+from celeriac.adapters.memory.broker import MemoryBroker
+from celeriac.adapters.sqlite.backend import SqliteBackend
+from celeriac.adapters.sqlite.broker import SqliteBroker
 from celeriac.model.message import Release, Settled
 from conformance.mutants import Bus, SqliteBus, caught_by
 from conformance.mutants_kv import Kv, SqliteKv

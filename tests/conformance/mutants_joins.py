@@ -4,9 +4,9 @@ import time
 
 from msgspec.structs import replace
 
-from celeriac.backends.memory import MemoryBackend
-from celeriac.backends.sqlite import SqliteBackend
-from celeriac.model.joining import Whole
+from celeriac.adapters.memory.backend import MemoryBackend
+from celeriac.adapters.sqlite.backend import SqliteBackend
+from celeriac.model.chords import Whole
 from conformance.mutants import caught_by
 
 

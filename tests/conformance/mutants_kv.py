@@ -3,9 +3,9 @@
 import threading
 import time
 
-from celeriac.backends.memory import MemoryBackend
-from celeriac.backends.sqlite import SqliteBackend
-from celeriac.stores import sqlite_kv
+from celeriac.adapters.memory.backend import MemoryBackend
+from celeriac.adapters.sqlite import kv
+from celeriac.adapters.sqlite.backend import SqliteBackend
 from conformance.mutants import caught_by
 
 
@@ -141,7 +141,7 @@ class ScansByPattern(SqliteKv):
 @caught_by("test_a_scan_of_thousands_sees_all_that_stays_whatever_comes_and_goes")
 class ScansTheFirstPieceOnly(SqliteKv):
     def scan(self, prefix):
-        return iter(self._store.main.read(sqlite_kv.scan_after, prefix, None))
+        return iter(self._store.main.read(kv.scan_after, prefix, None))
 
 
 @caught_by("test_a_scan_of_thousands_sees_all_that_stays_whatever_comes_and_goes")

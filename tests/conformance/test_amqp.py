@@ -2,7 +2,7 @@
 
 import pytest
 
-from celeriac.brokers.amqp import AmqpBroker
+from celeriac.adapters.amqp.broker import AmqpBroker
 from celeriac.testing.broker_suite import BrokerSuite
 from conformance.probes import AmqpBrokerProbe
 from conformance.rabbit import OnRabbit

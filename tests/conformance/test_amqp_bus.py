@@ -3,8 +3,8 @@ from pathlib import Path
 
 import pytest
 
-from celeriac.brokers.amqp import AmqpBroker
-from celeriac.stores.amqp_link import SharedAmqpConnection
+from celeriac.adapters.amqp.broker import AmqpBroker
+from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
 from celeriac.testing.bus_suite import BusSuite
 from servers.vhosts import vhosts_of
 

@@ -2,12 +2,12 @@
 
 import pytest
 
-from celeriac.brokers.amqp import AmqpBroker
-from celeriac.testing.broker_claims import BrokerFactTests
-from celeriac.testing.broker_deaths import BrokerCrashTests
-from celeriac.testing.broker_delivering import BrokerDeliveryTests
-from celeriac.testing.broker_settling import BrokerSettlementTests
-from celeriac.testing.broker_tools import BrokerAdminTests
+from celeriac.adapters.amqp.broker import AmqpBroker
+from celeriac.testing.broker.admin import BrokerAdminTests
+from celeriac.testing.broker.crashes import BrokerCrashTests
+from celeriac.testing.broker.delivery import BrokerDeliveryTests
+from celeriac.testing.broker.facts import BrokerFactTests
+from celeriac.testing.broker.settlement import BrokerSettlementTests
 from conformance.rabbit import OnRabbit
 
 pytestmark = pytest.mark.filterwarnings("ignore:queue .* has no priorities")

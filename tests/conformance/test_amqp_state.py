@@ -5,9 +5,9 @@ from hashlib import sha256
 
 import pytest
 
-from celeriac.backends.sqlite import SqliteBackend
-from celeriac.brokers.amqp import AmqpBroker
-from celeriac.testing.broker_tools import BrokerAdminTests
+from celeriac.adapters.amqp.broker import AmqpBroker
+from celeriac.adapters.sqlite.backend import SqliteBackend
+from celeriac.testing.broker.admin import BrokerAdminTests
 from conformance.rabbit import OnRabbit
 
 pytestmark = pytest.mark.filterwarnings("ignore:queue .* has no priorities")

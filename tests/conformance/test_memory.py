@@ -1,7 +1,7 @@
 from pathlib import Path
 
-from celeriac.backends.memory import MemoryBackend
-from celeriac.brokers.memory import MemoryBroker
+from celeriac.adapters.memory.backend import MemoryBackend
+from celeriac.adapters.memory.broker import MemoryBroker
 from celeriac.testing.backend_suite import BackendSuite
 from celeriac.testing.broker_suite import BrokerSuite
 from celeriac.testing.bus_suite import BusSuite

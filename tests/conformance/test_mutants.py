@@ -4,10 +4,10 @@ import os
 
 import pytest
 
-from celeriac.backends.memory import MemoryBackend
-from celeriac.backends.sqlite import SqliteBackend
-from celeriac.brokers.memory import MemoryBroker
-from celeriac.brokers.sqlite import SqliteBroker
+from celeriac.adapters.memory.backend import MemoryBackend
+from celeriac.adapters.memory.broker import MemoryBroker
+from celeriac.adapters.sqlite.backend import SqliteBackend
+from celeriac.adapters.sqlite.broker import SqliteBroker
 from celeriac.testing.backend_suite import BackendSuite
 from celeriac.testing.broker_suite import BrokerSuite
 from celeriac.testing.bus_suite import BusSuite

@@ -3,8 +3,8 @@ from pathlib import Path
 
 import pytest
 
-from celeriac.backends.redis import RedisBackend
-from celeriac.brokers.redis import RedisBroker
+from celeriac.adapters.redis.backend import RedisBackend
+from celeriac.adapters.redis.broker import RedisBroker
 from celeriac.testing.broker_suite import BrokerSuite
 from conformance.probes import RedisBrokerProbe
 

@@ -3,8 +3,8 @@ from pathlib import Path
 
 import pytest
 
-from celeriac.brokers.redis import RedisBroker
-from celeriac.stores.redis_link import RedisConnection
+from celeriac.adapters.redis.broker import RedisBroker
+from celeriac.adapters.redis.client.connection import RedisConnection
 from celeriac.testing.bus_suite import BusSuite
 
 

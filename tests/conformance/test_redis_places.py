@@ -12,20 +12,20 @@ from urllib.parse import quote
 
 import pytest
 
-from celeriac.backends.redis import RedisBackend
-from celeriac.brokers.redis import RedisBroker
+from celeriac.adapters.redis.backend import RedisBackend
+from celeriac.adapters.redis.broker import RedisBroker
 from celeriac.model.message import Bury, Message, Settlement
-from celeriac.testing.backend_keeping import BackendStorageTests as BackendKeeping
-from celeriac.testing.backend_standing import BackendWatchTests
+from celeriac.testing.backend.storage import BackendStorageTests as BackendKeeping
+from celeriac.testing.backend.waiting import BackendWaitTests
+from celeriac.testing.backend.watch import BackendWatchTests
 from celeriac.testing.backend_suite import BackendSuite
-from celeriac.testing.backend_waiting import BackendWaitTests
-from celeriac.testing.broker_bench import record
-from celeriac.testing.broker_deaths import BrokerCrashTests
+from celeriac.testing.broker.base import record
+from celeriac.testing.broker.crashes import BrokerCrashTests
 from celeriac.testing.broker_suite import BrokerContractTests, BrokerSuite
-from celeriac.testing.bus_hearing import BusDeliveryTests
+from celeriac.testing.bus.delivery import BusDeliveryTests
 from celeriac.testing.bus_suite import BusSuite
-from celeriac.testing.kv_atomic import KvAtomicTests
-from celeriac.testing.kv_keeping import KvStorageTests as KvKeeping
+from celeriac.testing.kv.atomic import KvAtomicTests
+from celeriac.testing.kv.storage import KvStorageTests as KvKeeping
 from celeriac.testing.kv_suite import KvSuite
 from conformance.probes import RedisBrokerProbe, RedisResultsProbe
 from conformance.test_redis_bus import LinksProbe

@@ -3,7 +3,7 @@ from pathlib import Path
 
 import pytest
 
-from celeriac.backends.redis import RedisBackend
+from celeriac.adapters.redis.backend import RedisBackend
 from celeriac.testing.backend_suite import BackendSuite
 from celeriac.testing.joins_suite import JoinsSuite
 from celeriac.testing.kv_suite import KvSuite

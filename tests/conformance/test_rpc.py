@@ -3,10 +3,10 @@ from pathlib import Path
 
 import pytest
 
-from celeriac.backends.rpc import RpcBackend
-from celeriac.stores.amqp_link import SharedAmqpConnection
-from celeriac.stores.amqp_publisher import AmqpPublisher
-from celeriac.stores.rpc_ear import RpcResultListener
+from celeriac.adapters.amqp.client.publisher import AmqpPublisher
+from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
+from celeriac.adapters.amqp.rpc.backend import RpcBackend
+from celeriac.adapters.amqp.rpc.listener import RpcResultListener
 from celeriac.testing.backend_suite import BackendSuite
 from servers.vhosts import vhosts_of
 

@@ -62,7 +62,7 @@ def test_without_pytest_a_suite_names_the_extra_to_install(name):
 def test_without_hypothesis_the_model_test_fails_and_names_the_extra_and_others_pass():
     done = run(
         """
-from celeriac.backends.memory import MemoryBackend
+from celeriac.adapters.memory.backend import MemoryBackend
 from celeriac.testing.backend_suite import BackendSuite
 from celeriac.testing.faults import run_test
 

@@ -1,7 +1,7 @@
 from pathlib import Path
 
-from celeriac.backends.sqlite import SqliteBackend
-from celeriac.brokers.sqlite import SqliteBroker
+from celeriac.adapters.sqlite.backend import SqliteBackend
+from celeriac.adapters.sqlite.broker import SqliteBroker
 from celeriac.testing.backend_suite import BackendSuite
 from celeriac.testing.broker_suite import BrokerSuite
 from celeriac.testing.bus_suite import BusSuite

@@ -196,7 +196,7 @@ def test_a_scheme_whose_driver_is_an_extra_names_the_extra(tmp_path: Path):
     source = Path(celeriac.__file__).parents[1]
     found = run(
         f"import sys; sys.path.insert(0, {str(info.parent)!r}); sys.path.insert(1, {str(source)!r})\n"
-        "from celeriac.catalogue import open_broker_class\n"
+        "from celeriac.adapters.registry import open_broker_class\n"
         "try:\n    open_broker_class('mongodb://x', {})\nexcept Exception as exc:\n    print(exc)\n",
         tmp_path,
     )

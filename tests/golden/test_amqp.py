@@ -8,20 +8,20 @@ import json
 import pytest
 from msgspec.structs import replace
 
+from celeriac.adapters.amqp.codec import methods
+from celeriac.adapters.amqp.codec.fields import decode_table, encode_table
+from celeriac.adapters.amqp.codec.frames import FRAME_MAX_DEFAULT, Deliver, FrameParser, GetOk, Method, PublisherConfirm
+from celeriac.adapters.amqp.codec.properties import decode_properties, encode_properties
+from celeriac.adapters.amqp.codec.publishing import publish_frames
+from celeriac.adapters.amqp.codec.replies import read_method
+from celeriac.adapters.amqp.messages.broadcast import decode_broadcast, encode_broadcast
+from celeriac.adapters.amqp.messages.marks import EXTRA_HEADER, NO_MARKS, DeliveryMarks
+from celeriac.adapters.amqp.messages.reading import decode_message_fast
+from celeriac.adapters.amqp.messages.tasks import copy_properties, decode_message, encode_message
+from celeriac.adapters.amqp.messages.writing import encode_properties_fast
 from celeriac.wire import protocol2
-from celeriac.wire.amqp import methods
-from celeriac.wire.amqp.fields import decode_table, encode_table
-from celeriac.wire.amqp.frames import FRAME_MAX_DEFAULT, Deliver, FrameParser, GetOk, Method, PublisherConfirm
-from celeriac.wire.amqp.properties import decode_properties, encode_properties
-from celeriac.wire.amqp.publishing import publish_frames
-from celeriac.wire.amqp.replies import read_method
-from celeriac.wire.amqp_letters import decode_broadcast, encode_broadcast
-from celeriac.wire.amqp_marks import EXTRA_HEADER, NO_MARKS, DeliveryMarks
-from celeriac.wire.amqp_messages import copy_properties, decode_message, encode_message
-from celeriac.wire.amqp_reading import decode_message_fast
-from celeriac.wire.amqp_writing import encode_properties_fast
-from celeriac.wire.fields import UNREADABLE
-from celeriac.wire.letters import decode_broadcast_envelope
+from celeriac.wire.broadcast import decode_broadcast_envelope
+from celeriac.wire.headers import UNREADABLE
 from golden import vector
 
 ACCEPT = frozenset({"json", "yaml", "msgpack", "pickle"})

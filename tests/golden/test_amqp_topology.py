@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from celeriac.model.entities import Entities, Exchange, Queue
-from celeriac.stores.amqp_delays import (
+from celeriac.adapters.amqp.declare import BindExchange, BindQueue, DeclareExchange, DeclareQueue, queue_steps
+from celeriac.adapters.amqp.delays import (
     DELAY_S_MAX,
     delay_key,
     delay_steps,
@@ -14,7 +14,7 @@ from celeriac.stores.amqp_delays import (
     own_steps,
     shared_steps,
 )
-from celeriac.stores.amqp_steps import BindExchange, BindQueue, DeclareExchange, DeclareQueue, queue_steps
+from celeriac.model.entities import Entities, Exchange, Queue
 from golden.vector import load
 
 

@@ -9,9 +9,9 @@ import pytest
 
 from celeriac.model.iso import parse_iso
 from celeriac.wire import protocol2
+from celeriac.wire.broadcast import decode_broadcast_envelope, encode_broadcast_envelope
 from celeriac.wire.envelope import MARK, decode_envelope, encode_envelope, priority_step
-from celeriac.wire.letters import decode_broadcast_envelope, encode_broadcast_envelope
-from celeriac.wire.times import aware
+from celeriac.wire.headers import aware
 from golden import vector
 
 ACCEPT = frozenset({"json", "yaml", "msgpack", "pickle"})

@@ -10,9 +10,9 @@ from celeriac.model.call import Call
 from celeriac.model.errors import ContentDisallowed
 from celeriac.model.iso import parse_iso
 from celeriac.wire import protocol1, protocol2
-from celeriac.wire.extended_json import encode_text
+from celeriac.wire.headers import aware
 from celeriac.wire.saferepr import saferepr
-from celeriac.wire.times import aware
+from celeriac.wire.serialization.json import encode_text
 from golden import vector
 
 ACCEPT = frozenset({"json", "yaml", "msgpack", "pickle"})

@@ -11,8 +11,8 @@ from celeriac.model.iso import parse_iso
 from celeriac.model.message import Record
 from celeriac.model.states import EXCEPTION_STATES, SUCCESS
 from celeriac.wire import records
-from celeriac.wire.extended_json import encode_text
-from celeriac.wire.times import aware
+from celeriac.wire.headers import aware
+from celeriac.wire.serialization.json import encode_text
 from golden import vector
 
 ACCEPT = frozenset({"json", "yaml", "msgpack", "pickle"})

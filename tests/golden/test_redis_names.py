@@ -6,10 +6,10 @@ import ast
 
 import pytest
 
-from celeriac.stores.redis_address import RedisAddress
-from celeriac.stores.redis_bus import RedisBus
-from celeriac.stores.redis_keys import RedisKeys
-from celeriac.stores.redis_line import SharedRedisConnection
+from celeriac.adapters.redis.bus import RedisBus
+from celeriac.adapters.redis.client.shared import SharedRedisConnection
+from celeriac.adapters.redis.client.url import RedisAddress
+from celeriac.adapters.redis.keys import RedisKeys
 from celeriac.wire.bindings import encode_binding
 from golden import vector
 

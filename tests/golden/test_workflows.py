@@ -12,8 +12,8 @@ from celeriac.canvas import chain, chord, group, signature
 from celeriac.model.context import RunEnvironment
 from celeriac.model.message import Ack, Settlement
 from celeriac.wire.signatures import mapping_of, node_of
-from celeriac.worker.env import Env, Seat
-from celeriac.worker.perform import perform
+from celeriac.worker.child.env import Env, Seat
+from celeriac.worker.child.execute import perform
 from golden import vector
 
 _numbers = itertools.count()

@@ -9,11 +9,11 @@ from typing import Any
 
 from msgspec import structs
 
+from celeriac.adapters.sqlite import settle as sqlite_settle
+from celeriac.adapters.sqlite.leases import SqliteLeaseOwner
+from celeriac.adapters.sqlite.store import SqliteStore
+from celeriac.adapters.sqlite.sweep import SqliteSweeper
 from celeriac.model.message import Ack, Claim, Receipt, Record, Settled, Settlement
-from celeriac.stores import sqlite_settle
-from celeriac.stores.sqlite import SqliteStore
-from celeriac.stores.sqlite_nodes import SqliteLeaseOwner
-from celeriac.stores.sqlite_sweep import SqliteSweeper
 
 _EACH = 10
 """So many tasks there are for one that meets the fault. Which ones does not depend on how long a process lives."""
@@ -71,7 +71,7 @@ def sweeps_nothing() -> None:
 
 def forgets_results_on_redis() -> None:
     """Acknowledges a task without its result."""
-    from celeriac.stores.redis_broker import RedisQueues
+    from celeriac.adapters.redis.broker import RedisQueues
 
     whole = RedisQueues.settle
 
@@ -83,7 +83,7 @@ def forgets_results_on_redis() -> None:
 
 def stores_before_it_acknowledges_on_redis() -> None:
     """Stores results in one step and acknowledges in the next."""
-    from celeriac.stores.redis_broker import RedisQueues
+    from celeriac.adapters.redis.broker import RedisQueues
 
     whole = RedisQueues.settle
 
@@ -99,7 +99,7 @@ def stores_before_it_acknowledges_on_redis() -> None:
 
 def forgets_results_on_rabbitmq() -> None:
     """Acknowledges a task without its result."""
-    from celeriac.backends.rpc import RpcBackend
+    from celeriac.adapters.amqp.rpc.backend import RpcBackend
 
     whole = RpcBackend.write
 

@@ -223,8 +223,8 @@ def test_asking_loads_neither_rich_nor_what_runs_tasks(folder: Path, node: Node)
         "import sys\n"
         "from celeriac.cli import main\n"
         "code = main(['-A', 'proj', 'inspect', 'ping'])\n"
-        "unwanted = {'rich', 'celeriac.cli.show', 'celeriac.cli.worker', 'celeriac.worker.node', 'celeriac.worker.main',\n"
-        "            'celeriac.core.engine.step', 'celeriac.worker.perform', 'multiprocessing'} & set(sys.modules)\n"
+        "unwanted = {'rich', 'celeriac.cli.show', 'celeriac.cli.worker', 'celeriac.worker.node.loop', 'celeriac.worker.supervisor',\n"
+        "            'celeriac.core.engine.step', 'celeriac.worker.child.execute', 'multiprocessing'} & set(sys.modules)\n"
         "sys.exit(f'loaded: {unwanted}' if unwanted else code)\n"
     )
     done = subprocess.run(

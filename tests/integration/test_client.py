@@ -17,8 +17,8 @@ from celeriac import Celeriac
 from celeriac.exceptions import BrokerMisconfigured, OperationalError
 from celeriac.model.context import RunEnvironment
 from celeriac.model.message import Settlement
-from celeriac.worker.env import Env, Seat
-from celeriac.worker.perform import perform
+from celeriac.worker.child.env import Env, Seat
+from celeriac.worker.child.execute import perform
 from waiting import limit_s
 
 SOURCE = str(Path(__file__).resolve().parents[2] / "src")

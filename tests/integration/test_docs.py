@@ -161,7 +161,7 @@ def _headings(path: Path) -> set[str]:
 
 
 def _settings_table() -> str:
-    from celeriac.settings_table import SETTINGS
+    from celeriac.settings.defaults import SETTINGS
 
     lines = ["| Setting | Default | Meaning |", "|---|---|---|"]
     for row in sorted(SETTINGS.values(), key=lambda row: row.name):

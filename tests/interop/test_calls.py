@@ -12,8 +12,6 @@ from waiting import limit_s
 
 LIBRARIES = {"zstd": "compression.zstd" if sys.version_info >= (3, 14) else "backports.zstd", "brotli": "brotli"}
 
-pytestmark = [pytest.mark.slow]
-
 
 def test_a_task_is_run_and_its_result_read(client: Client) -> None:
     assert client.call("add", 2, 3) == 5

@@ -11,7 +11,7 @@ import pytest
 from interop.stage import OURS, REDIS, RPC, SCALE, THEIRS, Client, Stage, app_of, eventually, package_of
 from interop.worlds import on
 
-pytestmark = [pytest.mark.slow, on(REDIS, RPC)]
+pytestmark = [on(REDIS, RPC)]
 
 WAYS = [(OURS, THEIRS), (THEIRS, OURS), (OURS, OURS), (THEIRS, THEIRS)]
 both_ways = pytest.mark.parametrize(("asker", "node"), WAYS, ids=str)

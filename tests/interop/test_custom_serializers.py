@@ -9,8 +9,6 @@ import pytest
 from interop.stage import OURS, REDIS, RPC, THEIRS, Stage
 from interop.worlds import World, on
 
-pytestmark = pytest.mark.slow
-
 
 @on(REDIS, in_full=RPC)
 @pytest.mark.parametrize("serializer", ["tagged", pytest.param("wrapped", marks=pytest.mark.proof)])

@@ -10,7 +10,7 @@ import pytest
 from interop.stage import BOTH, OURS, REDIS, RPC, SCALE, THEIRS, Client, Stage, eventually
 from interop.worlds import on
 
-pytestmark = [pytest.mark.slow, on(REDIS, RPC)]
+pytestmark = [on(REDIS, RPC)]
 
 
 def ending(client: Client, task: str, *args: Any, **options: Any) -> Any:

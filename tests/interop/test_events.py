@@ -12,7 +12,7 @@ import pytest
 from interop.stage import OURS, PROGRAMS, REDIS, RPC, THEIRS, Client, Process, Stage, app_of, eventually, package_of
 from interop.worlds import on
 
-pytestmark = [pytest.mark.slow, on(REDIS, RPC)]
+pytestmark = [on(REDIS, RPC)]
 
 OF_THE_RECEIVER = {"local_received", "latency"}
 

@@ -13,7 +13,7 @@ from interop.stage import BOTH, OURS, REDIS, RPC, SCALE, THEIRS, Client, Place, 
 from interop.worlds import left, on
 from waiting import limit_s
 
-pytestmark = [pytest.mark.slow, pytest.mark.delays, on(REDIS, RPC)]
+pytestmark = [pytest.mark.delays, on(REDIS, RPC)]
 
 TASKS = 2000
 

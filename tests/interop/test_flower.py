@@ -16,7 +16,7 @@ from interop.stage import OURS, REDIS, RPC, SCALE, THEIRS, Process, Stage, event
 from interop.worlds import on
 from servers.process import free_port
 
-pytestmark = [pytest.mark.slow, on(REDIS, RPC)]
+pytestmark = [on(REDIS, RPC)]
 
 
 class Flower(Process):

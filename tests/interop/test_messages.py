@@ -16,7 +16,7 @@ from mutations import examples, mutated, mutated_json
 from servers.redis import RedisServer
 from waiting import limit_s
 
-pytestmark = [pytest.mark.slow, on(REDIS)]
+pytestmark = [on(REDIS)]
 
 
 @pytest.fixture

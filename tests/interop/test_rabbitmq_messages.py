@@ -14,7 +14,7 @@ from interop.worlds import left, on
 from mutations import examples, mutated, mutated_json
 from servers.rabbit import Message, Vhost
 
-pytestmark = [pytest.mark.slow, on(RPC)]
+pytestmark = [on(RPC)]
 
 QUIET = ("--without-gossip", "--without-mingle", "--without-heartbeat")
 """A worker of Celery that starts sooner."""

@@ -15,7 +15,7 @@ from interop.worlds import ALONE, World, left, on
 from servers.rabbit import Vhost
 from waiting import limit_s
 
-pytestmark = [pytest.mark.slow, pytest.mark.delays, on(RPC)]
+pytestmark = [pytest.mark.delays, on(RPC)]
 
 WAYS = [(OURS, THEIRS), (THEIRS, OURS), (OURS, OURS)]
 all_ways = pytest.mark.parametrize(("sender", "runner"), WAYS, ids=str)

@@ -10,7 +10,7 @@ import pytest
 from interop.stage import OURS, REDIS, THEIRS, Stage, eventually
 from interop.worlds import on
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(180), on(REDIS)]
+pytestmark = [pytest.mark.timeout(180), on(REDIS)]
 
 ROUTED = [
     {"name": "europe", "exchange": ["regions", "topic"], "routing_key": "eu.#"},

@@ -7,8 +7,8 @@ import re
 import subprocess
 from typing import Any
 
-from celeriac.settings_review import DIFFERENCES
-from celeriac.settings_table import SETTINGS
+from celeriac.settings.defaults import SETTINGS
+from celeriac.settings.upgrade import DIFFERENCES
 from interop.stage import celery_python
 
 SAME_BY_OTHER_WORDS = {

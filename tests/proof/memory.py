@@ -17,7 +17,7 @@ _BACKLOG = 10_000
 _FAILING_EACH = 10
 _SAMPLES = 60
 _LEAK = """
-from celeriac.stores.sqlite import SqliteStore
+from celeriac.adapters.sqlite.store import SqliteStore
 
 kept = []
 whole = SqliteStore.settle

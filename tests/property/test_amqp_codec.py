@@ -10,12 +10,20 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from celeriac.wire.amqp.errors import ProtocolError
-from celeriac.wire.amqp.fields import decode_table, encode_table
-from celeriac.wire.amqp.frames import BasicReturn, Deliver, FrameParser, GetOk, HeartbeatFrame, Method, PublisherConfirm
-from celeriac.wire.amqp.properties import Properties, decode_properties, encode_properties
-from celeriac.wire.amqp.publishing import publish_frames
-from celeriac.wire.amqp.replies import read_method
+from celeriac.adapters.amqp.codec.errors import ProtocolError
+from celeriac.adapters.amqp.codec.fields import decode_table, encode_table
+from celeriac.adapters.amqp.codec.frames import (
+    BasicReturn,
+    Deliver,
+    FrameParser,
+    GetOk,
+    HeartbeatFrame,
+    Method,
+    PublisherConfirm,
+)
+from celeriac.adapters.amqp.codec.properties import Properties, decode_properties, encode_properties
+from celeriac.adapters.amqp.codec.publishing import publish_frames
+from celeriac.adapters.amqp.codec.replies import read_method
 
 FRAME_MAX = 256
 BODIES_MAX = 4096

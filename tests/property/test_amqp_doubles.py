@@ -11,10 +11,7 @@ import pytest
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule, run_state_machine_as_test
 
-from celeriac.backends.memory import MemoryBackend
-from celeriac.model.errors import BackendUnavailable
-from celeriac.model.message import Message
-from celeriac.stores.amqp_doubles import (
+from celeriac.adapters.amqp.dedupe import (
     Deduplicator,
     first_copy,
     follow_copy,
@@ -22,8 +19,11 @@ from celeriac.stores.amqp_doubles import (
     parse_copy_id,
     revived_copy,
 )
-from celeriac.stores.amqp_state import StateStore
-from celeriac.stores.faults import StoreUnavailable
+from celeriac.adapters.base.errors import StoreUnavailable
+from celeriac.adapters.base.state import StateStore
+from celeriac.adapters.memory.backend import MemoryBackend
+from celeriac.model.errors import BackendUnavailable
+from celeriac.model.message import Message
 
 MESSAGE = Message("a", "t", "q", b'{"retries":0}', b"[]")
 _numbers = count()

@@ -8,26 +8,26 @@ from hypothesis import assume, example, given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from celeriac.model.call import Call
-from celeriac.model.errors import BrokerRejected
-from celeriac.wire import protocol1, protocol2
-from celeriac.wire.amqp.fields import decode_table, encode_table
-from celeriac.wire.amqp.frames import Deliver
-from celeriac.wire.amqp.properties import Properties, decode_properties, encode_properties
-from celeriac.wire.amqp_headers import DELIVERY_COUNT
-from celeriac.wire.amqp_letters import decode_broadcast, encode_broadcast
-from celeriac.wire.amqp_marks import NO_MARKS, DeliveryMarks, format_app_id, parse_app_id
-from celeriac.wire.amqp_messages import (
+from celeriac.adapters.amqp.codec.fields import decode_table, encode_table
+from celeriac.adapters.amqp.codec.frames import Deliver
+from celeriac.adapters.amqp.codec.properties import Properties, decode_properties, encode_properties
+from celeriac.adapters.amqp.messages.broadcast import decode_broadcast, encode_broadcast
+from celeriac.adapters.amqp.messages.headers import DELIVERY_COUNT
+from celeriac.adapters.amqp.messages.marks import NO_MARKS, DeliveryMarks, format_app_id, parse_app_id
+from celeriac.adapters.amqp.messages.reading import decode_message_fast
+from celeriac.adapters.amqp.messages.tasks import (
     _decode_message_slow,
     _encode_properties_slow,
     copy_properties,
     decode_message,
     encode_message,
 )
-from celeriac.wire.amqp_reading import decode_message_fast
-from celeriac.wire.amqp_writing import encode_properties_fast
-from celeriac.wire.fields import UNREADABLE
-from celeriac.wire.letters import decode_broadcast_envelope, encode_broadcast_envelope
+from celeriac.adapters.amqp.messages.writing import encode_properties_fast
+from celeriac.model.call import Call
+from celeriac.model.errors import BrokerRejected
+from celeriac.wire import protocol1, protocol2
+from celeriac.wire.broadcast import decode_broadcast_envelope, encode_broadcast_envelope
+from celeriac.wire.headers import UNREADABLE
 from property.test_amqp_codec import outcome_of as read_properties
 from property.test_envelope import messages
 from property.test_wire import SAFE, any_texts, calls, outcome_of, plain, texts

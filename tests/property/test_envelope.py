@@ -14,11 +14,11 @@ from celeriac.model.call import Call
 from celeriac.model.errors import DecodeError
 from celeriac.model.message import Message
 from celeriac.wire import protocol1, protocol2
+from celeriac.wire.broadcast import decode_broadcast_envelope, encode_broadcast_envelope
 from celeriac.wire.envelope import MARK, decode_envelope, encode_envelope, priority_step
 from celeriac.wire.envelope_parts import RESERVED
-from celeriac.wire.fields import UNREADABLE, encode_mapping
-from celeriac.wire.letters import decode_broadcast_envelope, encode_broadcast_envelope
-from celeriac.wire.serializers import JSON
+from celeriac.wire.headers import UNREADABLE, encode_mapping
+from celeriac.wire.serialization.serializers import JSON
 from mutations import mutated_json
 from property.test_wire import SAFE, any_texts, calls, keys, outcome_of, plain, texts, values
 

@@ -14,7 +14,7 @@ from celeriac import Celeriac
 from celeriac.cli import main
 from celeriac.model.errors import ImproperlyConfigured
 from celeriac.model.urls import mask_url, parse_url, parse_urls
-from celeriac.worker.sight import broker_facts
+from celeriac.worker.control.snapshot import broker_facts
 
 # The number can pass for a port or a database, the words for hosts, paths and schemes.
 PIECES = ("Tiger", "Walnut", "48151", "Comet")

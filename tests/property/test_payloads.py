@@ -11,9 +11,9 @@ from hypothesis import strategies as st
 from celeriac.model.call import Call
 from celeriac.model.errors import DecodeError
 from celeriac.model.message import Message
-from celeriac.wire.compression import decompress, encoders
 from celeriac.wire.protocol2 import decode_head, decode_request, encode_call
-from celeriac.wire.serializers import SERIALIZERS, load_body
+from celeriac.wire.serialization.compression import decompress, encoders
+from celeriac.wire.serialization.serializers import SERIALIZERS, load_body
 
 READ = frozenset({"json", "msgpack", "yaml"})
 TYPES = st.sampled_from([SERIALIZERS[name].content_type for name in READ]) | st.text(max_size=8)

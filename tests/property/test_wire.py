@@ -16,10 +16,10 @@ from celeriac.model.call import Call
 from celeriac.model.errors import DecodeError, EncodeError, SecurityError
 from celeriac.model.message import Message, Record
 from celeriac.wire import protocol1, protocol2, records
-from celeriac.wire.compression import compress, decompress, encoders
 from celeriac.wire.exceptions import exception_from, exception_record
 from celeriac.wire.saferepr import CHARS_MAX, saferepr
-from celeriac.wire.serializers import ACCEPT_DEFAULT, JSON, SERIALIZERS
+from celeriac.wire.serialization.compression import compress, decompress, encoders
+from celeriac.wire.serialization.serializers import ACCEPT_DEFAULT, JSON, SERIALIZERS
 
 SAFE = frozenset({"json", "yaml", "msgpack"})
 CONTENT_TYPES = [

@@ -8,11 +8,11 @@ from contextlib import closing, contextmanager
 from functools import cache
 from operator import itemgetter
 
-from celeriac.stores.amqp_address import AmqpAddress
-from celeriac.stores.amqp_delays import LEVELS
-from celeriac.stores.amqp_link import SharedAmqpConnection
-from celeriac.stores.faults import StoreMisconfigured, StoreRejected, StoreUnavailable
-from celeriac.wire.amqp import methods, replies
+from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
+from celeriac.adapters.amqp.client.url import AmqpAddress
+from celeriac.adapters.amqp.codec import methods, replies
+from celeriac.adapters.amqp.delays import LEVELS
+from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected, StoreUnavailable
 from servers.rabbit import PATIENT, Rabbit, RabbitError, Vhost
 
 _KEPT_MAX = 8

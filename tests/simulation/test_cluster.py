@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from celeriac.testing.simulator import simulate
-from celeriac.testing.simulator_plan import MIXED_FROM
 from simulation.seeds import FAILED
+from simulation.simulator.cluster import simulate
+from simulation.simulator.plan import MIXED_FROM
 
 CHUNK = 100
 """Seeds per test: so many that the tests can be spread, so few that a failure names its neighbourhood."""

@@ -7,17 +7,17 @@ from math import inf
 import msgspec
 import pytest
 
+from celeriac.core.engine import arrivals as engine_arrivals
 from celeriac.core.engine import (
-    arrive,
-    aside,
-    breaking,
+    crashes,
+    deferral,
+    demand,
     dispatch,
     drain,
-    dying,
-    hunger,
+    interrupts,
     prefetch,
     running,
-    settling,
+    settle,
     step,
     waits,
 )
@@ -36,8 +36,8 @@ from celeriac.core.engine.events import (
 )
 from celeriac.core.engine.state import EngineState
 from celeriac.model.message import Release
-from celeriac.testing.simulator import simulate
-from celeriac.testing.simulator_plan import MIXED_FROM
+from simulation.simulator.cluster import simulate
+from simulation.simulator.plan import MIXED_FROM
 
 SEEDS_MAX = 400
 """A fault that hides in so many clusters is not caught."""
@@ -78,7 +78,7 @@ def counts_a_crash_for_what_never_began(patch):
 
 
 def forgets_what_it_should_hand_back(patch):
-    for module in (aside, settling, drain, dispatch):
+    for module in (deferral, settle, drain, dispatch):
         patch.setattr(module, "hand_back", nothing)
 
 
@@ -110,7 +110,7 @@ def acknowledges_what_it_should_bury(patch):
         original(state, event, now, out)
         for place, item in enumerate(out.items):
             if not item.final and item.records and getattr(item.verdict, "reason", ""):
-                out.items[place] = msgspec.structs.replace(item, verdict=settling.ACK)
+                out.items[place] = msgspec.structs.replace(item, verdict=settle.ACK)
 
     handle(patch, JobFinished, lenient)
 
@@ -149,7 +149,7 @@ def loses_what_children_give_back(patch):
 
 
 def loses_what_a_dead_child_had_not_begun(patch):
-    patch.setattr(dying, "requeue_jobs", nothing)
+    patch.setattr(crashes, "requeue_jobs", nothing)
 
 
 def runs_what_came_back_twice(patch):
@@ -161,7 +161,7 @@ def runs_what_came_back_twice(patch):
             state.backlog_of(flight).append(flight)
 
     wrap(patch, running, "requeue_jobs", twice)
-    wrap(patch, dying, "requeue_jobs", twice)
+    wrap(patch, crashes, "requeue_jobs", twice)
 
 
 def sits_on_what_found_no_slot(patch):
@@ -193,7 +193,7 @@ def tells_the_soft_limit_twice(patch):
 
 
 def never_enforces_the_soft_limit(patch):
-    wrap(patch, breaking, "limits_of", lambda original, state, flight: (None, original(state, flight)[1]))
+    wrap(patch, interrupts, "limits_of", lambda original, state, flight: (None, original(state, flight)[1]))
 
 
 def never_enforces_the_hard_limit(patch):
@@ -205,11 +205,11 @@ def never_kills_what_does_not_obey(patch):
 
 
 def blames_the_neighbours_of_what_it_broke_off(patch):
-    wrap(patch, dying, "_crash", lambda original, *args, innocent: original(*args, innocent=False))
+    wrap(patch, crashes, "_crash", lambda original, *args, innocent: original(*args, innocent=False))
 
 
 def forgets_what_ran_in_a_dead_child(patch):
-    patch.setattr(dying, "_crash", nothing)
+    patch.setattr(crashes, "_crash", nothing)
 
 
 def never_ends(patch):
@@ -252,7 +252,7 @@ def revokes_what_nobody_cancelled(patch):
 
 
 def never_concludes(patch):
-    for module in (arrive, dying):
+    for module in (engine_arrivals, crashes):
         patch.setattr(module, "conclude", nothing)
 
 
@@ -280,7 +280,7 @@ def forgets_how_to_wake(patch):
 
 
 def lets_a_full_pool_block_the_others(patch):
-    patch.setattr(hunger, "limit_request", lambda state, now, total, least, surplus, has_demand: min(total, least))
+    patch.setattr(demand, "limit_request", lambda state, now, total, least, surplus, has_demand: min(total, least))
 
 
 def lets_a_full_pool_be_asked_for_ever(patch):
@@ -288,8 +288,8 @@ def lets_a_full_pool_be_asked_for_ever(patch):
         state.aside, state.aside_at = state.policy.aside_max / 2, now.monotonic
         return state.aside
 
-    patch.setattr(aside, "refill_budget", endless)
-    patch.setattr(aside, "_REST_S", 0.0)
+    patch.setattr(deferral, "refill_budget", endless)
+    patch.setattr(deferral, "_REST_S", 0.0)
 
 
 def forgets_when_the_budget_is_there_again(patch):
@@ -297,7 +297,7 @@ def forgets_when_the_budget_is_there_again(patch):
         state.aside_at = now.monotonic
         return original(state, now, *args, **kwargs)
 
-    wrap(patch, hunger, "limit_request", once)
+    wrap(patch, demand, "limit_request", once)
 
 
 def never_asks_again_for_the_others_once_that_brought_nothing(patch):
@@ -308,7 +308,7 @@ def never_asks_again_for_the_others_once_that_brought_nothing(patch):
             else original(state, now, total, least, surplus, has_demand=has_demand)
         )
 
-    wrap(patch, hunger, "limit_request", gives_up)
+    wrap(patch, demand, "limit_request", gives_up)
 
 
 def puts_off_what_finds_no_room(patch):
@@ -317,7 +317,7 @@ def puts_off_what_finds_no_room(patch):
         original(state, flight, now, out, alone=alone)
         out.items[before:] = [msgspec.structs.replace(item, verdict=Release(0.5)) for item in out.items[before:]]
 
-    wrap(patch, aside, "_release", release)
+    wrap(patch, deferral, "_release", release)
 
 
 def never_starts_a_pool_on_demand(patch):
@@ -393,7 +393,7 @@ def reckons_with_suspects_that_wait(patch):
 
 
 def blames_nobody_for_a_crash(patch):
-    wrap(patch, dying, "_crash", lambda original, *args, innocent: original(*args, innocent=True))
+    wrap(patch, crashes, "_crash", lambda original, *args, innocent: original(*args, innocent=True))
 
 
 def lets_a_run_that_was_ended_say_how_it_ended(patch):
@@ -401,7 +401,7 @@ def lets_a_run_that_was_ended_say_how_it_ended(patch):
 
 
 def tells_nobody_of_the_end_of_what_is_linked(patch):
-    for module in (settling, dying):
+    for module in (settle, crashes):
         patch.setattr(module, "needs_failure_path", lambda flight: False)
 
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from celeriac.model.policy import EnginePolicy, PoolPolicy
-from celeriac.testing.simulator import simulate
-from celeriac.testing.simulator_plan import Fault, Plan, TaskPlan
+from simulation.simulator.cluster import simulate
+from simulation.simulator.plan import Fault, Plan, TaskPlan
 
 
 def plan(tasks, policy=None, nodes=1, faults=(), **changes):

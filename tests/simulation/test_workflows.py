@@ -8,8 +8,8 @@ import itertools
 import pytest
 from msgspec.structs import replace
 
-from celeriac.stores.memory_joins import MemoryChordStore
-from celeriac.worker import advance
+from celeriac.adapters.memory.chords import MemoryChordStore
+from celeriac.worker.child import workflow as child_workflow
 from property.workflow_bench import CRASHES, Case
 from property.workflow_meaning import Chain, Chord, Group, Leaf, leaves, numbered
 
@@ -77,7 +77,7 @@ def begins_a_body_for_the_first_who_asks_alone(patch):
 
 
 def forgets_the_chord_of_a_chain_that_has_failed(patch):
-    patch.setattr(advance, "lost_places", lambda signatures, reply_to: ())
+    patch.setattr(child_workflow, "lost_places", lambda signatures, reply_to: ())
 
 
 @pytest.mark.parametrize(

@@ -15,7 +15,6 @@ HERE = Path(__file__).parent
 ROOT = HERE.parents[1]
 EXAMPLES = sorted((HERE / "examples").glob("*.py"))
 WRONG_MIN = 60
-pytestmark = pytest.mark.slow  # two type checkers start from nothing
 
 _WRONG = re.compile(r"# E: \[([\w, -]+)\]$")
 

@@ -27,7 +27,7 @@ from celeriac import (
     xmap,
     xstarmap,
 )
-from celeriac.current import register_app_callback
+from celeriac._state import register_app_callback
 from celery import _codecs, _kin, _waiting
 from celery._submodules import submodule
 

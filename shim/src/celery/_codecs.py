@@ -9,8 +9,8 @@ import sys
 from typing import Any
 
 from celeriac import compression, serialization
-from celeriac.wire import compression as compressions
-from celeriac.wire import extended_json, registry
+from celeriac.wire.serialization import compression as compressions
+from celeriac.wire.serialization import json, registry
 
 
 def install() -> None:
@@ -18,7 +18,7 @@ def install() -> None:
     if _take_serializer not in registry.LOOKUP_HOOKS:
         registry.LOOKUP_HOOKS.append(_take_serializer)
         compressions.LOOKUP_HOOKS.append(_take_compression)
-        extended_json.LOOKUP_HOOKS.append(_take_type)
+        json.LOOKUP_HOOKS.append(_take_type)
 
 
 def _take_serializer(wanted: str) -> None:

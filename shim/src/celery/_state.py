@@ -1,15 +1,15 @@
 """The current app and the current task."""
 
-from celeriac.current import (
+from celeriac._state import (
     current_app,
     current_task,
     get_current_app,
     get_current_task,
     get_current_worker_task,
 )
-from celeriac.current import register_app_callback as connect_on_app_finalize
-from celeriac.current import set_current as _set_current_app  # noqa: F401 - the name that programs use
-from celeriac.current import set_default as set_default_app
+from celeriac._state import register_app_callback as connect_on_app_finalize
+from celeriac._state import set_current as _set_current_app  # noqa: F401 - the name that programs use
+from celeriac._state import set_default as set_default_app
 
 __all__ = [
     "connect_on_app_finalize",

@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from celeriac.current import Proxy
+from celeriac._state import Proxy
 
 __all__ = ["PromiseProxy", "Proxy", "maybe_evaluate"]
 

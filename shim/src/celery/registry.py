@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 
-from celeriac.current import Proxy, get_current_app
+from celeriac._state import Proxy, get_current_app
 
 
 class _Tasks(Proxy):

@@ -7,10 +7,10 @@ task. `Signature.link` and `Signature.link_error` add callbacks for success and 
 
 from __future__ import annotations
 
-from celeriac.canvas.chords import chord
-from celeriac.canvas.composed import chain, group
-from celeriac.canvas.making import maybe_signature, signature, subtask
-from celeriac.canvas.mapped import chunks, xmap, xstarmap
+from celeriac.canvas.chord_signature import chord
+from celeriac.canvas.factories import maybe_signature, signature, subtask
+from celeriac.canvas.maps import chunks, xmap, xstarmap
+from celeriac.canvas.primitives import chain, group
 from celeriac.canvas.signature import Signature
 from celeriac.canvas.stamping import StampingVisitor
 

@@ -13,10 +13,11 @@ from typing import TYPE_CHECKING, Any
 from msgspec import Struct
 from msgspec.structs import replace
 
-from celeriac.annotated_steps import check_workflow
-from celeriac.calling import make_message
-from celeriac.canvas.binding import make_binder, require_store, stores_plans
-from celeriac.canvas.handles import build_result
+from celeriac.canvas.results import build_result
+from celeriac.canvas.workflow_form import make_binder, require_store, stores_plans
+from celeriac.client.blocking import blocking_detector, count_internal_frames, run_in_thread, warn_if_send_blocks
+from celeriac.client.calls import make_message
+from celeriac.client.embedded_calls import check_workflow
 from celeriac.core.prepare import check_deferred_options
 from celeriac.core.workflow.start import BeginChord, SendCall, StartAction, freeze, handle_of, options_of, starts
 from celeriac.model.canvas import (
@@ -34,20 +35,19 @@ from celeriac.model.canvas import (
     merge_node_options,
     parts_of,
 )
+from celeriac.model.chords import Header
 from celeriac.model.context import get_worker_run
 from celeriac.model.derived_ids import DerivedIds
 from celeriac.model.errors import CeleriacWarning, EncodeError
 from celeriac.model.ids import new_id
-from celeriac.model.joining import Header
 from celeriac.model.plans import PlanPage
-from celeriac.on_loops import blocking_detector, count_internal_frames, run_in_thread, warn_if_send_blocks
-from celeriac.wire.compression import get_compression
-from celeriac.wire.serializers import serializer_named
+from celeriac.wire.serialization.compression import get_compression
+from celeriac.wire.serialization.serializers import serializer_named
 from celeriac.wire.signatures import node_of
-from celeriac.worker.joining import header_of
+from celeriac.worker.child.chords import header_of
 
 if TYPE_CHECKING:
-    from celeriac.app import Celeriac
+    from celeriac.app.base import Celeriac
 
 _LONG_CHAIN_STEPS = 200
 """Longer chains trigger a warning, because their cost grows with the square of their length."""
@@ -168,7 +168,7 @@ def apply_node(
     Raises:
         NotRegistered: A task is not registered in this process.
     """
-    from celeriac.eager import run_all_eagerly
+    from celeriac.canvas.eager import run_all_eagerly
 
     throw = options.get("throw")
     options = without(options, "throw")

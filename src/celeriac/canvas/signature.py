@@ -13,12 +13,12 @@ from typing import TYPE_CHECKING, Any, ClassVar, Generic, TypeVar, cast, overloa
 
 from msgspec.structs import replace
 
-from celeriac.canvas.as_mapping import NodeMapping, as_node, signature_if_task
-from celeriac.canvas.handles import build_result
+from celeriac._state import get_current_app
+from celeriac.canvas.mapping import NodeMapping, as_node, signature_if_task
+from celeriac.canvas.results import build_result
 from celeriac.canvas.sending import aapply_node, apply_node, send_node
 from celeriac.core.workflow.build import concatenate
 from celeriac.core.workflow.start import NewId, freeze, handle_of
-from celeriac.current import get_current_app
 from celeriac.model.canvas import (
     Leaf,
     Node,
@@ -35,11 +35,11 @@ from celeriac.result import AsyncResult
 from celeriac.wire.signatures import KEYS
 
 if TYPE_CHECKING:
-    from celeriac.app import Celeriac
-    from celeriac.canvas.composed import chain
+    from celeriac.app.base import Celeriac
+    from celeriac.app.task import Task
+    from celeriac.canvas.primitives import chain
     from celeriac.canvas.stamping import StampingVisitor
-    from celeriac.drawing import Drawing
-    from celeriac.task import Task
+    from celeriac.utils.graph import Drawing
 
 R_co = TypeVar("R_co", covariant=True)
 R2 = TypeVar("R2")
@@ -434,7 +434,7 @@ class Signature(NodeMapping, Generic[R_co]):
     @property
     def graph(self) -> Drawing:
         """A drawing of the tasks and their dependencies: ``print(workflow.graph.mermaid())``."""
-        from celeriac.canvas.drawn import draw_workflow
+        from celeriac.canvas.graph import draw_workflow
 
         return draw_workflow(self.node)
 

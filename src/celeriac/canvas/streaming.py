@@ -11,10 +11,8 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
-from celeriac.annotated_steps import check_workflow
-from celeriac.canvas.as_mapping import as_node, signature_if_task
-from celeriac.canvas.binding import make_binder, require_store, stores_plans
-from celeriac.canvas.handles import build_result
+from celeriac.canvas.mapping import as_node, signature_if_task
+from celeriac.canvas.results import build_result
 from celeriac.canvas.sending import (
     WORKFLOW_OPTIONS,
     add_to_parent_task,
@@ -24,19 +22,21 @@ from celeriac.canvas.sending import (
     validate_and_freeze,
     without,
 )
+from celeriac.canvas.workflow_form import make_binder, require_store, stores_plans
+from celeriac.client.blocking import blocking_detector, warn_if_send_blocks
+from celeriac.client.embedded_calls import check_workflow
+from celeriac.client.producer import NO_RETRIES
 from celeriac.core.workflow.build import flat_members, split_chord
 from celeriac.core.workflow.start import StartAction, freeze_members, handle_of, streamed_starts
 from celeriac.model.canvas import Chord, Node, apply_partial
+from celeriac.model.chords import Header
 from celeriac.model.derived_ids import DerivedIds
 from celeriac.model.ids import new_id
-from celeriac.model.joining import Header
 from celeriac.model.message import Message
 from celeriac.model.plans import PlanBuilder, PlanPage
-from celeriac.on_loops import blocking_detector, warn_if_send_blocks
-from celeriac.worker.sender import NO_RETRIES
 
 if TYPE_CHECKING:
-    from celeriac.app import Celeriac
+    from celeriac.app.base import Celeriac
 
 _FLUSH_S = 0.05
 """Members that are generated within this time are published as one batch."""

@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING
 from celeriac.cli.banner import database_file
 from celeriac.cli.failure import EXIT_CONFIG, EXIT_UNAVAILABLE, CommandError
 from celeriac.model.ports import BrokerAdmin
-from celeriac.stores_of import broker_url
+from celeriac.settings.adapters import broker_url
 
 if TYPE_CHECKING:
-    from celeriac.app import Celeriac
+    from celeriac.app.base import Celeriac
 
 
 @contextmanager

@@ -8,14 +8,14 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from celeriac.cli import fields
-from celeriac.cli.answer import as_json, print_result, read_result, reason_for_delay
+from celeriac.cli import params as cli_params
+from celeriac.cli.command import DID_YOU_MEAN_CUTOFF, CliCommand, without_none
 from celeriac.cli.failure import EXIT_NOT_YET, EXIT_USAGE, CommandError
 from celeriac.cli.invocation import Invocation, load_app, notice, suggest_command
-from celeriac.cli.verb import DID_YOU_MEAN_CUTOFF, CliCommand, without_none
+from celeriac.cli.outcome import as_json, print_result, read_result, reason_for_delay
 
 if TYPE_CHECKING:
-    from celeriac.app import Celeriac
+    from celeriac.app.base import Celeriac
     from celeriac.result import AsyncResult
 
 _EPILOG = """
@@ -36,15 +36,17 @@ _CALL_OPTIONS = ("queue", "exchange", "routing_key", "countdown", "eta", "expire
 
 @click.command(cls=CliCommand, epilog=_EPILOG)
 @click.argument("name")
-@click.option("-a", "--args", type=fields.JSON_LIST, metavar="JSON", help="Positional arguments: '[2, 3]'")
-@click.option("-k", "--kwargs", type=fields.JSON_OBJECT, metavar="JSON", help="Keyword arguments: '{\"x\": 2}'")
+@click.option("-a", "--args", type=cli_params.JSON_LIST, metavar="JSON", help="Positional arguments: '[2, 3]'")
+@click.option("-k", "--kwargs", type=cli_params.JSON_OBJECT, metavar="JSON", help="Keyword arguments: '{\"x\": 2}'")
 @click.option("--queue", metavar="NAME", help="Queue to send the task to.")
 @click.option("--exchange", metavar="NAME", help="Exchange to publish to; use with --routing-key.")
 @click.option("--routing-key", metavar="KEY", help="Routing key for the exchange.")
 @click.option("--countdown", type=float, metavar="SECONDS", help="Delay the task by this many seconds.")
-@click.option("--eta", type=fields.DATETIME, metavar="TIME", help="Earliest start time: 2030-01-01T08:00:00Z")
-@click.option("--expires", type=fields.SECONDS_OR_DATETIME, metavar="TIME", help="Expiry time, or seconds from now.")
-@click.option("--priority", type=fields.PRIORITY, metavar="P", help="high, normal, low, or a number.")
+@click.option("--eta", type=cli_params.DATETIME, metavar="TIME", help="Earliest start time: 2030-01-01T08:00:00Z")
+@click.option(
+    "--expires", type=cli_params.SECONDS_OR_DATETIME, metavar="TIME", help="Expiry time, or seconds from now."
+)
+@click.option("--priority", type=cli_params.PRIORITY, metavar="P", help="high, normal, low, or a number.")
 @click.option("--serializer", metavar="NAME", help="Serializer to use; workers must accept it. [default: json]")
 @click.option("--id", "task_id", metavar="ID", help="Use this task id instead of generating one.")
 @click.option(

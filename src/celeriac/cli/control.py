@@ -21,7 +21,7 @@ from celeriac.cli.remote import (
 from celeriac.control.commands import Command
 
 if TYPE_CHECKING:
-    from celeriac.app import Celeriac
+    from celeriac.app.base import Celeriac
 
 _DOC = "Send remote control commands to workers."
 

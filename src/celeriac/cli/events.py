@@ -8,15 +8,15 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from celeriac.cli.command import CliCommand, DeferredRun
 from celeriac.cli.failure import EXIT_USAGE, CommandError
 from celeriac.cli.find_app import cwd_in_path
 from celeriac.cli.invocation import Invocation, load_app
-from celeriac.cli.verb import CliCommand, DeferredRun
-from celeriac.events.words import Event
-from celeriac.wire.serializers import JSON
+from celeriac.events.messages import Event
+from celeriac.wire.serialization.serializers import JSON
 
 if TYPE_CHECKING:
-    from celeriac.app import Celeriac
+    from celeriac.app.base import Celeriac
 
 _EPILOG = """
 \b

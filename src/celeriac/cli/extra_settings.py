@@ -10,7 +10,7 @@ from typing import Any
 import click
 
 from celeriac.model.urls import mask_url
-from celeriac.settings_check import censor
+from celeriac.settings.validate import censor
 
 _TYPED = re.compile(r"\((?P<type>[a-z]+)\)(?P<value>.*)", re.DOTALL)
 

@@ -16,7 +16,7 @@ from contextlib import contextmanager
 from types import ModuleType, TracebackType
 from typing import Any
 
-from celeriac.app import Celeriac
+from celeriac.app.base import Celeriac
 from celeriac.model.errors import ImproperlyConfigured
 
 _NAMES = ("app", "celery")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
-from celeriac.cli.letters import batches
+from celeriac.cli.dead_letters import batches
 from celeriac.model.errors import DecodeError
 from celeriac.model.message import DeadLetter, Message
 from celeriac.model.states import FAILURE
@@ -13,7 +13,7 @@ from celeriac.wire.protocol2 import decode_head, decode_request
 from celeriac.wire.signatures import iter_task_ids
 
 if TYPE_CHECKING:
-    from celeriac.app import Celeriac
+    from celeriac.app.base import Celeriac
 
 
 def forget_failures(app: Celeriac, dead_letters: Sequence[DeadLetter]) -> None:

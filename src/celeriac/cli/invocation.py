@@ -13,7 +13,7 @@ from msgspec import Struct
 from celeriac.cli.failure import EXIT_SOFTWARE, EXIT_USAGE, CommandError
 
 if TYPE_CHECKING:
-    from celeriac.app import Celeriac
+    from celeriac.app.base import Celeriac
 
 
 class Invocation(Struct, frozen=True):
@@ -54,7 +54,7 @@ def load_app(invocation: Invocation) -> Celeriac:
 def _read_settings(app: Celeriac, config: str = "") -> None:
     """Load the app's configuration now, so that errors are reported before the command does anything."""
     from celeriac.cli.find_app import cwd_in_path, user_traceback
-    from celeriac.settings_source import read_source, resolve
+    from celeriac.settings.sources import read_source, resolve
 
     try:
         with cwd_in_path():
@@ -71,7 +71,7 @@ def _read_settings(app: Celeriac, config: str = "") -> None:
 
 
 def _default_app(invocation: Invocation) -> Celeriac:
-    from celeriac.current import get_current_app
+    from celeriac._state import get_current_app
 
     app = get_current_app()
     app.conf.pin_directory()

@@ -22,7 +22,7 @@ from celeriac.model.facts import Durability
 from celeriac.model.ports import BrokerAdmin
 
 if TYPE_CHECKING:
-    from celeriac.app import Celeriac
+    from celeriac.app.base import Celeriac
 
 _WAIT_MAX_S = 60.0
 """Long enough for any reasonable connect timeout, and for purging a few million messages."""

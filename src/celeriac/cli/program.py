@@ -14,9 +14,9 @@ from typing import Any, TextIO
 import click
 
 from celeriac import __version__
+from celeriac.cli.command import DeferredRun, GlobalOptionHint, check_command
 from celeriac.cli.failure import EXIT_FAILED, EXIT_INTERRUPTED, EXIT_USAGE, CommandError, to_command_error
 from celeriac.cli.invocation import Invocation
-from celeriac.cli.verb import DeferredRun, GlobalOptionHint, check_command
 from celeriac.model.errors import CeleriacError, CeleriacWarning, NoEffectWarning
 from celeriac.worker.config import RESTARTED
 

@@ -6,11 +6,11 @@ from typing import Any
 
 import click
 
-from celeriac.cli import fields
+from celeriac.cli import params as cli_params
 from celeriac.cli.admin import configured_queues, open_admin
+from celeriac.cli.command import CliCommand
 from celeriac.cli.confirm import confirm
 from celeriac.cli.invocation import Invocation, load_app
-from celeriac.cli.verb import CliCommand
 
 _EPILOG = """
 \b
@@ -26,9 +26,9 @@ Running tasks and dead letters are not deleted (see `celeriac queues drop`).
 @click.command(cls=CliCommand, epilog=_EPILOG)
 @click.option("-f", "--force", is_flag=True, help="Do not ask for confirmation.")
 @click.option(
-    "-Q", "--queues", type=fields.NAMES, metavar="A,B", help="Queues to purge. [default: all configured queues]"
+    "-Q", "--queues", type=cli_params.NAMES, metavar="A,B", help="Queues to purge. [default: all configured queues]"
 )
-@click.option("-X", "--exclude-queues", type=fields.NAMES, metavar="A,B", help="Queues to skip.")
+@click.option("-X", "--exclude-queues", type=cli_params.NAMES, metavar="A,B", help="Queues to skip.")
 @click.pass_obj
 def purge(invocation: Invocation, /, **params: Any) -> int:
     """Delete all ready and delayed messages from the queues. This cannot be undone."""

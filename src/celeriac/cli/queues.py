@@ -9,19 +9,20 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from celeriac.cli import as_data, fields
+from celeriac.cli import as_data
+from celeriac.cli import params as cli_params
 from celeriac.cli.admin import missing_database, open_admin
+from celeriac.cli.command import CliCommand, GlobalOptionHint, check_command
 from celeriac.cli.confirm import confirm
+from celeriac.cli.dead_letters import DEAD_LETTERS_MAX, DeadLetterFilter, apply_in_batches, select_dead_letters
 from celeriac.cli.failure import EXIT_FAILED, EXIT_USAGE, CommandError
 from celeriac.cli.followers import forget_failures
 from celeriac.cli.invocation import Invocation, load_app, suggest_command
-from celeriac.cli.letters import DEAD_LETTERS_MAX, DeadLetterFilter, apply_in_batches, select_dead_letters
-from celeriac.cli.verb import CliCommand, GlobalOptionHint, check_command
 from celeriac.model.message import Depth
 from celeriac.model.ports import BrokerAdmin
 
 if TYPE_CHECKING:
-    from celeriac.app import Celeriac
+    from celeriac.app.base import Celeriac
 
 _SHOWN = 20
 """Default number of messages or dead letters listed: about one screen."""
@@ -59,7 +60,7 @@ class _Queues(GlobalOptionHint, click.Group):
 
 
 @click.group(cls=_Queues, invoke_without_command=True, epilog=_EPILOG, subcommand_metavar="[COMMAND] ...")
-@click.option("-Q", "--queues", "names", type=fields.NAMES, metavar="A,B", help="Show only these queues.")
+@click.option("-Q", "--queues", "names", type=cli_params.NAMES, metavar="A,B", help="Show only these queues.")
 @click.option("--json", "wants_json", is_flag=True, help="Print JSON.")
 @click.pass_context
 def queues(ctx: click.Context, /, names: Sequence[str] | None, wants_json: bool) -> int | None:

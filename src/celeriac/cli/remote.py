@@ -9,16 +9,16 @@ from typing import TYPE_CHECKING, Any
 import click
 from msgspec import Struct
 
-from celeriac.cli import fields
+from celeriac.cli import params as cli_params
 from celeriac.cli.admin import missing_database
+from celeriac.cli.command import CliCommand, GlobalOptionHint, check_command
 from celeriac.cli.failure import EXIT_CONFIG, EXIT_FAILED, EXIT_UNAVAILABLE, EXIT_USAGE, CommandError
 from celeriac.cli.invocation import Invocation
-from celeriac.cli.verb import CliCommand, GlobalOptionHint, check_command
-from celeriac.control.asking import ControlReplies
+from celeriac.control.client import ControlReplies
 from celeriac.control.commands import Argument, BadArguments, Command, Kind, check_argument, commands_of, find_command
 
 if TYPE_CHECKING:
-    from celeriac.app import Celeriac
+    from celeriac.app.base import Celeriac
 
 DEFAULT_TIMEOUT_S = 1.0
 _TIMEOUT_MAX_S = 3600.0
@@ -60,7 +60,7 @@ def remote_options(command: Any) -> Any:
         click.option(
             "-d",
             "--destination",
-            type=fields.NAMES,
+            type=cli_params.NAMES,
             metavar="A,B",
             help="Send only to these nodes, named as in `celeriac status`.",
         ),

@@ -15,15 +15,15 @@ import msgspec
 from celeriac import __version__
 from celeriac.cli.admin import missing_database, open_admin
 from celeriac.cli.banner import database_file
+from celeriac.cli.command import CliCommand
 from celeriac.cli.failure import EXIT_UNAVAILABLE, CommandError
 from celeriac.cli.invocation import Invocation, load_app
-from celeriac.cli.verb import CliCommand
 from celeriac.model.errors import CeleriacError
 from celeriac.model.urls import mask_url
-from celeriac.stores_of import broker_url
+from celeriac.settings.adapters import broker_url
 
 if TYPE_CHECKING:
-    from celeriac.app import Celeriac
+    from celeriac.app.base import Celeriac
 
 _PACKAGES = ("msgspec", "click", "rich")
 _TASKS_MAX = 200

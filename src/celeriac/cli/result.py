@@ -8,11 +8,11 @@ from typing import Any
 
 import click
 
-from celeriac.cli.answer import ResultSnapshot, as_json, format_state, print_result, read_result, reason_for_delay
+from celeriac.cli.command import CliCommand
+from celeriac.cli.dead_letters import find_dead_letter
 from celeriac.cli.failure import EXIT_CONFIG, CommandError
 from celeriac.cli.invocation import Invocation, load_app, suggest_command
-from celeriac.cli.letters import find_dead_letter
-from celeriac.cli.verb import CliCommand
+from celeriac.cli.outcome import ResultSnapshot, as_json, format_state, print_result, read_result, reason_for_delay
 from celeriac.model.errors import TimeoutError as ResultTimeoutError
 from celeriac.model.states import PENDING, READY_STATES
 

@@ -7,6 +7,7 @@ from typing import Any
 
 import click
 
+from celeriac.cli.command import CliCommand
 from celeriac.cli.invocation import Invocation, load_app
 from celeriac.cli.remote import (
     NodeReplies,
@@ -16,7 +17,6 @@ from celeriac.cli.remote import (
     remote_options,
     warn_missing_replies,
 )
-from celeriac.cli.verb import CliCommand
 
 _EPILOG = """
 \b

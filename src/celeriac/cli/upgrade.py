@@ -12,12 +12,12 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from celeriac.cli.as_data import dump
+from celeriac.cli.command import CliCommand, GlobalOptionHint, check_command
 from celeriac.cli.failure import EXIT_FAILED, EXIT_SOFTWARE, EXIT_USAGE, CommandError
 from celeriac.cli.invocation import Invocation, load_app
-from celeriac.cli.verb import CliCommand, GlobalOptionHint, check_command
 
 if TYPE_CHECKING:
-    from celeriac.settings_review import SettingFinding, SettingsReview, SettingVerdict
+    from celeriac.settings.upgrade import SettingFinding, SettingsReview, SettingVerdict
 
 _EPILOG = """
 \b
@@ -78,7 +78,7 @@ def upgrade() -> None:
 @click.pass_obj
 def settings(invocation: Invocation, /, source: str | None, namespace: str | None, wants_json: bool) -> int:
     """Check the Celery settings in SOURCE: a file, a module, or a class or dict in one. Nothing is modified."""
-    from celeriac.settings_review import detect_namespace, review
+    from celeriac.settings.upgrade import detect_namespace, review
 
     if source is None:
         if not invocation.app_path:
@@ -102,7 +102,7 @@ def settings(invocation: Invocation, /, source: str | None, namespace: str | Non
 def _read(source: str) -> Any:
     """Load the module, class or mapping that `source` names, or raise `CommandError`."""
     from celeriac.cli.find_app import cwd_in_path, user_traceback
-    from celeriac.settings_source import resolve
+    from celeriac.settings.sources import resolve
 
     path, _, attribute = source.partition(":")
     try:

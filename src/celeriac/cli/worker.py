@@ -16,22 +16,22 @@ import click
 from msgspec import structs
 
 from celeriac import __version__
-from celeriac.cli import fields
+from celeriac.cli import params as cli_params
 from celeriac.cli.banner import BannerFacts, BannerStyle, database_file, format_banner
+from celeriac.cli.command import CliCommand, DeferredRun, without_none
 from celeriac.cli.extra_settings import read_settings
 from celeriac.cli.failure import EXIT_CONFIG, EXIT_SOFTWARE, CommandError
 from celeriac.cli.find_app import cwd_in_path, user_traceback
 from celeriac.cli.invocation import Invocation, load_app, notice
 from celeriac.cli.node_name import node_name
 from celeriac.cli.probe import Probe
-from celeriac.cli.verb import CliCommand, DeferredRun, without_none
 from celeriac.cli.worker_child import apply_extras
 from celeriac.model.errors import CeleriacError
-from celeriac.stores_of import backend_url, broker_url
+from celeriac.settings.adapters import backend_url, broker_url
 from celeriac.worker.config import RESTARTED, UNREACHABLE, UNREACHABLE_HINT, WorkerConfig, with_pools_of
 
 if TYPE_CHECKING:
-    from celeriac.app import Celeriac
+    from celeriac.app.base import Celeriac
 
 _EPILOG = """
 \b
@@ -71,8 +71,8 @@ _UNSUPPORTED_OPTIONS = {
 """Celery options that are rejected because ignoring them would be harmful, with an alternative."""
 
 
-_COUNT = fields.OrEmpty(click.IntRange(min=0))
-_SECONDS = fields.OrEmpty(click.FloatRange(min=0))
+_COUNT = cli_params.OrEmpty(click.IntRange(min=0))
+_SECONDS = cli_params.OrEmpty(click.FloatRange(min=0))
 
 
 def _celery_options(command: Any) -> Any:
@@ -108,18 +108,18 @@ def _celery_options(command: Any) -> Any:
 @click.option(
     "-P",
     "--pool",
-    type=fields.POOL_NAMES,
+    type=cli_params.POOL_NAMES,
     metavar="A,B",
     help="prefork, threads, asyncio or solo. With several, the first is the default. [default: prefork, plus any that tasks need]",
 )
 @click.option("--async-slots", type=_COUNT, metavar="N", help="Number of concurrent coroutines. [default: 1000]")
-@click.option("-Q", "--queues", type=fields.NAMES, metavar="A,B", help="Consume only from these queues.")
-@click.option("-X", "--exclude-queues", type=fields.NAMES, metavar="A,B", help="Do not consume from these queues.")
-@click.option("-I", "--include", type=fields.NAMES, metavar="M,N", help="Additional modules to import.")
+@click.option("-Q", "--queues", type=cli_params.NAMES, metavar="A,B", help="Consume only from these queues.")
+@click.option("-X", "--exclude-queues", type=cli_params.NAMES, metavar="A,B", help="Do not consume from these queues.")
+@click.option("-I", "--include", type=cli_params.NAMES, metavar="M,N", help="Additional modules to import.")
 @click.option(
     "-l",
     "--loglevel",
-    type=fields.LEVEL,
+    type=cli_params.LEVEL,
     default="WARNING",
     metavar="LEVEL",
     help="Log level: debug, info, warning, ...",
@@ -218,7 +218,7 @@ def _run(invocation: Invocation, app: Celeriac, params: dict[str, Any]) -> int:
             _tasks(app)
         else:
             config = structs.replace(config, banner=_banner(invocation, app, config, purge))
-        from celeriac.worker.main import run_worker
+        from celeriac.worker.supervisor import run_worker
 
         return run_worker(app, config)
 
@@ -232,7 +232,7 @@ def _banner(invocation: Invocation, app: Celeriac, config: WorkerConfig, purge: 
     probe = Probe(app, purge)
     try:
         # Do the slow imports while the probe runs.
-        importlib.import_module("celeriac.worker.main")
+        importlib.import_module("celeriac.worker.supervisor")
         tasks = _tasks(app)
         answer = probe.answer()
     finally:

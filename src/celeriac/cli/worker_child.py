@@ -10,12 +10,12 @@ import click
 import msgspec
 from msgspec import Struct
 
+from celeriac.cli.command import CliCommand, DeferredRun
 from celeriac.cli.find_app import cwd_in_path
 from celeriac.cli.invocation import Invocation, load_app
-from celeriac.cli.verb import CliCommand, DeferredRun
 
 if TYPE_CHECKING:
-    from celeriac.app import Celeriac
+    from celeriac.app.base import Celeriac
 
 _VARIABLE = "CELERIAC_CHILD_EXTRAS"
 
@@ -46,7 +46,7 @@ def worker_child(invocation: Invocation) -> DeferredRun:
         apply_extras(app, extras.settings, extras.include)
 
     def run() -> int:
-        from celeriac.worker.exec_child import run_exec_child
+        from celeriac.worker.child.main import run_exec_child
 
         with cwd_in_path():
             return run_exec_child(app)

@@ -22,11 +22,11 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar
 
-from celeriac.results.handle import AsyncResult
-from celeriac.task import Task
+from celeriac.app.task import Task
+from celeriac.result.async_result import AsyncResult
 
 if TYPE_CHECKING:
-    from celeriac.app import Celeriac
+    from celeriac.app.base import Celeriac
 
 P = ParamSpec("P")
 R = TypeVar("R")

@@ -1,7 +1,7 @@
 """The declarations of all remote control commands.
 
-The node, the client methods and the command line all read these declarations. `celeriac.control.words` and
-`celeriac.control.asking` encode and send the requests.
+The node, the client methods and the command line all read these declarations. `celeriac.control.messages` and
+`celeriac.control.client` encode and send the requests.
 """
 
 from __future__ import annotations

@@ -9,7 +9,7 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from typing import Any, Protocol
 
-from celeriac.events.words import Event, encode_events, origin_of
+from celeriac.events.messages import Event, encode_events, origin_of
 from celeriac.model.errors import OperationalError
 from celeriac.model.logical_clock import LogicalClock
 from celeriac.model.ports import Bus

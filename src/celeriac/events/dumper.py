@@ -5,7 +5,7 @@ from __future__ import annotations
 from datetime import datetime
 from typing import Any
 
-from celeriac.events.words import Event
+from celeriac.events.messages import Event
 
 _LABELS = {
     "worker-online": "started",

@@ -9,7 +9,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import suppress
 from typing import Any, Protocol
 
-from celeriac.events.words import EVERYTHING, Event, decode_events, matches, routing_key_of, topics_for
+from celeriac.events.messages import EVERYTHING, Event, decode_events, matches, routing_key_of, topics_for
 from celeriac.model.errors import CeleriacError, DecodeError
 from celeriac.model.ids import random_id
 from celeriac.model.logical_clock import LogicalClock

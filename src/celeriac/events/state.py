@@ -9,8 +9,8 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import islice
 from typing import Any, TypeVar
 
-from celeriac.events.task_seen import Task
-from celeriac.events.worker_seen import Worker
+from celeriac.events.task_state import Task
+from celeriac.events.worker_state import Worker
 
 __all__ = ["State", "Task", "Worker"]
 

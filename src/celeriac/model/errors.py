@@ -11,7 +11,7 @@ from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from celeriac.model.joining import Header
+    from celeriac.model.chords import Header
     from celeriac.model.message import Message
 
 

@@ -1,6 +1,6 @@
 """Plans: the remaining steps of a workflow, kept in pages in the result store while messages carry a bookmark.
 
-`celeriac.wire.plans` encodes pages and bookmarks, `celeriac.worker.plans` reads and writes them, and
+`celeriac.wire.plans` encodes pages and bookmarks, `celeriac.client.plans` reads and writes them, and
 `celeriac.core.workflow.start` decides which steps are stored.
 """
 

@@ -14,8 +14,8 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any, Literal, Protocol, runtime_checkable
 
+from celeriac.model.chords import Joins
 from celeriac.model.facts import BackendFacts, BrokerFacts, PoolFacts
-from celeriac.model.joining import Joins
 from celeriac.model.kv import Kv, KvAtomic
 from celeriac.model.message import (
     Claim,
@@ -317,7 +317,7 @@ class Nodes(Swept, Protocol):
         """Register this process as a lease owner whose death other processes can detect.
 
         Args:
-            marks_bytes: The size in bytes of the slot table (see `celeriac.pools.marks`).
+            marks_bytes: The size in bytes of the slot table (see `celeriac.pools.slot_table`).
 
         Returns:
             A file descriptor of shared memory for the slot table that outlives the process, or None. The table starts

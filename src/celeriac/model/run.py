@@ -8,9 +8,9 @@ from typing import Any, Protocol
 
 from msgspec import Struct
 
+from celeriac.model.blobs import LargeBodies
 from celeriac.model.canvas import Leaf
-from celeriac.model.joining import Header, Part, Whole
-from celeriac.model.large import LargeBodies
+from celeriac.model.chords import Header, Part, Whole
 from celeriac.model.message import Message, Record, Verdict
 from celeriac.model.plans import PlanBuilder, Plans
 from celeriac.model.policy import TaskPolicy
@@ -119,11 +119,11 @@ class ChordCounter(Protocol):
         ...
 
     def expect(self, headers: Sequence[Header]) -> None:
-        """Record the sizes of chord headers. See `celeriac.model.joining.Joins`."""
+        """Record the sizes of chord headers. See `celeriac.model.chords.Joins`."""
         ...
 
     def join(self, part: Part) -> Whole | None:
-        """Record one finished header task. See `celeriac.model.joining.Joins`."""
+        """Record one finished header task. See `celeriac.model.chords.Joins`."""
         ...
 
 

@@ -7,11 +7,11 @@ import select
 import sys
 
 from celeriac.model.message import Record
-from celeriac.pools.crew import SOON_S, Crew, MakeSeat, take_out
-from celeriac.pools.host import Allowance, Sockets
-from celeriac.pools.line import Line
-from celeriac.pools.roster import Roster, Stand
-from celeriac.wire.frames import HelloFrame, InterruptFrame, RecordFrame, ReturnedFrame
+from celeriac.pools.channel import Line
+from celeriac.pools.executor import SOON_S, Crew, MakeSeat, take_out
+from celeriac.pools.prefork import Allowance, Sockets
+from celeriac.pools.slots import Roster, Stand
+from celeriac.wire.ipc import HelloFrame, InterruptFrame, RecordFrame, ReturnedFrame
 
 _WAIT_MS = 1000
 _SWITCH_S = 0.001

@@ -13,12 +13,12 @@ The notes in `celeriac.testing.broker_suite` on facts, time scaling, assertions 
 
 from __future__ import annotations
 
-from celeriac.testing import needed as _needed  # first, for it says what to install
-from celeriac.testing.backend_costs import BackendCostTests
-from celeriac.testing.backend_histories import BackendModelTests
-from celeriac.testing.backend_keeping import BackendStorageTests
-from celeriac.testing.backend_standing import BackendWatchTests
-from celeriac.testing.backend_waiting import BackendConcurrencyTests, BackendWaitTests
+from celeriac.testing import requirements as _needed  # first, for it says what to install
+from celeriac.testing.backend.costs import BackendCostTests
+from celeriac.testing.backend.histories import BackendModelTests
+from celeriac.testing.backend.storage import BackendStorageTests
+from celeriac.testing.backend.waiting import BackendConcurrencyTests, BackendWaitTests
+from celeriac.testing.backend.watch import BackendWatchTests
 
 
 class BackendSuite(

@@ -23,16 +23,16 @@ probe that counts round trips (`celeriac.testing.costs.CostProbe`)::
 
 from __future__ import annotations
 
-from celeriac.testing import needed as _needed  # first, for it says what to install
-from celeriac.testing.broker_claims import BrokerFactTests
-from celeriac.testing.broker_costs import BrokerCostTests
-from celeriac.testing.broker_crowd import BrokerConcurrencyTests
-from celeriac.testing.broker_deaths import BrokerCrashTests
-from celeriac.testing.broker_delivering import BrokerDeliveryTests
-from celeriac.testing.broker_histories import BrokerModelTests
-from celeriac.testing.broker_settling import BrokerSettlementTests
-from celeriac.testing.broker_tools import BrokerAdminTests
-from celeriac.testing.broker_waiting import BrokerWaitTests
+from celeriac.testing import requirements as _needed  # first, for it says what to install
+from celeriac.testing.broker.admin import BrokerAdminTests
+from celeriac.testing.broker.concurrency import BrokerConcurrencyTests
+from celeriac.testing.broker.costs import BrokerCostTests
+from celeriac.testing.broker.crashes import BrokerCrashTests
+from celeriac.testing.broker.delivery import BrokerDeliveryTests
+from celeriac.testing.broker.facts import BrokerFactTests
+from celeriac.testing.broker.histories import BrokerModelTests
+from celeriac.testing.broker.settlement import BrokerSettlementTests
+from celeriac.testing.broker.waiting import BrokerWaitTests
 
 
 class BrokerContractTests(

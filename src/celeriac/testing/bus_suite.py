@@ -14,9 +14,9 @@ The notes in `celeriac.testing.broker_suite` on time scaling, assertions and lev
 
 from __future__ import annotations
 
-from celeriac.testing import needed as _needed  # first, for it says what to install
-from celeriac.testing.bus_costs import BusCostTests
-from celeriac.testing.bus_hearing import BusDeliveryTests
+from celeriac.testing import requirements as _needed  # first, for it says what to install
+from celeriac.testing.bus.costs import BusCostTests
+from celeriac.testing.bus.delivery import BusDeliveryTests
 
 
 class BusSuite(BusDeliveryTests, BusCostTests):

@@ -17,12 +17,13 @@ from typing import IO, Any
 
 import msgspec
 
+from celeriac.model.chords import Header
 from celeriac.model.errors import CeleriacError
-from celeriac.model.joining import Header
 from celeriac.model.message import Ack, Message, Receipt, Record, Release, Settlement
 from celeriac.model.ports import Reachable
-from celeriac.pools.marks import RECORD_BYTES
-from celeriac.testing import joins_loops, kv_loops
+from celeriac.pools.slot_table import RECORD_BYTES
+from celeriac.testing.joins import loops
+from celeriac.testing.kv import loops as kv_loops
 
 HEADER = struct.Struct("!I")
 """The length of the frame that follows."""
@@ -83,7 +84,7 @@ class _CommandHandler:
             "scan": lambda prefix: list(adapter.scan(prefix)),
             **{
                 loop.__name__: functools.partial(loop, adapter)
-                for loop in (kv_loops.add_on, kv_loops.swap_on, kv_loops.lock_on, kv_loops.win_on, joins_loops.tell_on)
+                for loop in (kv_loops.add_on, kv_loops.swap_on, kv_loops.lock_on, kv_loops.win_on, loops.tell_on)
             },
         }
 

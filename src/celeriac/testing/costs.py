@@ -18,8 +18,8 @@ from typing import Any, ClassVar, ParamSpec, Protocol
 import pytest
 from msgspec import Struct
 
+from celeriac.testing.base import LONG_WAIT_S, StoreTestBase
 from celeriac.testing.clients import BackgroundCall, ClientProcess, scale, sleep_for
-from celeriac.testing.store_bench import LONG_WAIT_S, StoreTestBase
 
 P = ParamSpec("P")
 

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from celeriac.testing.client_program import load
-from celeriac.testing.needed import EXTRA
+from celeriac.testing.requirements import EXTRA
 
 EXAMPLES_VARIABLE = "CELERIAC_TEST_EXAMPLES"
 """Environment variable with the number of random histories that a model-based test tries."""

@@ -13,8 +13,8 @@ The notes in `celeriac.testing.broker_suite` on facts, time scaling, assertions 
 
 from __future__ import annotations
 
-from celeriac.testing import needed as _needed  # first, for it says what to install
-from celeriac.testing.joins_counting import JoinsCountingTests
+from celeriac.testing import requirements as _needed  # first, for it says what to install
+from celeriac.testing.joins.counting import JoinsCountingTests
 
 
 class JoinsSuite(JoinsCountingTests):

@@ -14,11 +14,11 @@ atomic operations are skipped for a backend that implements only `Kv`.
 
 from __future__ import annotations
 
-from celeriac.testing import needed as _needed  # first, for it says what to install
-from celeriac.testing.kv_atomic import KvAtomicTests, KvConcurrencyTests
-from celeriac.testing.kv_costs import KvCostTests
-from celeriac.testing.kv_histories import KvModelTests
-from celeriac.testing.kv_keeping import KvStorageTests
+from celeriac.testing import requirements as _needed  # first, for it says what to install
+from celeriac.testing.kv.atomic import KvAtomicTests, KvConcurrencyTests
+from celeriac.testing.kv.costs import KvCostTests
+from celeriac.testing.kv.histories import KvModelTests
+from celeriac.testing.kv.storage import KvStorageTests
 
 
 class KvSuite(KvStorageTests, KvAtomicTests, KvConcurrencyTests, KvModelTests, KvCostTests):

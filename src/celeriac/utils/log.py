@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import logging
 
-from celeriac.worker.log_format import ColorFormatter, TaskFormatter
-from celeriac.worker.logs import PACKAGE_LOGGER, TASK_LOGGER, level_of
+from celeriac.worker.log.format import ColorFormatter, TaskFormatter
+from celeriac.worker.log.setup import PACKAGE_LOGGER, TASK_LOGGER, level_of
 
 __all__ = ["ColorFormatter", "TaskFormatter", "get_logger", "get_task_logger", "mlevel"]
 

@@ -11,7 +11,7 @@ from celeriac.model.states import EXCEPTION_STATES
 from celeriac.wire.exceptions import ensure_picklable, exception_from, exception_record
 from celeriac.wire.records import COMPRESSED_MARK, decompress_record
 from celeriac.wire.result_formats import ResultFormats
-from celeriac.wire.serializers import load_body
+from celeriac.wire.serialization.serializers import load_body
 
 _VERSION = 1
 

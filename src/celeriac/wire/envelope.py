@@ -36,8 +36,7 @@ from celeriac.wire.envelope_parts import (
     parse_envelope_lenient,
     split_json_object,
 )
-from celeriac.wire.fields import UNREADABLE
-from celeriac.wire.times import parse_header_timestamp
+from celeriac.wire.headers import UNREADABLE, parse_header_timestamp
 
 MARK = b'{"celeriac": [1, '
 """The prefix of every envelope that Celeriac writes."""

@@ -12,10 +12,10 @@ import msgspec
 from msgspec import Raw, Struct
 
 from celeriac.model.errors import DecodeError
-from celeriac.wire.extended_json import decode
-from celeriac.wire.fields import decode_mapping
+from celeriac.wire.headers import decode_mapping
 from celeriac.wire.protocol1 import eta_in
-from celeriac.wire.serializers import NODE_DECOMPRESSED_MAX, load_body
+from celeriac.wire.serialization.json import decode
+from celeriac.wire.serialization.serializers import NODE_DECOMPRESSED_MAX, load_body
 
 RESERVED = frozenset(
     {

@@ -22,7 +22,7 @@ from celeriac.model.derived_ids import in_same_block, is_derived
 from celeriac.model.errors import DecodeError
 from celeriac.model.plans import Following, PlanPage
 from celeriac.model.ports import Serializer
-from celeriac.wire.serializers import load_body
+from celeriac.wire.serialization.serializers import load_body
 from celeriac.wire.signatures import iter_task_ids, plain
 
 PREFIX = "celeriac-plan-"

@@ -11,16 +11,19 @@ from celeriac.model.errors import ContentDisallowed, DecodeError, EncodeError
 from celeriac.model.iso import parse_iso
 from celeriac.model.message import Head, Message
 from celeriac.model.ports import Serializer
-from celeriac.wire.compression import compress
-from celeriac.wire.fields import (
+from celeriac.wire.headers import (
     HeaderFields,
+    aware,
     check_links,
     check_readable,
     decode_mapping,
     encode_mapping,
+    parse_header_datetime,
+    parse_header_timestamp,
     parse_headers_lenient,
 )
-from celeriac.wire.serializers import (
+from celeriac.wire.serialization.compression import compress
+from celeriac.wire.serialization.serializers import (
     ACCEPT_DEFAULT,
     NODE_DECOMPRESSED_MAX,
     by_content_type,
@@ -28,7 +31,6 @@ from celeriac.wire.serializers import (
     serializer_named,
 )
 from celeriac.wire.signatures import plain, plain_list
-from celeriac.wire.times import aware, parse_header_datetime, parse_header_timestamp
 
 _NOT_HEADERS = frozenset({"task", "id", "compression"})
 

@@ -13,22 +13,24 @@ from celeriac.model.errors import DecodeError, EncodeError
 from celeriac.model.message import Head, Message
 from celeriac.model.ports import Serializer
 from celeriac.wire import protocol1
-from celeriac.wire.compression import compress, decompress
-from celeriac.wire.extended_json import TYPE_MARK, decode, encode_text
-from celeriac.wire.fields import (
+from celeriac.wire.headers import (
     NOT_CUSTOM_HEADERS,
     HeaderFields,
+    aware,
     check_links,
     decode_mapping,
     encode_mapping,
+    parse_header_datetime,
+    parse_header_timestamp,
     parse_headers_lenient,
 )
 from celeriac.wire.saferepr import saferepr
-from celeriac.wire.seal import SEAL, check_seal, seal_of
-from celeriac.wire.serializers import ACCEPT_DEFAULT, JSON, by_content_type, load_body, serializer_named
+from celeriac.wire.serialization.compression import compress, decompress
+from celeriac.wire.serialization.json import TYPE_MARK, decode, encode_text
+from celeriac.wire.serialization.seal import SEAL, check_seal, seal_of
+from celeriac.wire.serialization.serializers import ACCEPT_DEFAULT, JSON, by_content_type, load_body, serializer_named
+from celeriac.wire.serialization.signing import SIGNED, SignedSerializer
 from celeriac.wire.signatures import plain, plain_list
-from celeriac.wire.signing import SIGNED, SignedSerializer
-from celeriac.wire.times import aware, parse_header_datetime, parse_header_timestamp
 
 NO_LINKS = b', {"callbacks": null, "errbacks": null, "chain": null, "chord": null}]'
 """The end of a JSON body whose call has no callbacks, as Celery writes it."""

@@ -14,11 +14,11 @@ from celeriac.model.message import Record
 from celeriac.model.ports import Serializer
 from celeriac.model.result_handle import ResultHandle
 from celeriac.model.states import EXCEPTION_STATES, FAILURE, READY_STATES, RETRY, SUCCESS
-from celeriac.wire.compression import compress, decompress
 from celeriac.wire.exceptions import ensure_picklable, exception_from, exception_record
-from celeriac.wire.extended_json import decode, encode_text
 from celeriac.wire.saferepr import saferepr
-from celeriac.wire.serializers import ACCEPT_DEFAULT, JSON, load_body
+from celeriac.wire.serialization.compression import compress, decompress
+from celeriac.wire.serialization.json import decode, encode_text
+from celeriac.wire.serialization.serializers import ACCEPT_DEFAULT, JSON, load_body
 
 
 class ExtendedFields(Struct, frozen=True, gc=False):

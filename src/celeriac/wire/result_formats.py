@@ -7,8 +7,8 @@ from collections.abc import Iterator
 from msgspec import Struct
 
 from celeriac.model.ports import Serializer
-from celeriac.wire.registry import find_serializer
-from celeriac.wire.serializers import (
+from celeriac.wire.serialization.registry import find_serializer
+from celeriac.wire.serialization.serializers import (
     ACCEPT_DEFAULT,
     JSON,
     MsgpackSerializer,

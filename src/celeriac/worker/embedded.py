@@ -25,19 +25,18 @@ from celeriac.model.facts import PoolFacts
 from celeriac.model.policy import TaskPolicy
 from celeriac.model.run import Runnable
 from celeriac.model.shield import shield
-from celeriac.pools.host import SOFT_SIGNAL, Allowance, Host, MarkOf, Sockets
-from celeriac.pools.hosted import HostedPool
-from celeriac.pools.marks import RECORD_BYTES, Marks
+from celeriac.pools.pool import HostedPool
+from celeriac.pools.prefork import SOFT_SIGNAL, Allowance, Host, MarkOf, Sockets
+from celeriac.pools.slot_table import RECORD_BYTES, Marks
 from celeriac.pools.spawner import ABANDON, Exited, News, Signalled, Spawned
-from celeriac.pools.thread_guard import ThreadGuard
-from celeriac.worker.child import make_env
+from celeriac.pools.thread_interrupts import ThreadGuard
+from celeriac.worker.child.execute import JobSeat
+from celeriac.worker.child.main import make_env
 from celeriac.worker.config import Home, WorkerConfig
-from celeriac.worker.holding import revive_known
-from celeriac.worker.node import Node
-from celeriac.worker.patience import open_stores
-from celeriac.worker.perform import JobSeat
-from celeriac.worker.reception import make_control_service
-from celeriac.worker.threads import Mailbox
+from celeriac.worker.control.service import make_control_service
+from celeriac.worker.node.loop import Node
+from celeriac.worker.node.startup import open_stores, revive_known
+from celeriac.worker.node.threads import Mailbox
 
 log = logging.getLogger("celeriac.worker")
 

@@ -26,17 +26,13 @@ from typing import NoReturn
 
 from celeriac.model.errors import SoftTimeLimitExceeded, Terminated, TimeLimitExceeded
 from celeriac.model.run import Runnable
-from celeriac.pools.host import SOFT_SIGNAL, Allowance, Host, MarkOf, Sockets
-from celeriac.pools.marks import Marks
+from celeriac.pools.prefork import SOFT_SIGNAL, Allowance, Host, MarkOf, Sockets
+from celeriac.pools.slot_table import Marks
 from celeriac.pools.spawner import ABANDON
-from celeriac.worker.child import make_env, map_marks
+from celeriac.worker.child.execute import JobSeat
+from celeriac.worker.child.main import make_env, map_marks
 from celeriac.worker.config import RESTARTED, Home, WorkerConfig
-from celeriac.worker.log_setup import announce_ready
-from celeriac.worker.node_process import node_main, run_node
-from celeriac.worker.perform import JobSeat
-from celeriac.worker.process import STOP_SIGNALS, fork, ignore_stops, raise_descriptor_limit, run_and_exit, why
-from celeriac.worker.threads import EXIT_GIVEN_UP, Mailbox
-from celeriac.worker.tree import (
+from celeriac.worker.ipc import (
     ChildExited,
     ChildSpawned,
     FromNode,
@@ -47,6 +43,10 @@ from celeriac.worker.tree import (
     SpawnChild,
     tree_sockets,
 )
+from celeriac.worker.log.configure import announce_ready
+from celeriac.worker.node.main import node_main, run_node
+from celeriac.worker.node.threads import EXIT_GIVEN_UP, Mailbox
+from celeriac.worker.process import STOP_SIGNALS, fork, ignore_stops, raise_descriptor_limit, run_and_exit, why
 
 log = logging.getLogger("celeriac.worker")
 

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from celeriac.brokers.amqp import AmqpBroker
-from celeriac.stores import amqp_fronts, amqp_holds
+from celeriac.adapters.amqp.broker import AmqpBroker
+from celeriac.adapters.amqp.consumer import front_queues, hold_queues
 from celeriac.testing.proxy import FaultyProxy
 from opening import opener
 from servers.fixtures import OF_STAGES
@@ -58,7 +58,7 @@ def open_broker() -> Iterator[Callable[..., AmqpBroker]]:
 @pytest.fixture
 def slow_holds(monkeypatch: pytest.MonkeyPatch) -> None:
     """A hold queue that a busy server is long in making is not taken for one that nobody leads."""
-    for module in (amqp_holds, amqp_fronts):
+    for module in (hold_queues, front_queues):
         monkeypatch.setattr(module, "_LEADER_S", 10.0 * SCALE)
 
 

@@ -9,14 +9,14 @@ from functools import partial
 
 import pytest
 
-from celeriac.brokers.amqp import AmqpBroker
+from celeriac.adapters.amqp.broker import AmqpBroker
+from celeriac.adapters.amqp.client.publisher import AmqpPublisher, Outgoing
+from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
+from celeriac.adapters.amqp.codec.fields import encode_table
+from celeriac.adapters.amqp.codec.frames import FRAME_MAX_DEFAULT
+from celeriac.adapters.amqp.codec.properties import Properties, encode_properties
+from celeriac.adapters.amqp.consumer.front_queues import FRONT_S
 from celeriac.model.message import Ack, Bury, Delivery, Message, Release, Settlement
-from celeriac.stores.amqp_fronts import FRONT_S
-from celeriac.stores.amqp_link import SharedAmqpConnection
-from celeriac.stores.amqp_publisher import AmqpPublisher, Outgoing
-from celeriac.wire.amqp.fields import encode_table
-from celeriac.wire.amqp.frames import FRAME_MAX_DEFAULT
-from celeriac.wire.amqp.properties import Properties, encode_properties
 from servers.rabbit import Vhost
 from waiting import SCALE, eventually
 
@@ -31,8 +31,8 @@ TASK_S = 0.05 * SCALE
 def opened(
     request: pytest.FixtureRequest, rabbit_url: str, open_broker: Opened, monkeypatch: pytest.MonkeyPatch
 ) -> Opened:
-    for module in ("amqp_fronts", "amqp_holds"):
-        monkeypatch.setattr(f"celeriac.stores.{module}.FRONT_S", FRONT_S * SCALE)
+    for module in ("front_queues", "hold_queues"):
+        monkeypatch.setattr(f"celeriac.adapters.amqp.consumer.{module}.FRONT_S", FRONT_S * SCALE)
     return partial(open_broker, rabbit_url, queue_type=request.param, amqp_hold_ttl_s=2 * FRONT_S * SCALE)
 
 
@@ -135,7 +135,7 @@ def test_a_suspect_that_was_handed_back_is_one_still(opened: Opened) -> None:
 
 
 def test_surplus_stays_while_others_have_work_and_no_longer(opened: Opened, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("celeriac.stores.amqp_intake._KEPT_S", 600.0)
+    monkeypatch.setattr("celeriac.adapters.amqp.consumer.push._KEPT_S", 600.0)
     node, _ = busy_with_a_backlog(opened)
     surplus = taken(node, 5)
     node.settle([Settlement(each.receipt, Release()) for each in surplus])
@@ -153,7 +153,7 @@ def test_surplus_leaves_a_node_that_stays_busy_though_the_backlog_lasts(opened: 
 def test_surplus_leaves_at_once_where_it_could_keep_an_urgent_task_waiting(
     rabbit_vhost: Vhost, open_broker: Opened, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("celeriac.stores.amqp_intake._KEPT_S", 600.0)
+    monkeypatch.setattr("celeriac.adapters.amqp.consumer.push._KEPT_S", 600.0)
     rabbit_vhost.declare("q", x_max_priority=10)
     node, got = busy_with_a_backlog(partial(open_broker, rabbit_vhost.url()))
     node.settle([Settlement(each.receipt, Release()) for each in taken(node, 5)])
@@ -176,7 +176,7 @@ def test_a_node_that_gets_nothing_done_is_sent_no_more_than_it_asks_for(
     opened: Opened, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As one that looks past a full pool."""
-    monkeypatch.setattr("celeriac.stores.amqp_intake._QUICK_S", 600.0)
+    monkeypatch.setattr("celeriac.adapters.amqp.consumer.push._QUICK_S", 600.0)
     node = opened(amqp_relay_s=600.0)
     send(node, BACKLOG)
     node.listen(["q"])

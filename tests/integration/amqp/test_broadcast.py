@@ -12,15 +12,15 @@ from typing import Any
 import pytest
 
 from celeriac import Celeriac
-from celeriac.brokers.amqp import AmqpBroker
-from celeriac.control.words import Request, decode_request, encode_request
-from celeriac.events.words import decode_events, encode_events
+from celeriac.adapters.amqp import bus
+from celeriac.adapters.amqp.broker import AmqpBroker
+from celeriac.adapters.amqp.codec import methods, replies
+from celeriac.control.messages import Request, decode_request, encode_request
+from celeriac.events.messages import decode_events, encode_events
 from celeriac.model.errors import BrokerUnavailable
 from celeriac.model.ports import Subscription
-from celeriac.stores import amqp_bus
 from celeriac.testing.clients import BackgroundCall
 from celeriac.testing.proxy import FaultyProxy
-from celeriac.wire.amqp import methods, replies
 from servers.rabbit import PATIENT, Vhost
 from waiting import SCALE
 
@@ -38,7 +38,7 @@ def made(url: str, **options: Any) -> AmqpBroker:
 @pytest.fixture(autouse=True)
 def no_haste(monkeypatch: pytest.MonkeyPatch) -> None:
     """A letter may be lost on a busy machine; those of these tests are waited for."""
-    monkeypatch.setattr(amqp_bus, "_SEND_TIMEOUT_S", WAIT_S)
+    monkeypatch.setattr(bus, "_SEND_TIMEOUT_S", WAIT_S)
 
 
 @pytest.fixture
@@ -229,7 +229,7 @@ def test_where_a_node_attends_the_connection_a_listener_only_waits(broker: AmqpB
 def test_of_what_a_slow_listener_leaves_the_oldest_is_lost(
     broker: AmqpBroker, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, eventually: Eventually
 ) -> None:
-    monkeypatch.setattr(amqp_bus, "_WAITING_MAX", 3)
+    monkeypatch.setattr(bus, "_WAITING_MAX", 3)
     ear: Any = broker.subscribe(["t"])
     for number in range(5):
         broker.publish_topic("t", str(number).encode())

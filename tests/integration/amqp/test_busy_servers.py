@@ -9,14 +9,14 @@ from functools import partial
 
 import pytest
 
-from celeriac.brokers.amqp import AmqpBroker
+from celeriac.adapters.amqp.broker import AmqpBroker
+from celeriac.adapters.amqp.client.channel import ChannelEvent
+from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
+from celeriac.adapters.amqp.client.url import AmqpAddress
+from celeriac.adapters.amqp.codec import methods, replies
+from celeriac.adapters.amqp.consumer.triage import HOLD_PREFIX, hold_queue_name
+from celeriac.adapters.base.errors import StoreUnavailable
 from celeriac.model.message import Ack, Delivery, Message, Settlement
-from celeriac.stores.amqp_address import AmqpAddress
-from celeriac.stores.amqp_arrivals import HOLD_PREFIX, hold_queue_name
-from celeriac.stores.amqp_channel import ChannelEvent
-from celeriac.stores.amqp_link import SharedAmqpConnection
-from celeriac.stores.faults import StoreUnavailable
-from celeriac.wire.amqp import methods, replies
 from servers.rabbit import PATIENT, RabbitServer, Vhost
 from waiting import SCALE
 

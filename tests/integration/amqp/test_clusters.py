@@ -6,7 +6,7 @@ from contextlib import closing
 
 import pytest
 
-from celeriac.brokers.amqp import AmqpBroker
+from celeriac.adapters.amqp.broker import AmqpBroker
 from celeriac.model.message import Message
 from integration.worker.conftest import folder, jobs
 from proof import clusters

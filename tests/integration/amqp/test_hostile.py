@@ -15,18 +15,18 @@ from typing import Any
 import pytest
 
 from celeriac import Celeriac
-from celeriac.brokers.amqp import AmqpBroker
+from celeriac.adapters.amqp.broker import AmqpBroker
+from celeriac.adapters.amqp.client.publisher import AmqpPublisher, Outgoing
+from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
+from celeriac.adapters.amqp.client.url import AmqpAddress
+from celeriac.adapters.amqp.codec.fields import encode_table
+from celeriac.adapters.amqp.codec.methods import method_frame
+from celeriac.adapters.amqp.codec.properties import Properties, encode_properties
+from celeriac.adapters.amqp.declare import Declarer
+from celeriac.adapters.amqp.delays import delay_steps
 from celeriac.model.errors import BrokerMisconfigured, BrokerRejected, ImproperlyConfigured, OperationalError
 from celeriac.model.message import Ack, Message, Release, Settlement
-from celeriac.stores.amqp_address import AmqpAddress
-from celeriac.stores.amqp_declare import Declarer
-from celeriac.stores.amqp_delays import delay_steps
-from celeriac.stores.amqp_link import SharedAmqpConnection
-from celeriac.stores.amqp_publisher import AmqpPublisher, Outgoing
 from celeriac.testing.clients import scale, wait_until
-from celeriac.wire.amqp.fields import encode_table
-from celeriac.wire.amqp.methods import method_frame
-from celeriac.wire.amqp.properties import Properties, encode_properties
 from mutations import examples, mutated
 from servers.rabbit import PATIENT, Vhost
 from waiting import limit_s

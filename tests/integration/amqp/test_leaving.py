@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from celeriac.brokers.amqp import AmqpBroker
+from celeriac.adapters.amqp.broker import AmqpBroker
 from celeriac.model.message import Ack, Delivery, Message, Settlement
 from celeriac.testing.clients import scale, wait_until
 from servers.rabbit import RabbitServer, Vhost
@@ -26,8 +26,8 @@ pytestmark = pytest.mark.usefixtures("slow_holds")
 @pytest.fixture(autouse=True)
 def no_haste(monkeypatch: pytest.MonkeyPatch) -> None:
     """A server that is busy has time to see a node off; else that leaves behind what could not be cleared."""
-    for name in ("amqp_broker._ACK_SYNC_S", "amqp_holds._LEAVE_S", "amqp_link.CLOSE_S"):
-        monkeypatch.setattr(f"celeriac.stores.{name}", BOUND_S * scale())
+    for name in ("broker._ACK_SYNC_S", "consumer.hold_queues._LEAVE_S", "client.shared.CLOSE_S"):
+        monkeypatch.setattr(f"celeriac.adapters.amqp.{name}", BOUND_S * scale())
 
 
 @pytest.fixture(params=[pytest.param("classic", marks=pytest.mark.proof), "quorum"])
@@ -124,7 +124,7 @@ def test_who_leaves_while_copies_are_on_their_way_leaves_one_of_each(
     opened: Callable[[], AmqpBroker], monkeypatch: pytest.MonkeyPatch, are_late: bool
 ) -> None:
     if are_late:
-        monkeypatch.setattr("celeriac.stores.amqp_broker._ACK_SYNC_S", 0.0)
+        monkeypatch.setattr("celeriac.adapters.amqp.broker._ACK_SYNC_S", 0.0)
     ids = [f"m{number}" for number in range(40)]
     former, leaving = opened(), opened()
     former.publish([Message(each, "t", "p", b"{}", b"[]") for each in ids])

@@ -15,17 +15,17 @@ from typing import Any
 
 import pytest
 
+from celeriac.adapters.amqp.client.channel import AmqpChannel, ChannelEnded, ChannelEvent
+from celeriac.adapters.amqp.client.errors import ChannelRefused
+from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
+from celeriac.adapters.amqp.client.url import AmqpAddress
+from celeriac.adapters.amqp.codec import methods, replies
+from celeriac.adapters.amqp.codec.frames import Deliver, GetOk, Method
+from celeriac.adapters.amqp.codec.properties import Properties, encode_properties
+from celeriac.adapters.amqp.codec.publishing import publish_frames
+from celeriac.adapters.base.errors import StoreUnavailable
 from celeriac.model.shield import shield
-from celeriac.stores.amqp_address import AmqpAddress
-from celeriac.stores.amqp_channel import AmqpChannel, ChannelEnded, ChannelEvent
-from celeriac.stores.amqp_errors import ChannelRefused
-from celeriac.stores.amqp_link import SharedAmqpConnection
-from celeriac.stores.faults import StoreUnavailable
 from celeriac.testing.proxy import FaultyProxy
-from celeriac.wire.amqp import methods, replies
-from celeriac.wire.amqp.frames import Deliver, GetOk, Method
-from celeriac.wire.amqp.properties import Properties, encode_properties
-from celeriac.wire.amqp.publishing import publish_frames
 from forking import in_child
 from servers.rabbit import PATIENT, Rabbit, Vhost
 from waiting import SCALE
@@ -841,11 +841,12 @@ import sys
 from gevent import monkey
 monkey.patch_all()
 import gevent
-from celeriac.stores.amqp_address import AmqpAddress
-from celeriac.stores.amqp_link import SharedAmqpConnection
-from celeriac.stores.amqp_publisher import AmqpPublisher, Outgoing
-from celeriac.wire.amqp import methods, replies
-from celeriac.wire.amqp.properties import Properties, encode_properties
+from celeriac.adapters.amqp.client.url import AmqpAddress
+from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
+from celeriac.adapters.amqp.client.publisher import AmqpPublisher, Outgoing
+from celeriac.adapters.amqp.codec import methods
+from celeriac.adapters.amqp.codec import replies
+from celeriac.adapters.amqp.codec.properties import Properties, encode_properties
 
 address = AmqpAddress.parse(sys.argv[1], {})
 link, publisher = SharedAmqpConnection(address, "greenlets"), AmqpPublisher(SharedAmqpConnection(address, "greenlets", 0))
@@ -882,8 +883,8 @@ publisher.close()
 WITHOUT_POLL = """
 import select, sys
 del select.poll, select.epoll
-from celeriac.stores.amqp_address import AmqpAddress
-from celeriac.stores.amqp_link import SharedAmqpConnection
+from celeriac.adapters.amqp.client.url import AmqpAddress
+from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
 link = SharedAmqpConnection(AmqpAddress.parse(sys.argv[1], {}), "without poll")
 link.open_channel(print)
 print(link.poll_events(0.1))

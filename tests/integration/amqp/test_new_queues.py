@@ -8,7 +8,7 @@ from functools import partial
 
 import pytest
 
-from celeriac.brokers.amqp import AmqpBroker
+from celeriac.adapters.amqp.broker import AmqpBroker
 from celeriac.model.message import Bury, Delivery, Message, Settlement
 from servers.rabbit import RabbitServer, Vhost
 from waiting import SCALE, eventually

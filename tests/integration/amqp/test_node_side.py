@@ -7,15 +7,15 @@ from functools import partial
 
 import pytest
 
-from celeriac.backends.sqlite import SqliteBackend
-from celeriac.brokers.amqp import AmqpBroker
+from celeriac.adapters.amqp.broker import AmqpBroker
+from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
+from celeriac.adapters.amqp.client.url import AmqpAddress
+from celeriac.adapters.amqp.codec import methods, replies
+from celeriac.adapters.sqlite.backend import SqliteBackend
 from celeriac.model.errors import BrokerUnavailable
 from celeriac.model.message import Ack, Bury, Message, Release, Settlement
-from celeriac.stores.amqp_address import AmqpAddress
-from celeriac.stores.amqp_link import SharedAmqpConnection
 from celeriac.testing.clients import AdapterSpec, ClientProcess, adapter_path, scale, wait_until
 from celeriac.testing.proxy import FaultyProxy
-from celeriac.wire.amqp import methods, replies
 from servers.rabbit import PATIENT
 from waiting import limit_s
 

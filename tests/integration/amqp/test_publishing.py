@@ -15,19 +15,19 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from celeriac import Celeriac
+from celeriac.adapters.amqp.client.channel import ChannelEnded, ChannelEvent
+from celeriac.adapters.amqp.client.errors import ChannelRefused
+from celeriac.adapters.amqp.client.publisher import AmqpPublisher, Outgoing, Unroutable
+from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
+from celeriac.adapters.amqp.client.transport import AmqpSocket
+from celeriac.adapters.amqp.client.url import AmqpAddress
+from celeriac.adapters.amqp.codec import methods, replies
+from celeriac.adapters.amqp.codec.frames import Method
+from celeriac.adapters.amqp.codec.properties import Properties, encode_properties
+from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected, StoreUnavailable
 from celeriac.exceptions import BrokerRejected
-from celeriac.stores.amqp_address import AmqpAddress
-from celeriac.stores.amqp_channel import ChannelEnded, ChannelEvent
-from celeriac.stores.amqp_errors import ChannelRefused
-from celeriac.stores.amqp_link import SharedAmqpConnection
-from celeriac.stores.amqp_publisher import AmqpPublisher, Outgoing, Unroutable
-from celeriac.stores.amqp_socket import AmqpSocket
-from celeriac.stores.faults import StoreMisconfigured, StoreRejected, StoreUnavailable
 from celeriac.testing.clients import scale
 from celeriac.testing.proxy import FaultyProxy
-from celeriac.wire.amqp import methods, replies
-from celeriac.wire.amqp.frames import Method
-from celeriac.wire.amqp.properties import Properties, encode_properties
 from servers.rabbit import PATIENT, Rabbit, RabbitServer, Vhost
 
 BOUND_S = 2.0 * scale()

@@ -16,19 +16,19 @@ from typing import Any
 import pytest
 
 from celeriac import Celeriac
-from celeriac.backends.rpc import RpcBackend
-from celeriac.brokers.amqp import AmqpBroker
+from celeriac.adapters.amqp.broker import AmqpBroker
+from celeriac.adapters.amqp.rpc import listener as rpc_listener
+from celeriac.adapters.amqp.rpc.backend import RpcBackend
 from celeriac.cli import main
 from celeriac.model.context import RunEnvironment
 from celeriac.model.errors import BackendMisconfigured, BackendUnavailable, Ignore
 from celeriac.model.message import Record
 from celeriac.result import GroupResult
-from celeriac.stores import rpc_ear
 from celeriac.testing.clients import BackgroundCall
 from celeriac.testing.proxy import FaultyProxy
 from celeriac.wire.records import RecordHead, encode_success
-from celeriac.worker.env import Env, Seat
-from celeriac.worker.perform import perform
+from celeriac.worker.child.env import Env, Seat
+from celeriac.worker.child.execute import perform
 from servers.rabbit import PATIENT, Vhost
 from waiting import SCALE, limit_s
 
@@ -211,7 +211,7 @@ def test_what_was_on_its_way_when_the_connection_was_lost_comes_again(
 def test_who_waits_hears_again_when_another_thread_was_the_first_to_connect_after_a_loss(
     proxied: RpcBackend, writer: RpcBackend, proxy: FaultyProxy, monkeypatch: pytest.MonkeyPatch, eventually: Eventually
 ) -> None:
-    monkeypatch.setattr(rpc_ear, "_SILENCE_S", 1000.0)
+    monkeypatch.setattr(rpc_listener, "_SILENCE_S", 1000.0)
     call, listener = waiting(proxied, "a"), proxied._store.mailbox.listener
     eventually(lambda: listener._consumes)
     with proxied._store.mailbox.lock:
@@ -232,8 +232,8 @@ def reached(backend: RpcBackend) -> bool:
 def test_a_server_that_is_silent_is_noticed_by_who_waits(
     proxied: RpcBackend, writer: RpcBackend, proxy: FaultyProxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(rpc_ear, "_SILENCE_S", 0.2)
-    monkeypatch.setattr(rpc_ear, "_FENCE_TIMEOUT_S", 0.5)
+    monkeypatch.setattr(rpc_listener, "_SILENCE_S", 0.2)
+    monkeypatch.setattr(rpc_listener, "_FENCE_TIMEOUT_S", 0.5)
     call = waiting(proxied, "a")
     proxy.stall()  # what is connected now stays so for ever; who comes anew gets through
     writer.write([success("a", proxied.address)])
@@ -254,7 +254,7 @@ def test_a_queue_that_somebody_deletes_is_made_anew_by_who_waits(
 def test_a_server_that_comes_back_without_the_queue_has_it_again_before_the_next_message(
     proxied: RpcBackend, proxy: FaultyProxy, rabbit_vhost: Vhost, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(rpc_ear, "_POLL_S", 0.0)
+    monkeypatch.setattr(rpc_listener, "_POLL_S", 0.0)
     proxied.reach()
     rabbit_vhost.delete(proxied.address)
     proxy.reset()

@@ -11,15 +11,15 @@ from pathlib import Path
 import pytest
 
 from celeriac import Broadcast, Celeriac, Exchange, Queue
-from celeriac.brokers.amqp import AmqpBroker
+from celeriac.adapters.amqp.broker import AmqpBroker
 from celeriac.core.engine.events import Now
 from celeriac.core.engine.state import EngineState
 from celeriac.exceptions import BrokerRejected
 from celeriac.model.message import Delivery
-from celeriac.worker.commands import CommandHandlers
-from celeriac.worker.holding import tell_notices
-from celeriac.worker.sight import take_snapshot
-from celeriac.worker.steering import SetQueues
+from celeriac.worker.control.handlers import CommandHandlers
+from celeriac.worker.control.revoked import SetQueues
+from celeriac.worker.control.snapshot import take_snapshot
+from celeriac.worker.node.startup import tell_notices
 from servers.rabbit import Vhost
 
 VECTORS = Path(__file__).parents[2] / "golden" / "vectors"

@@ -12,12 +12,12 @@ from pathlib import Path
 import pytest
 
 from celeriac import Celeriac
-from celeriac.backends.sqlite import SqliteBackend
-from celeriac.brokers.amqp import AmqpBroker
+from celeriac.adapters.amqp.broker import AmqpBroker
+from celeriac.adapters.amqp.consumer.triage import DELIVERY_COUNT_LIMIT
+from celeriac.adapters.base.errors import StoreUnavailable
+from celeriac.adapters.sqlite.backend import SqliteBackend
 from celeriac.exceptions import BrokerMisconfigured, BrokerRejected, BrokerUnavailable
 from celeriac.model.message import Ack, Bury, Delivery, Message, Release, Settlement, Verdict
-from celeriac.stores.amqp_arrivals import DELIVERY_COUNT_LIMIT
-from celeriac.stores.faults import StoreUnavailable
 from servers.rabbit import Vhost
 
 WAIT_S = 30.0

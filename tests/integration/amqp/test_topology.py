@@ -12,15 +12,15 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from celeriac import Binding, Broadcast, Exchange, Queue
+from celeriac.adapters.amqp.client.publisher import AmqpPublisher, Outgoing
+from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
+from celeriac.adapters.amqp.client.url import AmqpAddress
+from celeriac.adapters.amqp.delays import DELAY_S_MAX, delay_key, is_delayed
+from celeriac.adapters.amqp.messages.tasks import encode_message
+from celeriac.adapters.amqp.topology import KnownQueue, Route, Topology
 from celeriac.exceptions import BrokerMisconfigured, BrokerRejected, CeleriacWarning
 from celeriac.model.entities import Entities
 from celeriac.model.message import Message
-from celeriac.stores.amqp_address import AmqpAddress
-from celeriac.stores.amqp_delays import DELAY_S_MAX, delay_key, is_delayed
-from celeriac.stores.amqp_link import SharedAmqpConnection
-from celeriac.stores.amqp_publisher import AmqpPublisher, Outgoing
-from celeriac.stores.amqp_topology import KnownQueue, Route, Topology
-from celeriac.wire.amqp_messages import encode_message
 from servers.rabbit import PATIENT, Vhost
 from waiting import SCALE
 
@@ -302,7 +302,7 @@ def test_a_broadcast_reaches_every_worker(connect: Callable[..., Client], rabbit
 def test_what_is_delayed_finds_a_queue_that_was_deleted_and_made_anew(
     connect: Callable[..., Client], rabbit_vhost: Vhost, monkeypatch: pytest.MonkeyPatch
 ):
-    monkeypatch.setattr("celeriac.stores.amqp_topology._BOUND_S", 0.0)
+    monkeypatch.setattr("celeriac.adapters.amqp.topology._BOUND_S", 0.0)
     client = connect()
     client.topology.delay_route("q", 1)
     rabbit_vhost.delete("q")

@@ -11,14 +11,14 @@ from typing import Any
 
 import pytest
 
-from celeriac.stores.amqp_address import AmqpAddress
-from celeriac.stores.amqp_channel import ChannelEvent
-from celeriac.stores.amqp_errors import ChannelRefused
-from celeriac.stores.amqp_link import SharedAmqpConnection
-from celeriac.stores.faults import StoreMisconfigured, StoreUnavailable
-from celeriac.wire.amqp import methods, replies
-from celeriac.wire.amqp.properties import Properties, encode_properties
-from celeriac.wire.amqp.publishing import publish_frames
+from celeriac.adapters.amqp.client.channel import ChannelEvent
+from celeriac.adapters.amqp.client.errors import ChannelRefused
+from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
+from celeriac.adapters.amqp.client.url import AmqpAddress
+from celeriac.adapters.amqp.codec import methods, replies
+from celeriac.adapters.amqp.codec.properties import Properties, encode_properties
+from celeriac.adapters.amqp.codec.publishing import publish_frames
+from celeriac.adapters.base.errors import StoreMisconfigured, StoreUnavailable
 from servers.process import free_port
 from servers.rabbit import PATIENT, Rabbit, RabbitServer, Vhost
 from servers.tls import Authority

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from celeriac.brokers.redis import RedisBroker
+from celeriac.adapters.redis.broker import RedisBroker
 from celeriac.testing.proxy import FaultyProxy
 from opening import opener
 

@@ -9,15 +9,15 @@ from datetime import datetime, timedelta, timezone
 
 import pytest
 
+from celeriac.adapters.redis import admin as redis_admin
+from celeriac.adapters.redis.admin import RedisAdmin
+from celeriac.adapters.redis.client.scripts import register_script, script
+from celeriac.adapters.redis.client.shared import SharedRedisConnection
+from celeriac.adapters.redis.client.url import RedisAddress
+from celeriac.adapters.redis.dead_letters import FailureKeys
+from celeriac.adapters.redis.keys import RedisKeys, claim_tag
+from celeriac.adapters.redis.sweep import RedisJanitor
 from celeriac.model.message import Depth, Message
-from celeriac.stores import redis_admin
-from celeriac.stores.redis_address import RedisAddress
-from celeriac.stores.redis_admin import RedisAdmin
-from celeriac.stores.redis_dead import FailureKeys
-from celeriac.stores.redis_janitor import RedisJanitor
-from celeriac.stores.redis_keys import RedisKeys, claim_tag
-from celeriac.stores.redis_line import SharedRedisConnection
-from celeriac.stores.redis_scripts import register_script, script
 from celeriac.wire.envelope import encode_envelope, priority_step
 from celeriac.wire.records import COMPRESSED_MARK
 from mutations import unreadable_envelope

@@ -16,12 +16,13 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from celeriac.backends.redis import RedisBackend
-from celeriac.brokers.redis import RedisBroker
+from celeriac.adapters.redis import broker as redis_broker
+from celeriac.adapters.redis import leases, publish
+from celeriac.adapters.redis.backend import RedisBackend
+from celeriac.adapters.redis.broker import RedisBroker
+from celeriac.adapters.redis.step import StepBatch
 from celeriac.model.errors import BrokerUnavailable
 from celeriac.model.message import Ack, Claim, Delivery, Message, Record, Release, Settlement
-from celeriac.stores import redis_broker, redis_leases, redis_publish
-from celeriac.stores.redis_step import StepBatch
 from celeriac.testing.clients import growing_durations, scale, wait_until
 from celeriac.testing.proxy import FaultyProxy
 from celeriac.wire.records import RecordHead, encode_state, encode_success
@@ -506,7 +507,7 @@ class TestUnanswered:
         assert outside.llen("q") >= 2 + len(large)
 
     def test_a_batch_that_arrives_after_it_was_given_up_is_not_stored_twice(self, far, proxy, outside, monkeypatch):
-        monkeypatch.setattr(redis_publish, "_FIRST_SHARE", 0.1)  # so that much is left for the second try
+        monkeypatch.setattr(publish, "_FIRST_SHARE", 0.1)  # so that much is left for the second try
         far.publish([message("warm")])
         proxy.pairs[0].stall("to_server")
         far.publish([message("a")])
@@ -600,7 +601,7 @@ class TestUnanswered:
         assert outside.hlen("unacked") == 1
 
     def test_after_a_trouble_what_is_claimed_and_known_to_nobody_goes_back(self, broker, outside, monkeypatch):
-        monkeypatch.setattr(redis_leases, "_CHECK_S", 0.0)
+        monkeypatch.setattr(leases, "_CHECK_S", 0.0)
         broker.publish([message("known"), message("unknown")])
         known, unknown = broker.take(["q"], 2, 0.0)
         # As if nobody had been told of it, some time ago.
@@ -616,7 +617,7 @@ class TestUnanswered:
         assert outside.hlen("unacked") == 2
 
     def test_who_has_become_idle_since_the_trouble_makes_sure_too(self, broker, outside, monkeypatch):
-        monkeypatch.setattr(redis_leases, "_CHECK_S", 0.0)
+        monkeypatch.setattr(leases, "_CHECK_S", 0.0)
         broker.publish([message("unknown")])
         (unknown,) = broker.take(["q"], 1, 0.0)
         # As if another master had not heard of its end.

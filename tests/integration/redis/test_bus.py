@@ -12,19 +12,19 @@ from typing import Any
 import pytest
 import redis
 
-from celeriac.brokers.redis import RedisBroker
-from celeriac.control.asking import ControlChannel, request_replies, send_request
-from celeriac.control.words import CONTROL_TOPIC, Reply, Request, decode_request, encode_reply, reply_topic
+from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected, StoreUnavailable
+from celeriac.adapters.redis.broker import RedisBroker
+from celeriac.adapters.redis.bus import RedisBus
+from celeriac.adapters.redis.client.shared import SharedRedisConnection
+from celeriac.adapters.redis.client.url import RedisAddress
+from celeriac.adapters.redis.keys import RedisKeys
+from celeriac.control.client import ControlChannel, request_replies, send_request
+from celeriac.control.messages import CONTROL_TOPIC, Reply, Request, decode_request, encode_reply, reply_topic
 from celeriac.model.clock import SystemClock
 from celeriac.model.logical_clock import LogicalClock
-from celeriac.stores.faults import StoreMisconfigured, StoreRejected, StoreUnavailable
-from celeriac.stores.redis_address import RedisAddress
-from celeriac.stores.redis_bus import RedisBus
-from celeriac.stores.redis_keys import RedisKeys
-from celeriac.stores.redis_line import SharedRedisConnection
 from celeriac.testing.proxy import FaultyProxy
-from celeriac.wire.letters import encode_broadcast_envelope
-from celeriac.worker.threads import Ear, Mailbox
+from celeriac.wire.broadcast import encode_broadcast_envelope
+from celeriac.worker.node.threads import Ear, Mailbox
 from servers.redis import RedisServer
 from waiting import SCALE
 
@@ -246,7 +246,7 @@ def test_a_forked_child_that_closes_its_bus_leaves_the_parents_ears_alone(open_b
 
 
 def test_a_silent_server_is_asked_whether_it_is_there(open_bus: Open, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr("celeriac.stores.redis_bus._SILENCE_S", 0.02)
+    monkeypatch.setattr("celeriac.adapters.redis.bus._SILENCE_S", 0.02)
     bus = open_bus()
     ear = bus.subscribe(["t"])
     for _ in range(5):
@@ -258,8 +258,8 @@ def test_a_silent_server_is_asked_whether_it_is_there(open_bus: Open, monkeypatc
 def test_a_server_that_does_not_answer_is_given_up(
     make_redis: Callable[..., RedisServer], open_bus: Open, monkeypatch: pytest.MonkeyPatch
 ):
-    monkeypatch.setattr("celeriac.stores.redis_bus._SILENCE_S", 0.05)
-    monkeypatch.setattr("celeriac.stores.redis_bus._PONG_S", 0.2)
+    monkeypatch.setattr("celeriac.adapters.redis.bus._SILENCE_S", 0.05)
+    monkeypatch.setattr("celeriac.adapters.redis.bus._PONG_S", 0.2)
     server = make_redis()
     ear = open_bus(server.url()).subscribe(["t"])
     server.freeze()
@@ -279,8 +279,8 @@ def test_a_node_hears_again_once_the_way_is_free(
     eventually: Callable[..., None],
     monkeypatch: pytest.MonkeyPatch,
 ):
-    monkeypatch.setattr("celeriac.stores.redis_bus._SILENCE_S", 0.05)
-    monkeypatch.setattr("celeriac.stores.redis_bus._PONG_S", 0.2)
+    monkeypatch.setattr("celeriac.adapters.redis.bus._SILENCE_S", 0.05)
+    monkeypatch.setattr("celeriac.adapters.redis.bus._PONG_S", 0.2)
     heard, troubles = Mailbox(), []
     asker = RedisBroker(redis_url, {})
     asker.open()

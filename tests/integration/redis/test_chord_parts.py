@@ -8,21 +8,21 @@ import threading
 import pytest
 
 from celeriac import Celeriac, chord
+from celeriac.adapters.redis.backend import result_store
+from celeriac.adapters.redis.results import RecordLayout
 from celeriac.core.engine.effects import FinalState
+from celeriac.model.chords import Part
 from celeriac.model.context import RunEnvironment
 from celeriac.model.errors import BackendUnavailable, ChordError
-from celeriac.model.joining import Part
 from celeriac.model.message import Ack, Release
-from celeriac.stores.redis_backend import result_store
-from celeriac.stores.redis_results import RecordLayout
 from celeriac.wire.chords import encode_part
 from celeriac.wire.protocol2 import decode_request
-from celeriac.wire.serializers import JSON
-from celeriac.worker import joining
-from celeriac.worker.env import Env, Seat
-from celeriac.worker.perform import perform
+from celeriac.wire.serialization.serializers import JSON
+from celeriac.worker.child import chords
+from celeriac.worker.child.env import Env, Seat
+from celeriac.worker.child.execute import perform
 from golden.vector import load
-from unit.front.conftest import drain, plain_environment
+from unit.app.conftest import drain, plain_environment
 
 __all__ = ["drain", "plain_environment"]
 
@@ -368,7 +368,7 @@ def test_of_many_parts_that_end_at_once_exactly_one_gets_all(redis_url, outsider
 def test_a_part_that_cannot_be_counted_goes_back_to_its_queue_for_a_while_and_leaves_nothing(
     app, outsider, perform_next, monkeypatch
 ):
-    monkeypatch.setattr(joining, "_UNAVAILABLE_S_MAX", 0.3)
+    monkeypatch.setattr(chords, "_UNAVAILABLE_S_MAX", 0.3)
     send_header(outsider, "g", signature("t.tsum", task_id="b"), ("t.add", 1, 1))
 
     def away(part):

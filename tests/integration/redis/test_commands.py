@@ -9,13 +9,13 @@ from pathlib import Path
 import pytest
 
 import celeriac
-from celeriac.stores.redis_address import RedisAddress
-from celeriac.stores.redis_link import MIN_VERSION, RedisConnection
-from celeriac.stores.redis_scripts import script
+from celeriac.adapters.redis.client.connection import MIN_VERSION, RedisConnection
+from celeriac.adapters.redis.client.scripts import script
+from celeriac.adapters.redis.client.url import RedisAddress
 
 SOURCE = Path(celeriac.__file__).parent
-LUA = sorted((SOURCE / "stores" / "redis_lua").glob("*.lua"))
-MODULES = sorted(path for room in ("stores", "brokers", "backends") for path in (SOURCE / room).glob("redis*.py"))
+LUA = sorted((SOURCE / "adapters" / "redis" / "lua").glob("*.lua"))
+MODULES = sorted((SOURCE / "adapters" / "redis").rglob("*.py"))
 
 CALL = re.compile(r"""redis\.p?call\(\s*['"](\w+)['"](?:\s*,\s*['"](\w+)['"])?""")
 QUOTED = re.compile(r"""['"]([A-Z]{2,})['"]""")

@@ -9,10 +9,10 @@ from functools import partial
 
 import pytest
 
-from celeriac.brokers.redis import RedisBroker
+from celeriac.adapters.redis import sweep
+from celeriac.adapters.redis.broker import RedisBroker
 from celeriac.model.errors import BrokerUnavailable
 from celeriac.model.message import Ack, Message, Settlement
-from celeriac.stores import redis_janitor
 from celeriac.testing.client_program import AdapterSpec
 from celeriac.testing.clients import ClientProcess, adapter_path, growing_durations, scale
 
@@ -111,7 +111,7 @@ def test_work_of_many_dead_comes_back_whole(opened, client, eventually):
 
 def test_of_many_workers_one_looks_after_the_store_and_the_others_hardly_ask(opened, redis_server, monkeypatch):
     for name in ("_TERM_S", "_ASK_AGAIN_S"):
-        monkeypatch.setattr(redis_janitor, name, LONG_S)  # longer than all of this takes
+        monkeypatch.setattr(sweep, name, LONG_S)  # longer than all of this takes
     brokers = [opened() for _ in range(12)]
     for broker in brokers:
         broker.sweep()

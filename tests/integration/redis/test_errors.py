@@ -10,13 +10,13 @@ from contextlib import contextmanager
 import pytest
 
 from celeriac import Celeriac
+from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected, StoreUnavailable
+from celeriac.adapters.redis.client.connection import RedisConnection
+from celeriac.adapters.redis.client.errors import ServerError, translate_error
+from celeriac.adapters.redis.client.shared import SharedRedisConnection
+from celeriac.adapters.redis.client.url import RedisAddress
 from celeriac.exceptions import BackendUnavailable, BrokerMisconfigured, BrokerRejected, BrokerUnavailable
 from celeriac.model.message import Ack, Record, Settlement
-from celeriac.stores.faults import StoreMisconfigured, StoreRejected, StoreUnavailable
-from celeriac.stores.redis_address import RedisAddress
-from celeriac.stores.redis_errors import ServerError, translate_error
-from celeriac.stores.redis_line import SharedRedisConnection
-from celeriac.stores.redis_link import RedisConnection
 from celeriac.wire.records import RecordHead, encode_state, encode_success
 from waiting import SCALE
 

@@ -18,7 +18,7 @@ from celeriac import Celeriac
 from celeriac.model.clock import SystemClock
 from celeriac.model.logical_clock import LogicalClock
 from celeriac.worker.config import EventOptions
-from celeriac.worker.emitter import EventEmitter
+from celeriac.worker.events.emitter import EventEmitter
 from integration.worker.conftest import HERE, Worker, eventually
 from integration.worker.watching import Listener
 from servers.redis import RedisServer

@@ -14,10 +14,10 @@ from typing import Any
 import pytest
 
 from celeriac import Broadcast, Celeriac, Exchange, Queue
-from celeriac.brokers.redis import RedisBroker
+from celeriac.adapters.redis import diagnostics, exchanges
+from celeriac.adapters.redis.broker import RedisBroker
 from celeriac.exceptions import BrokerRejected
 from celeriac.model.message import Ack, Message, Settlement
-from celeriac.stores import redis_exchanges, redis_strange
 from integration.worker.conftest import Worker, lines
 
 SEP = "\x06\x16"
@@ -159,7 +159,7 @@ def test_workers_of_celery_are_told_on_the_channel_on_which_they_listen(app, ser
 
 
 def test_the_queue_of_a_worker_that_is_gone_is_deleted_with_all_that_names_it(serve, outside, app, monkeypatch):
-    monkeypatch.setattr(redis_exchanges, "_RENEW_EACH_S", 0.0)
+    monkeypatch.setattr(exchanges, "_RENEW_EACH_S", 0.0)
     before = set(outside.scan_iter())
     short = [Broadcast("news", expires=2)]
     gone, queue = serve(task_queues=short)
@@ -181,7 +181,7 @@ def test_the_queue_of_a_worker_that_is_gone_is_deleted_with_all_that_names_it(se
 
 
 def test_the_queue_of_a_worker_that_is_there_stays_however_short_its_life(serve, outside, app, monkeypatch):
-    monkeypatch.setattr(redis_exchanges, "_RENEW_EACH_S", 0.2)
+    monkeypatch.setattr(exchanges, "_RENEW_EACH_S", 0.2)
     broker, queue = serve(task_queues=[Broadcast("news", expires=2)])
     ends_at = time.monotonic() + 3.5
     while time.monotonic() < ends_at:
@@ -199,7 +199,7 @@ def test_a_queue_that_strangers_bind_under_the_name_of_another_key_gets_nothing(
 
 
 def test_bindings_that_cannot_be_written_keep_nobody_from_the_queue(app, serve, outside, caplog, monkeypatch):
-    monkeypatch.setattr(redis_strange, "_logged_at", {})
+    monkeypatch.setattr(diagnostics, "_logged_at", {})
     outside.set("_kombu.binding.tasks", "x")
     broker, _ = serve()
     (told,) = [record for record in caplog.records if record.name == "celeriac.redis"]

@@ -8,16 +8,16 @@ import time
 
 import pytest
 
-from celeriac.brokers.redis import RedisBroker
+from celeriac.adapters.base.errors import StoreRejected
+from celeriac.adapters.redis import diagnostics
+from celeriac.adapters.redis.broker import RedisBroker
+from celeriac.adapters.redis.chords import RedisChordStore
+from celeriac.adapters.redis.client.shared import SharedRedisConnection
+from celeriac.adapters.redis.client.url import RedisAddress
+from celeriac.adapters.redis.results import RecordLayout
+from celeriac.model.chords import Part
 from celeriac.model.errors import BrokerMisconfigured, BrokerRejected, ImproperlyConfigured, OperationalError
-from celeriac.model.joining import Part
 from celeriac.model.message import Ack, Bury, Claim, Message, Release, Settlement
-from celeriac.stores import redis_strange
-from celeriac.stores.faults import StoreRejected
-from celeriac.stores.redis_address import RedisAddress
-from celeriac.stores.redis_chord import RedisChordStore
-from celeriac.stores.redis_line import SharedRedisConnection
-from celeriac.stores.redis_results import RecordLayout
 from celeriac.wire.envelope import encode_envelope
 from mutations import unreadable_envelope
 
@@ -157,7 +157,7 @@ def test_what_follows_into_a_queue_that_is_no_list_is_refused_before_anything_is
 
 @pytest.mark.parametrize("name", ["other", "due:other"])
 def test_a_key_that_is_something_else_is_said_once_by_name(broker, client, caplog, monkeypatch, name):
-    monkeypatch.setattr(redis_strange, "_logged_at", {})
+    monkeypatch.setattr(diagnostics, "_logged_at", {})
     name = OURS + name if ":" in name else name
     client.set(name, "x")
     broker.publish([message(f"m{number}") for number in range(3)])
@@ -170,7 +170,7 @@ def test_a_key_that_is_something_else_is_said_once_by_name(broker, client, caplo
 
 
 def test_a_queue_that_this_user_may_not_read_keeps_nobody_from_the_others(make_redis, caplog, monkeypatch):
-    monkeypatch.setattr(redis_strange, "_logged_at", {})
+    monkeypatch.setattr(diagnostics, "_logged_at", {})
     rules = "on >secret ~q* ~celeriac:* ~unacked* ~_kombu* &* +@all"
     server = make_redis(users={"admin": "on >secret ~* &* +@all", "shop": rules})
     broker = RedisBroker(f"redis://shop:secret@127.0.0.1:{server.port}/0", {"lease_s": 30.0})

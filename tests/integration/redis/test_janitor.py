@@ -8,15 +8,14 @@ import time
 import pytest
 from redis.exceptions import OutOfMemoryError
 
+from celeriac.adapters.redis import sweep
+from celeriac.adapters.redis.admin import RedisAdmin
+from celeriac.adapters.redis.client.shared import SharedRedisConnection
+from celeriac.adapters.redis.client.url import RedisAddress
+from celeriac.adapters.redis.dead_letters import RedisDeadLetters
+from celeriac.adapters.redis.keys import RedisKeys, claim_tag
+from celeriac.adapters.redis.sweep import RedisJanitor, Restorer
 from celeriac.model.message import Message
-from celeriac.stores import redis_janitor
-from celeriac.stores.redis_address import RedisAddress
-from celeriac.stores.redis_admin import RedisAdmin
-from celeriac.stores.redis_dead import RedisDeadLetters
-from celeriac.stores.redis_janitor import RedisJanitor
-from celeriac.stores.redis_keys import RedisKeys, claim_tag
-from celeriac.stores.redis_line import SharedRedisConnection
-from celeriac.stores.redis_restore import Restorer
 from celeriac.wire.envelope import encode_envelope, priority_step
 
 SEP = "\x06\x16"
@@ -105,7 +104,7 @@ def store(redis_server, redis_url, monkeypatch):
     # On a busy machine a test may take longer than the usual term, and a sweep than it should; who is to be short-lived
     # has a short lease.
     for name in ("_TERM_S", "_SWEEP_S_MAX"):
-        monkeypatch.setattr(redis_janitor, name, 30.0)
+        monkeypatch.setattr(sweep, name, 30.0)
     with redis_server.client() as client:
         made = Store(redis_url, client)
         yield made
@@ -156,7 +155,7 @@ def test_a_janitor_that_died_is_replaced_when_its_term_is_over(store, eventually
 
 
 def test_who_is_not_the_janitor_asks_no_more_than_now_and_then(store, monkeypatch):
-    monkeypatch.setattr(redis_janitor, "_ASK_AGAIN_S", 30.0)
+    monkeypatch.setattr(sweep, "_ASK_AGAIN_S", 30.0)
     store.janitor("first").sweep()
     line = SharedRedisConnection(RedisAddress.parse(store.url, {}))
     second = store.janitor("second", line=line)
@@ -228,7 +227,7 @@ def test_what_a_dead_holder_is_given_after_its_end_comes_back_too(store):
 
 
 def test_nothing_is_left_of_a_dead_holder_in_the_end(store, monkeypatch):
-    monkeypatch.setattr(redis_janitor, "_INBOX_FOR_S", 0.0)
+    monkeypatch.setattr(sweep, "_INBOX_FOR_S", 0.0)
     janitor = store.janitor()
     store.holder("dead", ["a"], inbox=["b"])
     janitor.sweep()
@@ -238,7 +237,7 @@ def test_nothing_is_left_of_a_dead_holder_in_the_end(store, monkeypatch):
 
 
 def test_many_claims_come_back_in_batches_and_in_order(store, monkeypatch):
-    monkeypatch.setattr(redis_janitor, "_RETURN_MAX", 7)
+    monkeypatch.setattr(sweep, "_RETURN_MAX", 7)
     names = [f"m{number:02}" for number in range(30)]
     store.holder("dead", names)
     assert store.janitor().sweep() == 30
@@ -313,7 +312,7 @@ def test_a_queue_that_was_purged_is_looked_at_no_more(store):
 
 
 def test_a_flood_of_due_messages_is_made_ready_in_batches(store, monkeypatch):
-    monkeypatch.setattr(redis_janitor, "_PROMOTE_MAX", 7)
+    monkeypatch.setattr(sweep, "_PROMOTE_MAX", 7)
     for number in range(10):
         store.set_aside(f"m{number}", time.time() - 100 + number)
     janitor = store.janitor()

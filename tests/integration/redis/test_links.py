@@ -12,13 +12,13 @@ import time
 
 import pytest
 
-from celeriac.stores.faults import StoreMisconfigured, StoreRejected, StoreUnavailable
-from celeriac.stores.redis_address import RedisAddress
-from celeriac.stores.redis_errors import ServerError
-from celeriac.stores.redis_line import SharedRedisConnection
-from celeriac.stores.redis_link import NOTHING, RedisConnection
-from celeriac.stores.redis_scripts import register_script
-from celeriac.stores.redis_wire import RedisTransport, pack
+from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected, StoreUnavailable
+from celeriac.adapters.redis.client.connection import NOTHING, RedisConnection
+from celeriac.adapters.redis.client.errors import ServerError
+from celeriac.adapters.redis.client.scripts import register_script
+from celeriac.adapters.redis.client.shared import SharedRedisConnection
+from celeriac.adapters.redis.client.transport import RedisTransport, pack
+from celeriac.adapters.redis.client.url import RedisAddress
 from forking import in_child
 from integration.worker.conftest import SCALE
 
@@ -490,10 +490,10 @@ monkey.patch_all()
 
 import sys
 import gevent
-from celeriac.stores.faults import StoreUnavailable
-from celeriac.stores.redis_address import RedisAddress
-from celeriac.stores.redis_line import SharedRedisConnection
-from celeriac.stores.redis_link import NOTHING, RedisConnection
+from celeriac.adapters.base.errors import StoreUnavailable
+from celeriac.adapters.redis.client.url import RedisAddress
+from celeriac.adapters.redis.client.shared import SharedRedisConnection
+from celeriac.adapters.redis.client.connection import NOTHING, RedisConnection
 
 address = RedisAddress.parse(sys.argv[1], {})
 line, blocked = SharedRedisConnection(address), RedisConnection(address)

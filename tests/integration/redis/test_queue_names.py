@@ -8,15 +8,15 @@ import time
 import pytest
 
 from celeriac import Celeriac
-from celeriac.brokers.redis import RedisBroker
+from celeriac.adapters.redis.broker import RedisBroker
 from celeriac.core.engine.events import Now
 from celeriac.core.engine.state import EngineState
 from celeriac.model.errors import BrokerRejected
 from celeriac.model.message import Ack, Message, Settlement
-from celeriac.worker.commands import CommandHandlers
-from celeriac.worker.holding import tell_notices
-from celeriac.worker.sight import take_snapshot
-from celeriac.worker.steering import SetQueues
+from celeriac.worker.control.handlers import CommandHandlers
+from celeriac.worker.control.revoked import SetQueues
+from celeriac.worker.control.snapshot import take_snapshot
+from celeriac.worker.node.startup import tell_notices
 
 TAKEN = [
     "unacked",

@@ -13,14 +13,14 @@ import msgspec
 import pytest
 
 from celeriac import Celeriac
-from celeriac.backends.redis import RedisBackend
+from celeriac.adapters.redis import listener
+from celeriac.adapters.redis.backend import RedisBackend
 from celeriac.model.errors import BackendUnavailable
 from celeriac.model.message import Ack, Record, Settlement
 from celeriac.serialization import register, unregister
-from celeriac.stores import redis_ear
 from celeriac.testing.proxy import FaultyProxy
 from celeriac.wire.records import RecordHead, encode_state, encode_success
-from celeriac.wire.serializers import serializer_named
+from celeriac.wire.serialization.serializers import serializer_named
 from waiting import limit_s
 
 SCALE = float(os.environ.get("CELERIAC_TEST_SCALE", "1"))
@@ -289,7 +289,7 @@ def test_who_waits_sits_out_a_restart_of_the_server(make_redis):
 
 
 def test_an_outage_of_minutes_is_told_to_who_waits(make_redis, monkeypatch):
-    monkeypatch.setattr(redis_ear, "_OUTAGE_S_MAX", 0.2)
+    monkeypatch.setattr(listener, "_OUTAGE_S_MAX", 0.2)
     server = make_redis()
     backend = RedisBackend(server.url(), {})
     backend.open()

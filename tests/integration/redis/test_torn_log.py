@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from celeriac.brokers.redis import RedisBroker
+from celeriac.adapters.redis.broker import RedisBroker
 from celeriac.model.message import Message, Release, Settlement
 from opening import opener
 from servers.redis import RedisServer

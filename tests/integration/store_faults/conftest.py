@@ -11,16 +11,16 @@ from pathlib import Path
 
 import pytest
 
-from celeriac.backends.sqlite import SqliteBackend
-from celeriac.brokers.sqlite import SqliteBroker
+from celeriac.adapters.sqlite.backend import SqliteBackend
+from celeriac.adapters.sqlite.broker import SqliteBroker
 from celeriac.model.message import Message
 from opening import opener
 from waiting import SCALE
 
 PRELUDE = """
 import os, sys, time
-from celeriac.backends.sqlite import SqliteBackend
-from celeriac.brokers.sqlite import SqliteBroker
+from celeriac.adapters.sqlite.backend import SqliteBackend
+from celeriac.adapters.sqlite.broker import SqliteBroker
 from celeriac.model.errors import *
 from celeriac.model.message import *
 

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from celeriac.brokers.sqlite import SqliteBroker
+from celeriac.adapters.sqlite.broker import SqliteBroker
 from celeriac.model.message import Ack, Delivery, Message, Release, Settlement
 from integration.worker.conftest import SCALE
 
@@ -178,7 +178,7 @@ def test_one_process_sweeps_at_a_time(broker: SqliteBroker, program: Program, ev
     broker.publish([message("a")])
     other = program(
         """
-        from celeriac.stores.sqlite_nodes import lock_sweeper, open_nodes
+        from celeriac.adapters.sqlite.leases import lock_sweeper, open_nodes
         broker = opened()
         broker.take(["q"], 1, 0)
         fd = open_nodes(url.removeprefix("sqlite:///"))

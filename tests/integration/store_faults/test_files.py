@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from celeriac.backends.sqlite import SqliteBackend
-from celeriac.brokers.sqlite import SqliteBroker
+from celeriac.adapters.sqlite.backend import SqliteBackend
+from celeriac.adapters.sqlite.broker import SqliteBroker
 from celeriac.model.errors import (
     BackendMisconfigured,
     BackendRejected,

@@ -21,8 +21,6 @@ from integration.values.jobs import CUSTOM, EXAMPLES, SERIALIZERS, describe, mak
 from integration.worker.conftest import Worker
 from waiting import SCALE, eventually
 
-pytestmark = pytest.mark.slow
-
 WAIT_S = 60 * SCALE
 TESTS = Path(__file__).parents[2]
 

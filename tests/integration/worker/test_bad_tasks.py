@@ -11,7 +11,7 @@ import pytest
 from msgspec.msgpack import decode, encode
 from msgspec.structs import replace
 
-from celeriac.control.words import CONTROL_TOPIC, Request, encode_request
+from celeriac.control.messages import CONTROL_TOPIC, Request, encode_request
 from celeriac.exceptions import EncodeError, SoftTimeLimitExceeded, TimeLimitExceeded, WorkerLostError
 from celeriac.model.message import Message
 

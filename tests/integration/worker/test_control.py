@@ -16,8 +16,8 @@ from typing import Any
 
 import pytest
 
+from celeriac.app.control import Control
 from celeriac.canvas import group, signature
-from celeriac.controlling import Control
 from celeriac.exceptions import SoftTimeLimitExceeded, TaskRevokedError, TimeLimitExceeded
 from waiting import limit_s
 

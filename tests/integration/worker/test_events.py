@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from celeriac import Celeriac
-from celeriac.events.words import encode_events
+from celeriac.events.messages import encode_events
 
 from .conftest import HERE, Worker, eventually
 from .watching import Listener

@@ -13,16 +13,16 @@ from msgspec.structs import replace
 
 from celeriac import Celeriac, chain
 from celeriac.exceptions import DecodeError
+from celeriac.model.blobs import BLOB
 from celeriac.model.call import Call
-from celeriac.model.large import BLOB
 from celeriac.model.message import Message
 from celeriac.wire.protocol2 import decode_request, encode_call
-from celeriac.wire.serializers import SERIALIZERS
+from celeriac.wire.serialization.serializers import SERIALIZERS
 from mutations import examples, mutated_json
 
 from .conftest import Worker, eventually
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.timeout(180)]
 
 PROGRAM = """
 from celeriac import Celeriac
@@ -178,7 +178,7 @@ def test_large_arguments_and_results_go_by_way_of_their_own_store(
 
 def test_what_a_stranger_signs_is_a_dead_letter(make_site: Callable[..., Site], tmp_path: Path) -> None:
     pytest.importorskip("cryptography", reason="signed messages need cryptography")
-    from celeriac.wire.registry import enable_insecure_serializers, unregister
+    from celeriac.wire.serialization.registry import enable_insecure_serializers, unregister
     from signers import make_signer
 
     friend, stranger = make_signer(tmp_path, "friend"), make_signer(tmp_path, "stranger")

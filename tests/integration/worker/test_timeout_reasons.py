@@ -16,7 +16,7 @@ import pytest
 from celeriac import Celeriac, chain, group
 from celeriac.cli import main
 from celeriac.exceptions import TimeoutError  # noqa: A004 - Celery's public name
-from celeriac.results import diagnosis
+from celeriac.result import diagnosis
 
 from .conftest import Worker, eventually
 

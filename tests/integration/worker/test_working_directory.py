@@ -11,7 +11,7 @@ import pytest
 
 from celeriac import Celeriac
 from celeriac.cli import main
-from celeriac.stores_of import make_state
+from celeriac.settings.adapters import make_state
 
 from .conftest import Worker, eventually
 

@@ -37,7 +37,6 @@ def test_a_part_that_is_killed_again_and_again_or_revoked_fails_the_chord(flows,
 
 
 @pytest.mark.proof
-@pytest.mark.slow
 @pytest.mark.timeout(240)
 @on_stores
 def test_joins_whose_workers_are_killed_fire_once_each(flows, start, folder):

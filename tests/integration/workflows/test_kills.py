@@ -38,7 +38,6 @@ def test_a_workflow_whose_worker_is_killed_in_one_step_repeats_only_that_step(fl
 
 
 @pytest.mark.proof
-@pytest.mark.slow
 def test_chains_whose_workers_are_killed_complete_with_each_step_once(flows, start, folder):
     workers = [start("-c", "2"), start("-c", "2")]
     chance = random.Random(5)

@@ -55,7 +55,6 @@ def test_a_failure_fails_the_chain_and_runs_its_error_callbacks_once(flows, star
     assert lines(folder / "errors3") == [f"{failed.id} ValueError"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("task", "error"), [("die", WorkerLostError), ("overrun", TimeLimitExceeded)], ids=["crashes", "hard limit"]
 )
@@ -70,7 +69,6 @@ def test_ends_that_no_run_reports_fail_the_chain_too(flows, start, folder, task,
     assert lines(folder / "errors3") == [f"{result.parent.id} {error.__name__}"]
 
 
-@pytest.mark.slow
 def test_an_error_callback_that_overruns_the_limit_of_its_task_is_given_up(flows, start, folder):
     worker = start("-c", "1")
     result = flows.fail.signature(("why",), time_limit=flows.LIMIT_S, link_error=flows.on_error3_late.s()).delay()

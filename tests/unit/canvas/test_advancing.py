@@ -7,6 +7,7 @@ import threading
 
 import pytest
 
+from celeriac.adapters.base.blob_folder import BlobFolder
 from celeriac.canvas import chain, group, signature
 from celeriac.core.engine.effects import FinalState
 from celeriac.exceptions import CeleriacError, EncodeError, TaskRevokedError
@@ -14,11 +15,10 @@ from celeriac.model.call import Call
 from celeriac.model.context import RunEnvironment
 from celeriac.model.message import Bury
 from celeriac.result import result_from_tuple
-from celeriac.stores.blob_folder import BlobFolder
 from celeriac.wire.protocol2 import decode_request, encode_call
 from celeriac.wire.records import decode_record
-from celeriac.worker.env import Env, Seat
-from celeriac.worker.perform import perform, perform_async
+from celeriac.worker.child.env import Env, Seat
+from celeriac.worker.child.execute import perform, perform_async
 
 
 @pytest.fixture

@@ -11,9 +11,9 @@ from celeriac.exceptions import BackendUnavailable, ChordError, Ignore, Reject
 from celeriac.model.context import RunEnvironment
 from celeriac.model.message import Release, Settlement
 from celeriac.wire.protocol2 import decode_request
-from celeriac.worker import joining
-from celeriac.worker.env import Env, Seat
-from celeriac.worker.perform import perform
+from celeriac.worker.child import chords
+from celeriac.worker.child.env import Env, Seat
+from celeriac.worker.child.execute import perform
 
 
 @pytest.fixture
@@ -214,7 +214,7 @@ def test_the_end_of_a_part_that_cannot_be_counted_now_is_not_told_in_part(app, t
         raise BackendUnavailable("away")
 
     result = chord([t.add.s(1, 1)])(t.total.s())
-    monkeypatch.setattr(joining, "_UNAVAILABLE_S_MAX", 0.0)
+    monkeypatch.setattr(chords, "_UNAVAILABLE_S_MAX", 0.0)
     with monkeypatch.context() as patch:
         patch.setattr(app.watcher, "join", away)
         (ended,) = run_next(final=FinalState("REVOKED", "TaskRevokedError", ("expired",)))

@@ -14,9 +14,9 @@ from celeriac.exceptions import BackendRejected, CeleriacError, ChordError, Task
 from celeriac.model.context import RunEnvironment
 from celeriac.model.message import Bury, Settlement
 from celeriac.wire.plans import PREFIX
-from celeriac.worker.env import Env, Seat
-from celeriac.worker.link import Committer
-from celeriac.worker.perform import perform
+from celeriac.worker.child.env import Env, Seat
+from celeriac.worker.child.execute import perform
+from celeriac.worker.node.consumer import Committer
 
 
 @pytest.fixture(autouse=True)

@@ -8,12 +8,12 @@ from types import SimpleNamespace
 import pytest
 
 from celeriac import Celeriac, group, signature
+from celeriac.cli.dead_letters import DEAD_LETTERS_MAX
 from celeriac.cli.followers import forget_failures
-from celeriac.cli.letters import DEAD_LETTERS_MAX
 from celeriac.exceptions import Reject
 from celeriac.model.call import Call
 from celeriac.wire.protocol2 import encode_call
-from unit.front.conftest import drain, plain_environment
+from unit.app.conftest import drain, plain_environment
 
 __all__ = ["drain", "plain_environment"]
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from celeriac.model.policy import EnginePolicy, PoolPolicy
-from celeriac.worker.node_process import records_needed
+from celeriac.worker.node.main import records_needed
 
 
 def test_a_worker_of_processes_fits_one_page_unit():

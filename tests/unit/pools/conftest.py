@@ -20,15 +20,14 @@ from msgspec.structs import replace
 
 from celeriac.model.call import Call
 from celeriac.model.policy import PoolPolicy
-from celeriac.pools.host import Sockets
-from celeriac.pools.hosted import Gone, HostedPool
-from celeriac.pools.kinds import facts_of
-from celeriac.pools.marks import RECORD_BYTES, Marks
+from celeriac.pools.pool import Gone, HostedPool, facts_of
+from celeriac.pools.prefork import Sockets
+from celeriac.pools.slot_table import RECORD_BYTES, Marks
 from celeriac.pools.spawner import Exited, Spawned
-from celeriac.wire.frames import DoneFrame, HelloFrame, JobFrame, ReturnedFrame
+from celeriac.wire.ipc import DoneFrame, HelloFrame, JobFrame, ReturnedFrame
 from celeriac.wire.protocol2 import encode_call
 from celeriac.wire.records import decode_record
-from celeriac.worker.child import Post, be_child
+from celeriac.worker.child.main import Post, be_child
 from unit.pools import bodies
 
 SCALE = float(os.environ.get("CELERIAC_TEST_SCALE", "1"))

@@ -11,13 +11,12 @@ import pytest
 
 from celeriac.model.facts import PoolFacts
 from celeriac.model.message import Message
-from celeriac.pools.host import SOFT_SIGNAL
-from celeriac.pools.hosted import HostedPool, Whereabouts
-from celeriac.pools.kinds import records_of
-from celeriac.pools.marks import RECORD_BYTES, Marks
+from celeriac.pools.pool import HostedPool, Whereabouts, records_of
+from celeriac.pools.prefork import SOFT_SIGNAL
+from celeriac.pools.slot_table import RECORD_BYTES, Marks
 from celeriac.pools.spawner import Exited, Spawned
-from celeriac.wire import frames
-from celeriac.wire.frames import FrameReader, InterruptFrame, JobFrame, RecallFrame
+from celeriac.wire import ipc
+from celeriac.wire.ipc import FrameReader, InterruptFrame, JobFrame, RecallFrame
 
 KINDS = {
     "prefork": PoolFacts("prefork", 1, kills=True),
@@ -201,7 +200,7 @@ def test_jobs_that_are_too_large_for_one_frame_travel_in_several(made, monkeypat
     pool, _, _, up = made
     pool.start(1, "prefork")
     up()
-    monkeypatch.setattr(frames, "FRAME_BYTES_MAX", 1000)
+    monkeypatch.setattr(ipc, "FRAME_BYTES_MAX", 1000)
     jobs = [JobFrame(seq, seq, Message("id", "t", "q", b"{}", bytes(400)), 1, 0, False) for seq in range(1, 6)]
     assert pool.submit(1, jobs)
     got = FrameReader(from_child=False).feed(up.data.recv(65536))

@@ -12,18 +12,18 @@ import pytest
 from msgspec import Struct
 
 from celeriac.model.shield import Guard, InterruptPhase
-from celeriac.pools import thread_guard
-from celeriac.pools.asyncio_host import AsyncioHost
-from celeriac.pools.crew import Crew
-from celeriac.pools.line import Line
-from celeriac.pools.marks import Marks
-from celeriac.pools.roster import Roster
-from celeriac.pools.steered import Steered
-from celeriac.pools.thread_guard import ThreadGuard, _send
-from celeriac.pools.waiting import Waits
-from celeriac.wire.frames import ReturnedFrame
-from celeriac.worker.child import be_child
-from celeriac.worker.env import Seat
+from celeriac.pools import thread_interrupts
+from celeriac.pools.asyncio import AsyncioHost
+from celeriac.pools.blocked_jobs import Waits
+from celeriac.pools.channel import Line
+from celeriac.pools.coroutine_interrupts import Steered
+from celeriac.pools.executor import Crew
+from celeriac.pools.slot_table import Marks
+from celeriac.pools.slots import Roster
+from celeriac.pools.thread_interrupts import ThreadGuard, _send
+from celeriac.wire.ipc import ReturnedFrame
+from celeriac.worker.child.env import Seat
+from celeriac.worker.child.main import be_child
 from unit.pools import conftest, test_break_ins, test_running
 from unit.pools.conftest import MODES, Hosting, Mode
 
@@ -104,7 +104,7 @@ def _takes_its_time(thread: int, kind: type[BaseException] | None) -> None:
 
 
 def _plant_slowness() -> None:
-    thread_guard._send = _takes_its_time
+    thread_interrupts._send = _takes_its_time
 
 
 def _plant_no_taking_back() -> None:

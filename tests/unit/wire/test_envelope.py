@@ -13,11 +13,11 @@ from celeriac.model.call import Call
 from celeriac.model.errors import BrokerRejected, DecodeError
 from celeriac.model.message import Message
 from celeriac.wire import protocol1, protocol2
-from celeriac.wire.compression import compress
+from celeriac.wire.broadcast import decode_broadcast_envelope, encode_broadcast_envelope
 from celeriac.wire.envelope import MARK, decode_envelope, encode_envelope, priority_step
 from celeriac.wire.envelope_parts import COUNT_MAX, RESERVED
-from celeriac.wire.letters import decode_broadcast_envelope, encode_broadcast_envelope
-from celeriac.wire.serializers import NODE_DECOMPRESSED_MAX, SERIALIZERS
+from celeriac.wire.serialization.compression import compress
+from celeriac.wire.serialization.serializers import NODE_DECOMPRESSED_MAX, SERIALIZERS
 
 STEPS = (0, 3, 6, 9)
 

@@ -7,10 +7,17 @@ import pickletools
 import pytest
 
 from celeriac import exceptions
-from celeriac.wire.exception_names import CELERIAC_ONLY, OWN_MODULE, READ_AS, WRITTEN_AS, name_to_import
-from celeriac.wire.exceptions import exception_from, exception_record
+from celeriac.wire.exceptions import (
+    CELERIAC_ONLY,
+    OWN_MODULE,
+    READ_AS,
+    WRITTEN_AS,
+    exception_from,
+    exception_record,
+    name_to_import,
+)
 from celeriac.wire.records import RecordHead, decode_record, encode_failure
-from celeriac.wire.serializers import SERIALIZERS
+from celeriac.wire.serialization.serializers import SERIALIZERS
 
 PICKLE = SERIALIZERS["pickle"]
 

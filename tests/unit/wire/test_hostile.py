@@ -12,7 +12,7 @@ from celeriac.model.errors import DecodeError, EncodeError
 from celeriac.model.message import Record
 from celeriac.wire.protocol2 import HEADERS_BYTES_MAX, decode_head, decode_request, encode_call
 from celeriac.wire.records import COMPRESSED_MARK, decode_record
-from celeriac.wire.serializers import load_body
+from celeriac.wire.serialization.serializers import load_body
 
 ALL = frozenset({"json", "msgpack", "yaml"})
 DEEP = 200_000

@@ -19,7 +19,7 @@ from celeriac.model.call import Call
 from celeriac.model.errors import ContentDisallowed, DecodeError, EncodeError
 from celeriac.model.message import Message
 from celeriac.wire import protocol1, protocol2
-from celeriac.wire.serializers import SERIALIZERS
+from celeriac.wire.serialization.serializers import SERIALIZERS
 from mutations import mutated, mutated_json, values
 
 
@@ -307,7 +307,7 @@ def test_protocol_1_is_written_with_compression_and_read_back():
 
 
 def test_a_bomb_in_the_body_is_refused(monkeypatch):
-    monkeypatch.setattr("celeriac.wire.compression.DECOMPRESSED_BYTES_MAX", 1000)
+    monkeypatch.setattr("celeriac.wire.serialization.compression.DECOMPRESSED_BYTES_MAX", 1000)
     bomb = protocol2.encode_call(call(args=("x" * 5000,), compression="zlib"))
     with pytest.raises(DecodeError, match="more than 1000 bytes"):
         protocol2.decode_request(bomb)

@@ -14,7 +14,7 @@ from celeriac.model.errors import ContentDisallowed, DecodeError, EncodeError, S
 from celeriac.model.message import Record
 from celeriac.wire import records
 from celeriac.wire.exceptions import ensure_picklable, exception_from, exception_record, name_of
-from celeriac.wire.serializers import JSON, SERIALIZERS
+from celeriac.wire.serialization.serializers import JSON, SERIALIZERS
 
 HEAD = records.RecordHead("i1", expires_s=60.0, reply_to="me")
 ACCEPT = frozenset(SERIALIZERS)

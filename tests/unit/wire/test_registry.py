@@ -16,8 +16,8 @@ from celeriac.model.errors import (
     EncodeError,
     ImproperlyConfigured,
 )
-from celeriac.wire import registry
-from celeriac.wire.serializers import load_body, serializer_named
+from celeriac.wire.serialization import registry
+from celeriac.wire.serialization.serializers import load_body, serializer_named
 
 COMMAS = "application/x-commas"
 

@@ -14,7 +14,7 @@ from uuid import UUID
 import pytest
 
 from celeriac.model.errors import ContentDisallowed, DecodeError, EncodeError
-from celeriac.wire.serializers import (
+from celeriac.wire.serialization.serializers import (
     JSON,
     SERIALIZERS,
     by_content_type,

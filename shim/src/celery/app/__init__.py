@@ -3,7 +3,7 @@
 from typing import Any
 
 from celeriac import Celery, bugreport, current_app, shared_task
-from celeriac.current import get_current_app
+from celeriac._state import get_current_app
 from celery._submodules import submodule
 
 default_app = current_app

@@ -1,5 +1,5 @@
 """Remote control."""
 
-from celeriac.controlling import Control, Inspect
+from celeriac.app.control import Control, Inspect
 
 __all__ = ["Control", "Inspect"]

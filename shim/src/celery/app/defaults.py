@@ -2,9 +2,9 @@
 
 from typing import Any
 
-from celeriac.settings_table import SETTINGS
-from celeriac.worker.log_format import FORMAT as DEFAULT_PROCESS_LOG_FMT
-from celeriac.worker.log_format import TASK_FORMAT as DEFAULT_TASK_LOG_FMT
+from celeriac.settings.defaults import SETTINGS
+from celeriac.worker.log.format import FORMAT as DEFAULT_PROCESS_LOG_FMT
+from celeriac.worker.log.format import TASK_FORMAT as DEFAULT_TASK_LOG_FMT
 from celery._waiting import missing
 
 DEFAULTS = {name: setting.default for name, setting in SETTINGS.items()}

@@ -1,5 +1,5 @@
 """The class behind ``app.events``."""
 
-from celeriac.eventing import Events
+from celeriac.app.events import Events
 
 __all__ = ["Events"]

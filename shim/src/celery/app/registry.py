@@ -1,5 +1,5 @@
 """The task registry."""
 
-from celeriac.registry import TaskRegistry
+from celeriac.app.registry import TaskRegistry
 
 __all__ = ["TaskRegistry"]

@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from celeriac.results.store import DisabledBackend
+from celeriac.result.backend import DisabledBackend
 from celery._waiting import missing
 
 __all__ = ["DisabledBackend"]

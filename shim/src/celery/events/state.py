@@ -1,5 +1,5 @@
 """The cluster state built from events."""
 
-from celeriac.eventing import State, Task, Worker
+from celeriac.app.events import State, Task, Worker
 
 __all__ = ["State", "Task", "Worker"]

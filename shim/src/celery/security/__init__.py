@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from celeriac.current import get_current_app
+from celeriac._state import get_current_app
 from celeriac.exceptions import SecurityError
 from celery._waiting import missing
 

@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from celeriac.current import get_current_app
+from celeriac._state import get_current_app
 
 __all__ = ["broadcast", "discard_all", "inspect", "ping", "rate_limit", "revoke", "time_limit"]
 

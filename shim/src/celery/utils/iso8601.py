@@ -1,5 +1,5 @@
 """Parsing of ISO 8601 timestamps."""
 
-from celeriac.wire.times import parse_iso as parse_iso8601
+from celeriac.wire.headers import parse_iso as parse_iso8601
 
 __all__ = ["parse_iso8601"]

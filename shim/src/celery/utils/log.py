@@ -3,7 +3,7 @@
 import logging
 
 from celeriac.utils.log import *  # noqa: F403
-from celeriac.worker.logs import LEVELS as LOG_LEVELS  # noqa: F401
+from celeriac.worker.log.setup import LEVELS as LOG_LEVELS  # noqa: F401
 
 base_logger = logging.getLogger("celery")
 task_logger = logging.getLogger("celery.task")

@@ -9,7 +9,7 @@ from typing import Any
 from zoneinfo import ZoneInfo
 
 from celeriac.core.retry import backoff_s
-from celeriac.wire.times import parse_iso
+from celeriac.wire.headers import parse_iso
 
 __all__ = [
     "get_exponential_backoff_interval",

@@ -7,8 +7,8 @@ from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
 from typing import Any
 
-from celeriac.app import Celeriac
-from celeriac.current import use_as_current
+from celeriac._state import use_as_current
+from celeriac.app.base import Celeriac
 
 DEFAULT_TEST_CONFIG: Mapping[str, Any] = {"worker_log_color": False, "enable_utc": True, "timezone": "UTC"}
 """Default settings of a `TestApp`, in addition to its private in-memory broker and result backend."""

@@ -1,7 +1,7 @@
 """The sandbox's worker: a node and its children on one thread, advanced one step at a time.
 
 Messages go through the production code for taking, deciding (`celeriac.core.engine`), executing
-(`celeriac.worker.perform`) and committing. Only processes, sockets and waiting are simulated: a child is a slot on the
+(`celeriac.worker.child.execute`) and committing. Only processes, sockets and waiting are simulated: a child is a slot on the
 caller's thread, and its death is an exception.
 """
 
@@ -24,16 +24,16 @@ from celeriac.model.errors import SoftTimeLimitExceeded
 from celeriac.model.message import Delivery, Message, Receipt, Settlement
 from celeriac.model.ports import Backend, Clock
 from celeriac.model.run import Runnable
-from celeriac.wire.frames import JobFrame
+from celeriac.wire.ipc import JobFrame
 from celeriac.wire.protocol2 import decode_head
-from celeriac.worker.child import make_env
+from celeriac.worker.child.execute import JobSeat
+from celeriac.worker.child.failures import final_record
+from celeriac.worker.child.main import make_env
 from celeriac.worker.config import WorkerConfig
+from celeriac.worker.control.revoked import RevokedTasks, StampsRevoked
 from celeriac.worker.embedded import LivePolicies
-from celeriac.worker.finals import final_record
-from celeriac.worker.link import Committer
-from celeriac.worker.once import log_server_error
-from celeriac.worker.perform import JobSeat
-from celeriac.worker.steering import RevokedTasks, StampsRevoked
+from celeriac.worker.log.throttle import log_server_error
+from celeriac.worker.node.consumer import Committer
 
 CRASHED = "CRASHED"
 """The state of a run during which the process died."""

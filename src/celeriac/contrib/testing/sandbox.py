@@ -12,26 +12,26 @@ from contextlib import AbstractContextManager
 from contextvars import copy_context
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
-from celeriac.brokers.memory import MemoryBroker
+from celeriac._state import use_as_current
+from celeriac.adapters.memory.broker import MemoryBroker
+from celeriac.adapters.memory.store import discard_memory_store, get_memory_store
+from celeriac.app.control import make_control_channel
+from celeriac.client.producer import MessageProducer
+from celeriac.client.results import ResultConsumer
 from celeriac.contrib.testing.clock import Duration, SandboxClock, seconds_of
 from celeriac.contrib.testing.crashes import CrashInjector, Point, SandboxKill
 from celeriac.contrib.testing.node import SandboxNode, SandboxResources, SandboxRun
 from celeriac.contrib.testing.sent import MessageMatcher, SentMessage
 from celeriac.contrib.testing.waiting import SandboxBackend, SandboxResultConsumer, WaitMode
-from celeriac.control.words import control_topic, decode_request
-from celeriac.current import use_as_current
+from celeriac.control.messages import control_topic, decode_request
 from celeriac.model.clock import AppClock
 from celeriac.model.message import DeadLetter, Message
-from celeriac.revocation import make_control_channel
-from celeriac.stores.memory import discard_memory_store, get_memory_store
-from celeriac.worker.holding import revive_known
-from celeriac.worker.sender import MessageProducer
-from celeriac.worker.steering import StampsRevoked
-from celeriac.worker.threads import cancelled_by
-from celeriac.worker.watcher import ResultConsumer
+from celeriac.worker.control.revoked import StampsRevoked
+from celeriac.worker.node.startup import revive_known
+from celeriac.worker.node.threads import cancelled_by
 
 if TYPE_CHECKING:
-    from celeriac.app import Celeriac
+    from celeriac.app.base import Celeriac
 
 T = TypeVar("T")
 R = TypeVar("R")

@@ -13,7 +13,7 @@ from celeriac.model.call import RequestFields
 from celeriac.model.errors import EncodeError
 from celeriac.model.message import Message
 from celeriac.wire.protocol2 import decode_request
-from celeriac.wire.serializers import by_content_type
+from celeriac.wire.serialization.serializers import by_content_type
 
 _SHOWN_MAX = 20
 """Maximum number of messages listed in a failed assertion."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from celeriac.shared import shared_task
+from celeriac.app.decorators import shared_task
 
 
 @shared_task(name="celery.ping")

@@ -8,10 +8,10 @@ from contextvars import ContextVar
 from enum import Enum
 from typing import Any, Protocol, TypeVar
 
-from celeriac.backends.memory import MemoryBackend
+from celeriac.adapters.memory.backend import MemoryBackend
+from celeriac.client.results import ResultConsumer
 from celeriac.model.message import Record
 from celeriac.model.watch import Watch
-from celeriac.worker.watcher import ResultConsumer
 
 T = TypeVar("T")
 

@@ -10,10 +10,10 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from celeriac.app import Celeriac
-from celeriac.current import use_as_current
+from celeriac._state import use_as_current
+from celeriac.app.base import Celeriac
 from celeriac.model.policy import PoolPolicy
-from celeriac.results.joining import allow_join_result
+from celeriac.result.in_tasks import allow_join_result
 from celeriac.worker.embedded import EmbeddedWorker
 
 _GRACE_PART = 0.8

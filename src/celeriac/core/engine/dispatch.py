@@ -8,7 +8,7 @@ from math import inf
 
 from celeriac.core.engine.effects import Job, RecallJobs, RunJobs, SecureDelivery, SettleItem
 from celeriac.core.engine.events import Confirmed, Now
-from celeriac.core.engine.settling import ACK, hand_back, revoke
+from celeriac.core.engine.settle import ACK, hand_back, revoke
 from celeriac.core.engine.state import ChildState, EngineState, InFlightJob, PoolState, StepOutput
 
 

@@ -9,7 +9,7 @@ from celeriac.core.engine.children import kill, leave_if_empty
 from celeriac.core.engine.dispatch import recall, unstarted_jobs
 from celeriac.core.engine.effects import ExitNode, LogMessage
 from celeriac.core.engine.events import Now, StopRequested
-from celeriac.core.engine.settling import hand_back, settle_without_child
+from celeriac.core.engine.settle import hand_back, settle_without_child
 from celeriac.core.engine.state import CONFIRM_WAIT_S, EngineState, InFlightJob, StepOutput
 
 _WAITS_NOTE_S = 2.0

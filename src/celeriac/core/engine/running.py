@@ -7,7 +7,6 @@ from itertools import chain
 
 from msgspec.structs import replace
 
-from celeriac.core.engine.breaking import enforce_hard_limit, interrupt_job, limits_of, mark_started, terminate
 from celeriac.core.engine.children import begin_retirement, condemn, kill, leave_if_empty
 from celeriac.core.engine.dispatch import recall
 from celeriac.core.engine.effects import Dropped, InterruptJob, SettleItem
@@ -20,8 +19,9 @@ from celeriac.core.engine.events import (
     TasksCancelled,
     TimeLimitsChanged,
 )
-from celeriac.core.engine.settling import finish_interrupted, requeue_jobs, revoke, settle_without_child
-from celeriac.core.engine.staffing import retire_spare, swap_with_spare
+from celeriac.core.engine.interrupts import enforce_hard_limit, interrupt_job, limits_of, mark_started, terminate
+from celeriac.core.engine.pool_size import retire_spare, swap_with_spare
+from celeriac.core.engine.settle import finish_interrupted, requeue_jobs, revoke, settle_without_child
 from celeriac.core.engine.state import (
     END,
     EPSILON_S,

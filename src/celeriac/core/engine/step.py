@@ -10,12 +10,13 @@ from collections.abc import Callable, Mapping, Sequence
 from math import inf
 from typing import Any
 
-from celeriac.core.engine.arrive import on_delivered
-from celeriac.core.engine.aside import release_overdue
+from celeriac.core.engine.arrivals import on_delivered
 from celeriac.core.engine.children import on_child_up, spawn, spawn_due
+from celeriac.core.engine.crashes import on_died
+from celeriac.core.engine.deferral import release_overdue
+from celeriac.core.engine.demand import request_messages
 from celeriac.core.engine.dispatch import dispatch_backlog, on_confirmed
 from celeriac.core.engine.drain import drain, on_stop
-from celeriac.core.engine.dying import on_died
 from celeriac.core.engine.effects import Effect, Settle, SettleItem
 from celeriac.core.engine.events import (
     ChildDied,
@@ -36,7 +37,7 @@ from celeriac.core.engine.events import (
     Tick,
     TimeLimitsChanged,
 )
-from celeriac.core.engine.hunger import request_messages
+from celeriac.core.engine.pool_size import dispatch_suspects, on_resize, start_dormant_pool
 from celeriac.core.engine.prefetch import check_overruns, update_prefetch
 from celeriac.core.engine.running import (
     ALARMS_MANY,
@@ -48,8 +49,7 @@ from celeriac.core.engine.running import (
     on_returned,
     on_started,
 )
-from celeriac.core.engine.settling import BACK
-from celeriac.core.engine.staffing import dispatch_suspects, on_resize, start_dormant_pool
+from celeriac.core.engine.settle import BACK
 from celeriac.core.engine.state import CONFIRM_WAIT_S, EPSILON_S, EngineState, StepOutput
 from celeriac.core.engine.waits import on_resumes, on_waits
 from celeriac.model.policy import EnginePolicy, TaskPolicy

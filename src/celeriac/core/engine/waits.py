@@ -1,17 +1,17 @@
 """Jobs that wait for other tasks' results. Their slots are freed so that the awaited tasks can run.
 
 A child with many slots gains one slot for each waiting job. A child with one slot is replaced by an extra child (see
-`celeriac.core.engine.staffing`). Both are bounded, and beyond the bound an awaited task waits for a slot like any
+`celeriac.core.engine.pool_size`). Both are bounded, and beyond the bound an awaited task waits for a slot like any
 other.
 """
 
 from __future__ import annotations
 
-from celeriac.core.engine.breaking import mark_started
 from celeriac.core.engine.effects import LogMessage
 from celeriac.core.engine.events import JobResumed, JobWaiting, Now
+from celeriac.core.engine.interrupts import mark_started
+from celeriac.core.engine.pool_size import adjust_children
 from celeriac.core.engine.prefetch import recall_queued
-from celeriac.core.engine.staffing import adjust_children
 from celeriac.core.engine.state import ChildState, EngineState, InFlightJob, PoolState, StepOutput
 
 _NOTE_S = 60.0

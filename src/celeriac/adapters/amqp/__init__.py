@@ -1,0 +1,1 @@
+"""RabbitMQ broker and ``rpc://`` result store, compatible with Celery's queues."""

@@ -1,0 +1,297 @@
+"""Administrative operations on RabbitMQ queues.
+
+RabbitMQ only reports how many messages of a queue are ready. It does not expose delayed messages or those held by other
+consumers, so the claimed counts cover this broker object alone.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any, NamedTuple, Protocol
+
+from celeriac.adapters.amqp.browse import QueueBrowser
+from celeriac.adapters.amqp.client.channel import AmqpChannel, ChannelEvent
+from celeriac.adapters.amqp.client.errors import NOT_FOUND, ChannelRefused
+from celeriac.adapters.amqp.client.publisher import AmqpPublisher
+from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
+from celeriac.adapters.amqp.codec import methods, replies
+from celeriac.adapters.amqp.dead_letters import PARKED, DeadLetterQueues, StoredDeadLetter, dead_queue
+from celeriac.adapters.amqp.topology import Topology
+from celeriac.adapters.base.state import AmqpState
+from celeriac.model.message import DeadLetter, Depth, Message, Waiting, WaitingState
+
+_UNPARK_INTERVAL_S = 60.0
+"""How often parked messages are rescanned even though their count has not changed."""
+_UNPARK_REST = 20
+"""The pause after a scan, as a multiple of its duration. Every worker scans, so this limits the load."""
+
+
+class BrokerComponents(Protocol):
+    """The parts of the broker that `AmqpAdmin` uses."""
+
+    work: SharedAmqpConnection
+    publisher: AmqpPublisher
+    topology: Topology
+    sending: Topology
+    state: AmqpState
+    dead_keep_s: float
+
+    def known_queues(self) -> Iterable[str]:
+        """Return the queues that this broker object has used."""
+        ...
+
+    def held(self, queue: str | None = None) -> Sequence[Waiting]:
+        """Return the unsettled deliveries of this broker object."""
+        ...
+
+    def sync_acks(self) -> object:
+        """Block until the server has processed every acknowledgement sent so far."""
+        ...
+
+    def wake_waiters(self) -> object:
+        """Wake every thread that waits for messages on this broker object."""
+        ...
+
+
+class _ParkedScan(NamedTuple):
+    """The outcome of the last scan of the parked queue."""
+
+    letters: int
+    tasks: frozenset[str]
+    until: float
+    """The monotonic time before which an identical scan is skipped."""
+    rest_until: float
+
+
+_NEVER_SCANNED = _ParkedScan(0, frozenset(), 0.0, 0.0)
+
+
+class AmqpAdmin:
+    """The implementation of `BrokerAdmin` for RabbitMQ. Thread-safe."""
+
+    def __init__(self, queues: BrokerComponents) -> None:
+        self._queues = queues
+        self._browser = QueueBrowser(queues.work, queues.publisher, queues.sending, queues.dead_keep_s)
+        # Use the consuming connection, so that a worker needs no second connection to scan.
+        self._parking = DeadLetterQueues(queues.work, queues.topology)
+        self._parked = _NEVER_SCANNED
+        self._named: set[str] = set()
+        """Task queues that were requested by name and have a dead-letter queue."""
+
+    # ---------------------------------------------------------------- inspection
+
+    def depth(self, queues: Sequence[str] = ()) -> list[Depth]:
+        """Return the counts of the named queues, or of all known queues, sorted by name."""
+        names = sorted(set(queues)) if queues else self._known()
+        self._queues.sync_acks()
+        counts = self._browser.counts(
+            [*map(self._server_name, names), *(dead_queue(self._server_name(name)) for name in names), PARKED]
+        )
+        # Ask twice: a classic queue reports its count first and only then takes back just-requeued messages.
+        counts = self._browser.counts(counts)
+        parked: Counter[str] = Counter()
+        if PARKED in counts and counts[PARKED].messages:
+            self._browser.visit(PARKED, _make_counter(parked))
+        held = Counter(each.message.queue for each in self._queues.held())
+        paused = self._queues.state.paused(names)
+        found: list[Depth] = []
+        for name in names:
+            ready, dead = counts.get(self._server_name(name)), counts.get(dead_queue(self._server_name(name)))
+            found.append(
+                Depth(
+                    name,
+                    ready=0 if ready is None else ready.messages,
+                    claimed=held[name],
+                    dead=0 if dead is None else dead.messages,
+                    parked=parked[self._server_name(name)],
+                    paused=name in paused,
+                )
+            )
+        return found
+
+    def peek(self, queue: str, limit: int, state: WaitingState | None = None) -> list[Waiting]:
+        """Return the next messages in delivery order, optionally only those in `state`.
+
+        Ready messages are unavailable to consumers during the call, and the server marks them as redelivered.
+        """
+        views: list[Waiting] = []
+        if limit > 0 and state in {None, "ready"}:
+            self._queues.sync_acks()
+            for message, marks, _, _ in self._browser.waiting(self._server_name(queue), limit):
+                views.append(Waiting(message, "ready", None, marks.attempts, marks.crashes))
+        if limit > len(views) and state in {None, "claimed"}:
+            views += self._queues.held(queue)[: limit - len(views)]
+        return views
+
+    def dead(self, queue: str | None, limit: int) -> list[DeadLetter]:
+        """Return dead and parked messages, newest first, from all known queues if `queue` is None."""
+        if limit <= 0:
+            return []
+        listed = _NewestDeadLetters(limit)
+        server_name = None if queue is None else self._server_name(queue)
+        for dead_queue_name in self._dead_letter_queues(None if server_name is None else [server_name]):
+            self._browser.visit(dead_queue_name, listed.make_collector(server_name))
+        return listed.letters()
+
+    def consumers(self, queue: str) -> int:
+        """Return the number of consumers of a queue, 0 if it does not exist."""
+        return sum(count.consumers for count in self._browser.counts([self._server_name(queue)]).values())
+
+    def notices(self) -> list[str]:
+        """Return the notices to show when a worker starts."""
+        return self._queues.state.notices()
+
+    # ---------------------------------------------------------------- changes
+
+    def purge(self, queue: str) -> int:
+        """Delete the ready messages of a queue and return their number."""
+        self._queues.sync_acks()
+        channel = self._queues.work.open_channel(_ignore_event)
+        try:
+            ask = methods.queue_purge(channel.number, self._server_name(queue))
+            purged = replies.read_method(_call_purge(channel, ask))
+        except ChannelRefused as refused:
+            if refused.code != NOT_FOUND:
+                raise
+            return 0
+        finally:
+            channel.close()
+        assert isinstance(purged, replies.CountOk)
+        return purged.messages
+
+    def revive(self, ids: Sequence[str] = (), *, parked_tasks: Sequence[str] = ()) -> int:
+        """Return dead letters to their queues with their crash counts reset, and return their number."""
+        if parked_tasks and not ids:
+            return self._unpark(frozenset(parked_tasks))
+        tasks, wanted = frozenset(parked_tasks), frozenset(ids)
+        if not wanted:
+            return 0
+        return sum(
+            self._browser.visit(
+                dead_queue_name, _make_matcher(wanted, tasks if dead_queue_name == PARKED else frozenset()), revive=True
+            )
+            for dead_queue_name in self._dead_letter_queues()
+        )
+
+    def drop(self, ids: Sequence[str]) -> int:
+        """Delete dead letters permanently and return their number."""
+        wanted = frozenset(ids)
+        if not wanted:
+            return 0
+        return sum(
+            self._browser.visit(dead_queue_name, _make_matcher(wanted))
+            for dead_queue_name in self._dead_letter_queues()
+        )
+
+    def pause(self, queue: str, paused: bool) -> None:
+        """Pause or resume deliveries from a queue. Raises StoreRejected without a `state_backend`."""
+        self._queues.state.pause(queue, paused)
+        self._queues.wake_waiters()
+
+    def cancel(self, ids: Sequence[str], keep_s: float = 86400.0) -> None:
+        """Mark tasks as cancelled, and requeue their parked messages so that a worker finishes them.
+
+        Does nothing without a `state_backend`; then only the nodes that receive the revoke remember it.
+        """
+        state = self._queues.state
+        if not state.has_store or not ids:
+            return
+        state.cancel(ids, keep_s)
+        for dead_queue_name in self._dead_letter_queues([]):
+            self._browser.visit(dead_queue_name, _make_matcher(frozenset(ids)), revive=True)
+
+    # ---------------------------------------------------------------- internals
+
+    def _known(self) -> list[str]:
+        """Return the app's queues and those used by this object, without internal queues such as hold queues."""
+        entities = self._queues.topology.entities
+        names = {self._server_name(name) for name in self._queues.known_queues() if name}
+        return sorted(names.union(entities.names()))
+
+    def _server_name(self, queue: str) -> str:
+        """Resolve a queue alias to the name on the server."""
+        entities = self._queues.topology.entities
+        return entities.queue(queue).name if entities.knows(queue) else queue
+
+    def _dead_letter_queues(self, queues: Sequence[str] | None = None) -> list[str]:
+        """Return the existing queues that may contain dead letters of `queues` (None: of all known queues).
+
+        Queues that seem empty are included, because another client may be browsing them.
+        """
+        names = {*self._known(), *self._named} if queues is None else set(queues)
+        dead_queues = {dead_queue(name): name for name in sorted(names)}
+        found = list(self._browser.counts([PARKED, *dead_queues]))
+        self._named.update(dead_queues[dead_queue_name] for dead_queue_name in found if dead_queue_name in dead_queues)
+        return found
+
+    def _unpark(self, tasks: frozenset[str]) -> int:
+        """Revive the parked messages of `tasks`. Workers call this often; an empty queue costs one round trip."""
+        seen, now = self._parked, time.monotonic()
+        if now < seen.rest_until:
+            return 0
+        self._parking.ensure_parked_queue()
+        to_dead_letter = self._browser.counts([PARKED]).get(PARKED)
+        count = 0 if to_dead_letter is None else to_dead_letter.messages
+        if not count or (count == seen.letters and tasks == seen.tasks and now < seen.until):
+            return 0
+        revived = self._browser.visit(PARKED, _make_matcher(frozenset(), tasks), revive=True)
+        end = time.monotonic()
+        self._parked = _ParkedScan(count - revived, tasks, end + _UNPARK_INTERVAL_S, end + _UNPARK_REST * (end - now))
+        return revived
+
+
+class _NewestDeadLetters:
+    """A collector that keeps the newest `limit` dead letters."""
+
+    def __init__(self, limit: int) -> None:
+        self._limit = limit
+        self._kept: list[tuple[float, int, DeadLetter]] = []
+        self._count = 0
+
+    def make_collector(self, queue: str | None) -> Callable[[StoredDeadLetter], bool]:
+        """Return a visitor that collects the dead letters of `queue` (None: of any queue) and removes none."""
+
+        def note(letter: StoredDeadLetter) -> bool:
+            if queue in (None, letter.queue):
+                self._count += 1
+                self._kept.append((letter.death_info.buried_at, self._count, letter.to_dead_letter()))
+                if len(self._kept) > 2 * self._limit + 100:
+                    self._cut()
+            return False
+
+        return note
+
+    def _cut(self) -> None:
+        self._kept.sort(key=lambda each: each[:2], reverse=True)
+        del self._kept[self._limit :]
+
+    def letters(self) -> list[DeadLetter]:
+        """Return the collected dead letters, newest first."""
+        self._cut()
+        return [letter for _, _, letter in self._kept]
+
+
+def _make_counter(counts: Counter[str]) -> Callable[[StoredDeadLetter], bool]:
+    def count(letter: StoredDeadLetter) -> bool:
+        counts[letter.queue] += 1
+        return False
+
+    return count
+
+
+def _make_matcher(ids: frozenset[str], tasks: frozenset[str] = frozenset()) -> Callable[[StoredDeadLetter], bool]:
+    def is_wanted(letter: StoredDeadLetter) -> bool:
+        message: Message = letter.message
+        return message.id in ids or message.task in tasks
+
+    return is_wanted
+
+
+def _call_purge(channel: AmqpChannel, ask: bytes) -> Any:
+    return channel.call(ask, replies.QUEUE_PURGE_OK)
+
+
+def _ignore_event(_: ChannelEvent) -> None:
+    """Ignore channel events; errors reach the caller through its own call."""

@@ -1,0 +1,593 @@
+"""The RabbitMQ broker, using Celery's queue layout: ``amqp://``, ``amqps://`` and ``pyamqp://``.
+
+The RabbitMQ broker, assembled from its components.
+
+Messages are consumed in one of two ways. Occasional callers poll the queues (`celeriac.adapters.amqp.consumer.pull`). A worker
+node calls `listen` once; from then on the server pushes to it (`celeriac.adapters.amqp.consumer.push`) and a background thread
+maintains its unacknowledged deliveries (`celeriac.adapters.amqp.consumer.maintenance`).
+"""
+
+from __future__ import annotations
+
+import os
+import secrets
+import time
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
+from typing import Any
+
+from celeriac.adapters.amqp.admin import AmqpAdmin
+from celeriac.adapters.amqp.bus import AmqpBus
+from celeriac.adapters.amqp.client import publisher
+from celeriac.adapters.amqp.client.publisher import AmqpPublisher
+from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
+from celeriac.adapters.amqp.client.url import AmqpAddress
+from celeriac.adapters.amqp.consumer.front_queues import FrontQueues
+from celeriac.adapters.amqp.consumer.hold_queues import HoldQueues
+from celeriac.adapters.amqp.consumer.maintenance import NodeConsumer
+from celeriac.adapters.amqp.consumer.pull import PullConsumer
+from celeriac.adapters.amqp.consumer.push import PushConsumer
+from celeriac.adapters.amqp.consumer.relay import HoldRelay
+from celeriac.adapters.amqp.consumer.republish import Republisher
+from celeriac.adapters.amqp.consumer.settle import AmqpSettler
+from celeriac.adapters.amqp.consumer.triage import DeliveryTriage
+from celeriac.adapters.amqp.consumer.unacked import UnackedDelivery, UnackedTable
+from celeriac.adapters.amqp.dead_letters import DeadLetterQueues
+from celeriac.adapters.amqp.dedupe import Deduplicator
+from celeriac.adapters.amqp.delays import DueTimes
+from celeriac.adapters.amqp.topology import Topology
+from celeriac.adapters.base.errors import STORE_ERRORS, StoreMisconfigured, StoreRejected
+from celeriac.adapters.base.state import AmqpState, StateStore
+from celeriac.model.entities import Entities, Exchange, Queue
+from celeriac.model.errors import BrokerUnavailable
+from celeriac.model.facts import BrokerFacts, Returns
+from celeriac.model.message import (
+    Claim,
+    DeadLetter,
+    Delivery,
+    Depth,
+    Message,
+    Receipt,
+    Settled,
+    Settlement,
+    Waiting,
+    WaitingState,
+)
+from celeriac.model.ports import Subscription
+from celeriac.model.shield import shielded
+
+_RELAY_S = 20.0
+"""How long a delivery is held before it is relayed. Far below any server's consumer_timeout."""
+_RUNNING_S = 5.0
+"""How long a task runs before it is marked as running on the server. For shorter tasks the copy costs too much."""
+_HOLD_TTL_S = 4.0
+_COPY_S = 0.5
+"""How long a settlement waits for an in-flight copy of its message, which is late if a publish stalls."""
+_ACK_SYNC_S = 2.0
+"""How long `close` waits for the server to process the last acknowledgements. A much slower shutdown gets the worker
+killed.
+"""
+_POLL_S = 1.0
+_DAY_S = 86400.0
+
+
+class AmqpQueues:
+    """The connections, consumers and unacknowledged deliveries of one broker object. Thread-safe."""
+
+    def __init__(self, url: str, options: Mapping[str, Any]) -> None:
+        self.address = address = AmqpAddress.parse(url, options)
+        self.options = options = AmqpAddress.merged_options(url, options)
+        self.kind = str(options.get("queue_type") or "classic")
+        """The queue type for queues that the app does not declare."""
+        self.max_priority = int(options.get("queue_max_priority") or 0)
+        entities = options.get("entities") or Entities(missing_kind=self.kind, max_priority=self.max_priority or None)
+        self.store_id = address.store_id
+        self.dead_keep_s = float(options.get("dead_expires_s") or 30 * _DAY_S)
+        self.work = SharedAmqpConnection(address, "celeriac")
+        self.send = SharedAmqpConnection(address, "celeriac")
+        # A producer needs only one connection, so it takes over the one that open() made.
+        self.send.spare = self.work
+        self.publisher = AmqpPublisher(self.send)
+        self.topology = Topology(self.work, entities)
+        self.sending = Topology(self.send, entities)
+        kv = options.get("state")
+        self._store = None if kv is None else StateStore(kv, self._cluster_id)
+        self.state = AmqpState(self._store)
+        self._dead = DeadLetterQueues(self.send, self.sending)
+        self._due_times = DueTimes()
+        self.admin = AmqpAdmin(self)
+        self._known: dict[str, None] = {}
+        self._is_open = False
+        self._polled_at = 0.0
+        self._reset_consumers()
+
+    def _reset_consumers(self) -> None:
+        """Build the consuming components with empty state."""
+        self._deduplicator = deduplicator = Deduplicator(self._store)
+        self._table = table = UnackedTable()
+        self._triage = triage = DeliveryTriage(table, secrets.token_hex(6))
+        triage.must_claim = self._store is not None
+        self._copies = copies = Republisher(self.publisher, self.sending, deduplicator, self._dead, self.dead_keep_s)
+        self._settler = AmqpSettler(table, triage, copies)
+        self._push = PushConsumer(self.work, table, triage, self.topology)
+        self._pull = PullConsumer(self.work, table, triage, self.topology)
+        ttl_s = float(self.options.get("amqp_hold_ttl_s") or _HOLD_TTL_S)
+        fronts = FrontQueues(triage, self._push)
+        holds = HoldQueues(self.work, triage, fronts, ttl_s)
+        self._relay = HoldRelay(self.work, table, triage, copies, self._settler, deduplicator, holds)
+        self._node = node = NodeConsumer(self.send, triage, self._push, fronts, self._relay, self._settler, self.state)
+        node.relay_s = float(self.options.get("amqp_relay_s") or _RELAY_S)
+        node.running_s = float(self.options.get("amqp_relay_running_s", _RUNNING_S))
+        self._pull.run_pending_work = self._run_pending_work
+        self._settler.await_copies, self._settler.wake_maintenance = self._await_copies, node.wake_maintenance
+        self._pid = os.getpid()
+
+    def _cluster_id(self) -> str:
+        self.work.open()
+        return f"{self.work.server.get('cluster_name', '')}/{self.address.vhost}"
+
+    # ---------------------------------------------------------------- lifecycle
+
+    def open(self) -> None:
+        """Connect. Raises StoreUnavailable, StoreMisconfigured. Idempotent."""
+        if self._is_open:
+            return
+        self.work.open()
+        if self._pid != os.getpid():
+            self._reset_consumers()
+        self._is_open = True
+
+    def close(self) -> None:
+        """Requeue undelivered messages and close the connections; the server requeues the rest. Idempotent.
+
+        Waits a bounded time for the server to process outstanding acknowledgements.
+        """
+        if not self._is_open:
+            return
+        self._is_open = False
+        self._node.stop()
+        if self.work.is_open:
+            # First acknowledge messages that must not run again, then release those that should not be marked as
+            # redelivered.
+            with suppress(*STORE_ERRORS):
+                self._relay.await_moved(_ACK_SYNC_S)
+            with suppress(*STORE_ERRORS):
+                self._push.flush_acks()
+                self.sync_acks(_ACK_SYNC_S)
+            with suppress(*STORE_ERRORS):
+                self._settler.release_unwanted(self._push.take_surplus())
+                self._settler.release_unwanted(self._relay.unwanted())
+                self._push.flush_acks()
+                self.sync_acks(_ACK_SYNC_S)
+            with suppress(*STORE_ERRORS):
+                self._relay.leave()
+        self.work.close()
+        self.send.close()
+        self.state.close()
+        with self._table.lock:
+            self._push.process_incoming()
+            self._relay.holds.process_incoming()
+            for inbound in self._pull.inbound_channels:
+                self._triage.process_incoming(inbound)
+        self._reset_consumers()
+
+    def _check_open(self) -> None:
+        if not self._is_open:
+            raise BrokerUnavailable("the RabbitMQ broker is closed; call open() first")
+
+    # ---------------------------------------------------------------- Broker
+
+    @shielded
+    def publish(self, messages: Sequence[Message], parent: Receipt | None = None) -> None:
+        """Return when the server has all of them. With `parent` they follow from that delivery, and are not published if it
+        is no longer held. Raises StoreUnavailable, BrokerRejected."""
+        self._check_open()
+        if not messages:
+            return
+        if parent is None:
+            self._copies.publish(messages)
+        else:
+            with self._table.lock:
+                held = self._table.find(parent)
+            if held is None:
+                return
+            self._copies.publish(messages, self._copies.follow_up_marks(held, messages))
+        for message in messages:
+            if message.queue not in self._known:
+                self._known[message.queue] = None
+            if message.eta_at is not None and not message.exchange:
+                self._due_times.add(message.queue, message.eta_at)
+                if self._node.is_listening and message.queue in self._node.queues:
+                    self.work.notify()
+
+    def take(self, queues: Sequence[str], limit: int, wait_s: float) -> Sequence[Delivery]:
+        """Return up to `limit` deliveries as soon as there is one, or none after about `wait_s` seconds."""
+        self._check_open()
+        if not queues or limit <= 0:
+            return ()
+        deadline = time.monotonic() + wait_s
+        node = self._node
+        if node.queues and set(queues) <= set(node.queues):
+            held = node.take(queues, limit, deadline, lambda: not self._is_open)
+        else:
+            held = self._take_by_polling(queues, limit, deadline)
+        return self._deliveries(held) if held else ()
+
+    def _deliveries(self, held: Sequence[UnackedDelivery]) -> list[Delivery]:
+        cancelled: frozenset[str] = frozenset()
+        if self.state.has_store:
+            try:
+                cancelled = self.state.cancelled([one.message.id for one in held])
+            except BaseException:
+                with self._table.lock:
+                    for one in reversed(held):
+                        one.is_handed_out = False
+                        one.consumer.feed.ready.appendleft(one)
+                raise
+        return [
+            Delivery(
+                one.message,
+                Receipt(one.key, one.attempt),
+                one.crashes,
+                one.redelivered,
+                bool(cancelled) and one.message.id in cancelled,
+                one.is_suspect,
+                one.history,
+            )
+            for one in held
+        ]
+
+    def _take_by_polling(self, queues: Sequence[str], limit: int, deadline: float) -> list[UnackedDelivery]:
+        for queue in queues:
+            self._known.setdefault(queue)
+        while True:
+            asked = queues
+            if self.state.has_store:
+                paused = self.state.paused(queues)
+                asked = [queue for queue in queues if queue not in paused]
+            held = self._pull.poll(asked, limit) if asked else []
+            self._run_pending_work()
+            left_s = deadline - time.monotonic()
+            if held or left_s <= 0 or not self._is_open:
+                return held
+            if not asked:
+                time.sleep(min(left_s, 0.05))
+                continue
+            until = deadline if not self.state.has_store else min(deadline, time.monotonic() + _POLL_S)
+            held = self._pull.wait(asked, limit, until, lambda: not self._is_open)
+            self._run_pending_work()
+            if held:
+                if not self._node.queues:
+                    self._settler.release_unwanted(self._pull.surplus(asked))
+                return held
+
+    def _run_pending_work(self) -> None:
+        """Run the pending server operations on this thread if there is no maintenance thread."""
+        if self._triage.pending_work and not self._node.has_maintenance_thread:
+            self._relay.work()
+        self._push.flush_acks()
+
+    def _await_copies(self, held: Sequence[UnackedDelivery]) -> None:
+        has_reader, self.work.has_reader = self.work.has_reader, False
+        try:
+            with suppress(*STORE_ERRORS):
+                self._relay.await_copies(held, _COPY_S)
+                self._push.flush_acks()
+        finally:
+            self.work.has_reader = has_reader
+
+    def settle(self, settlements: Sequence[Settlement]) -> Settled:
+        """Apply the verdicts of `settlements`."""
+        self._check_open()
+        if not settlements:
+            return Settled()
+        self._process_closed_channels()
+        return self._settler.settle(settlements)
+
+    def _process_closed_channels(self) -> None:
+        """Drop the deliveries of closed channels, so that their receipts are reported as stale."""
+        with self._table.lock:
+            for inbound in self._pull.inbound_channels:
+                if inbound.incoming and not inbound.channel.is_open:
+                    self._triage.process_incoming(inbound)
+            if not all(inbound.channel.is_open for inbound in self._push.inbound_channels):
+                self._push.process_incoming()
+            if self._relay.holds.inbound is not None and not self._relay.holds.inbound.channel.is_open:
+                self._relay.holds.process_incoming()
+
+    def extend(self, receipts: Sequence[Receipt]) -> Sequence[Receipt]:
+        """Return the receipts that are no longer held. The open connection keeps the others alive."""
+        self._check_open()
+        self._process_closed_channels()
+        with self._table.lock:
+            return [receipt for receipt in receipts if self._table.find(receipt) is None]
+
+    stale = extend
+
+    def held(self, queue: str | None = None) -> Sequence[Waiting]:
+        """Return the unsettled deliveries that this object has handed out, in the form that `peek` reports."""
+        with self._table.lock:
+            return [
+                Waiting(one.message, "claimed", None, one.attempt, one.crashes)
+                for one in self._table.held.values()
+                if one.is_handed_out and queue in (None, one.message.queue)
+            ]
+
+    def known_queues(self) -> Iterable[str]:
+        """Return the queues that this object has published to, taken from or listens to."""
+        return [*self._known, *(name for name in self._node.queues if name not in self._known)]
+
+    def sync_acks(self, timeout_s: float | None = None) -> None:
+        """Block until the server has processed every acknowledgement. Raises StoreFault."""
+        inbound_channels = [
+            *self._push.inbound_channels,
+            *self._pull.inbound_channels,
+            *([self._relay.holds.inbound] if self._relay.holds.inbound is not None else []),
+        ]
+        for inbound in inbound_channels:
+            if not inbound.is_closed and inbound.channel.is_open:
+                inbound.sync(timeout_s)
+
+    # ---------------------------------------------------------------- Pollable, Running
+
+    def listen(self, queues: Sequence[str]) -> int | None:
+        """Start push delivery and return the descriptor to wait on. An empty `queues` suspends listening."""
+        self._check_open()
+        return self._node.listen(queues)
+
+    def heard(self) -> bool:
+        """Read pending input and return whether `take` should be called."""
+        return self._node.heard()
+
+    def note_running(self, keys: Sequence[int]) -> None:
+        """Record the keys of the deliveries that are running now."""
+        self._check_open()
+        self._node.note_running(keys)
+
+    def secure(self, receipts: Sequence[Receipt]) -> Sequence[Receipt]:
+        """Secure suspects that are about to run, and return the receipts that are no longer held."""
+        self._process_closed_channels()
+        with self._table.lock:
+            suspects = [held for held in map(self._table.find, receipts) if held is not None]
+        self._node.secure(suspects)
+        return self.stale(receipts)
+
+    def flush(self) -> None:
+        """As `settled`, on the node's thread and without raising."""
+        has_reader, self.work.has_reader = self.work.has_reader, False
+        try:
+            with suppress(*STORE_ERRORS):
+                self.sync_acks()
+        finally:
+            self.work.has_reader = has_reader
+        # Deliveries may have been read while waiting.
+        self.work.notify()
+
+    def changed(self) -> bool:
+        """Return whether `take` should be called even though the descriptor is not readable."""
+        if self._node.is_listening:
+            return self._push.is_waiting or self._push.needs_demand(self._node.queues)
+        now = time.monotonic()
+        if now - self._polled_at < _POLL_S:
+            return False
+        self._polled_at = now
+        return True
+
+    def next_due_at(self, queues: Sequence[str]) -> float | None:
+        """Return the Unix time at which the next delayed message known to this object is due."""
+        here, there = self._triage.next_due_at, self._due_times.earliest(queues)
+        if here is None or there is None:
+            return there if here is None else here
+        return min(here, there)
+
+    def ring(self, queue: str) -> None:
+        """Wake the threads that wait on this object. Raises BrokerUnavailable if it is closed."""
+        self._check_open()
+        self.wake_waiters()
+
+    def wake_waiters(self) -> None:
+        """Wake the waiting threads and the maintenance thread."""
+        self.work.notify()
+        self._node.wake_maintenance()
+
+
+_NUMBERS_MAX = 9
+"""The highest numeric priority that every broker supports."""
+
+
+class AmqpBroker:
+    """Broker, BrokerAdmin, Bus, Pollable, Running, Securing, Deduplicating, Fenced, Swept, Noticed, Naming and Exchanges
+    on RabbitMQ.
+
+    Implements Broker, BrokerAdmin, Bus, Pollable, Running, Securing, Fenced, Swept, Noticed, Naming and Exchanges.
+
+    Args:
+        url: The broker URL. Separate the nodes of a cluster with semicolons.
+        options: The connection options of `AmqpAddress`, and:
+
+            - ``amqp_relay_s``, ``amqp_relay_running_s``, ``amqp_hold_ttl_s``: the timing of hold queues, in seconds.
+            - ``queue_type`` ("classic" or "quorum"), ``queue_max_priority``: for queues that the app does not declare.
+            - ``entities``: the app's queues and exchanges.
+            - ``state``: a `KvAtomic` adapter for cancellations, pauses and deduplication.
+
+    Raises:
+        StoreMisconfigured: The URL or an option is invalid.
+    """
+
+    def __init__(self, url: str, options: Mapping[str, Any]) -> None:
+        self._queues = queues = AmqpQueues(url, options)
+        self._bus = AmqpBus(queues.work, queues.send, options)
+        returns: Returns = "last" if queues.kind == "quorum" else "place"
+        self._facts = BrokerFacts(
+            name="amqp",
+            lease="connection",
+            durability="process",
+            shared=True,
+            ordered=True,
+            priorities=min(queues.max_priority, _NUMBERS_MAX) + 1,
+            delays=True,
+            batch_is_atomic=False,
+            atomic_commit=False,
+            claims_in_settle=False,
+            counts_crashes=True,
+            cancels=queues.state.has_store,
+            store_id=queues.store_id,
+            sees_inside=False,
+            pauses=queues.state.has_store,
+            returns=returns,
+            returns_crashed="last",
+        )
+
+    @property
+    def facts(self) -> BrokerFacts:
+        """The capabilities and guarantees of this broker."""
+        return self._facts
+
+    def open(self) -> None:
+        """Connect. Idempotent."""
+        self._queues.open()
+        self._bus.open()
+        publisher.offer(self._queues.address, self._queues.publisher)
+
+    def close(self) -> None:
+        """Close all connections, which requeues unsettled deliveries. Idempotent."""
+        publisher.withdraw(self._queues.address, self._queues.publisher)
+        self._bus.close()
+        self._queues.close()
+
+    def publish(self, messages: Sequence[Message]) -> None:
+        """Publish `messages` and wait until the server has confirmed all of them."""
+        self._queues.publish(messages)
+
+    def publish_follow_ups(self, receipt: Receipt, messages: Sequence[Message]) -> None:
+        """Publish what follows from a delivery, marked so that duplicates are recognised."""
+        self._queues.publish(messages, receipt)
+
+    def take(self, queues: Sequence[str], limit: int, wait_s: float) -> Sequence[Delivery]:
+        """Claim up to `limit` deliveries. Return as soon as there is one, or none after about `wait_s` seconds."""
+        return self._queues.take(queues, limit, wait_s)
+
+    def settle(self, settlements: Sequence[Settlement], then_take: Claim | None = None) -> Settled:
+        """Apply the verdicts of `settlements`. `then_take` is ignored."""
+        return self._queues.settle(settlements)
+
+    def extend(self, receipts: Sequence[Receipt], lease_s: float) -> Sequence[Receipt]:
+        """Return the receipts that are no longer held. The others stay held while the connection is open."""
+        return self._queues.extend(receipts)
+
+    # ---------------------------------------------------------------- BrokerAdmin
+
+    def depth(self, queues: Sequence[str] = ()) -> Sequence[Depth]:
+        """Return each queue's ready, dead and parked counts and this object's claims, sorted by name."""
+        return self._queues.admin.depth(queues)
+
+    def peek(self, queue: str, limit: int, state: WaitingState | None = None) -> Sequence[Waiting]:
+        """Return the next messages in delivery order, optionally only those in `state`."""
+        return self._queues.admin.peek(queue, limit, state)
+
+    def consumers(self, queue: str) -> int:
+        """Return the number of consumers of a queue."""
+        return self._queues.admin.consumers(queue)
+
+    def purge(self, queue: str) -> int:
+        """Delete the ready messages of a queue and return their number."""
+        return self._queues.admin.purge(queue)
+
+    def dead(self, queue: str | None, limit: int) -> Sequence[DeadLetter]:
+        """Return dead and parked messages, newest first."""
+        return self._queues.admin.dead(queue, limit)
+
+    def revive(self, ids: Sequence[str] = (), *, parked_tasks: Sequence[str] = ()) -> int:
+        """Return dead letters to their queues with their crash counts reset, and return their number."""
+        return self._queues.admin.revive(ids, parked_tasks=parked_tasks)
+
+    def drop(self, ids: Sequence[str]) -> int:
+        """Delete dead letters permanently and return their number."""
+        return self._queues.admin.drop(ids)
+
+    def pause(self, queue: str, paused: bool) -> None:
+        """Pause or resume deliveries from a queue. Pausing requires a state store."""
+        self._queues.admin.pause(queue, paused)
+
+    def cancel(self, ids: Sequence[str], keep_s: float = 86400.0) -> None:
+        """Mark tasks as cancelled and requeue their parked messages. Does nothing without a state store."""
+        self._queues.admin.cancel(ids, keep_s)
+
+    # ---------------------------------------------------------------- Bus
+
+    def publish_topic(self, topic: str, data: bytes) -> int | None:
+        """Publish to all current subscribers without waiting. Returns None, as their number is unknown."""
+        return self._bus.publish(topic, data)
+
+    def subscribe(self, topics: Sequence[str]) -> Subscription:
+        """Subscribe to messages published to `topics` from now on."""
+        return self._bus.subscribe(topics)
+
+    # ---------------------------------------------------------------- Pollable
+
+    def listen(self, queues: Sequence[str]) -> int | None:
+        """Return a descriptor that becomes readable when a message arrives. An empty `queues` stops listening."""
+        return self._queues.listen(queues)
+
+    def heard(self) -> bool:
+        """Read pending input and return whether `take` should be called."""
+        return self._queues.heard()
+
+    def changed(self) -> bool:
+        """Return whether `take` should be called even though the descriptor is not readable."""
+        return self._queues.changed()
+
+    def next_due_at(self, queues: Sequence[str]) -> float | None:
+        """Return the Unix time at which the next delayed message known to this object is due, or None."""
+        return self._queues.next_due_at(queues)
+
+    def ring(self, queue: str) -> None:
+        """Wake the threads that listen on this object."""
+        self._queues.ring(queue)
+
+    # ---------------------------------------------------------------- Naming, Exchanges
+
+    def check_queue(self, queue: str) -> None:
+        """Declare a queue and its bindings, so that published messages reach it. Raises BrokerRejected."""
+        try:
+            self._queues.topology.ready_to_consume(queue)
+        except StoreMisconfigured as exc:
+            raise StoreRejected(str(exc)) from exc
+
+    def entity(self, queue: str) -> Queue:
+        """Return the queue definition that is declared for this name."""
+        return self._queues.topology.entities.queue(queue)
+
+    def bind_queue(self, queue: str, exchange: Exchange, routing_key: str) -> None:
+        """Bind `queue` to `exchange` with `routing_key`."""
+        self._queues.topology.bind(queue, exchange, routing_key)
+
+    # ---------------------------------------------------------------- Running, Securing, Fenced, Swept, Noticed
+
+    def sweep(self) -> int:
+        """Return 0, because the server itself requeues the deliveries of dead workers."""
+        return 0
+
+    def notices(self) -> Sequence[str]:
+        """Return a notice about the features that are missing without a state store."""
+        return self._queues.admin.notices()
+
+    def note_running(self, keys: Sequence[int]) -> None:
+        """Record the running deliveries, so that each counts a crash if this process dies."""
+        self._queues.note_running(keys)
+
+    def secure(self, receipts: Sequence[Receipt]) -> Sequence[Receipt]:
+        """Mark suspects as running before they start, so that each counts a crash if this process dies.
+
+        Returns:
+            The receipts that are no longer held.
+        """
+        return self._queues.secure(receipts)
+
+    def flush(self) -> None:
+        """Wait until the server has received every acknowledgement, or the connection is lost."""
+        self._queues.flush()
+
+    def stale(self, receipts: Sequence[Receipt]) -> Sequence[Receipt]:
+        """Return the receipts that are no longer held."""
+        return self._queues.stale(receipts)

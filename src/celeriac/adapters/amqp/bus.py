@@ -1,0 +1,541 @@
+"""Broadcast on RabbitMQ, compatible with Celery: remote control, its replies, and events.
+
+Messages are published without confirms, and are refused at once while the server has a resource alarm. Each
+subscription has its own auto-delete queue on the consuming connection, so a program that only listens needs no second
+connection.
+
+Pure mapping from bus topics to the RabbitMQ exchanges and routing keys that Celery uses.
+
+Control requests go to ``<name>.pidbox`` (fanout), replies to ``reply.<name>.pidbox`` (direct, keyed by the requester),
+and events to ``celeryev`` (topic, keyed by event type). Any other topic is a routing key on Celeriac's own exchange.
+The topic ``*`` matches all of those other topics and none of Celery's.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import re
+import threading
+import time
+import weakref
+from collections import deque
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from typing import Any
+
+from msgspec import Struct
+
+from celeriac.adapters.amqp.client.channel import AmqpChannel, ChannelEnded, ChannelEvent, PendingReply
+from celeriac.adapters.amqp.client.errors import (
+    ACCESS_REFUSED,
+    PRECONDITION_FAILED,
+    RESOURCE_LOCKED,
+    AmqpError,
+    ChannelRefused,
+    connection_error,
+    copy_error,
+)
+from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
+from celeriac.adapters.amqp.codec import methods, replies
+from celeriac.adapters.amqp.codec.errors import ProtocolError
+from celeriac.adapters.amqp.codec.frames import Deliver
+from celeriac.adapters.amqp.codec.properties import encode_properties
+from celeriac.adapters.amqp.codec.publishing import publish_frames
+from celeriac.adapters.amqp.messages.broadcast import decode_broadcast, encode_broadcast
+from celeriac.adapters.base.errors import STORE_ERRORS, StoreMisconfigured, StoreRejected, StoreUnavailable
+from celeriac.model.ids import random_id
+from celeriac.model.ports import Subscription
+from celeriac.model.shield import shielded
+
+TOPICS_EXCHANGE = "celeriac.topics"
+"""The exchange for topics that Celery does not have."""
+_PIDBOX = re.compile(r"(?!reply\.)[^/*]+\.pidbox")
+_REPLIES = re.compile(r"(reply\.[^/*]+\.pidbox)/(.+)", re.DOTALL)
+_KEY_BYTES_MAX = 255
+_WILD = frozenset({"*", "#"})
+_EVERYTHING = "#"
+
+
+class BusExchange(Struct, frozen=True):
+    """An exchange, with the properties that Celery declares for it."""
+
+    name: str
+    kind: str
+    durable: bool
+
+
+class BusDestination(Struct, frozen=True):
+    """The exchange and routing key to which a topic is published."""
+
+    exchange: BusExchange
+    routing_key: str
+
+
+class BusBinding(Struct, frozen=True):
+    """A binding of a subscriber's queue. It may match more than the topic; `SubscriptionPlan.topic_of` filters."""
+
+    exchange: BusExchange
+    routing_key: str
+
+
+class QueueArguments(Struct, frozen=True):
+    """The idle expiry of a subscriber's queue and the time to live of its messages. None means no limit."""
+
+    expires_s: float | None
+    ttl_s: float | None
+
+    def table(self) -> dict[str, int]:
+        """Return the arguments for queue.declare."""
+        values = {"x-expires": self.expires_s, "x-message-ttl": self.ttl_s}
+        return {name: round(seconds * 1000) for name, seconds in values.items() if seconds}
+
+
+class BusOptions(Struct, frozen=True):
+    """The bus settings from the transport options."""
+
+    event_exchanges: tuple[str, ...]
+    event_prefix: str
+    events: QueueArguments
+    control: QueueArguments
+    node: str = ""
+    """The name of the listening node, if known. It becomes part of the control queue's name."""
+
+    @staticmethod
+    def of(options: Mapping[str, Any]) -> BusOptions:
+        """Read the options, which have the same names as the settings."""
+
+        def seconds(name: str, default: float) -> float | None:
+            value = options.get(name, default)
+            return None if value is None else float(value)
+
+        return BusOptions(
+            tuple(dict.fromkeys((str(options.get("event_exchange") or "celeryev"), "celeryev"))),
+            str(options.get("event_queue_prefix") or "celeryev"),
+            QueueArguments(seconds("event_queue_expires", 60.0), seconds("event_queue_ttl", 5.0)),
+            QueueArguments(seconds("control_queue_expires", 10.0), seconds("control_queue_ttl", 300.0)),
+            str(options.get("node_name") or ""),
+        )
+
+
+def destination_of(topic: str, names: BusOptions) -> BusDestination:
+    """Return the destination for a topic. Raises StoreRejected if the topic is too long."""
+    found = _REPLIES.fullmatch(topic)
+    if found is not None:
+        destination = BusDestination(BusExchange(found[1], "direct", False), found[2])
+    elif _PIDBOX.fullmatch(topic) is not None:
+        destination = BusDestination(BusExchange(topic, "fanout", False), "")
+    else:
+        exchange, slash, key = topic.partition("/")
+        if slash and exchange in names.event_exchanges:
+            destination = BusDestination(BusExchange(exchange, "topic", True), key)
+        else:
+            destination = BusDestination(BusExchange(TOPICS_EXCHANGE, "topic", True), topic)
+    if max(len(destination.exchange.name.encode()), len(destination.routing_key.encode())) > _KEY_BYTES_MAX:
+        raise StoreRejected(f"topic {topic[:40]!r}... is too long: AMQP allows {_KEY_BYTES_MAX} bytes")
+    return destination
+
+
+class SubscriptionPlan:
+    """The queue, bindings and filter that implement a subscription to a set of topics."""
+
+    def __init__(self, topics: Sequence[str], names: BusOptions) -> None:
+        self._exact = {topic for topic in topics if not topic.endswith("*")}
+        self._prefixes = tuple({topic[:-1] for topic in topics if topic.endswith("*")})
+        bindings = [_binding(topic, names) for topic in topics]
+        self.bindings = tuple(dict.fromkeys(bindings))
+        first = bindings[0].exchange if bindings else BusExchange(TOPICS_EXCHANGE, "topic", True)
+        is_for_events = first.name in names.event_exchanges
+        self.arguments = (names.events if is_for_events else names.control).table()
+        self._name, self._parts = _queue_name(first, topics[0] if topics else "", names, is_for_events)
+
+    def queue(self, random: str, is_taken: bool) -> str:
+        """Return the queue name that Celery expects, or one containing `random` if there is none or it is taken."""
+        return self._name if self._name and not is_taken else random.join(self._parts)
+
+    def topic_of(self, exchange: str, routing_key: str) -> str | None:
+        """Return the topic of a received message, or None if it was not subscribed to."""
+        if exchange == TOPICS_EXCHANGE:
+            topic = routing_key
+        elif _PIDBOX.fullmatch(exchange) is not None:
+            topic = exchange
+        else:
+            topic = f"{exchange}/{routing_key}"
+        if topic in self._exact or (self._prefixes and topic.startswith(self._prefixes)):
+            return topic
+        return None
+
+
+def _queue_name(
+    exchange: BusExchange, topic: str, names: BusOptions, is_for_events: bool
+) -> tuple[str, tuple[str, str]]:
+    """Return Celery's name for the queue ("" if random), and the prefix and suffix for a random name."""
+    if is_for_events:
+        return "", (f"{names.event_prefix}.", "")
+    owner = topic.partition("/")[2] if exchange.kind == "direct" else names.node if exchange.kind == "fanout" else ""
+    if owner:
+        return f"{owner}.{exchange.name}", (f"{owner}.", f".{exchange.name}")
+    return "", ("", f".{exchange.name}")
+
+
+def _binding(topic: str, names: BusOptions) -> BusBinding:
+    if not topic.endswith("*"):
+        destination = destination_of(topic, names)
+        key = destination.routing_key
+        if destination.exchange.kind == "topic" and not _WILD.isdisjoint(key.split(".")):
+            key = _EVERYTHING  # the key is literal, but the exchange would read it as a pattern
+        return BusBinding(destination.exchange, key)
+    exchange, slash, prefix = topic[:-1].partition("/")
+    if slash and exchange in names.event_exchanges:
+        return BusBinding(BusExchange(exchange, "topic", True), _pattern(prefix))
+    return BusBinding(BusExchange(TOPICS_EXCHANGE, "topic", True), _pattern(topic[:-1]))
+
+
+def _pattern(prefix: str) -> str:
+    """Return the narrowest binding pattern for all keys with this prefix. Patterns match whole segments only."""
+    segments, dot, _ = prefix.rpartition(".")
+    if not dot or not _WILD.isdisjoint(segments.split(".")):
+        return _EVERYTHING
+    return f"{segments}.{_EVERYTHING}"
+
+
+log = logging.getLogger("celeriac.bus")
+
+_SEND_TIMEOUT_S = 1.0
+"""A short timeout, because losing a broadcast message is better than stalling its sender."""
+_TRUST_S = 0.02
+"""A connection used this recently is assumed to be alive, which saves a system call."""
+_RECEIVE_BATCH_MAX = 1000
+"""The most messages that one `receive` returns, so that a slow reader regains control."""
+_WAITING_MAX = 100_000
+_WAITING_BYTES_MAX = 128 * 1024 * 1024
+"""The buffer limits for a slow reader. Beyond them the oldest messages are dropped."""
+_POLL_S = 1.0
+"""How often a waiting reader services the connection to keep it alive."""
+_TRIES = 3
+_TAG = "bus"
+
+
+class AmqpBus:
+    """The broadcast bus of one broker object.
+
+    Args:
+        work: The connection for receiving.
+        send: The connection for publishing.
+        options: Transport options, read by `BusOptions.of`.
+    """
+
+    def __init__(self, work: SharedAmqpConnection, send: SharedAmqpConnection, options: Mapping[str, Any]) -> None:
+        self._work = work
+        self._send = send
+        self._names = BusOptions.of(options)
+        self._open: weakref.WeakSet[_BusSubscription] = weakref.WeakSet()
+        self._is_open = False
+        self._undeclarable: set[str] = set()
+        """Exchanges that cannot be declared, because they exist with other properties or the user lacks permission."""
+        self._reset_state()
+
+    def _reset_state(self) -> None:
+        self._pid = os.getpid()
+        # Guards the attributes below and the order of published messages.
+        self._send_lock = threading.Lock()
+        self._channel: AmqpChannel | None = None
+        self._declared: set[str] = set()
+        """Exchanges already declared on this channel's connection."""
+        self._sent_at = 0.0
+        self._is_synced = True
+        """False while the server may not have processed every published message."""
+
+    # ---------------------------------------------------------------- publishing
+
+    @shielded
+    def publish(self, topic: str, data: bytes) -> int | None:
+        """Publish to all current subscribers. Returns None, as their number is unknown. Raises StoreFault."""
+        self._check_open()
+        destination = destination_of(topic, self._names)
+        properties, body = encode_broadcast(data)
+        with self._turn():
+            channel = self._channel_for(destination.exchange)
+            channel.send(
+                publish_frames(
+                    channel.number,
+                    destination.exchange.name,
+                    destination.routing_key,
+                    encode_properties(properties),
+                    body,
+                    self._send.frame_max,
+                    mandatory=False,
+                ),
+                _SEND_TIMEOUT_S,
+            )
+            self._is_synced = False
+            self._sent_at = time.monotonic()
+        return None
+
+    def _turn(self) -> _TimedLock:
+        if self._pid != os.getpid():
+            self._reset_state()
+        return _TimedLock(self._send_lock, self._send.peer)
+
+    def _channel_for(self, exchange: BusExchange) -> AmqpChannel:
+        """Return a channel on which `exchange` exists. The caller holds the send lock."""
+        connection = self._send
+        if time.monotonic() - self._sent_at > _TRUST_S:
+            # Detect a lost or blocked connection before writing, while it is certain that nothing was sent.
+            with suppress(StoreUnavailable):
+                connection.poll_events()
+        if connection.is_blocked:
+            raise connection_error(
+                f"{connection.peer} blocks publishing because of a resource alarm ({connection.blocked_by})",
+                maybe_done=False,
+            )
+        while True:  # at most twice: a refused exchange is then marked undeclarable
+            channel = self._channel
+            if channel is None or not channel.is_open:
+                channel = self._channel = connection.open_channel(_ignore_event, _SEND_TIMEOUT_S)
+                self._declared = set()
+            if (
+                exchange.name in self._declared
+                or exchange.name in self._undeclarable
+                or self._try_declare(channel, exchange)
+            ):
+                return channel
+
+    def _try_declare(self, channel: AmqpChannel, exchange: BusExchange) -> bool:
+        """Declare an exchange. Return False if it is undeclarable, which also closes the channel."""
+        try:
+            frames = methods.exchange_declare(channel.number, exchange.name, exchange.kind, durable=exchange.durable)
+            channel.call(frames, replies.EXCHANGE_DECLARE_OK, _SEND_TIMEOUT_S)
+        except (ChannelRefused, StoreMisconfigured) as exc:
+            if not _is_undeclarable(exc):
+                raise
+            self._undeclarable.add(exchange.name)
+            return False
+        self._declared.add(exchange.name)
+        return True
+
+    # ---------------------------------------------------------------- subscribing
+
+    @shielded
+    def subscribe(self, topics: Sequence[str]) -> Subscription:
+        """Subscribe to messages published from now on. Raises StoreFault."""
+        self._check_open()
+        self._sync()
+        made = _BusSubscription(self._work, SubscriptionPlan(topics, self._names))
+        made.begin(self._undeclarable)
+        self._open.add(made)
+        return made
+
+    def _sync(self) -> None:
+        """Wait until the server has routed earlier messages, so that a new subscription does not receive them."""
+        with self._turn():
+            channel = self._channel
+            if not self._is_synced and channel is not None and channel.is_open and not self._send.is_blocked:
+                # Messages lost with the connection cannot reach the new subscription either.
+                with suppress(StoreUnavailable):
+                    channel.call(methods.basic_qos(channel.number, 0), replies.BASIC_QOS_OK, _SEND_TIMEOUT_S)
+            self._is_synced = True
+
+    def open(self) -> None:
+        """Mark the bus as open. Connections are made on demand."""
+        self._is_open = True
+
+    def _check_open(self) -> None:
+        if not self._is_open:
+            raise StoreUnavailable("the RabbitMQ broker is closed; call open() first")
+
+    def close(self) -> None:
+        """Close all subscriptions. Idempotent."""
+        self._is_open = False
+        for subscription in list(self._open):
+            subscription.close()
+        channel, self._channel = self._channel, None
+        if channel is not None:
+            channel.close()
+
+
+class _TimedLock:
+    """A context manager that acquires a lock with a timeout."""
+
+    def __init__(self, lock: threading.Lock, peer: str) -> None:
+        self._lock = lock
+        self._where = peer
+
+    def __enter__(self) -> None:
+        if not self._lock.acquire(timeout=2 * _SEND_TIMEOUT_S):
+            raise connection_error(
+                f"the connection to {self._where} is in use by other threads; try again", maybe_done=False
+            )
+
+    def __exit__(self, *_: object) -> None:
+        # After a fork by another thread, the lock is a new, unlocked one.
+        with suppress(RuntimeError):
+            self._lock.release()
+
+
+class _BusSubscription:
+    """A bus subscription. One thread receives; any thread may close it."""
+
+    def __init__(self, connection: SharedAmqpConnection, plan: SubscriptionPlan) -> None:
+        self._connection = connection
+        self._plan = plan
+        self._channel: AmqpChannel | None = None
+        self._buffer: deque[Deliver] = deque()
+        self._bytes = 0
+        self._buffer_lock = threading.RLock()
+        """Guards the buffer and its byte count. Held only briefly."""
+        self._lost = 0
+        """The number of messages dropped from the full buffer since the last warning."""
+        self._wakeup: PendingReply | None = None
+        """Resolved to wake the waiting receiver."""
+        self._error: AmqpError | None = None
+        self._is_closed = False
+        self._receiving = threading.Lock()
+
+    def begin(self, undeclarable: set[str]) -> None:
+        """Start consuming, and add exchanges that cannot be declared to `undeclarable`. Raises StoreFault."""
+        is_taken = False
+        for attempt in range(_TRIES):
+            # A refusal closes the channel. The attempt number keeps its late events apart from the next channel's.
+            channel = self._connection.open_channel(lambda event, turn=attempt: self._on_event(event, turn))  # type: ignore[misc]
+            self._turn = attempt
+            self._error = None
+            try:
+                channel.calls(self._setup_requests(channel.number, undeclarable, is_taken))
+            except (ChannelRefused, StoreMisconfigured) as exc:
+                if attempt + 1 == _TRIES or not (_is_undeclarable(exc) or _is_locked(exc)):
+                    raise
+                is_taken = is_taken or _is_locked(exc)
+                undeclarable.update(binding.exchange.name for binding in self._plan.bindings if _is_undeclarable(exc))
+            except BaseException:
+                channel.close()
+                raise
+            else:
+                self._channel = channel
+                return
+
+    def _setup_requests(self, number: int, undeclarable: set[str], is_taken: bool) -> list[tuple[bytes, replies.Kind]]:
+        plan = self._plan
+        queue = plan.queue(random_id(), is_taken)
+        exchanges = dict.fromkeys(binding.exchange for binding in plan.bindings)
+        requests = [
+            (
+                methods.exchange_declare(number, each.name, each.kind, durable=each.durable),
+                replies.EXCHANGE_DECLARE_OK,
+            )
+            for each in exchanges
+            if each.name not in undeclarable
+        ]
+        declare = methods.queue_declare(
+            number, queue, durable=False, exclusive=True, auto_delete=True, arguments=plan.arguments
+        )
+        requests.append((declare, replies.QUEUE_DECLARE_OK))
+        for binding in plan.bindings:
+            bind = methods.queue_bind(number, queue, binding.exchange.name, binding.routing_key)
+            requests.append((bind, replies.QUEUE_BIND_OK))
+        requests.append((methods.basic_consume(number, queue, _TAG, no_ack=True), replies.BASIC_CONSUME_OK))
+        return requests
+
+    _turn = 0
+
+    def _on_event(self, event: ChannelEvent, turn: int) -> None:
+        """Buffer a channel event. Runs on whichever thread reads the connection, so it must not block."""
+        if turn != self._turn:
+            return
+        if type(event) is Deliver:
+            buffer = self._buffer
+            with self._buffer_lock:
+                buffer.append(event)
+                self._bytes += len(event.body)
+                while len(buffer) > _WAITING_MAX or self._bytes > _WAITING_BYTES_MAX:
+                    self._bytes -= len(buffer.popleft().body)
+                    self._lost += 1
+        elif isinstance(event, ChannelEnded):
+            self._error = event.error
+        else:
+            # The server cancelled the consumer: the queue was deleted, or its node is down.
+            self._error = connection_error(
+                f"{self._connection.peer} has deleted the queue of a subscription", maybe_done=False
+            )
+        wakeup = self._wakeup
+        if wakeup is not None:
+            wakeup.resolve()
+
+    def receive(self, wait_s: float) -> Sequence[tuple[str, bytes]]:
+        """Return (topic, data) pairs in order, or none after about `wait_s` or once closed. Raises StoreFault."""
+        deadline = time.monotonic() + wait_s
+        connection = self._connection
+        with self._receiving:
+            while not self._is_closed:
+                if not self._buffer and not connection.has_reader:
+                    self._poll()
+                if (got := self._drain()) or self._is_closed:
+                    return got
+                left_s = deadline - time.monotonic()
+                if self._error is not None:
+                    raise copy_error(self._error)
+                if left_s <= 0:
+                    return ()
+                self._wakeup = wakeup = PendingReply()
+                # Events that arrived before the wakeup was installed did not trigger it.
+                if not self._should_wake():
+                    with suppress(StoreUnavailable):  # the channel receives the error, too
+                        connection.wait(
+                            wakeup, time.monotonic() + min(left_s, _POLL_S), leads=not connection.has_reader
+                        )
+        return ()
+
+    def _should_wake(self) -> bool:
+        return bool(self._buffer) or self._error is not None or self._is_closed
+
+    def _poll(self) -> None:
+        """Read pending input and send heartbeats, because no other thread services the connection."""
+        with suppress(StoreUnavailable):
+            self._connection.poll_events()
+        self._connection.beat()
+
+    def _drain(self) -> list[tuple[str, bytes]]:
+        buffer = self._buffer
+        with self._buffer_lock:
+            taken = [buffer.popleft() for _ in range(min(len(buffer), _RECEIVE_BATCH_MAX))]
+            self._bytes -= sum(len(deliver.body) for deliver in taken)
+            dropped, self._lost = self._lost, 0
+        got: list[tuple[str, bytes]] = []
+        for deliver in taken:
+            topic = self._plan.topic_of(deliver.exchange, deliver.routing_key)
+            if topic is not None:
+                # Skip messages that cannot be decoded.
+                with suppress(ProtocolError):
+                    got.append((topic, decode_broadcast(deliver)))
+        if dropped:
+            text = "%d broadcast messages were lost: they arrive faster than the subscriber reads them"
+            log.warning(text, dropped, extra={"action": "letters_lost"})
+        return got
+
+    def close(self) -> None:
+        """Stop listening. Idempotent."""
+        if self._is_closed:
+            return
+        self._is_closed = True
+        wakeup = self._wakeup
+        if wakeup is not None:
+            # A receiver that is blocked on the socket notices this when the reply to the close below arrives.
+            wakeup.resolve()
+        channel = self._channel
+        if channel is not None:
+            with suppress(*STORE_ERRORS):
+                channel.close()
+
+
+def _ignore_event(event: ChannelEvent) -> None:
+    """Ignore events on the publishing channel; its closure is noticed at the next use."""
+
+
+def _is_undeclarable(exc: BaseException) -> bool:
+    """Return whether a declaration failed because of different properties or missing permission."""
+    return getattr(exc, "code", 0) == PRECONDITION_FAILED or f"{ACCESS_REFUSED} " in str(exc)
+
+
+def _is_locked(exc: BaseException) -> bool:
+    """Return whether another connection owns the queue, possibly a dead one that the server has not noticed yet."""
+    return getattr(exc, "code", 0) == RESOURCE_LOCKED

@@ -1,0 +1,151 @@
+"""AMQP channels: independent streams of methods and replies on a shared connection."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Sequence
+from typing import NamedTuple, Protocol
+
+from celeriac.adapters.amqp.client.errors import AmqpError, connection_error, copy_error
+from celeriac.adapters.amqp.codec import methods
+from celeriac.adapters.amqp.codec.frames import BasicReturn, Deliver, Event, GetOk, Method, PublisherConfirm
+from celeriac.adapters.amqp.codec.replies import BASIC_GET_EMPTY, BASIC_GET_OK, Kind
+
+
+class ChannelEnded(NamedTuple):
+    """The last event of a channel: the server closed it, or the connection was lost."""
+
+    channel: int
+    error: AmqpError
+
+
+MethodReply = Method | GetOk
+ChannelEvent = Deliver | BasicReturn | PublisherConfirm | Method | ChannelEnded
+"""An unsolicited event for a channel's owner. A `Method` here matches no pending reply, e.g. a consumer cancellation.
+"""
+OnEvent = Callable[[ChannelEvent], None]
+MethodCall = tuple[bytes, Kind]
+"""The frames of a request, and the class and method ids of the expected reply."""
+
+
+class PendingReply:
+    """A reply that a thread is waiting for."""
+
+    __slots__ = ("done", "error", "expects", "reply", "wake")
+
+    def __init__(self, expects: Kind = (0, 0)) -> None:
+        self.expects = expects
+        self.done = False
+        self.reply: MethodReply | None = None
+        self.error: AmqpError | None = None
+        self.wake: Callable[[], None] | None = None
+        """The callback that wakes the thread sleeping on this reply, if any."""
+
+    def resolve(self, reply: MethodReply | None = None, error: AmqpError | None = None) -> None:
+        """Store the reply, or the error that prevents it, and wake the waiting thread."""
+        self.reply = reply
+        self.error = error
+        self.done = True
+        wake = self.wake
+        if wake is not None:
+            wake()
+
+
+class ChannelConnection(Protocol):
+    """The part of the connection that its channels use."""
+
+    peer: str
+    frame_max: int
+
+    def exchange(
+        self, channel: AmqpChannel, requests: Sequence[MethodCall], timeout_s: float | None = None, last: bool = False
+    ) -> list[MethodReply]:
+        """See `AmqpChannel.calls`. With `last`, nothing more can be sent on the channel afterwards."""
+        ...
+
+    def send(
+        self, channel: AmqpChannel, frames: bytes, timeout_s: float | None = None, answers: Sequence[PendingReply] = ()
+    ) -> None:
+        """See `AmqpChannel.send`."""
+        ...
+
+    def close_channel(self, channel: AmqpChannel) -> None:
+        """See `AmqpChannel.close`."""
+        ...
+
+
+class AmqpChannel:
+    """A channel created by `SharedAmqpConnection.open_channel`. Thread-safe. A closed channel is never reopened."""
+
+    def __init__(self, connection: ChannelConnection, number: int, epoch: int, on_event: OnEvent) -> None:
+        self.connection = connection
+        self.number = number
+        self.epoch = epoch
+        """The epoch of the connection that the channel was opened on."""
+        self.is_open = True
+        self.error: AmqpError | None = None
+        """The error that closed the channel, unless its owner closed it."""
+        self.awaited: deque[PendingReply] = deque()
+        """Pending replies in arrival order. Changed under the connection's write lock, and by the reading thread."""
+        self.on_event = on_event
+
+    def call(self, frames: bytes, expects: Kind, timeout_s: float | None = None) -> MethodReply:
+        """Send one method and return its reply. For ``expects=(60, 71)`` that is a `GetOk` or method 60.72 (get-empty).
+
+        Raises:
+            StoreUnavailable: The connection failed or the reply timed out.
+            StoreRejected: The server refused the method and closed the channel.
+            StoreMisconfigured: Likewise, because of permissions or settings.
+        """
+        return self.calls(((frames, expects),), timeout_s)[0]
+
+    def calls(self, requests: Sequence[MethodCall], timeout_s: float | None = None) -> list[MethodReply]:
+        """Send several methods in one write and return their replies in order.
+
+        Raises as `call` for the first method that fails; earlier methods were executed and later ones were not. Each
+        reply gets the default timeout, unless `timeout_s` is given, which then covers all of them.
+        """
+        return self.connection.exchange(self, requests, timeout_s)
+
+    def send(self, frames: bytes, timeout_s: float | None = None, answers: Sequence[PendingReply] = ()) -> None:
+        """Write frames without waiting. `answers` absorbs any replies to them. May be called from `on_event`.
+
+        Raises StoreUnavailable, or the error that closed the channel.
+        """
+        self.connection.send(self, frames, timeout_s, answers)
+
+    def close(self) -> None:
+        """Close the channel, which requeues its unacknowledged deliveries. Idempotent; errors are ignored."""
+        self.connection.close_channel(self)
+
+    def closed_error(self) -> AmqpError:
+        """Return the exception to raise for using the closed channel."""
+        if self.error is not None:
+            return copy_error(self.error)
+        return connection_error(f"a channel to {self.connection.peer} is closed", maybe_done=False)
+
+    # ---------------------------------------------------------------- called on the reading thread
+
+    def receive(self, event: Event) -> bool:
+        """Pass an event to its pending reply or to the owner. Return True if it went to the owner."""
+        if isinstance(event, (Method, GetOk)):
+            wanted = BASIC_GET_OK if isinstance(event, GetOk) else (event.class_id, event.method_id)
+            if self.awaited:
+                expects = self.awaited[0].expects
+                if expects == wanted or (expects == BASIC_GET_OK and wanted == BASIC_GET_EMPTY):
+                    self.awaited.popleft().resolve(event)
+                    return False
+            if isinstance(event, GetOk):
+                # The caller gave up waiting. Requeue the message, or it would stay unacknowledged on this channel.
+                self.send(methods.basic_nack(self.number, event.delivery_tag, False, True))
+                return False
+        self.on_event(event)  # type: ignore[arg-type]  # heartbeats only arrive on channel 0
+        return True
+
+    def end(self, error: AmqpError) -> None:
+        """Mark the channel as closed, fail its pending replies and notify its owner."""
+        self.is_open = False
+        self.error = error
+        while self.awaited:
+            self.awaited.popleft().resolve(error=error)
+        self.on_event(ChannelEnded(self.number, error))

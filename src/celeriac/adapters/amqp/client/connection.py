@@ -1,0 +1,463 @@
+"""The low-level half of an AMQP connection: reading, dispatching events to channels, writing and teardown.
+
+A stable file descriptor for waiting on a connection whose socket changes or is read by other threads.
+"""
+
+from __future__ import annotations
+
+import os
+import select
+import threading
+import time
+from collections import deque
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from typing import Any
+
+from celeriac.adapters.amqp.client.channel import AmqpChannel, PendingReply
+from celeriac.adapters.amqp.client.errors import AmqpError, connection_error, copy_error, error_from_reply
+from celeriac.adapters.amqp.client.handshake import OpenedConnection
+from celeriac.adapters.amqp.client.heartbeat import AdaptiveTimeout
+from celeriac.adapters.amqp.client.io_locks import ReadCoordinator, WriteLock
+from celeriac.adapters.amqp.client.transport import AmqpSocket
+from celeriac.adapters.amqp.client.url import AmqpAddress, Endpoint
+from celeriac.adapters.amqp.codec import methods, replies
+from celeriac.adapters.amqp.codec.errors import ProtocolError
+from celeriac.adapters.amqp.codec.frames import Event, FrameParser, HeartbeatFrame, Method
+from celeriac.adapters.base.errors import STORE_ERRORS, StoreUnavailable
+
+
+class ConnectionWakeup:
+    """A descriptor that is readable while the watched socket is, or from `notify` until `clear`. Thread-safe."""
+
+    def __init__(self) -> None:
+        """Create the descriptor. Raises StoreUnavailable if epoll is missing or was patched out."""
+        if not hasattr(select, "epoll"):
+            raise connection_error(
+                "cannot wait for the RabbitMQ connection: select.epoll is not available", maybe_done=False
+            )
+        self._read_fd, self._write_fd = os.pipe()
+        os.set_blocking(self._read_fd, False)
+        os.set_blocking(self._write_fd, False)
+        self._epoll = select.epoll()
+        self._epoll.register(self._read_fd, select.EPOLLIN)
+        self._is_set = False
+
+    def __del__(self) -> None:
+        self.close()
+
+    def fileno(self) -> int:
+        """Return the descriptor to wait on."""
+        return self._epoll.fileno()
+
+    def watch(self, fd: int) -> None:
+        """Start watching a socket."""
+        with suppress(OSError, ValueError):
+            self._epoll.register(fd, select.EPOLLIN)
+
+    def unwatch(self, fd: int) -> None:
+        """Stop watching a socket. Call this before closing it, because its number may be reused."""
+        with suppress(OSError, ValueError):
+            self._epoll.unregister(fd)
+
+    def notify(self) -> None:
+        """Make the descriptor readable."""
+        if not self._is_set:
+            self._is_set = True
+            # A full pipe is already readable, and a closed one has no reader.
+            with suppress(OSError):
+                os.write(self._write_fd, b"!")
+
+    def clear(self) -> None:
+        """Reset the notification. Check for new events after this call, not before."""
+        if self._is_set:
+            with suppress(OSError):
+                os.read(self._read_fd, 64)
+            # Reset the flag last: a concurrent notify is then skipped, but the caller still sees its events.
+            self._is_set = False
+
+    def close(self) -> None:
+        """Close the descriptors. Idempotent. In a forked child this leaves the parent's open."""
+        epoll = getattr(self, "_epoll", None)
+        if epoll is not None and not epoll.closed:
+            epoll.close()
+            os.close(self._read_fd)
+            os.close(self._write_fd)
+
+
+CLOSE_S = 1.0
+"""The timeout for the closing handshake, in seconds."""
+_CLASS_CHANNEL = 20
+# Limits consecutive reads, so that a flood of input cannot occupy a thread forever.
+_READS_MAX = 64
+
+
+class AmqpConnection:
+    """The base of `SharedAmqpConnection`. Only the current reading thread dispatches events or tears it down."""
+
+    def __init__(self, address: AmqpAddress, name: str) -> None:
+        self.address = address
+        self.name = address.client_name or name
+        self.epoch = 0
+        """Incremented on each connect, so that state cached for an earlier connection can be discarded."""
+        self.server: Mapping[str, Any] = {}
+        """The server's properties: product, version, cluster_name, capabilities."""
+        self.peer = address.endpoints[0].peer
+        """The server's description for messages, without credentials."""
+        self.frame_max = 131072
+        self.blocked_by = ""
+        """The resource alarm that blocks publishing on this connection, or an empty string."""
+        self.has_reader = False
+        """True while a dedicated thread reads all input. Other callers of `poll_events` then only wait."""
+        self.heartbeat_s = address.heartbeat_s
+        self.timeouts = AdaptiveTimeout(address.timeout_s, address.connect_timeout_s)
+        self._endpoint: Endpoint | None = None
+        self._wakeup: ConnectionWakeup | None = None
+        self._reset_state()
+
+    def _reset_state(self) -> None:
+        """Reset to the unconnected state."""
+        self._sock: AmqpSocket | None = None
+        self._established: OpenedConnection | None = None
+        self._parser = FrameParser()
+        self._fatal_error: AmqpError | None = None
+        self._channels: dict[int, AmqpChannel] = {}
+        self._channels_max = 0
+        self.agreed_heartbeat_s = 0.0
+        """The negotiated heartbeat interval; 0 if heartbeats are off."""
+        self.last_beat_at = 0.0
+        self._received_at = self._sent_at = 0.0
+        self._asked_at = 0.0
+        """The time of the first request since the server last sent anything; 0 if there was none."""
+        self._events: deque[Event] = deque()
+        """Events that were parsed but not dispatched yet."""
+        self._writing = WriteLock()
+        self._reading = ReadCoordinator(self._read, self._writing)
+        """Elects the one thread that may dispatch events and tear down the connection."""
+        self._mutex = self._reading.mutex
+        self._reader_thread = 0
+        """The thread that waits on the descriptor. It needs no wakeup for events that it reads itself."""
+        self._opening = threading.Lock()
+        self._opener = 0
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the connection is established and not known to have failed."""
+        return self._sock is not None and self._fatal_error is None
+
+    @property
+    def is_blocked(self) -> bool:
+        """Whether a resource alarm blocks publishing on this connection."""
+        return bool(self.blocked_by)
+
+    # ---------------------------------------------------------------- reading
+
+    def wait(self, awaited: PendingReply, deadline: float, leads: bool = True) -> bool:
+        """Wait for `awaited` until the monotonic `deadline` and return whether it is done. Raises StoreUnavailable.
+
+        With `leads` false, this thread leaves the reading to others.
+        """
+        return self._reading.wait(awaited, deadline, self.peer, leads)
+
+    def _read_available(self) -> bool:
+        """Read without waiting, unless another thread is reading. Return True if a channel owner received an event."""
+        if not self._reading.try_acquire():
+            return False
+        dispatched = False
+        try:
+            for _ in range(_READS_MAX):
+                more = self._read(0.0)
+                if more is None:
+                    break
+                dispatched = dispatched or more
+        finally:
+            self._reading.release()
+        return dispatched
+
+    def _read(self, wait_s: float) -> bool | None:
+        """Dispatch input, waiting up to `wait_s`. Return whether a channel owner received an event, or None if nothing
+        came.
+
+        Raises StoreUnavailable if the connection is lost, after notifying all channels.
+        """
+        if self._events:
+            return self._dispatch()
+        sock = self._sock
+        if sock is None:
+            raise self._not_open_error()
+        try:
+            data = sock.read(wait_s)
+            if data is None:
+                if self._fatal_error is not None and sock is self._sock and wait_s > 0:
+                    raise EOFError
+                return None
+            self._events.extend(self._parser.feed(data))
+            if self._parser.made_progress:
+                self._received_at = time.monotonic()
+                self._asked_at = 0.0
+        except ProtocolError as exc:
+            self._tear_down(connection_error(f"{self.peer} sent invalid AMQP data: {exc}", maybe_done=True))
+            raise self._not_open_error() from exc
+        except (EOFError, OSError) as exc:
+            self._tear_down(self._io_error(exc))
+            raise self._not_open_error() from exc
+        return self._dispatch()
+
+    def _dispatch(self) -> bool:
+        dispatched = False
+        events, channels = self._events, self._channels
+        while events:
+            event = events.popleft()
+            number = event.channel
+            if not number:
+                self._connection_event(event)
+                continue
+            channel = channels.get(number)
+            if channel is None:
+                continue
+            if type(event) is Method and event.class_id == _CLASS_CHANNEL and self._channel_event(channel, event):
+                dispatched = dispatched or not channel.is_open
+            elif channel.receive(event):
+                dispatched = True
+        if dispatched:
+            self._notify_watchers(None)
+        return dispatched
+
+    def _channel_event(self, channel: AmqpChannel, event: Method) -> bool:
+        """Handle a channel-class method and return whether it needs no further dispatch."""
+        kind = (event.class_id, event.method_id)
+        if kind == replies.CHANNEL_CLOSE:
+            close = self._parse_method(event)
+            if not isinstance(close, replies.Close):
+                return True
+            sock = self._sock
+            # Nothing may be sent on the channel from here on, or the server closes the connection.
+            with self._mutex:
+                channel.is_open = False
+            if sock is not None:
+                with suppress(*STORE_ERRORS):
+                    self._write_raw(sock, methods.channel_close_ok(channel.number), self.address.timeout_s)
+            with self._mutex:
+                self._channels.pop(channel.number, None)
+            channel.end(error_from_reply(close.code, close.text, self.peer))
+            return True
+        if kind == replies.CHANNEL_CLOSE_OK:
+            if not channel.is_open:
+                with self._mutex:
+                    self._channels.pop(channel.number, None)
+            # A late close-ok may find a new channel under the same number.
+            return channel.is_open or not channel.receive(event)
+        if kind == replies.CHANNEL_FLOW:
+            flow = self._parse_method(event)
+            if isinstance(flow, replies.Flow):
+                channel.send(methods.channel_flow_ok(channel.number, flow.active))
+            return True
+        return False
+
+    def _connection_event(self, event: Event) -> None:
+        if isinstance(event, HeartbeatFrame) or not isinstance(event, Method):
+            return
+        if (event.class_id, event.method_id) == replies.CONNECTION_CLOSE_OK:
+            # This is the server's last frame; it now waits for the client to close the socket.
+            self._tear_down(
+                connection_error(f"the connection to {self.peer} was closed by this process", maybe_done=False)
+            )
+            return
+        parsed = self._parse_method(event)
+        if isinstance(parsed, replies.Close):
+            sock = self._sock
+            if sock is not None:
+                with suppress(*STORE_ERRORS):
+                    self._write_raw(sock, methods.connection_close_ok(), CLOSE_S)
+            self._tear_down(error_from_reply(parsed.code, parsed.text, self.peer))
+        elif isinstance(parsed, replies.Blocked):
+            self.blocked_by = parsed.reason or "an alarm"
+            self._notify_watchers(None)
+        elif isinstance(parsed, replies.Unblocked):
+            self.blocked_by = ""
+            self._notify_watchers(None)
+
+    def _parse_method(self, event: Method) -> replies.Reply | None:
+        """Parse a method. If it is malformed, tear down the connection and return None."""
+        try:
+            return replies.read_method(event)
+        except ProtocolError as exc:
+            self._tear_down(connection_error(f"{self.peer} sent invalid AMQP data: {exc}", maybe_done=True))
+            return None
+
+    def _notify_watchers(self, error: AmqpError | None) -> None:
+        self._reading.notify_watchers(error)
+        wakeup = self._wakeup
+        if wakeup is not None and (error is not None or self._reading.owner != self._reader_thread):
+            wakeup.notify()
+
+    def _tear_down(self, reason: AmqpError) -> None:
+        """Close the socket and notify all channels and watchers. Only the reading thread may call this."""
+        sock = self._sock
+        if sock is None:
+            return
+        if self._fatal_error is None:
+            self._fatal_error = reason
+        reason = self._fatal_error
+        sock.shut()
+        # The shutdown makes a blocked writer release the lock. Only then may the descriptor be closed and reused.
+        with self._writing:
+            with self._mutex:
+                channels = list(self._channels.values())
+                self._channels = {}
+                for channel in channels:
+                    channel.is_open = False
+                self._forget_socket()
+            sock.close()
+        self._events.clear()
+        self.blocked_by = ""
+        for channel in channels:
+            channel.end(reason)
+        self._notify_watchers(reason)
+
+    def _io_error(self, exc: BaseException) -> AmqpError:
+        if isinstance(exc, (EOFError, ConnectionError)):
+            return connection_error(f"{self.peer} closed the connection", maybe_done=True)
+        return connection_error(f"the connection to {self.peer} failed: {exc}", maybe_done=True)
+
+    def _not_open_error(self) -> AmqpError:
+        if self._fatal_error is not None:
+            return copy_error(self._fatal_error)
+        return connection_error(f"the connection to {self.peer} is closed", maybe_done=False)
+
+    # ---------------------------------------------------------------- writing
+
+    def _send_frames(
+        self, channel: AmqpChannel, frames: bytes, timeout_s: float, awaited: Sequence[PendingReply], last: bool
+    ) -> None:
+        """Write frames and queue `awaited` in the same order. Raises StoreUnavailable or the channel's error."""
+        sock = self._sock
+        if sock is None:
+            raise channel.closed_error()
+        self._writing.begin(self.peer, timeout_s)
+        try:
+            with self._mutex:
+                if not channel.is_open or self._sock is not sock:
+                    raise channel.closed_error()
+                channel.awaited.extend(awaited)
+                if last:
+                    channel.is_open = False
+            failed = self._write(sock, frames, timeout_s)
+        finally:
+            self._writing.end()
+        if failed is not None:
+            self._fail(sock, failed)
+            raise copy_error(failed)
+
+    def _write_raw(self, sock: AmqpSocket, frames: bytes, timeout_s: float) -> None:
+        """Write connection-level frames, or the last frame of a channel. Raises StoreUnavailable."""
+        self._writing.begin(self.peer, timeout_s)
+        try:
+            if self._sock is not sock:
+                raise self._not_open_error()
+            failed = self._write(sock, frames, timeout_s)
+        finally:
+            self._writing.end()
+        if failed is not None:
+            self._fail(sock, failed)
+            raise copy_error(failed)
+
+    def _write(self, sock: AmqpSocket, frames: bytes, timeout_s: float) -> AmqpError | None:
+        """Write frames and return the error, if any. The caller holds the write lock and calls `_fail` after releasing
+        it.
+        """
+        try:
+            sock.write(frames, timeout_s)
+        except (OSError, EOFError) as exc:
+            return self._write_error(sock, exc, timeout_s)
+        except BaseException:
+            # A partial frame may have been sent. The reading thread, or the next caller, sees the shutdown.
+            self._fatal_error = self._fatal_error or connection_error(
+                f"writing to {self.peer} was interrupted", maybe_done=True
+            )
+            sock.shut()
+            raise
+        self._sent_at = time.monotonic()
+        return None
+
+    def _write_error(self, sock: AmqpSocket, exc: BaseException, timeout_s: float) -> AmqpError:
+        fatal_error = self._fatal_error
+        if isinstance(exc, TimeoutError):
+            alarm = f"; it has an alarm: {self.blocked_by}" if self.blocked_by else ""
+            made: AmqpError = connection_error(
+                f"{self.peer} accepted no data for {timeout_s:.3g} s{alarm}", maybe_done=True
+            )
+        else:
+            made = copy_error(fatal_error) if fatal_error is not None else self._io_error(exc)
+        if isinstance(made, StoreUnavailable):
+            made.maybe_done = sock.wrote_bytes > 0
+        return made
+
+    def _fail(self, sock: AmqpSocket, reason: AmqpError) -> None:
+        """Mark the connection as failed and tear it down, or leave that to the reading thread."""
+        with self._mutex:
+            if self._sock is not sock:
+                return
+            self._fatal_error = self._fatal_error or reason
+        sock.shut()
+        self._finish_if_failed()
+
+    def _finish_if_failed(self) -> None:
+        """Tear down a failed connection, unless another thread is reading and will do so."""
+        if self._sock is None or self._fatal_error is None or not self._reading.try_acquire():
+            return
+        try:
+            # Dispatch the remaining input first, because it may contain the reason.
+            with suppress(StoreUnavailable):
+                for _ in range(_READS_MAX):
+                    if self._read(0.0) is None:
+                        break
+            self._tear_down(self._fatal_error)
+        finally:
+            self._reading.release()
+
+    def _await_teardown(self, deadline: float) -> None:
+        """Tear down the failed connection, or wait briefly for the reading thread to. Raises StoreUnavailable at
+        `deadline`.
+        """
+        self._finish_if_failed()
+        if self._sock is not None:
+            if time.monotonic() > deadline:
+                raise self._not_open_error()
+            time.sleep(0.001)
+
+    def check_readable(self, answer: Method) -> None:
+        """Check that a reply can be parsed. If not, fail the connection and raise StoreUnavailable."""
+        try:
+            replies.read_method(answer)
+        except ProtocolError as exc:
+            sock, made = self._sock, connection_error(f"{self.peer} sent invalid AMQP data: {exc}", maybe_done=True)
+            if sock is not None:
+                self._fail(sock, made)
+            raise made from exc
+
+    def _forget_socket(self) -> None:
+        """Detach the socket without closing it. The caller holds the mutex."""
+        if self._sock is not None and self._wakeup is not None:
+            self._wakeup.unwatch(self._sock.fd)
+        self._sock = self._established = None
+        self.agreed_heartbeat_s = 0.0
+
+    def _install(self, opened: OpenedConnection) -> None:
+        self._endpoint, sock, self._parser, handshake = opened
+        with self._mutex:
+            self._established = opened._replace(handshake=handshake._replace(events=()))
+            self._channels_max = handshake.channels_max
+            self.frame_max = handshake.frame_max
+            self.server = handshake.server
+            self.peer = sock.peer
+            self.agreed_heartbeat_s = handshake.heartbeat_s
+            self._received_at = self._sent_at = time.monotonic()
+            self._asked_at = 0.0
+            self.blocked_by = ""
+            self._events = deque(handshake.events)
+            self._fatal_error = None
+            self.epoch += 1
+            if self._wakeup is not None:
+                self._wakeup.watch(sock.fd)
+            self._sock = sock

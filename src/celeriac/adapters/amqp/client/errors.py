@@ -1,0 +1,112 @@
+"""Translation of AMQP reply codes into store exceptions with actionable messages."""
+
+from __future__ import annotations
+
+from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected, StoreUnavailable
+
+AmqpError = StoreUnavailable | StoreRejected | StoreMisconfigured
+
+NO_ROUTE = 312
+CONNECTION_FORCED = 320
+ACCESS_REFUSED = 403
+NOT_FOUND = 404
+RESOURCE_LOCKED = 405
+PRECONDITION_FAILED = 406
+NOT_ALLOWED = 530
+INTERNAL_ERROR = 541
+
+
+class ChannelRefused(StoreRejected):
+    """The server refused a method and closed the channel. `code` is the reply code and `reason` the reply text."""
+
+    def __init__(self, text: str, code: int, reason: str) -> None:
+        super().__init__(text)
+        self.code = code
+        self.reason = reason
+
+
+class InternalServerError(StoreUnavailable):
+    """An internal error of the server, which may recur whenever the same request is made."""
+
+
+# Reply code -> (exception class, explanation that ends the message).
+_MEANINGS: dict[int, tuple[type[Exception], str]] = {
+    311: (StoreRejected, "the message is larger than the server's max_message_size"),
+    CONNECTION_FORCED: (StoreUnavailable, "the server or an operator closed the connection; try again"),
+    402: (StoreMisconfigured, "the virtual host does not exist; correct the URL"),
+    ACCESS_REFUSED: (StoreMisconfigured, "access is denied for this user; correct the URL or the user's permissions"),
+    NOT_FOUND: (StoreRejected, "the queue or exchange does not exist"),
+    RESOURCE_LOCKED: (StoreRejected, "the queue is exclusive to another connection"),
+    PRECONDITION_FAILED: (
+        StoreRejected,
+        "the queue or exchange exists with other arguments, or another precondition failed",
+    ),
+    501: (StoreUnavailable, "the server received a malformed frame"),
+    502: (StoreRejected, "the server received an invalid field value"),
+    503: (StoreRejected, "the server did not expect this command"),
+    504: (StoreUnavailable, "the channel is no longer open; try again"),
+    505: (StoreUnavailable, "the server received an unexpected frame; try again"),
+    506: (StoreUnavailable, "the server is out of resources; try again when other connections or channels have closed"),
+    NOT_ALLOWED: (StoreMisconfigured, "this is not allowed for the user or the virtual host; correct the URL"),
+    540: (StoreMisconfigured, "the server lacks a required feature; use RabbitMQ 3.8 or newer"),
+    INTERNAL_ERROR: (InternalServerError, "the server had an internal error; check its log and try again"),
+}
+# Reply texts that are more specific than their code: (code, substring, exception class, explanation).
+_BY_REASON: tuple[tuple[int, str, type[Exception], str], ...] = (
+    (
+        NOT_ALLOWED,
+        "limit",
+        StoreUnavailable,
+        "the connection limit is reached; try again when other connections have closed",
+    ),
+    (NOT_ALLOWED, "is down", StoreUnavailable, "the virtual host is down; check the server's log and try again"),
+    (
+        PRECONDITION_FAILED,
+        "timed out",
+        StoreUnavailable,
+        "a message was held for longer than the server's consumer_timeout",
+    ),
+    (
+        NOT_FOUND,
+        "is down or inaccessible",
+        StoreUnavailable,
+        "the node that hosts this queue is unavailable; try again",
+    ),
+    (PRECONDITION_FAILED, "larger than", StoreRejected, "the message is larger than the server's max_message_size"),
+)
+
+
+def error_from_reply(code: int, reason: str, peer: str) -> AmqpError:
+    """Return the exception for a reply code and text from the server `peer`.
+
+    An unknown code is assumed to be permanent and becomes a rejection. Rejections are `ChannelRefused`, with `code` and
+    `reason`.
+    """
+    kind, meaning = _MEANINGS.get(code, (StoreRejected, "the server refused it"))
+    for known, sign, its_kind, its_meaning in _BY_REASON:
+        if code == known and sign in reason:
+            kind, meaning = its_kind, its_meaning
+            break
+    text = f"{peer} reported an error: {meaning} (server reply: {code} {reason})"
+    if kind is StoreRejected:
+        return ChannelRefused(text, code, reason)
+    made = kind(text)
+    assert isinstance(made, (StoreUnavailable, StoreMisconfigured))
+    return made
+
+
+def copy_error(known: AmqpError) -> AmqpError:
+    """Return a copy of an exception for another thread to raise. A shared instance would collect all their tracebacks."""
+    if isinstance(known, ChannelRefused):
+        return ChannelRefused(str(known), known.code, known.reason)
+    made = type(known)(*known.args)
+    if isinstance(known, StoreUnavailable) and isinstance(made, StoreUnavailable):
+        made.maybe_done = known.maybe_done
+    return made
+
+
+def connection_error(text: str, *, maybe_done: bool) -> StoreUnavailable:
+    """Return a StoreUnavailable for a failed connection. `maybe_done` means that the request may have been executed."""
+    made = StoreUnavailable(text)
+    made.maybe_done = maybe_done
+    return made

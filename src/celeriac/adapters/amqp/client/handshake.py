@@ -1,0 +1,248 @@
+"""The AMQP connection handshake: authentication, tuning and opening the virtual host.
+
+Connection establishment, with failover between the servers of a cluster.
+"""
+
+from __future__ import annotations
+
+import platform
+import time
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
+
+from celeriac.adapters.amqp.client.errors import ACCESS_REFUSED, connection_error, error_from_reply
+from celeriac.adapters.amqp.client.transport import AmqpSocket
+from celeriac.adapters.amqp.client.url import AmqpAddress, Endpoint
+from celeriac.adapters.amqp.codec import methods, replies
+from celeriac.adapters.amqp.codec.errors import ProtocolError
+from celeriac.adapters.amqp.codec.fields import encode_table
+from celeriac.adapters.amqp.codec.frames import Event, FrameParser, Method
+from celeriac.adapters.base.errors import StoreMisconfigured, StoreUnavailable
+
+FRAME_MAX_BYTES = 131072
+FRAME_MIN_BYTES = 4096
+"""The frame size that every peer must accept."""
+CHANNELS_MAX = 2047
+
+_CAPABILITIES: Mapping[str, bool] = {
+    "publisher_confirms": True,
+    "consumer_cancel_notify": True,
+    "exchange_exchange_bindings": True,
+    "basic.nack": True,
+    "connection.blocked": True,
+    "authentication_failure_close": True,
+    "consumer_priorities": True,
+}
+# The mechanisms tried, in order, if no login method is configured.
+_PASSWORD_MECHANISMS = ("PLAIN", "AMQPLAIN")
+
+
+class HandshakeResult(NamedTuple):
+    """The parameters negotiated with the server."""
+
+    server: Mapping[str, Any]
+    """The server's properties: product, version, capabilities and so on."""
+    frame_max: int
+    channels_max: int
+    heartbeat_s: float
+    """The heartbeat interval; 0 if heartbeats are off."""
+    events: Sequence[Event]
+    """Events that arrived after the last handshake reply."""
+
+
+class ClientIdentity(NamedTuple):
+    """The connection name and heartbeat interval that the client announces."""
+
+    name: str
+    heartbeat_s: float
+
+
+def perform_handshake(
+    sock: AmqpSocket,
+    parser: FrameParser,
+    address: AmqpAddress,
+    endpoint: Endpoint,
+    identity: ClientIdentity,
+    deadline: float,
+) -> HandshakeResult:
+    """Log in and open the virtual host. Raises StoreUnavailable, StoreMisconfigured."""
+    io = _HandshakeIO(sock, parser, deadline)
+    start = io.exchange(methods.PROTOCOL_HEADER, replies.CONNECTION_START)
+    assert isinstance(start, replies.ConnectionStart)
+    mechanism = _choose_mechanism(address, start.mechanisms, sock.peer)
+    answer = _answer(mechanism, endpoint)
+    tune = io.exchange(
+        methods.connection_start_ok(_client_properties(identity.name), mechanism, answer), replies.CONNECTION_TUNE
+    )
+    assert isinstance(tune, replies.ConnectionTune)
+    if 0 < tune.frame_max < FRAME_MIN_BYTES:
+        raise StoreMisconfigured(
+            f"{sock.peer} limits frames to {tune.frame_max} bytes (frame_max), but AMQP needs {FRAME_MIN_BYTES}"
+        )
+    frame_max = min(tune.frame_max or FRAME_MAX_BYTES, FRAME_MAX_BYTES)
+    channels_max = min(tune.channel_max or CHANNELS_MAX, CHANNELS_MAX)
+    heartbeat_s = _negotiate_heartbeat(tune.heartbeat_s, identity.heartbeat_s)
+    opening = methods.connection_tune_ok(channels_max, frame_max, int(heartbeat_s)) + methods.connection_open(
+        address.vhost
+    )
+    io.exchange(opening, replies.CONNECTION_OPEN_OK)
+    parser.frame_max = frame_max
+    # RabbitMQ adds its own headers and sends them even beyond the negotiated frame size. Refusing them would close the
+    # connection of one worker after another, forever.
+    parser.header_bytes_max = parser.body_bytes_max
+    return HandshakeResult(start.properties, frame_max, channels_max, heartbeat_s, io.rest)
+
+
+class _HandshakeIO:
+    """Synchronous request and reply on a socket that has no other traffic yet."""
+
+    def __init__(self, sock: AmqpSocket, parser: FrameParser, deadline: float) -> None:
+        self._sock = sock
+        self._parser = parser
+        self._deadline = deadline
+        self.rest: list[Event] = []
+        self._asked = (0, 0)
+
+    def exchange(self, data: bytes, expects: replies.Kind) -> replies.Reply:
+        try:
+            self._sock.write(data, self._left())
+            return self._answer(expects)
+        except ProtocolError as exc:
+            raise StoreMisconfigured(f"{self._sock.peer} is not an AMQP 0-9-1 server: {exc}") from exc
+        except TimeoutError as exc:
+            raise connection_error(f"{self._sock.peer} did not answer in time", maybe_done=False) from exc
+        except (EOFError, OSError) as exc:
+            # A TLS port responds to a plaintext protocol header only by closing the connection.
+            hint = (
+                "; is that its TLS port (amqps://), or not an AMQP port?" if expects == replies.CONNECTION_START else ""
+            )
+            raise connection_error(
+                f"{self._sock.peer} closed the connection during the handshake{hint}", maybe_done=False
+            ) from exc
+
+    def _answer(self, expects: replies.Kind) -> replies.Reply:
+        while True:
+            while self.rest:
+                event = self.rest.pop(0)
+                if not isinstance(event, Method):
+                    continue
+                kind = (event.class_id, event.method_id)
+                parsed = replies.read_method(event)
+                if kind == expects:
+                    return parsed
+                if isinstance(parsed, replies.Close) and kind == replies.CONNECTION_CLOSE:
+                    raise _refusal_error(parsed.code, parsed.text, self._sock.peer)
+                raise ProtocolError(f"received method {kind} instead of {expects}")
+            data = self._sock.read(self._left())
+            if data is not None:
+                self.rest.extend(self._parser.feed(data))
+
+    def _left(self) -> float:
+        left_s = self._deadline - time.monotonic()
+        if left_s <= 0:
+            raise TimeoutError
+        return left_s
+
+
+def _refusal_error(code: int, text: str, peer: str) -> Exception:
+    if code == ACCESS_REFUSED and "login" in text.lower():
+        return StoreMisconfigured(
+            f"{peer} refuses this user or password; correct the URL (server reply: {code} {text}). The user guest may "
+            "only connect from the server's own machine"
+        )
+    return error_from_reply(code, text, peer)
+
+
+def _choose_mechanism(address: AmqpAddress, offered: Sequence[str], peer: str) -> str:
+    wanted = (address.login_method,) if address.login_method else _PASSWORD_MECHANISMS
+    for each in wanted:
+        if each in offered:
+            return each
+    advice = (
+        "; it accepts certificates only: set broker_login_method to EXTERNAL, with certfile and keyfile in broker_use_ssl"
+        if tuple(offered) == ("EXTERNAL",)
+        else ""
+    )
+    raise StoreMisconfigured(
+        f"{peer} does not accept login by {' or '.join(wanted)}; it offers {', '.join(offered) or 'nothing'}{advice}; "
+        "see broker_login_method, and auth_mechanisms of the server"
+    )
+
+
+def _answer(mechanism: str, endpoint: Endpoint) -> bytes:
+    if mechanism == "PLAIN":
+        return f"\0{endpoint.user}\0{endpoint.password}".encode()
+    if mechanism == "AMQPLAIN":
+        # A field table without its length prefix.
+        return encode_table({"LOGIN": endpoint.user, "PASSWORD": endpoint.password})[4:]
+    return b""
+
+
+def _client_properties(name: str) -> Mapping[str, Any]:
+    return {
+        "product": "Celeriac",
+        "platform": f"Python {platform.python_version()}",
+        "capabilities": dict(_CAPABILITIES),
+        "connection_name": name,
+    }
+
+
+def _negotiate_heartbeat(offered_s: int, wanted_s: float) -> float:
+    """Return the shorter interval in whole seconds, at least 1, or 0 if the client wants no heartbeats.
+
+    If the server offers 0, the client's value is used.
+    """
+    if wanted_s <= 0:
+        return 0.0
+    ours = max(1, round(wanted_s))
+    return float(min(offered_s, ours) if offered_s else ours)
+
+
+_SHARE_MIN_S = 0.05
+
+
+class OpenedConnection(NamedTuple):
+    """A connection to one server that has completed its handshake."""
+
+    endpoint: Endpoint
+    sock: AmqpSocket
+    parser: FrameParser
+    handshake: HandshakeResult
+
+
+def connect(address: AmqpAddress, last: Endpoint | None, identity: ClientIdentity, deadline: float) -> OpenedConnection:
+    """Connect to the first server that is reachable and completes the handshake.
+
+    Args:
+        address: The servers and connection settings.
+        last: The server of the previous connection, or None.
+        identity: The connection name and requested heartbeat.
+        deadline: The monotonic time limit for all attempts together.
+
+    Raises:
+        StoreUnavailable: No server could be reached in time.
+        StoreMisconfigured: A server rejected the settings. The others are not tried.
+    """
+    tls = address.tls.context() if address.tls is not None else None
+    order = address.order(last)
+    failed = connection_error(f"{order[0].peer} could not be reached in time", maybe_done=False)
+    for index, endpoint in enumerate(order):
+        left_s = deadline - time.monotonic()
+        if left_s <= 0:
+            break
+        # With several servers, one dead host must not use up the whole timeout.
+        share_s = left_s if index + 1 == len(order) else max(left_s / 2, _SHARE_MIN_S)
+        until = time.monotonic() + share_s
+        parser = FrameParser()
+        try:
+            sock = AmqpSocket((endpoint.host, endpoint.port), share_s, tls, address.server_hostname)
+            try:
+                handshake = perform_handshake(sock, parser, address, endpoint, identity, until)
+            except BaseException:
+                sock.close()
+                raise
+        except StoreUnavailable as exc:
+            failed = exc
+        else:
+            return OpenedConnection(endpoint, sock, parser, handshake)
+    raise failed

@@ -1,0 +1,159 @@
+"""A background thread that sends heartbeats on otherwise idle connections, mainly those of producers.
+
+The server closes a connection that is silent for two heartbeat intervals. A worker has its own thread for heartbeats. A
+program that only sends a task now and then does not, and would lose its connection between sends.
+
+Adaptive timeouts for a single reply and for total silence of the server.
+
+The two are separate. A server that sends nothing at all is dead or unreachable, and its connection is closed. A busy
+server may answer one request late and still be alive; closing that connection would requeue every held delivery and add
+to the load. A waiting thread therefore probes the server with another request (`SharedAmqpConnection.wait_for_reply`).
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+import time
+import weakref
+from contextlib import suppress
+from typing import Protocol
+
+_EXTERNAL_BEAT_S = 1.5
+"""A connection whose `beat` was called this recently is skipped: its owner calls it about once a second."""
+_CHECKS_PER_BEAT = 4.0
+_CHECK_INTERVAL_MAX_S = 2.5
+
+
+class HeartbeatTarget(Protocol):
+    """A connection that needs heartbeats."""
+
+    agreed_heartbeat_s: float
+    """The negotiated heartbeat interval; 0 if heartbeats are off or the connection is closed."""
+    last_beat_at: float
+    """The monotonic time of the last call to `beat`."""
+
+    def beat(self) -> bool:
+        """See `SharedAmqpConnection.beat`."""
+        ...
+
+
+class HeartbeatSender:
+    """The process's heartbeat thread, which runs as long as any connection is registered."""
+
+    def __init__(self) -> None:
+        self._reset_state()
+
+    def _reset_state(self) -> None:
+        self._lock = threading.Lock()
+        self._connections: weakref.WeakSet[HeartbeatTarget] = weakref.WeakSet()
+        self._is_running = False
+
+    def register(self, connection: HeartbeatTarget) -> None:
+        """Send heartbeats for `connection` until it closes, whenever no other thread does."""
+        with self._lock:
+            self._connections.add(connection)
+            if self._is_running:
+                return
+            # No thread can start during interpreter shutdown, and none is needed then.
+            with suppress(RuntimeError):
+                threading.Thread(target=self._run, name="celeriac-beats", daemon=True).start()
+                self._is_running = True
+
+    def forget_parent(self) -> None:
+        """Drop the parent's thread and connections in a forked child."""
+        self._reset_state()
+
+    def _run(self) -> None:
+        while wait_s := self._send_due_beats():
+            time.sleep(wait_s)
+
+    def _send_due_beats(self) -> float:
+        """Send due heartbeats and return the seconds until the next round, or 0 if no connection is left.
+
+        Holds no strong reference between rounds, so abandoned connections can be collected.
+        """
+        with self._lock:
+            connections = [connection for connection in self._connections if connection.agreed_heartbeat_s]
+            self._connections = weakref.WeakSet(connections)
+            if not connections:
+                self._is_running = False
+                return 0.0
+        now = time.monotonic()
+        shortest_s = _CHECK_INTERVAL_MAX_S * _CHECKS_PER_BEAT
+        for connection in connections:
+            shortest_s = min(shortest_s, connection.agreed_heartbeat_s or shortest_s)
+            if now - connection.last_beat_at > _EXTERNAL_BEAT_S or connection.agreed_heartbeat_s <= _EXTERNAL_BEAT_S:
+                connection.beat()
+        return shortest_s / _CHECKS_PER_BEAT
+
+
+heartbeat_sender = HeartbeatSender()
+"""The process-wide instance."""
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=heartbeat_sender.forget_parent)
+
+
+_FACTOR_MAX = 8
+_REPLY_MAX_S = 20.0
+"""The cap on a grown reply timeout. A node that waits longer risks being reported as stuck by its lease renewer."""
+_KEPT_S = 60.0
+"""How long timeouts stay raised after one expired. A quick reply to a small request does not reset them."""
+_CONNECT_FACTOR_MAX = 4
+
+
+class AdaptiveTimeout:
+    """The timeouts of a connection, kept across reconnects. Thread-safe: an update lost in a race recurs at the next
+    wait.
+    """
+
+    def __init__(self, reply_timeout_s: float, handshake_timeout_s: float) -> None:
+        self.grows = False
+        """Whether timeouts double after each expiry. Set only where no caller relies on a fixed limit."""
+        self._reply_timeout_s = reply_timeout_s
+        self._handshake_timeout_s = handshake_timeout_s
+        self._reply_factor = self._handshake_factor = self._silence_factor = 1
+        self._since = 0.0
+
+    def reply_timeout_s(self, now: float) -> float:
+        """Return the current default timeout for one reply. `now` is the monotonic time."""
+        if self._reply_factor == 1:
+            return self._reply_timeout_s
+        if now - self._since > _KEPT_S:
+            self._reply_factor = 1
+        return max(self._reply_timeout_s, min(_REPLY_MAX_S, self._reply_timeout_s * self._reply_factor))
+
+    def record_timeout(self, now: float) -> None:
+        """Double the reply timeout, if `grows`, after a live server missed it."""
+        if self.grows:
+            self._reply_factor = min(2 * self._reply_factor, _FACTOR_MAX)
+            self._since = now
+
+    @property
+    def handshake_timeout_s(self) -> float:
+        """The current timeout for establishing a connection."""
+        return self._handshake_timeout_s * self._handshake_factor
+
+    def record_handshake(self, in_time: bool) -> None:
+        """Reset the handshake timeout if the attempt ended in time; otherwise double it, if `grows`."""
+        self._handshake_factor = (
+            1 if in_time or not self.grows else min(2 * self._handshake_factor, _CONNECT_FACTOR_MAX)
+        )
+
+    @property
+    def silence_s(self) -> float:
+        """How long the server may send nothing while a request is outstanding."""
+        return self._reply_timeout_s * self._silence_factor
+
+    def record_silence(self) -> None:
+        """Double the silence limit, if `grows`, after a connection was closed for silence.
+
+        If the next connection also fails before its first reply, an overloaded machine is likelier than a dead server.
+        """
+        if self.grows:
+            self._silence_factor = min(2 * self._silence_factor, _FACTOR_MAX)
+
+    def record_reply(self) -> None:
+        """Reset the silence limit after a reply."""
+        self._silence_factor = 1

@@ -1,0 +1,162 @@
+"""The locks that decide which thread reads from a shared connection and which writes to it."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable
+from contextlib import suppress
+
+from celeriac.adapters.amqp.client.channel import PendingReply
+from celeriac.adapters.amqp.client.errors import AmqpError, connection_error
+
+
+class WriteLock:
+    """The lock held while writing to the socket. It is the only lock that is held while waiting for the peer."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self.owner = 0
+
+    def begin(self, peer: str, timeout_s: float) -> None:
+        """Acquire the lock. Raises StoreUnavailable on timeout, or if this thread already holds it."""
+        me = threading.get_ident()
+        if self.owner == me or not self._lock.acquire(timeout=timeout_s):
+            why = (
+                "this thread is already writing (in a signal handler?)"
+                if self.owner == me
+                else "timed out waiting for other threads"
+            )
+            raise connection_error(f"the connection to {peer} is in use: {why}; try again", maybe_done=False)
+        self.owner = me
+
+    def end(self) -> None:
+        """Release the lock."""
+        self.owner = 0
+        # After a fork by another thread, the lock is a new, unlocked one.
+        with suppress(RuntimeError):
+            self._lock.release()
+
+    def is_taken(self) -> bool:
+        """Return whether a thread is writing."""
+        return self._lock.locked()
+
+    def __enter__(self) -> None:
+        self._lock.acquire()
+        self.owner = threading.get_ident()
+
+    def __exit__(self, *_: object) -> None:
+        self.end()
+
+
+class ReadCoordinator:
+    """Leader/follower election among the threads that wait on a connection.
+
+    A waiting thread reads for all if no other does. When its own reply arrives, another waiting thread takes over. The
+    leader calls `read` with the longest time to wait, and only the leader receives its exceptions.
+    """
+
+    def __init__(self, read: Callable[[float], bool | None], writing: WriteLock) -> None:
+        self._read = read
+        self._writing = writing
+        # Held only briefly. Reentrant, because a signal handler may enter on the same thread.
+        self.mutex = threading.RLock()
+        self.owner = 0
+        """The id of the reading thread, or 0."""
+        self._followers: list[PendingReply] = []
+        self._watchers: list[PendingReply] = []
+
+    def try_acquire(self) -> bool:
+        """Become the reading thread. Return False if that is not possible now."""
+        me = threading.get_ident()
+        with self.mutex:
+            # A signal handler on the writing thread could not tear down the connection.
+            if self.owner or self._writing.owner == me:
+                return False
+            self.owner = me
+            return True
+
+    def release(self) -> None:
+        """Stop being the reading thread and wake the longest-waiting follower."""
+        with self.mutex:
+            self.owner = 0
+            self._wake_follower(None)
+
+    def wait(self, awaited: PendingReply, deadline: float, peer: str, leads: bool = True) -> bool:
+        """Wait for `awaited` until the monotonic `deadline` and return whether it is done.
+
+        With `leads`, this thread reads for all whenever no other does. Raises StoreUnavailable, and any error from
+        `read`.
+        """
+        if self.owner == threading.get_ident():
+            raise connection_error(
+                f"this thread is already waiting for {peer} (in a signal handler?); try again", maybe_done=True
+            )
+        while not awaited.done:
+            left_s = deadline - time.monotonic()
+            if left_s <= 0:
+                break
+            if leads and self.try_acquire():
+                try:
+                    self._lead(awaited, deadline)
+                finally:
+                    self.release()
+            else:
+                self._follow(awaited, left_s, leads)
+        return awaited.done
+
+    def _lead(self, awaited: PendingReply, deadline: float) -> None:
+        while not awaited.done and (left_s := deadline - time.monotonic()) > 0:
+            self._read(left_s)
+
+    def watch(self, deadline: float, peer: str, leads: bool = True) -> PendingReply:
+        """Wait for the next `notify_watchers`. The result is done, with any error, if that came before `deadline`."""
+        notification = PendingReply()
+        with self.mutex:
+            self._watchers.append(notification)
+        try:
+            self.wait(notification, deadline, peer, leads)
+        finally:
+            with self.mutex, suppress(ValueError):
+                self._watchers.remove(notification)
+        return notification
+
+    def notify_watchers(self, error: AmqpError | None) -> None:
+        """Wake all threads in `watch`, passing them `error`."""
+        if self._watchers:
+            with self.mutex:
+                watchers, self._watchers = self._watchers, []
+            for each in watchers:
+                each.resolve(error=error)
+
+    def _follow(self, awaited: PendingReply, wait_s: float, leads: bool) -> None:
+        """Sleep until `awaited` is done or, with `leads`, until this thread may read."""
+        gate = threading.Lock()
+        gate.acquire()
+
+        def wake() -> None:
+            # Several threads may wake it.
+            with suppress(RuntimeError):
+                gate.release()
+
+        with self.mutex:
+            awaited.wake = wake
+            if awaited.done or (leads and not self.owner):
+                return
+            if leads:
+                self._followers.append(awaited)
+        try:
+            gate.acquire(timeout=wait_s)
+        finally:
+            with self.mutex:
+                if awaited in self._followers:
+                    self._followers.remove(awaited)
+                if not self.owner:
+                    # This thread may have been woken to read but will not, so pass the wakeup on.
+                    self._wake_follower(awaited)
+
+    def _wake_follower(self, but: PendingReply | None) -> None:
+        for each in self._followers:
+            if each is not but and each.wake is not None:
+                each.wake()
+                return

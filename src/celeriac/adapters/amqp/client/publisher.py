@@ -1,0 +1,465 @@
+"""Publishing with publisher confirms, so that the caller learns the outcome of each message.
+
+A process-wide registry of publishers, shared by all objects that use the same server.
+
+A broker offers its publisher, whose connection it keeps alive, so that the result backend needs no connection of its
+own for sending.
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+import time
+import weakref
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
+from itertools import takewhile
+
+from msgspec import Struct
+
+from celeriac.adapters.amqp.client.channel import AmqpChannel, ChannelEnded, ChannelEvent, PendingReply
+from celeriac.adapters.amqp.client.errors import AmqpError, ChannelRefused, connection_error, copy_error
+from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
+from celeriac.adapters.amqp.client.url import AmqpAddress
+from celeriac.adapters.amqp.codec import methods, replies
+from celeriac.adapters.amqp.codec.frames import BasicReturn, PublisherConfirm
+from celeriac.adapters.amqp.codec.publishing import publish_frames
+from celeriac.adapters.base.errors import STORE_ERRORS, StoreUnavailable
+from celeriac.model.shield import shielded
+
+# Unconfirmed messages per call: enough to keep the broker busy, few enough to limit the doubt after a connection loss.
+_WINDOW = 1024
+_WRITE_BYTES = 1 << 17
+# A connection used this recently is assumed to be alive, which saves a system call.
+_TRUST_S = 0.02
+_UNCONFIRMED_TIMEOUT_S = 1.0
+_DRAIN_S = 0.25
+
+
+class Outgoing(Struct, frozen=True, gc=False):
+    """An encoded message that is ready to publish."""
+
+    exchange: str
+    routing_key: str
+    properties: bytes
+    """The encoded properties, from `encode_message` or `encode_properties`."""
+    body: bytes
+    mandatory: bool = True
+    """Whether it is an error if the message is routed to no queue."""
+
+
+class Unroutable(ChannelRefused):
+    """The messages at the positions `unsent` were routed to no queue. The rest of the call was stored."""
+
+    def __init__(self, text: str, code: int, reason: str, unsent: Sequence[int]) -> None:
+        super().__init__(text, code, reason)
+        self.unsent = self.refused = tuple(unsent)
+
+
+class Nacked(StoreUnavailable):
+    """The messages at the positions `nacked` were refused by their queues."""
+
+    nacked: Sequence[int] = ()
+
+
+class _Batch:
+    """The state of one `publish` call."""
+
+    __slots__ = ("awaited", "enough", "items", "missing", "nacked", "returned", "was_alone")
+
+    def __init__(self, items: Sequence[Outgoing]) -> None:
+        self.items = items
+        self.missing = 0
+        """The number of written messages that are not confirmed yet."""
+        self.enough = 0
+        """`awaited` resolves when `missing` falls to this number."""
+        self.awaited = PendingReply()
+        self.returned: dict[int, BasicReturn] = {}
+        self.nacked: list[int] = []
+        self.was_alone = True
+        """Whether no other batch had unconfirmed messages when the channel closed."""
+
+
+class AmqpPublisher:
+    """A thread-safe publisher. Concurrent callers share the connection, and each waits for its own confirms.
+
+    It needs a dedicated connection, because a resource alarm blocks exactly those connections that publish.
+    """
+
+    def __init__(self, connection: SharedAmqpConnection) -> None:
+        self.connection = connection
+        self._reset_state()
+        _publishers.add(self)
+
+    def _reset_state(self) -> None:
+        self._order = threading.Lock()
+        """Held while messages are numbered and written, so that both orders match."""
+        self._orderer = 0
+        self._lock = threading.RLock()
+        """Guards the attributes below and the counters of batches. Held only briefly."""
+        self._channel: AmqpChannel | None = None
+        self._unconfirmed_channel: AmqpChannel | None = None
+        self._next_tag = 1
+        self._returned_tag = 0
+        """The sequence number of the last returned message. Returns arrive in order."""
+        self._pending: dict[int, tuple[_Batch, int]] = {}
+        """Sequence number to (batch, position in the batch), in ascending order."""
+        self._used_at = 0.0
+
+    @shielded
+    def publish(self, items: Sequence[Outgoing], timeout_s: float | None = None) -> None:
+        """Publish messages and wait until the server has confirmed all of them. Nothing is resent automatically.
+
+        Args:
+            items: The messages.
+            timeout_s: Seconds to wait for each window of a few hundred confirms, not for the whole call.
+
+        Raises:
+            Unroutable: Some messages reached no queue.
+            ChannelRefused: An exchange does not exist.
+            StoreUnavailable: The publish failed. `maybe_done` and `maybe_sent` are set if some messages may be stored.
+        """
+        now = time.monotonic()
+        bound_s = timeout_s or self.connection.timeouts.reply_timeout_s(now)
+        deadline = now + bound_s
+        batch = _Batch(items)
+        at = taken = 0
+        try:
+            while at < len(items):
+                channel = self._ready(deadline, bound_s, at > 0)
+                began = time.monotonic()
+                at = self._write(channel, batch, at, deadline)
+                # Time spent writing does not count as waiting, because the server is accepting data.
+                deadline += time.monotonic() - began
+                self.connection.wait_for_reply(batch.awaited, deadline, bound_s)
+                if batch.awaited.error is not None:
+                    raise self._closed_error(batch, batch.awaited.error)
+                if at - batch.missing > taken:
+                    taken = at - batch.missing
+                    deadline = time.monotonic() + bound_s
+        except StoreUnavailable as exc:
+            exc.maybe_sent = exc.maybe_done = exc.maybe_done or at > 0
+            raise
+        finally:
+            if batch.missing:
+                self._forget(batch)
+        self._used_at = time.monotonic()
+        if batch.nacked:
+            with suppress(*STORE_ERRORS):
+                self._retire()
+            # Report nacks first: a caller that resends only returned messages would assume that these were stored.
+            raise _nacked_error(self.connection.peer, batch)
+        if batch.returned:
+            raise _unroutable_error(self.connection.peer, batch)
+
+    @shielded
+    def publish_unconfirmed(self, items: Sequence[Outgoing], timeout_s: float | None = None) -> None:
+        """Publish without confirms, for events and replies that may be lost. Never waits for an alarm to end.
+
+        Raises StoreUnavailable.
+        """
+        connection = self.connection
+        if connection.is_blocked:
+            raise self._blocked_error(0.0, False)
+        channel = self._unconfirmed_channel
+        if channel is None or not channel.is_open:
+            channel = self._unconfirmed_channel = connection.open_channel(_ignore_event)
+        number, frame_max = channel.number, connection.frame_max
+        channel.send(b"".join([_frames(number, one, frame_max) for one in items]), timeout_s or _UNCONFIRMED_TIMEOUT_S)
+
+    def close(self) -> None:
+        """Close the connection; the next use reopens it. Idempotent."""
+        self.connection.close()
+
+    # ---------------------------------------------------------------- the confirm channel
+
+    def _ready(self, deadline: float, bound_s: float, began: bool) -> AmqpChannel:
+        """Return a confirm channel on an unblocked connection. Raises StoreUnavailable, StoreMisconfigured."""
+        connection = self.connection
+        if time.monotonic() - self._used_at > _TRUST_S:
+            # Detect a lost connection before writing, while it is certain that nothing was sent.
+            with suppress(StoreUnavailable):
+                connection.poll_events()
+        while connection.is_blocked:
+            left_s = deadline - time.monotonic()
+            if left_s <= 0:
+                raise self._blocked_error(bound_s, began)
+            with suppress(StoreUnavailable):
+                connection.poll_events(left_s)
+        channel = self._channel
+        if channel is not None and channel.is_open:
+            return channel
+        left_s = deadline - time.monotonic()
+        if left_s <= 0:
+            raise connection_error(f"{connection.peer} was not reached in time", maybe_done=began)
+        return self._opened(left_s)
+
+    def _opened(self, timeout_s: float) -> AmqpChannel:
+        self._acquire_order(timeout_s)
+        try:
+            channel = self._channel
+            if channel is not None and channel.is_open:
+                return channel
+            channel = self.connection.open_channel(self._on_event, timeout_s)
+            channel.call(methods.confirm_select(channel.number), replies.CONFIRM_SELECT_OK, timeout_s)
+            with self._lock:
+                self._next_tag = 1
+                self._returned_tag = 0
+                self._pending = {}
+                self._channel = channel
+            return channel
+        finally:
+            self._release_order()
+
+    def _retire(self) -> None:
+        """Discard the channel once no confirms are pending on it. Raises StoreFault.
+
+        On RabbitMQ 3.10, a channel that first used a quorum queue during a leader election nacks all later messages for
+        it.
+        """
+        until = time.monotonic() + _DRAIN_S
+        self._acquire_order(_DRAIN_S)
+        try:
+            while self._pending and time.monotonic() < until:
+                self.connection.poll_events(0.002)
+            channel = self._channel
+            if channel is not None and not self._pending:
+                # A late confirm for a caller that gave up would be mistaken for one on the next channel.
+                self._channel, channel.on_event = None, _ignore_event
+                self.connection.drop(channel)
+        finally:
+            self._release_order()
+
+    def _acquire_order(self, timeout_s: float) -> None:
+        me = threading.get_ident()
+        if self._orderer == me or not self._order.acquire(timeout=timeout_s):
+            why = (
+                "this thread is already writing (in a signal handler?)"
+                if self._orderer == me
+                else "timed out waiting for other threads"
+            )
+            raise connection_error(
+                f"the connection to {self.connection.peer} is in use: {why}; try again", maybe_done=False
+            )
+        self._orderer = me
+
+    def _release_order(self) -> None:
+        self._orderer = 0
+        # After a fork by another thread, the lock is a new, unlocked one.
+        with suppress(RuntimeError):
+            self._order.release()
+
+    # ---------------------------------------------------------------- writing
+
+    def _write(self, channel: AmqpChannel, batch: _Batch, at: int, deadline: float) -> int:
+        """Write as many items as the window allows, starting at position `at`, and return the next position."""
+        number, frame_max, items = channel.number, self.connection.frame_max, batch.items
+        pieces: list[bytes] = []
+        size, stop = 0, at
+        while stop < len(items) and size < _WRITE_BYTES and stop - at < _WINDOW // 2:
+            piece = _frames(number, items[stop], frame_max)
+            pieces.append(piece)
+            size += len(piece)
+            stop += 1
+        left_s = max(deadline - time.monotonic(), 0.001)
+        self._acquire_order(left_s)
+        try:
+            with self._lock:
+                if self._channel is not channel and not batch.missing:
+                    # This call has nothing unconfirmed, so it can continue on the next channel.
+                    batch.awaited.resolve(error=batch.awaited.error)
+                    return at
+                if self._channel is not channel or not channel.is_open:
+                    raise connection_error(f"the connection to {self.connection.peer} was lost", maybe_done=at > 0)
+                first = self._next_tag
+                self._next_tag = first + stop - at
+                batch.missing += stop - at
+                batch.enough = 0 if stop == len(items) else _WINDOW // 2
+                batch.awaited = PendingReply()
+                for position in range(at, stop):
+                    self._pending[first + position - at] = (batch, position)
+            try:
+                channel.send(pieces[0] if len(pieces) == 1 else b"".join(pieces), left_s)
+            except BaseException:
+                with self._lock:
+                    # Either nothing was written, or the connection has failed.
+                    self._next_tag = first
+                raise
+        finally:
+            self._release_order()
+        with self._lock:
+            if batch.missing <= batch.enough:
+                batch.awaited.resolve(error=batch.awaited.error)
+        return stop
+
+    def _forget(self, batch: _Batch) -> None:
+        with self._lock:
+            for tag in [tag for tag, (owner_batch, _) in self._pending.items() if owner_batch is batch]:
+                del self._pending[tag]
+
+    # ---------------------------------------------------------------- server events, on the reading thread
+
+    def _on_event(self, event: ChannelEvent) -> None:
+        if type(event) is PublisherConfirm:
+            with self._lock:
+                self._confirmed(event)
+        elif type(event) is BasicReturn:
+            with self._lock:
+                self._returned(event)
+        elif type(event) is ChannelEnded:
+            with self._lock:
+                pending, self._pending = self._pending, {}
+            batches = {id(each): each for each, _ in pending.values()}
+            for batch in batches.values():
+                batch.was_alone = len(batches) == 1
+                batch.awaited.resolve(error=event.error)
+
+    def _confirmed(self, event: PublisherConfirm) -> None:
+        pending = self._pending
+        tags: Sequence[int] = (event.tag,)
+        if event.multiple:
+            tags = list(_tags_up_to(pending, event.tag or self._next_tag))
+        for tag in tags:
+            found = pending.pop(tag, None)
+            if found is None:
+                continue
+            batch, position = found
+            if not event.ok:
+                batch.nacked.append(position)
+            batch.missing -= 1
+            if batch.missing == batch.enough:
+                batch.awaited.resolve()
+
+    def _returned(self, event: BasicReturn) -> None:
+        """Attribute a return to the first pending message after the previous return that has its destination and body."""
+        destination = (event.exchange, event.routing_key)
+        for tag in range(self._returned_tag + 1, self._next_tag):
+            found = self._pending.get(tag)
+            if found is None:
+                continue
+            batch, position = found
+            item = batch.items[position]
+            if (item.exchange, item.routing_key) == destination and item.body == event.body:
+                batch.returned[position] = event
+                self._returned_tag = tag
+                return
+
+    def _closed_error(self, batch: _Batch, error: AmqpError) -> AmqpError:
+        """Return the exception for a batch whose channel closed: the refusal if it caused that, else StoreUnavailable.
+
+        The server names a missing exchange but never the message. With several callers the cause may be unknown, and a
+        retry reveals it.
+        """
+        if isinstance(error, StoreUnavailable):
+            return copy_error(error)
+        reason = str(error)
+        named = "exchange '" in reason
+        if any(f"exchange '{item.exchange}'" in reason for item in batch.items) if named else batch.was_alone:
+            return copy_error(error)
+        return connection_error(
+            f"another message closed the channel to {self.connection.peer}: {error}", maybe_done=True
+        )
+
+    def _blocked_error(self, bound_s: float, began: bool) -> StoreUnavailable:
+        waited = f" for {bound_s:.3g} s" if bound_s else ""
+        return connection_error(
+            f"{self.connection.peer} blocks publishing{waited} because of a resource alarm ({self.connection.blocked_by}); "
+            "check its memory and disk space",
+            maybe_done=began,
+        )
+
+
+def _frames(number: int, one: Outgoing, frame_max: int) -> bytes:
+    return publish_frames(number, one.exchange, one.routing_key, one.properties, one.body, frame_max, one.mandatory)
+
+
+def _tags_up_to(pending: Iterable[int], last: int) -> Iterator[int]:
+    return takewhile(lambda tag: tag <= last, pending)
+
+
+def _ignore_event(event: ChannelEvent) -> None:
+    """Ignore events on a channel without pending confirms; its closure is noticed at the next use."""
+
+
+def _describe_destination(one: Outgoing | BasicReturn) -> str:
+    return f"exchange {one.exchange!r} with key {one.routing_key!r}" if one.exchange else f"queue {one.routing_key!r}"
+
+
+def _unroutable_error(peer: str, batch: _Batch) -> Unroutable:
+    unsent = sorted(batch.returned)
+    first = batch.returned[unsent[0]]
+    text = (
+        f"{peer} has no queue for {len(unsent)} of {len(batch.items)} messages ({_describe_destination(first)}; server reply: {first.code} {first.text}); "
+        "declare the queue, or the binding of that key"
+    )
+    return Unroutable(text, first.code, first.text, unsent)
+
+
+def _nacked_error(peer: str, batch: _Batch) -> StoreUnavailable:
+    destination = _describe_destination(batch.items[min(batch.nacked)])
+    made = Nacked(
+        f"{peer} did not accept {len(batch.nacked)} of {len(batch.items)} messages ({destination}): the queue is full "
+        "(max-length with reject-publish), or the node that hosts it is unavailable; try again later"
+    )
+    made.nacked = tuple(batch.nacked)
+    made.maybe_sent = made.maybe_done = len(batch.nacked) + len(batch.returned) < len(batch.items)
+    return made
+
+
+_publishers: weakref.WeakSet[AmqpPublisher] = weakref.WeakSet()
+
+
+def _forget_in_child() -> None:
+    for publisher in list(_publishers):
+        publisher._reset_state()  # noqa: SLF001
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_forget_in_child)
+
+
+_offered: dict[str, list[AmqpPublisher]] = {}
+_lock = threading.Lock()
+
+
+def offer(address: AmqpAddress, publisher: AmqpPublisher) -> None:
+    """Make a publisher available to other objects in this process. Idempotent."""
+    with _lock:
+        there = _offered.setdefault(_registry_key(address), [])
+        if publisher not in there:
+            there.append(publisher)
+
+
+def withdraw(address: AmqpAddress, publisher: AmqpPublisher) -> None:
+    """Remove an offered publisher before closing it. Idempotent."""
+    with _lock:
+        there = _offered.get(_registry_key(address), [])
+        if publisher in there:
+            there.remove(publisher)
+        if not there:
+            _offered.pop(_registry_key(address), None)
+
+
+def publisher_for(address: AmqpAddress, own: Callable[[], AmqpPublisher]) -> AmqpPublisher:
+    """Return the first publisher offered for `address`, or ``own()`` if there is none."""
+    there = _offered.get(_registry_key(address))
+    if there:
+        with _lock:
+            if there:
+                return there[0]
+    return own()
+
+
+def _registry_key(address: AmqpAddress) -> str:
+    return f"{address.endpoints[0].user}@{address.store_id}"
+
+
+def _forget_shared_in_child() -> None:
+    global _lock
+    _lock = threading.Lock()
+    _offered.clear()
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_forget_shared_in_child)

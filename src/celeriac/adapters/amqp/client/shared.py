@@ -1,0 +1,372 @@
+"""An AMQP connection shared by all threads of a process.
+
+A thread that waits for a reply reads the socket, unless another thread already does, and dispatches events for all
+channels (the leader/follower pattern). No reader thread is needed, and a reply costs no thread switch.
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+import time
+import weakref
+from collections.abc import Sequence
+from contextlib import suppress
+
+from celeriac.adapters.amqp.client.channel import (
+    AmqpChannel,
+    ChannelEvent,
+    MethodCall,
+    MethodReply,
+    OnEvent,
+    PendingReply,
+)
+from celeriac.adapters.amqp.client.connection import CLOSE_S, AmqpConnection, ConnectionWakeup
+from celeriac.adapters.amqp.client.errors import connection_error, copy_error
+from celeriac.adapters.amqp.client.handshake import ClientIdentity, OpenedConnection, connect
+from celeriac.adapters.amqp.client.heartbeat import heartbeat_sender
+from celeriac.adapters.amqp.client.url import AmqpAddress
+from celeriac.adapters.amqp.codec import methods, replies
+from celeriac.adapters.amqp.codec.frames import Method
+from celeriac.adapters.base.errors import STORE_ERRORS, StoreUnavailable
+from celeriac.model.shield import shielded
+
+# A server that is silent for this many heartbeat intervals is considered dead.
+_SILENT_BEATS = 2.0
+# Heartbeats are sent at half the interval, so that one may be late.
+_BEATS_PER_INTERVAL = 2.0
+# If even a heartbeat cannot be written, nothing can, and the calling thread has other connections to serve.
+_BEAT_WRITE_S = 1.0
+# A wait starts slightly before its request is timestamped, so it can end just short of the silence limit.
+_SILENCE_TOLERANCE = 0.9
+# A last read before a reply counts as missing, in case it arrived while this thread was stalled.
+_GRACE_S = 0.05
+# The limit for a whole batch, as a multiple of one reply's timeout. A busy server needs many seconds for a long batch
+# such as the delay queues, and gets them as long as it keeps replying.
+_BATCH_TIMEOUT_FACTOR = 10
+
+
+class SharedAmqpConnection(AmqpConnection):
+    """A connection that opens on first use and reopens after each loss, with a new `epoch`.
+
+    Channels belong to one epoch. All methods are thread-safe and shielded from task time limits, and every wait has a
+    timeout.
+
+    Channel owners receive events (`on_event`) on whichever thread is reading. A callback may send, but must not wait
+    for the server.
+    """
+
+    def __init__(self, address: AmqpAddress, name: str, heartbeat_s: float | None = None) -> None:
+        """Create an unopened connection. `heartbeat_s` overrides the address's interval; 0 disables heartbeats."""
+        super().__init__(address, name)
+        if heartbeat_s is not None:
+            self.heartbeat_s = heartbeat_s
+        self.spare: SharedAmqpConnection | None = None
+        """A connection to the same servers whose socket is taken over, if unused, instead of opening a new one."""
+        _connections.add(self)
+
+    # ---------------------------------------------------------------- open, close
+
+    @shielded
+    def open(self, timeout_s: float | None = None) -> None:
+        """Connect within the connect timeout, unless already connected. Raises StoreUnavailable, StoreMisconfigured."""
+        if self.is_open:
+            return
+        bound_s = min(timeout_s or self.timeouts.handshake_timeout_s, self.timeouts.handshake_timeout_s)
+        deadline = time.monotonic() + bound_s
+        me = threading.get_ident()
+        if self._opener == me or not self._opening.acquire(timeout=bound_s):
+            raise connection_error(
+                f"the connection to {self.peer} is already being opened; try again", maybe_done=False
+            )
+        self._opener = me
+        try:
+            while self._sock is not None and not self.is_open:
+                # The previous connection must be torn down, and its channels notified, first.
+                self._await_teardown(deadline)
+            if self._sock is None:
+                identity = ClientIdentity(self.name, self.heartbeat_s)
+                unused = self.spare._donate_connection() if self.spare is not None else None  # noqa: SLF001 - same class
+                try:
+                    self._install(unused or connect(self.address, self._endpoint, identity, deadline))
+                finally:
+                    self.timeouts.record_handshake(time.monotonic() < deadline)
+                if self.agreed_heartbeat_s:
+                    heartbeat_sender.register(self)
+        finally:
+            self._opener = 0
+            self._opening.release()
+
+    def _donate_connection(self) -> OpenedConnection | None:
+        """Detach and return the established connection if it is unused, otherwise return None."""
+        if not self._reading.try_acquire():
+            return None
+        try:
+            with suppress(StoreUnavailable):
+                self._read(0.0)
+            opened = self._established
+            with self._writing, self._mutex:
+                if opened is None or not self.is_open or self._channels or self._events:
+                    return None
+                self._forget_socket()
+            return opened
+        finally:
+            self._reading.release()
+
+    @shielded
+    def close(self) -> None:
+        """Close the connection gracefully; the next use reopens it. Idempotent; never raises."""
+        sock = self._sock
+        if sock is not None:
+            self._fatal_error = self._fatal_error or connection_error(
+                f"the connection to {self.peer} was closed by this process", maybe_done=False
+            )
+            with suppress(*STORE_ERRORS):
+                self._write_raw(sock, methods.connection_close(), CLOSE_S)
+                deadline = time.monotonic() + CLOSE_S
+                while self._sock is sock and time.monotonic() < deadline:
+                    self._reading.watch(deadline, self.peer)
+            sock.shut()
+            self._finish_if_failed()
+        if self._wakeup is not None:
+            wakeup, self._wakeup = self._wakeup, None
+            wakeup.close()
+
+    def forget_parent(self) -> None:
+        """Drop the parent's socket, channels and locks in a forked child. Called automatically after a fork."""
+        sock = self._sock
+        for channel in self._channels.values():
+            channel.is_open = False
+            channel.awaited.clear()
+        self._reset_state()
+        self.has_reader = False
+        self.blocked_by = ""
+        if sock is not None:
+            sock.close()
+        if self._wakeup is not None:
+            wakeup, self._wakeup = self._wakeup, None
+            wakeup.close()
+
+    # ---------------------------------------------------------------- channels
+
+    @shielded
+    def open_channel(self, on_event: OnEvent, timeout_s: float | None = None) -> AmqpChannel:
+        """Open a channel, connecting first if necessary. Raises StoreUnavailable, StoreMisconfigured.
+
+        `on_event` receives unsolicited events, and one `ChannelEnded` unless the owner closes the channel itself.
+        """
+        if self._sock is not None:
+            # The connection may have been lost while idle.
+            with suppress(StoreUnavailable):
+                self._read_available()
+        self.open(timeout_s)
+        channel = self._new_channel(on_event)
+        self.exchange(channel, ((methods.channel_open(channel.number), replies.CHANNEL_OPEN_OK),), timeout_s)
+        return channel
+
+    def _new_channel(self, on_event: OnEvent) -> AmqpChannel:
+        with self._mutex:
+            if self._sock is None:
+                raise self._not_open_error()
+            number = next((n for n in range(1, self._channels_max + 1) if n not in self._channels), 0)
+            if not number:
+                raise connection_error(f"all {self._channels_max} channels to {self.peer} are in use", maybe_done=False)
+            channel = self._channels[number] = AmqpChannel(self, number, self.epoch, on_event)
+        return channel
+
+    @shielded
+    def close_channel(self, channel: AmqpChannel) -> None:
+        """See `AmqpChannel.close`."""
+        if not channel.is_open:
+            return
+        ask = (methods.channel_close(channel.number), replies.CHANNEL_CLOSE_OK)
+        with suppress(*STORE_ERRORS):
+            self.exchange(channel, (ask,), None, last=True)
+
+    @shielded
+    def exchange(
+        self, channel: AmqpChannel, requests: Sequence[MethodCall], timeout_s: float | None = None, last: bool = False
+    ) -> list[MethodReply]:
+        """See `AmqpChannel.calls`. With `last`, nothing more can be sent on the channel afterwards."""
+        now = time.monotonic()
+        bound_s = timeout_s or self.timeouts.reply_timeout_s(now)
+        deadline = now + (timeout_s or bound_s * _BATCH_TIMEOUT_FACTOR)
+        awaited = [PendingReply(expects) for _, expects in requests]
+        self._send_frames(channel, b"".join([frames for frames, _ in requests]), bound_s, awaited, last)
+        try:
+            for each in awaited:
+                if not each.done:
+                    self.wait_for_reply(each, min(deadline, time.monotonic() + bound_s), bound_s)
+        except BaseException as exc:
+            if any(each.expects == replies.BASIC_GET_OK and not each.done for each in awaited):
+                self.drop(channel, exc)
+            raise
+        for each in awaited:
+            if each.error is not None:
+                raise copy_error(each.error)
+            if type(each.reply) is Method:
+                self.check_readable(each.reply)
+        return [each.reply for each in awaited if each.reply is not None]
+
+    def wait_for_reply(self, awaited: PendingReply, deadline: float, bound_s: float) -> None:
+        """Wait until `awaited` is resolved, possibly with an error.
+
+        Args:
+            awaited: The pending reply.
+            deadline: The monotonic time limit.
+            bound_s: The timeout that `deadline` stands for, for the error message.
+
+        Raises:
+            StoreUnavailable: The deadline passed, or the server sent nothing at all. Silence also fails the connection.
+        """
+        timeouts = self.timeouts
+        now = time.monotonic()
+        if not awaited.done:
+            self._asked_at = self._asked_at or now
+        while not (
+            self.wait(awaited, min(deadline, now + timeouts.silence_s / 2))
+            or self.wait(awaited, time.monotonic() + _GRACE_S)
+        ):
+            now = time.monotonic()
+            sock, asked_at, alarm = self._sock, self._asked_at, self.blocked_by
+            is_silent = bool(asked_at) and now - asked_at >= _SILENCE_TOLERANCE * timeouts.silence_s
+            if is_silent or now >= deadline:
+                text = f"{self.peer} did not answer within {min(bound_s, timeouts.silence_s):.3g} s"
+                hint = f"it has an alarm: {alarm}" if alarm else "if it is only busy, raise broker_connection_timeout"
+                made = connection_error(f"{text}; {hint}", maybe_done=True)
+                if is_silent and not alarm and sock is not None:
+                    timeouts.record_silence()
+                    self._fail(sock, made)
+                    raise copy_error(made)
+                if now >= deadline:
+                    timeouts.record_timeout(now)
+                    raise made
+            self._probe_server()
+        if not isinstance(awaited.error, StoreUnavailable):
+            timeouts.record_reply()
+
+    def _probe_server(self) -> None:
+        """Open and close a channel, to get some response from a server that is slow with another request."""
+        if self._writing.is_taken():
+            return
+        with suppress(*STORE_ERRORS):
+            channel = self._new_channel(_ignore)
+            frames = methods.channel_open(channel.number) + methods.channel_close(channel.number)
+            answers = (PendingReply(replies.CHANNEL_OPEN_OK), PendingReply(replies.CHANNEL_CLOSE_OK))
+            try:
+                self._send_frames(channel, frames, _BEAT_WRITE_S, answers, True)
+            except STORE_ERRORS:
+                with self._mutex:
+                    if self._channels.get(channel.number) is channel:
+                        del self._channels[channel.number]
+
+    def drop(self, channel: AmqpChannel, why: BaseException | None = None) -> None:
+        """Close a channel without waiting, so that an unclaimed delivery does not stay on it. Never raises."""
+        if isinstance(why, StoreUnavailable):
+            channel.error = why
+        with suppress(*STORE_ERRORS):
+            close = PendingReply(replies.CHANNEL_CLOSE_OK)
+            self._send_frames(channel, methods.channel_close(channel.number), CLOSE_S, (close,), True)
+
+    @shielded
+    def send(
+        self, channel: AmqpChannel, frames: bytes, timeout_s: float | None = None, answers: Sequence[PendingReply] = ()
+    ) -> None:
+        """See `AmqpChannel.send`."""
+        self._send_frames(channel, frames, timeout_s or self.timeouts.reply_timeout_s(time.monotonic()), answers, False)
+
+    # ---------------------------------------------------------------- reading
+
+    def fileno(self) -> int:
+        """Return a descriptor that stays valid across reconnects until `close`.
+
+        It is readable when there is unread input or another thread has dispatched events; call
+        ``poll_events(is_reader=True)`` then. Raises StoreUnavailable if the platform cannot provide one.
+        """
+        with self._mutex:
+            if self._wakeup is None:
+                self._wakeup = ConnectionWakeup()
+                if self._sock is not None:
+                    self._wakeup.watch(self._sock.fd)
+            return self._wakeup.fileno()
+
+    def notify(self) -> None:
+        """Make the descriptor readable."""
+        wakeup = self._wakeup
+        if wakeup is not None:
+            wakeup.notify()
+
+    @shielded
+    def poll_events(self, wait_s: float = 0.0, is_reader: bool = False) -> bool:
+        """Read and dispatch input, and return whether a channel owner received an event.
+
+        If another thread is reading, or `has_reader` is set, this waits for that thread instead.
+
+        Args:
+            wait_s: Seconds to wait for an event.
+            is_reader: True for the thread that waits on `fileno`. Clears the descriptor, and events that this thread
+                dispatches do not set it again.
+
+        Raises:
+            StoreUnavailable: The connection is lost. Earlier input has been dispatched.
+        """
+        if is_reader:
+            self._reader_thread = threading.get_ident()
+            wakeup = self._wakeup
+            if wakeup is not None:
+                wakeup.clear()
+        if wait_s <= 0:
+            return self._read_available()
+        dispatched = self._reading.watch(time.monotonic() + wait_s, self.peer, leads=not self.has_reader)
+        if dispatched.error is not None:
+            raise copy_error(dispatched.error)
+        return dispatched.done
+
+    @shielded
+    def beat(self) -> bool:
+        """Send a heartbeat if one is due and check that the server is alive. Return whether the connection is open.
+
+        Call this about once a second from a thread that does not stall; otherwise the process's heartbeat thread calls
+        it. Never raises.
+        """
+        self.last_beat_at = time.monotonic()
+        if not self.is_open:
+            self._finish_if_failed()
+            return False
+        try:
+            self._read_available()
+            sock, now = self._sock, time.monotonic()
+            if sock is None:
+                return False
+            if self.agreed_heartbeat_s and now - self._received_at > _SILENT_BEATS * self.agreed_heartbeat_s:
+                self._fail(
+                    sock,
+                    connection_error(
+                        f"{self.peer} has sent nothing for {now - self._received_at:.0f} s", maybe_done=True
+                    ),
+                )
+            elif (
+                self.agreed_heartbeat_s
+                and now - self._sent_at >= self.agreed_heartbeat_s / _BEATS_PER_INTERVAL
+                and not self._writing.is_taken()
+            ):
+                self._write_raw(sock, methods.HEARTBEAT_FRAME, min(self.agreed_heartbeat_s, _BEAT_WRITE_S))
+        except STORE_ERRORS:
+            return False
+        return self.is_open
+
+
+def _ignore(_: ChannelEvent) -> None:
+    """Ignore events on a probe channel, which is closed as soon as it opens."""
+
+
+_connections: weakref.WeakSet[SharedAmqpConnection] = weakref.WeakSet()
+
+
+def _forget_in_child() -> None:
+    for connection in list(_connections):
+        connection.forget_parent()
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_forget_in_child)

@@ -1,0 +1,188 @@
+"""A non-blocking socket to one AMQP server, with explicit timeouts and translated connection errors.
+
+One thread may read while another writes. Over TLS they take a common lock, because both directions share state.
+"""
+
+from __future__ import annotations
+
+import os
+import select
+import socket
+import ssl
+import threading
+import time
+from contextlib import nullcontext, suppress
+
+from celeriac.adapters.amqp.client.errors import connection_error
+from celeriac.adapters.base.errors import StoreMisconfigured, StoreUnavailable
+
+CHUNK_BYTES = 1 << 18
+# Detects a vanished peer after about 25 seconds of silence, even on a connection that only receives.
+_KEEPALIVE = (("TCP_KEEPIDLE", 10), ("TCP_KEEPINTVL", 5), ("TCP_KEEPCNT", 3))
+# A nearby server replies faster than a sleeping core wakes up, so spin this long before sleeping.
+_SPIN_NS = 60_000
+_SPIN_MISSES_MAX = 6
+_CORES = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+_WANTS = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
+
+
+class AmqpSocket:
+    """A TCP or TLS socket that is connected from construction until `close`."""
+
+    def __init__(
+        self, target: tuple[str, int], timeout_s: float, tls: ssl.SSLContext | None, hostname: str = ""
+    ) -> None:
+        """Connect to `target`, a (host, port) pair. Raises StoreUnavailable, StoreMisconfigured."""
+        self.peer = f"RabbitMQ at {target[0]}:{target[1]}"
+        self._sock: socket.socket | None = None
+        self.wrote_bytes = 0
+        """How many bytes of the last write were sent."""
+        try:
+            sock = socket.create_connection(target, timeout_s)
+        except (OSError, UnicodeError) as exc:
+            raise connection_error(
+                f"{self.peer} cannot be reached: {str(exc) or type(exc).__name__}", maybe_done=False
+            ) from exc
+        _tune(sock)
+        try:
+            if tls is not None:
+                sock = tls.wrap_socket(sock, server_hostname=hostname or target[0])
+            sock.setblocking(False)
+        except BaseException as exc:
+            sock.close()
+            if isinstance(exc, OSError):
+                raise self._tls_error(exc) from exc
+            raise
+        self._sock = sock
+        self.fd = sock.fileno()
+        self._tls_lock = threading.Lock() if tls is not None else nullcontext()
+        # Do not spin on TLS or monkey-patched sockets, which wait in Python code.
+        self._spins = tls is None and _CORES > 1 and socket.socket.__module__ == "socket"
+        self._spin_pause = self._spin_misses = 0
+        self._poll = _Poll(self.fd)
+        self._chunk = bytearray(CHUNK_BYTES)
+        self._view = memoryview(self._chunk)
+
+    def __del__(self) -> None:
+        # Close explicitly, so that an unclosed socket is not left to the garbage collector.
+        self.close()
+
+    def read(self, wait_s: float = 0.0) -> bytes | None:
+        """Return the available bytes, or None if none arrive within `wait_s`. Raises OSError, or EOFError at end of
+        stream.
+        """
+        if wait_s > 0:
+            if self._spins:
+                data = self._spin()
+                if data is not None:
+                    return data
+            if not self._poll.wait(wait_s):
+                return None
+        return self._receive()
+
+    def write(self, data: bytes, timeout_s: float) -> None:
+        """Write all of `data`. Raises OSError, or TimeoutError after `timeout_s` seconds without progress.
+
+        After an error, part of the data may have been sent and the connection is unusable.
+        """
+        self.wrote_bytes = 0
+        deadline = 0.0
+        view = memoryview(data)
+        while self.wrote_bytes < len(data):
+            try:
+                with self._tls_lock:
+                    self.wrote_bytes += self._alive().send(view[self.wrote_bytes :])
+                deadline = 0.0
+                continue
+            except _WANTS as exc:
+                for_writing = not isinstance(exc, ssl.SSLWantReadError)
+            now = time.monotonic()
+            deadline = deadline or now + timeout_s
+            if now >= deadline:
+                raise TimeoutError
+            _Poll(self.fd, for_writing).wait(deadline - now)
+
+    def shut(self) -> None:
+        """Shut down the connection but keep the descriptor, so that blocked readers and writers wake up."""
+        sock = self._sock
+        if sock is not None:
+            with suppress(OSError):
+                # Bypass the TLS socket's own method, which would talk to the peer.
+                socket.socket.shutdown(sock, socket.SHUT_RDWR)
+
+    def close(self) -> None:
+        """Close the descriptor. Idempotent. Sends nothing to the server, so it is safe in a forked child."""
+        sock, self._sock = self._sock, None
+        if sock is not None:
+            with suppress(OSError):
+                sock.close()
+
+    def _alive(self) -> socket.socket:
+        if self._sock is None:
+            raise EOFError
+        return self._sock
+
+    def _receive(self) -> bytes | None:
+        try:
+            with self._tls_lock:
+                size = self._alive().recv_into(self._chunk)
+        except _WANTS:
+            return None
+        if not size:
+            raise EOFError
+        return self._view[:size].tobytes()
+
+    def _spin(self) -> bytes | None:
+        """Busy-poll briefly for data. After each miss, spinning is skipped for exponentially more reads."""
+        if self._spin_pause > 0:
+            self._spin_pause -= 1
+            return None
+        until_ns = time.monotonic_ns() + _SPIN_NS
+        while True:
+            data = self._receive()
+            if data is not None:
+                self._spin_misses = 0
+                return data
+            if time.monotonic_ns() >= until_ns:
+                self._spin_misses = min(self._spin_misses + 1, _SPIN_MISSES_MAX)
+                self._spin_pause = 1 << self._spin_misses
+                return None
+
+    def _tls_error(self, exc: OSError) -> Exception:
+        if isinstance(exc, ssl.SSLCertVerificationError):
+            return StoreMisconfigured(
+                f"{self.peer} has a certificate that is not trusted ({exc.verify_message}); name its authority with "
+                "ca_certs in broker_use_ssl, or, on a private network, disable the check with cert_reqs=none"
+            )
+        if isinstance(exc, ssl.SSLError):
+            return StoreMisconfigured(f"{self.peer} failed the TLS handshake ({exc.reason}); is that its TLS port?")
+        return StoreUnavailable(
+            f"{self.peer} closed the connection during the TLS handshake: {str(exc) or type(exc).__name__}"
+        )
+
+
+class _Poll:
+    """A waiter for one descriptor that falls back to `select` if `poll` was removed, as eventlet does."""
+
+    def __init__(self, fd: int, for_writing: bool = False) -> None:
+        self._fd = fd
+        self._for_writing = for_writing
+        self._poll: select.poll | None = None
+        if hasattr(select, "poll"):
+            self._poll = select.poll()
+            self._poll.register(fd, select.POLLOUT if for_writing else select.POLLIN)
+
+    def wait(self, wait_s: float) -> bool:
+        """Return whether the descriptor became ready or failed within `wait_s` seconds."""
+        if self._poll is not None:
+            return bool(self._poll.poll(wait_s * 1000.0))
+        reading, writing = ([], [self._fd]) if self._for_writing else ([self._fd], [])
+        return any(select.select(reading, writing, (), wait_s))
+
+
+def _tune(sock: socket.socket) -> None:
+    with suppress(OSError, AttributeError):  # an unusual network stack is still usable without these options
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        for name, value in _KEEPALIVE:
+            sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)

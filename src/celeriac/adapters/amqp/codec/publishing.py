@@ -1,0 +1,72 @@
+"""Encoding of outgoing messages: the method, content header and body frames, joined for a single write."""
+
+from __future__ import annotations
+
+from functools import lru_cache
+from struct import Struct
+
+from celeriac.adapters.amqp.codec.fields import encode_short_string
+from celeriac.adapters.amqp.codec.frames import OVERHEAD
+from celeriac.adapters.amqp.codec.methods import method_frame
+from celeriac.model.errors import BrokerRejected
+
+_DESTINATIONS_MAX = 1000
+"""Maximum number of cached destinations. A process normally publishes to few."""
+_MANDATORY = b"\x01"
+_HEAD_BYTES = 12
+"""Size of a content header up to its property flags."""
+
+_sized = Struct(">IHHQ").pack
+_frame = Struct(">BHI").pack
+
+
+def publish_frames(
+    channel: int,
+    exchange: str,
+    routing_key: str,
+    properties: bytes,
+    body: bytes,
+    frame_max: int,
+    mandatory: bool = True,
+) -> bytes:
+    """Return the frames that publish one message. `properties` comes from `encode_properties` or `encode_message`.
+
+    Raises:
+        EncodeError: The exchange name or routing key is too long.
+        BrokerRejected: The headers do not fit into one frame.
+    """
+    begin, body_begin = _frame_prefixes(channel, exchange, routing_key, mandatory)
+    size = len(body)
+    head = len(properties) + _HEAD_BYTES
+    most = frame_max - OVERHEAD
+    if head > most:
+        raise BrokerRejected(
+            f"the headers take {head} bytes, and this connection's frames hold {most}; use smaller headers"
+        )
+    if not size:
+        return b"".join((begin, _sized(head, 60, 0, 0), properties, b"\xce"))
+    if size <= most:
+        return b"".join(
+            (
+                begin,
+                _sized(head, 60, 0, size),
+                properties,
+                body_begin,
+                size.to_bytes(4, "big"),
+                body,
+                b"\xce",
+            )
+        )
+    pieces = [begin, _sized(head, 60, 0, size), properties, b"\xce"]
+    for at in range(0, size, most):
+        piece = body[at : at + most]
+        pieces += (_frame(3, channel, len(piece)), piece, b"\xce")
+    return b"".join(pieces)
+
+
+@lru_cache(_DESTINATIONS_MAX)
+def _frame_prefixes(channel: int, exchange: str, routing_key: str, mandatory: bool) -> tuple[bytes, bytes]:
+    """Return the bytes that precede the size field of the header frame, and those that precede that of the body frame."""
+    names = encode_short_string("exchange", exchange) + encode_short_string("routing_key", routing_key)
+    method = method_frame(channel, 60, 40, b"\x00\x00" + names + (_MANDATORY if mandatory else b"\x00"))
+    return method + b"\x02" + channel.to_bytes(2, "big"), b"\xce\x03" + channel.to_bytes(2, "big")

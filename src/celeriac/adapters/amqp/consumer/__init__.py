@@ -1,0 +1,1 @@
+"""Consuming from RabbitMQ: prefetch, unacknowledged deliveries, hold queues and settlement."""

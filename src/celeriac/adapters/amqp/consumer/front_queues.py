@@ -1,0 +1,154 @@
+"""Front queues, which let interrupted tasks bypass a backlog.
+
+A copy can only be appended to a queue, whose end may be hours away. It therefore goes to the task queue's front queue
+first and stays there for two seconds before the server forwards it. Nodes that are working through a backlog poll the
+front queue and run its messages first. Polling is optional: idle nodes and Celery's workers receive the message from
+the task queue.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from collections.abc import Sequence
+
+from celeriac.adapters.amqp.client.errors import ChannelRefused, InternalServerError
+from celeriac.adapters.amqp.codec import methods, replies
+from celeriac.adapters.amqp.codec.frames import GetOk
+from celeriac.adapters.amqp.consumer.push import PushConsumer
+from celeriac.adapters.amqp.consumer.triage import DeliveryTriage, front_queue_name
+from celeriac.adapters.amqp.consumer.unacked import AmqpConsumer, InboundChannel, QueueFeed
+from celeriac.adapters.amqp.declare import Declarer, transit_queue
+from celeriac.adapters.base.errors import STORE_ERRORS
+
+log = logging.getLogger("celeriac.amqp")
+
+FRONT_S = 2.0
+"""The time to live in a front queue. Not a setting, because all nodes must declare the same value."""
+FRONT_POLL_S = 0.4
+"""How often a busy node checks for a backlog and then polls the front queue."""
+_BACKLOG_MIN = 10
+"""The queue length that counts as a backlog. The end of a shorter queue is reached soon enough."""
+_FETCHED_MAX = 256
+"""The most messages from front queues that may wait in one node."""
+_REDECLARE_S = 5.0
+"""How long a front queue is assumed to exist. It is usually empty, so an operator may delete it."""
+_LEADER_S = 2.0
+_BACKOFF_MAX_S = 3600.0
+
+
+class FrontQueues:
+    """Declaration and polling of front queues. `ready` is thread-safe; `poll_backlogs` is for the maintenance thread."""
+
+    def __init__(self, triage: DeliveryTriage, push: PushConsumer) -> None:
+        self._triage = triage
+        self._table = triage.table
+        self._push = push
+        self._declarer = Declarer(push.connection)
+        self._declaring = threading.Lock()
+        self._declared_until: dict[str, float] = {}
+        """Per task queue, the monotonic time until which its front queue is assumed to exist."""
+        self._backoff: dict[str, tuple[float, float]] = {}
+        """Per task queue, the monotonic time until which it goes without a front queue, and the next backoff."""
+        self._polled_at = 0.0
+
+    def ready(self, feed: QueueFeed) -> bool:
+        """Return whether the feed's task queue has a usable front queue, declaring it if necessary.
+
+        Raises StoreUnavailable if the connection is lost.
+        """
+        task_queue, name, now = feed.task_queue, front_queue_name(feed.task_queue), time.monotonic()
+        with self._declaring:
+            until, pause_s = self._backoff.get(task_queue, (0.0, _REDECLARE_S / 2))
+            if feed.needs_consumer or not self._triage.is_node or now < until:
+                return False
+            if now < self._declared_until.get(task_queue, 0.0):
+                return True
+            had_leader = self._declared_until.pop(task_queue, None) is not None
+            why = "it does not answer; delete it if this persists"
+            try:
+                self._declarer.declare_all([transit_queue(name, FRONT_S, task_queue)])
+                if not had_leader:
+                    self._declarer.flush_if_new([name])
+                if had_leader or self._declarer.has_leader(name, _LEADER_S):
+                    self._declared_until[task_queue] = now + _REDECLARE_S
+                    self._backoff.pop(task_queue, None)
+                    return True
+            except InternalServerError as exc:
+                # The error may recur on every attempt, and it closes the connection.
+                why, pause_s = str(exc), _BACKOFF_MAX_S
+            except STORE_ERRORS as exc:
+                if not self._push.connection.is_open:
+                    raise
+                why = str(exc)
+            self._backoff[task_queue] = (now + pause_s, min(2 * pause_s, _BACKOFF_MAX_S))
+        text = "interrupted tasks of queue %s go to the end of the queue for now, because front queue %s cannot be used: %s"
+        log.warning(text, task_queue, name, why, extra={"action": "amqp_no_front", "queue": task_queue})
+        return False
+
+    def poll_backlogs(self, queues: Sequence[str], interval_s: float) -> None:
+        """Find the queues with a backlog and fetch from their front queues, at most once per `interval_s`.
+
+        Raises StoreUnavailable.
+        """
+        table, push = self._table, self._push
+        if time.monotonic() < self._polled_at + interval_s:
+            return
+        feeds = [push.feeds[queue] for queue in queues if queue in push.feeds and queue not in push.paused]
+        # A consumer without deliveries implies an empty queue, so an idle node sends no requests.
+        feeds = [
+            feed for feed in feeds if (feed.out or feed.consumer is None) and feed.inbound and not feed.was_cancelled
+        ]
+        backlogs: list[QueueFeed] = []
+        try:
+            if feeds:
+                self._polled_at = time.monotonic()
+                backlogs = self._find_backlogs(feeds)
+        except ChannelRefused:
+            # One of the queues was deleted.
+            self._declared_until.clear()
+        finally:
+            table.backlogs = frozenset(feed.task_queue for feed in backlogs)
+
+    def _find_backlogs(self, feeds: Sequence[QueueFeed]) -> list[QueueFeed]:
+        depths = zip(feeds, self._depths([feed.task_queue for feed in feeds]), strict=True)
+        backlogs = [feed for feed, depth in depths if depth >= _BACKLOG_MIN and self.ready(feed)]
+        for feed, depth in zip(
+            backlogs, self._depths([front_queue_name(feed.task_queue) for feed in backlogs]), strict=True
+        ):
+            if depth:
+                self._fetch(feed, depth)
+        return backlogs
+
+    def _depths(self, names: Sequence[str]) -> list[int]:
+        with self._declaring:
+            return [found.messages for found in self._declarer.counts(names)]
+
+    def _fetch(self, task_feed: QueueFeed, count: int) -> None:
+        table, push = self._table, self._push
+        with table.lock:
+            push.process_incoming()
+            count = min(
+                count, _FETCHED_MAX - sum(held.is_fetched and not held.is_handed_out for held in table.held.values())
+            )
+        if count <= 0:
+            return
+        inbound = push.front_inbound = push.front_inbound or InboundChannel(push.connection)
+        feed = QueueFeed(task_feed.queue, task_feed.ready)
+        feed.task_queue, feed.source, feed.kind = task_feed.task_queue, front_queue_name(task_feed.task_queue), "quorum"
+        try:
+            answers = inbound.channel.calls(
+                [(methods.basic_get(inbound.channel.number, feed.source), replies.BASIC_GET_OK)] * count
+            )
+        except STORE_ERRORS:
+            push.connection.drop(inbound.channel)
+            with table.lock:
+                table.end(inbound)
+                push.front_inbound = None
+            raise
+        consumer = AmqpConsumer(feed, "", 0, time.monotonic())
+        with table.lock:
+            for answer in answers:
+                if isinstance(answer, GetOk) and not inbound.is_closed:
+                    self._triage.admit(inbound, consumer, answer, is_fetched=True)

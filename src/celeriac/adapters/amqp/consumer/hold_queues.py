@@ -1,0 +1,260 @@
+"""A node's hold queues: one for each task queue from which it has held a delivery for a long time.
+
+Hold queues are durable, so they survive a server restart. They have a short time to live, after which the server
+forwards their messages to the task queue, so a dead node's work is available again within that time. If the time is
+long enough, the last two seconds are spent in the front queue (`celeriac.adapters.amqp.consumer.front_queues`).
+"""
+
+from __future__ import annotations
+
+import itertools
+import logging
+import time
+from contextlib import suppress
+
+from celeriac.adapters.amqp.client.channel import ChannelEvent, MethodReply
+from celeriac.adapters.amqp.client.errors import ChannelRefused, InternalServerError, connection_error
+from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
+from celeriac.adapters.amqp.codec import methods, replies
+from celeriac.adapters.amqp.consumer.front_queues import FRONT_S, FrontQueues
+from celeriac.adapters.amqp.consumer.prefetch import WINDOW_MAX
+from celeriac.adapters.amqp.consumer.triage import DeliveryTriage, front_queue_name, hold_queue_name
+from celeriac.adapters.amqp.consumer.unacked import AmqpConsumer, InboundChannel, QueueFeed, UnackedDelivery
+from celeriac.adapters.amqp.declare import Declarer, transit_queue
+from celeriac.adapters.base.errors import STORE_ERRORS, StoreMisconfigured
+
+log = logging.getLogger("celeriac.amqp")
+
+_UNUSED_S = 30 * 60
+"""The server deletes a hold queue that has had no consumer for this long."""
+_FAILURES_MAX = 2
+"""After this many consecutive server errors, the task queue goes without a hold queue."""
+_LEADER_S = 1.0
+_LEADER_MAX_S = 16.0
+"""The initial and the maximum time that a new hold queue may take to accept a consumer."""
+_LEAVE_S = 1.5
+"""The timeout of each step of `leave`."""
+
+
+class HoldQueues:
+    """Declaration, consumption and cleanup of a node's hold queues. Not thread-safe."""
+
+    def __init__(
+        self, connection: SharedAmqpConnection, triage: DeliveryTriage, fronts: FrontQueues, ttl_s: float
+    ) -> None:
+        self.inbound: InboundChannel | None = None
+        """The channel on which all hold queues are consumed."""
+        self._connection = connection
+        self._table = triage.table
+        self._triage = triage
+        self._fronts = fronts
+        self.ttl_s = ttl_s
+        self._by_front: dict[str, bool] = {}
+        """Per task queue, whether its hold queue forwards to the front queue. Fixed, as queue arguments cannot change.
+        """
+        self._declarer = Declarer(connection)
+        self._feeds: dict[str, QueueFeed] = {}
+        self._stored: set[str] = set()
+        """Names of the hold queues for which the server has confirmed a message."""
+        self._doubtful: set[str] = set()
+        """Names of the hold queues that may be unusable."""
+        self._leaderless: list[str] = []
+        """Names of the hold queues that were abandoned while empty."""
+        self._failed: dict[str, int] = {}
+        self._refused: set[str] = set()
+        """Task queues for which no hold queue can be created."""
+        self._numbers = itertools.count(1)
+        self._leader_s = _LEADER_S
+
+    def name(self, task_queue: str) -> str:
+        """Return the name of the hold queue for a task queue."""
+        return self._feeds[task_queue].source
+
+    def note_stored(self, names: set[str]) -> None:
+        """Record that the server confirmed messages for these hold queues."""
+        self._stored |= names
+
+    def mark_unconfirmed(self, names: set[str]) -> None:
+        """Record that messages for these hold queues were not confirmed, so that they are checked before reuse."""
+        self._doubtful |= names
+
+    def ensure_queue(self, held: UnackedDelivery) -> bool:
+        """Return whether a hold queue is available for the delivery, creating it if necessary. Raises StoreUnavailable."""
+        task_feed = held.consumer.feed
+        task_queue = task_feed.task_queue
+        if self._by_front.get(task_queue, self.ttl_s >= 2 * FRONT_S):
+            # Checked every time, which recreates a deleted front queue.
+            has_front = self._fronts.ready(task_feed)
+            self._by_front.setdefault(task_queue, has_front)
+        inbound = self._open_channel()
+        feed = self._feeds.get(task_queue)
+        if feed is not None and feed.source not in self._doubtful and _is_consumed(feed, inbound):
+            return True
+        if task_queue in self._refused and feed is None:
+            return False
+        if feed is None:
+            feed = QueueFeed(task_feed.queue, task_feed.ready)
+            feed.task_queue, feed.kind, feed.is_hold = task_queue, task_feed.kind, True
+            feed.source = hold_queue_name(self._triage.instance, task_queue)
+        try:
+            self._make(feed)
+        except (ChannelRefused, StoreMisconfigured) as exc:
+            # A user without permission for a hold queue works without one.
+            self._refuse(task_queue, exc)
+            return False
+        except InternalServerError as exc:
+            # The error may recur on every such declaration, and it closes the connection.
+            self._failed[task_queue] = failed = self._failed.get(task_queue, 0) + 1
+            if failed >= _FAILURES_MAX:
+                self._refuse(task_queue, exc)
+            raise
+        self._failed.pop(task_queue, None)
+        self._feeds[task_queue] = feed
+        self._consume(feed, inbound)
+        return True
+
+    def _refuse(self, task_queue: str, exc: Exception) -> None:
+        self._refused.add(task_queue)
+        log.warning(
+            "there is no hold queue for %s: its long-running tasks may also be delivered to other workers, and crashes "
+            "of this node are not counted: %s",
+            task_queue,
+            exc,
+            extra={"action": "amqp_no_hold", "queue": task_queue},
+        )
+
+    def _open_channel(self) -> InboundChannel:
+        with self._table.lock:
+            # Process an unnoticed channel closure first, which drops that channel's deliveries.
+            self.process_incoming()
+        inbound = self.inbound
+        if inbound is None or inbound.is_closed or not inbound.channel.is_open:
+            inbound = self.inbound = InboundChannel(self._connection)
+        return inbound
+
+    def _make(self, feed: QueueFeed) -> None:
+        """Make sure that the hold queue exists and accepts messages. Raises StoreFault.
+
+        A server that dies while creating a quorum queue can leave it without a leader. The queue then exists, but
+        consuming from it or publishing to it blocks forever. Since it is empty, it is replaced under a new name.
+        """
+        self._declare(feed.source, feed.task_queue)
+        if self._has_leader(feed.source):
+            return
+        if feed.source not in self._stored:
+            self._leaderless.append(feed.source)
+        log.warning(
+            "hold queue %s does not answer; replacing it with a new one",
+            feed.source,
+            extra={"action": "amqp_hold_dead", "queue": feed.source},
+        )
+        feed.source, feed.consumer = hold_queue_name(self._triage.rename(), feed.task_queue), None
+        self._declare(feed.source, feed.task_queue)
+        if not self._has_leader(feed.source):
+            raise connection_error(
+                f"{self._connection.peer} did not create a hold queue for {feed.task_queue} in time", maybe_done=True
+            )
+
+    def _declare(self, name: str, task_queue: str) -> None:
+        ttl_s, onward = (
+            (self.ttl_s - FRONT_S, front_queue_name(task_queue))
+            if self._by_front.get(task_queue)
+            else (self.ttl_s, task_queue)
+        )
+        self._declarer.declare_all([transit_queue(name, ttl_s, onward, _UNUSED_S)])
+        if name not in self._stored:
+            self._declarer.flush()
+
+    def _has_leader(self, name: str) -> bool:
+        """Return whether the queue accepts a consumer. Raises StoreFault."""
+        if name in self._stored and name not in self._doubtful:
+            return True
+        if not self._declarer.has_leader(name, self._leader_s):
+            # The queue may only be slow, so allow more time on the next attempt.
+            self._leader_s = min(2 * self._leader_s, _LEADER_MAX_S)
+            return False
+        self._leader_s = _LEADER_S
+        self._doubtful.discard(name)
+        return True
+
+    def _consume(self, feed: QueueFeed, inbound: InboundChannel) -> None:
+        if _is_consumed(feed, inbound):
+            return
+        number = inbound.channel.number
+        consumer = AmqpConsumer(feed, f"h{next(self._numbers)}", 0, time.monotonic())
+        with self._table.lock:
+            inbound.consumers[consumer.tag] = consumer
+            feed.consumer = consumer
+            feed.epoch = inbound.channel.epoch
+        # A quorum queue treats an unlimited prefetch as 2,000, and messages beyond that would expire in the queue.
+        inbound.channel.send(
+            methods.basic_qos(number, WINDOW_MAX)
+            + methods.basic_consume(number, feed.source, consumer.tag, nowait=True)
+        )
+
+    def resume(self) -> None:
+        """Consume the hold queues again after a connection loss, to recover their messages. Raises StoreFault."""
+        if not self._feeds:
+            return
+        inbound = self._open_channel()
+        # Queues that may need a wait for a leader come last.
+        for feed in sorted(self._feeds.values(), key=lambda feed: feed.source not in self._stored):
+            if not _is_consumed(feed, inbound):
+                self._make(feed)
+                self._consume(feed, inbound)
+
+    def process_incoming(self) -> None:
+        """Process received events. The caller holds the table's lock."""
+        inbound = self.inbound
+        if inbound is not None and inbound.incoming:
+            self._triage.process_incoming(inbound)
+            if inbound.is_closed:
+                self.inbound = None
+
+    def leave(self) -> None:
+        """Delete the empty hold queues at shutdown, when nothing is held. The others expire later. Raises StoreFault."""
+        feeds, self._feeds = self._feeds, {}
+        self._delete_leaderless()
+        # If a queue briefly had no consumer, messages may be leaving it by dead-lettering, which no count shows.
+        had_gaps = next(self._numbers) > len(feeds) + 1
+        inbound = self.inbound
+        if inbound is None or not feeds or had_gaps:
+            return
+        channel, number = inbound.channel, inbound.channel.number
+        consumers = [feed.consumer for feed in feeds.values() if feed.consumer is not None]
+        channel.calls(
+            [(methods.basic_cancel(number, consumer.tag), replies.BASIC_CANCEL_OK) for consumer in consumers], _LEAVE_S
+        )
+        with self._table.lock:
+            # Deliveries that arrived before the reply are in no server count and would be deleted with their queue.
+            self.process_incoming()
+        names = [consumer.feed.source for consumer in consumers if not consumer.feed.out]
+        # A separate write, because replies from the channel and from the queues are not ordered with each other.
+        inspections = [(methods.queue_inspect(number, name), replies.QUEUE_DECLARE_OK) for name in names]
+        found = zip(names, channel.calls(inspections, _LEAVE_S), strict=True)
+        # The server refuses a conditional delete of a quorum queue, and closes the connection.
+        gone = [methods.queue_delete(number, name) for name, answer in found if _is_unused(answer)]
+        channel.calls([(frames, replies.QUEUE_DELETE_OK) for frames in gone], _LEAVE_S)
+
+    def _delete_leaderless(self) -> None:
+        """Delete leaderless hold queues, which never expire. Does not wait, because the server takes seconds for it."""
+        dead, self._leaderless = self._leaderless, []
+        if dead:
+            with suppress(*STORE_ERRORS):
+                channel = self._connection.open_channel(_ignore, _LEAVE_S)
+                channel.send(b"".join(methods.queue_delete(channel.number, name, nowait=True) for name in dead))
+
+
+def _is_consumed(feed: QueueFeed, inbound: InboundChannel) -> bool:
+    """Return whether the feed has a consumer on this channel."""
+    return feed.consumer is not None and feed.epoch == inbound.channel.epoch
+
+
+def _is_unused(answer: MethodReply) -> bool:
+    """Return whether a declare-ok reply shows neither messages nor consumers."""
+    found = replies.read_method(answer)  # type: ignore[arg-type]  # the reply is a method
+    return isinstance(found, replies.DeclareOk) and not found.messages and not found.consumers
+
+
+def _ignore(event: ChannelEvent) -> None:
+    """Ignore events on a channel that consumes nothing."""

@@ -1,0 +1,417 @@
+"""The worker node's side of the broker: listening, taking, marking running tasks, and periodic maintenance.
+
+A worker node's maintenance thread, for heartbeats, requeueing, relays and reconnecting.
+
+This thread blocks on the server so that the node's thread does not have to. They share only the table's lock, which
+neither holds while waiting. The node leaves work for it (`DeliveryTriage.pending_work`, surplus deliveries) and wakes
+it.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+
+from celeriac.adapters.amqp.client.errors import copy_error
+from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
+from celeriac.adapters.amqp.consumer.front_queues import FRONT_POLL_S, FrontQueues
+from celeriac.adapters.amqp.consumer.push import PushConsumer
+from celeriac.adapters.amqp.consumer.relay import HoldRelay
+from celeriac.adapters.amqp.consumer.settle import AmqpSettler
+from celeriac.adapters.amqp.consumer.triage import DeliveryTriage
+from celeriac.adapters.amqp.consumer.unacked import UnackedDelivery
+from celeriac.adapters.base.errors import STORE_ERRORS
+from celeriac.adapters.base.state import AmqpState
+from celeriac.model.errors import BrokerUnavailable, ImproperlyConfigured, OperationalError
+
+log = logging.getLogger("celeriac.amqp")
+
+_INTERVAL_S = 1.0
+_GATHER_S = 0.0005
+_BACKOFF_FIRST_S = 0.25
+"""The pause after the first failed round. It doubles up to one second."""
+
+
+class MaintenanceThread(threading.Thread):
+    """A thread that runs maintenance rounds until it is stopped.
+
+    Args:
+        run_round: Does the due work and returns the maximum number of seconds until its next call.
+        name: The thread's name.
+    """
+
+    def __init__(self, run_round: Callable[[], float], name: str = "amqp-minder") -> None:
+        super().__init__(name=name, daemon=True)
+        self._run_round = run_round
+        self._called = threading.Event()
+        self._stopping = False
+        self._last_error = ""
+
+    def call(self) -> None:
+        """Request a round now. Thread-safe."""
+        if not self._called.is_set():
+            self._called.set()
+
+    def stop(self) -> None:
+        """Stop the thread and wait up to five seconds for it."""
+        self._stopping = True
+        self._called.set()
+        if threading.current_thread() is not self:
+            self.join(5.0)
+
+    def run(self) -> None:
+        """Run rounds until stopped, backing off after errors."""
+        backoff_s = _BACKOFF_FIRST_S
+        while not self._stopping:
+            self._called.clear()
+            try:
+                pause_s = self._run_round()
+            except STORE_ERRORS as exc:
+                self._log_error(exc)
+                pause_s = backoff_s
+                backoff_s = min(2 * backoff_s, _INTERVAL_S)
+            except Exception as exc:  # noqa: BLE001 - without this thread the node would hold its work forever
+                self._log_error(exc, exc_info=True)
+                pause_s = _INTERVAL_S
+            else:
+                backoff_s = _BACKOFF_FIRST_S
+                self._last_error = ""
+            began = time.monotonic()
+            self._called.wait(pause_s)
+            if time.monotonic() - began < _GATHER_S:
+                # Pause briefly so that a burst of wakeups is handled in one round.
+                time.sleep(_GATHER_S)
+
+    def _log_error(self, exc: Exception, exc_info: bool = False) -> None:
+        text = str(exc)
+        if text != self._last_error:
+            self._last_error = text
+            log.warning(
+                "RabbitMQ maintenance failed in this worker, trying again: %s",
+                text,
+                exc_info=exc_info,
+                extra={"action": "amqp_trouble"},
+            )
+
+
+_UNWANTED_S = 0.08
+"""How long an untaken delivery is kept, since a short task may free a slot meanwhile."""
+_BUSY_S = 0.25
+"""How often to check whether settlements have opened a window for unwanted deliveries."""
+
+_OWNER_CHECK_S = 0.25
+"""How often to check whether a missing previous owner has reconnected."""
+_WAIT_STEP_S = 1.0
+_UNSECURED_S = 5.0
+"""How long suspects run unsecured after a copy failed. Each attempt may stall the node for seconds."""
+
+
+class NodeConsumer:
+    """The consuming state of a listening worker node.
+
+    `listen`, `heard`, `take` and `secure` run on the node's thread. The other methods may run on any thread.
+    """
+
+    def __init__(
+        self,
+        send: SharedAmqpConnection,
+        triage: DeliveryTriage,
+        push: PushConsumer,
+        fronts: FrontQueues,
+        relay: HoldRelay,
+        settler: AmqpSettler,
+        state: AmqpState,
+    ) -> None:
+        self._work = push.connection
+        self._send = send
+        self._table = triage.table
+        self._triage = triage
+        self._push = push
+        self._fronts = fronts
+        self._relay = relay
+        self._settler = settler
+        self._state = state
+        self.relay_s = 20.0
+        self.running_s = 5.0
+        self.queues: tuple[str, ...] = ()
+        """The queues that the node listens to, or last listened to."""
+        self.is_listening = False
+        self._idle_at = 0.0
+        """The monotonic time since which the node has neither listened nor taken."""
+        self._running: frozenset[int] = frozenset()
+        self._pauses_at = self._secures_at = 0.0
+        self._maintenance: MaintenanceThread | None = None
+
+    # ---------------------------------------------------------------- the node's thread
+
+    def listen(self, queues: Sequence[str]) -> int | None:
+        """Start push delivery and return the descriptor to wait on. An empty `queues` suspends listening."""
+        if not queues:
+            self.is_listening = self._work.has_reader = False
+            self._idle_at = time.monotonic()
+            self.wake_maintenance()
+            return None
+        self._triage.is_node = True
+        self._work.timeouts.grows = self._send.timeouts.grows = True
+        if self.queues != tuple(queues):
+            gone = [queue for queue in self.queues if queue not in queues]
+            self.queues = tuple(queues)
+            if gone:
+                self._settler.release_unwanted(self._push.take_surplus(gone))
+        if self._maintenance is None:
+            self._maintenance = MaintenanceThread(self._run_round)
+            self._maintenance.start()
+        self.is_listening = self._work.has_reader = True
+        # An error here is raised by the next take().
+        with suppress(*STORE_ERRORS):
+            if self._has_no_consumer():
+                self._push.take(self.queues, 0, 1)
+        return self._work.fileno()
+
+    def _has_no_consumer(self) -> bool:
+        feeds = self._push.feeds
+        return not any(queue in feeds and feeds[queue].consumer is not None for queue in self.queues)
+
+    def heard(self) -> bool:
+        """Read pending input and return whether `take` should be called."""
+        with suppress(*STORE_ERRORS):
+            self._work.poll_events(0.0, is_reader=True)
+        self._process_hold_queues()
+        return self._push.is_waiting or not self._work.is_open
+
+    def _process_hold_queues(self) -> None:
+        """Process copies that arrived on the hold queues, so that their originals can be acknowledged."""
+        holds = self._relay.holds
+        if holds.inbound is not None and holds.inbound.incoming:
+            with self._table.lock:
+                holds.process_incoming()
+            with suppress(*STORE_ERRORS):
+                self._push.flush_acks()
+        if self._triage.pending_work or self._triage.exposed:
+            self.wake_maintenance()
+
+    def take(
+        self, queues: Sequence[str], limit: int, deadline: float, is_closed: Callable[[], bool]
+    ) -> list[UnackedDelivery]:
+        """Return up to `limit` deliveries, waiting until the monotonic `deadline`. Raises StoreFault."""
+        if not self._work.is_open:
+            # The maintenance thread reconnects, so that the node does not block on it.
+            self.wake_maintenance()
+            error = self._triage.error
+            raise BrokerUnavailable("the connection to RabbitMQ is lost") if error is None else copy_error(error)
+        if not self._push.is_waiting:
+            self._work.poll_events(0.0)
+        self._idle_at = 0.0
+        try:
+            while True:
+                held = self._push.take(queues, limit)
+                self._process_hold_queues()
+                left_s = deadline - time.monotonic()
+                if held or left_s <= 0 or is_closed():
+                    return held
+                due_at = self._triage.next_due_at
+                step_s = _WAIT_STEP_S if due_at is None else max(0.001, due_at - time.time())
+                has_reader, self._work.has_reader = self._work.has_reader, False
+                try:
+                    self._work.poll_events(min(left_s, step_s))
+                finally:
+                    self._work.has_reader = has_reader
+        finally:
+            if not self.is_listening:
+                self._idle_at = time.monotonic()
+
+    def secure(self, suspects: Sequence[UnackedDelivery]) -> None:
+        """Mark suspects as running on the server.
+
+        If the server accepts no copies they run unsecured, because draining the queues is what ends a resource alarm.
+        """
+        if self._send.is_blocked or time.monotonic() < self._secures_at:
+            return
+        has_reader, self._work.has_reader = self._work.has_reader, False
+        try:
+            self._relay.secure(suspects)
+            self._push.flush_acks()
+        except (OperationalError, ImproperlyConfigured) as exc:
+            if self._work.is_open:
+                self._secures_at = time.monotonic() + _UNSECURED_S
+                text = "redelivered tasks cannot be marked as running; they run anyway, but a crash of this node is not counted: %s"
+                log.warning(text, exc, extra={"action": "amqp_not_secured"})
+        finally:
+            self._work.has_reader = has_reader
+        if self._push.is_waiting:
+            self._work.notify()
+
+    # ---------------------------------------------------------------- the lease renewer's thread
+
+    def note_running(self, keys: Sequence[int]) -> None:
+        """Record that exactly these deliveries are running. Raises StoreFault.
+
+        Those in a hold queue or older than `running_s` are marked as running on the server, and stopped ones are
+        unmarked.
+        """
+        self._running = running = frozenset(keys)
+        with self._table.lock:
+            over = [
+                held
+                for held in self._table.held.values()
+                if held.is_running and not held.is_secured and held.is_handed_out and held.key not in running
+            ]
+        late = self._unmarked()
+        for moved, is_running in ((over, False), (late, True)):
+            if moved:
+                self._relay.move(moved, is_running=is_running)
+        if late or over:
+            self._relay.await_copies([*late, *over])
+            self._push.flush_acks()
+
+    def _unmarked(self) -> list[UnackedDelivery]:
+        """Return the running deliveries that should be marked as running but are not yet."""
+        before = time.monotonic() - self.running_s
+        with self._table.lock:
+            found = [self._table.held.get(key) for key in self._running]
+        return [
+            held
+            for held in found
+            if held is not None
+            and not held.is_running
+            and not held.copy
+            and not held.is_stuck
+            and (held.consumer.feed.is_hold or held.received_at <= before)
+        ]
+
+    # ---------------------------------------------------------------- the maintenance thread
+
+    def wake_maintenance(self) -> None:
+        """Request a maintenance round now."""
+        if self._maintenance is not None:
+            self._maintenance.call()
+
+    @property
+    def has_maintenance_thread(self) -> bool:
+        """Whether a maintenance thread runs the pending server operations."""
+        return self._maintenance is not None
+
+    def stop(self) -> None:
+        """Stop the maintenance thread and stop listening. Idempotent."""
+        maintenance, self._maintenance = self._maintenance, None
+        if maintenance is not None:
+            maintenance.stop()
+        self._work.has_reader = False
+        self.is_listening = False
+        self.queues = ()
+
+    def _run_round(self) -> float:
+        """Run one maintenance round and return the seconds until the next.
+
+        If steps fail, the rest still run while the connection is open, and the first error is raised.
+        """
+        self._send.beat()
+        self._work.beat()
+        error: BaseException | None = None
+        pause_s = _INTERVAL_S
+        steps: tuple[Callable[[], float | None], ...] = (
+            self._reconnect,
+            self._process_received,
+            self._poll_front_queues,
+            self._process_pending,
+            self._relay_old,
+            self._apply_pauses,
+            self._push.flush_acks,
+            self._release_surplus,
+        )
+        for step in steps:
+            try:
+                pause_s = step() or pause_s
+            except Exception as exc:  # noqa: BLE001 - one bad message or queue must not stop the other steps
+                error = error or exc
+                if not self._work.is_open:
+                    break
+        if error is not None:
+            raise error
+        if self._relay.missing:
+            return min(pause_s, _OWNER_CHECK_S)
+        return min(pause_s, FRONT_POLL_S) if self._table.held else pause_s
+
+    def _poll_front_queues(self) -> None:
+        # Surplus is kept only while the backlog lasts, so check more often then.
+        is_keeping = 0 < self._idle_at < time.monotonic() - _UNWANTED_S and any(self._table.ready.values())
+        self._fronts.poll_backlogs(self.queues, _UNWANTED_S if is_keeping else FRONT_POLL_S)
+
+    def _process_pending(self) -> None:
+        self._relay.recheck_owners()
+        self._relay.work()
+        self._relay.relay_exposed()
+
+    def _reconnect(self) -> None:
+        """Reconnect if necessary, and restore the consumers of the task queues and hold queues."""
+        was_open = self._work.is_open
+        if not was_open:
+            self._work.open()
+        self._relay.resume()
+        if self.is_listening and self._has_no_consumer():
+            self._push.take(self.queues, 0, 1)
+        if not was_open:
+            self._work.notify()
+
+    def _process_received(self) -> None:
+        with self._table.lock:
+            self._push.process_incoming()
+            self._relay.holds.process_incoming()
+            self._triage.release_next_isolated()
+        self._push.flush_acks()
+        for inbound in (*self._push.inbound_channels, self._relay.holds.inbound):
+            if inbound is not None:
+                inbound.flush()
+
+    def _relay_old(self) -> None:
+        late = self._unmarked()
+        if late:
+            self._relay.move(late, is_running=True)
+        old = self._relay.old(time.monotonic() - self.relay_s)
+        running = [held for held in old if held.is_running or held.key in self._running]
+        waiting = [held for held in old if not (held.is_running or held.key in self._running)]
+        if running:
+            self._relay.move(running, is_running=True)
+        if waiting:
+            self._relay.move(waiting, is_running=False)
+
+    def _apply_pauses(self) -> None:
+        """Cancel the consumers of paused queues and release their deliveries; restart those of resumed queues."""
+        if not self._state.has_store or time.monotonic() < self._pauses_at:
+            return
+        self._pauses_at = time.monotonic() + _INTERVAL_S
+        before, self._push.paused = self._push.paused, self._state.paused(self.queues)
+        if self._push.paused:
+            self._settler.release_unwanted(self._push.take_surplus(sorted(self._push.paused)))
+        if before - self._push.paused:
+            if self.is_listening:
+                self._push.take(self.queues, 0, 1)
+            self._work.notify()
+
+    def _release_surplus(self) -> float:
+        """Release untaken deliveries for other nodes and stop receiving more. Return the seconds until the next check."""
+        push = self._push
+        strays = [
+            queue
+            for queue, feed in list(push.feeds.items())
+            if (feed.ready or feed.consumer) and queue not in self.queues
+        ]
+        if strays:
+            # These were in flight when the node stopped listening to their queue.
+            self._settler.release_unwanted(push.take_surplus(strays))
+        idle_at = self._idle_at
+        if not idle_at or self.is_listening:
+            if self.is_listening and push.is_waiting:
+                self._work.notify()
+            return _INTERVAL_S
+        left_s = idle_at + _UNWANTED_S - time.monotonic()
+        if left_s > 0:
+            return left_s
+        if not push.has_surplus:
+            return _BUSY_S
+        self._settler.release_unwanted(push.take_surplus(keep_recent=True))
+        # Deliveries in flight still arrive, so check again soon.
+        return _UNWANTED_S

@@ -1,0 +1,358 @@
+"""Relaying of long-held deliveries, and those whose crashes must be counted, to the node's hold queues.
+
+RabbitMQ closes the channel of a consumer that holds a delivery for too long, and it does not count how often a consumer
+died with one. A relay solves both: a copy goes to a durable queue that only this node consumes, and the original is
+acknowledged once the copy arrives. The hold queue has a short time to live and forwards expired messages to the task
+queue. A dead node's work is therefore available again within that time, and each copy's marks records whether it was
+running.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+
+from celeriac.adapters.amqp.client.channel import AmqpChannel, ChannelEvent
+from celeriac.adapters.amqp.client.errors import ChannelRefused, connection_error
+from celeriac.adapters.amqp.client.publisher import Unroutable
+from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
+from celeriac.adapters.amqp.codec import methods, replies
+from celeriac.adapters.amqp.consumer.hold_queues import HoldQueues
+from celeriac.adapters.amqp.consumer.republish import CopyRequest, Republisher
+from celeriac.adapters.amqp.consumer.settle import AmqpSettler
+from celeriac.adapters.amqp.consumer.triage import DeliveryTriage, Disposition, hold_queue_name
+from celeriac.adapters.amqp.consumer.unacked import UnackedDelivery, UnackedTable
+from celeriac.adapters.amqp.dedupe import Deduplicator
+from celeriac.adapters.base.errors import STORE_ERRORS, StoreUnavailable
+from celeriac.model.errors import BrokerRejected, BrokerUnavailable, DecodeError, EncodeError
+
+log = logging.getLogger("celeriac.amqp")
+
+_BATCH = 200
+_STUCK = {"action": "amqp_not_copied"}
+_DISCARDED = "A duplicate message of task %.255r with id %.255r is discarded"
+_COPY_S = 2.0
+_LOCK_TIMEOUT_S = 5.0
+"""How long the node's thread waits for another thread that is relaying."""
+_DEAD_S = 1.5
+"""An owner counts as dead if it is not consuming its hold queue this long after its message arrived here."""
+_COPY_POLL_S = 0.05
+"""A short poll interval, because another thread may process the awaited copy."""
+
+
+class HoldRelay:
+    """The mover of deliveries to hold queues, which also runs triage's pending server operations. One thread at a time."""
+
+    def __init__(
+        self,
+        connection: SharedAmqpConnection,
+        table: UnackedTable,
+        triage: DeliveryTriage,
+        copies: Republisher,
+        settler: AmqpSettler,
+        deduplicator: Deduplicator,
+        holds: HoldQueues,
+    ) -> None:
+        self.holds = holds
+        self._connection = connection
+        self._table = table
+        self._triage = triage
+        self._copies = copies
+        self._settler = settler
+        self._deduplicator = deduplicator
+        self._working = threading.RLock()
+        self._batch = _BATCH
+        self._inspect_channel: AmqpChannel | None = None
+        self.missing: list[UnackedDelivery] = []
+        """Deliveries whose previous owners are not consuming their hold queues at present."""
+
+    # ---------------------------------------------------------------- pending server operations
+
+    def work(self) -> None:
+        """Run the pending operations: delay early messages, claim possible duplicates and check previous owners.
+
+        After a failure, items are retried singly to isolate the one that fails the batch. Raises StoreFault; unfinished
+        items stay pending.
+        """
+        pending_work = self._triage.pending_work
+        while pending_work:
+            with self._working, self._table.lock:
+                batch = [pending_work.popleft() for _ in range(min(len(pending_work), self._batch))]
+                batch = [(disposition, held) for disposition, held in batch if self._table.held.get(held.key) is held]
+            try:
+                self._work(batch)
+            except BaseException as exc:
+                is_refused = isinstance(exc, Exception) and not isinstance(exc, BrokerUnavailable)
+                if len(batch) == 1 and isinstance(exc, Exception) and self._settler.keep_locally(*batch[0], exc):
+                    continue
+                self._put_back(batch)
+                self._batch = 1
+                if not is_refused or len(batch) <= 1:
+                    raise
+        self._batch = _BATCH
+
+    def _put_back(self, batch: Sequence[tuple[Disposition, UnackedDelivery]]) -> None:
+        """Return a failed batch to the front of the pending work, or a single failed item to the end."""
+        pending_work = self._triage.pending_work
+        with self._table.lock:
+            left = [
+                (disposition, held)
+                for disposition, held in batch
+                if not held.is_handed_out and held not in held.consumer.feed.ready
+            ]
+            if len(batch) == 1:
+                pending_work.extend(left)
+            else:
+                pending_work.extendleft(reversed(left))
+
+    def _work(self, batch: list[tuple[Disposition, UnackedDelivery]]) -> None:
+        """What is done is taken out of the batch."""
+        needs_claim = [(disposition, held) for disposition, held in batch if held.needs_claim]
+        if needs_claim:
+            answers = self._deduplicator.claim([held.identity for _, held in needs_claim])
+            with self._table.lock:
+                for (disposition, held), yes in zip(needs_claim, answers, strict=True):
+                    self._triage.resolve_claim(disposition, held, yes)
+            for (_, held), yes in zip(needs_claim, answers, strict=True):
+                if not yes:
+                    log.info(_DISCARDED, held.message.task, held.message.id, extra={"action": "amqp_duplicate"})
+            batch[:] = [item for item in batch if item not in needs_claim]
+        for item in [
+            (disposition, held) for disposition, held in batch if held.owner and disposition is not Disposition.DELAY
+        ]:
+            self._check_owner(item[1])
+            batch.remove(item)
+        early = [held for disposition, held in batch if disposition is Disposition.DELAY]
+        if early:
+            self._settler.delay(early)
+            batch[:] = [item for item in batch if item[0] is not Disposition.DELAY]
+
+    def _check_owner(self, held: UnackedDelivery) -> None:
+        """Check whether the previous owner is dead. A live one consumes its hold queue again soon after a connection
+        loss.
+        """
+        lives = self._is_consumed(hold_queue_name(held.owner, held.consumer.feed.task_queue))
+        if not lives and time.monotonic() - held.received_at < _DEAD_S:
+            self.missing.append(held)
+            return
+        with self._table.lock:
+            self._triage.resolve_owner(held, not lives)
+
+    def _is_consumed(self, queue: str) -> bool:
+        channel = self._inspect_channel
+        if channel is None or not channel.is_open:
+            channel = self._inspect_channel = self._connection.open_channel(_ignore)
+        try:
+            reply = channel.call(methods.queue_inspect(channel.number, queue), replies.QUEUE_DECLARE_OK)
+        except ChannelRefused:
+            return False
+        declared = replies.read_method(reply)  # type: ignore[arg-type]
+        return isinstance(declared, replies.DeclareOk) and declared.consumers > 0
+
+    def recheck_owners(self) -> bool:
+        """Queue another check of the owners that are still missing, and return whether there are any."""
+        missing, self.missing = self.missing, []
+        if missing:
+            with self._table.lock:
+                self._triage.pending_work.extend((Disposition.ISOLATE, held) for held in missing)
+        return bool(missing)
+
+    # ---------------------------------------------------------------- relays
+
+    def secure(self, suspects: Sequence[UnackedDelivery]) -> None:
+        """Copy suspects to the hold queue, marked as running, and wait for the copies where possible. Raises
+        StoreFault.
+
+        A suspect is dropped if another process has claimed a different copy of it meanwhile.
+        """
+        for one in suspects:
+            one.is_secured = True
+        if not self._working.acquire(timeout=_LOCK_TIMEOUT_S):
+            raise connection_error(
+                f"{self._connection.peer} is still busy with other copies to the hold queues", maybe_done=False
+            )
+        try:
+            # A crash between copy and acknowledgement leaves a duplicate, so clear the server's backlog of
+            # acknowledgements first.
+            for inbound in {one.inbound for one in suspects}:
+                inbound.sync()
+            # A copy that is not marked as running may already be in flight.
+            self.await_copies(suspects)
+            self.move([one for one in suspects if not one.is_running], is_running=True)
+            self.await_copies([*suspects, *self.relay_exposed()])
+        finally:
+            self._working.release()
+        left = [one for one in suspects if not one.is_running and not one.copy and one.key in self._table.held]
+        answers = self._deduplicator.claim([one.identity for one in left]) if left else []
+        with self._table.lock:
+            for one, is_ours in zip(left, answers, strict=True):
+                if not is_ours and one.key in self._table.held:
+                    self._triage.drop(one)
+
+    def relay_exposed(self) -> list[UnackedDelivery]:
+        """Relay and return the deliveries in `DeliveryTriage.exposed`. After a StoreFault they are relayed when old."""
+        triage = self._triage
+        with self._working:
+            with self._table.lock:
+                exposed = [
+                    (held, inbound)
+                    for held, inbound in triage.exposed
+                    if held.inbound is inbound and held.key in self._table.held
+                ]
+                triage.exposed = [(held, inbound) for held, inbound in exposed if held.needs_claim]
+                sure = [held for held, _ in exposed if not held.needs_claim]
+            self.move(sure, is_running=False)
+        return sure
+
+    def move(self, held: Sequence[UnackedDelivery], is_running: bool) -> None:
+        """Send copies to the hold queue. The originals stay held until their copies arrive.
+
+        Raises StoreFault. A delivery whose copy is refused on its own is marked as stuck and stays in place.
+        """
+        with self._working:
+            try:
+                self._move(held, is_running)
+            except (BrokerRejected, EncodeError, DecodeError) as exc:
+                if isinstance(exc, Unroutable):
+                    raise
+                if len(held) > 1:
+                    for one in held:
+                        self.move([one], is_running)
+                elif held:
+                    held[0].is_stuck = True
+                    log.warning(
+                        "message %s cannot be copied to a hold queue: %s", held[0].message.id, exc, extra=_STUCK
+                    )
+
+    def _move(self, wanted: Sequence[UnackedDelivery], is_running: bool) -> None:
+        table = self._table
+        held = [one for one in wanted if not one.copy and not one.is_stuck and self.holds.ensure_queue(one)]
+        moves = [
+            CopyRequest(
+                one,
+                _proven_crashes(one),
+                is_running or one.is_secured,
+                to=self.holds.name(one.consumer.feed.task_queue),
+            )
+            for one in held
+        ]
+        if not moves:
+            return
+        names = self._copies.names(moves)
+        with table.lock:
+            for at, one in enumerate(held):
+                name = names[at]
+                if name is None or table.held.get(one.key) is not one:
+                    names[at] = None
+                    continue
+                one.copy = name
+                table.copies[name] = one.key
+                table.unconfirmed[name] = None
+        sent = [name for name in names if name is not None]
+        try:
+            self._copies.send(moves, names)
+        except BaseException as exc:
+            self.holds.mark_unconfirmed({move.to for move in moves})
+            with table.lock:
+                self._give_up(held, sent, isinstance(exc, StoreUnavailable) and exc.maybe_done)
+            raise
+        if sent:
+            self.holds.note_stored({move.to for move, name in zip(moves, names, strict=True) if name is not None})
+        self._stored(sent)
+
+    def _stored(self, sent: Sequence[str]) -> None:
+        """Handle the server's confirms for these copy ids."""
+        table = self._table
+        with table.lock:
+            formers = [former for name in sent if (former := table.unconfirmed.pop(name, None)) is not None]
+        # Acknowledge the original before the copy may run, so that a later connection loss leaves no duplicate.
+        for inbound, tag in formers:
+            with suppress(*STORE_ERRORS):
+                inbound.acknowledge([tag])
+
+    def await_copies(self, held: Sequence[UnackedDelivery], wait_s: float = _COPY_S) -> None:
+        """Wait up to `wait_s` for the in-flight copies of `held`. Late copies still count. Raises StoreUnavailable."""
+        deadline = time.monotonic() + wait_s
+        while True:
+            with self._table.lock:
+                self.holds.process_incoming()
+                if not any(one.copy in self._table.copies for one in held):
+                    return
+            left_s = deadline - time.monotonic()
+            if left_s <= 0:
+                return
+            self._connection.poll_events(min(left_s, _COPY_POLL_S))
+
+    def await_moved(self, wait_s: float) -> None:
+        """Wait for all copies in flight to hold queues, because closing earlier would leave both copy and original.
+
+        If a confirmed copy does not arrive in time, its original is acknowledged. Raises StoreUnavailable.
+        """
+        table = self._table
+        with table.lock:
+            moving = [held for held in table.held.values() if held.copy]
+        if not moving:
+            return
+        self.await_copies(moving, wait_s)
+        with table.lock:
+            for held in moving:
+                if held.copy in table.copies and held.copy not in table.unconfirmed:
+                    del table.copies[held.copy]
+                    held.copy = ""
+                    self._triage.drop(held)
+
+    def unwanted(self) -> list[UnackedDelivery]:
+        """Return the untaken deliveries from hold queues. If left there, they would look as if their node had died."""
+        with self._table.lock:
+            self.holds.process_incoming()
+            return [held for held in self._table.held.values() if held.consumer.feed.is_hold and not held.is_handed_out]
+
+    def _give_up(self, held: Sequence[UnackedDelivery], sent: Sequence[str], is_maybe_there: bool) -> None:
+        """Undo unconfirmed copies: the originals stay valid, and a copy that arrives later is dropped."""
+        table = self._table
+        for name in sent:
+            former = table.unconfirmed.pop(name, None)
+            if former is not None:
+                self._triage.done.append(former)
+            elif name in table.copies:
+                del table.copies[name]
+                if is_maybe_there:
+                    table.orphans.add(name)
+        for one in held:
+            if one.copy in sent:
+                one.copy = ""
+
+    # ---------------------------------------------------------------- hold queues
+
+    def resume(self) -> None:
+        """Consume the hold queues again after a connection loss, to recover their messages. Raises StoreFault."""
+        with self._working:
+            self.holds.resume()
+
+    def leave(self) -> None:
+        """See `HoldQueues.leave`."""
+        with self._working:
+            self.holds.leave()
+
+    def old(self, before: float) -> list[UnackedDelivery]:
+        """Return the deliveries received before the monotonic time `before` that can be relayed now, oldest first."""
+        found: list[UnackedDelivery] = []
+        with self._table.lock:
+            for held in self._table.held.values():
+                if held.received_at > before:
+                    break
+                if not held.copy and not held.owner and not held.is_stuck:
+                    found.append(held)
+        return found
+
+
+def _proven_crashes(held: UnackedDelivery) -> int:
+    """Return the crash count, excluding the crash of an owner that may still be alive."""
+    return held.marks.crashes if held.owner else held.crashes
+
+
+def _ignore(event: ChannelEvent) -> None:
+    """Ignore events on a channel that consumes nothing."""

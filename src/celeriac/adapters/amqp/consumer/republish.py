@@ -1,0 +1,210 @@
+"""Publishing of new messages, and of copies of deliveries to their task queue, a delay, hold or dead-letter queue.
+
+A copy is confirmed before the original is acknowledged, so nothing is lost, but a crash in between leaves both. The
+copy id (`DeliveryMarks.copy`) lets the duplicate be detected when there is a state store.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from itertools import repeat
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from celeriac.adapters.amqp.client.publisher import AmqpPublisher, Outgoing, Unroutable
+from celeriac.adapters.amqp.consumer.triage import EARLY_S, front_queue_name
+from celeriac.adapters.amqp.consumer.unacked import UnackedDelivery
+from celeriac.adapters.amqp.dead_letters import DeadLetterInfo, DeadLetterQueues, dead_copy
+from celeriac.adapters.amqp.dedupe import Deduplicator, follow_copies
+from celeriac.adapters.amqp.header_limit import fit_headers
+from celeriac.adapters.amqp.messages.marks import DeliveryMarks
+from celeriac.adapters.amqp.messages.tasks import amqp_priority, copy_properties, encode_message
+from celeriac.adapters.amqp.topology import Route, Topology
+from celeriac.adapters.base.errors import StoreUnavailable
+from celeriac.model.errors import BrokerRejected, DecodeError, EncodeError
+from celeriac.model.history import Cause, after, attempt_of, cause_of
+from celeriac.model.message import Message
+
+_PRIORITY_MAX = 9
+"""Of numbers, where a queue has no larger maximum of its own."""
+_UNSETTLED = frozenset({Cause.WORKER_LOST, Cause.REDELIVERED, Cause.SENT_TWICE})
+"""After any other cause the worker lived, and is known to have published nothing."""
+
+
+class CopyRequest(Struct, frozen=True):
+    """A description of one copy to publish."""
+
+    held: UnackedDelivery
+    crashes: int
+    running: bool = False
+    after_s: float = 0.0
+    death_info: DeadLetterInfo | None = None
+    to: str = ""
+    """The destination queue, if it is not the message's task queue."""
+    by_front: bool = False
+    """It goes to its own by way of the front queue, if it is due within a second."""
+    cause: Cause = Cause.NONE
+    """Why a run that was started ended without an outcome."""
+
+
+class Republisher:
+    """A publisher of new messages and copies. Thread-safe; its methods block on the server."""
+
+    def __init__(
+        self,
+        publisher: AmqpPublisher,
+        topology: Topology,
+        deduplicator: Deduplicator,
+        dead: DeadLetterQueues,
+        dead_keep_s: float,
+    ) -> None:
+        self._publisher = publisher
+        self._topology = topology
+        self._deduplicator = deduplicator
+        self._dead = dead
+        self._dead_keep_s = dead_keep_s
+
+    def publish(self, messages: Sequence[Message], marks: Sequence[DeliveryMarks] | None = None) -> None:
+        """New messages, each with its `marks` if given. Raises StoreUnavailable, BrokerRejected: then those before it in the batch may be stored."""
+        if not messages:
+            return
+        for message in messages:
+            if message.priority is not None:
+                # Validate the priority before anything is declared for the message.
+                amqp_priority(message.priority, 0)
+        now = time.time()
+        routes = self._topology.routes(messages, now)
+        items = list(map(_encode_outgoing, messages, routes, marks or repeat(None)))
+        self._send(items, messages, now)
+
+    def follow_up_marks(self, parent: UnackedDelivery, messages: Sequence[Message]) -> list[DeliveryMarks] | None:
+        """Return the marks of the messages that follow from a delivery; None if they need none.
+
+        With a state store, every run of the parent gives them the same names, and only one message of each name is run.
+        Without one, those that may have been published before say so. Raises StoreUnavailable.
+        """
+        is_repeat = parent.lineage is not None or _may_have_published(parent.history)
+        if parent.lineage is None:
+            parent.lineage = self._deduplicator.lineage(
+                *parent.identity, follows=parent.marks.follows, is_repeat=is_repeat
+            )
+        if parent.lineage:
+            return [DeliveryMarks(copy=copy, follows=True) for copy in follow_copies(parent.lineage, messages)]
+        return [DeliveryMarks(history=after(0, Cause.SENT_TWICE))] * len(messages) if is_repeat else None
+
+    def _send(self, items: Sequence[Outgoing], messages: Sequence[Message], now: float) -> None:
+        """Publish `items`. Redeclare the queues of unroutable ones and retry those once."""
+        try:
+            self._publisher.publish(items)
+        except Unroutable as exc:
+            unsent = [messages[at] for at in exc.unsent]
+            self._topology.forget({message.queue for message in unsent})
+            fresh = self._topology.routes(unsent, now)
+            again = [
+                replace(items[at], exchange=route.exchange, routing_key=route.routing_key)
+                for at, route in zip(exc.unsent, fresh, strict=True)
+            ]
+            try:
+                self._publisher.publish(again)
+            except Unroutable as second:
+                positions = [exc.unsent[at] for at in second.unsent]
+                raise Unroutable(str(second), second.code, second.reason, positions) from exc
+            except StoreUnavailable as second:
+                # The rest of the batch is already stored.
+                second.maybe_sent = second.maybe_sent or len(again) < len(items)
+                raise
+
+    def move(self, moves: Sequence[CopyRequest]) -> list[str | None]:
+        """Publish copies and return their copy ids. Raises StoreUnavailable, BrokerRejected.
+
+        None stands for a copy that was not made because another copy of the message takes precedence.
+        """
+        names = self.names(moves)
+        self.send(moves, names)
+        return names
+
+    def names(self, moves: Sequence[CopyRequest]) -> list[str | None]:
+        """What these copies are to say of themselves; None for one that may not be made. Raises StoreUnavailable."""
+        pairs = [move.held.identity for move in moves]
+        return self._deduplicator.copies(pairs)
+
+    def send(self, moves: Sequence[CopyRequest], names: Sequence[str | None]) -> None:
+        """Publish copies under the ids in `names`, skipping those whose id is None. Raises as `move`."""
+        named = [(move, name) for move, name in zip(moves, names, strict=True) if name is not None]
+        dead_letters = [
+            (move.held.consumer.feed.task_queue, move.death_info.parked)
+            for move, _ in named
+            if move.death_info is not None
+        ]
+        if dead_letters:
+            self._dead.ready(dead_letters)
+        now = time.time()
+        items = [_fit_copy(self._copy(move, name, now), move, now) for move, name in named]
+        if any(move.to or move.death_info is not None for move, _ in named):
+            try:
+                self._publisher.publish(items)
+            except Unroutable as exc:
+                if not dead_letters:
+                    raise
+                # The dead-letter queue was deleted.
+                self._dead.forget()
+                self._dead.ready(dead_letters)
+                self._publisher.publish([items[at] for at in exc.unsent])
+        elif items:
+            self._send(items, [_addressed_to_task_queue(move.held) for move, _ in named], now)
+
+    def _copy(self, move: CopyRequest, name: str, now: float) -> Outgoing:
+        held = move.held
+        message, task_queue = held.message, held.consumer.feed.task_queue
+        if move.death_info is not None:
+            return dead_copy(task_queue, held.header, message.body, move.death_info, self._dead_keep_s)
+        history = after(held.history, move.cause)
+        marks = DeliveryMarks(
+            held.attempt, move.crashes, move.running, name, held.marks.follows, held.is_suspect, history
+        )
+        until = now + move.after_s if move.after_s > 0 else None
+        eta_at = message.eta_at if until is None else until
+        route = Route("", move.to or task_queue)
+        if move.by_front and (eta_at is None or eta_at <= now + EARLY_S):
+            route = Route("", front_queue_name(task_queue))
+        elif not move.to and eta_at is not None and eta_at > now:
+            (route,) = self._topology.routes((replace(_addressed_to_task_queue(held), eta_at=eta_at),), now)
+        try:
+            properties = copy_properties(held.header, marks, eta_at=until)
+        except (EncodeError, DecodeError):
+            # The original properties are unusable, so encode them from the decoded message.
+            properties, _ = encode_message(replace(message, eta_at=eta_at), marks)
+        return Outgoing(route.exchange, route.routing_key, properties, message.body)
+
+
+def _may_have_published(history: int) -> bool:
+    """Return whether an earlier run may have published follow-ups. Only the cause of the last one is known."""
+    return attempt_of(history) > 2 or cause_of(history) in _UNSETTLED
+
+
+def _fit_copy(copy: Outgoing, move: CopyRequest, now: float) -> Outgoing:
+    """One that is only early keeps its headers: if they do not fit it can wait in the worker."""
+    is_early = (move.held.message.eta_at or 0.0) > now and move.death_info is None
+    return copy if is_early else fit_headers(copy, move.held.inbound.channel.connection.frame_max)
+
+
+def _addressed_to_task_queue(held: UnackedDelivery) -> Message:
+    """Address the message directly to its task queue. The priority is cleared, as the copy keeps its sender's."""
+    return replace(held.message, queue=held.consumer.feed.task_queue, exchange="", routing_key="", priority=None)
+
+
+def _encode_outgoing(message: Message, route: Route, marks: DeliveryMarks | None) -> Outgoing:
+    maximum = 0 if route.queue is None else route.queue.max_priority
+    priority = message.priority
+    if priority is None:
+        number = None
+    else:
+        number = amqp_priority(priority, maximum)
+        if isinstance(priority, int) and number > max(_PRIORITY_MAX, maximum):
+            raise BrokerRejected(
+                f"priority is {priority}; queue {message.queue!r} supports priorities from 0 to {max(_PRIORITY_MAX, maximum)}"
+            )
+    properties, body = encode_message(message, marks, priority=number)
+    return Outgoing(route.exchange, route.routing_key, properties, body)

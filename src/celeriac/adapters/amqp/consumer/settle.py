@@ -1,0 +1,238 @@
+"""Settlement of deliveries: acknowledge, requeue, or republish and then acknowledge.
+
+What is handed back to a classic queue takes its old place by the server's own means. A quorum queue counts such returns,
+and RabbitMQ 4 drops a message after twenty of them, so there a copy goes to the end. A copy it is also wherever something
+must be written down: an interrupted run, a delay, a burial. The copy of what was interrupted passes a backlog (`amqp_fronts`).
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+
+from celeriac.adapters.amqp.consumer.republish import CopyRequest, Republisher
+from celeriac.adapters.amqp.consumer.triage import DeliveryTriage, Disposition
+from celeriac.adapters.amqp.consumer.unacked import InboundChannel, UnackedDelivery, UnackedTable, acknowledge
+from celeriac.adapters.amqp.dead_letters import DeadLetterInfo
+from celeriac.adapters.base.errors import STORE_ERRORS, StoreRejected
+from celeriac.model.errors import BackendUnavailable, BrokerUnavailable
+from celeriac.model.history import after
+from celeriac.model.message import Ack, Bury, Receipt, Release, Settled, Settlement, Verdict
+
+log = logging.getLogger("celeriac.amqp")
+
+
+class AmqpSettler:
+    """The component that applies verdicts to deliveries. Thread-safe."""
+
+    def __init__(self, table: UnackedTable, triage: DeliveryTriage, copies: Republisher) -> None:
+        self._table = table
+        self._triage = triage
+        self._copies = copies
+        self.await_copies: Callable[[Sequence[UnackedDelivery]], object] = len
+        """The callback that waits a short, bounded time for in-flight copies of the given deliveries."""
+        self.wake_maintenance: Callable[[], object] = lambda: None
+        """The callback that requests a maintenance round."""
+
+    def settle(self, settlements: Sequence[Settlement]) -> Settled:
+        """Apply verdicts, and report the receipts that are no longer held as stale.
+
+        After StoreUnavailable or StoreRejected, all deliveries are held as before, unless their connection was lost.
+        """
+        table = self._table
+        if table.copies:
+            self._await_copies(settlements)
+        stale: list[Receipt] = []
+        acked: list[UnackedDelivery] = []
+        others: list[tuple[UnackedDelivery, Verdict]] = []
+        back: list[UnackedDelivery] = []
+        is_node = self._triage.is_node
+        if any(one.follow_ups or one.records for one in settlements):
+            raise StoreRejected(
+                "RabbitMQ cannot commit records or follow-ups with a settlement: publish, write and settle in that order"
+            )
+        with table.lock:
+            for settlement in settlements:
+                receipt = settlement.receipt
+                if receipt is None:
+                    continue
+                held = table.find(receipt)
+                if held is None:
+                    stale.append(receipt)
+                    continue
+                verdict = settlement.verdict
+                if is_node and _is_plain_release(verdict):
+                    held.is_handed_out = held.is_secured = False
+                    _count_start(held, verdict)
+                    back.append(held)
+                    continue
+                table.remove(held)
+                if type(verdict) is Ack:
+                    acked.append(held)
+                else:
+                    others.append((held, verdict))
+            if back:
+                _requeue_locally(back)
+        if back:
+            self.wake_maintenance()
+        if others:
+            others.sort(key=_arrival_order)
+            try:
+                acked += self._conclude(others)
+            except BaseException:
+                with table.lock:
+                    for held in (*acked, *(held for held, _ in others)):
+                        table.restore(held)
+                raise
+        if acked:
+            self._acknowledge(acked)
+        if self._triage.isolated:
+            with table.lock:
+                self._triage.release_next_isolated()
+            self.wake_maintenance()
+        return Settled(tuple(stale)) if stale else _SETTLED
+
+    def _await_copies(self, settlements: Sequence[Settlement]) -> None:
+        """Wait for in-flight copies, which would otherwise be redelivered after their originals are settled."""
+        with self._table.lock:
+            found = [self._table.find(one.receipt) for one in settlements if one.receipt is not None]
+            moving = [held for held in found if held is not None and held.copy]
+        if moving:
+            self.await_copies(moving)
+
+    def release_unwanted(self, held: Sequence[UnackedDelivery]) -> None:
+        """Requeue deliveries that were never taken, without counting a crash. Raises as `settle`."""
+        self._end([(one, Release()) for one in held])
+
+    def delay(self, held: Sequence[UnackedDelivery]) -> None:
+        """Move deliveries that are not due yet to the delay queues. Raises as `settle`."""
+        self._end([(one, _LATER) for one in held])
+
+    def keep_locally(self, disposition: Disposition, held: UnackedDelivery, why: Exception) -> bool:
+        """Keep an early delivery in the process after its copy failed. Return False if the copy should be retried
+        instead.
+        """
+        if (
+            disposition is not Disposition.DELAY
+            or held.needs_claim
+            or isinstance(why, (BrokerUnavailable, BackendUnavailable))
+        ):
+            return False
+        with self._table.lock:
+            if self._table.held.get(held.key) is held:
+                self._triage.keep(held)
+        text = "message %s of queue %s waits in this worker until it is due, because the server cannot delay it: %s"
+        log.warning(text, held.message.id, held.consumer.feed.task_queue, why, extra=_NOT_COPIED)
+        return True
+
+    def _end(self, held: Sequence[tuple[UnackedDelivery, Verdict]]) -> None:
+        table = self._table
+        with table.lock:
+            mine = [(one, verdict) for one, verdict in held if table.held.get(one.key) is one]
+            for one, _ in mine:
+                table.remove(one)
+        try:
+            acked = self._conclude(mine)
+        except BaseException:
+            with table.lock:
+                for one, verdict in mine:
+                    table.restore(one)
+                    if verdict is not _LATER and not one.is_handed_out and not one.inbound.is_closed:
+                        one.consumer.feed.ready.append(one)
+            raise
+        if acked:
+            self._acknowledge(acked)
+
+    def _conclude(self, others: Sequence[tuple[UnackedDelivery, Verdict]]) -> list[UnackedDelivery]:
+        """Publish the copies that the verdicts need and requeue the rest. Return the deliveries to acknowledge."""
+        back: list[UnackedDelivery] = []
+        moves: list[CopyRequest] = []
+        for held, verdict in others:
+            feed = held.consumer.feed
+            is_unchanged = verdict is not _LATER and verdict == _UNSTARTED and not held.needs_copy
+            if is_unchanged and feed.kind == "classic" and not feed.is_hold:
+                back.append(held)
+            else:
+                moves.append(_copy_request(held, verdict, has_backlog=feed.task_queue in self._table.backlogs))
+        if moves:
+            names = self._copies.move(moves)
+            # Where another copy takes precedence, requeue this one: it is redelivered in case the other is not held.
+            back += [move.held for move, name in zip(moves, names, strict=True) if name is None]
+            moves = [move for move, name in zip(moves, names, strict=True) if name is not None]
+        if back:
+            with self._table.lock:
+                for held in back:
+                    if not held.is_suspect:
+                        self._table.note_returned(held)
+            for inbound, tags in _tags_by_channel(back):
+                # A closed channel has already requeued its deliveries.
+                with suppress(*STORE_ERRORS):
+                    inbound.requeue(tags)
+        return [move.held for move in moves]
+
+    def _acknowledge(self, done: Sequence[UnackedDelivery]) -> None:
+        with self._table.lock:
+            self._table.note_done([held.fingerprint for held in done])
+        acknowledge([(held.inbound, held.tag) for held in done])
+
+
+_SETTLED = Settled()
+_NOT_COPIED = {"action": "amqp_not_copied"}
+_UNSTARTED = Release()
+_LATER = Release()
+"""A sentinel, compared by identity: release the delivery when it is due instead of at once."""
+
+
+def _is_plain_release(verdict: Verdict) -> bool:
+    """Whether it may be delivered again at once, with no crash counted."""
+    return isinstance(verdict, Release) and not verdict.crashed and verdict.after_s <= 0
+
+
+def _count_start(held: UnackedDelivery, verdict: Verdict) -> None:
+    """Update the run history of a delivery that stays in this process."""
+    if isinstance(verdict, Release) and verdict.interruption:
+        held.history, held.needs_copy = after(held.history, verdict.interruption), True
+
+
+def _requeue_locally(back: list[UnackedDelivery]) -> None:
+    """What a node hands back is the first that it gets when it wants more; if it does not, the minder gives it back to
+    the server, which would only push it here again while the consumers stand."""
+    for held in back:
+        held.attempt += 1
+        held.redelivered = True
+        held.consumer.feed.ready.append(held)
+    for ready in {held.consumer.feed.queue: held.consumer.feed.ready for held in back}.values():
+        in_turn = sorted(ready, key=lambda held: held.sort_key)
+        ready.clear()
+        ready.extend(in_turn)
+
+
+def _arrival_order(item: tuple[UnackedDelivery, Verdict]) -> int:
+    return item[0].key
+
+
+def _tags_by_channel(held: Iterable[UnackedDelivery]) -> Iterable[tuple[InboundChannel, list[int]]]:
+    inbound_channels: dict[int, tuple[InboundChannel, list[int]]] = {}
+    for one in held:
+        found = inbound_channels.get(id(one.inbound))
+        if found is None:
+            found = inbound_channels[id(one.inbound)] = (one.inbound, [])
+        found[1].append(one.tag)
+    return inbound_channels.values()
+
+
+def _copy_request(held: UnackedDelivery, verdict: Verdict, has_backlog: bool) -> CopyRequest:
+    crashes = held.crashes
+    if isinstance(verdict, Bury):
+        death_info = DeadLetterInfo(
+            verdict.reason, time.time(), crashes + verdict.crashed, verdict.parked, held.history * verdict.parked
+        )
+        return CopyRequest(held, crashes, death_info=death_info)
+    if isinstance(verdict, Release):
+        is_urgent = has_backlog and (held.is_suspect or held.needs_copy or bool(verdict.interruption))
+        return CopyRequest(
+            held, crashes + verdict.crashed, after_s=verdict.after_s, by_front=is_urgent, cause=verdict.interruption
+        )
+    return CopyRequest(held, crashes)

@@ -1,0 +1,438 @@
+"""Triage of incoming deliveries: each is recorded, classified and routed to the ready queue or elsewhere.
+
+Everything here runs under the table's lock and never blocks. Work that needs the server, such as publishing a copy or
+checking an owner, is left in `pending_work` for a thread that may block.
+
+Pure functions that decide what to do with a newly received delivery.
+
+Three cases need special handling: the message was already settled but the acknowledgement was lost with a connection;
+it is not due yet; or a process may have died while holding it. A death shows in one of two ways. A message that was
+relayed to a hold queue comes back with a marks that records whether it was running, which counts as a crash. Any
+other message comes back `redelivered` with no record of whether it ran. Such a message is a *suspect*: it is *secured*
+(copied to the hold queue, marked as running) before its task starts, so that another death is counted.
+"""
+
+from __future__ import annotations
+
+import re
+import secrets
+import time
+from collections import deque
+from collections.abc import Sequence
+from contextlib import suppress
+from enum import Enum
+from hashlib import sha256
+from heapq import heappop, heappush
+from itertools import takewhile
+
+from celeriac.adapters.amqp.client.channel import ChannelEnded
+from celeriac.adapters.amqp.client.errors import AmqpError
+from celeriac.adapters.amqp.codec.errors import ProtocolError
+from celeriac.adapters.amqp.codec.frames import Deliver, GetOk, Method
+from celeriac.adapters.amqp.codec.replies import (
+    BASIC_CANCEL,
+    BASIC_CONSUME_OK,
+    CancelledByServer,
+    ConsumeOk,
+    read_method,
+)
+from celeriac.adapters.amqp.consumer.unacked import AmqpConsumer, InboundChannel, UnackedDelivery, UnackedTable
+from celeriac.adapters.amqp.delays import PREFIX
+from celeriac.adapters.amqp.messages.marks import NO_MARKS, DeliveryMarks
+from celeriac.adapters.amqp.messages.tasks import DecodedDelivery, decode_message
+from celeriac.model.history import CAUSES, Cause, after
+
+HOLD_PREFIX = "celeriac.hold."
+FRONT_PREFIX = "celeriac.front."
+_NAME_BYTES_MAX = 255
+_OWNER_PATTERN = re.compile(re.escape(HOLD_PREFIX) + r"([0-9a-f]{12})\.")
+"""Matches only hold queue names that contain a well-formed owner id."""
+DELIVERY_COUNT_LIMIT = 8
+"""The delivery count at which a message is republished, which resets the count. Quorum queues on newer servers drop a
+message after 20 deliveries.
+"""
+EARLY_S = 1.0
+"""The shortest delay that is left to the server, which counts whole seconds. Shorter ones wait in the process."""
+_EARLY_AGAIN_S = 2.0
+"""Replaces `EARLY_S` for a message that the server has already delayed, to allow for clock skew."""
+
+
+class Disposition(Enum):
+    """The action to take for a delivery."""
+
+    DELIVER = 1
+    """Hand it to the next `take`."""
+    DROP = 2
+    """Acknowledge it, because it was already settled."""
+    KEEP = 3
+    """Keep it in the process, because it is due very soon."""
+    DELAY = 4
+    """Republish it with its remaining delay and acknowledge the original."""
+    SECURE = 5
+    """Hand it out as a suspect, which must be secured before it runs."""
+    ISOLATE = 6
+    """Like `SECURE`, but one such delivery at a time, because it was running during a crash."""
+
+
+def hold_queue_name(instance: str, queue: str) -> str:
+    """Return the name of a node's hold queue for `queue`. `instance` must not contain a dot."""
+    return _prefixed_name(f"{HOLD_PREFIX}{instance}.", queue)
+
+
+def front_queue_name(queue: str) -> str:
+    """Return the name of the queue that offers interrupted tasks to all nodes before they go to the end of `queue`."""
+    return _prefixed_name(FRONT_PREFIX, queue)
+
+
+def _prefixed_name(prefix: str, queue: str) -> str:
+    name = prefix + queue
+    return name if len(name.encode()) <= _NAME_BYTES_MAX else prefix + sha256(queue.encode()).hexdigest()
+
+
+def hold_queue_owner(deaths: Sequence[tuple[str, str, int]]) -> str | None:
+    """Return the owner of the hold queue that a message expired from, or None.
+
+    Args:
+        deaths: The message's ``x-death`` entries as (queue, reason, count).
+    """
+    for queue, _, _ in deaths:
+        found = _OWNER_PATTERN.match(queue)
+        if found is not None:
+            return found[1]
+    return None
+
+
+def count_crashes(counted: int, was_running: bool, owner: str | None, instance: str) -> int:
+    """Return how many runs of a message ended with the death of their process.
+
+    A node that receives a message from its own hold queue only lost its connection, so that does not count.
+    """
+    return counted + (was_running and owner is not None and owner != instance)
+
+
+def history_after(marks: DeliveryMarks, was_held: bool, returns: int) -> int:
+    """Return the run history of a message that has just arrived.
+
+    Args:
+        marks: What its last copy recorded.
+        was_held: It comes back from a hold queue, so its worker was lost.
+        returns: How often the server has taken it back from others since that copy was made.
+    """
+    history = marks.history
+    if was_held:
+        history = after(history, Cause.WORKER_LOST if marks.running else Cause.REDELIVERED)
+    elif returns:
+        history = after(history + (returns - 1) * CAUSES, Cause.REDELIVERED)
+    return history
+
+
+def choose_disposition(
+    *, is_done: bool, left_s: float, was_delayed: bool, crashes: int, is_suspect: bool
+) -> Disposition:
+    """The first that fits.
+
+    Args:
+        is_done: It was settled here before the connection was lost.
+        left_s: Seconds until it is due.
+        was_delayed: It came through a delay queue.
+        crashes: Its crash count.
+        is_suspect: It was delivered before and may have been running.
+    """
+    if is_done:
+        return Disposition.DROP
+    if left_s > 0:
+        return Disposition.DELAY if left_s >= (_EARLY_AGAIN_S if was_delayed else EARLY_S) else Disposition.KEEP
+    if crashes:
+        return Disposition.ISOLATE
+    return Disposition.SECURE if is_suspect else Disposition.DELIVER
+
+
+class DeliveryTriage:
+    """The processor of channel events. Callers hold the table's lock.
+
+    Args:
+        table: The unacknowledged deliveries.
+        instance: This process's owner id in hold queue names. Must not contain dots.
+    """
+
+    def __init__(self, table: UnackedTable, instance: str) -> None:
+        self.table = table
+        self.instance = instance
+        self._former: set[str] = set()
+        """This process's earlier owner ids."""
+        self.is_node = False
+        """Whether this process is a worker node. Only nodes run tasks, so only they secure suspects."""
+        self.must_claim = False
+        """Whether a state store exists in which possible duplicates must be claimed."""
+        self.pending_work: deque[tuple[Disposition, UnackedDelivery]] = deque()
+        """Deliveries that need a server operation before, or instead of, being handed out."""
+        self.done: list[tuple[InboundChannel, int]] = []
+        """The (channel, delivery tag) pairs to acknowledge."""
+        self.exposed: list[tuple[UnackedDelivery, InboundChannel]] = []
+        """Deliveries to relay at once, each with its channel. If this node died holding them, those from a front queue
+        would lose their precedence, and those near the delivery limit might be dropped by the server.
+        """
+        self.isolated: deque[UnackedDelivery] = deque()
+        """Deliveries with a crash that wait to run one at a time."""
+        self.error: AmqpError | None = None
+        """The error that last closed a channel."""
+        self._active_isolated: UnackedDelivery | None = None
+        self._early: list[tuple[float, int]] = []
+        """A heap of (due time, key) for deliveries that wait in the process."""
+
+    def rename(self) -> str:
+        """Switch to a new owner id and return it. Messages from earlier ids are still recognized as this process's."""
+        self._former.add(self.instance)
+        self.instance = secrets.token_hex(6)
+        return self.instance
+
+    def process_incoming(self, inbound: InboundChannel) -> None:
+        """Process all events that a channel has received."""
+        incoming, table = inbound.incoming, self.table
+        held_now, consumers = table.held, inbound.consumers
+        now, wall = time.monotonic(), 0.0
+        pop = incoming.popleft
+        while incoming:
+            event = pop()
+            if type(event) is not Deliver:
+                self._handle_event(inbound, event)
+                continue
+            _, tag, delivery_tag, redelivered, exchange, _, header, body = event
+            consumer = consumers.get(tag)
+            if consumer is None:
+                # The consumer is unknown. The delivery is requeued when the channel closes.
+                continue
+            feed = consumer.feed
+            arrival = decode_message(header, body, feed.queue)
+            message, marks = arrival.message, arrival.marks
+            # A copy that expired in the hold queue, because this node was slow, arrives through the task queue.
+            if (feed.is_hold or marks.copy) and self._adopt_relayed_copy(
+                arrival, inbound, delivery_tag, consumer, header, now
+            ):
+                continue
+            consumer.out += 1
+            feed.out += 1
+            key = table.new_key()
+            held = UnackedDelivery(key, 1, message, marks, header, inbound, delivery_tag, consumer, redelivered, 0, now)
+            held_now[key] = held
+            if (
+                marks is NO_MARKS
+                and not redelivered
+                and message.eta_at is None
+                and not arrival.deaths
+                and not arrival.delivery_count
+            ):
+                feed.ready.append(held)
+            else:
+                wall = wall or time.time()
+                self._classify(held, arrival, exchange.startswith(PREFIX) or bool(arrival.deaths), wall)
+
+    def admit(self, inbound: InboundChannel, consumer: AmqpConsumer, got: GetOk, is_fetched: bool = False) -> None:
+        """Process a message fetched with basic.get."""
+        arrival = decode_message(got.header, got.body, consumer.feed.queue)
+        if self._adopt_relayed_copy(arrival, inbound, got.delivery_tag, consumer, got.header, time.monotonic()):
+            return
+        consumer.out += 1
+        consumer.feed.out += 1
+        key = self.table.new_key()
+        held = UnackedDelivery(
+            key,
+            1,
+            arrival.message,
+            arrival.marks,
+            got.header,
+            inbound,
+            got.delivery_tag,
+            consumer,
+            got.redelivered,
+            0,
+            time.monotonic(),
+            is_fetched=is_fetched,
+        )
+        self.table.held[key] = held
+        self._classify(held, arrival, got.exchange.startswith(PREFIX) or bool(arrival.deaths), time.time())
+
+    def _classify(self, held: UnackedDelivery, arrival: DecodedDelivery, was_delayed: bool, wall: float) -> None:
+        """Classify a delivery that needs more than the fast path: a copy, a redelivery, or one with an ETA."""
+        marks, message = held.marks, held.message
+        delivered = marks.attempts
+        came_back = held.redelivered or arrival.delivery_count > 0 or bool(arrival.deaths)
+        if held.redelivered or arrival.delivery_count:
+            returned = self.table.returned(message, marks)
+            delivered = max(delivered + max(1, arrival.delivery_count), returned)
+        else:
+            returned = 0
+        owner = self.instance if held.consumer.feed.is_hold else hold_queue_owner(arrival.deaths)
+        if owner in self._former:
+            owner = self.instance
+        held.attempt = delivered + 1
+        held.crashes = count_crashes(marks.crashes, marks.running, owner, self.instance)
+        # Only a copy in the hold queue shows the next owner that the task was running.
+        held.is_running = marks.running and held.consumer.feed.is_hold
+        is_suspect = marks.suspect or marks.running or (held.redelivered and not returned and owner is None)
+        held.is_suspect = self.is_node and (is_suspect or held.crashes > 0)
+        is_unexplained = (held.redelivered or arrival.delivery_count > 0) and not returned
+        held.history = history_after(marks, owner is not None, max(1, arrival.delivery_count) * is_unexplained)
+        held.redelivered = delivered > 0
+        disposition = choose_disposition(
+            is_done=came_back and self.table.was_done(held.fingerprint),
+            left_s=0.0 if message.eta_at is None else message.eta_at - wall,
+            was_delayed=was_delayed,
+            crashes=held.crashes,
+            is_suspect=is_suspect,
+        )
+        is_claimed = disposition in (Disposition.DELIVER, Disposition.SECURE, Disposition.ISOLATE) or (
+            marks.follows and disposition is not Disposition.DROP
+        )
+        if self.must_claim and is_claimed and self._may_be_duplicate(held, owner):
+            held.needs_claim = True
+        if self.is_node and owner is not None and held.crashes > marks.crashes:
+            held.owner = owner
+        if (
+            self.is_node
+            and (held.is_fetched or arrival.delivery_count >= DELIVERY_COUNT_LIMIT)
+            and not held.consumer.feed.is_hold
+        ):
+            self.exposed.append((held, held.inbound))
+        self._dispatch(disposition, held)
+
+    def _may_be_duplicate(self, held: UnackedDelivery, owner: str | None) -> bool:
+        marks = held.marks
+        return held.redelivered or owner is not None or bool(marks.copy) or marks.follows
+
+    def _dispatch(self, disposition: Disposition, held: UnackedDelivery) -> None:
+        if disposition is Disposition.DROP:
+            self.drop(held)
+        elif disposition is Disposition.KEEP:
+            self.keep(held)
+        elif disposition is Disposition.DELAY or held.needs_claim or held.owner:
+            self.pending_work.append((disposition, held))
+        elif disposition is Disposition.ISOLATE and self.is_node:
+            self.isolated.append(held)
+            self.release_next_isolated()
+        else:
+            _insert_ready(held)
+
+    def resolve_claim(self, disposition: Disposition, held: UnackedDelivery, yes: bool) -> None:
+        """Apply the result of a claim: dispatch the delivery if `yes`, otherwise drop it as a duplicate."""
+        if self.table.held.get(held.key) is not held:
+            return
+        held.needs_claim = False
+        if yes:
+            self._dispatch(disposition, held)
+        else:
+            self.drop(held)
+
+    def resolve_owner(self, held: UnackedDelivery, yes: bool) -> None:
+        """Apply the result of an owner check: count the crash if `yes` (the owner died), then dispatch the delivery."""
+        if self.table.held.get(held.key) is not held:
+            return
+        held.owner = ""
+        if not yes:
+            held.crashes = held.marks.crashes
+        self._dispatch(Disposition.ISOLATE if held.crashes else Disposition.DELIVER, held)
+
+    def drop(self, held: UnackedDelivery) -> None:
+        """Remove a delivery and queue its acknowledgement, without running it."""
+        self.table.remove(held)
+        self.done.append((held.inbound, held.tag))
+
+    def release_next_isolated(self) -> None:
+        """Make the next delivery with a crash ready, unless another one is still held."""
+        held_now = self.table.held
+        if self._active_isolated is not None and held_now.get(self._active_isolated.key) is self._active_isolated:
+            return
+        self._active_isolated = None
+        while self.isolated and self._active_isolated is None:
+            held = self.isolated.popleft()
+            if held_now.get(held.key) is held:
+                self._active_isolated = held
+                held.consumer.feed.ready.appendleft(held)
+
+    def keep(self, held: UnackedDelivery) -> None:
+        """Keep a delivery in the process until it is due."""
+        assert held.message.eta_at is not None
+        heappush(self._early, (held.message.eta_at, held.key))
+
+    def due(self, wall: float) -> None:
+        """Dispatch the kept deliveries that are due at the Unix time `wall`."""
+        early, held_now = self._early, self.table.held
+        while early and early[0][0] <= wall:
+            held = held_now.get(heappop(early)[1])
+            if held is not None:
+                self._dispatch(Disposition.ISOLATE if held.crashes else Disposition.DELIVER, held)
+
+    @property
+    def next_due_at(self) -> float | None:
+        """The Unix time at which the next kept delivery is due, or None."""
+        while self._early and self._early[0][1] not in self.table.held:
+            heappop(self._early)
+        return self._early[0][0] if self._early else None
+
+    # ---------------------------------------------------------------- relayed copies and channel events
+
+    def _adopt_relayed_copy(
+        self,
+        arrival: DecodedDelivery,
+        inbound: InboundChannel,
+        delivery_tag: int,
+        consumer: AmqpConsumer,
+        header: bytes,
+        now: float,
+    ) -> bool:
+        """Return whether the message is a copy that this node relayed, and if so hold it in place of its original.
+
+        The copy is dropped if the original was settled meanwhile.
+        """
+        marks, table = arrival.marks, self.table
+        if marks.copy in table.orphans:
+            table.orphans.discard(marks.copy)
+            self.done.append((inbound, delivery_tag))
+            return True
+        key = table.copies.pop(marks.copy, None)
+        if key is None:
+            return False
+        held = table.held.pop(key)
+        if marks.copy not in table.unconfirmed:
+            self.done.append((held.inbound, held.tag))
+        else:
+            table.unconfirmed[marks.copy] = (held.inbound, held.tag)
+        held.consumer.out -= 1
+        held.consumer.feed.out -= 1
+        consumer.out += 1
+        consumer.feed.out += 1
+        held.inbound, held.tag, held.consumer = inbound, delivery_tag, consumer
+        held.marks, held.header, held.copy, held.received_at = marks, header, "", now
+        held.is_running = marks.running and consumer.feed.is_hold
+        table.held[key] = held
+        return True
+
+    def _handle_event(self, inbound: InboundChannel, event: object) -> None:
+        if isinstance(event, ChannelEnded):
+            self.error = event.error
+            self.table.end(inbound)
+        elif isinstance(event, Method) and (event.class_id, event.method_id) in (BASIC_CANCEL, BASIC_CONSUME_OK):
+            # A malformed method identifies no consumer.
+            with suppress(ProtocolError):
+                parsed = read_method(event)
+                consumer = (
+                    inbound.consumers.get(parsed.tag) if isinstance(parsed, (CancelledByServer, ConsumeOk)) else None
+                )
+                if consumer is not None and isinstance(parsed, ConsumeOk):
+                    consumer.is_confirmed = True
+                elif consumer is not None and consumer.feed.consumer is consumer:
+                    consumer.feed.consumer = None
+                    consumer.feed.was_cancelled = True
+        # Other replies need no handling.
+
+
+def _insert_ready(held: UnackedDelivery) -> None:
+    """Insert a delivery in order into the ready queue. Checks may have delayed it, and front queue messages go first."""
+    ready = held.consumer.feed.ready
+    if held.is_fetched:
+        ready.insert(sum(1 for _ in takewhile(lambda other: other.sort_key < held.sort_key, ready)), held)
+        return
+    at = len(ready)
+    while at and ready[at - 1].inbound is held.inbound and ready[at - 1].tag > held.tag:
+        at -= 1
+    ready.insert(at, held)

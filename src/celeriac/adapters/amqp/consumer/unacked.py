@@ -1,0 +1,436 @@
+"""Bookkeeping of unacknowledged deliveries, the channels they arrived on, and their receipts.
+
+A receipt is valid while its delivery is in the table. A delivery is removed when it is settled, or when its channel
+closes and the server requeues it.
+
+Tracking of a channel's delivery tags, to acknowledge deliveries in as few frames as possible.
+"""
+
+from __future__ import annotations
+
+import secrets
+import threading
+import time
+from collections import deque
+from collections.abc import Iterable, Mapping, Sequence
+from itertools import islice
+from typing import TYPE_CHECKING, Any
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from celeriac.adapters.amqp.client.channel import AmqpChannel, ChannelEvent
+from celeriac.adapters.amqp.codec import methods
+from celeriac.adapters.amqp.messages.headers import normalize_header_order
+from celeriac.adapters.amqp.messages.marks import DeliveryMarks
+from celeriac.adapters.base.errors import STORE_ERRORS, StoreUnavailable
+from celeriac.model.message import Message, Receipt
+
+if TYPE_CHECKING:
+    from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
+
+
+class DeliveryTags:
+    """The settled delivery tags of one channel, which the server numbers from 1. Not thread-safe."""
+
+    __slots__ = ("_done", "_low")
+
+    def __init__(self) -> None:
+        self._low = 1
+        """The lowest unsettled tag."""
+        self._done: set[int] = set()
+        """The settled tags above `_low`."""
+
+    def done(self, tags: list[int]) -> tuple[int, list[int]]:
+        """Mark tags as settled, for acknowledging or requeueing. Sorts `tags` in place.
+
+        Returns:
+            The tag to send with ``multiple`` set (0 for none), and the tags to send individually. Tags returned by an
+                earlier call are not repeated.
+        """
+        tags.sort()
+        low, done = self._low, self._done
+        top = 0
+        alone: list[int] = []
+        for tag in tags:
+            if tag == low:
+                top = tag
+                low += 1
+                while low in done:
+                    done.remove(low)
+                    low += 1
+            else:
+                done.add(tag)
+                alone.append(tag)
+        self._low = low
+        return top, alone
+
+    @property
+    def low(self) -> int:
+        """The lowest unsettled tag."""
+        return self._low
+
+
+_DONE_MAX = 10_000
+"""How many settlements are remembered in case their acknowledgements are lost with the connection."""
+_LATE_S = 60.0
+"""An acknowledgement sent this long before a connection loss has arrived: a silent connection fails much sooner."""
+_DOUBT_S = 300.0
+"""How long a redelivery is expected. The server requeues at once, so a later match is a different, identical message.
+"""
+_RETURNED_MAX = 10_000
+_KEY_BITS = 62
+"""Keys start at a random value, so that processes differ, and must fit an unsigned 64-bit integer."""
+
+_QOS_OK = (60, 11)
+
+Fingerprint = tuple[str, str, int, str, int]
+"""The identity of a delivery: queue, task id, hash of the headers, copy id and attempt count."""
+
+
+class QueueFeed:
+    """The state of this process's consumption from one queue."""
+
+    __slots__ = (
+        "arguments",
+        "consumer",
+        "epoch",
+        "has_priorities",
+        "inbound",
+        "is_changing",
+        "is_hold",
+        "kind",
+        "needs_consumer",
+        "out",
+        "queue",
+        "ready",
+        "refusal",
+        "retry_at",
+        "source",
+        "task_queue",
+        "was_cancelled",
+    )
+
+    def __init__(self, queue: str, ready: deque[UnackedDelivery]) -> None:
+        self.queue = queue
+        """The task queue's name in the app, which may be an alias."""
+        self.task_queue = self.source = queue
+        """The task queue's name on the server, and the queue that is actually consumed."""
+        self.is_hold = False
+        self.is_changing = False
+        """Whether a thread is about to start a consumer."""
+        self.needs_consumer = False
+        """Whether the server deletes the queue and its messages when it has no consumer."""
+        self.arguments: Mapping[str, Any] = {}
+        """The arguments for basic.consume."""
+        self.epoch = -1
+        """The epoch of the connection on which the queue is known to exist."""
+        self.kind = "classic"
+        self.has_priorities = False
+        self.ready = ready
+        """Deliveries that have not been taken yet. Shared by all feeds of a task queue."""
+        self.out = 0
+        """The number of unsettled deliveries."""
+        self.consumer: AmqpConsumer | None = None
+        """The active consumer, or None if there is no demand."""
+        self.inbound: InboundChannel | None = None
+        """The consumer's channel, if the feed has a dedicated one."""
+        self.refusal = ""
+        """The server's last error for consuming this queue."""
+        self.retry_at = 0.0
+        """The monotonic time at which to retry after a refusal."""
+        self.was_cancelled = False
+        """Whether the server cancelled the consumer, because the queue was deleted or its node is down."""
+
+
+class AmqpConsumer:
+    """One consumer of a feed. Its prefetch window counts only its own deliveries, so a replacement starts at zero."""
+
+    __slots__ = ("began_at", "feed", "is_confirmed", "out", "settled_before", "tag", "window")
+
+    def __init__(self, feed: QueueFeed, tag: str, window: int, began_at: float) -> None:
+        self.feed = feed
+        self.tag = tag
+        self.window = window
+        self.out = 0
+        self.began_at = began_at
+        self.settled_before = 0
+        """The value of `UnackedTable.settled` when the consumer started."""
+        self.is_confirmed = False
+        """Whether consume-ok has arrived. Cancelling before that makes RabbitMQ close the connection."""
+
+
+class InboundChannel:
+    """A channel that receives deliveries."""
+
+    __slots__ = ("_unsent", "channel", "consumers", "incoming", "is_closed", "lock", "tags")
+
+    def __init__(self, connection: SharedAmqpConnection) -> None:
+        """Open the channel. Raises StoreUnavailable, StoreMisconfigured."""
+        self.incoming: deque[ChannelEvent] = deque()
+        """Received events, to be processed under the table's lock."""
+        self.consumers: dict[str, AmqpConsumer] = {}
+        """Consumers by tag, including cancelled ones whose deliveries may still be in flight."""
+        self.tags = DeliveryTags()
+        self.lock = threading.Lock()
+        """Keeps acknowledgements in the order they were computed. Held briefly; no other lock is taken inside it."""
+        self.is_closed = False
+        self._unsent: list[bytes] = []
+        self.channel: AmqpChannel = connection.open_channel(self.incoming.append)
+
+    def acknowledge(self, tags: list[int]) -> None:
+        """Acknowledge delivery tags, or raise the error that closed the channel.
+
+        While the channel is open, frames that cannot be sent now go out with the next ones.
+        """
+        with self.lock:
+            top, alone = self.tags.done(tags)
+            number = self.channel.number
+            frames = self._unsent
+            frames += [methods.basic_ack(number, tag) for tag in alone]
+            if top:
+                frames.append(methods.basic_ack(number, top, True))
+            self._send()
+
+    def flush(self) -> None:
+        """Send the frames left over from a failed write. Raises as `acknowledge`."""
+        if self._unsent:
+            with self.lock:
+                self._send()
+
+    def _send(self) -> None:
+        try:
+            if self._unsent:
+                self.channel.send(b"".join(self._unsent))
+        except StoreUnavailable:
+            if self.channel.is_open:
+                return
+            raise
+        self._unsent.clear()
+
+    def sync(self, timeout_s: float | None = None) -> None:
+        """Block until the server has processed this channel's acknowledgements. Raises as `acknowledge`."""
+        self.flush()
+        self.channel.call(methods.basic_qos(self.channel.number, 0), _QOS_OK, timeout_s)
+
+    def requeue(self, tags: Sequence[int]) -> None:
+        """Return deliveries to their original position in the queue. Raises as `acknowledge`."""
+        with self.lock:
+            top, alone = self.tags.done(list(tags))
+            number = self.channel.number
+            if top:
+                self._unsent.append(methods.basic_nack(number, top, multiple=True))
+            self._unsent += [methods.basic_nack(number, tag) for tag in alone]
+            self._send()
+
+
+def acknowledge(done: Iterable[tuple[InboundChannel, int]]) -> None:
+    """Acknowledge (channel, delivery tag) pairs.
+
+    The error of a closed channel is raised only after the other channels are served, because skipped tags are never
+    retried.
+    """
+    inbound_channels: dict[InboundChannel, list[int]] = {}
+    for inbound, tag in done:
+        inbound_channels.setdefault(inbound, []).append(tag)
+    error: Exception | None = None
+    for inbound, tags in inbound_channels.items():
+        if not inbound.is_closed:
+            try:
+                inbound.acknowledge(tags)
+            except STORE_ERRORS as exc:
+                error = exc
+    if error is not None:
+        raise error
+
+
+class UnackedDelivery(Struct, gc=False, eq=False):
+    """One delivery that has not been settled."""
+
+    key: int
+    attempt: int
+    message: Message
+    marks: DeliveryMarks
+    header: bytes
+    """The raw content header."""
+    inbound: InboundChannel
+    tag: int
+    consumer: AmqpConsumer
+    redelivered: bool
+    crashes: int
+    received_at: float
+    """The monotonic arrival time of the copy that is currently held."""
+    is_handed_out: bool = False
+    """Whether `take` has returned it, so that a caller has its receipt."""
+    is_running: bool = False
+    """Whether the currently held copy is marked as running."""
+    copy: str = ""
+    """The id of the copy in flight to the hold queue, or an empty string."""
+    is_secured: bool = False
+    """Whether it is a suspect that was marked as running before it started."""
+    owner: str = ""
+    """The process that ran it before, until it is known whether that died or only lost its connection."""
+    is_stuck: bool = False
+    """Whether the server refuses copies of it."""
+    needs_claim: bool = False
+    """Whether it may be a duplicate and has not been claimed in the state store yet."""
+    is_suspect: bool = False
+    """Whether it may have been interrupted. A suspect is secured before it runs, and its copies bypass a backlog."""
+    is_fetched: bool = False
+    """It came from a front queue."""
+    history: int = 0
+    """Earlier starts of its task (see `model.history`)."""
+    needs_copy: bool = False
+    """Its task was started here without an outcome; only a copy can carry that back to the server."""
+    lineage: str | None = None
+    """What the names of its follow-ups derive from; None until they are first published."""
+
+    @property
+    def identity(self) -> tuple[Message, str]:
+        """What duplicates are recognised by. The queue counts, since an exchange may give one message to several."""
+        return replace(self.message, queue=self.consumer.feed.task_queue), self.marks.copy
+
+    @property
+    def receipt(self) -> Receipt:
+        """The receipt that identifies this delivery."""
+        return Receipt(self.key, self.attempt)
+
+    @property
+    def sort_key(self) -> tuple[bool, bool, bool, int]:
+        """The order of delivery: crashed, then from a front queue, then suspects, then the rest; each in arrival order."""
+        return not self.crashes, not self.is_fetched, not self.is_suspect, self.key
+
+    @property
+    def fingerprint(self) -> Fingerprint:
+        """The value by which a redelivery of this message is recognized."""
+        message, marks = self.message, self.marks
+        return (
+            self.consumer.feed.task_queue,
+            message.id,
+            hash(normalize_header_order(message.headers)),
+            marks.copy,
+            marks.attempts,
+        )
+
+
+class UnackedTable:
+    """All unacknowledged deliveries. Access requires `lock`, which must never be held while waiting for the server."""
+
+    def __init__(self) -> None:
+        self.lock = threading.Lock()
+        self.held: dict[int, UnackedDelivery] = {}
+        """Deliveries by key, in the order of their arrival or last relay."""
+        self.ready: dict[str, deque[UnackedDelivery]] = {}
+        """Deliveries that have not been taken yet, by task queue."""
+        self.copies: dict[str, int] = {}
+        """Copies in flight to a hold queue: copy id to the key of the original."""
+        self.orphans: set[str] = set()
+        """Ids of in-flight copies whose original was settled meanwhile. They are acknowledged on arrival."""
+        self.unconfirmed: dict[str, tuple[InboundChannel, int] | None] = {}
+        """Ids of unconfirmed copies. If one has already arrived, its value is the original to acknowledge on confirm.
+        """
+        self.backlogs: frozenset[str] = frozenset()
+        """Task queues that have a backlog and a front queue."""
+        self.settled = 0
+        """The number of deliveries acknowledged so far."""
+        self._next_key = secrets.randbits(_KEY_BITS)
+        self._done: deque[tuple[float, Sequence[Fingerprint]]] = deque()
+        """Recent settlements with their monotonic times."""
+        self._done_count = 0
+        self._doubtful: dict[Fingerprint, float] = {}
+        """Settled messages that may be redelivered, with the monotonic time until which that is expected."""
+        self._returned: dict[tuple[str, str], int] = {}
+
+    def new_key(self) -> int:
+        """Return an unused delivery key."""
+        self._next_key += 1
+        return self._next_key
+
+    def find(self, receipt: Receipt) -> UnackedDelivery | None:
+        """Return the delivery for a receipt, or None if the receipt is stale."""
+        held = self.held.get(receipt.key)  # type: ignore[arg-type]  # a string key is simply not found
+        return held if held is not None and held.attempt == receipt.attempt and held.is_handed_out else None
+
+    def remove(self, held: UnackedDelivery) -> None:
+        """Remove a delivery that is being settled or moved."""
+        del self.held[held.key]
+        consumer = held.consumer
+        consumer.out -= 1
+        consumer.feed.out -= 1
+        if held.copy:
+            self.copies.pop(held.copy, None)
+            self.orphans.add(held.copy)
+
+    def restore(self, held: UnackedDelivery) -> None:
+        """Put back a delivery that could not be settled, unless its channel has closed."""
+        if held.inbound.is_closed:
+            return
+        self.held[held.key] = held
+        held.consumer.out += 1
+        held.consumer.feed.out += 1
+        if held.copy and held.copy in self.orphans:
+            self.orphans.discard(held.copy)
+            self.copies[held.copy] = held.key
+
+    def end(self, inbound: InboundChannel) -> int:
+        """Remove all deliveries of a closed channel and return their number."""
+        inbound.is_closed = True
+        gone = [held for held in self.held.values() if held.inbound is inbound]
+        for held in gone:
+            del self.held[held.key]
+            if held.copy:
+                self.copies.pop(held.copy, None)
+            held.consumer.feed.out -= 1
+        for ready in self.ready.values():
+            if ready:
+                left = [held for held in ready if held.inbound is not inbound]
+                ready.clear()
+                ready.extend(left)
+        for consumer in inbound.consumers.values():
+            if consumer.feed.consumer is consumer:
+                consumer.feed.consumer = None
+        inbound.consumers.clear()
+        inbound.incoming.clear()
+        self._doubt(gone)
+        return len(gone)
+
+    def _doubt(self, gone: Sequence[UnackedDelivery]) -> None:
+        """Expect redeliveries of recently settled messages, whose acknowledgements may have been lost."""
+        now = time.monotonic()
+        for at, done in self._done:
+            if now - at < _LATE_S:
+                self._doubtful.update(dict.fromkeys(done, now + _DOUBT_S))
+        self._done.clear()
+        self._done_count = 0
+        for held in gone:
+            # An identical message has not run yet. Running twice is better than never.
+            self._doubtful.pop(held.fingerprint, None)
+        for fingerprint in list(islice(self._doubtful, max(0, len(self._doubtful) - 2 * _DONE_MAX))):
+            del self._doubtful[fingerprint]
+
+    # ---------------------------------------------------------------- recently settled and requeued messages
+
+    def note_done(self, done: Sequence[Fingerprint]) -> None:
+        """Remember settled messages, in case the connection is lost before the server processes them."""
+        self._done.append((time.monotonic(), done))
+        self._done_count += len(done)
+        self.settled += len(done)
+        while self._done_count > _DONE_MAX and len(self._done) > 1:
+            self._done_count -= len(self._done.popleft()[1])
+
+    def was_done(self, fingerprint: Fingerprint) -> bool:
+        """Return whether this message was settled here and its acknowledgement may have been lost."""
+        return bool(self._doubtful) and time.monotonic() < self._doubtful.get(fingerprint, 0.0)
+
+    def note_returned(self, held: UnackedDelivery) -> None:
+        """Remember that this process requeued the delivery without running it."""
+        self._returned[(held.message.id, held.marks.copy)] = held.attempt
+        if len(self._returned) > _RETURNED_MAX:
+            del self._returned[next(iter(self._returned))]
+
+    def returned(self, message: Message, marks: DeliveryMarks) -> int:
+        """Return the attempt in which this process requeued the message, or 0.
+
+        The entry is consumed, because it says nothing about a later redelivery.
+        """
+        return self._returned.pop((message.id, marks.copy), 0)

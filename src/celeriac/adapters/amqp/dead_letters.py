@@ -1,0 +1,259 @@
+"""Dead letters on RabbitMQ, stored as copies in ordinary queues that any client can inspect.
+
+The dead letters of a queue are in ``<queue>.dead``, with the reason and time in headers. Messages for unknown tasks
+share one queue, `PARKED`, so that a worker can check for them with a single count. Messages that the server or another
+program dead-lettered into these queues are listed and can be revived, too.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Iterable, Mapping
+from datetime import datetime
+from hashlib import sha256
+from typing import Any, NamedTuple
+
+from msgspec import Struct, structs
+
+from celeriac.adapters.amqp.client.publisher import Outgoing
+from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
+from celeriac.adapters.amqp.codec.errors import ProtocolError
+from celeriac.adapters.amqp.codec.properties import decode_properties, encode_properties
+from celeriac.adapters.amqp.declare import DeclareQueue, Declarer
+from celeriac.adapters.amqp.dedupe import revived_copy
+from celeriac.adapters.amqp.header_limit import CONTENT_HEAD
+from celeriac.adapters.amqp.messages.headers import DEATHS
+from celeriac.adapters.amqp.messages.marks import DeliveryMarks
+from celeriac.adapters.amqp.messages.tasks import copy_properties, decode_message, encode_message
+from celeriac.adapters.amqp.topology import Topology
+from celeriac.model.errors import DecodeError, EncodeError
+from celeriac.model.message import DeadLetter, Message
+
+PARKED = "celeriac.parked"
+"""The queue in which messages from all queues wait for a worker that knows their task."""
+_SUFFIX = ".dead"
+_NAME_BYTES_MAX = 255
+_DIGEST_CHARS = 16
+_REASON_BYTES_MIN = 200
+_REASON_BYTES_MAX = 4000
+_HEADER_BYTES_MAX = 126_000
+"""A content header must fit one frame, which is 131,072 bytes by default."""
+_KEEP_MS_MAX = (1 << 32) - 1
+"""The server's maximum time to live, about 49 days. A dead letter with a longer retention never expires."""
+_TRANSIT_PREFIXES = ("celery_delayed_", "celeriac.")
+"""Name prefixes of queues that messages only pass through."""
+
+_REASON = "x-celeriac-reason"
+_BURIED_AT = "x-celeriac-buried-at"
+_CRASHES = "x-celeriac-crashes"
+_QUEUE = "x-celeriac-queue"
+
+
+class DeadLetterInfo(Struct, frozen=True):
+    """The reason, time and crash count with which a message was dead-lettered."""
+
+    reason: str
+    buried_at: float
+    crashes: int = 0
+    parked: bool = False
+    history: int = 0
+    """The run history that the message has when it is revived."""
+
+
+class StoredDeadLetter(NamedTuple):
+    """A dead letter as read from its queue."""
+
+    header: bytes
+    """The payload of its content header."""
+    body: bytes
+    message: Message
+    death_info: DeadLetterInfo
+    marks: DeliveryMarks
+    delivery_count: int = 0
+
+    @property
+    def queue(self) -> str:
+        """The task queue that the message came from."""
+        return self.message.queue
+
+    def to_dead_letter(self) -> DeadLetter:
+        """Convert to the `DeadLetter` that the admin API returns."""
+        end = self.death_info
+        return DeadLetter(self.message, end.reason, end.buried_at, end.crashes, end.parked)
+
+
+def dead_queue(queue: str) -> str:
+    """Return the name of the dead-letter queue for `queue`."""
+    if len(queue.encode()) + len(_SUFFIX) <= _NAME_BYTES_MAX:
+        return f"{queue}{_SUFFIX}"
+    digest = sha256(queue.encode()).hexdigest()[:_DIGEST_CHARS]
+    cut = queue.encode()[: _NAME_BYTES_MAX - _DIGEST_CHARS - len(_SUFFIX) - 1].decode(errors="ignore")
+    return f"{cut}~{digest}{_SUFFIX}"
+
+
+# ------------------------------------------------------------------------------------------------------ making copies
+
+
+def dead_copy(queue: str, header: bytes, body: bytes, death_info: DeadLetterInfo, keep_s: float | None) -> Outgoing:
+    """Build the dead-letter copy of a message from `queue`, to be kept for `keep_s` seconds (None: forever).
+
+    Never raises for a malformed message: unreadable properties are rebuilt from the parts that could be decoded.
+    """
+    arrival = decode_message(header, body, queue)
+    marks = structs.replace(arrival.marks, crashes=death_info.crashes, running=False, history=death_info.history)
+    reason = death_info.reason.encode("utf-8", "replace")
+    max_bytes = max(_REASON_BYTES_MIN, min(_REASON_BYTES_MAX, _HEADER_BYTES_MAX - len(header)))
+    headers = {
+        _REASON: reason[:max_bytes].decode(errors="ignore"),
+        _BURIED_AT: float(death_info.buried_at),
+        _CRASHES: death_info.crashes,
+        _QUEUE: queue,
+    }
+    try:
+        properties = copy_properties(header, marks, headers)
+    except (EncodeError, DecodeError):
+        known, _ = encode_message(arrival.message, marks)
+        properties = copy_properties(CONTENT_HEAD + known, marks, headers)
+    to = PARKED if death_info.parked else dead_queue(queue)
+    return Outgoing("", to, _with_retention(properties, death_info, keep_s), body)
+
+
+def moved_copy(letter: StoredDeadLetter, queue_name: str, keep_s: float | None) -> Outgoing:
+    """Build a copy of a dead letter for the end of the queue that it is in."""
+    _, sent = decode_properties(letter.header)
+    return Outgoing("", queue_name, _with_retention(encode_properties(sent), letter.death_info, keep_s), letter.body)
+
+
+def revived_message(letter: StoredDeadLetter) -> Outgoing:
+    """Build the copy that returns to the task queue, with its crash count reset. Raises EncodeError, DecodeError."""
+    marks = letter.marks
+    fresh = structs.replace(
+        marks,
+        crashes=0,
+        running=False,
+        suspect=False,
+        copy=revived_copy(marks.copy),
+        follows=letter.death_info.parked and marks.follows,
+    )
+    return Outgoing("", letter.queue, copy_properties(letter.header, fresh), letter.body)
+
+
+def _with_retention(properties: bytes, death_info: DeadLetterInfo, keep_s: float | None) -> bytes:
+    """Return the properties with the remaining time to live and persistent delivery mode."""
+    _, sent = decode_properties(CONTENT_HEAD + properties)
+    expiration = ""
+    if keep_s:
+        left_ms = int((death_info.buried_at + keep_s - time.time()) * 1000)
+        expiration = str(max(1, left_ms)) if left_ms <= _KEEP_MS_MAX else ""
+    return encode_properties(structs.replace(sent, expiration=expiration, delivery_mode=2))
+
+
+# ------------------------------------------------------------------------------------------------------ reading
+
+
+def parse_dead_letter(header: bytes, body: bytes, queue_name: str) -> StoredDeadLetter:
+    """Decode a message from a dead-letter queue, regardless of its publisher. Never raises."""
+    try:
+        table = decode_properties(header)[1].table()
+    except ProtocolError:
+        table = {}
+    queue = _text(table.get(_QUEUE)) or _death_queue(table) or queue_name.removesuffix(_SUFFIX)
+    arrival = decode_message(header, body, queue)
+    crashes = table.get(_CRASHES)
+    death_info = DeadLetterInfo(
+        _text(table.get(_REASON)) or _death_reason(table),
+        _death_time(table),
+        crashes if type(crashes) is int and crashes >= 0 else 0,
+        queue_name == PARKED,
+    )
+    return StoredDeadLetter(header, body, arrival.message, death_info, arrival.marks, arrival.delivery_count)
+
+
+def _text(value: object) -> str:
+    return value if isinstance(value, str) else ""
+
+
+def _last_death(table: Mapping[str, Any]) -> Mapping[str, Any]:
+    deaths = table.get(DEATHS)
+    return deaths[0] if isinstance(deaths, list) and deaths and isinstance(deaths[0], dict) else {}
+
+
+def _death_queue(table: Mapping[str, Any]) -> str:
+    queue = _text(_last_death(table).get("queue"))
+    return "" if queue.startswith(_TRANSIT_PREFIXES) else queue
+
+
+def _death_reason(table: Mapping[str, Any]) -> str:
+    why = _text(_last_death(table).get("reason"))
+    return f"dead-lettered by the server ({why})" if why else "not known"
+
+
+def _death_time(table: Mapping[str, Any]) -> float:
+    ours, theirs = table.get(_BURIED_AT), _last_death(table).get("time")
+    if isinstance(ours, float):
+        return ours
+    return theirs.timestamp() if isinstance(theirs, datetime) else 0.0
+
+
+# ------------------------------------------------------------------------------------------------------ dead-letter queues
+
+
+class DeadLetterQueues:
+    """A cache that declares each dead-letter queue once per connection. Thread-safe."""
+
+    def __init__(self, connection: SharedAmqpConnection, topology: Topology) -> None:
+        self._connection = connection
+        self._topology = topology
+        self._declarer = Declarer(connection)
+        self._lock = threading.Lock()
+        self._ready: set[str] = set()
+        self._epoch = -1
+
+    def ready(self, dead_letters: Iterable[tuple[str, bool]]) -> None:
+        """Declare the dead-letter queues for (task queue, is parked) pairs.
+
+        Each gets the type of its task queue, and so the same durability. Raises StoreUnavailable, StoreRejected,
+        StoreMisconfigured.
+        """
+        with self._lock:
+            if self._epoch != self._connection.epoch:
+                self._ready.clear()
+            for queue, parked in dead_letters:
+                queue_name = PARKED if parked else dead_queue(queue)
+                if queue_name in self._ready:
+                    continue
+                self._declare(queue_name, self._kind_of(queue))
+                self._ready.add(queue_name)
+                self._epoch = self._connection.epoch
+
+    def ensure_parked_queue(self) -> None:
+        """Declare the `PARKED` queue. Raises as `ready`."""
+        with self._lock:
+            if self._epoch != self._connection.epoch or PARKED not in self._ready:
+                entities = self._topology.entities
+                kind = (
+                    "quorum" if any(entities.queue(name).kind == "quorum" for name in entities.names()) else "classic"
+                )
+                self._declare(PARKED, kind)
+                self._ready = {PARKED} if self._epoch != self._connection.epoch else {*self._ready, PARKED}
+                self._epoch = self._connection.epoch
+
+    def forget(self) -> None:
+        """Clear the cache, so that each queue is declared again at its next use."""
+        with self._lock:
+            self._ready.clear()
+
+    def _kind_of(self, queue: str) -> str:
+        known = self._topology.known(queue)
+        if known is None:
+            self._topology.ready_to_publish([queue])
+            known = self._topology.known(queue)
+        return "quorum" if known is not None and known.kind == "quorum" else "classic"
+
+    def _declare(self, queue_name: str, kind: str) -> None:
+        self._declarer.each(
+            [DeclareQueue(queue_name, arguments={"x-queue-type": "quorum"} if kind == "quorum" else {})]
+        )
+        if kind == "quorum":
+            self._declarer.flush_if_new([queue_name])

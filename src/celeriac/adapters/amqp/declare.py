@@ -1,0 +1,422 @@
+"""Declaration of queues and exchanges, and discovery of the arguments of those that already exist.
+
+AMQP declarations as plain values, which tests can compare and which encode themselves as frames.
+"""
+
+from __future__ import annotations
+
+import logging
+import re
+import secrets
+import time
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple, Union
+
+from celeriac.adapters.amqp.client.channel import AmqpChannel, ChannelEvent
+from celeriac.adapters.amqp.client.errors import NOT_FOUND, PRECONDITION_FAILED, ChannelRefused
+from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
+from celeriac.adapters.amqp.codec import methods, replies
+from celeriac.adapters.amqp.codec.replies import (
+    EXCHANGE_BIND_OK,
+    EXCHANGE_DECLARE_OK,
+    QUEUE_BIND_OK,
+    QUEUE_DECLARE_OK,
+    Kind,
+)
+from celeriac.adapters.base.errors import StoreMisconfigured, StoreUnavailable
+from celeriac.model.entities import Exchange, Queue
+
+_NOTHING: Mapping[str, Any] = {}
+
+
+class DeclareExchange(NamedTuple):
+    """The declaration of an exchange."""
+
+    name: str
+    kind: str = "direct"
+    durable: bool = True
+    auto_delete: bool = False
+    arguments: Mapping[str, Any] = _NOTHING
+
+    def frames(self, channel: int) -> tuple[bytes, Kind]:
+        """Return the encoded method and the kind of its reply."""
+        made = methods.exchange_declare(
+            channel,
+            self.name,
+            self.kind,
+            durable=self.durable,
+            auto_delete=self.auto_delete,
+            arguments=self.arguments,
+        )
+        return made, EXCHANGE_DECLARE_OK
+
+
+class DeclareQueue(NamedTuple):
+    """The declaration of a queue. With `passive`, it only checks that the queue exists."""
+
+    name: str
+    durable: bool = True
+    exclusive: bool = False
+    auto_delete: bool = False
+    arguments: Mapping[str, Any] = _NOTHING
+    passive: bool = False
+
+    def frames(self, channel: int) -> tuple[bytes, Kind]:
+        """Return the encoded method and the kind of its reply."""
+        if self.passive:
+            return methods.queue_inspect(channel, self.name), QUEUE_DECLARE_OK
+        made = methods.queue_declare(
+            channel,
+            self.name,
+            durable=self.durable,
+            exclusive=self.exclusive,
+            auto_delete=self.auto_delete,
+            arguments=self.arguments,
+        )
+        return made, QUEUE_DECLARE_OK
+
+
+class BindQueue(NamedTuple):
+    """A binding from an exchange to a queue."""
+
+    queue: str
+    exchange: str
+    key: str
+    arguments: Mapping[str, Any] = _NOTHING
+
+    def frames(self, channel: int) -> tuple[bytes, Kind]:
+        """Return the encoded method and the kind of its reply."""
+        made = methods.queue_bind(channel, self.queue, self.exchange, self.key, arguments=self.arguments)
+        return made, QUEUE_BIND_OK
+
+
+class BindExchange(NamedTuple):
+    """A binding from the exchange `source` to the exchange `destination`."""
+
+    destination: str
+    source: str
+    key: str
+
+    def frames(self, channel: int) -> tuple[bytes, Kind]:
+        """Return the encoded method and the kind of its reply."""
+        return methods.exchange_bind(channel, self.destination, self.source, self.key), EXCHANGE_BIND_OK
+
+
+Declaration = Union[DeclareExchange, DeclareQueue, BindQueue, BindExchange]
+
+
+def exchange_steps(exchange: Exchange) -> list[Declaration]:
+    """Return the declaration of an exchange, or none if it is not to be declared."""
+    if not exchange.is_declared:
+        return []
+    return [DeclareExchange(exchange.name, exchange.type, exchange.durable, exchange.auto_delete, exchange.arguments)]
+
+
+def queue_steps(queue: Queue) -> list[Declaration]:
+    """Return the declarations of a queue, its exchanges and its bindings."""
+    bindings = queue.all_bindings
+    steps: list[Declaration] = []
+    for exchange in {each.name: each for each, _, _ in bindings}.values():
+        steps += exchange_steps(exchange)
+    steps.append(queue_declaration(queue))
+    steps += [BindQueue(queue.name, exchange.name, key, arguments) for exchange, key, arguments in bindings]
+    return steps
+
+
+def queue_declaration(queue: Queue) -> DeclareQueue:
+    """Return the declaration of the queue alone."""
+    return DeclareQueue(
+        queue.name, queue.durable, queue.exclusive, queue.auto_delete, queue.arguments, queue.no_declare
+    )
+
+
+def transit_queue(name: str, ttl_s: float, onward: str, unused_s: float | None = None) -> DeclareQueue:
+    """Return the declaration of a queue that forwards unheld messages to the queue `onward` after `ttl_s` seconds.
+
+    With `unused_s`, the server deletes the queue after that many seconds without use.
+    """
+    arguments: dict[str, object] = {
+        "x-message-ttl": max(1, round(ttl_s * 1000)),
+        "x-dead-letter-exchange": "",
+        "x-dead-letter-routing-key": onward,
+        # Other queue types lose messages that expire while the server starts.
+        "x-queue-type": "quorum",
+        "x-dead-letter-strategy": "at-least-once",
+        "x-overflow": "reject-publish",
+    }
+    if unused_s is not None:
+        arguments["x-expires"] = round(unused_s * 1000)
+    return DeclareQueue(name, arguments=arguments)
+
+
+def queue_names(steps: Sequence[Declaration]) -> list[str]:
+    """Return the names of the queues that `steps` declare."""
+    return [step.name for step in steps if isinstance(step, DeclareQueue)]
+
+
+log = logging.getLogger("celeriac.amqp")
+
+_DIFFERENCES_MAX = 24
+"""The most arguments of one queue that can differ, since the server compares no more than that."""
+_DIFFERENT = re.compile(
+    r"inequivalent arg '(?P<name>[^']*)' for queue .*? but current is "
+    r"(?:(?P<none>none)|the value '(?P<typed>.*)' of type '(?P<type>\w+)'|'(?P<plain>[^']*)')",
+    re.DOTALL,
+)
+_TYPE = "x-queue-type"
+_BUSY_MS_MAX = 24 * 3600 * 1000
+"""How long all workers of a queue may be busy with long tasks."""
+_DEFAULT_TYPE_VERSION = (3, 11)
+"""The first RabbitMQ version in which a virtual host can have a default queue type."""
+_SCRATCH = {_TYPE: "quorum", "x-expires": 60_000, "x-quorum-initial-group-size": 1}
+"""A single replica, because deleting a queue takes five seconds while one of its replicas is down."""
+_PERSIST_DELAY_S = 1.2
+"""The time within which the server persists a new quorum queue unprompted. Measured as 1.0 s on 3.10 and 4.2."""
+_FLAGS = ("durable", "exclusive", "auto_delete")
+_NUMBERS = frozenset({"signedint", "unsignedint", "long", "short", "byte", "unsignedbyte", "unsignedshort"})
+
+
+class KnownQueue(NamedTuple):
+    """The actual properties of a queue on the server, regardless of which client declared it."""
+
+    name: str
+    kind: str
+    """The queue type: "classic" or "quorum"."""
+    max_priority: int = 0
+    """The queue's x-max-priority; 0 if it has no priorities."""
+    needs_consumer: bool = False
+    """Whether the server deletes the queue and its messages when, or soon after, it has no consumer."""
+    consumer_arguments: Mapping[str, Any] = {}
+    """The arguments for basic.consume on this queue."""
+
+
+class Declarer:
+    """An executor of declarations on its own channel, which it reopens as needed. Not thread-safe."""
+
+    def __init__(self, connection: SharedAmqpConnection) -> None:
+        self._connection = connection
+        self._channel: AmqpChannel | None = None
+        self._is_restricted = False
+        """Whether the user was denied a queue declaration, and so has created no queue."""
+
+    def declare_all(self, steps: Sequence[Declaration]) -> None:
+        """Send all declarations in one write. Raises the server's first refusal; later declarations are then skipped."""
+        channel = self._opened()
+        channel.calls([step.frames(channel.number) for step in steps])
+
+    def _opened(self) -> AmqpChannel:
+        channel = self._channel
+        if channel is None or not channel.is_open:
+            channel = self._channel = self._connection.open_channel(_ignore)
+        return channel
+
+    def flush(self) -> None:
+        """Make newly created quorum queues survive a kill of the server. Raises StoreUnavailable.
+
+        RabbitMQ confirms messages for a new quorum queue a second before it records which files belong to the queue. If
+        killed in that second, it restarts with an empty, leaderless queue. Creating another quorum queue writes that
+        record at once, so this creates and deletes a scratch queue.
+        """
+        # Use few distinct names, because the server keeps each one in memory until it stops.
+        scratch, channel = f"celeriac.scratch.{secrets.token_hex(2)}", self._opened()
+        made = DeclareQueue(scratch, arguments=_SCRATCH).frames(channel.number)
+        try:
+            channel.calls([made, (methods.queue_delete(channel.number, scratch), replies.QUEUE_DELETE_OK)])
+        except (ChannelRefused, StoreMisconfigured):
+            time.sleep(_PERSIST_DELAY_S)
+
+    def flush_if_new(self, quorums: Sequence[str]) -> None:
+        """Call `flush` unless all these queues are in use. The server does not report whether a declaration created a
+        queue.
+        """
+        if not self._is_restricted and any(not (found.messages or found.consumers) for found in self.counts(quorums)):
+            self.flush()
+
+    def is_missing(self, name: str) -> bool:
+        """Return whether the queue does not exist, which the server logs as an error. Raises StoreUnavailable."""
+        try:
+            self.counts([name])
+        except (ChannelRefused, StoreMisconfigured) as refused:
+            return isinstance(refused, ChannelRefused) and refused.code == NOT_FOUND
+        return False
+
+    def counts(self, names: Sequence[str]) -> list[replies.DeclareOk]:
+        """Return the message and consumer counts of each queue. Raises StoreFault, also for a missing queue."""
+        if not names:
+            return []
+        channel = self._opened()
+        answers = channel.calls([DeclareQueue(name, passive=True).frames(channel.number) for name in names])
+        found = [replies.read_method(answer) for answer in answers]  # type: ignore[arg-type]  # these are methods
+        return [each for each in found if isinstance(each, replies.DeclareOk)]
+
+    def has_leader(self, name: str, within_s: float) -> bool:
+        """Return whether a quorum queue accepts a consumer within `within_s` seconds. Raises StoreFault.
+
+        Uses a separate channel, because a leaderless queue may stall it for a long time.
+        """
+        channel = self._connection.open_channel(_ignore)
+        try:
+            channel.call(methods.basic_consume(channel.number, name, "look"), replies.BASIC_CONSUME_OK, within_s)
+        except StoreUnavailable:
+            if not self._connection.is_open:
+                raise
+            return False
+        finally:
+            self._connection.drop(channel)
+        return True
+
+    def queues(self, entities: Sequence[Queue]) -> list[KnownQueue]:
+        """Declare queues with their exchanges and bindings. Existing queues are used as they are.
+
+        Raises:
+            StoreUnavailable: The connection failed.
+            StoreRejected: A queue is missing and the server refuses to create it.
+            StoreMisconfigured: Likewise for lack of permission, or the queue is a stream.
+        """
+        try:
+            self.declare_all([step for entity in entities for step in queue_steps(entity)])
+        except (ChannelRefused, StoreMisconfigured):
+            # One of them differs or may not be declared. Declare them one by one to find it.
+            known = [self._declare_one(entity) for entity in entities]
+        else:
+            found = self._with_types([queue_declaration(entity) for entity in entities])
+            known = [_as_known(entity, step) for entity, step in zip(entities, found, strict=True)]
+        pairs = zip(entities, known, strict=True)
+        self.flush_if_new([each.name for entity, each in pairs if each.kind == "quorum" and not entity.no_declare])
+        return known
+
+    def each(self, steps: Sequence[Declaration]) -> None:
+        """Declare one at a time. Existing queues are used as they are; other refusals are logged and skipped."""
+        for step in steps:
+            if isinstance(step, DeclareQueue):
+                self._declare_or_adopt(step)
+            else:
+                self._declare_if_allowed(step)
+
+    def _declare_one(self, entity: Queue) -> KnownQueue:
+        demand = queue_declaration(entity)
+        before = [step for step in queue_steps(entity) if isinstance(step, DeclareExchange)]
+        after = [step for step in queue_steps(entity) if isinstance(step, BindQueue)]
+        self.each(before)
+        found = self._declare_or_adopt(demand)
+        self.each(after)
+        return _as_known(entity, self._with_types([found])[0])
+
+    def _with_types(self, found: Sequence[DeclareQueue]) -> list[DeclareQueue]:
+        """Add the actual type to declarations that have none.
+
+        The server may have applied the virtual host's default type, and accepts an untyped declaration as equivalent to
+        it.
+        """
+        untyped = [step for step in found if _TYPE not in step.arguments and not step.passive]
+        if not untyped or _version(self._connection.server) < _DEFAULT_TYPE_VERSION:
+            return list(found)
+        asked = [step._replace(arguments={**step.arguments, _TYPE: "classic"}) for step in untyped]
+        try:
+            self.declare_all(asked)
+        except (ChannelRefused, StoreMisconfigured):
+            typed = {step.name: self._declare_or_adopt(step) for step in asked}
+            return [typed.get(step.name, step) for step in found]
+        return list(found)
+
+    def _declare_or_adopt(self, demand: DeclareQueue) -> DeclareQueue:
+        """Declare one queue and return its actual declaration, which differs if it already existed. Raises as `queues`."""
+        step = demand
+        for _ in range(_DIFFERENCES_MAX):
+            try:
+                self.declare_all([step])
+            except StoreMisconfigured:
+                # A user without permission to declare may still use an existing queue.
+                if step.passive:
+                    raise
+                self._is_restricted = True
+                self.declare_all([step._replace(passive=True)])
+                return step
+            except ChannelRefused as refused:
+                if refused.code != PRECONDITION_FAILED or step.passive:
+                    raise
+                learned = correct_declaration(step, refused.reason)
+                if learned is None or learned == step:
+                    self.declare_all([step._replace(passive=True)])
+                    break
+                step = learned
+            else:
+                break
+        if step != demand:
+            log.info(
+                "queue exists with other arguments and is used as it is",
+                extra={"action": "queue.differs", "queue": demand.name, "arguments": dict(step.arguments)},
+            )
+        return step
+
+    def _declare_if_allowed(self, step: Declaration) -> None:
+        """Declare an exchange or binding, and only log a refusal.
+
+        The queue is usable without it: the exchange may exist with another type, and messages can go to the queue
+        directly.
+        """
+        try:
+            self.declare_all([step])
+        except (ChannelRefused, StoreMisconfigured) as refused:
+            log.warning(
+                "the server refused a declaration; the queue is used without it: %s",
+                refused,
+                extra={"action": "queue.unbound", "step": repr(step)},
+            )
+
+
+def correct_declaration(step: DeclareQueue, reason: str) -> DeclareQueue | None:
+    """Return `step` adjusted to the existing queue as the refusal text describes it, or None if the text does not help."""
+    match = _DIFFERENT.search(reason)
+    if match is None:
+        return None
+    name = match["name"]
+    flag: Any = match["plain"] == "true"
+    if name in _FLAGS:
+        return step._replace(**{name: flag})
+    arguments = dict(step.arguments)
+    if match["none"]:
+        arguments.pop(name, None)
+    else:
+        value: Any = match["plain"] if match["typed"] is None else match["typed"]
+        if (match["type"] in _NUMBERS or isinstance(arguments.get(name), int)) and value.lstrip("-").isdigit():
+            value = int(value)
+        elif match["type"] == "bool":
+            value = value == "true"
+        arguments[name] = value
+    return step._replace(arguments=arguments)
+
+
+def _as_known(entity: Queue, found: DeclareQueue) -> KnownQueue:
+    """Describe a declared queue. Raises StoreMisconfigured for a stream, which cannot serve as a task queue.
+
+    A stream retains consumed messages, and a new consumer misses those already in it.
+    """
+    if found.arguments.get(_TYPE) == "stream":
+        raise StoreMisconfigured(
+            f"queue {found.name!r} is a stream, which retains consumed messages: tasks need a classic or a quorum queue; "
+            "use another name, or delete it"
+        )
+    limit = found.arguments.get("x-max-priority")
+    return KnownQueue(
+        found.name,
+        str(found.arguments.get(_TYPE, "classic")),
+        limit if isinstance(limit, int) else 0,
+        found.exclusive or found.auto_delete or entity.is_broadcast or _expires_soon(found.arguments),
+        entity.consumer_arguments or {},
+    )
+
+
+def _expires_soon(arguments: Mapping[str, object]) -> bool:
+    """Return whether the queue could expire with tasks in it while all of its workers are busy."""
+    unused_ms = arguments.get("x-expires")
+    return isinstance(unused_ms, int) and unused_ms < _BUSY_MS_MAX
+
+
+def _version(server: Mapping[str, Any]) -> tuple[int, ...]:
+    words = str(server.get("version", "")).split(".")
+    return tuple(int(word) for word in words[:2] if word.isdigit())
+
+
+def _ignore(_: ChannelEvent) -> None:
+    """Ignore events: nothing is consumed on this channel, and its closure is noticed at the next use."""

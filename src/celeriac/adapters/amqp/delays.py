@@ -1,0 +1,147 @@
+"""Server-side delayed delivery, using the same exchanges and queues as Celery.
+
+A delay is a 28-bit number of seconds, encoded in the routing key as one segment per bit, highest first. Level n
+consists of an exchange and a queue with a time to live of 2**n seconds. A message whose bit n is set goes through that
+queue; otherwise it passes straight to the next level. After level 0, a final exchange delivers it to the task queue.
+
+Due times of the delayed messages that this process published. The server does not report them.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import threading
+import time
+from bisect import insort
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from celeriac.adapters.amqp.declare import BindExchange, BindQueue, Declaration, DeclareExchange, DeclareQueue
+from celeriac.model.entities import NAME_BYTES_MAX, Queue
+
+LEVELS = 28
+DELAY_S_MAX = 2**LEVELS - 1
+"""The longest delay, about 8.5 years. A message due later reaches a worker then, which delays it again."""
+PREFIX = "celery_delayed_"
+"""The name prefix of all delay exchanges and queues."""
+DELIVERY = "celery_delayed_delivery"
+"""The final exchange, which routes due messages to their task queues."""
+
+_PREFIX_BYTES = 2 * LEVELS
+_ANY_DELAY = "*." * LEVELS
+
+
+def delay_key(queue: str, delay_s: float) -> str:
+    """Return the routing key that delivers a message to `queue` after `delay_s`, rounded down to whole seconds."""
+    seconds = min(max(int(delay_s), 0), DELAY_S_MAX)
+    return ".".join(f"{seconds:0{LEVELS}b}") + "." + _key_suffix(queue)
+
+
+def entry_exchange(delay_s: float) -> str:
+    """Return the exchange to publish to: that of the first level at which the message waits.
+
+    Celery's clients start at the top level, but the levels that only forward a message cause most of a delay's server
+    load.
+    """
+    return _level(min(max(int(delay_s), 1), DELAY_S_MAX).bit_length() - 1)
+
+
+def is_delayed(exchange: str, routing_key: str) -> bool:
+    """Return whether a delivery came through the delay queues."""
+    return exchange == DELIVERY or (exchange != "" and routing_key[1:2] == "." and _has_delay_bits(routing_key))
+
+
+def delay_steps(kind: str) -> list[Declaration]:
+    """Return the declarations of all levels, with queues of type `kind`."""
+    steps: list[Declaration] = []
+    for level in range(LEVELS - 1, -1, -1):
+        name, stars = _level(level), "*." * (LEVELS - 1 - level)
+        steps += [
+            DeclareExchange(name, "topic"),
+            DeclareQueue(name, arguments=_arguments(level, kind)),
+            BindQueue(name, name, f"{stars}1.#"),
+        ]
+    for level in range(LEVELS - 1, 0, -1):
+        steps.append(BindExchange(_level(level - 1), _level(level), "*." * (LEVELS - 1 - level) + "0.#"))
+    steps.append(DeclareExchange(DELIVERY, "topic"))
+    steps.append(BindExchange(DELIVERY, _level(0), "*." * (LEVELS - 1) + "0.#"))
+    return steps
+
+
+def own_steps(queue: str) -> list[Declaration]:
+    """Return the bindings that route delayed messages to `queue` alone, independently of its other bindings."""
+    # A killed server may forget the last binding that it confirmed (one time in seven on 3.10), so the last one is a
+    # dummy that matches no message.
+    return [BindQueue(queue, DELIVERY, _ANY_DELAY + _key_suffix(queue)), BindQueue(queue, DELIVERY, "celeriac-spare")]
+
+
+def shared_steps(queue: Queue) -> list[Declaration]:
+    """Return the bindings that Celery's clients need to delay messages for a queue on a topic exchange."""
+    steps: list[Declaration] = []
+    for exchange, key, _ in queue.all_bindings:
+        if exchange.type == "topic":
+            pattern = key if key.startswith("#") else f"#.{key}"
+            steps += [BindExchange(exchange.name, DELIVERY, pattern), BindQueue(queue.name, exchange.name, pattern)]
+    return steps
+
+
+def _arguments(level: int, kind: str) -> Mapping[str, Any]:
+    arguments: dict[str, Any] = {
+        "x-queue-type": kind,
+        "x-overflow": "reject-publish",
+        "x-message-ttl": 2**level * 1000,
+        "x-dead-letter-exchange": _level(level - 1) if level else DELIVERY,
+    }
+    if kind == "quorum":
+        arguments["x-dead-letter-strategy"] = "at-least-once"
+    return arguments
+
+
+def _level(level: int) -> str:
+    return f"{PREFIX}{level}"
+
+
+def _key_suffix(queue: str) -> str:
+    """Return the part of the routing key after the bits: the queue name, or its digest if too long or wildcard-like."""
+    if len(queue.encode()) + _PREFIX_BYTES <= NAME_BYTES_MAX and not {"*", "#"} & set(queue.split(".")):
+        return queue
+    return "celeriac-" + hashlib.sha256(queue.encode()).hexdigest()[:40]
+
+
+def _has_delay_bits(routing_key: str) -> bool:
+    words = routing_key.split(".", LEVELS)
+    return len(words) == LEVELS + 1 and {"0", "1"}.issuperset(words[:LEVELS])
+
+
+_KEPT_MAX = 100
+"""How many of the earliest due times are kept per queue."""
+
+
+class DueTimes:
+    """The earliest due times of each queue. Thread-safe."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._by_queue: dict[str, list[float]] = {}
+
+    def add(self, queue: str, due_at: float) -> None:
+        """Record that a message in `queue` is due at the Unix time `due_at`."""
+        with self._lock:
+            due_times = self._by_queue.setdefault(queue, [])
+            insort(due_times, due_at)
+            del due_times[_KEPT_MAX:]
+
+    def earliest(self, queues: Sequence[str]) -> float | None:
+        """Return the next due time among `queues`, or None. Past times are discarded."""
+        if not self._by_queue:
+            return None
+        now = time.time()
+        found: float | None = None
+        with self._lock:
+            for queue in queues:
+                due_times = self._by_queue.get(queue)
+                while due_times and due_times[0] < now:
+                    del due_times[0]
+                if due_times and (found is None or due_times[0] < found):
+                    found = due_times[0]
+        return found

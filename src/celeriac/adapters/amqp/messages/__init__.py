@@ -1,0 +1,1 @@
+"""Conversion between task or broadcast messages and AMQP properties."""

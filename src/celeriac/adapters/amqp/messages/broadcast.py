@@ -1,0 +1,92 @@
+"""Conversion between broadcast messages (see `celeriac.wire.broadcast`) and the AMQP form that Celery uses for them."""
+
+from __future__ import annotations
+
+from base64 import b64encode
+from typing import Any
+from uuid import uuid4
+
+import msgspec
+
+from celeriac.adapters.amqp.codec.errors import ProtocolError
+from celeriac.adapters.amqp.codec.frames import Deliver
+from celeriac.adapters.amqp.codec.properties import Properties, decode_properties
+from celeriac.adapters.amqp.messages.headers import json_to_table_entries, table_to_json
+from celeriac.model.errors import DecodeError, EncodeError
+from celeriac.wire.envelope_parts import EnvelopeFields, parse_envelope_lenient
+from celeriac.wire.headers import decode_mapping
+
+RAW_CONTENT_TYPE = "application/x-celeriac"
+"""Content type of bus data that is not a broadcast envelope and is sent unchanged."""
+_ENVELOPE_PREFIX = b'{"body": "'
+"""The first bytes of a broadcast envelope."""
+_PERSISTENT = 2
+_LENGTH_BYTES = 4
+
+_encode = msgspec.json.Encoder().encode
+
+
+def encode_broadcast(data: bytes) -> tuple[Properties, bytes]:
+    """Convert bus data to AMQP properties and a body.
+
+    A broadcast envelope is written as Celery writes it, with its headers in the header table. Other data, and envelopes
+    whose headers no table can represent, are sent as raw bytes.
+    """
+    parts = parse_envelope_lenient(data) if data.startswith(_ENVELOPE_PREFIX) else ""
+    if isinstance(parts, EnvelopeFields):
+        try:
+            return _properties(parts), parts.body
+        except (EncodeError, DecodeError):
+            pass  # fall back to raw bytes, which Celeriac's subscribers can read
+    return Properties(content_type=RAW_CONTENT_TYPE, headers=bytes(_LENGTH_BYTES), delivery_mode=1, priority=0), data
+
+
+def _properties(parts: EnvelopeFields) -> Properties:
+    entries = json_to_table_entries(parts.headers)
+    others = decode_mapping("properties", parts.properties)
+    mode = others.get("delivery_mode", _PERSISTENT)
+    return Properties(
+        content_type=parts.content_type,
+        content_encoding=parts.content_encoding,
+        headers=len(entries).to_bytes(_LENGTH_BYTES, "big") + entries,
+        delivery_mode=mode if mode in (1, _PERSISTENT) else _PERSISTENT,
+        priority=0,
+        correlation_id=parts.correlation_id,
+        reply_to=parts.reply_to,
+    )
+
+
+def decode_broadcast(deliver: Deliver) -> bytes:
+    """Convert a delivery to bus data, as the inverse of `encode_broadcast`. A message from Celery becomes an envelope.
+
+    Raises:
+        ProtocolError: The headers cannot be decoded.
+    """
+    _, sent = decode_properties(deliver.header)
+    if sent.content_type == RAW_CONTENT_TYPE:
+        return deliver.body
+    try:
+        headers = table_to_json(sent.table())
+    except RecursionError:
+        raise ProtocolError("headers are nested too deeply") from None
+    fields: dict[str, Any] = {"delivery_mode": sent.delivery_mode or 1}
+    for name in ("correlation_id", "reply_to"):
+        if getattr(sent, name):
+            fields[name] = getattr(sent, name)
+    fields["delivery_info"] = {"exchange": deliver.exchange, "routing_key": deliver.routing_key}
+    fields |= {"priority": sent.priority or 0, "body_encoding": "base64", "delivery_tag": str(uuid4())}
+    return b"".join(
+        (
+            _ENVELOPE_PREFIX,
+            b64encode(deliver.body),
+            b'", "content-encoding": ',
+            _encode(sent.content_encoding or "utf-8"),
+            b', "content-type": ',
+            _encode(sent.content_type or "application/json"),
+            b', "headers": ',
+            headers,
+            b', "properties": ',
+            _encode(fields),
+            b"}",
+        )
+    )

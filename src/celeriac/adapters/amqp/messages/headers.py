@@ -1,0 +1,142 @@
+"""Conversion between AMQP header tables and the JSON headers of a `Message`.
+
+Table types that JSON lacks (timestamps, decimals, bytes) become typed values, as in extended JSON. A typed value that a
+table would alter, such as a datetime with microseconds or in another time zone, stays a mapping in the table, so that
+it
+survives the round trip.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+from base64 import b64decode, b64encode
+from collections.abc import Mapping
+from datetime import datetime, timezone
+from decimal import Decimal
+from typing import Any
+
+import msgspec
+
+from celeriac.adapters.amqp.codec.fields import encode_table
+from celeriac.model.errors import DecodeError, EncodeError
+from celeriac.model.iso import parse_iso
+from celeriac.wire.serialization.json import TYPE_MARK
+
+DELIVERY_COUNT = "x-delivery-count"
+DEATHS = "x-death"
+_TYPED = {"__type__", "__value__"}
+_LENGTH_BYTES = 4
+
+_encode = msgspec.json.Encoder().encode
+_decode = msgspec.json.Decoder().decode
+
+
+def json_to_table_entries(headers: bytes) -> bytes:
+    """Encode a JSON object of headers as field table entries, without the table's length prefix.
+
+    Raises:
+        DecodeError: `headers` is not a JSON object.
+        EncodeError: A header cannot be represented in a table. The message names it.
+    """
+    if not headers:
+        return b""
+    fields = _parse_json(headers)
+    if TYPE_MARK in headers:
+        try:
+            fields = {name: _to_table_value(value) for name, value in fields.items()}
+        except RecursionError:
+            raise EncodeError("headers are nested too deeply") from None
+    return encode_table(fields)[_LENGTH_BYTES:]
+
+
+def _parse_json(headers: bytes) -> dict[str, Any]:
+    try:
+        fields = _decode(headers)
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        try:
+            fields = json.loads(headers)  # accepts the bare NaN that Python's encoder writes
+        except (ValueError, RecursionError) as exc:
+            raise DecodeError(f"headers are not JSON: {exc}") from None
+    if fields is None:
+        return {}
+    if not isinstance(fields, dict):
+        raise DecodeError(f"headers are a JSON {type(fields).__name__}, not an object")
+    return fields
+
+
+def _to_table_value(value: Any) -> Any:
+    """Replace the typed values in `value` by native table types where that is lossless."""
+    if isinstance(value, list):
+        return [_to_table_value(one) for one in value]
+    if not isinstance(value, dict):
+        return value
+    if value.keys() == _TYPED:
+        return _unwrap_typed(value)
+    return {name: _to_table_value(one) for name, one in value.items()}
+
+
+def _unwrap_typed(value: Mapping[str, Any]) -> Any:
+    kind, text = value["__type__"], value["__value__"]
+    if not isinstance(text, str):
+        return value
+    found: Any = None
+    try:
+        if kind == "bytes":
+            return text.encode()
+        if kind == "base64":
+            return b64decode(text.encode("ascii"), validate=True)
+        if kind == "datetime":
+            found = parse_iso(text)
+        elif kind == "decimal":
+            found = Decimal(text)
+        again = _wrap_typed(found)["__value__"] if found is not None and encode_table({"": found}) else None
+    except (ValueError, ArithmeticError, TypeError, DecodeError, EncodeError):
+        return value
+    whole = not isinstance(found, datetime) or (found.tzinfo is not None and not found.microsecond)
+    return found if again == text and whole else value
+
+
+def normalize_header_order(headers: bytes) -> bytes:
+    """The same for all headers that differ in their order alone: a server sorts those of a message that it moves."""
+    return b",".join(sorted(headers[1:-1].split(b",")))
+
+
+def table_to_json(table: Mapping[str, Any]) -> bytes:
+    """Encode a header table as JSON."""
+    if _is_plain(table):
+        return _encode(table)
+    return json.dumps(_to_json_value(table), ensure_ascii=False, separators=(",", ":")).encode()
+
+
+def _is_plain(value: Any) -> bool:
+    """Return whether JSON can represent `value` without typed values."""
+    kind = type(value)
+    if kind is str or kind is int or value is None or kind is bool:
+        return True
+    if kind is dict:
+        return all(map(_is_plain, value.values()))
+    if kind is list:
+        return all(map(_is_plain, value))
+    return kind is float and math.isfinite(value)
+
+
+def _to_json_value(value: Any) -> Any:
+    """Replace the types that JSON lacks in `value` by typed values."""
+    if isinstance(value, dict):
+        return {name: _to_json_value(one) for name, one in value.items()}
+    if isinstance(value, list):
+        return [_to_json_value(one) for one in value]
+    return _wrap_typed(value) if isinstance(value, (datetime, Decimal, bytes)) else value
+
+
+def _wrap_typed(value: datetime | Decimal | bytes) -> dict[str, str]:
+    if isinstance(value, datetime):
+        zoned = value if value.tzinfo is None else value.astimezone(timezone.utc)
+        return {"__type__": "datetime", "__value__": zoned.isoformat()}
+    if isinstance(value, Decimal):
+        return {"__type__": "decimal", "__value__": str(value)}
+    try:
+        return {"__type__": "bytes", "__value__": value.decode()}
+    except UnicodeDecodeError:
+        return {"__type__": "base64", "__value__": b64encode(value).decode("ascii")}

@@ -1,0 +1,73 @@
+"""A message's delivery marks, stored in the AMQP property `app_id`, which Celery ignores and does not copy on retry.
+
+The header table stays as Celery writes it. Fields of a `Message` that no header or property can express (a task that
+the
+headers do not name, a named priority, properties that AMQP lacks) go into one extra header, `x-celeriac`. That header
+is
+trusted only if `app_id` announces it, because a message that Celery derived from one of ours carries a stale copy.
+"""
+
+from __future__ import annotations
+
+import re
+
+from msgspec import Struct
+
+from celeriac.adapters.amqp.codec.fields import encode_short_string
+
+APP_ID_PREFIX = "celeriac/1 "
+"""The prefix of an `app_id` written by Celeriac."""
+EXTRA_HEADER = "x-celeriac"
+"""The header for data that fits nowhere else. Headers with this prefix never belong to the task."""
+
+_COUNT_MAX = 10**9 - 1
+_read = re.compile(
+    r"celeriac/1 (\d{1,9}) (\d{1,9})(?:/(\d{1,9}))? (-|r?f?s?x?)(?: ([A-Za-z0-9:._-]{1,120}))?"
+).fullmatch
+
+
+class DeliveryMarks(Struct, frozen=True, gc=False):
+    """The marks that a republished copy of a message carries."""
+
+    attempts: int = 0
+    """Number of earlier deliveries."""
+    crashes: int = 0
+    running: bool = False
+    """Whether the task was running when this copy was made."""
+    copy: str = ""
+    """The id of this copy: up to 120 letters, digits and any of ``:._-``."""
+    follows: bool = False
+    """Whether the message was published as a follow-up of another message."""
+    suspect: bool = False
+    """It came back from somebody who may have died of it, and has not run to its end since."""
+    history: int = 0
+    """Earlier starts of its task (see `model.history`)."""
+
+
+NO_MARKS = DeliveryMarks()
+
+
+def format_app_id(marks: DeliveryMarks, extra: bool) -> str:
+    """Format `marks` as an `app_id`. `extra` announces the header `x-celeriac`."""
+    flags = "r" * marks.running + "f" * marks.follows + "s" * marks.suspect + "x" * extra
+    attempts, crashes = min(marks.attempts, _COUNT_MAX), min(marks.crashes, _COUNT_MAX)
+    history = f"/{min(marks.history, _COUNT_MAX)}" if marks.history else ""
+    text = f"{APP_ID_PREFIX}{attempts} {crashes}{history} {flags or '-'}"
+    return f"{text} {marks.copy}" if marks.copy else text
+
+
+def parse_app_id(app_id: str) -> tuple[DeliveryMarks, bool] | None:
+    """Return the marks in an `app_id` and whether it announces `x-celeriac`, or None for a foreign `app_id`."""
+    found = _read(app_id)
+    if found is None or not found[4]:
+        return None
+    attempts, crashes, history, flags, copy = found.groups()
+    marks = DeliveryMarks(
+        int(attempts), int(crashes), "r" in flags, copy or "", "f" in flags, "s" in flags, int(history or 0)
+    )
+    return marks, "x" in flags
+
+
+def encode_app_id(marks: DeliveryMarks) -> bytes:
+    """Encode the `app_id` property with its length prefix. Raises EncodeError if `marks.copy` is too long."""
+    return encode_short_string("app_id", format_app_id(marks, extra=False))

@@ -1,0 +1,404 @@
+"""Task messages on AMQP, in Celery's format, with the delivery marks in `app_id` (see `celeriac.adapters.amqp.messages.marks`).
+
+Celery and Celeriac read each other's messages: the headers go into the header table and the body is unchanged. Fields
+of
+a `Message` that neither the table nor the properties can express are preserved in the header `x-celeriac`.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Mapping, Sequence
+from datetime import datetime
+from hashlib import sha256
+from typing import Annotated, Any, NamedTuple, Union, cast
+
+import msgspec
+from msgspec import UNSET, Meta, Struct, UnsetType, structs
+
+from celeriac.adapters.amqp.codec.errors import ProtocolError
+from celeriac.adapters.amqp.codec.fields import SHORT_BYTES_MAX, encode_table
+from celeriac.adapters.amqp.codec.properties import Properties, decode_properties, encode_properties
+from celeriac.adapters.amqp.messages.headers import DEATHS, DELIVERY_COUNT, json_to_table_entries, table_to_json
+from celeriac.adapters.amqp.messages.marks import EXTRA_HEADER, NO_MARKS, DeliveryMarks, format_app_id, parse_app_id
+from celeriac.adapters.amqp.messages.reading import decode_message_fast
+from celeriac.adapters.amqp.messages.writing import encode_properties_fast
+from celeriac.model.errors import BrokerRejected, DecodeError, EncodeError
+from celeriac.model.message import PRIORITY_MAX, Message, Priority, strip_broker_headers
+from celeriac.wire.envelope_parts import EnvelopeFields, identity_from_body, identity_from_headers
+from celeriac.wire.headers import UNREADABLE, decode_mapping, parse_header_timestamp
+
+PERSISTENT = 2
+_DEFAULT_MAX_PRIORITY = 10
+"""The maximum used to convert named priorities if the queue has none of its own."""
+_DIGEST_CHARS = 24
+_LENGTH_BYTES = 4
+_COUNT_MAX = (1 << 31) - 1
+
+_encode = msgspec.json.Encoder().encode
+
+
+class DeathRecord(NamedTuple):
+    """An entry of `x-death`: where a message was dead-lettered, why, and how often."""
+
+    queue: str
+    reason: str
+    times: int
+
+
+class DecodedDelivery(NamedTuple):
+    """A decoded AMQP delivery."""
+
+    message: Message
+    marks: DeliveryMarks
+    deaths: Sequence[DeathRecord] = ()
+    """Latest first."""
+    delivery_count: int = 0
+    """Number of earlier deliveries, as counted by a quorum queue."""
+
+
+_new = cast("Callable[[type, tuple[Any, ...]], DecodedDelivery]", tuple.__new__)
+"""Builds a named tuple in half the time of its own constructor."""
+
+
+class _Extra(Struct, frozen=True, gc=False, omit_defaults=True):
+    """The JSON content of the header `x-celeriac`."""
+
+    task: str | None = None
+    id: str | None = None
+    priority: Union[Annotated[int, Meta(ge=0, le=PRIORITY_MAX)], str, None] = None
+    eta: Union[float, UnsetType, None] = UNSET
+    """Overrides the ETA in the headers. None means that the message is due now."""
+    properties: str | None = None
+    """The caller's properties as JSON, if AMQP cannot hold them or they were overwritten."""
+
+
+_decode_extra = msgspec.json.Decoder(_Extra).decode
+_NO_EXTRA = _Extra()
+_PRIORITY_NAMES = ("high", "normal", "low")
+
+
+def amqp_priority(priority: Priority, maximum: int) -> int:
+    """Return the AMQP priority for a queue whose `x-max-priority` is `maximum` (0 if it has none).
+
+    Higher numbers are delivered first. An integer is unchanged, ``high`` is the maximum, ``normal`` is half of it and
+    ``low``
+    is 1. None becomes 0 and is delivered last.
+
+    Raises:
+        BrokerRejected: The priority is invalid.
+    """
+    if priority is None:
+        return 0
+    if isinstance(priority, str):
+        most = maximum or _DEFAULT_MAX_PRIORITY
+        if priority in _PRIORITY_NAMES:
+            return {"high": most, "normal": max(1, most // 2), "low": 1}[priority]
+    elif type(priority) is int and 0 <= priority <= PRIORITY_MAX:
+        return priority
+    raise BrokerRejected(f"priority is {priority!r}; use a number from 0 to {PRIORITY_MAX}, 'high', 'normal' or 'low'")
+
+
+# ------------------------------------------------------------------------------------------------------ writing
+
+
+def encode_message(
+    message: Message,
+    marks: DeliveryMarks | None = None,
+    *,
+    delivery_mode: int = PERSISTENT,
+    reply_to: str = "",
+    priority: int | None = None,
+) -> tuple[bytes, bytes]:
+    """Return the encoded properties and the body to pass to `publish_frames`.
+
+    Args:
+        message: The message to encode.
+        marks: The delivery marks to store in `app_id`, if any.
+        delivery_mode: 1 (transient) or 2 (persistent), unless the message's properties set it.
+        reply_to: Used if the message has no `reply_to` of its own.
+        priority: The AMQP priority on the target queue (see `amqp_priority`).
+
+    Raises:
+        BrokerRejected: AMQP cannot represent a field. The message names it.
+    """
+    given = message.priority
+    if priority is None:
+        priority = 0 if given is None else amqp_priority(given, _DEFAULT_MAX_PRIORITY)
+    try:
+        if not message.properties and (given is None or given == priority != 0):
+            quick = encode_properties_fast(message, marks, delivery_mode, reply_to, priority)
+            if quick is not None:
+                return quick, message.body
+        return _encode_properties_slow(message, marks, delivery_mode, reply_to, priority), message.body
+    except (EncodeError, DecodeError, UnicodeError) as exc:
+        raise BrokerRejected(f"message {message.id!r} does not fit into AMQP: {exc}") from exc
+
+
+def _encode_properties_slow(
+    message: Message, marks: DeliveryMarks | None, delivery_mode: int, reply_to: str, number: int
+) -> bytes:
+    if message.eta_at is not None and not math.isfinite(message.eta_at):
+        raise EncodeError(f"eta_at is {message.eta_at!r}, which is not a finite timestamp")
+    sent = Properties(
+        content_type=message.content_type,
+        content_encoding=message.content_encoding,
+        delivery_mode=delivery_mode,
+        priority=number,
+        correlation_id=message.id,
+        reply_to=message.reply_to or reply_to,
+    )
+    given = _caller_properties(message.properties) if message.properties else {}
+    if given:
+        sent = structs.replace(sent, **given)
+    ours = marks is not None or parse_app_id(sent.app_id) is not None
+    known = structs.replace(sent, delivery_mode=given.get("delivery_mode"))  # only an explicit mode counts
+    extra = _encode_extra(message, known, "" if ours else sent.app_id)
+    if extra is not None and not ours and sent.app_id:
+        extra = _encode_extra(message, known, "")  # Celeriac's app_id replaces the caller's
+    entries = json_to_table_entries(message.headers)
+    if extra is not None:
+        entries += encode_table({EXTRA_HEADER: extra.decode()})[_LENGTH_BYTES:]
+    app_id = sent.app_id
+    if ours or extra is not None:
+        app_id = format_app_id(marks or NO_MARKS, extra is not None)
+    table = len(entries).to_bytes(_LENGTH_BYTES, "big") + entries
+    return encode_properties(structs.replace(sent, headers=table, app_id=app_id))
+
+
+_GIVEN_TEXTS = ("correlation_id", "message_id", "type", "user_id", "app_id", "cluster_id")
+
+
+def _caller_properties(properties: bytes) -> Mapping[str, Any]:
+    """Return the caller's properties that AMQP supports.
+
+    `expiration` is left out: the broker would drop the message, and a client would wait for its result forever.
+    """
+    fields = decode_mapping("properties", properties)
+    given = {name: fields[name] for name in _GIVEN_TEXTS if _is_text(fields.get(name))}
+    if fields.get("delivery_mode") in (1, PERSISTENT):
+        given["delivery_mode"] = fields["delivery_mode"]
+    moment = fields.get("timestamp")
+    if type(moment) is int and 0 <= moment < 1 << 63:
+        given["timestamp"] = moment
+    return given
+
+
+def _is_text(value: object) -> bool:
+    """Return whether `value` is a non-empty, printable string (no lone surrogates) that fits a short string."""
+    return isinstance(value, str) and bool(value) and value.isprintable() and len(value.encode()) <= SHORT_BYTES_MAX
+
+
+def _encode_extra(message: Message, sent: Properties, app_id: str) -> bytes | None:
+    """Encode the fields that headers and properties cannot convey, or return None if there are none.
+
+    `app_id` is the caller's own `app_id` if it is kept, otherwise empty.
+    """
+    task, task_id, eta = identity_from_headers(message.headers)
+    known = task_id or sent.correlation_id
+    text = _properties_text(sent, message.id, app_id)
+    number, priority = sent.priority or None, message.priority
+    due = _parse_eta(eta)
+    extra = _Extra(
+        message.task if message.task != (task or "") else None,
+        message.id if message.id != known else None,
+        priority if priority is not None and priority != number else None,
+        message.eta_at if message.eta_at != due else UNSET,
+        message.properties.decode() if message.properties != text else None,
+    )
+    return None if extra == _NO_EXTRA else _encode(extra)
+
+
+def _properties_text(sent: Properties, task_id: str, app_id: str) -> bytes:
+    """Return the caller's own properties as JSON, or b"" if there are none."""
+    found: dict[str, Any] = {}
+    if sent.correlation_id and sent.correlation_id != task_id:
+        found["correlation_id"] = sent.correlation_id
+    if sent.delivery_mode not in (None, PERSISTENT):
+        found["delivery_mode"] = sent.delivery_mode
+    for name in ("expiration", "message_id", "timestamp", "type", "user_id", "cluster_id"):
+        value = getattr(sent, name)
+        if value not in ("", None):
+            found[name] = value
+    if app_id:
+        found["app_id"] = app_id
+    return _encode(found) if found else b""
+
+
+# ------------------------------------------------------------------------------------------------------ reading
+
+
+def decode_message(header: bytes, body: bytes, queue: str) -> DecodedDelivery:
+    """Decode a delivery from `queue`, written by any producer. `header` is the payload of its content header.
+
+    Never raises. An undecodable delivery becomes a message with the content type `UNREADABLE` and the original body,
+    for
+    which `decode_head` reports the reason.
+    """
+    quick = decode_message_fast(header, body, queue)
+    if quick is None:
+        return _decode_message_slow(header, body, queue)
+    return _new(DecodedDelivery, (quick[0], quick[1], (), quick[2]))
+
+
+def _decode_message_slow(header: bytes, body: bytes, queue: str) -> DecodedDelivery:
+    try:
+        _, sent = decode_properties(header)
+        table = sent.table()
+    except ProtocolError as exc:
+        return DecodedDelivery(_unreadable_message(header, body, queue, str(exc)), NO_MARKS)
+    found = parse_app_id(sent.app_id)
+    marks, has_extra = found or (NO_MARKS, False)
+    extra = _parse_extra(table) if has_extra else _NO_EXTRA
+    app_id = "" if found else sent.app_id
+    message = _build_message(sent, table, body, queue, extra, app_id)
+    if message is None:
+        reason = "message has no id: header 'id' is missing and so is the correlation id"
+        message = _unreadable_message(header, body, queue, reason)
+    return DecodedDelivery(message, marks, parse_deaths(table), _count(table.get(DELIVERY_COUNT)))
+
+
+def _parse_extra(table: Mapping[str, Any]) -> _Extra:
+    text = table.get(EXTRA_HEADER)
+    try:
+        return _decode_extra(text) if isinstance(text, (str, bytes)) else _NO_EXTRA
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        return _NO_EXTRA
+
+
+def _build_message(
+    sent: Properties, table: Mapping[str, Any], body: bytes, queue: str, extra: _Extra, app_id: str
+) -> Message | None:
+    task_headers = strip_broker_headers(table)
+    headers = table_to_json(task_headers)
+    task, task_id = (_text(task_headers.get(name)) for name in ("task", "id"))
+    eta_at = _parse_eta(_eta_text(task_headers.get("eta")))
+    content_type = sent.content_type or "application/json"
+    content_encoding = sent.content_encoding or "utf-8"
+    if task is None and extra.task is None:
+        parts = _parts(headers, body, content_type, content_encoding)
+        task, own_id, eta_at = identity_from_body(parts)
+        task_id = task_id or own_id
+    message_id = extra.id or task_id or sent.correlation_id
+    if not message_id:
+        return None
+    if content_type == UNREADABLE and not task_headers:
+        headers = b""
+    properties = _properties_text(sent, message_id, app_id) if extra.properties is None else extra.properties.encode()
+    return Message(
+        message_id,
+        task or "" if extra.task is None else extra.task,
+        queue,
+        headers,
+        body,
+        content_type,
+        content_encoding,
+        _priority(extra.priority, sent.priority),
+        eta_at if extra.eta is UNSET else extra.eta,
+        sent.reply_to,
+        properties,
+    )
+
+
+def _parts(headers: bytes, body: bytes, content_type: str, content_encoding: str) -> EnvelopeFields:
+    """Build the `EnvelopeFields` that `identity_from_body` needs."""
+    return EnvelopeFields(
+        body, content_type, content_encoding, headers, None, "", "", 0, "", "", False, None, None, None
+    )
+
+
+def _priority(given: int | str | None, number: int | None) -> Priority:
+    """Return the priority as the caller gave it. An AMQP priority of 0 alone means None, which is encoded that way."""
+    if isinstance(given, int) or given in _PRIORITY_NAMES:
+        return cast("Priority", given)
+    return number or None
+
+
+def _text(value: object) -> str | None:
+    return value if isinstance(value, str) and value else None
+
+
+def _eta_text(value: object) -> str | None:
+    return value.isoformat() if isinstance(value, datetime) else _text(value)
+
+
+def _parse_eta(eta: str | None) -> float | None:
+    """Parse an ETA header. An invalid one gives None here, and is reported later when the request is decoded."""
+    if eta is None:
+        return None
+    try:
+        return parse_header_timestamp(eta, "eta")
+    except DecodeError:
+        return None
+
+
+def _count(value: object) -> int:
+    return min(value, _COUNT_MAX) if type(value) is int and value > 0 else 0
+
+
+def parse_deaths(table: Mapping[str, Any]) -> tuple[DeathRecord, ...]:
+    """Parse the header `x-death`."""
+    entries = table.get(DEATHS)
+    if not isinstance(entries, list):
+        return ()
+    return tuple(
+        DeathRecord(str(entry.get("queue", "")), str(entry.get("reason", "")), _count(entry.get("count")))
+        for entry in entries
+        if isinstance(entry, dict)
+    )
+
+
+def _unreadable_message(header: bytes, body: bytes, queue: str, reason: str) -> Message:
+    return Message(
+        id=f"unreadable-{sha256(header + body).hexdigest()[:_DIGEST_CHARS]}",
+        task="",
+        queue=queue,
+        headers=b"",
+        body=body,
+        content_type=UNREADABLE,
+        content_encoding="binary",
+        properties=_encode({"unreadable": reason}),
+    )
+
+
+# ------------------------------------------------------------------------------------------------------ copying
+
+
+def copy_properties(
+    header: bytes, marks: DeliveryMarks, more: Mapping[str, Any] | None = None, eta_at: float | None = None
+) -> bytes:
+    """Encode the properties for a copy that replaces the message with this content header.
+
+    The copy drops what would do harm: `x-death`, whose meaning goes into the marks; `expiration`; and `user_id`,
+    which
+    the broker would check against the publishing user. An undecodable header table is dropped too.
+
+    Args:
+        header: The payload of the original's content header.
+        marks: The marks of the copy.
+        more: Headers to add.
+        eta_at: POSIX time at which the copy is due, overriding its headers.
+
+    Raises:
+        EncodeError: `more` cannot be represented in a table.
+        ProtocolError: `header` is not a valid content header.
+    """
+    _, sent = decode_properties(header)
+    try:
+        table = sent.table()
+    except ProtocolError:
+        table = {DEATHS: None}  # forces the undecodable table to be replaced
+    found = parse_app_id(sent.app_id)
+    extra = table.get(EXTRA_HEADER) if found is not None and found[1] else None
+    if found is None and (sent.app_id or sent.user_id or sent.expiration):
+        text = _properties_text(sent, _text(table.get("id")) or sent.correlation_id, sent.app_id)
+        extra = _encode(_Extra(properties=text.decode())).decode()
+    if eta_at is not None:
+        extra = _encode(structs.replace(_parse_extra({EXTRA_HEADER: extra}), eta=eta_at)).decode()
+    task_headers = strip_broker_headers(table)
+    headers = sent.headers
+    if len(task_headers) != len(table) or more or extra is not None:
+        own = {} if extra is None else {EXTRA_HEADER: extra}
+        headers = encode_table({**task_headers, **own, **(more or {})})
+    app_id = format_app_id(marks, extra is not None)
+    return encode_properties(structs.replace(sent, headers=headers, app_id=app_id, expiration="", user_id=""))

@@ -1,0 +1,1 @@
+"""The ``rpc://`` result store, which sends results to a reply queue of the client."""

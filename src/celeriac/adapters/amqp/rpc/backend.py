@@ -1,0 +1,316 @@
+"""The ``rpc://`` result backend, which sends each result over RabbitMQ to the process that sent the task.
+
+The store behind the ``rpc://`` backend: one result queue per server address and process, shared by all its users.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+import weakref
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from typing import Any
+
+from msgspec import Struct
+
+from celeriac.adapters.amqp.client import publisher
+from celeriac.adapters.amqp.client.publisher import AmqpPublisher, Nacked, Outgoing
+from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
+from celeriac.adapters.amqp.client.url import SCHEMES, AmqpAddress
+from celeriac.adapters.amqp.rpc.listener import RpcResultListener
+from celeriac.adapters.amqp.rpc.replies import encode_reply
+from celeriac.adapters.base.errors import STORE_ERRORS, StoreMisconfigured, StoreUnavailable
+from celeriac.adapters.base.listener import MailboxWatch, ResultMailbox
+from celeriac.model.errors import BackendUnavailable
+from celeriac.model.facts import BackendFacts
+from celeriac.model.message import Record
+from celeriac.model.states import READY_STATES, SUCCESS
+from celeriac.model.urls import mask_url, parse_url
+from celeriac.model.watch import Watch
+from celeriac.wire.result_formats import JSON_ONLY, ResultFormats
+
+log = logging.getLogger("celeriac.amqp")
+
+_NAME_BYTES_MAX = 255
+"""The longest queue name. A longer `reply_to` cannot name a queue."""
+_CLUSTER_MIN = 3
+"""The smallest cluster that keeps a majority when one server is down."""
+_REFUSED_S = 3.0
+"""So long a queue may refuse results before they are dropped: the results of all other callers wait behind them."""
+_REFUSAL_RESET_S = 30.0
+"""A refusal so long after the last one is a first one."""
+_NOT_OF_ADDRESS = ("broker", "reply_queue_type", "result_formats")
+
+
+class ReplyLayout(Struct, frozen=True):
+    """The server and the queue settings for replies."""
+
+    address: AmqpAddress
+    expires_s: float | None
+    is_persistent: bool
+    """Whether unfetched results survive a server restart."""
+    is_replicated: bool = False
+    """Whether the queue is a quorum queue. A classic one lies on one server of a cluster, and while that is away its name can
+    be neither used nor declared anew."""
+    formats: ResultFormats = JSON_ONLY
+
+    @staticmethod
+    def of(url: str, options: Mapping[str, Any]) -> ReplyLayout:
+        """``rpc://`` stands for the broker, which ``options["broker"]`` describes (``url``, ``options``); with a host it is
+        an address itself. Raises StoreMisconfigured."""
+        address_options = {name: value for name, value in options.items() if name not in _NOT_OF_ADDRESS}
+        broker = options.get("broker")
+        if parse_url(url).host or broker is None:
+            address = AmqpAddress.parse(url, address_options)
+        else:
+            broker_url = broker["url"]
+            first = broker_url if isinstance(broker_url, str) else broker_url[0]
+            if first.partition(":")[0].lower() not in SCHEMES:
+                raise StoreMisconfigured(
+                    f"result_backend rpc:// sends results over the broker, which must be RabbitMQ, but broker_url is "
+                    f"{mask_url(first)!r}; set result_backend to the URL of a result store, e.g. the broker's URL"
+                )
+            address = AmqpAddress.parse(broker_url, broker["options"])
+        expires_s = options.get("result_expires_s")
+        kind = options.get("reply_queue_type") or ("quorum" if len(address.endpoints) >= _CLUSTER_MIN else "classic")
+        if kind not in ("classic", "quorum"):
+            raise StoreMisconfigured(f"reply_queue_type is {kind!r}; choose 'classic' or 'quorum'")
+        is_persistent = bool(options.get("result_persistent"))
+        formats = options.get("result_formats", JSON_ONLY)
+        return ReplyLayout(address, float(expires_s) if expires_s else None, is_persistent, kind == "quorum", formats)
+
+
+class ReplyStore:
+    """The results that this process receives and sends. Created by `reply_store`."""
+
+    def __init__(self, layout: ReplyLayout) -> None:
+        self.layout = layout
+        self.mailbox = _mailbox(layout)
+        self._own: AmqpPublisher | None = None
+        self._users: set[int] = set()
+        self._refusers: dict[str, tuple[float, float]] = {}
+        """Queues that refuse results, with the monotonic times of their first and last refusal."""
+
+    @property
+    def address(self) -> str:
+        """The name of this process's queue."""
+        return self.mailbox.listener.queue
+
+    def open(self, user: int) -> None:
+        """Register a user of the store. Connections are made on demand."""
+        self.mailbox.open()
+        self._users.add(user)
+
+    def close(self, user: int) -> None:
+        """Unregister a user. After the last one, close the connections and discard the queue and the cached results."""
+        self._users.discard(user)
+        if not self._users:
+            self.mailbox.close()
+            if self._own is not None:
+                self._own.close()
+
+    def reach(self) -> None:
+        """Make sure that this process's queue exists. Cheap if it does."""
+        self.mailbox.listener.reach()
+
+    def write(self, records: Sequence[Record]) -> None:
+        """Send each record to its `reply_to` queue. A missing `reply_to` or a deleted queue is not an error."""
+        persistent = self.layout.is_persistent
+        items: list[Outgoing] = []
+        for record in records:
+            reply_to = record.reply_to
+            if not reply_to or len(reply_to.encode("utf-8", "replace")) > _NAME_BYTES_MAX:
+                continue
+            if reply_to == self.address:
+                self.reach()
+            items.append(
+                Outgoing("", reply_to, *encode_reply(record, persistent, self.layout.formats), mandatory=False)
+            )
+        if not items:
+            return
+        try:
+            publisher.publisher_for(self.layout.address, self._own_publisher).publish(items)
+        except Nacked as exc:
+            refusing = {items[at].routing_key for at in exc.nacked}
+            if self._note_refusals(items, refusing) < _REFUSED_S:
+                raise
+            log.warning("results are dropped: %s", exc, extra={"action": "rpc_results_dropped"})
+        else:
+            if self._refusers:
+                self._note_refusals(items, set())
+
+    def _note_refusals(self, sent: Sequence[Outgoing], refusing: set[str]) -> float:
+        """Record refusals and return for how many seconds all queues in `refusing` have been refusing."""
+        now = time.monotonic()
+        taking = {item.routing_key for item in sent} - refusing
+        known = {
+            name: span
+            for name, span in self._refusers.items()
+            if name not in taking and now - span[1] < _REFUSAL_RESET_S
+        }
+        spans = {name: (known[name][0] if name in known else now, now) for name in refusing}
+        self._refusers = known | spans
+        return min((last - first for first, last in spans.values()), default=0.0)
+
+    def _own_publisher(self) -> AmqpPublisher:
+        if self._own is None:
+            # No heartbeats, because no thread services this connection.
+            self._own = AmqpPublisher(SharedAmqpConnection(self.layout.address, "celeriac-replies", 0.0))
+        return self._own
+
+    def read(self, ids: Sequence[str]) -> list[Record | None]:
+        """Return the received record for each of `ids`, or None. Raises StoreUnavailable."""
+        with self.mailbox.lock:
+            found = [self._cached(task_id) for task_id in ids]
+        if all(record is not None and record.state == SUCCESS for record in found):
+            return found  # a success is never replaced
+        self._catch_up()
+        with self.mailbox.lock:
+            return [self._cached(task_id) for task_id in ids]
+
+    def _cached(self, task_id: str) -> Record | None:
+        return self.mailbox.listener.cache.get(task_id)
+
+    def forget(self, ids: Sequence[str]) -> None:
+        """Discard the received records of `ids`. Raises StoreUnavailable."""
+        if ids:
+            # Receive records in flight first, or they would be cached afterwards.
+            self._catch_up()
+            with self.mailbox.lock:
+                for task_id in ids:
+                    self.mailbox.listener.cache.forget(task_id)
+                self.mailbox.listener.acknowledge()
+
+    def _catch_up(self) -> None:
+        timeout_s = self.layout.address.timeout_s
+        if not self.mailbox.catch_up(timeout_s):
+            raise StoreUnavailable(f"{self.mailbox.listener.connection.peer} did not answer within {timeout_s:g} s")
+
+    def wait(self, ids: Sequence[str], wait_s: float, final: bool) -> list[Record]:
+        """Return records of `ids` as soon as there is one, or none after about `wait_s`. With `final`, only ready
+        states count.
+        """
+        if wait_s > 0:
+            return self.mailbox.wait(ids, wait_s, final)
+        found = [record for record in self.read(ids) if record is not None]
+        return [record for record in found if record.state in READY_STATES] if final else found
+
+
+def _mailbox(layout: ReplyLayout) -> ResultMailbox[RpcResultListener]:
+    return ResultMailbox(
+        lambda wanted, on_record: RpcResultListener(
+            layout.address, layout.expires_s, wanted, on_record, layout.is_replicated, layout.formats
+        )
+    )
+
+
+_stores: weakref.WeakValueDictionary[ReplyLayout, ReplyStore] = weakref.WeakValueDictionary()
+_lock = threading.Lock()
+
+
+def reply_store(layout: ReplyLayout) -> ReplyStore:
+    """Return this process's store for `layout`, creating it if necessary."""
+    with _lock:
+        store = _stores.get(layout)
+        if store is None:
+            store = _stores[layout] = ReplyStore(layout)
+            # Also runs at exit if the program never closes the backend; otherwise its queue would remain for a day.
+            weakref.finalize(store, _close_quietly, store.mailbox)
+        return store
+
+
+def _close_quietly(mailbox: ResultMailbox[RpcResultListener]) -> None:
+    with suppress(*STORE_ERRORS):
+        mailbox.close()
+
+
+class RpcBackend:
+    """A backend whose results are available only in the process that sent the task.
+
+    Implements Backend, Waiter and Reachable.
+
+    Args:
+        url: ``rpc://`` to use the broker's server, or a URL with its own host.
+        options: ``broker`` (a mapping with the broker's ``url`` and ``options``), ``result_expires_s``,
+            ``result_persistent`` and ``reply_queue_type``. A URL with its own host also takes the broker's transport
+            options.
+
+    Raises:
+        StoreMisconfigured: The URL or an option is invalid, or the broker is not RabbitMQ.
+    """
+
+    def __init__(self, url: str, options: Mapping[str, Any]) -> None:
+        layout = ReplyLayout.of(url, options)
+        self._store = reply_store(layout)
+        self._is_open = False
+        self._facts = BackendFacts(
+            name="rpc",
+            shared=True,
+            durability="none",
+            expires=False,
+            pushes=True,
+            store_id=f"rpc+{layout.address.store_id}",
+            addressed=True,
+        )
+
+    @property
+    def facts(self) -> BackendFacts:
+        """The capabilities and guarantees of this backend."""
+        return self._facts
+
+    @property
+    def address(self) -> str:
+        """The name of the process's result queue, shared by its threads. A forked child gets a new one."""
+        return self._store.address
+
+    def reach(self) -> None:
+        """Make sure that the result queue exists before a message names it. Cheap if it does."""
+        self._store.reach()
+
+    def open(self) -> None:
+        """Open the backend. Connections are made on the first send or wait. Idempotent."""
+        if not self._is_open:
+            self._store.open(id(self))
+            self._is_open = True
+
+    def close(self) -> None:
+        """Close the connections and delete the queue, unless another object uses them. Idempotent.
+
+        Waiting callers get BackendUnavailable.
+        """
+        if self._is_open:
+            self._is_open = False
+            self._store.close(id(self))
+
+    def _check_open(self) -> None:
+        if not self._is_open:
+            raise BackendUnavailable("the rpc backend is closed; call open() first")
+
+    def write(self, records: Sequence[Record]) -> None:
+        """Send each record to its `reply_to` queue. A record without one, or whose queue is gone, is discarded."""
+        self._check_open()
+        self._store.write(records)
+
+    def read(self, ids: Sequence[str]) -> Sequence[Record | None]:
+        """Return the record that this process has received for each of `ids`, or None."""
+        self._check_open()
+        return self._store.read(ids)
+
+    def forget(self, ids: Sequence[str]) -> None:
+        """Discard the received records of `ids`."""
+        self._check_open()
+        self._store.forget(ids)
+
+    def wait(self, ids: Sequence[str], wait_s: float, final: bool = False) -> Sequence[Record]:
+        """Block until one of `ids` has a record (with `final`, in a ready state). Return none after about `wait_s`
+        seconds.
+        """
+        self._check_open()
+        return self._store.wait(ids, wait_s, final)
+
+    def watch(self) -> Watch:
+        """Return a watch, which waits for many records over repeated calls."""
+        self._check_open()
+        return MailboxWatch(self._store.mailbox)

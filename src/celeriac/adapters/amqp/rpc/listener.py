@@ -1,0 +1,487 @@
+"""The listener for ``rpc://`` results: one queue per process, consumed over one connection while a caller waits.
+
+Task messages name the queue, so it is declared before the first task is sent (`RpcResultListener.reach`). Results stay
+in it until a caller waits; from then on the server pushes them. The queue outlives the connection. Results in flight
+during a connection loss are unacknowledged and are redelivered, and duplicates are harmless.
+
+To learn whether everything in the queue has arrived, the listener sends a *fence*: an empty message to its own queue,
+which arrives after all earlier ones. A fence also proves that the server and the queue still exist.
+
+A bounded cache of the ``rpc://`` results that this process has received. It holds their only copy.
+"""
+
+from __future__ import annotations
+
+import logging
+import select
+import threading
+import time
+from collections import OrderedDict, deque
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
+from contextlib import suppress
+
+from celeriac.adapters.amqp.client.channel import AmqpChannel, ChannelEvent
+from celeriac.adapters.amqp.client.errors import connection_error
+from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
+from celeriac.adapters.amqp.client.url import AmqpAddress
+from celeriac.adapters.amqp.codec import methods, replies
+from celeriac.adapters.amqp.codec.frames import Deliver
+from celeriac.adapters.amqp.codec.publishing import publish_frames
+from celeriac.adapters.amqp.declare import Declarer
+from celeriac.adapters.amqp.rpc.replies import decode_reply, fence
+from celeriac.adapters.base.errors import STORE_ERRORS, StoreRejected, StoreUnavailable
+from celeriac.model.errors import BackendRejected
+from celeriac.model.ids import random_id
+from celeriac.model.message import Record
+from celeriac.model.shield import shielded
+from celeriac.model.states import SUCCESS
+from celeriac.wire.records import RecordHead, encode_failure
+from celeriac.wire.result_formats import JSON_ONLY, ResultFormats
+
+log = logging.getLogger("celeriac.results")
+
+RECORDS_MAX = 10_000
+"""The most records that are kept, apart from those that a caller waits for."""
+BYTES_MAX = 64 * 1024 * 1024
+"""The limit on their total size."""
+_DROPPED_MAX = 20_000
+"""How many ids of evicted records are remembered, so that reading one reports the eviction."""
+_RECORD_BYTES = 500
+"""The approximate memory overhead of a record beyond its payload."""
+_WARN_INTERVAL_S = 60.0
+_DROPPED = (
+    f"its result was dropped: more than {RECORDS_MAX:,} results, or {BYTES_MAX >> 20} MiB, were received and not "
+    "read. Set ignore_result where results are not read, or use a result_backend that stores them"
+)
+
+
+class ReplyCache:
+    """Received records by task id. Not thread-safe: the caller holds a lock.
+
+    Args:
+        wanted: The ids that callers wait for. Their records are not evicted.
+        expires_s: How long a record is kept, in seconds, or None to keep it until it is evicted.
+    """
+
+    def __init__(self, wanted: Container[str], expires_s: float | None) -> None:
+        self._wanted = wanted
+        self._expires_s = expires_s
+        self._records: OrderedDict[str, tuple[Record, float]] = OrderedDict()
+        """Records with their arrival times, oldest first."""
+        self._bytes = 0
+        self._dropped: OrderedDict[str, None] = OrderedDict()
+        self._warn_at = 0.0
+
+    def __len__(self) -> int:
+        return len(self._records)
+
+    def get(self, task_id: str) -> Record | None:
+        """Return a task's latest record, a FAILURE record if it was evicted, or None."""
+        found = self._records.get(task_id)
+        if found is not None:
+            return found[0]
+        if task_id in self._dropped:
+            head = RecordHead(task_id, children=None)
+            return encode_failure(head, BackendRejected(f"task {task_id}: {_DROPPED}"), None, None)
+        return None
+
+    def put(self, record: Record) -> bool:
+        """Store a record. Return False if the task already has a SUCCESS record, which is never replaced."""
+        records, now = self._records, time.monotonic()
+        old = records.get(record.id)
+        if old is not None:
+            if old[0].state == SUCCESS:
+                return False
+            self._bytes -= _size(old[0])
+            del records[record.id]
+        elif self._dropped:
+            self._dropped.pop(record.id, None)
+        records[record.id] = (record, now)
+        self._bytes += _size(record)
+        if self._expires_s is not None:
+            self._expire(now - self._expires_s)
+        if len(records) > RECORDS_MAX or self._bytes > BYTES_MAX:
+            self._evict(now)
+        return True
+
+    def forget(self, task_id: str) -> None:
+        """Remove a task's record and any note of its eviction."""
+        found = self._records.pop(task_id, None)
+        if found is not None:
+            self._bytes -= _size(found[0])
+        self._dropped.pop(task_id, None)
+
+    def clear(self) -> None:
+        """Remove all records."""
+        self._records.clear()
+        self._dropped.clear()
+        self._bytes = 0
+
+    def _expire(self, before: float) -> None:
+        while self._records:
+            task_id, (_, received_at) = next(iter(self._records.items()))
+            if received_at > before:
+                return
+            self.forget(task_id)
+
+    def _evict(self, now: float) -> None:
+        """Evict the oldest records. Those that a caller waits for move to the end instead."""
+        for _ in range(len(self._records)):
+            if len(self._records) <= RECORDS_MAX and self._bytes <= BYTES_MAX:
+                return
+            task_id, (record, _) = next(iter(self._records.items()))
+            if task_id in self._wanted:
+                self._records.move_to_end(task_id)
+                continue
+            del self._records[task_id]
+            self._bytes -= _size(record)
+            self._dropped[task_id] = None
+            if len(self._dropped) > _DROPPED_MAX:
+                self._dropped.popitem(last=False)
+            if now >= self._warn_at:
+                self._warn_at = now + _WARN_INTERVAL_S
+                log.warning("task %s: %s", task_id, _DROPPED, extra={"action": "results_dropped"})
+
+
+def _size(record: Record) -> int:
+    return len(record.payload) + _RECORD_BYTES
+
+
+_SILENCE_S = 10.0
+"""After this long without input, a waiting caller sends a fence to check the server."""
+_FENCE_TIMEOUT_S = 3.0
+"""How long a fence may take to arrive."""
+_POLL_S = 1.0
+"""How often to check the connection, e.g. for the end of a resource alarm, during which no fence can be sent."""
+_EXPIRES_S = 86400.0
+"""If results never expire, the queue of a process that exited without closing is deleted after this long."""
+_EXPIRES_S_MIN = 60.0
+_CONNECT_FIRST_S = 0.05
+"""The first pause after a lost or failed connection. It doubles."""
+_CONNECT_LAST_S = 1.0
+_CONNECT_TIMEOUT_MIN_S = 1.0
+"""The minimum connect timeout. Without it, a caller that waits in short steps would never connect."""
+_OUTAGE_S_MAX = 60.0
+"""After an outage this long, waiting callers get the error."""
+_UNACKED_MAX = 256
+"""The most messages that may be redelivered after a connection loss."""
+_WRITE_S = 1.0
+_CLOSE_S = 1.0
+
+
+class RpcResultListener:
+    """The result listener for reply queues. All methods but `connect` and `reach` run under its owner's lock.
+
+    :param expires_s: how long results matter; None: for ever
+    :param wanted: the ids that are wanted, as long as they are
+    :param tell: takes each record that is heard of
+    :param is_replicated: whether the queue is a quorum queue
+    :param formats: the serializers that replies may be written in
+    """
+
+    kind = "rpc"
+
+    def __init__(
+        self,
+        address: AmqpAddress,
+        expires_s: float | None,
+        wanted: Mapping[str, object],
+        on_record: Callable[[Record], None],
+        is_replicated: bool = False,
+        formats: ResultFormats = JSON_ONLY,
+    ) -> None:
+        self.connect_timeout_s = address.connect_timeout_s
+        self.queue = random_id()
+        """The queue's name, which task messages carry as `reply_to`."""
+        self.cache = ReplyCache(wanted, expires_s)
+        # No heartbeats: nothing services the connection between waits, and a fence checks more than a heartbeat does.
+        self.connection = SharedAmqpConnection(address, "celeriac-results", 0.0)
+        self._declarer = Declarer(self.connection)
+        self._on_record = on_record
+        self._is_replicated = is_replicated
+        self._formats = formats
+        self._expires_s = max(_EXPIRES_S_MIN, expires_s or _EXPIRES_S)
+        self._is_expiring = bool(expires_s)
+        self._reached_until = 0.0
+        """The monotonic time until which the queue is known to exist."""
+        self._poll_at = 0.0
+        """When to next check, before a task is sent, that the connection is alive."""
+        self._reaching = threading.Lock()
+        self._channel: AmqpChannel | None = None
+        self._consumer_channel: AmqpChannel | None = None
+        """The channel that receives results. `reach` may have opened a newer one since."""
+        self._consumes = False
+        self._events: deque[tuple[int, ChannelEvent]] = deque()
+        """Events read by any thread, each with its subscription number."""
+        self._subscription = 0
+        self._dials = 0
+        self.answered = 0
+        self._asked = 0
+        self._tag = 0
+        """The last delivery tag on this channel."""
+        self._unacked = 0
+        self._fences: deque[tuple[int, float]] = deque()
+        """The fences in flight, as (number, monotonic deadline)."""
+        self._received_at = 0.0
+        self._down_since: float | None = None
+        self._down_pause_s = _CONNECT_FIRST_S
+        self._dial_at = 0.0
+
+    # ---------------------------------------------------------------- the queue
+
+    @property
+    def is_reached(self) -> bool:
+        """Whether the queue has been declared."""
+        return self._reached_until > 0.0
+
+    def reach(self) -> None:
+        """Make sure that the queue exists before a message names it. Cheap if it does. Thread-safe.
+
+        Raises StoreUnavailable, StoreMisconfigured.
+        """
+        now = time.monotonic()
+        if now >= self._poll_at:
+            # Nothing reads between waits, so check for a loss here. After a reconnect the queue may be gone.
+            self._poll_at = now + _POLL_S
+            with suppress(StoreUnavailable):
+                self.connection.poll_events()
+        channel = self._channel
+        if now >= self._reached_until or channel is None or not channel.is_open:
+            self._reach(self.connect_timeout_s)
+            # Wake any waiter, since this thread may have read its results.
+            self.connection.notify()
+
+    @shielded
+    def _reach(self, timeout_s: float) -> AmqpChannel:
+        # The timeout prevents a deadlock if a signal handler re-enters on the declaring thread.
+        if not self._reaching.acquire(timeout=timeout_s):
+            raise connection_error(
+                f"the queue of results at {self.connection.peer} is being declared; try again", maybe_done=False
+            )
+        try:
+            channel = self._channel
+            is_new = channel is None or not channel.is_open
+            if channel is None or is_new:
+                self._subscription = number = self._subscription + 1
+                channel = self.connection.open_channel(lambda event: self._events.append((number, event)), timeout_s)
+                self._channel = channel
+            now = time.monotonic()
+            if is_new or now >= self._reached_until:
+                arguments: dict[str, object] = {"x-expires": round(self._expires_s * 1000)}
+                if self._is_expiring:
+                    # A process that sends tasks for months without reading results must not fill the server.
+                    arguments["x-message-ttl"] = arguments["x-expires"]
+                if self._is_replicated:
+                    arguments["x-queue-type"] = "quorum"
+                frames = methods.queue_declare(channel.number, self.queue, arguments=arguments)
+                channel.call(frames, replies.QUEUE_DECLARE_OK, timeout_s)
+                if self._is_replicated and now >= self._reached_until:
+                    self._declarer.flush()
+                # A declaration counts as a use, so the queue does not expire while this process sends tasks.
+                self._reached_until = now + self._expires_s / 2
+            return channel
+        finally:
+            # After a fork by another thread, the lock is a new, unlocked one.
+            with suppress(RuntimeError):
+                self._reaching.release()
+
+    # ---------------------------------------------------------------- requests
+
+    def subscribe(self, ids: Sequence[str], at_once: bool) -> int:
+        """Report the cached records of `ids` and return the request's number.
+
+        With `at_once`, `answered` reaches that number once everything that was in the queue has arrived.
+        """
+        self._asked += 1
+        is_here = bool(ids)
+        for task_id in ids:
+            record = self.cache.get(task_id)
+            if record is not None:
+                self._on_record(record)
+            is_here = is_here and record is not None and record.state == SUCCESS  # a success is never replaced
+        if (
+            at_once
+            and self.answered == self._asked - 1
+            and (is_here or self.connection.is_blocked or not self.is_reached)
+        ):
+            # A fence is either impossible or unnecessary.
+            self.answered = self._asked
+        elif at_once:
+            self._send_fence()
+        return self._asked
+
+    def _send_fence(self) -> None:
+        """Send a fence now if connected; otherwise it is sent on the next connect."""
+        channel = self._channel
+        if not self._consumes or channel is None:
+            return
+        properties = fence(self._asked)
+        frames = publish_frames(
+            channel.number, "", self.queue, properties, b"", self.connection.frame_max, mandatory=True
+        )
+        try:
+            channel.send(frames, _WRITE_S)
+        except StoreUnavailable:
+            self.disconnect()
+        else:
+            self._fences.append((self._asked, time.monotonic() + _FENCE_TIMEOUT_S))
+
+    def unsubscribe(self, ids: Iterable[str]) -> None:
+        """Do nothing, because every result for this process arrives on the same queue."""
+
+    def run_timers(self) -> float:
+        """Check the server after a long silence, and return the monotonic time at which to be called again."""
+        now = time.monotonic()
+        if not self._consumes:
+            return self._dial_at
+        if self._unacked and not self._has_more():
+            # Acknowledge only when idle, so that it delays no waiter.
+            self.acknowledge()
+        if self.connection.is_blocked:
+            self._fences.clear()
+            self.answered = self._asked
+            return now + _POLL_S
+        if self._fences:
+            if now < self._fences[0][1]:
+                return self._fences[0][1]
+            self.connection.close()
+            self.disconnect()
+        elif now >= self._received_at + _SILENCE_S:
+            self._send_fence()
+        return self._due_at()
+
+    def _has_more(self) -> bool:
+        poll = select.poll()
+        poll.register(self.connection.fileno(), select.POLLIN)
+        return bool(poll.poll(0))
+
+    def _due_at(self) -> float:
+        if not self._consumes:
+            return self._dial_at
+        return self._fences[0][1] if self._fences else self._received_at + _SILENCE_S
+
+    # ---------------------------------------------------------------- receiving
+
+    def fileno(self) -> int | None:
+        """Return the connection's descriptor, or None while not consuming."""
+        return self.connection.fileno() if self._consumes else None
+
+    def read_available(self) -> None:
+        """Cache and report all results that have arrived."""
+        if not self._consumes:
+            return
+        try:
+            self.connection.poll_events(is_reader=True)
+        except StoreUnavailable:
+            self._process_events()
+            self.disconnect()
+        else:
+            self._process_events()
+            if self._channel is not self._consumer_channel:
+                self.disconnect()
+
+    def _process_events(self) -> None:
+        events = self._events
+        gone, tag = False, 0
+        while events:
+            number, event = events.popleft()
+            if type(event) is Deliver:
+                if number == self._subscription:
+                    tag = event.delivery_tag
+                reply = decode_reply(event.header, event.body, self._formats)
+                if type(reply) is Record:
+                    if self.cache.put(reply):
+                        self._on_record(reply)
+                elif type(reply) is int:
+                    self._on_fence(reply)
+            elif number == self._subscription:
+                # The channel closed, the consumer was cancelled, or the fence was returned: the queue may be gone.
+                gone = True
+            self._received_at = time.monotonic()
+        if tag:
+            self._unacked += tag - self._tag
+            self._tag = tag
+            if self._unacked >= _UNACKED_MAX:
+                self.acknowledge()
+        if gone:
+            self._reached_until = min(self._reached_until, time.monotonic())
+            self.disconnect()
+
+    def acknowledge(self) -> None:
+        """Acknowledge all results received so far."""
+        channel, unacked, self._unacked = self._channel, self._unacked, 0
+        if unacked and self._consumes and channel is not None:
+            with suppress(*STORE_ERRORS):  # on failure they are redelivered
+                channel.send(methods.basic_ack(channel.number, self._tag, multiple=True), _WRITE_S)
+
+    def _on_fence(self, number: int) -> None:
+        # A number that was never sent belongs to another sender.
+        if number <= self._asked:
+            self.answered = max(self.answered, number)
+        while self._fences and self._fences[0][0] <= number:
+            self._fences.popleft()
+
+    # ---------------------------------------------------------------- the connection
+
+    def connect(self, wait_s: float) -> AmqpChannel | None:
+        """Start a consumer and return its channel for `attach`, or None on failure. Called by one thread, without the
+        lock.
+        """
+        timeout_s = max(wait_s, _CONNECT_TIMEOUT_MIN_S)
+        try:
+            channel = self._reach(timeout_s)
+            # Use a new consumer tag, because the server may still know the previous one on this channel.
+            self._dials += 1
+            frames = methods.basic_consume(channel.number, self.queue, f"results-{self._dials}")
+            channel.call(frames, replies.BASIC_CONSUME_OK, timeout_s)
+        except (StoreUnavailable, StoreRejected) as exc:
+            if isinstance(exc, StoreRejected):
+                self._reached_until = min(self._reached_until, time.monotonic())
+            self._schedule_reconnect()
+            if self._down_since is not None and time.monotonic() - self._down_since > _OUTAGE_S_MAX:
+                raise
+            return None
+        return channel
+
+    def attach(self, connection: AmqpChannel) -> None:
+        """Start receiving results on a channel returned by `connect`."""
+        self._channel = self._consumer_channel = connection
+        self._consumes = True
+        self._tag = self._unacked = 0
+        self._received_at = time.monotonic()
+        self._down_since, self._down_pause_s = None, _CONNECT_FIRST_S
+        self._process_events()
+        if self.answered < self._asked:
+            self._send_fence()
+
+    def disconnect(self) -> None:
+        """Stop receiving and schedule a reconnect. The wanted ids are kept."""
+        if self._consumes:
+            self._consumes = False
+            self._schedule_reconnect()
+        self._fences.clear()
+
+    def close(self) -> None:
+        """Delete the queue and close the connection. Idempotent; never raises."""
+        channel = self._channel
+        if self.is_reached and channel is not None and channel.is_open and not self.connection.is_blocked:
+            # If the delete fails, the queue expires later.
+            with suppress(*STORE_ERRORS):
+                channel.call(methods.queue_delete(channel.number, self.queue), replies.QUEUE_DELETE_OK, _CLOSE_S)
+        self._consumes = False
+        self._unacked = 0
+        self._channel = None
+        self.connection.close()
+        self._reached_until = 0.0
+        self._fences.clear()
+        self._events.clear()
+        self.cache.clear()
+        self.answered = self._asked
+        self._down_since, self._down_pause_s, self._dial_at = None, _CONNECT_FIRST_S, 0.0
+
+    def _schedule_reconnect(self) -> None:
+        now = time.monotonic()
+        if self._down_since is None:
+            self._down_since = now
+        self._dial_at = now + self._down_pause_s
+        self._down_pause_s = min(2 * self._down_pause_s, _CONNECT_LAST_S)

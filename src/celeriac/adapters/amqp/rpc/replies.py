@@ -1,0 +1,80 @@
+"""Encoding of results as AMQP replies in Celery's format: one message per result, for the queue of the task's sender."""
+
+from __future__ import annotations
+
+from functools import lru_cache
+
+from celeriac.adapters.amqp.codec.errors import ProtocolError
+from celeriac.adapters.amqp.codec.fields import encode_short_string, encode_table
+from celeriac.adapters.amqp.codec.properties import Properties, decode_properties, encode_properties
+from celeriac.adapters.base.errors import StoreRejected
+from celeriac.adapters.base.records import record_of, value_of
+from celeriac.model.errors import EncodeError
+from celeriac.model.message import Record
+from celeriac.wire.records import COMPRESSED_MARK
+from celeriac.wire.result_formats import JSON_ONLY, ResultFormats
+from celeriac.wire.serialization.serializers import BY_CONTENT_TYPE
+
+_TRANSIENT, _PERSISTENT = 1, 2
+_FENCE = "celeriac.fence"
+_KINDS_MAX = 100
+_OWN_MARK = b"\0celeriac\0"
+_EMPTY_TABLE_BYTES = 4
+_PLACEHOLDER = "x"
+
+
+def encode_reply(record: Record, persistent: bool, formats: ResultFormats = JSON_ONLY) -> tuple[bytes, bytes]:
+    """Properties and body of the message that tells of a record. Raises StoreRejected if its id is too long."""
+    body, compression = value_of(record, formats), ""
+    if body.startswith(COMPRESSED_MARK):
+        # In a reply, a header names the compression instead of a prefix in the body.
+        method, _, body = body[len(COMPRESSED_MARK) :].partition(b"\0")
+        compression = method.decode("ascii", "replace")
+    try:
+        return _head(record.content_type, compression, persistent) + encode_short_string(
+            "correlation_id", record.id
+        ), body
+    except EncodeError as exc:
+        raise StoreRejected(f"the result of task {record.id[:40]!r}... cannot be sent: {exc}") from exc
+
+
+@lru_cache(_KINDS_MAX)
+def _head(content_type: str, compression: str, persistent: bool) -> bytes:
+    """Return the encoded properties without the last one, the task id."""
+    known = BY_CONTENT_TYPE.get(content_type)
+    properties = Properties(
+        content_type=content_type,
+        content_encoding="binary" if known is None else known.content_encoding,
+        headers=encode_table({"compression": compression} if compression else {}),
+        delivery_mode=_PERSISTENT if persistent else _TRANSIENT,
+        priority=0,
+        correlation_id=_PLACEHOLDER,
+    )
+    return encode_properties(properties)[: -len(encode_short_string("correlation_id", _PLACEHOLDER))]
+
+
+def fence(number: int) -> bytes:
+    """Return the properties of a fence: an empty message to the own queue that arrives after all earlier messages."""
+    return encode_properties(Properties(delivery_mode=_TRANSIENT, message_id=str(number), type=_FENCE))
+
+
+def decode_reply(header: bytes, body: bytes, formats: ResultFormats = JSON_ONLY) -> Record | int | None:
+    """The record that a message tells of, or the number of a fence; None for what is neither. One that cannot be
+    understood is a FAILURE, whose decoding says so: who waits for it must not wait for ever."""
+    try:
+        _, properties = decode_properties(header)
+        if properties.type == _FENCE and properties.message_id.isdecimal():
+            return int(properties.message_id)
+        if len(properties.headers) > _EMPTY_TABLE_BYTES:
+            compression = properties.table().get("compression")
+            if isinstance(compression, str):
+                body = COMPRESSED_MARK + compression.encode("ascii", "replace") + b"\0" + body
+    except ProtocolError:
+        return None
+    task_id = properties.correlation_id
+    if not task_id:
+        return None
+    record = record_of(task_id, body, formats)
+    if body.startswith(_OWN_MARK) or properties.content_type in {"", record.content_type}:
+        return record
+    return Record(task_id, record.state, record.payload, content_type=properties.content_type)

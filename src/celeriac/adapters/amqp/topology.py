@@ -1,0 +1,247 @@
+"""Routing of messages, and lazy declaration of the queues and exchanges needed to publish or consume them."""
+
+from __future__ import annotations
+
+import os
+import threading
+import time
+import warnings
+import weakref
+from collections.abc import Callable, Iterable, Sequence
+from typing import NamedTuple
+
+from celeriac.adapters.amqp import delays
+from celeriac.adapters.amqp.client.errors import ChannelRefused
+from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
+from celeriac.adapters.amqp.declare import Declarer, KnownQueue, exchange_steps, queue_names, queue_steps
+from celeriac.adapters.base.errors import StoreMisconfigured
+from celeriac.model.entities import Entities, Exchange
+from celeriac.model.errors import CeleriacWarning
+from celeriac.model.message import Message
+
+__all__ = ["KnownQueue", "Route", "Topology"]
+
+_DELAY_S_MIN = 1.0
+"""Shorter delays are left to the worker, because the server counts whole seconds."""
+_BOUND_S = 60.0
+"""How often a queue's binding to the delay exchange is renewed. Recreating a queue removes the binding without making
+any publish fail. Quorum delay queues, the default, keep unroutable messages until then.
+"""
+
+
+class Route(NamedTuple):
+    """The exchange and routing key to which a message is published."""
+
+    exchange: str
+    routing_key: str
+    queue: KnownQueue | None = None
+    """The destination queue, if the message is addressed to one."""
+
+
+class _DeclarationCache:
+    """The declarations that were made on one connection."""
+
+    def __init__(self, epoch: int) -> None:
+        self.epoch = epoch
+        self.routes: dict[str, Route] = {}
+        """Direct routes by the queue name or alias that messages use."""
+        self.delayed: dict[str, float] = {}
+        """Queues bound to the delay exchange, with the monotonic time until which the binding is trusted."""
+        self.consumed: set[str] = set()
+        self.exchanges: set[str] = set()
+        self.has_delays = False
+
+
+class Topology:
+    """A router that declares each entity once per connection, before its first use. Thread-safe.
+
+    An entity that exists with other arguments is used as it is. Methods raise StoreUnavailable, and StoreRejected or
+    StoreMisconfigured for a missing entity that may not be created.
+    """
+
+    def __init__(self, connection: SharedAmqpConnection, entities: Entities | Callable[[], Entities]) -> None:
+        """Create a topology. `entities` may be a callable that returns those of the current settings."""
+        self._given = entities
+        self._connection = connection
+        self._warned: set[str] = set()
+        self._reset_state()
+        _topologies.add(self)
+
+    def _reset_state(self) -> None:
+        """Forget all declarations."""
+        self._declarer = Declarer(self._connection)
+        self._lock = threading.Lock()
+        """Serializes declarations. The cache is read without it."""
+        self._cache = _DeclarationCache(-1)
+
+    @property
+    def entities(self) -> Entities:
+        """The queues and exchanges of the app."""
+        given = self._given
+        return given if isinstance(given, Entities) else given()
+
+    # publishing
+
+    def routes(self, messages: Sequence[Message], now: float) -> list[Route]:
+        """Return each message's route, declaring whatever it needs. Messages with an ETA go through the delay queues."""
+        ready = self._current_cache().routes
+        missing = {m.queue for m in messages if not m.exchange and m.queue not in ready}
+        if missing:
+            ready = self._ready(sorted(missing)).routes
+        found: list[Route] = []
+        for message in messages:
+            # A message addressed to an exchange is delayed by the worker of each queue that receives it.
+            route = self._to_exchange(message) if message.exchange else ready[message.queue]
+            queue = route.queue
+            if queue is not None:
+                if message.eta_at is not None and message.eta_at - now >= _DELAY_S_MIN:
+                    route = self.delay_route(queue.name, message.eta_at - now)
+                if message.priority and not queue.max_priority:
+                    self._warn_of_priority(queue)
+            found.append(route)
+        return found
+
+    def ready_to_publish(self, queues: Sequence[str]) -> None:
+        """Declare these queues, by name or alias."""
+        ready = self._current_cache().routes
+        missing = [name for name in queues if name not in ready]
+        if missing:
+            self._ready(missing)
+
+    def delay_route(self, queue: str, delay_s: float) -> Route:
+        """Return the route that delivers a message to `queue` after `delay_s`, rounded down to whole seconds."""
+        cache = self._current_cache()
+        route = cache.routes.get(queue) or self._ready([queue]).routes[queue]
+        known = route.queue
+        assert known is not None, queue
+        if time.monotonic() >= self._current_cache().delayed.get(known.name, 0.0):
+            with self._lock:
+                self._bind_to_delays(known)
+        return Route(delays.entry_exchange(delay_s), delays.delay_key(known.name, delay_s), known)
+
+    # consuming
+
+    def ready_to_consume(self, queue: str) -> KnownQueue:
+        """Declare a queue, by name or alias, with all its bindings, and return its actual properties."""
+        known = self._ready([queue]).routes[queue].queue
+        assert known is not None, queue
+        if known.kind == "quorum" and known.name not in self._current_cache().consumed:
+            # Celery's clients delay messages for quorum queues on topic exchanges, and rely on workers for the
+            # bindings.
+            shared = delays.shared_steps(self.entities.queue(queue))
+            if shared:
+                with self._lock:
+                    self._bind_to_delays(known)
+                    self._declarer.declare_all(shared)
+                    self._cache.consumed.add(known.name)
+        return known
+
+    def bind(self, queue: str, exchange: Exchange, routing_key: str) -> None:
+        """Add a binding from `exchange` to `queue`, declaring both if necessary."""
+        entity = self.entities.bind(queue, exchange, routing_key)
+        with self._lock:
+            self._declarer.declare_all(queue_steps(entity))
+            self._current_cache().routes.pop(queue, None)
+
+    def known(self, queue: str) -> KnownQueue | None:
+        """Return the cached properties of a queue, or None, without contacting the server."""
+        route = self._current_cache().routes.get(queue)
+        return None if route is None else route.queue
+
+    def forget(self, queues: Iterable[str] | None = None) -> None:
+        """Redeclare these queues (None: all) at their next use, because something was deleted on the server."""
+        with self._lock:
+            cache = self._cache
+            if queues is None:
+                self._cache = _DeclarationCache(-1)
+                return
+            for name in queues:
+                cache.routes.pop(name, None)
+            cache.delayed.clear()
+            cache.consumed.clear()
+            cache.exchanges.clear()
+            cache.has_delays = False
+
+    # internals
+
+    def _current_cache(self) -> _DeclarationCache:
+        """Return the current connection's cache. An earlier one is void, since the server may have changed."""
+        cache = self._cache
+        return cache if cache.epoch == self._connection.epoch else _DeclarationCache(-1)
+
+    def _ready(self, queues: Sequence[str]) -> _DeclarationCache:
+        """Declare any of `queues` that are not cached, and return the cache."""
+        with self._lock:
+            cache = self._current_cache()
+            entities = {e.name: e for e in map(self.entities.queue, queues) if e.name not in cache.routes}
+            if entities:
+                found = self._declarer.queues(list(entities.values()))
+                cache = self._writable_cache()
+                for known in found:
+                    route = Route("", known.name, known)
+                    cache.routes[known.name] = route
+                    alias = entities[known.name].alias
+                    if alias:
+                        cache.routes[alias] = route
+            for name in queues:
+                # Covers an alias that was added later, or taken over by another queue.
+                cache.routes.setdefault(name, cache.routes[self.entities.queue(name).name])
+            return cache
+
+    def _writable_cache(self) -> _DeclarationCache:
+        """Return the cache in which to record a declaration: that of the connection which just made it."""
+        cache = self._current_cache()
+        if cache is not self._cache:
+            cache = self._cache = _DeclarationCache(self._connection.epoch)
+        return cache
+
+    def _bind_to_delays(self, known: KnownQueue) -> None:
+        if not self._current_cache().has_delays:
+            self._declare_delays()
+            self._writable_cache().has_delays = True
+        self._declarer.declare_all(delays.own_steps(known.name))
+        self._writable_cache().delayed[known.name] = time.monotonic() + _BOUND_S
+
+    def _declare_delays(self) -> None:
+        """Declare all delay levels in one write. Existing queues of another type are used as they are."""
+        steps = delays.delay_steps(self.entities.delay_kind)
+        are_new = self.entities.delay_kind == "quorum" and self._declarer.is_missing(queue_names(steps)[-1])
+        try:
+            self._declarer.declare_all(steps)
+        except (ChannelRefused, StoreMisconfigured):
+            self._declarer.each(steps)
+        if are_new:
+            self._declarer.flush()
+
+    def _to_exchange(self, message: Message) -> Route:
+        if message.exchange not in self._current_cache().exchanges:
+            entity = self.entities.exchange(message.exchange)
+            with self._lock:
+                if entity is not None:
+                    self._declarer.each(exchange_steps(entity))
+                self._writable_cache().exchanges.add(message.exchange)
+        return Route(message.exchange, message.routing_key)
+
+    def _warn_of_priority(self, queue: KnownQueue) -> None:
+        if queue.name in self._warned:
+            return
+        self._warned.add(queue.name)
+        warnings.warn(
+            f"queue {queue.name!r} has no priorities, so message priorities have no effect there: declare it "
+            "with x-max-priority (setting task_queue_max_priority, or Queue(max_priority=10)); an existing queue "
+            "must be deleted first",
+            CeleriacWarning,
+            stacklevel=2,
+        )
+
+
+_topologies: weakref.WeakSet[Topology] = weakref.WeakSet()
+
+
+def _after_fork() -> None:
+    """Reset all topologies in a forked child, since a parent thread may have been declaring."""
+    for each in list(_topologies):
+        each._reset_state()  # noqa: SLF001  # pyright: ignore[reportPrivateUsage] - same module
+
+
+os.register_at_fork(after_in_child=_after_fork)

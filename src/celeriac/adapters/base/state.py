@@ -1,0 +1,219 @@
+"""Cancellations and queue pauses for RabbitMQ, kept in a key-value store.
+
+RabbitMQ can store neither, so they are kept in ``state_backend``. The keys contain the cluster's own name instead of a
+URL, because processes may reach the same cluster through different URLs.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any, NamedTuple
+
+from celeriac.adapters.base.errors import STORE_ERRORS, StoreMisconfigured, StoreRejected, StoreUnavailable
+from celeriac.model.errors import BackendMisconfigured, BackendRejected, BackendUnavailable
+from celeriac.model.ports import KvAtomic
+
+CANCEL_KEEP_S = 366 * 86400.0
+"""How long a cancellation is kept. A message may be delayed that long, and the server cannot be asked about it."""
+_SEEN_KEEP_S = 86400.0
+"""So long at least after a delivery: it may come back, as long as who had it dies of it."""
+_PAUSE_CACHE_S = 1.0
+"""For so long an answer about pauses is good."""
+_NO_STORE_NOTICE = (
+    "there is no state_backend: revoked tasks are known to those workers alone that hear of it while they live, as with "
+    "Celery; queues cannot be paused; a task may run twice if its worker dies while its message is being copied, and "
+    "the rest of a workflow if it dies between publishing the next step and the acknowledgement. A Redis "
+    "as state_backend, or as result_backend, keeps all of that"
+)
+
+
+class StateSnapshot(NamedTuple):
+    """The cancelled task ids and paused queues found by one lookup."""
+
+    cancelled: frozenset[str]
+    paused: frozenset[str]
+
+
+_NOTHING = StateSnapshot(frozenset(), frozenset())
+
+
+class StateStore:
+    """A key-value store that opens on first use, so that producers need not reach it. Thread-safe.
+
+    Its errors are re-raised as broker errors that name the store.
+
+    Args:
+        kv: The adapter, a `KvAtomic`.
+        namespace: Returns the part of each key that identifies the cluster and virtual host. Called on first use.
+    """
+
+    def __init__(self, kv: Any, namespace: Callable[[], str]) -> None:
+        self._kv = kv
+        self._get_namespace = namespace
+        self._namespace = ""
+        self._opening = threading.Lock()
+        self._is_open = False
+
+    def close(self) -> None:
+        """Close the store; the next use reopens it. Idempotent."""
+        with self._opening:
+            if self._is_open:
+                self._is_open = False
+                self._kv.close()
+            self._namespace = ""
+
+    def key(self, kind: str, name: str) -> str:
+        """Return the key for one item. Raises StoreUnavailable if the namespace cannot be determined now."""
+        if not self._namespace:
+            self._namespace = self._get_namespace()
+        return f"amqp:{self._namespace}:{kind}:{name}"
+
+    @contextmanager
+    def session(self) -> Iterator[KvAtomic]:
+        """Yield the opened store. Raises StoreUnavailable, StoreRejected or StoreMisconfigured."""
+        try:
+            with self._opening:
+                if not self._is_open:
+                    self._kv.open()
+                    self._is_open = True
+            yield self._kv
+        except STORE_ERRORS as exc:
+            raise _wrap_error(exc, type(exc)) from exc
+        except BackendUnavailable as exc:
+            raise _wrap_error(exc, StoreUnavailable) from exc
+        except BackendRejected as exc:
+            raise _wrap_error(exc, StoreRejected) from exc
+        except BackendMisconfigured as exc:
+            raise _wrap_error(exc, StoreMisconfigured) from exc
+
+
+def _wrap_error(exc: Exception, kind: type[Exception]) -> Exception:
+    return kind(f"the store of cancellations and pauses (state_backend): {exc}")
+
+
+class AmqpState:
+    """Access to cancellations and pauses. Thread-safe.
+
+    Args:
+        store: The state store, or None if none is configured.
+    """
+
+    def __init__(self, store: StateStore | None) -> None:
+        self._store = store
+        self._paused: dict[str, tuple[float, bool]] = {}
+        """Per queue, the monotonic expiry of the cached pause state, and that state."""
+
+    @property
+    def has_store(self) -> bool:
+        """Whether a state store is configured."""
+        return self._store is not None
+
+    def close(self) -> None:
+        """Close the store. Idempotent."""
+        self._paused.clear()
+        if self._store is not None:
+            self._store.close()
+
+    def notices(self) -> list[str]:
+        """Return the notices to show when a worker starts."""
+        return [] if self.has_store else [_NO_STORE_NOTICE]
+
+    # ---------------------------------------------------------------- lookups
+
+    def seen(self, ids: Sequence[str], queues: Sequence[str] = ()) -> StateSnapshot:
+        """Look up which tasks are cancelled and which queues are paused, in one round trip (none without a store).
+
+        Raises StoreUnavailable; the state is then unknown, and no task of the batch may run yet.
+        """
+        store = self._store
+        if store is None or not (ids or queues):
+            return _NOTHING
+        names = [store.key("cancelled", each) for each in ids]
+        with store.session() as kv:
+            values = kv.get_many([*names, *(store.key("paused", queue) for queue in queues)])
+            found = [index for index, value in enumerate(values[: len(ids)]) if value is not None]
+            for index in found:
+                _shorten_ttl(kv, names[index], values[index])
+        flags = values[len(ids) :]
+        self._note_paused(queues, flags)
+        return StateSnapshot(
+            frozenset(ids[index] for index in found),
+            frozenset(queue for queue, flag in zip(queues, flags, strict=True) if flag is not None),
+        )
+
+    def cancelled(self, ids: Sequence[str]) -> frozenset[str]:
+        """Return the cancelled ids among `ids`. Raises StoreUnavailable."""
+        return self.seen(ids).cancelled
+
+    def paused(self, queues: Sequence[str]) -> frozenset[str]:
+        """Return the paused queues among `queues`. Raises StoreUnavailable."""
+        return self.seen((), queues).paused
+
+    def is_paused(self, queue: str) -> bool:
+        """Return whether a queue is paused, from a cache up to a second old, or older while the store is unavailable.
+
+        Raises StoreUnavailable if the store is unavailable and nothing is cached.
+        """
+        if self._store is None:
+            return False
+        until, was = self._paused.get(queue, (0.0, None))
+        if was is not None and time.monotonic() < until:
+            return was
+        try:
+            return queue in self.paused((queue,))
+        except StoreUnavailable:
+            if was is None:
+                raise
+            return was
+
+    def _note_paused(self, queues: Sequence[str], flags: Sequence[bytes | None]) -> None:
+        until = time.monotonic() + _PAUSE_CACHE_S
+        self._paused.update(
+            {queue: (until, flag is not None) for queue, flag in zip(queues, flags, strict=True)},
+        )
+
+    # ---------------------------------------------------------------- changes
+
+    def cancel(self, ids: Sequence[str], keep_s: float) -> None:
+        """Mark tasks as cancelled for a year, or for `keep_s` seconds (at least a day) after their delivery.
+
+        Does nothing without a store. After StoreUnavailable, some of the tasks may be marked.
+        """
+        store = self._store
+        if store is None:
+            return
+        names = [store.key("cancelled", each) for each in ids]
+        value = repr(float(keep_s)).encode("ascii")
+        with store.session() as kv:
+            for name in names:
+                kv.set(name, value, max(keep_s, CANCEL_KEEP_S))
+
+    def pause(self, queue: str, paused: bool) -> None:
+        """Pause or resume a queue. Raises StoreUnavailable, or StoreRejected for a pause without a store."""
+        store = self._store
+        if store is None:
+            if paused:
+                raise StoreRejected(
+                    f"queue {queue!r} cannot be paused, because RabbitMQ cannot store pauses; "
+                    "set state_backend to a Redis URL"
+                )
+            return
+        name = store.key("paused", queue)
+        with store.session() as kv:
+            if paused:
+                kv.set(name, b"1", None)
+            else:
+                kv.delete_many([name])
+        self._note_paused((queue,), (b"1" if paused else None,))
+
+
+def _shorten_ttl(kv: KvAtomic, name: str, value: bytes | None) -> None:
+    """Shorten the retention of a cancellation once its message has been delivered."""
+    try:
+        keep_s = float(value or b"")
+    except ValueError:  # written by another program
+        return
+    kv.compare_and_set(name, value, value, max(keep_s, _SEEN_KEEP_S))

@@ -1,0 +1,1 @@
+"""In-process broker and result store (``memory://``)."""

@@ -1,0 +1,174 @@
+"""Administrative operations and wakeups for the queues of a memory store."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+
+from celeriac.adapters.memory.store import BuriedMessage, CancelFlag, MemoryStore, StoredMessage
+from celeriac.adapters.memory.wakeup import MemoryWakeup
+from celeriac.model.message import DeadLetter, Depth, Waiting, WaitingState
+
+
+def depth(store: MemoryStore, queues: Sequence[str]) -> list[Depth]:
+    """Return the message counts of the named queues (default: all), sorted by name."""
+    with store.lock:
+        store.return_expired()
+        claimed = Counter(held.message.queue for held, _ in store.claimed.values())
+        dead = Counter((buried.held.message.queue, buried.parked) for buried in store.dead.values())
+        counts = []
+        for name in sorted(set(queues) or store.queues_by_name):
+            queue_state = store.queues_by_name.get(name)
+            if queue_state is not None:
+                store.promote(queue_state)
+            counts.append(
+                Depth(
+                    queue=name,
+                    ready=len(queue_state.ready) if queue_state else 0,
+                    delayed=len(queue_state.delayed) if queue_state else 0,
+                    claimed=claimed[name],
+                    dead=dead[name, False],
+                    parked=dead[name, True],
+                    paused=queue_state.paused if queue_state else False,
+                )
+            )
+        return counts
+
+
+def peek(store: MemoryStore, queue: str, limit: int, state: WaitingState | None = None) -> list[Waiting]:
+    """Return the next messages in delivery order, optionally only those in `state`."""
+    with store.lock:
+        store.return_expired()
+        queue_state = store.queues_by_name.get(queue)
+        if queue_state is None:
+            return []
+        store.promote(queue_state)
+        held = [store.waiting[key] for _, key in sorted(queue_state.ready) + sorted(queue_state.delayed)]
+        views = [
+            Waiting(one.message, "ready" if one.due_at is None else "delayed", one.due_at, one.attempt, one.crashes)
+            for one in held
+        ]
+        for key in sorted(store.claimed):
+            one = store.claimed[key][0]
+            if one.message.queue == queue:
+                views.append(Waiting(one.message, "claimed", None, one.attempt, one.crashes))
+        wanted = views if state is None else [view for view in views if view.state == state]
+        return wanted[: max(limit, 0)]
+
+
+def purge(store: MemoryStore, queue: str) -> int:
+    """Delete the ready and delayed messages of a queue and return their number."""
+    with store.lock:
+        queue_state = store.queues_by_name.get(queue)
+        if queue_state is None:
+            return 0
+        keys = [key for _, key in queue_state.ready] + [key for _, key in queue_state.delayed]
+        queue_state.ready.clear()
+        queue_state.delayed.clear()
+        for key in keys:
+            store.start_cancellation_expiry(store.waiting.pop(key))
+        return len(keys)
+
+
+def dead(store: MemoryStore, queue: str | None, limit: int) -> list[DeadLetter]:
+    """Return dead letters, including parked ones, newest first."""
+    with store.lock:
+        return [
+            DeadLetter(one.held.message, one.reason, one.at, one.held.crashes, one.parked)
+            for one in reversed(store.dead.values())
+            if queue is None or one.held.message.queue == queue
+        ][: max(limit, 0)]
+
+
+def revive(store: MemoryStore, ids: Sequence[str], parked_tasks: Sequence[str]) -> int:
+    """Requeue dead letters, clearing their crash counts and failure results. Return their number."""
+    by_id, tasks = frozenset(ids), frozenset(parked_tasks)
+
+    def wanted(one: BuriedMessage) -> bool:
+        return one.held.message.id in by_id or (one.parked and one.held.message.task in tasks)
+
+    with store.lock:
+        held = _requeue_dead(store, [key for key, one in store.dead.items() if wanted(one)])
+        for one in held:
+            store.results.forget_failure(one.message.id)
+        return len(held)
+
+
+def drop(store: MemoryStore, ids: Sequence[str]) -> int:
+    """Delete dead letters permanently and return their number."""
+    by_id = frozenset(ids)
+    with store.lock:
+        held = _pop_dead(store, [key for key, one in store.dead.items() if one.held.message.id in by_id])
+        for one in held:
+            store.start_cancellation_expiry(one)
+        return len(held)
+
+
+def _pop_dead(store: MemoryStore, keys: Sequence[int]) -> list[StoredMessage]:
+    return [store.dead.pop(key).held for key in keys]
+
+
+def _requeue_dead(store: MemoryStore, keys: Sequence[int]) -> list[StoredMessage]:
+    held = _pop_dead(store, keys)
+    for one in held:
+        one.crashes = 0
+        store.enqueue(one, None)
+    if held:
+        store.wake()
+    return held
+
+
+def pause(store: MemoryStore, queue: str, paused: bool) -> None:
+    """Pause or resume deliveries from a queue, creating the queue if necessary."""
+    with store.lock:
+        store.queue_state(queue).paused = paused
+        store.wake()
+
+
+def cancel(store: MemoryStore, ids: Sequence[str], keep_s: float) -> None:
+    """Flag tasks as cancelled and requeue their parked messages."""
+    by_id = frozenset(ids)
+    with store.lock:
+        store.expire_flags()
+        until_at = store.clock.wall() + keep_s
+        for task_id in ids:
+            store.flags[task_id] = CancelFlag(until_at, keep_s, store.last_key)
+        _requeue_dead(store, [key for key, one in store.dead.items() if one.parked and one.held.message.id in by_id])
+
+
+def listen(store: MemoryStore, queues: Sequence[str]) -> MemoryWakeup:
+    """Register and return a wakeup pipe for these queues."""
+    wakeup = MemoryWakeup(queues)
+    with store.lock:
+        store.wakeups.add(wakeup)
+    return wakeup
+
+
+def unlisten(store: MemoryStore, wakeup: MemoryWakeup) -> None:
+    """Unregister and close a wakeup pipe."""
+    with store.lock:
+        store.wakeups.discard(wakeup)
+        wakeup.close()
+
+
+def notify_queue(store: MemoryStore, queue: str) -> None:
+    """Wake the consumers that wait for this queue."""
+    with store.lock:
+        store.woken.notify_all()
+        for wakeup in store.wakeups:
+            if queue in wakeup.queues:
+                wakeup.notify()
+
+
+def next_due_at(store: MemoryStore, queues: Sequence[str]) -> float | None:
+    """Return when the next delayed message of these queues is due, or None."""
+    with store.lock:
+        queues_by_name = [store.queues_by_name.get(name) for name in queues]
+        return min((one.delayed[0][0] for one in queues_by_name if one is not None and one.delayed), default=None)
+
+
+def version(store: MemoryStore) -> int:
+    """Requeue expired claims, then return a counter that grows whenever a message may have become available."""
+    with store.lock:
+        store.return_expired()
+        return store.version

@@ -1,0 +1,82 @@
+"""In-process chord counting, under the lock of the memory store."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Sequence
+
+from celeriac.adapters.base.chords import COMPLETED_CHORD_TTL_S, header_sort_key
+from celeriac.model.chords import Header, Part, Whole
+from celeriac.model.ports import Clock
+
+_SWEEP_EACH_CHORDS = 100
+
+
+class _Chord:
+    """The state of one chord."""
+
+    __slots__ = ("expected", "parts", "saved", "size", "taken_by", "until")
+
+    def __init__(self) -> None:
+        self.size: int | None = None
+        self.saved = b""
+        self.expected: set[str] = set()
+        """Ids of the tasks added by `enlarge`."""
+        self.parts: dict[str, Part] = {}
+        self.taken_by = ""
+        self.until: float | None = None
+
+
+class MemoryChordStore:
+    """An implementation of `Joins` on a dictionary."""
+
+    def __init__(self, lock: threading.RLock, clock: Clock) -> None:
+        self._lock = lock
+        self._clock = clock
+        self._chords: dict[str, _Chord] = {}
+        self._new_until_sweep = _SWEEP_EACH_CHORDS
+
+    def expect(self, headers: Sequence[Header]) -> None:
+        """Record the sizes of these chords."""
+        with self._lock:
+            for header in headers:
+                chord = self._chord(header.group_id, header.expires_s)
+                chord.size, chord.saved = header.size, header.saved
+
+    def enlarge(self, group_id: str, task_id: str, expires_s: float | None) -> None:
+        """Add one task to the header of a chord. Idempotent."""
+        with self._lock:
+            self._chord(group_id, expires_s).expected.add(task_id)
+
+    def join(self, part: Part) -> Whole | None:
+        """Count a header result. Return all header results if this task completed the chord, else None."""
+        with self._lock:
+            chord = self._chord(part.group_id, part.expires_s)
+            if not chord.taken_by:
+                chord.parts.setdefault(part.task_id, part)
+                if chord.size is None or len(chord.parts) < chord.size + len(chord.expected):
+                    return None
+                chord.taken_by = part.task_id
+                chord.until = self._clock.monotonic() + COMPLETED_CHORD_TTL_S
+            if chord.taken_by != part.task_id:
+                return None
+            parts = sorted(chord.parts.values(), key=lambda one: header_sort_key(one.index, one.task_id))
+            return Whole(tuple(one.entry for one in parts), chord.saved)
+
+    def _chord(self, group_id: str, expires_s: float | None) -> _Chord:
+        now = self._clock.monotonic()
+        chord = self._chords.get(group_id)
+        if chord is None or (chord.until is not None and chord.until <= now):
+            self._sweep(now)
+            chord = self._chords[group_id] = _Chord()
+        if expires_s is not None and not chord.taken_by:
+            chord.until = max(now + expires_s, chord.until or 0.0)
+        return chord
+
+    def _sweep(self, now: float) -> None:
+        self._new_until_sweep -= 1
+        if self._new_until_sweep <= 0:
+            for other in [key for key, one in self._chords.items() if one.until is not None and one.until <= now]:
+                del self._chords[other]
+            # The interval grows with the number of chords, which keeps the amortized cost constant.
+            self._new_until_sweep = max(_SWEEP_EACH_CHORDS, len(self._chords))

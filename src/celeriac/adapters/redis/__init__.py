@@ -1,0 +1,1 @@
+"""Redis broker and result store, compatible with Celery's keys."""

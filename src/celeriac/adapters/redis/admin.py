@@ -1,0 +1,304 @@
+"""Queue administration on Redis. Large reads are split into chunks, so that they do not block the server."""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from itertools import count
+from typing import Any, NamedTuple
+
+import msgspec
+
+from celeriac.adapters.base.errors import StoreRejected
+from celeriac.adapters.redis.client.errors import ServerError, translate_error
+from celeriac.adapters.redis.client.scripts import script
+from celeriac.adapters.redis.client.shared import SharedRedisConnection
+from celeriac.adapters.redis.dead_letters import FailureKeys, RedisDeadLetters
+from celeriac.adapters.redis.exchanges import RedisBindings
+from celeriac.adapters.redis.keys import RedisKeys
+from celeriac.model.message import DeadLetter, Depth, Waiting, WaitingState
+from celeriac.wire.envelope import decode_envelope
+
+SCANNED_MAX = 10_000
+"""The number of messages per list that are inspected to separate delayed from ready ones. The rest count as ready.
+`peek` goes further if its limit is higher.
+"""
+_PIECE = 500
+_CLAIMS_PIECE = 2000
+_PEEK_PIECE = 100
+_PEEK_PIECE_MAX = 1000
+_SCAN_FOR_S = 1.0
+_SCAN_COUNT = 1000
+_IDS_MAX = 500
+# The exchanges for remote control and events. The queues bound to them are not task queues.
+_NOT_OF_TASKS = ("celery.pidbox", "celeryev")
+_decode_claim = msgspec.json.Decoder(tuple[msgspec.Raw, Any, Any]).decode
+
+
+class _Claims(NamedTuple):
+    """A summary of the claims in Celery's registry."""
+
+    counts: dict[bytes, int]
+    """Claim counts by kind, as defined in ``claims.lua``."""
+    values: list[bytes]
+
+
+class RedisAdmin:
+    """The `BrokerAdmin` operations for one store. Thread-safe.
+
+    Args:
+        failures: The location of the failure records that `revive` deletes, if results share the server.
+    """
+
+    def __init__(self, shared: SharedRedisConnection, keys: RedisKeys, failures: FailureKeys | None = None) -> None:
+        self._shared = shared
+        self._keys = keys
+        self._letters = RedisDeadLetters(shared, keys, failures)
+
+    # ---------------------------------------------------------------- inspection
+
+    def depth(self, queues: Sequence[str] = ()) -> list[Depth]:
+        """Return the message counts of the given queues, or of all known queues, sorted by name."""
+        names = sorted(set(queues)) if queues else self._known_queues()
+        if not names:
+            return []
+        keys, steps = self._keys, self._keys.steps
+        counted = self._run(
+            [_call("depth", [keys.own_prefix, keys.prefix], [name, keys.sep, *steps]) for name in names]
+        )
+        claims = self._claims().counts
+        claimed: Counter[str] = Counter()
+        for kind, queues_of in self._queues_of(claims).items():
+            claimed.update(dict.fromkeys(queues_of, claims[kind]))
+        found: list[Depth] = []
+        for name, response in zip(names, counted, strict=True):
+            due, later, dead, parked, paused, given, *lengths = response
+            late = self._count_not_due(name, lengths)
+            found.append(
+                Depth(
+                    name,
+                    ready=due + given + sum(lengths) - late,
+                    delayed=later + late,
+                    claimed=claimed[name],
+                    dead=dead,
+                    parked=parked,
+                    paused=bool(paused),
+                )
+            )
+        return found
+
+    def peek(self, queue: str, limit: int, state: WaitingState | None = None) -> list[Waiting]:
+        """Return the next messages in delivery order, optionally only those in `state`."""
+        views: list[Waiting] = []
+        if limit > 0 and state in {None, "ready"}:
+            views += self._ready(queue, limit)
+        if limit > len(views) and state in {None, "delayed"}:
+            views += self._delayed(queue, limit - len(views))
+        if limit > len(views) and state in {None, "claimed"}:
+            kinds = [kind for kind, queues in self._queues_of(self._claims().counts).items() if queue in queues]
+            left = limit - len(views)
+            views += [_claimed(queue, value) for value in self._claims(kinds, left).values] if kinds else []
+        return views
+
+    def dead(self, queue: str | None, limit: int) -> list[DeadLetter]:
+        """Return dead and parked letters, newest first. If `queue` is None, include all queues."""
+        return self._letters.list_newest(self._own_queues() if queue is None else [queue], limit)
+
+    def check_queue(self, queue: str) -> None:
+        """Raise `StoreRejected` if the queue name is reserved or one of its keys is not a list."""
+        self._keys.check(queue)
+        lists = self._keys.lists_of(queue)
+        for key, kind in zip(lists, self._run([("TYPE", key) for key in lists]), strict=True):
+            if _text(kind) not in {"list", "none"}:
+                raise StoreRejected(
+                    f"queue={queue[:80]!r}: the key {key[-80:]!r} on the Redis server is not a list ({_text(kind)}); "
+                    "another program may be using it; use a different queue name or global_keyprefix"
+                )
+
+    # ---------------------------------------------------------------- changes
+
+    def purge(self, queue: str) -> int:
+        """Delete the ready and delayed messages of a queue and return their number."""
+        keys = self._keys
+        return int(self._shared.eval(script("purge"), [keys.due(queue), *keys.lists_of(queue)], []))
+
+    def revive(self, ids: Sequence[str] = (), *, parked_tasks: Sequence[str] = ()) -> int:
+        """Requeue dead letters, clearing their crash counts and failure records. Return their number."""
+        return self._letters.revive(ids, parked_tasks)
+
+    def drop(self, ids: Sequence[str]) -> int:
+        """Delete dead letters permanently and return their number."""
+        return self._letters.drop(ids)
+
+    def pause(self, queue: str, paused: bool) -> None:
+        """Pause or resume deliveries from a queue, which need not exist yet."""
+        keys = self._keys
+        self._run([("SADD" if paused else "SREM", keys.paused, queue), ("SADD", keys.queues, queue)])
+
+    def cancel(self, ids: Sequence[str], keep_s: float = 86400.0) -> None:
+        """Mark tasks as cancelled and requeue their parked letters."""
+        for first in range(0, len(ids), _IDS_MAX):
+            some = ids[first : first + _IDS_MAX]
+            self._shared.eval(script("cancel"), [self._keys.cancelled], [keep_s, *some])
+            self._letters.end_cancelled(some)
+
+    # ---------------------------------------------------------------- internals
+
+    def _run(self, commands: Sequence[Sequence[bytes | str | int | float]]) -> list[Any]:
+        """Run commands in one round trip and raise the first error."""
+        replies = self._shared.run(commands)
+        for reply in replies:
+            if type(reply) is ServerError:
+                raise translate_error(reply)
+        return replies
+
+    def _now(self) -> float:
+        """Return the server's time in seconds."""
+        seconds, micros = self._shared.call("TIME")
+        return int(seconds) + int(micros) / 1e6
+
+    def _own_queues(self) -> list[str]:
+        return sorted(_text(name) for name in self._shared.call("SMEMBERS", self._keys.queues))
+
+    def _known_queues(self) -> list[str]:
+        """Return the queues that Celeriac has used, plus those bound by Celery that a time-limited SCAN finds."""
+        known = set(self._own_queues())
+        begin = self._keys.binding("")
+        cursor, until = b"0", time.monotonic() + _SCAN_FOR_S
+        while True:
+            cursor, names = self._shared.call(
+                "SCAN", cursor, "MATCH", f"{_literal(begin)}*", "COUNT", _SCAN_COUNT, "TYPE", "set"
+            )
+            wanted = [name for name in names if not _text(name).endswith(_NOT_OF_TASKS)]
+            for members in self._run([("SMEMBERS", name) for name in wanted]) if wanted else ():
+                known.update(_text(member).split(self._keys.sep)[-1] for member in members)
+            if int(cursor) == 0 or time.monotonic() > until:
+                return sorted(known)
+
+    def _count_not_due(self, queue: str, lengths: Sequence[int]) -> int:
+        """Count the messages in a queue's lists that are not due yet."""
+        pieces = [
+            _call("late_on", [key], [first, last, 0])
+            for key, length in zip(self._keys.lists_of(queue), lengths, strict=True)
+            for first, last in _pieces(length, SCANNED_MAX)
+        ]
+        return sum(response[0] for response in self._each(pieces))
+
+    def _each(self, calls: Sequence[tuple[bytes | str | int | float, ...]]) -> Iterable[Any]:
+        """Run expensive calls one at a time, so that the server can serve other clients in between."""
+        for call in calls:
+            yield self._run([call])[0]
+
+    def _claims(self, kinds: Sequence[bytes] = (), limit: int = 0) -> _Claims:
+        """Count the claims of all workers by kind, and fetch up to `limit` values of the given kinds."""
+        names = [self._keys.unacked, self._keys.unacked_index]
+        found = _Claims({}, [])
+        for first in count(0, _CLAIMS_PIECE):
+            last = first + _CLAIMS_PIECE - 1
+            seen, number, *rest = self._shared.eval(
+                script("claims"), names, [first, last, limit - len(found.values), *kinds]
+            )
+            for kind, claims in zip(rest[: 2 * number : 2], rest[1 : 2 * number : 2], strict=True):
+                found.counts[kind] = found.counts.get(kind, 0) + claims
+            found.values.extend(rest[2 * number :])
+            if seen < _CLAIMS_PIECE or (limit and len(found.values) >= limit):
+                break
+        return found
+
+    def _queues_of(self, kinds: Iterable[bytes]) -> dict[bytes, list[str]]:
+        """Map each kind of claim to its queue, or to all candidates if its routing key matches several."""
+        bindings = RedisBindings(self._shared, self._keys)
+        found: dict[bytes, list[str]] = {}
+        for kind in kinds:
+            exchange, over, key = _text(kind).rpartition("\0")
+            found[kind] = bindings.queues_of(exchange, key) if over else [key]
+        return found
+
+    def _ready(self, queue: str, limit: int) -> list[Waiting]:
+        """Return the next `limit` ready messages. Within a priority step, delayed messages that are due come first."""
+        keys, now = self._keys, self._now()
+        due = list(self._read_due_set(queue, 0, min(limit, self._due_by(queue, now))))
+        views: list[Waiting] = []
+        for step in keys.steps:
+            views += [_view(raw, queue, "ready") for at_step, raw, _ in due if at_step == step]
+            last = -1
+            while len(views) < limit:
+                piece = min(max(limit - len(views), _PEEK_PIECE), _PEEK_PIECE_MAX)
+                raws = self._shared.call("LRANGE", keys.list_of(queue, step), last - piece + 1, last)
+                for raw in reversed(raws):
+                    view = _view(raw, queue, "ready")
+                    if view.message.eta_at is None or view.message.eta_at <= now:
+                        views.append(view)
+                if len(raws) < piece:
+                    break
+                last -= piece
+        return views[:limit]
+
+    def _due_by(self, queue: str, now: float) -> int:
+        """Count the messages in the queue's due set that are due by `now`."""
+        return int(self._shared.call("ZCOUNT", self._keys.due(queue), "-inf", f"{now:.6f}"))
+
+    def _read_due_set(self, queue: str, first: int, limit: int) -> Iterable[tuple[int, bytes, float]]:
+        """Yield priority step, envelope and due time from the due set, in due order, starting at index `first`."""
+        key = self._keys.due(queue)
+        for offset in range(first, first + limit, _PEEK_PIECE_MAX):
+            last = min(offset + _PEEK_PIECE_MAX, first + limit) - 1
+            response = self._shared.call("ZRANGE", key, offset, last, "WITHSCORES")
+            for member, at in zip(response[::2], response[1::2], strict=True):
+                _, step, raw = member.split(b" ", 2)
+                yield int(step), raw, float(at)
+            if not response:
+                return
+
+    def _delayed(self, queue: str, limit: int) -> list[Waiting]:
+        """Return the first `limit` delayed messages, from both the due set and the lists."""
+        keys, now = self._keys, self._now()
+        views = [
+            _view(raw, queue, "delayed", at)
+            for _, raw, at in self._read_due_set(queue, self._due_by(queue, now), limit)
+        ]
+        lists = keys.lists_of(queue)
+        lengths = self._run([("LLEN", key) for key in lists])
+        for key, length in zip(lists, lengths, strict=True):
+            for first, last in _pieces(length, max(SCANNED_MAX, limit)):
+                _, *raws = self._shared.eval(script("late_on"), [key], [first, last, limit])
+                views += [_view(raw, queue, "delayed") for raw in raws]
+        views.sort(key=lambda view: view.due_at or 0.0)
+        return views[:limit]
+
+
+def _call(name: str, keys: Sequence[str], args: Sequence[str | int]) -> tuple[bytes | str | int | float, ...]:
+    return ("EVALSHA", script(name).sha, len(keys), *keys, *args)
+
+
+def _pieces(length: int, most: int) -> Iterable[tuple[int, int]]:
+    """Yield index ranges that cover up to `most` messages at the consuming end of a list."""
+    for first in range(max(-length, -most), 0, _PIECE):
+        yield first, min(first + _PIECE - 1, -1)
+
+
+def _view(raw: bytes, queue: str, state: WaitingState, due_at: float | None = None) -> Waiting:
+    envelope = decode_envelope(raw, queue)
+    if state == "delayed" and due_at is None:
+        due_at = envelope.message.eta_at
+    return Waiting(envelope.message, state, due_at, envelope.attempts, envelope.crashes)
+
+
+def _claimed(queue: str, value: bytes) -> Waiting:
+    """Decode a claim from Celery's registry, which is a JSON list of envelope, exchange and routing key."""
+    try:
+        raw = bytes(_decode_claim(value)[0])
+    except (msgspec.MsgspecError, UnicodeDecodeError):
+        raw = value
+    view = _view(raw, queue, "claimed")
+    return Waiting(view.message, "claimed", None, view.attempt + 1, view.crashes)
+
+
+def _text(data: bytes) -> str:
+    return data.decode("utf-8", "replace")
+
+
+def _literal(text: str) -> str:
+    """Escape `text` for use in a Redis glob pattern."""
+    return "".join(f"\\{char}" if char in "*?[]^\\-" else char for char in text)

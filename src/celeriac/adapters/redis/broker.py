@@ -1,0 +1,605 @@
+"""The Redis broker, compatible with Celery's key layout.
+
+It handles ``redis://``, ``rediss://``, ``redis+socket://``, ``sentinel://`` and related URLs.
+
+The Redis broker implementation, which ties together publishing, claims, leases, listening and maintenance.
+"""
+
+from __future__ import annotations
+
+import secrets
+import threading
+import time
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from typing import Any
+
+from msgspec.structs import replace
+
+from celeriac.adapters.base.errors import STORE_ERRORS, StoreMisconfigured, StoreRejected
+from celeriac.adapters.redis.admin import RedisAdmin
+from celeriac.adapters.redis.bus import RedisBus
+from celeriac.adapters.redis.claims import STEP_S, RedisClaims
+from celeriac.adapters.redis.client.shared import SharedRedisConnection
+from celeriac.adapters.redis.client.url import RedisAddress, merge_url_options
+from celeriac.adapters.redis.consumer import RedisQueueListener
+from celeriac.adapters.redis.dead_letters import FailureKeys
+from celeriac.adapters.redis.diagnostics import fetch_notices
+from celeriac.adapters.redis.exchanges import RedisExchanges
+from celeriac.adapters.redis.leases import RedisLeases
+from celeriac.adapters.redis.options import (
+    build_keys,
+    colocated_result_layout,
+    parse_publish_replicas,
+    parse_visibility_timeout,
+)
+from celeriac.adapters.redis.publish import RedisPublisher
+from celeriac.adapters.redis.step import NO_DEMAND, ClaimDemand, LeaseScripts
+from celeriac.adapters.redis.sweep import RedisJanitor
+from celeriac.model.entities import Entities, Exchange, Queue
+from celeriac.model.errors import BrokerUnavailable
+from celeriac.model.facts import BrokerFacts
+from celeriac.model.message import (
+    Claim,
+    DeadLetter,
+    Delivery,
+    Depth,
+    Message,
+    Receipt,
+    Settled,
+    Settlement,
+    Waiting,
+    WaitingState,
+)
+from celeriac.model.ports import Subscription
+
+DEFAULT_LEASE_S = 6.0
+_DAY_S = 86400.0
+_SWEEP_S = 0.5
+"""Interval between sweeps while `take` blocks, for programs that run no node."""
+_POLL_S = 1.0
+_INITIAL_DEMAND = 16
+"""The maximum number of messages that a wait claims before any caller has given a limit."""
+_SPARE_MAX = 4
+"""The maximum number of idle listeners kept for later blocking calls of `take`."""
+
+
+class RedisQueues:
+    """One Redis broker with its connections, lease owner, publisher and listeners."""
+
+    def __init__(self, url: str, options: Mapping[str, Any]) -> None:
+        options = merge_url_options(url, options)
+        self.address = address = RedisAddress.parse(url, options)
+        self.keys = keys = build_keys(address, options)
+        layout = colocated_result_layout(url, address, options)
+        self.keeps_results = layout is not None or options.get("result_backend", 0) is None
+        self.store_id = address.store_id if layout is None else layout.store_id
+        self._lease_s = float(options.get("lease_s", DEFAULT_LEASE_S))
+        self._shared = shared = SharedRedisConnection(address, f"celeriac-{secrets.token_hex(6)}")
+        # The thread that renews the lease also sweeps, so no reply may be awaited long enough for the lease to expire.
+        bounded = replace(address, timeout_s=min(STEP_S, address.timeout_s))
+        self._maintenance = maintenance = SharedRedisConnection(bounded, "celeriac-beat")
+        self._replicas = parse_publish_replicas(options)
+        # Background traffic uses the maintenance connection, so that it never delays a step.
+        self._bus = RedisBus(address, maintenance, keys, options)
+        unnamed = Entities()
+        self.exchanges = RedisExchanges(maintenance, keys, self._bus, options.get("entities") or (lambda: unnamed))
+        self._publisher = RedisPublisher(shared, keys, self.exchanges, self._replicas)
+        scripts = LeaseScripts(keys, address.db, address.db if layout is None else layout.db)
+        self._claims = claims = RedisClaims(shared, keys, scripts, self._publisher, layout)
+        self._leases = RedisLeases(claims, maintenance, keys)
+        failures = None if layout is None else FailureKeys(layout.task_prefix, layout.db, layout.formats)
+        self._admin = RedisAdmin(shared, keys, failures)
+        self._janitor = RedisJanitor(
+            maintenance,
+            keys,
+            claims.janitor_id,
+            lease_s=self._lease_s,
+            dead_expires_s=float(options.get("dead_expires_s") or 30 * _DAY_S),
+            visibility_s=parse_visibility_timeout(options),
+        )
+        self._lock = threading.Lock()
+        self._listener: RedisQueueListener | None = None
+        self._spare: dict[tuple[str, ...], list[RedisQueueListener]] = {}
+        self._waiting: set[RedisQueueListener] = set()
+        self._buffered: list[Delivery] = []
+        self._demand = _INITIAL_DEMAND
+        self._polled_at = 0.0
+        self._is_open = False
+
+    # ---------------------------------------------------------------- lifecycle
+
+    def open(self) -> None:
+        """Connect. Idempotent. Raises `StoreUnavailable` or `StoreMisconfigured`."""
+        if self._is_open:
+            return
+        self._shared.open()
+        self._claims.begin(self._lease_s)
+        self._is_open = True
+
+    def close(self) -> None:
+        """Return buffered messages to their queues and close all connections. Idempotent."""
+        if not self._is_open:
+            return
+        self._is_open = False
+        self.wake_waiters()
+        # If the server is unavailable, the remaining claims are returned when the lease expires.
+        with suppress(*STORE_ERRORS):
+            self._stop_listening()
+        with self._lock:
+            spare = [one for found in self._spare.values() for one in found]
+            self._spare.clear()
+        for listener in (*spare, *([self._listener] if self._listener is not None else [])):
+            listener.close()
+        self._listener = None
+        with suppress(*STORE_ERRORS):
+            self._claims.leave()
+        with suppress(*STORE_ERRORS):
+            self._janitor.leave()
+        self._bus.close()
+        self._shared.close()
+        self._maintenance.close()
+
+    def _check_open(self) -> None:
+        if not self._is_open:
+            raise BrokerUnavailable("the Redis broker is closed; call open() first")
+
+    @property
+    def admin(self) -> RedisAdmin:
+        """The queue administration operations. Raises `BrokerUnavailable` if the broker is closed."""
+        self._check_open()
+        return self._admin
+
+    @property
+    def bus(self) -> RedisBus:
+        """The broadcast bus. Raises `BrokerUnavailable` if the broker is closed."""
+        self._check_open()
+        return self._bus
+
+    # ---------------------------------------------------------------- Broker
+
+    def publish(self, messages: Sequence[Message]) -> None:
+        """Store all of `messages`, or raise and store none."""
+        if not self._is_open:
+            self._check_open()
+        self._publisher.publish(messages)
+
+    def take(self, queues: Sequence[str], limit: int, wait_s: float) -> Sequence[Delivery]:
+        """Claim up to `limit` messages. Return as soon as there is one, or an empty sequence after about `wait_s`."""
+        if not self._is_open:
+            self._check_open()
+        listener = self._listener
+        listens = listener is not None and listener.is_on
+        if listens and not self._buffered:
+            self._fetch()
+        got: Sequence[Delivery] = self._take_buffered(queues, limit)
+        if not got:
+            got = self._step((), queues, limit).deliveries
+        if not got and self._claims.owner.held:
+            # An owner with an expired lease gets nothing until a sweep has reclaimed its messages.
+            self._janitor.sweep_sometimes()
+        if not got and wait_s > 0 and not listens:
+            return self._take_waiting(tuple(queues), limit, wait_s)
+        self._rearm(limit - len(got))
+        return got
+
+    def settle(self, settlements: Sequence[Settlement], then_take: Claim | None) -> Settled:
+        """Commit verdicts, result records and follow-ups, and claim the next messages, in one atomic step."""
+        if not self._is_open:
+            self._check_open()
+        if then_take is None:
+            return self._claims.step(settlements, NO_DEMAND) if settlements else Settled()
+        buffered = self._take_buffered(then_take.queues, then_take.limit)
+        try:
+            settled = self._step(settlements, then_take.queues, then_take.limit - len(buffered))
+        except BaseException:
+            with self._lock:
+                self._buffered = [*buffered, *self._buffered]
+            raise
+        if buffered:
+            # The step may have found the lease lost. The buffered messages were reclaimed then, and may be in its
+            # reply.
+            held = self._claims.owner.held
+            buffered = [one for one in buffered if one.receipt.key in held]
+        self._rearm(then_take.limit - len(buffered) - len(settled.deliveries))
+        return Settled(settled.stale, (*buffered, *settled.deliveries)) if buffered else settled
+
+    def extend(self, receipts: Sequence[Receipt], lease_s: float) -> Sequence[Receipt]:
+        """Renew the lease on all claims and return the receipts that are no longer held."""
+        self._check_open()
+        return self._leases.extend(receipts, lease_s)
+
+    def _step(self, settlements: Sequence[Settlement], queues: Sequence[str], limit: int) -> Settled:
+        claims = self._claims
+        now = time.time()
+        if len(queues) > 1:
+            self._turn = turn = (self._turn + 1) % len(queues)
+            queues = (*queues[turn:], *queues[:turn])
+        settled = claims.step(settlements, ClaimDemand(queues, limit))
+        if limit > len(settled.deliveries):
+            # Every message that was due has been claimed. Future due times are kept.
+            self._publisher.forget_due(now)
+        self._flush_pending_work()
+        return settled
+
+    def _flush_pending_work(self) -> None:
+        """Run pending work now. On failure leave it to the next step, so that claimed messages are still delivered."""
+        if self._claims.has_pending_work:
+            with suppress(*STORE_ERRORS):
+                self._claims.step((), NO_DEMAND)
+
+    _turn = 0
+
+    # ---------------------------------------------------------------- waiting in take
+
+    def _take_waiting(self, queues: tuple[str, ...], limit: int, wait_s: float) -> Sequence[Delivery]:
+        """Block on dedicated connections until a message arrives. Used when no node is listening."""
+        deadline = time.monotonic() + wait_s
+        listener = self._spare_listener(queues)
+        got: list[Delivery] = []
+        try:
+            while not got and self._is_open:
+                listener.arm(limit)
+                left_s = deadline - time.monotonic()
+                if left_s <= 0:
+                    break
+                listener.wait(self._wait_timeout(queues, left_s))
+                got = listener.drain()
+                if not got and self._should_poll(listener, queues):
+                    got = list(self._step((), queues, limit).deliveries)
+            got += listener.stop()
+        except BaseException:
+            got += listener.stop()
+            listener.close()
+            with self._lock:
+                self._waiting.discard(listener)
+            if not got:
+                raise
+            # These messages are already claimed, so deliver them. The next call reports the error.
+            self._claims.hand_back(got[limit:])
+            return got[:limit]
+        self._release_listener(queues, listener)
+        self._flush_pending_work()
+        if len(got) > limit:
+            self._claims.hand_back(got[limit:])
+        return got[:limit]
+
+    def _wait_timeout(self, queues: Sequence[str], left_s: float) -> float:
+        due_at = self._publisher.next_due_at(queues)
+        if due_at is not None:
+            left_s = min(left_s, max(0.0, due_at - time.time()))
+        return min(left_s, _SWEEP_S)
+
+    def _should_poll(self, listener: RedisQueueListener, queues: Sequence[str]) -> bool:
+        if not self._is_open:
+            return False
+        self._janitor.sweep_sometimes()
+        called, listener.poll_requested = listener.poll_requested, False
+        due_at = self._publisher.next_due_at(queues)
+        return (
+            called
+            or listener.needs_poll()
+            or self._claims.has_pending_work
+            or (due_at is not None and due_at <= time.time())
+        )
+
+    def _spare_listener(self, queues: tuple[str, ...]) -> RedisQueueListener:
+        with self._lock:
+            spare = self._spare.get(queues)
+            listener = spare.pop() if spare else RedisQueueListener(self._claims, self._shared, self.keys, queues)
+            self._waiting.add(listener)
+            return listener
+
+    def _release_listener(self, queues: tuple[str, ...], listener: RedisQueueListener) -> None:
+        with self._lock:
+            self._waiting.discard(listener)
+            if self._is_open and sum(map(len, self._spare.values())) < _SPARE_MAX:
+                self._spare.setdefault(queues, []).append(listener)
+                return
+        listener.close()
+
+    def wake_waiters(self) -> None:
+        """Wake every waiter on this broker and make it poll."""
+        with self._lock:
+            waiting = list(self._waiting)
+        for listener in waiting:
+            listener.request_poll()
+        if self._listener is not None:
+            self._listener.request_poll()
+
+    # ---------------------------------------------------------------- Pollable
+
+    def listen(self, queues: Sequence[str]) -> int | None:
+        """Start listening on `queues` and return a descriptor. With no queues, stop and return buffered messages."""
+        if not queues:
+            self._stop_listening()
+            return None
+        listener = self._listener
+        if listener is None or listener.queues != tuple(queues):
+            if listener is not None:
+                self._stop_listening()
+                listener.close()
+            listener = self._listener = RedisQueueListener(self._claims, self._shared, self.keys, queues)
+        # If blocking fails now, the caller polls instead and gets the error then.
+        with suppress(*STORE_ERRORS):
+            listener.arm(self._demand)
+        return listener.fileno()
+
+    def heard(self) -> bool:
+        """Buffer the messages that have arrived, and return whether the caller should call `take`."""
+        listener = self._listener
+        if listener is None:
+            return False
+        before = len(self._buffered)
+        self._fetch()
+        called, listener.poll_requested = listener.poll_requested, False
+        left = self._demand - len(self._buffered)
+        if len(self._buffered) > before:
+            # Re-arming takes time, so defer it to the next call and let the new messages be dispatched first.
+            listener.wake()
+        elif listener.is_on and left > 0:
+            with suppress(*STORE_ERRORS):
+                listener.arm(left)
+        return called or bool(self._buffered)
+
+    def _fetch(self) -> None:
+        listener = self._listener
+        if listener is not None and (got := listener.drain()):
+            with self._lock:
+                self._buffered += got
+
+    def changed(self) -> bool:
+        """Return whether it is time to poll."""
+        if self._listener is not None and self._listener.is_on:
+            return self._listener.needs_poll() or self._claims.has_pending_work
+        now = time.monotonic()
+        if now - self._polled_at < _POLL_S:
+            return False
+        self._polled_at = now
+        return True
+
+    def next_due_at(self, queues: Sequence[str]) -> float | None:
+        """Return the earliest known due time of a delayed message, or None."""
+        return self._publisher.next_due_at(queues)
+
+    def ring(self, queue: str) -> None:
+        """Return this queue's buffered messages to the server and wake the local waiters."""
+        self._check_open()
+        with self._lock:
+            mine = [one for one in self._buffered if one.message.queue == queue]
+            self._buffered = [one for one in self._buffered if one.message.queue != queue]
+        self._claims.hand_back(mine)
+        self.wake_waiters()
+
+    def _stop_listening(self) -> None:
+        listener = self._listener
+        if listener is not None and listener.is_on:
+            got = listener.stop()
+            with self._lock:
+                self._buffered += got
+        with self._lock:
+            mine, self._buffered = self._buffered, []
+        self._claims.hand_back(mine)
+
+    def _take_buffered(self, queues: Sequence[str], limit: int) -> list[Delivery]:
+        """Remove and return up to `limit` messages of these queues that the listener has buffered."""
+        if not self._buffered:
+            return []
+        with self._lock:
+            fitting = [one for one in self._buffered if one.message.queue in queues][:limit]
+            taken = {one.receipt for one in fitting}
+            self._buffered = [one for one in self._buffered if one.receipt not in taken]
+        return fitting
+
+    def _rearm(self, limit: int) -> None:
+        """If demand remains, have the listener block again on the lists that have just delivered."""
+        if limit > 0:
+            self._demand = limit
+            listener = self._listener
+            if listener is not None and listener.is_on and not listener.is_armed:
+                # Deferred, so that the messages just taken are dispatched first.
+                listener.wake()
+
+    # ---------------------------------------------------------------- Swept, Running, Noticed
+
+    def sweep(self) -> int:
+        """Run maintenance unless another process is the janitor. Return the number of messages requeued."""
+        self._check_open()
+        self.exchanges.renew()
+        return self._janitor.sweep()
+
+    def may_have_parked(self) -> bool:
+        """Return False if the last sweep saw no parked messages."""
+        return self._janitor.saw_parked
+
+    def note_running(self, keys: Sequence[int]) -> None:
+        """Record on the server which claims are running."""
+        self._check_open()
+        self._leases.note_running(keys)
+
+    def notices(self) -> Sequence[str]:
+        """Return warnings about the server's configuration, to be logged at worker startup."""
+        self._check_open()
+        return fetch_notices(self._maintenance, self._replicas)
+
+
+_LEVELS = 4
+
+
+class RedisBroker:
+    """A broker on one Redis server.
+
+    Implements `Broker`, `BrokerAdmin`, `Bus`, `Pollable`, `Swept`, `Parks`, `Running`, `Noticed`, `Naming` and
+    `Exchanges`.
+
+    Args:
+        url: The broker URL.
+        options: Celery's transport options, plus ``lease_s``, ``connect_timeout_s``, ``timeout_s``,
+            ``publish_replicas``, ``dead_expires_s``, ``result_backend`` (a mapping with the result backend's ``url``
+            and ``options``) and ``entities`` (a function that returns the app's queues and exchanges).
+
+    Raises:
+        BrokerMisconfigured: The URL or an option is invalid.
+    """
+
+    def __init__(self, url: str, options: Mapping[str, Any]) -> None:
+        self._queues = queues = RedisQueues(url, options)
+        self._facts = BrokerFacts(
+            name="redis",
+            lease="timed",
+            durability="process",
+            shared=True,
+            ordered=True,
+            priorities=len(queues.keys.steps),
+            delays=True,
+            batch_is_atomic=True,
+            atomic_commit=queues.keeps_results,
+            atomic_follow_ups=True,
+            claims_in_settle=True,
+            counts_crashes=True,
+            cancels=True,
+            store_id=queues.store_id,
+            returns="front",
+        )
+
+    @property
+    def facts(self) -> BrokerFacts:
+        """The capabilities of this broker."""
+        return self._facts
+
+    def open(self) -> None:
+        """Connect. Idempotent."""
+        self._queues.open()
+
+    def close(self) -> None:
+        """Close all connections. Claims remain until their lease expires. Idempotent."""
+        self._queues.close()
+
+    def publish(self, messages: Sequence[Message]) -> None:
+        """Store all of `messages`, or raise and store none."""
+        self._queues.publish(messages)
+
+    def take(self, queues: Sequence[str], limit: int, wait_s: float) -> Sequence[Delivery]:
+        """Claim up to `limit` messages. Return as soon as there is one, or an empty sequence after about `wait_s`."""
+        return self._queues.take(queues, limit, wait_s)
+
+    def settle(self, settlements: Sequence[Settlement], then_take: Claim | None = None) -> Settled:
+        """Commit verdicts, result records and follow-ups, and claim the next messages, in one atomic step."""
+        return self._queues.settle(settlements, then_take)
+
+    def extend(self, receipts: Sequence[Receipt], lease_s: float) -> Sequence[Receipt]:
+        """Renew the lease on all claims and return the receipts that are no longer held."""
+        return self._queues.extend(receipts, lease_s)
+
+    # ---------------------------------------------------------------- BrokerAdmin
+
+    def depth(self, queues: Sequence[str] = ()) -> Sequence[Depth]:
+        """Return the message counts per queue, sorted by name."""
+        return self._queues.admin.depth(queues)
+
+    def peek(self, queue: str, limit: int, state: WaitingState | None = None) -> Sequence[Waiting]:
+        """Return the next messages in delivery order, optionally only those in `state`."""
+        return self._queues.admin.peek(queue, limit, state)
+
+    def purge(self, queue: str) -> int:
+        """Delete the ready and delayed messages of a queue and return their number."""
+        return self._queues.admin.purge(queue)
+
+    def dead(self, queue: str | None, limit: int) -> Sequence[DeadLetter]:
+        """Return dead and parked letters, newest first."""
+        return self._queues.admin.dead(queue, limit)
+
+    def revive(self, ids: Sequence[str] = (), *, parked_tasks: Sequence[str] = ()) -> int:
+        """Requeue dead letters, clearing their crash counts and failure records. Return their number."""
+        return self._queues.admin.revive(ids, parked_tasks=parked_tasks)
+
+    def drop(self, ids: Sequence[str]) -> int:
+        """Delete dead letters permanently and return their number."""
+        return self._queues.admin.drop(ids)
+
+    def pause(self, queue: str, paused: bool) -> None:
+        """Pause or resume deliveries from a queue."""
+        self._queues.admin.pause(queue, paused)
+        self._queues.wake_waiters()
+
+    def cancel(self, ids: Sequence[str], keep_s: float = _DAY_S) -> None:
+        """Mark tasks as cancelled and requeue their parked letters."""
+        self._queues.admin.cancel(ids, keep_s)
+
+    # ---------------------------------------------------------------- Bus
+
+    def publish_topic(self, topic: str, data: bytes) -> int | None:
+        """Publish to the current subscribers. Return their number, or None on a cluster."""
+        return self._queues.bus.publish(topic, data)
+
+    def subscribe(self, topics: Sequence[str]) -> Subscription:
+        """Subscribe to the messages published to `topics` from now on."""
+        return self._queues.bus.subscribe(topics)
+
+    # ---------------------------------------------------------------- Pollable
+
+    def listen(self, queues: Sequence[str]) -> int | None:
+        """Return a descriptor that becomes readable when a message arrives in `queues`. With no queues, stop listening."""
+        return self._queues.listen(queues)
+
+    def heard(self) -> bool:
+        """Buffer the messages that have arrived, and return whether the caller should call `take`."""
+        return self._queues.heard()
+
+    def changed(self) -> bool:
+        """Return whether it is time to poll even though the descriptor is not readable."""
+        return self._queues.changed()
+
+    def next_due_at(self, queues: Sequence[str]) -> float | None:
+        """Return the earliest known due time of a delayed message (wall clock), or None."""
+        return self._queues.next_due_at(queues)
+
+    def ring(self, queue: str) -> None:
+        """Return this queue's buffered messages to the server and wake the local waiters."""
+        self._queues.ring(queue)
+
+    # ---------------------------------------------------------------- Swept, Running, Noticed
+
+    def sweep(self) -> int:
+        """Requeue the claims of dead workers and remove expired data, unless another process is the janitor.
+
+        Returns:
+            The number of messages requeued.
+        """
+        return self._queues.sweep()
+
+    def may_have_parked(self) -> bool:
+        """Return False if the last sweep saw no parked messages, so that the caller can skip querying them."""
+        return self._queues.may_have_parked()
+
+    def note_running(self, keys: Sequence[int]) -> None:
+        """Record which claims are running. If this process dies, each of them counts one crash."""
+        self._queues.note_running(keys)
+
+    def notices(self) -> Sequence[str]:
+        """Return warnings about the server's durability and topology, to be logged at worker startup."""
+        return self._queues.notices()
+
+    # ---------------------------------------------------------------- Naming, Exchanges
+
+    def check_queue(self, queue: str) -> None:
+        """Validate a queue and bind it to its exchanges.
+
+        Raises:
+            BrokerRejected: The queue cannot be consumed from.
+        """
+        try:
+            self._queues.admin.check_queue(queue)
+            self._queues.exchanges.serve(queue)
+        except StoreMisconfigured as exc:
+            # A permission error on this queue must not stop the worker from consuming the others.
+            raise StoreRejected(str(exc)) from exc
+
+    def entity(self, queue: str) -> Queue:
+        """Return the declaration of a queue."""
+        return self._queues.exchanges.entity(queue)
+
+    def bind_queue(self, queue: str, exchange: Exchange, routing_key: str) -> None:
+        """Bind a queue to an exchange with a routing key."""
+        self._queues.admin.check_queue(queue)
+        self._queues.exchanges.bind(queue, exchange, routing_key)

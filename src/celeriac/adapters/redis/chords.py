@@ -1,0 +1,77 @@
+"""Counting of chord header results in Celery's Redis keys, so that both kinds of worker can share a chord.
+
+The last header task moves the results to a Celeriac key, so that a repeated run of that task gets them again. For
+Celery the chord is then marked as dispatched, just as if it had done that itself.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from celeriac.adapters.base.chords import COMPLETED_CHORD_TTL_S
+from celeriac.adapters.redis.client.connection import Argument, Command
+from celeriac.adapters.redis.client.scripts import script
+from celeriac.adapters.redis.client.shared import SharedRedisConnection
+from celeriac.adapters.redis.results import RecordLayout, run_repeatable
+from celeriac.model.chords import Header, Part, Whole
+
+_LIFE_S_MAX = 10**9
+
+
+class RedisChordStore:
+    """The `Joins` operations over a shared connection.
+
+    Args:
+        ordered: Whether a chord that has no results yet keeps its header order (``result_chord_ordered``).
+    """
+
+    def __init__(self, shared: SharedRedisConnection, layout: RecordLayout, ordered: bool) -> None:
+        self._shared = shared
+        self._layout = layout
+        self._ordered = ordered
+
+    def expect(self, headers: Sequence[Header]) -> None:
+        """Store the group and size of each header as a Celery client does, so that Celery workers can count too."""
+        commands: list[Command] = []
+        for header in headers:
+            base, life = self._layout.group_key(header.group_id), _life(header.expires_s)
+            if header.saved:
+                commands.append(("SET", base, header.saved, *life))
+            commands.append(("SET", f"{base}.s", header.size, *life))
+        if commands:
+            run_repeatable(self._shared, commands)
+
+    def enlarge(self, group_id: str, task_id: str, expires_s: float | None) -> None:
+        """Increase a chord's size by one task. Idempotent per task."""
+        base = self._layout.group_key(group_id)
+        keys = [f"{base}.t", f"{base}.celeriac:1:more"]
+        self._shared.eval(script("chord_more"), keys, [task_id, _seconds(expires_s), int(COMPLETED_CHORD_TTL_S)])
+
+    def join(self, part: Part) -> Whole | None:
+        """Record one header result. Return all results if it completed the chord, otherwise None."""
+        base = self._layout.group_key(part.group_id)
+        score = "+inf" if part.index is None else str(part.index)
+        keys = [f"{base}{end}" for end in (".j", ".t", ".s", ".d", ".c", "", f".celeriac:1:taken:{part.task_id}")]
+        life_s = _seconds(part.expires_s)
+        args: list[Argument] = [
+            f"{part.task_id}:{score}",
+            part.entry,
+            int(self._ordered),
+            score,
+            life_s,
+            int(COMPLETED_CHORD_TTL_S),
+        ]
+        status, *rest = self._shared.eval(script("chord_part"), keys, args)
+        if status != 1:
+            return None
+        entries, saved = rest
+        return Whole(tuple(entries), saved)
+
+
+def _seconds(expires_s: float | None) -> int:
+    """Convert a lifetime to whole seconds for the scripts. None (no expiry) becomes 0."""
+    return 0 if expires_s is None else max(1, int(min(expires_s, _LIFE_S_MAX)))
+
+
+def _life(expires_s: float | None) -> tuple[Argument, ...]:
+    return () if expires_s is None else ("EX", _seconds(expires_s))

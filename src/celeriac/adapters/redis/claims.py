@@ -1,0 +1,434 @@
+"""The claims of one open Redis broker: settle-and-claim steps, and recovery when a step's reply is lost."""
+
+from __future__ import annotations
+
+import secrets
+import threading
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Any, NamedTuple
+
+from celeriac.adapters.base.errors import STORE_ERRORS, StoreRejected, StoreUnavailable
+from celeriac.adapters.redis.client.errors import ServerError, translate_error
+from celeriac.adapters.redis.client.shared import SharedRedisConnection
+from celeriac.adapters.redis.keys import RedisKeys, claim_tag
+from celeriac.adapters.redis.publish import RedisPublisher
+from celeriac.adapters.redis.results import RecordLayout
+from celeriac.adapters.redis.step import (
+    LOST,
+    NO_DEMAND,
+    ClaimDemand,
+    HeldClaim,
+    Inbox,
+    LeaseScripts,
+    RedisLeaseOwner,
+    StepBatch,
+    StepReply,
+    parse_step_reply,
+)
+from celeriac.model.history import after
+from celeriac.model.message import Ack, Bury, Delivery, Message, Receipt, Record, Release, Settled, Settlement
+from celeriac.wire.envelope import decode_envelope
+
+STEP_S = 2.0
+"""Timeout of one step. Steps are short, so a longer silence is a server problem that the node must notice."""
+_STEP_ATTEMPTS_MAX = 4
+"""Maximum attempts per step. Losing this many lease owners in a row indicates a different problem."""
+
+
+class _UnconfirmedStep(NamedTuple):
+    """A step whose reply was lost."""
+
+    owner: RedisLeaseOwner
+    number: int
+    receipts: Sequence[Receipt]
+    bare: Sequence[Settlement]
+    batch: StepBatch
+
+
+class UnconfirmedClaim(NamedTuple):
+    """A claim by a blocked connection whose reply was lost or will never be read."""
+
+    owner: RedisLeaseOwner
+    slot: int
+    number: int
+    inbox: Inbox
+
+
+class RedisClaims:
+    """The claims of one open broker. Thread-safe; steps run one at a time.
+
+    Args:
+        shared: The connection that runs the steps.
+        layout: The result layout on this server, or None if results are stored elsewhere.
+    """
+
+    def __init__(
+        self,
+        shared: SharedRedisConnection,
+        keys: RedisKeys,
+        scripts: LeaseScripts,
+        publisher: RedisPublisher,
+        layout: RecordLayout | None,
+    ) -> None:
+        self._shared = shared
+        self._keys = keys
+        self._publisher = publisher
+        self._layout = layout
+        self._lock = threading.RLock()
+        self._unconfirmed: _UnconfirmedStep | None = None
+        self._done: dict[Receipt, bool] = {}
+        """Receipts settled by a step whose reply was lost, and whether each was stale. Kept until the caller retries.
+        """
+        self._done_bare: list[Settlement] = []
+        self._parking: dict[str, tuple[HeldClaim, float]] = {}
+        """By tag, messages that were claimed before their ETA, with that ETA."""
+        self._lost: list[UnconfirmedClaim] = []
+        self._unwanted: dict[int | str, HeldClaim] = {}
+        """Claims that were never handed to the caller. The next step returns them to their queues."""
+        self._numbers = 0
+        self._slots = 0
+        self.scripts = scripts
+        self.janitor_id = secrets.token_hex(8)
+        """The id that this broker uses when it is the janitor."""
+        self.owner = self._new_owner(0.0)
+        self.error_epoch = 0
+        """Incremented on every server error or reconnect, after which blocked connections may be dead too."""
+        shared.on_connected(self.note_connected)
+
+    def note_connected(self, _conn: object) -> None:
+        """Record a reconnect. It may have reached another server while blocked connections still wait on the old one."""
+        self.error_epoch += 1
+
+    # ---------------------------------------------------------------- lease owners
+
+    def begin(self, lease_s: float) -> None:
+        """Start over as a new lease owner."""
+        with self._lock:
+            self.owner = self._new_owner(lease_s)
+            self._unconfirmed = None
+            self._done, self._done_bare = {}, []
+            self._parking, self._lost, self._unwanted = {}, [], {}
+
+    def leave(self) -> None:
+        """Unregister the lease owner if it holds no claims. Raises `StoreUnavailable`."""
+        with self._lock:
+            if self.has_pending_work:
+                self.step((), NO_DEMAND)
+            owner = self.owner
+            if owner.is_joined and not owner.held and self._unconfirmed is None:
+                self._shared.run(
+                    (("ZREM", self._keys.nodes, owner.name), ("UNLINK", self._keys.node(owner.name))),
+                    self.step_timeout_s,
+                )
+                owner.is_joined = False
+
+    @property
+    def step_timeout_s(self) -> float:
+        """The timeout of one step, in seconds."""
+        return min(STEP_S, self._shared.address.timeout_s)
+
+    def new_slot(self) -> int:
+        """Allocate a slot number for another connection that claims messages."""
+        with self._lock:
+            self._slots += 1
+            return self._slots
+
+    def new_number(self) -> int:
+        """Allocate a request number."""
+        with self._lock:
+            self._numbers += 1
+            return self._numbers
+
+    def replace_owner(self, owner: RedisLeaseOwner) -> None:
+        """Continue as a new lease owner after the claims of `owner` were reclaimed."""
+        with self._lock:
+            if self.owner is owner:
+                self.owner = self._new_owner(owner.lease_s)
+                # The janitor returns the old owner's messages to their queues.
+                self._parking, self._lost, self._unwanted = {}, [], {}
+
+    def _new_owner(self, lease_s: float) -> RedisLeaseOwner:
+        return RedisLeaseOwner(secrets.token_hex(8), (1 + secrets.randbelow(1 << 30)) << 20, lease_s, self.janitor_id)
+
+    # ---------------------------------------------------------------- steps
+
+    def step(self, settlements: Sequence[Settlement], demand: ClaimDemand) -> Settled:
+        """Settle messages and claim new ones in one atomic script.
+
+        Raises:
+            StoreUnavailable: The step either did not run, or the next step will find out whether it did.
+            StoreRejected: The server refused the step.
+        """
+        with self._lock:
+            self._recover_unconfirmed()
+            inspected: dict[bytes, list[str]] = {}
+            for _ in range(_STEP_ATTEMPTS_MAX):
+                owner = self.owner
+                stale: list[Receipt] = []
+                batch = StepBatch(inspected)
+                receipts = self._fill(batch, settlements, stale)
+                answer = self._run_step(owner, batch, demand, receipts, settlements)
+                if answer is None:
+                    self.replace_owner(owner)
+                    continue
+                if answer.unsure:
+                    assert self._layout is not None  # the batch has records
+                    batch.inspect_compressed(answer.unsure, self._layout.formats)
+                    continue
+                self._forget_settled(owner, receipts, batch)
+                if answer.stale:
+                    stale += [receipts[at - 1] for at in answer.stale if at <= len(receipts)]
+                if self._done or self._done_bare:
+                    asked = {settlement.receipt for settlement in settlements}
+                    self._done = {receipt: was for receipt, was in self._done.items() if receipt not in asked}
+                    self._done_bare = [settlement for settlement in self._done_bare if settlement not in settlements]
+                got = self.register_claims(owner, demand.queues, answer) if answer.envelopes else ()
+                if answer.due:
+                    self.note_due(demand.queues, answer)
+                if batch.broadcasts:
+                    self._publisher.exchanges.send_broadcasts(batch.broadcasts)
+                return Settled(tuple(stale), tuple(got))
+            raise StoreUnavailable(
+                f"{self._shared.conn.where} lost the lease of this process {_STEP_ATTEMPTS_MAX} times in a row"
+            )
+
+    def _forget_settled(self, owner: RedisLeaseOwner, receipts: Sequence[Receipt], batch: StepBatch) -> None:
+        held = owner.held
+        for receipt in receipts:
+            held.pop(receipt.key, None)
+        for key in batch.unwanted:
+            held.pop(key, None)
+            self._unwanted.pop(key, None)
+        for tag in batch.parked:
+            self._parking.pop(tag, None)
+
+    def known_keys(self) -> list[str]:
+        """Return the keys of all claims that this process knows about, as strings."""
+        parking = [tag.split(":", 3)[2] for tag in list(self._parking)]
+        return [*map(str, list(self.owner.held)), *parking]
+
+    @property
+    def has_pending_work(self) -> bool:
+        """Whether a step is needed regardless of demand, to park messages, return them or recover a lost reply."""
+        return bool(self._parking or self._lost or self._unwanted or self._unconfirmed is not None)
+
+    def _recover_unconfirmed(self) -> None:
+        """Find out the outcome of requests whose replies were lost, and clean up after them."""
+        if self._unconfirmed is not None:
+            self._resolve(self._unconfirmed)
+        while self._lost:
+            lost = self._lost[-1]
+            self.run(self._shared, self.scripts.recover_command(lost.owner, lost.slot, lost.number, lost.inbox))
+            self._lost.pop()
+
+    def abandon_claim(self, lost: UnconfirmedClaim) -> None:
+        """Have the next step return whatever this claim fetched to its queue."""
+        with self._lock:
+            if lost.owner is self.owner:
+                self._lost.append(lost)
+
+    def _run_step(
+        self,
+        owner: RedisLeaseOwner,
+        batch: StepBatch,
+        demand: ClaimDemand,
+        receipts: Sequence[Receipt],
+        settlements: Sequence[Settlement],
+    ) -> StepReply | None:
+        """Run the step script once. Return None if the server no longer knows the owner."""
+        self._numbers += 1
+        number = self._numbers
+        declare = self._publisher.declare(batch.queues) if batch.queues else ()
+        try:
+            reply = self._shared.run(
+                (*declare, self.scripts.step_command(owner, batch, demand, 0, number)), self.step_timeout_s
+            )[-1]
+        except StoreUnavailable as exc:
+            self.error_epoch += 1
+            if exc.maybe_done:
+                bare = [s for s in settlements if s.receipt is None]
+                self._unconfirmed = _UnconfirmedStep(owner, number, receipts, bare, batch)
+            raise
+        if type(reply) is ServerError:
+            self.error_epoch += 1
+            raise translate_error(reply, self._shared.conn.where)
+        if reply == LOST:
+            return None
+        owner.is_joined = True
+        return parse_step_reply(reply)
+
+    def _resolve(self, unsure: _UnconfirmedStep) -> None:
+        """Find out whether an unconfirmed step ran, and return the messages that it claimed to their queues."""
+        reply = self.run(self._shared, self.scripts.recover_command(unsure.owner, 0, unsure.number))
+        was_done, response = reply
+        if was_done:
+            stale = {int(at) - 1 for at in response.split()}
+            for at, receipt in enumerate(unsure.receipts):
+                self._done[receipt] = at in stale
+            self._done_bare += unsure.bare
+            self._forget_settled(unsure.owner, unsure.receipts, unsure.batch)
+        if not unsure.owner.is_joined:
+            # The request may still be in transit. It would register an owner that did not exist when the recovery ran,
+            # and so was not fenced. With a new owner, that lease is never renewed and its claims are returned.
+            self.replace_owner(unsure.owner)
+        self._unconfirmed = None
+
+    def run(self, shared: SharedRedisConnection, command: Sequence[bytes | str | int]) -> Any:
+        """Run one command or script with the step timeout. Connection failures and error replies raise."""
+        try:
+            (reply,) = shared.run((command,), self.step_timeout_s)
+        except StoreUnavailable:
+            self.error_epoch += 1
+            raise
+        if type(reply) is ServerError:
+            raise translate_error(reply, shared.conn.where)
+        return reply
+
+    # ---------------------------------------------------------------- requests
+
+    def _fill(self, batch: StepBatch, settlements: Sequence[Settlement], stale: list[Receipt]) -> list[Receipt]:
+        """Add the settlements to `batch` and return its receipts by position. Raises `StoreRejected`, `BrokerRejected`."""
+        receipts: list[Receipt] = []
+        held, tags, seen = self.owner.held, batch.tags, set()
+        others: list[tuple[int, Settlement, HeldClaim]] = []
+        for settlement in settlements:
+            receipt = settlement.receipt
+            position = 0
+            if receipt is not None:
+                key = receipt.key
+                claim = held.get(key)
+                if claim is None or claim.attempt != receipt.attempt or key in seen:
+                    if self._done.get(receipt, True):
+                        stale.append(receipt)
+                    continue
+                seen.add(key)
+                tags.append(claim.tag)
+                receipts.append(receipt)
+                position = len(tags)
+                if type(settlement.verdict) is not Ack:
+                    others.append((position, settlement, claim))
+            elif self._done_bare and settlement in self._done_bare:
+                continue
+            if settlement.records:
+                self._add_records(batch, position, settlement.records)
+            if settlement.follow_ups:
+                self._add_follow_ups(batch, position, settlement.follow_ups)
+        for claim in self._unwanted.values():
+            tags.append(claim.tag)
+            batch.others.append(
+                (len(tags), "R", claim.step, claim.queue, 0, claim.attempt - 1, claim.crashes, claim.history)
+            )
+        parking = dict(self._parking)  # others may add to it
+        batch.unwanted, batch.parked = tuple(self._unwanted), tuple(parking)
+        for claim, due_at in parking.values():
+            tags.append(claim.tag)
+            batch.others.append((len(tags), "P", claim.step, claim.queue, due_at))
+        if others:
+            # Each message is pushed to the front, so reverse order restores the original order.
+            others.sort(key=_newest_first)
+            batch.others += [self._verdict(*one) for one in others]
+        return receipts
+
+    def _verdict(self, position: int, settlement: Settlement, claim: HeldClaim) -> tuple[object, ...]:
+        verdict = settlement.verdict
+        if isinstance(verdict, Release):
+            if verdict.after_s > 0:
+                self._publisher.note_due(claim.queue, time.time() + verdict.after_s)
+            crashes = claim.crashes + verdict.crashed
+            history = after(claim.history, verdict.interruption)
+            return position, "R", claim.step, claim.queue, verdict.after_s, claim.attempt, crashes, history
+        assert isinstance(verdict, Bury)
+        crashes = claim.crashes + verdict.crashed
+        parked = 1 if verdict.parked else 0
+        return (
+            position, "B", claim.step, claim.queue, claim.id, claim.task, verdict.reason, parked, claim.attempt, crashes
+        )  # fmt: skip
+
+    def _add_records(self, batch: StepBatch, position: int, records: Sequence[Record]) -> None:
+        if self._layout is None:
+            raise StoreRejected("results are stored on another server; write the records to the result backend")
+        for record in records:
+            batch.add_record(position, *self._layout.args(record))
+
+    def _add_follow_ups(self, batch: StepBatch, position: int, messages: Sequence[Message]) -> None:
+        fan_out = self._publisher.exchanges.fan_out(messages)
+        batch.broadcasts += fan_out.broadcasts
+        for message in fan_out.messages:
+            batch.queues.add(message.queue)
+            batch.follow_ups += (position, *self._publisher.encode(message))
+
+    # ---------------------------------------------------------------- replies
+
+    def register_claims(self, owner: RedisLeaseOwner, queues: Sequence[str], answer: StepReply) -> list[Delivery]:
+        """Record the claims in a step reply and return their deliveries. Return none if `owner` has been replaced."""
+        if owner is not self.owner:
+            return []
+        held, name, key = owner.held, owner.name, answer.first_key
+        runs, envelopes, at = answer.runs, answer.envelopes, 0
+        scored_at = time.monotonic()
+        deliveries: list[Delivery] = []
+        for run in range(0, len(runs), 3):
+            step, queue = runs[run], queues[runs[run + 1] - 1]
+            for raw in envelopes[at : at + runs[run + 2]]:
+                key += 1
+                at += 1
+                message, attempts, crashes, history, _, _ = decode_envelope(raw, queue)
+                claim = HeldClaim(
+                    claim_tag(name, key, step, queue),
+                    attempts + 1,
+                    step,
+                    queue,
+                    message.id,
+                    message.task,
+                    crashes,
+                    history,
+                    scored_at,
+                )
+                if message.eta_at is not None and message.eta_at > answer.now:
+                    # The ETA is only in the message body, which the scripts do not read.
+                    self._parking[claim.tag] = claim, message.eta_at
+                    self._publisher.note_due(queue, message.eta_at)
+                    continue
+                held[key] = claim
+                deliveries.append(
+                    Delivery(
+                        message,
+                        Receipt(key, attempts + 1),
+                        crashes,
+                        attempts > 0,
+                        at in answer.cancelled,
+                        False,
+                        history,
+                    )
+                )
+        owner.base = max(owner.base, key)
+        return deliveries
+
+    def note_due(self, queues: Sequence[str], answer: StepReply) -> None:
+        """Record the next due times from a step reply, converted from the server's clock to the local one."""
+        skew_s = time.time() - answer.now
+        for at in range(0, len(answer.due), 2):
+            if answer.due[at] > 0:
+                self._publisher.note_due(queues[int(answer.due[at]) - 1], float(answer.due[at + 1]) + skew_s)
+
+    def hand_back(self, deliveries: Sequence[Delivery]) -> None:
+        """Return unprocessed deliveries without counting an attempt. If the server is down, the next step does it."""
+        if not deliveries:
+            return
+        with self._lock:
+            held = self.owner.held
+            # Each message is pushed to the front, so reverse order restores the original order.
+            for one in sorted(deliveries, key=lambda one: -int(one.receipt.key)):
+                claim = held.get(one.receipt.key)
+                if claim is not None and claim.attempt == one.receipt.attempt:
+                    self._unwanted[one.receipt.key] = claim
+            with suppress(*STORE_ERRORS):
+                self.step((), NO_DEMAND)
+
+
+def _newest_first(one: tuple[int, Settlement, HeldClaim]) -> int:
+    receipt = one[1].receipt
+    assert receipt is not None
+    return -int(receipt.key)

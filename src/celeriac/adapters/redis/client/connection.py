@@ -1,0 +1,286 @@
+"""A single Redis connection: server discovery (standalone, Sentinel or Cluster), handshake and commands."""
+
+from __future__ import annotations
+
+import os
+import ssl
+import time
+import weakref
+from collections.abc import Sequence
+from typing import Any, Literal
+
+from celeriac.adapters.base.errors import StoreMisconfigured, StoreUnavailable
+from celeriac.adapters.redis.client.cluster import find_slot_owner, prefix_slot
+from celeriac.adapters.redis.client.errors import ServerError, connection_error, translate_error
+from celeriac.adapters.redis.client.sentinel import find_master, newest_master
+from celeriac.adapters.redis.client.transport import (
+    NOTHING,
+    Argument,
+    Command,
+    HelloReply,
+    RedisTransport,
+    Target,
+    hello_command,
+    pack,
+    ssl_context_for,
+)
+from celeriac.adapters.redis.client.url import RedisAddress
+
+__all__ = ["NOTHING", "Argument", "Command", "RedisConnection", "pack"]
+
+MIN_VERSION = (6, 2)
+"""The oldest Redis version that supports every command Celeriac uses."""
+
+# Pause between attempts to connect to the master that the sentinels name.
+_MASTER_RETRY_S = 0.1
+SLOW_S = 0.5
+"""A master that takes this long to reply may have been replaced in the meantime without knowing it."""
+_SLOW_HANDSHAKE_S = 0.1
+_HANDSHAKE_MIN_S = 0.3
+# Maximum number of cluster redirections. More than this means that the nodes disagree.
+_HOPS_MAX = 4
+
+
+class RedisConnection(RedisTransport):
+    """A connection that can be opened and closed repeatedly. Not thread-safe. Any socket failure closes it.
+
+    Replies are bytes, integers, None, lists of these, or `ServerError` values. After a fork, the child closes its copy
+    without affecting the parent's connection.
+    """
+
+    def __init__(self, address: RedisAddress, name: str = "") -> None:
+        super().__init__()
+        self.address = address
+        self.name = address.client_name or name
+        self.mode: Literal["standalone", "cluster"] = "standalone"
+        self.server_version = ""
+        self.client_id = 0
+        """The server's id for this connection, as needed by CLIENT UNBLOCK."""
+        self.redirect: Target | None = None
+        """The target of the next connect, set after a cluster redirection."""
+        self._master: Target | None = None
+        self._elected: Target | None = None
+        self._tls: ssl.SSLContext | None = None
+        _connections.add(self)
+
+    def connect(self, timeout_s: float | None = None) -> None:
+        """Open the connection, closing any previous one.
+
+        Raises:
+            StoreUnavailable: The server was not reached within the connect timeout.
+            StoreMisconfigured: The credentials, TLS settings or server version are wrong.
+        """
+        self.close()
+        deadline = time.monotonic() + min(timeout_s or self.address.connect_timeout_s, self.address.connect_timeout_s)
+        # Rebuilt on every connect, because certificates on disk may be renewed while the process runs.
+        self._tls = ssl_context_for(self.address.tls)
+        try:
+            if self.address.master_name:
+                self._connect_master(deadline)
+            elif self.address.unix_path:
+                self._handshake(self.address.unix_path, deadline)
+            else:
+                self._connect_node(deadline)
+        except BaseException:
+            self.close()
+            raise
+
+    def close(self) -> None:
+        """Close the connection. Idempotent; `connect` opens it again."""
+        self.disconnect()
+
+    def call(self, *args: Argument, timeout_s: float | None = None) -> Any:
+        """Run one command and return its reply. Error replies and connection failures raise store exceptions."""
+        reply = self.exchange(pack((args,)), 1, timeout_s or self.address.timeout_s)[0]
+        if isinstance(reply, ServerError):
+            raise self.translate_error(reply)
+        return reply
+
+    def run(self, commands: Sequence[Command], timeout_s: float | None = None) -> list[Any]:
+        """Send commands in one write and return all replies, with a `ServerError` in place of each error reply.
+
+        Raises:
+            StoreUnavailable: The connection failed. `maybe_done` is set if commands may have run.
+        """
+        return self.exchange(pack(commands), len(commands), timeout_s or self.address.timeout_s)
+
+    def send(self, commands: Sequence[Command]) -> None:
+        """Send commands without waiting. Use `receive` to read the replies one by one."""
+        self.write(pack(commands), self.address.timeout_s)
+
+    def receive(self, timeout_s: float) -> Any:
+        """Return the next reply, or NOTHING after `timeout_s`. Raises `StoreUnavailable` if the connection is lost."""
+        return self.read_reply(timeout_s)
+
+    def run_on_node(self, target: tuple[str, int], commands: Sequence[Command], timeout_s: float) -> list[Any]:
+        """Run commands on another cluster node over a temporary connection. Raises like `run`."""
+        address = self.address
+        transport = RedisTransport()
+        transport.open_socket(target, min(timeout_s, address.connect_timeout_s), self._tls)
+        try:
+            sent = [self._hello_command(), *commands]
+            self.trips += 1
+            return transport.exchange(pack(sent), len(sent), timeout_s)[1:]
+        finally:
+            transport.disconnect()
+
+    def translate_error(self, error: ServerError) -> Exception:
+        """Return the exception for an error reply, and disconnect if it shows that this is the wrong server."""
+        if error.code in {"READONLY", "MASTERDOWN", "MOVED", "UNBLOCKED"}:
+            self.close()
+        return translate_error(error, self.where)
+
+    # ---------------------------------------------------------------- finding the server
+
+    def master_changed(self, thoroughly: bool = False) -> bool | None:
+        """Check whether the sentinels name a different master, and if so, use it for the next connect.
+
+        One sentinel is queried first. All are queried if that one disagrees or if `thoroughly` is set. Returns None if
+        no sentinel reports a master.
+        """
+        known = self._master
+        if known is None:
+            return False
+        if not thoroughly and newest_master(self.address, one=True) == known:
+            return False
+        newest = newest_master(self.address)
+        if newest is None:
+            return None
+        if newest == known:
+            return False
+        self._elected = newest
+        return True
+
+    def _connect_master(self, deadline: float) -> None:
+        """Connect to the master that the sentinels name, retrying until the server confirms that role.
+
+        A sentinel may still name a demoted master. A frozen master must not use up the whole timeout, and when it
+        resumes it does not know that it was replaced, so a slow handshake triggers another check.
+        """
+        while True:
+            self._master = target = self._elected or find_master(self.address, deadline)
+            self._elected = None
+            began = time.monotonic()
+            try:
+                role = self._handshake(
+                    target, min(deadline, began + max((deadline - began) / 3, _HANDSHAKE_MIN_S))
+                ).role
+                if role == "master" and (time.monotonic() - began < _SLOW_HANDSHAKE_S or not self.master_changed(True)):
+                    return
+                last: Exception = StoreUnavailable(f"{self.where} is a {role} now, and no new master is known yet")
+            except StoreUnavailable as exc:
+                last = exc
+            if time.monotonic() + _MASTER_RETRY_S >= deadline:
+                raise last
+            time.sleep(_MASTER_RETRY_S)
+
+    def _connect_node(self, deadline: float) -> None:
+        """Connect to the standalone server, or to the cluster node that holds the app's keys."""
+        redirect, self.redirect = self.redirect, None
+        targets = list(self.address.endpoints)
+        if isinstance(redirect, tuple):
+            targets.insert(0, redirect)
+        failed: Exception | None = None
+        for target in targets:
+            try:
+                if self._handshake(target, deadline).mode == "cluster":
+                    self._connect_slot_owner(target, deadline)
+                    self.mode = "cluster"
+                elif self.address.is_cluster:
+                    # A hash tag in the keys is harmless on a standalone server.
+                    self.mode = "standalone"
+                return
+            except StoreUnavailable as exc:
+                failed = exc
+        raise failed or StoreUnavailable("the URL names no Redis server")
+
+    def _connect_slot_owner(self, target: tuple[str, int], deadline: float) -> None:
+        slot = prefix_slot(self.address.prefix, self.where)
+        for _ in range(_HOPS_MAX):
+            nodes, me = self.exchange(
+                pack((("CLUSTER", "SLOTS"), ("CLUSTER", "MYID"))), 2, _remaining(deadline, self.where)
+            )
+            for reply in (nodes, me):
+                if isinstance(reply, ServerError):
+                    raise translate_error(reply, self.where)
+            if _owns_slot(slot, nodes, me):
+                return
+            owner = find_slot_owner(slot, nodes)
+            if owner is None:
+                raise StoreUnavailable(
+                    f"{self.where} knows no node for the app's keys (slot {slot}); the cluster is incomplete"
+                )
+            target = (owner[0] or target[0], owner[1])
+            self._handshake(target, deadline)
+        raise StoreUnavailable(f"the cluster nodes disagree about the owner of slot {slot}; try again")
+
+    def _hello_command(self) -> Command:
+        return hello_command(*_get_credentials(self.address), self.name)
+
+    def _handshake(self, target: Target, deadline: float) -> HelloReply:
+        address = self.address
+        # With several endpoints, one dead host must not use up the whole timeout.
+        share_s = _remaining(deadline, str(target))
+        self.open_socket(target, share_s if len(address.endpoints) < 2 else max(share_s / 2, 0.05), self._tls)
+        commands: list[Command] = [self._hello_command()]
+        if address.db:
+            commands.append(("SELECT", address.db))
+        try:
+            replies = self.exchange(pack(commands), len(commands), _remaining(deadline, self.where))
+        except StoreUnavailable as exc:
+            # None of the caller's commands has been sent yet.
+            exc.maybe_done = False
+            if "invalid RESP reply" in str(exc):
+                raise StoreMisconfigured(f"{self.where} is not a Redis server: {exc}") from exc
+            raise
+        for reply in replies:
+            if isinstance(reply, ServerError):
+                self.close()
+                raise translate_error(reply, self.where)
+        hello = HelloReply(replies[0])
+        if _is_too_old(hello.version):
+            self.close()
+            raise StoreMisconfigured(f"{self.where} is Redis {hello.version}; celeriac needs 6.2 or newer, or Valkey")
+        self.server_version = hello.version
+        self.client_id = hello.client_id
+        return hello
+
+
+def _get_credentials(address: RedisAddress) -> tuple[str, str]:
+    if address.credentials is None:
+        return address.user, address.password
+    try:
+        return address.credentials()
+    except Exception as exc:
+        raise StoreUnavailable(f"the credential_provider failed: {exc!r}") from exc
+
+
+def _is_too_old(version: str) -> bool:
+    """Return whether a version is below `MIN_VERSION`. An unparsable version is accepted."""
+    major, _, rest = version.partition(".")
+    minor = rest.partition(".")[0]
+    return major.isdecimal() and minor.isdecimal() and (int(major), int(minor)) < MIN_VERSION
+
+
+def _owns_slot(slot: int, nodes: Any, me: Any) -> bool:
+    return any(first <= slot <= last and len(master) > 2 and master[2] == me for first, last, master, *_ in nodes)
+
+
+def _remaining(deadline: float, where: str) -> float:
+    remaining_s = deadline - time.monotonic()
+    if remaining_s <= 0:
+        raise connection_error(f"{where} could not be reached in time", maybe_done=False)
+    return remaining_s
+
+
+_connections: weakref.WeakSet[RedisConnection] = weakref.WeakSet()
+
+
+def _forget_in_child() -> None:
+    """Close the inherited descriptors in a forked child, without sending anything on the parent's connections."""
+    for conn in list(_connections):
+        conn.disconnect()
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_forget_in_child)

@@ -1,0 +1,276 @@
+"""A Redis connection that is shared between threads and reconnects automatically."""
+
+from __future__ import annotations
+
+import os
+import re
+import threading
+import time
+import weakref
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from typing import Any
+
+from celeriac.adapters.base.errors import StoreUnavailable
+from celeriac.adapters.redis.client.cluster import parse_redirect
+from celeriac.adapters.redis.client.connection import SLOW_S, Argument, Command, RedisConnection, pack
+from celeriac.adapters.redis.client.errors import ServerError, connection_error, translate_error
+from celeriac.adapters.redis.client.scripts import Script, script_by_sha
+from celeriac.adapters.redis.client.url import RedisAddress
+from celeriac.model.shield import shield
+
+# A connection used this recently is assumed alive, because checking costs as much as a small command.
+_TRUST_S = 0.02
+# Sentinels take about ten seconds to demote a former master that comes back.
+_SUSPECT_FOR_S = 12.0
+_SUSPECT_CHECK_S = 1.0
+_MASTER_CHECK_S = 3.0
+# Pause after no sentinel replied, because each unanswered query costs a timeout.
+_SENTINEL_BACKOFF_S = 30.0
+_REDIRECTED = frozenset({"MOVED", "ASK"})
+# Matched by text, because Redis 6.2 reports these errors under another code when a script raises them.
+_is_not_master_error = re.compile("READONLY |MASTERDOWN ").search
+
+Hook = Callable[[RedisConnection], None]
+
+
+class SharedRedisConnection:
+    """A thread-safe `RedisConnection`. Exchanges are serialized, have a timeout and are shielded from task time limits.
+
+    It connects on first use and after each disconnect. A request that could not be sent at all is retried once on a new
+    connection. If a request was sent but not answered, the exception has `maybe_done` set and the caller decides.
+    """
+
+    def __init__(self, address: RedisAddress, name: str = "") -> None:
+        self.address = address
+        self.conn = RedisConnection(address, name)
+        self.generation = 0
+        """Incremented on every connect, so that callers can invalidate per-connection caches."""
+        self._lock = threading.Lock()
+        self._owner = 0
+        self._used_at = 0.0
+        self._trust_s = 0.0 if address.master_name else _TRUST_S
+        self._suspect_until = self._check_at = 0.0
+        """The end of the period of frequent Sentinel checks, and the time of the next check (monotonic)."""
+        self._hooks: list[Hook] = []
+        _shared_connections.add(self)
+
+    @property
+    def trips(self) -> int:
+        """The number of round trips made."""
+        return self.conn.trips
+
+    def on_connected(self, hook: Hook) -> None:
+        """Register a hook that runs after every connect, before any other command. If it raises, the connect fails."""
+        self._hooks.append(hook)
+
+    @property
+    def answered_at(self) -> float:
+        """The monotonic time of the server's last reply."""
+        return self._used_at
+
+    def open(self, timeout_s: float | None = None) -> None:
+        """Connect unless already connected. Raises `StoreUnavailable` or `StoreMisconfigured`."""
+        self._acquire(timeout_s or self.address.connect_timeout_s)
+        try:
+            self._ensure_connected(time.monotonic() + (timeout_s or self.address.connect_timeout_s))
+        finally:
+            self._release()
+
+    def call(self, *args: Argument, timeout_s: float | None = None) -> Any:
+        """Run one command and return its reply. An error reply raises the matching store exception."""
+        return self._raise_if_error(self.run((args,), timeout_s)[0])
+
+    def eval(
+        self, script: Script, keys: Sequence[Argument], args: Sequence[Argument], timeout_s: float | None = None
+    ) -> Any:
+        """Run a script, loading it if necessary, and return its reply. An error reply raises a store exception."""
+        return self._raise_if_error(self.run((("EVALSHA", script.sha, len(keys), *keys, *args),), timeout_s)[0])
+
+    def run(self, commands: Sequence[Command], timeout_s: float | None = None) -> list[Any]:
+        """Send commands in one write and return all replies, with a `ServerError` in place of each error reply.
+
+        A registered script that is missing on the server is loaded and run after the other commands. Cluster
+        redirections are followed.
+
+        Raises:
+            StoreUnavailable: The connection failed or the timeout expired.
+        """
+        bound_s = timeout_s or self.address.timeout_s
+        data = pack(commands)  # before the clock starts: packing a huge batch is not the server's time
+        now = time.monotonic()
+        deadline = now + bound_s
+        self._acquire(bound_s)
+        try:
+            conn = self.conn
+            was_open = conn.is_open
+            if not was_open or now - self._used_at > self._trust_s:
+                was_open = self._ensure_connected(deadline)
+            errors = conn.errors_seen
+            # Reuse the same timeout while it is nearly accurate, which avoids resetting the socket options.
+            left_s = bound_s if time.monotonic() - now < bound_s / 10 else _time_left(deadline)
+            try:
+                replies = conn.exchange(data, len(commands), left_s)
+            except StoreUnavailable as exc:
+                if exc.maybe_done or not was_open:
+                    raise
+                self._ensure_connected(deadline)
+                replies = conn.exchange(data, len(commands), _time_left(deadline))
+            if conn.errors_seen != errors:
+                replies = self._retry_recoverable(commands, replies, deadline)
+            self._used_at = done_at = time.monotonic()
+            if done_at - now > SLOW_S:
+                self._suspect_until, self._check_at = done_at + _SUSPECT_FOR_S, 0.0
+            return replies
+        finally:
+            self._release()
+
+    def close(self) -> None:
+        """Close the connection; the next use opens it again. Idempotent."""
+        self._acquire(self.address.timeout_s)
+        try:
+            self.conn.close()
+        finally:
+            self._release()
+
+    def reset_after_fork(self) -> None:
+        """Drop the parent's lock and socket in a forked child. Runs automatically after a fork."""
+        self._lock = threading.Lock()
+        self._owner = 0
+        self.conn.disconnect()
+
+    # ---------------------------------------------------------------- inside
+
+    def _acquire(self, timeout_s: float) -> None:
+        """Take the lock and shield this thread from time limits. Raises `StoreUnavailable` if the lock is busy."""
+        guard = shield.mine
+        guard.enter()
+        me = threading.get_ident()
+        try:
+            # A signal handler that interrupts its own thread's exchange would deadlock on the lock.
+            is_mine = self._owner == me
+            if is_mine or not self._lock.acquire(timeout=timeout_s):
+                why = "this thread (in a signal handler?)" if is_mine else "other threads for the whole timeout"
+                raise connection_error(
+                    f"the connection to {self.conn.where or 'Redis'} is in use by {why}; try again", maybe_done=False
+                )
+        except BaseException:
+            guard.leave()
+            raise
+        self._owner = me
+
+    def _release(self) -> None:
+        self._owner = 0
+        # After a fork the lock has been replaced by an unlocked one.
+        with suppress(RuntimeError):
+            self._lock.release()
+        guard = shield.mine
+        guard.inside -= 1
+        if guard.threat is not None:
+            guard.out()
+
+    def _ensure_connected(self, deadline: float) -> bool:
+        """Connect if necessary. Return True if the existing connection was kept."""
+        conn = self.conn
+        if conn.is_open:
+            if not conn.is_stale() and not (self._trust_s == 0.0 and self._master_changed()):
+                return True
+            conn.close()
+        conn.connect(_time_left(deadline))
+        self.generation += 1
+        now = time.monotonic()
+        self._suspect_until, self._check_at = now + _SUSPECT_FOR_S, now + _SUSPECT_CHECK_S
+        try:
+            for hook in self._hooks:
+                hook(conn)
+        except BaseException:
+            conn.close()
+            raise
+        return False
+
+    def _master_changed(self) -> bool:
+        """Return whether the sentinels name another master. Checks periodically, and more often after a problem.
+
+        A master that was unreachable, or was replaced by a manual failover, keeps acting as master until it is demoted.
+        The writes that it confirms in that time are lost.
+        """
+        now = time.monotonic()
+        if now < self._check_at:
+            return False
+        is_suspect = now < self._suspect_until
+        changed = self.conn.master_changed(is_suspect)
+        self._check_at = now + (
+            _SUSPECT_CHECK_S if is_suspect else _MASTER_CHECK_S if changed is not None else _SENTINEL_BACKOFF_S
+        )
+        return bool(changed)
+
+    def _retry_recoverable(self, commands: Sequence[Command], replies: list[Any], deadline: float) -> list[Any]:
+        """Retry the commands that failed because of a missing script or a redirection, and return the updated replies."""
+        wrong = [index for index, reply in enumerate(replies) if type(reply) is ServerError]
+        codes = {replies[index].code for index in wrong}
+        if codes & _REDIRECTED:
+            return self._follow_redirect(commands, replies, deadline)
+        if "NOSCRIPT" in codes:
+            again = [index for index in wrong if replies[index].code == "NOSCRIPT"]
+            texts = [_as_eval(commands[index]) for index in again]
+            if all(texts):
+                for index, reply in zip(again, self.conn.run(texts, _time_left(deadline)), strict=True):
+                    replies[index] = reply
+        if any(type(reply) is ServerError and _is_not_master_error(reply.text) for reply in replies):
+            # Another server is the master now. Reconnecting finds it.
+            self.conn.close()
+        return replies
+
+    def _follow_redirect(self, commands: Sequence[Command], replies: list[Any], deadline: float) -> list[Any]:
+        """Resend the redirected commands, or the whole transaction, to the node that the error names."""
+        conn = self.conn
+        errors = [reply for reply in replies if type(reply) is ServerError and reply.code in _REDIRECTED]
+        whole = any(isinstance(c[0], str) and c[0].upper() == "MULTI" for c in commands)
+        again = [
+            i for i, reply in enumerate(replies) if whole or (type(reply) is ServerError and reply.code in _REDIRECTED)
+        ]
+        target = parse_redirect(errors[0])
+        assert target is not None
+        target = (target[0] or self.address.endpoints[0][0], target[1])
+        if errors[0].code == "ASK":
+            sent = [each for i in again for each in (("ASKING",), commands[i])]
+            answers = conn.run_on_node(target, sent, _time_left(deadline))[1::2]
+        else:
+            conn.close()
+            conn.redirect = target
+            self._ensure_connected(deadline)
+            answers = conn.run([commands[i] for i in again], _time_left(deadline))
+        for index, reply in zip(again, answers, strict=True):
+            replies[index] = reply
+        return replies
+
+    def _raise_if_error(self, reply: Any) -> Any:
+        if type(reply) is ServerError:
+            raise translate_error(reply, self.conn.where)
+        return reply
+
+
+def _time_left(deadline: float) -> float:
+    left_s = deadline - time.monotonic()
+    if left_s <= 0:
+        raise connection_error("timed out before the request could be sent to Redis", maybe_done=False)
+    return left_s
+
+
+def _as_eval(command: Command) -> Command:
+    """Convert an EVALSHA into an EVAL, which also loads the script. Return an empty command for an unknown script."""
+    sha = command[1] if len(command) > 1 else ""
+    script = script_by_sha(sha.decode() if isinstance(sha, bytes) else str(sha))
+    return ("EVAL", script.text, *command[2:]) if script else ()
+
+
+_shared_connections: weakref.WeakSet[SharedRedisConnection] = weakref.WeakSet()
+
+
+def _forget_in_child() -> None:
+    for shared in list(_shared_connections):
+        shared.reset_after_fork()
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_forget_in_child)

@@ -1,0 +1,412 @@
+"""Socket transport to one Redis server, with RESP parsing, timeouts and error translation."""
+
+from __future__ import annotations
+
+import os
+import select
+import socket
+import ssl
+import struct
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+from enum import Enum
+from typing import Any, Final
+
+import hiredis
+
+from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected, StoreUnavailable
+from celeriac.adapters.base.tls import TlsOptions
+from celeriac.adapters.redis.client.errors import ServerError, connection_error, translate_error
+
+Argument = bytes | str | int | float
+Command = Sequence[Argument]
+
+
+class _Nothing(Enum):
+    NOTHING = "nothing"
+
+    def __repr__(self) -> str:
+        return "NOTHING"
+
+
+NOTHING: Final = _Nothing.NOTHING
+"""Sentinel value for "no reply yet", needed because None is a valid reply."""
+
+_CHUNK_BYTES = 1 << 16
+# Detects a silently vanished peer after about 25 seconds, even on a connection that only reads.
+_KEEPALIVE = (("TCP_KEEPIDLE", 10), ("TCP_KEEPINTVL", 5), ("TCP_KEEPCNT", 3))
+_ENDED = (EOFError, ConnectionError)
+# The kernel treats a timeout of 0 as "no timeout".
+_SHORTEST_S = 0.001
+# A nearby server replies faster than a sleeping core wakes up, so busy-poll this long before blocking. When replies
+# arrive in time, that costs no more CPU than sleeping. When they do not, it backs off to every 64th exchange.
+_SPIN_NS = 60_000
+_SPIN_MISSES_MAX = 6
+_SLOWEST_BYTES_PER_S = 1_000_000
+"""The timeout grows by the transfer time at this speed. Otherwise a large reply would time out on every attempt."""
+_CORES = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+
+
+def pack(commands: Sequence[Command]) -> bytes:
+    """Encode commands as RESP. Numbers use Python's formatting.
+
+    Raises:
+        StoreRejected: A string cannot be encoded, for example because it contains a lone surrogate.
+    """
+    one = hiredis.pack_command
+    try:
+        return b"".join([one(tuple(command)) for command in commands])  # type: ignore[arg-type]
+    except UnicodeEncodeError as exc:
+        raise StoreRejected(f"a string for the Redis server cannot be encoded: {exc}") from None
+
+
+class RedisTransport:
+    """One socket to a Redis server. Not thread-safe.
+
+    Any socket failure closes it, so that a reply is never matched to the wrong request.
+    """
+
+    _sock: socket.socket | None = None
+
+    def __init__(self) -> None:
+        self._kernel_timeouts = False
+        self._spins = False
+        self._spin_pause = self._spin_misses = 0
+        self._wait_s = 0.0
+        self._chunk = bytearray(_CHUNK_BYTES)
+        self._poll: select.poll | None = None
+        self._reader = self._fresh_reader()
+        self._gets = self._reader.gets
+        self.where = ""
+        """A description of the server for messages. Contains no secrets."""
+        self.trips = 0
+        """The number of round trips made."""
+        self.errors_seen = 0
+        """The number of error replies received."""
+
+    def __del__(self) -> None:
+        # Close explicitly, so that a transport that was never closed does not leave its socket to the garbage
+        # collector.
+        self.disconnect()
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the socket is open. The peer may have closed its end unnoticed."""
+        return self._sock is not None
+
+    def fileno(self) -> int:
+        """Return the socket's descriptor. Once it is readable, read until NOTHING, as more replies may be buffered.
+
+        Raises:
+            StoreUnavailable: The transport is closed.
+        """
+        return self._socket().fileno()
+
+    def open_socket(self, target: tuple[str, int] | str, timeout_s: float, tls: ssl.SSLContext | None) -> None:
+        """Connect to a host and port or to a Unix socket path.
+
+        Raises:
+            StoreUnavailable: The server is unreachable.
+            StoreMisconfigured: Permission was denied or TLS negotiation failed.
+        """
+        self.disconnect()
+        self.where = f"Redis at {target}" if isinstance(target, str) else f"Redis at {target[0]}:{target[1]}"
+        try:
+            sock = _create_socket(target, timeout_s)
+        except PermissionError as exc:
+            raise StoreMisconfigured(f"{self.where} cannot be reached: {exc}; check the socket's permissions") from exc
+        except (OSError, UnicodeError) as exc:
+            raise StoreUnavailable(f"{self.where} cannot be reached: {str(exc) or type(exc).__name__}") from exc
+        try:
+            if tls is not None:
+                host = target[0] if isinstance(target, tuple) else None
+                sock = tls.wrap_socket(sock, server_hostname=host if host or not tls.check_hostname else "localhost")
+        except BaseException as exc:
+            sock.close()
+            if isinstance(exc, OSError):
+                raise self._tls_error(exc) from exc
+            raise
+        # Kernel timeouts save a system call per read. Monkey-patched and TLS sockets need Python's timeouts.
+        self._kernel_timeouts = type(sock) is socket.socket and socket.socket.__module__ == "socket"
+        self._spins = self._kernel_timeouts and _CORES > 1
+        self._spin_pause = self._spin_misses = 0
+        self._wait_s = 0.0
+        self._poll = None
+        self._reader = self._fresh_reader()
+        self._gets = self._reader.gets
+        if self._kernel_timeouts:
+            sock.settimeout(None)
+        self._sock = sock
+        self._set_timeout(timeout_s)
+
+    def disconnect(self) -> None:
+        """Close the socket. Idempotent. Sends nothing to the server, so it is safe in a forked child."""
+        sock, self._sock = self._sock, None
+        if sock is not None:
+            with suppress(OSError):
+                sock.close()
+
+    def exchange(self, data: bytes, count: int, timeout_s: float) -> list[Any]:
+        """Write `data` and return the next `count` replies. Error replies are returned as values.
+
+        Raises:
+            StoreUnavailable: The connection failed. `maybe_done` is set unless no byte was sent.
+        """
+        self.write(data, timeout_s)
+        self.trips += 1
+        gets = self._gets
+        replies: list[Any] = []
+        try:
+            deadline = 0.0
+            if self._spins:
+                self._spin()
+            while len(replies) < count:
+                reply = gets()
+                if reply is not NOTHING:
+                    replies.append(reply)
+                    continue
+                if not deadline:
+                    deadline = time.monotonic() + timeout_s
+                elif time.monotonic() > deadline:
+                    raise TimeoutError
+                deadline += self._fill(timeout_s) / _SLOWEST_BYTES_PER_S
+        except BaseException as exc:
+            refusal = _as_protocol_error(replies[-1]) if replies and isinstance(exc, _ENDED) else None
+            self._fail(exc if refusal is None else translate_error(refusal, self.where), timeout_s, sent=True)
+            raise
+        return replies
+
+    def write(self, data: bytes, timeout_s: float) -> None:
+        """Write `data` without waiting for a reply. Raises `StoreUnavailable` if the connection fails."""
+        sock = self._socket()
+        if timeout_s != self._wait_s:
+            self._set_timeout(timeout_s)
+        try:
+            sent = sock.send(data)
+        except BaseException as exc:
+            self._fail(exc, timeout_s, sent=False)
+            raise
+        if sent < len(data):
+            try:
+                sock.sendall(memoryview(data)[sent:])
+            except BaseException as exc:
+                refusal = self._read_protocol_error() if isinstance(exc, _ENDED) else None
+                self._fail(exc if refusal is None else translate_error(refusal, self.where), timeout_s, sent=True)
+                raise
+
+    def _read_protocol_error(self) -> ServerError | None:
+        """Return the protocol error, if any, that the server sent before it closed the connection mid-request."""
+        with suppress(OSError, EOFError, hiredis.HiredisError):
+            while (found := _as_protocol_error(reply := self._gets())) is None:
+                if reply is NOTHING:
+                    self._fill(0.0)
+            return found
+        return None
+
+    def read_reply(self, timeout_s: float) -> Any:
+        """Return the next reply, or NOTHING after `timeout_s`. A timeout leaves the connection usable.
+
+        Raises:
+            StoreUnavailable: The connection was lost.
+        """
+        reply = self._buffered()
+        if reply is not NOTHING:
+            return reply
+        self._socket()
+        deadline = time.monotonic() + timeout_s
+        try:
+            while True:
+                try:
+                    self._fill(timeout_s)
+                except (BlockingIOError, TimeoutError, ssl.SSLWantReadError):
+                    return NOTHING
+                reply = self._gets()
+                if reply is not NOTHING:
+                    return reply
+                timeout_s = max(0.0, deadline - time.monotonic())
+        except BaseException as exc:
+            self._fail(exc, timeout_s, sent=True)
+            raise
+
+    def read_buffered(self) -> Any:
+        """Return the next reply that has already been received, or NOTHING. Raises like `read_reply`.
+
+        For callers that poll the descriptor afterwards, which reveals any data that arrived later.
+        """
+        return self._buffered() if self._kernel_timeouts else self.read_reply(0.0)  # poll() cannot see TLS buffers
+
+    def _buffered(self) -> Any:
+        try:
+            return self._gets()
+        except hiredis.HiredisError as exc:
+            self._fail(exc, 0.0, sent=True)
+            raise
+
+    def is_stale(self) -> bool:
+        """Check without blocking whether the connection has closed or has unsolicited data. Call between exchanges
+        only.
+        """
+        sock = self._sock
+        if sock is None:
+            return True
+        if self._poll is None:
+            self._poll = select.poll()
+            self._poll.register(sock.fileno(), select.POLLIN)
+        return bool(self._poll.poll(0))
+
+    def _fill(self, timeout_s: float) -> int:
+        """Read into the parser, waiting if needed, and return the byte count. Raises socket errors and `EOFError`."""
+        sock = self._sock
+        if sock is None:
+            raise EOFError
+        chunk = self._chunk
+        if timeout_s != self._wait_s:
+            self._set_timeout(timeout_s)
+        size = sock.recv_into(
+            chunk, _CHUNK_BYTES, socket.MSG_DONTWAIT if self._kernel_timeouts and timeout_s <= 0 else 0
+        )
+        if not size:
+            raise EOFError
+        self._reader.feed(chunk, 0, size)  # type: ignore[arg-type]  # any buffer will do
+        return size
+
+    def _spin(self) -> None:
+        """Busy-poll briefly for data, backing off exponentially after each miss."""
+        if self._spin_pause > 0:
+            self._spin_pause -= 1
+            return
+        chunk = self._chunk
+        receive = self._socket().recv_into
+        until_ns = time.monotonic_ns() + _SPIN_NS
+        while True:
+            try:
+                size = receive(chunk, _CHUNK_BYTES, socket.MSG_DONTWAIT)
+            except BlockingIOError:
+                if time.monotonic_ns() < until_ns:
+                    continue
+                self._spin_misses = min(self._spin_misses + 1, _SPIN_MISSES_MAX)
+                self._spin_pause = 1 << self._spin_misses
+                return
+            if not size:
+                raise EOFError
+            self._reader.feed(chunk, 0, size)  # type: ignore[arg-type]  # any buffer will do
+            self._spin_misses = 0
+            return
+
+    def _set_timeout(self, timeout_s: float) -> None:
+        sock = self._socket()
+        if not self._kernel_timeouts:
+            sock.settimeout(timeout_s if timeout_s > 0 else 0.0)
+        elif timeout_s > 0:
+            whole = max(timeout_s, _SHORTEST_S)
+            packed = struct.pack("ll", int(whole), int(whole % 1 * 1_000_000))
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, packed)
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, packed)
+        else:
+            # A non-blocking read uses MSG_DONTWAIT and leaves the socket's timeout unchanged.
+            return
+        self._wait_s = timeout_s
+
+    def _socket(self) -> socket.socket:
+        if self._sock is None:
+            raise connection_error(f"the connection to {self.where or 'Redis'} is closed", maybe_done=False)
+        return self._sock
+
+    def _fail(self, exc: BaseException, timeout_s: float, *, sent: bool) -> None:
+        """Disconnect and raise the store exception for a socket failure. The caller re-raises any other exception."""
+        self.disconnect()
+        if isinstance(exc, StoreUnavailable):
+            return
+        if isinstance(exc, StoreRejected):
+            raise exc
+        if isinstance(exc, (BlockingIOError, TimeoutError, ssl.SSLWantReadError)):
+            text = f"{self.where} did not answer within {timeout_s:.3g} s"
+        elif isinstance(exc, _ENDED):
+            text = f"{self.where} closed the connection"
+        elif isinstance(exc, OSError):
+            text = f"the connection to {self.where} failed: {exc}"
+        elif isinstance(exc, hiredis.HiredisError):
+            text = f"{self.where} sent an invalid RESP reply: {exc}"
+        else:
+            return
+        raise connection_error(text, maybe_done=sent) from exc
+
+    def _tls_error(self, exc: OSError) -> Exception:
+        if isinstance(exc, ssl.SSLCertVerificationError):
+            return StoreMisconfigured(
+                f"{self.where} has a certificate that is not trusted ({exc.verify_message}); pass its CA in "
+                "ssl_ca_certs, or, on a private network, disable verification with ssl_cert_reqs=none"
+            )
+        if isinstance(exc, ssl.SSLError):
+            return StoreMisconfigured(f"{self.where} failed the TLS handshake ({exc.reason}); is that its TLS port?")
+        return StoreUnavailable(
+            f"{self.where} closed the connection during the TLS handshake: {str(exc) or type(exc).__name__}"
+        )
+
+    def _fresh_reader(self) -> hiredis.Reader:
+        return hiredis.Reader(replyError=self._error, notEnoughData=NOTHING)
+
+    def _error(self, text: str) -> ServerError:
+        self.errors_seen += 1
+        return ServerError(text)
+
+
+def _as_protocol_error(reply: Any) -> ServerError | None:
+    """Return the reply if it is a protocol error (such as an oversized value), after which the server disconnects."""
+    return reply if type(reply) is ServerError and "Protocol error" in reply.text else None
+
+
+def _create_socket(target: tuple[str, int] | str, timeout_s: float) -> socket.socket:
+    if isinstance(target, str):
+        sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+        try:
+            sock.settimeout(timeout_s)
+            sock.connect(target)
+        except BaseException:
+            sock.close()
+            raise
+        return sock
+    sock = socket.create_connection(target, timeout_s)
+    with suppress(OSError, AttributeError):  # without these options the socket is slower but still usable
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        for name, value in _KEEPALIVE:
+            sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
+    return sock
+
+
+Target = tuple[str, int] | str
+
+
+class HelloReply:
+    """The server properties from a HELLO reply."""
+
+    __slots__ = ("client_id", "mode", "role", "version")
+
+    def __init__(self, reply: Any) -> None:
+        pairs = dict(zip(reply[::2], reply[1::2], strict=False)) if isinstance(reply, list) else {}
+        self.version = _text(pairs.get(b"version"))
+        self.mode = _text(pairs.get(b"mode"))
+        self.role = _text(pairs.get(b"role"))
+        self.client_id = int(pairs.get(b"id") or 0)
+
+
+def hello_command(user: str, password: str, name: str) -> list[Argument]:
+    """Return the HELLO command that authenticates, names the connection and fetches the server properties."""
+    hello: list[Argument] = ["HELLO", "2"]
+    if password or user:
+        hello += ["AUTH", user or "default", password]
+    if name:
+        # Connection names must not contain spaces.
+        hello += ["SETNAME", "".join(sign if "!" <= sign <= "~" else "-" for sign in name)]
+    return hello
+
+
+def ssl_context_for(tls: TlsOptions | None) -> ssl.SSLContext | None:
+    """Return an SSL context for these options, or None if TLS is off."""
+    return None if tls is None else tls.context()
+
+
+def _text(value: Any) -> str:
+    return value.decode("utf-8", "replace") if isinstance(value, bytes) else str(value or "")

@@ -1,0 +1,298 @@
+"""Parsing and validation of Redis URLs and transport options.
+
+Supported schemes are redis://, rediss://, valkey://, valkeys://, redis+socket://, unix:// and sentinel://. Query
+parameters are transport options.
+"""
+
+from __future__ import annotations
+
+import importlib
+import os
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from celeriac.adapters.base.errors import StoreMisconfigured
+from celeriac.adapters.base.options import parse_seconds_option, reject_misspelled_options
+from celeriac.adapters.base.tls import TlsOptions, parse_tls_options
+from celeriac.model.errors import ImproperlyConfigured
+from celeriac.model.urls import Url, mask_url, parse_urls
+
+DEFAULT_PORT = 6379
+SENTINEL_PORT = 26379
+DEFAULT_CONNECT_TIMEOUT_S = 4.0
+DEFAULT_TIMEOUT_S = 5.0
+CLUSTER_PREFIX = "{celeriac}:"
+"""Default key prefix on a cluster. Its hash tag keeps all keys on one node."""
+
+_TLS_SCHEMES = frozenset({"rediss", "valkeys"})
+_SOCKET_SCHEMES = frozenset({"redis+socket", "unix", "socket"})
+SCHEMES = frozenset({"redis", "valkey", "sentinel"}) | _TLS_SCHEMES | _SOCKET_SCHEMES
+"""The supported URL schemes."""
+
+_OPTION_NAMES = """
+    global_keyprefix visibility_timeout priority_steps sep queue_order_strategy fanout_prefix fanout_patterns
+    unacked_key unacked_index_key unacked_mutex_key unacked_mutex_expire unacked_restore_limit ack_emulation
+    max_connections health_check_interval retry_on_timeout retry_policy socket_timeout socket_connect_timeout
+    socket_keepalive socket_keepalive_options master_name sentinel_kwargs min_other_sentinels
+    credential_provider client_name result_chord_ordered sentinel_fanout_compat additional_connection_errors
+    polling_interval ssl ssl_cert_reqs ssl_ca_certs ssl_ca_path ssl_ca_data ssl_certfile ssl_keyfile
+    ssl_keyfile_password ssl_password ssl_check_hostname db virtual_host default_db host port username password protocol
+    decode_responses cluster publish_replicas lease_s connect_timeout_s timeout_s durability result_expires_s
+    dead_expires_s result_backend result_formats entities base_dir
+"""
+OPTIONS = frozenset(_OPTION_NAMES.split())
+"""All known transport options, Celery's and Celeriac's. A misspelling of one of them is an error."""
+
+_TRUE = frozenset({"1", "true", "yes", "on"})
+_FALSE = frozenset({"0", "false", "no", "off", ""})
+
+
+class RedisAddress(Struct, frozen=True, kw_only=True):
+    """The location of a Redis server (or of its sentinels) and the connection settings. `repr` shows no secrets."""
+
+    endpoints: tuple[tuple[str, int], ...] = ()
+    """Host and port of the server, of cluster nodes, or of the sentinels."""
+    unix_path: str = ""
+    db: int = 0
+    user: str = ""
+    password: str = ""
+    credentials: Callable[[], tuple[str, str]] | None = None
+    """Called on every connect to get a user and password that replace the static ones (`credential_provider`)."""
+    tls: TlsOptions | None = None
+    master_name: str = ""
+    """The Sentinel master name. If it is set, `endpoints` are sentinels."""
+    sentinel_user: str = ""
+    sentinel_password: str = ""
+    sentinel_tls: TlsOptions | None = None
+    min_other_sentinels: int = 0
+    is_cluster: bool = False
+    """Whether keys are laid out for a cluster, all under one hash tag."""
+    prefix: str = ""
+    """The prefix of every key and channel (`global_keyprefix`)."""
+    client_name: str = ""
+    connect_timeout_s: float = DEFAULT_CONNECT_TIMEOUT_S
+    timeout_s: float = DEFAULT_TIMEOUT_S
+    """Default timeout of one operation. Longer operations pass their own."""
+
+    @staticmethod
+    def parse(url: str, options: Mapping[str, Any]) -> RedisAddress:
+        """Build an address from a URL and transport options.
+
+        Raises:
+            StoreMisconfigured: The URL or an option is invalid.
+        """
+        return _parse(url, options)
+
+    @property
+    def server_id(self) -> str:
+        """An identifier of the server, without credentials or database number."""
+        if self.unix_path:
+            return f"redis+socket://{self.unix_path}"
+        hosts = ",".join(f"{host}:{port}" for host, port in self.endpoints)
+        return f"sentinel://{self.master_name}@{hosts}" if self.master_name else f"redis://{hosts}"
+
+    @property
+    def store_id(self) -> str:
+        """An identifier of the key space: server, database and prefix."""
+        return f"{self.server_id}/{self.db}" + (f"#{self.prefix}" if self.prefix else "")
+
+    def __repr__(self) -> str:
+        return f"<RedisAddress {self.store_id}{' with TLS' if self.tls else ''}>"
+
+
+_NOT_IN_ADDRESSES = frozenset({"result_backend", "lease_s", "entities"})
+"""Options that only settings may provide, because all processes of an app must agree on them."""
+
+
+def merge_url_options(url: str, options: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the transport options merged with the URL's query parameters, which take precedence.
+
+    Raises:
+        StoreMisconfigured: The URL contains an option that only a setting may provide.
+    """
+    merged = {name: value for each in _split_urls(url) for name, value in each.query.items()}
+    refused = sorted(_NOT_IN_ADDRESSES & merged.keys())
+    if refused:
+        raise StoreMisconfigured(f"{mask_url(url)!r}: {refused[0]} cannot be set in the URL; use its setting")
+    return {**options, **{name: _parse_option(name, value) for name, value in merged.items()}}
+
+
+def _parse_option(name: str, text: str) -> Any:
+    """Convert a query parameter to the type of its option, for options that are not strings."""
+    if name in {"fanout_prefix", "fanout_patterns", "result_chord_ordered"}:
+        low = text.lower()
+        return True if low in _TRUE else False if low in _FALSE else text
+    if name == "priority_steps":
+        steps = text.split(",")
+        return [int(step) for step in steps] if all(step.isdecimal() for step in steps) else text
+    return text
+
+
+def _parse(url: str, options: Mapping[str, Any]) -> RedisAddress:
+    urls = _split_urls(url)
+    first = urls[0]
+    query: dict[str, Any] = {}
+    for each in urls:
+        query.update(each.query)
+    # Query parameters take precedence over transport options.
+    merged = {**options, **query}
+    merged["default_db"] = options.get("db", options.get("virtual_host", options.get("default_db")))
+    reject_misspelled_options(merged, OPTIONS, "Redis")
+    is_sentinel = first.scheme == "sentinel"
+    address = RedisAddress(
+        user=_first(urls, "user") or str(merged.get("username") or ""),
+        password=_first(urls, "password") or str(merged.get("password") or ""),
+        credentials=_load_credential_provider(merged.get("credential_provider")),
+        tls=parse_tls_options(merged, wanted=first.scheme in _TLS_SCHEMES),
+        client_name=str(merged.get("client_name") or ""),
+        connect_timeout_s=parse_seconds_option(
+            merged, ("socket_connect_timeout", "connect_timeout_s"), DEFAULT_CONNECT_TIMEOUT_S
+        ),
+        # `connect_timeout_s` also limits the wait for replies, unless a separate timeout is set.
+        timeout_s=parse_seconds_option(merged, ("socket_timeout", "timeout_s", "connect_timeout_s"), DEFAULT_TIMEOUT_S),
+        is_cluster=_flag(merged, "cluster"),
+        prefix=_prefix(merged),
+    )
+    if first.scheme in _SOCKET_SCHEMES:
+        # Both redis+socket:///path and unix://path name a path. A parsed host is the path's first segment.
+        path = f"{first.host or ''}/{first.path}" if first.path else (first.host or "")
+        if not path.strip("/"):
+            raise StoreMisconfigured(f"{mask_url(url)!r} names no socket; write {first.scheme}:///path/of/the/socket")
+        path = os.path.join(merged.get("base_dir", ""), path)  # noqa: PTH118 - the path stays text
+        return replace(address, unix_path=path, db=_db(query, merged, "", url))
+    path_db = next((each.path for each in reversed(urls) if each.path), "")
+    port = SENTINEL_PORT if is_sentinel else _port(merged)
+    host = str(merged.get("host") or "localhost")
+    address = replace(
+        address,
+        endpoints=tuple((each.host or host, each.port or port) for each in urls),
+        db=_db(query, merged, path_db, url),
+    )
+    if is_sentinel:
+        return _with_sentinel(address, merged, url)
+    if len(urls) > 1 and not address.is_cluster:
+        raise StoreMisconfigured(
+            f"{mask_url(url)!r} lists several servers, which requires sentinel:// or a cluster (cluster=true)"
+        )
+    if address.is_cluster and address.db:
+        raise StoreMisconfigured(f"{mask_url(url)!r}: a cluster has database 0 only; remove the {address.db}")
+    return address
+
+
+def _split_urls(url: str) -> list[Url]:
+    """The addresses between semicolons. A later one may leave its scheme out, and takes the first one's."""
+    if not url.strip("; "):
+        raise StoreMisconfigured("the address of the Redis server is empty; write redis://host:6379/0")
+    try:
+        found = parse_urls(url)
+    except ImproperlyConfigured as exc:
+        raise StoreMisconfigured(str(exc)) from exc
+    for each in found:
+        if each.scheme not in SCHEMES or each.scheme != found[0].scheme:
+            raise StoreMisconfigured(
+                f"{mask_url(url)!r}: {each.scheme}:// is unsupported or mixed with another scheme; use one of {', '.join(sorted(SCHEMES))}"
+            )
+    return found
+
+
+def _with_sentinel(address: RedisAddress, merged: Mapping[str, Any], url: str) -> RedisAddress:
+    name = str(merged.get("master_name") or "")
+    if not name:
+        raise StoreMisconfigured(
+            f"{mask_url(url)!r}: Sentinel needs the name of the master; set master_name in the transport options, or in the "
+            "URL as ?master_name="
+        )
+    kwargs = merged.get("sentinel_kwargs") or {}
+    if not isinstance(kwargs, Mapping):
+        raise StoreMisconfigured("sentinel_kwargs: expected a mapping with keys such as username, password and ssl")
+    return replace(
+        address,
+        master_name=name,
+        sentinel_user=str(kwargs.get("username") or ""),
+        sentinel_password=str(kwargs.get("password") or ""),
+        sentinel_tls=parse_tls_options({**kwargs, "base_dir": merged.get("base_dir", "")}, wanted=False),
+        min_other_sentinels=int(merged.get("min_other_sentinels") or 0),
+    )
+
+
+def _load_credential_provider(provider: Any) -> Callable[[], tuple[str, str]] | None:
+    """Return a function that fetches user and password from an object, a class, or the dotted path of either."""
+    if not provider:
+        return None
+    try:
+        if isinstance(provider, str):
+            module, _, name = provider.replace(":", ".").rpartition(".")
+            provider = getattr(importlib.import_module(module), name)
+        if isinstance(provider, type):
+            provider = provider()
+        get = provider.get_credentials
+    except (ImportError, AttributeError, TypeError, ValueError) as exc:
+        raise StoreMisconfigured(
+            f"credential_provider={provider!r} cannot be used ({exc}); pass an object with get_credentials(), which "
+            "returns a user and a password, its class, or the dotted path of one"
+        ) from exc
+
+    def pair() -> tuple[str, str]:
+        values = get()
+        # A password without a user belongs to the default user.
+        user, password = values if len(values) == 2 else ("", values[0])
+        return str(user or ""), str(password)
+
+    return pair
+
+
+def _first(urls: list[Url], field: str) -> str:
+    return next((value for each in urls if (value := getattr(each, field))), "")
+
+
+def _db(query: Mapping[str, Any], merged: Mapping[str, Any], path: str, url: str) -> int:
+    """Return the database number from a query parameter, the URL path or an option, in that order."""
+    text = str(query.get("virtual_host", query.get("db", ""))).strip("/") or path.strip("/")
+    if not text:
+        text = str(merged["default_db"] or "0").strip("/")
+    if not text.isdecimal():
+        raise StoreMisconfigured(
+            f"{mask_url(url)!r}: {text!r} is not a database number; use for example redis://host:6379/0"
+        )
+    return int(text)
+
+
+def _port(merged: Mapping[str, Any]) -> int:
+    port = merged.get("port") or DEFAULT_PORT
+    if not str(port).isdecimal():
+        raise StoreMisconfigured(f"port={port!r} is not a port number")
+    return int(port)
+
+
+def _prefix(merged: Mapping[str, Any]) -> str:
+    prefix = merged.get("global_keyprefix")
+    if not prefix:
+        return CLUSTER_PREFIX if _flag(merged, "cluster") else ""
+    if not isinstance(prefix, str):
+        raise StoreMisconfigured("global_keyprefix: expected a string")
+    if _flag(merged, "cluster") and not hash_tag(prefix):
+        raise StoreMisconfigured(
+            f"global_keyprefix={prefix!r} has no hash tag: a cluster needs one to keep all keys on one node; "
+            f"use for example {{{prefix.rstrip(':_-.')}}}:"
+        )
+    return prefix
+
+
+def hash_tag(key: str) -> str:
+    """Return the key's cluster hash tag (the text in its first braces), or an empty string if it has none."""
+    _, brace, rest = key.partition("{")
+    tag, brace_end, _ = rest.partition("}")
+    return tag if brace and brace_end else ""
+
+
+def _flag(merged: Mapping[str, Any], name: str) -> bool:
+    value = merged.get(name, False)
+    if isinstance(value, bool):
+        return value
+    text = str(value if value is not None else "").lower()
+    if text not in _TRUE | _FALSE:
+        raise StoreMisconfigured(f"{name}={value!r}: expected true or false")
+    return text in _TRUE

@@ -1,0 +1,383 @@
+"""Waiting for messages without polling, using one blocked connection per list.
+
+Each connection sends two commands in one write: a BLMOVE from the list into an inbox, and a step that claims the inbox
+along with any other ready messages. The reply that wakes a node therefore already contains the claimed message.
+
+Pub/sub wakeups for lists beyond the limit on blocking connections.
+
+Celeriac producers publish a list's name when they push to it. Celery producers do not, so these lists are also polled.
+"""
+
+from __future__ import annotations
+
+import select
+import time
+from collections.abc import Collection, Sequence
+from contextlib import suppress
+from typing import Any
+
+from celeriac.adapters.base.errors import STORE_ERRORS, StoreUnavailable
+from celeriac.adapters.memory.wakeup import MemoryWakeup
+from celeriac.adapters.redis.claims import RedisClaims, UnconfirmedClaim
+from celeriac.adapters.redis.client.connection import NOTHING, RedisConnection
+from celeriac.adapters.redis.client.errors import ServerError
+from celeriac.adapters.redis.client.shared import SharedRedisConnection
+from celeriac.adapters.redis.client.url import RedisAddress
+from celeriac.adapters.redis.keys import RedisKeys
+from celeriac.adapters.redis.step import EMPTY, LOST, ClaimDemand, Inbox, RedisLeaseOwner, parse_step_reply
+from celeriac.model.message import Delivery
+
+_LISTED_S = 30
+"""Seconds for which producers keep sending wakeups after the last registration."""
+_LIST_EACH_S = 10.0
+
+
+class RedisWakeupSubscriber:
+    """A subscription to the wakeups for a set of lists. Not thread-safe."""
+
+    def __init__(self, shared: SharedRedisConnection, keys: RedisKeys, lists: Collection[str]) -> None:
+        self._shared = shared
+        self._keys = keys
+        self._lists = frozenset(each.encode() for each in lists)
+        self._listed_at = 0.0
+        self.conn = RedisConnection(shared.address, "celeriac-bell")
+
+    def subscribe(self) -> bool:
+        """Register the lists for wakeups and subscribe. Return True if a new connection was opened. Raises
+        `StoreFault`.
+        """
+        now = time.monotonic()
+        if not self._listed_at or now - self._listed_at > _LIST_EACH_S:
+            listed = self._keys.listed
+            for reply in self._shared.run((("SADD", listed, *self._lists), ("EXPIRE", listed, _LISTED_S))):
+                if isinstance(reply, ServerError):
+                    raise self._shared.conn.translate_error(reply)
+            self._listed_at = now
+        if self.conn.is_open:
+            return False
+        self.conn.connect()
+        self.conn.send((("SUBSCRIBE", self._keys.wakeup_channel),))
+        return True
+
+    def was_notified(self) -> bool:
+        """Return whether a wakeup for one of the lists has arrived, without blocking. Raises `StoreUnavailable`."""
+        notified = False
+        while (reply := self.conn.receive(0.0)) is not NOTHING:
+            notified = notified or (isinstance(reply, list) and reply[0] == b"message" and reply[2] in self._lists)
+        return notified
+
+
+LISTS_MAX = 32
+"""The maximum number of lists with a blocked connection. Further lists are polled."""
+_BLOCK_S = 90
+_LATE_S = 3.0
+"""A BLMOVE that overruns its timeout by this much indicates a dead connection."""
+_STOP_S = 2.0
+_ENDS_S = 0.02
+"""An unblocked BLMOVE returns within a round trip. If it takes longer, it had not started yet."""
+_POLL_S = 1.0
+"""Polling interval for paused queues and for lists beyond `LISTS_MAX`."""
+_REPLIES = 2
+
+
+class _ListWaiter:
+    """One list and the connection that blocks on it."""
+
+    def __init__(self, address: RedisAddress, slot: int, step: int, queue: str) -> None:
+        self.conn = RedisConnection(address, "celeriac-waits")
+        self.slot = slot
+        self.inbox = Inbox(step, queue)
+        self.is_armed = False
+        self.owner: RedisLeaseOwner | None = None
+        self.queues: Sequence[str] = ()
+        self.number = 0
+        self.is_unsure = False
+        """Whether the reply to its last claim is still unread."""
+        self.is_paused = False
+        self.armed_at = 0.0
+        self.replies: list[Any] = []
+        self.waits = 0
+        """The number of waits started."""
+
+
+class RedisQueueListener:
+    """Waits for messages on a set of queues. Not thread-safe, except where noted.
+
+    Args:
+        shared: The connection that sends CLIENT UNBLOCK to end waits early.
+    """
+
+    def __init__(
+        self, claims: RedisClaims, shared: SharedRedisConnection, keys: RedisKeys, queues: Sequence[str]
+    ) -> None:
+        self._claims = claims
+        self._shared = shared
+        self._keys = keys
+        self.queues = tuple(queues)
+        self._queues = tuple(dict.fromkeys(queues))
+        lists = [(step, queue) for step in keys.steps for queue in self._queues]
+        self._watches = {
+            at: _ListWaiter(shared.address, claims.new_slot(), step, queue)
+            for at, (step, queue) in enumerate(lists[:LISTS_MAX])
+        }
+        beyond = [keys.list_of(queue, step) for step, queue in lists[LISTS_MAX:]]
+        self._wakeup = RedisWakeupSubscriber(shared, keys, beyond) if beyond else None
+        self._poll = select.epoll()
+        self._pipe = MemoryWakeup(())
+        self._wake_fd = self._pipe.fileno()
+        self._poll.register(self._wake_fd, select.EPOLLIN)
+        self._by_fd: dict[int, _ListWaiter] = {}
+        self._seen_error_epoch = claims.error_epoch
+        self._limit = 1
+        self._turn = 0
+        self._polled_at = time.monotonic()
+        self.is_on = False
+        self.poll_requested = False
+        """Set by `request_poll` and by wakeups, and reset by the caller."""
+
+    def fileno(self) -> int:
+        """Return a descriptor that becomes readable on a reply or a wakeup."""
+        return self._poll.fileno()
+
+    def request_poll(self) -> None:
+        """Wake the waiting thread and make it poll the queues. Thread-safe."""
+        self.poll_requested = True
+        self.wake()
+
+    def wake(self) -> None:
+        """Wake the waiting thread without requesting a poll. Thread-safe."""
+        with suppress(OSError):
+            self._pipe.notify()
+
+    def wait(self, seconds: float) -> bool:
+        """Wait up to `seconds` for a reply or a wakeup, and return whether one arrived."""
+        return bool(self._poll.poll(max(0.0, seconds), 1))
+
+    # ---------------------------------------------------------------- waiting
+
+    @property
+    def is_armed(self) -> bool:
+        """Whether every list that is not paused has a blocked connection, with no server error since."""
+        return self._seen_error_epoch == self._claims.error_epoch and all(
+            watch.is_armed or watch.is_paused for watch in self._watches.values()
+        )
+
+    def arm(self, limit: int) -> None:
+        """Block on every list, each claiming at most `limit` messages. Raises `StoreFault`."""
+        self.is_on = True
+        self._limit = max(1, limit)
+        claims = self._claims
+        if self._seen_error_epoch != claims.error_epoch:
+            self._reset_connections()
+        try:
+            for watch in self._watches.values():
+                if watch.is_armed and watch.owner is not claims.owner:
+                    self._drop(watch)
+                if not watch.is_armed and not watch.is_paused:
+                    self._arm(watch)
+            if self._wakeup is not None and self._wakeup.subscribe():
+                self._poll.register(self._wakeup.conn.fileno(), select.EPOLLIN)
+        except STORE_ERRORS:
+            # After any failure the caller must poll, or it would never notice that the server has recovered.
+            claims.error_epoch += 1
+            raise
+
+    def _arm(self, watch: _ListWaiter) -> None:
+        claims = self._claims
+        conn = watch.conn
+        if not conn.is_open or watch.owner is not claims.owner:
+            self._prepare(watch)
+        owner = claims.owner
+        queues = self._queues
+        if len(queues) > 1:
+            # Rotate the queues, so that none starves.
+            self._turn = turn = (self._turn + 1) % len(queues)
+            queues = queues[turn:] + queues[:turn]
+        watch.owner, watch.queues = owner, queues
+        watch.number = claims.new_number()
+        step, queue = watch.inbox
+        keys = self._keys
+        demand = ClaimDemand(queues, self._limit, watch.inbox)
+        wait = ("BLMOVE", keys.list_of(queue, step), keys.inbox(owner.name, step, queue), "RIGHT", "LEFT", _BLOCK_S)
+        watch.replies = []
+        watch.is_unsure = True
+        conn.send((wait, claims.scripts.step_command(owner, EMPTY, demand, watch.slot, watch.number)))
+        watch.is_armed = True
+        watch.waits += 1
+        watch.armed_at = time.monotonic()
+
+    def _prepare(self, watch: _ListWaiter) -> None:
+        """Connect and register the inbox for the current owner, after returning the unread claims of earlier waits."""
+        claims = self._claims
+        if not claims.owner.is_joined or claims.has_pending_work:
+            claims.step((), ClaimDemand((), 0))
+        conn = watch.conn
+        if not conn.is_open:
+            conn.connect(claims.step_timeout_s)
+            self._by_fd[conn.fileno()] = watch
+            self._poll.register(conn.fileno(), select.EPOLLIN)
+        owner = claims.owner
+        step, queue = watch.inbox
+        replies = conn.run(
+            (
+                ("SCRIPT", "LOAD", claims.scripts.step.text),
+                ("HSET", self._keys.node(owner.name), f"i{step}:{queue}", 1),
+            ),
+            claims.step_timeout_s,
+        )
+        for reply in replies:
+            if isinstance(reply, ServerError):
+                raise conn.translate_error(reply)
+
+    # ---------------------------------------------------------------- reading
+
+    def drain(self) -> list[Delivery]:
+        """Return the claimed messages that have arrived, without blocking."""
+        got: list[Delivery] = []
+        for fd, _ in self._poll.poll(0):
+            if fd == self._wake_fd:
+                self._pipe.drain()
+            elif fd not in self._by_fd:
+                self._read_wakeup()
+            else:
+                watch = self._by_fd[fd]
+                got += self._read(watch, 0.0)
+                if not watch.is_armed and watch.conn.is_open and not watch.is_paused and not got:
+                    # The BLMOVE timed out, or the message that it fetched is not due yet.
+                    try:
+                        self._arm(watch)
+                    except STORE_ERRORS:
+                        self._claims.error_epoch += 1
+        return got
+
+    def _read_wakeup(self) -> None:
+        assert self._wakeup is not None
+        try:
+            self.poll_requested = self._wakeup.was_notified() or self.poll_requested
+        except StoreUnavailable:
+            # No need to unregister: epoll drops a closed descriptor.
+            self._claims.error_epoch += 1
+
+    def _read(self, watch: _ListWaiter, timeout_s: float) -> list[Delivery]:
+        """Read the replies to a wait and return its deliveries, or none if the replies are incomplete."""
+        conn = watch.conn
+        if not watch.is_armed:
+            # No request is outstanding, so a readable socket means that the connection has closed.
+            self._claims.error_epoch += 1
+            self._drop(watch)
+            return []
+        try:
+            while len(watch.replies) < _REPLIES:
+                reply = conn.receive(timeout_s)
+                if reply is NOTHING:
+                    return []
+                watch.replies.append(reply)
+        except StoreUnavailable:
+            self._claims.error_epoch += 1
+            self._drop(watch)
+            return []
+        moved, response = watch.replies
+        watch.replies = []
+        watch.is_armed = False
+        owner = watch.owner
+        assert owner is not None
+        cannot_wait = type(moved) is ServerError and moved.code != "UNBLOCKED"
+        if type(response) is ServerError:
+            self._claims.error_epoch += 1
+            self._drop(watch)
+            return []
+        watch.is_unsure = False
+        if response == LOST:
+            self._claims.replace_owner(owner)
+            return []
+        answer = parse_step_reply(response)
+        # If the key is not a list or ACL rules forbid BLMOVE, poll the list like a paused one.
+        watch.is_paused = cannot_wait or (bool(answer.due) and answer.due[0] == -1)
+        got = self._claims.register_claims(owner, watch.queues, answer)
+        self._claims.note_due(watch.queues, answer)
+        return got
+
+    def needs_poll(self) -> bool:
+        """Return whether to poll without a wakeup: after connection failures, for paused queues or for excess lists."""
+        if not self.is_on:
+            return False
+        now = time.monotonic()
+        if self._seen_error_epoch != self._claims.error_epoch:
+            return True
+        for watch in self._watches.values():
+            if watch.is_armed:
+                if now - watch.armed_at > _BLOCK_S + _LATE_S:
+                    self._claims.error_epoch += 1
+                    return True
+                if watch.owner is not self._claims.owner:
+                    return True
+        polls = self._wakeup is not None or any(watch.is_paused for watch in self._watches.values())
+        if polls and now - self._polled_at > _POLL_S:
+            self._polled_at = now
+            for watch in self._watches.values():
+                watch.is_paused = False
+            return True
+        return False
+
+    # ---------------------------------------------------------------- stopping
+
+    def stop(self) -> list[Delivery]:
+        """End all waits and return the messages that arrived. Never raises; unread claims are requeued later."""
+        self.is_on = False
+        if self._wakeup is not None:
+            self._wakeup.conn.close()
+        armed = [watch for watch in self._watches.values() if watch.is_armed]
+        got: list[Delivery] = []
+        if not armed:
+            return got
+        deadline = time.monotonic() + _STOP_S
+        try:
+            while armed and time.monotonic() < deadline:
+                # CLIENT UNBLOCK has no effect on a BLMOVE that has not started yet, so it is repeated.
+                self._shared.run([("CLIENT", "UNBLOCK", watch.conn.client_id) for watch in armed], _STOP_S)
+                read_timeout_s = _ENDS_S
+                for watch in armed:
+                    got += self._read(watch, read_timeout_s)
+                    if watch.is_armed:
+                        read_timeout_s = 0.0
+                armed = [watch for watch in armed if watch.is_armed]
+        except STORE_ERRORS:
+            self._claims.error_epoch += 1
+        for watch in armed:
+            self._drop(watch)
+        return got
+
+    def close(self) -> None:
+        """Close all connections. Idempotent. Call `stop` first."""
+        for watch in self._watches.values():
+            self._drop(watch)
+        if self._wakeup is not None:
+            self._wakeup.conn.close()
+        if not self._poll.closed:
+            self._poll.close()
+            self._pipe.close()
+
+    def _reset_connections(self) -> None:
+        """Drop all connections after a server error, because blocked ones may have died unnoticed."""
+        self._seen_error_epoch = self._claims.error_epoch
+        if self._wakeup is not None:
+            self._wakeup.conn.close()
+        for watch in self._watches.values():
+            self._drop(watch)
+
+    def _drop(self, watch: _ListWaiter) -> None:
+        watch.is_armed = False
+        if watch.is_unsure and watch.owner is not None:
+            self._claims.abandon_claim(UnconfirmedClaim(watch.owner, watch.slot, watch.number, watch.inbox))
+        watch.is_unsure = False
+        conn = watch.conn
+        if conn.is_open:
+            fd = conn.fileno()
+            self._by_fd.pop(fd, None)
+            with suppress(OSError):
+                self._poll.unregister(fd)
+        else:
+            # The descriptor is already closed, so epoll has dropped it.
+            for fd in [fd for fd, other in self._by_fd.items() if other is watch]:
+                del self._by_fd[fd]
+        conn.close()

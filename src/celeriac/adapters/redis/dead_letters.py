@@ -1,0 +1,136 @@
+"""Dead and parked letters on Redis. ``letters.lua`` describes their storage."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+import msgspec
+from msgspec import Struct
+
+from celeriac.adapters.base.records import record_of
+from celeriac.adapters.redis.client.errors import ServerError, translate_error
+from celeriac.adapters.redis.client.scripts import script
+from celeriac.adapters.redis.client.shared import SharedRedisConnection
+from celeriac.adapters.redis.keys import RedisKeys
+from celeriac.model.message import DeadLetter
+from celeriac.model.states import SUCCESS
+from celeriac.wire.envelope import decode_envelope
+from celeriac.wire.result_formats import JSON_ONLY, ResultFormats
+
+# Maximum ids or names per script call, so that the server is never blocked for long.
+_IDS_MAX = 256
+_OVER_MAX = 256
+# Short, because workers query parked tasks on the thread that renews their lease.
+_ASK_S = 2.0
+
+_decode_header = msgspec.json.Decoder(tuple[Any, ...]).decode
+
+
+class FailureKeys(Struct, frozen=True):
+    """The location of the failure records that are deleted when a dead letter is revived."""
+
+    prefix: bytes | str
+    """The key prefix of result records."""
+    db: int
+    """Their database."""
+    formats: ResultFormats = JSON_ONLY
+
+
+class RedisDeadLetters:
+    """Lists, revives and drops dead letters. Thread-safe."""
+
+    def __init__(self, shared: SharedRedisConnection, keys: RedisKeys, failures: FailureKeys | None = None) -> None:
+        self._shared = shared
+        self._keys = keys
+        self._failures = failures
+
+    def list_newest(self, queues: Sequence[str], limit: int) -> list[DeadLetter]:
+        """Return up to `limit` dead and parked letters of these queues, newest first."""
+        if limit <= 0 or not queues:
+            return []
+        own_prefix = self._keys.own_prefix
+        sets = [f"{own_prefix}{kind}:{queue}" for queue in queues for kind in ("dead", "parked")]
+        numbered: list[tuple[float, bytes]] = []
+        replies = self._shared.run([("ZREVRANGE", name, 0, limit - 1, "WITHSCORES") for name in sets])
+        for reply in replies:
+            response = _raise_if_error(reply)
+            numbered += [(float(at), number) for number, at in zip(response[::2], response[1::2], strict=True)]
+        numbered.sort(reverse=True)
+        del numbered[limit:]
+        found: list[DeadLetter] = []
+        for first in range(0, len(numbered), _IDS_MAX):
+            some = numbered[first : first + _IDS_MAX]
+            texts = self._shared.call("HMGET", f"{self._keys.own_prefix}letters", *[number for _, number in some])
+            # Skip dead letters that were removed in the meantime.
+            found += [
+                parse_dead_letter(text, at) for (at, _), text in zip(some, texts, strict=True) if text is not None
+            ]
+        return found
+
+    def revive(self, ids: Sequence[str], parked_tasks: Sequence[str] = ()) -> int:
+        """Requeue dead letters at the front, clearing crash counts and failure records. Return their number."""
+        if parked_tasks:
+            # Workers call this often with all their task names, and usually nothing is parked.
+            bound_s = min(_ASK_S, self._shared.address.timeout_s)
+            response = self._shared.call("SMEMBERS", f"{self._keys.own_prefix}parked-tasks", timeout_s=bound_s)
+            parked = {name.decode("utf-8", "replace") for name in response}
+            parked_tasks = [name for name in parked_tasks if name in parked]
+        return self._remove("revive", ids, parked_tasks)
+
+    def drop(self, ids: Sequence[str]) -> int:
+        """Delete dead letters permanently and return their number."""
+        return self._remove("drop", ids)
+
+    def end_cancelled(self, ids: Sequence[str]) -> int:
+        """Requeue the parked letters of cancelled tasks, so that a worker ends them. Return their number."""
+        return self._remove("cancelled", ids)
+
+    def remove_expired(self, keep_s: float) -> int:
+        """Delete a batch of dead letters older than `keep_s` seconds and return their number."""
+        return int(self._shared.eval(script("letters_over"), [self._keys.own_prefix], [keep_s, _OVER_MAX]))
+
+    def _remove(self, what: str, ids: Sequence[str], tasks: Sequence[str] = ()) -> int:
+        total = 0
+        for first in range(0, len(ids), _IDS_MAX):
+            moved = more = 1
+            while more and moved:
+                moved, more = self._remove_batch(what, ids[first : first + _IDS_MAX], ())
+                total += moved
+        for first in range(0, len(tasks), _IDS_MAX):
+            more = 1
+            while more:
+                moved, more = self._remove_batch(what, (), tasks[first : first + _IDS_MAX])
+                total += moved
+                # If nothing moved, another process is handling them.
+                more = more and moved
+        return total
+
+    def _remove_batch(self, what: str, ids: Sequence[str], tasks: Sequence[str]) -> tuple[int, int]:
+        failures, db = self._failures, self._shared.address.db
+        where = ("", db, db) if failures is None else (failures.prefix, failures.db, db)
+        keys = self._keys
+        moved, more, *unsure = self._shared.eval(
+            script("letters_out"), [keys.own_prefix, keys.prefix], [what, keys.sep, *where, len(ids), *ids, *tasks]
+        )
+        for key, value in zip(unsure[::2], unsure[1::2], strict=True):
+            if failures is not None and record_of("", value, failures.formats).state != SUCCESS:
+                self._shared.eval(script("give_up"), [key], [value, *where[1:]])
+        return int(moved), int(more)
+
+
+def parse_dead_letter(text: bytes, buried_at: float) -> DeadLetter:
+    """Decode a stored dead letter."""
+    head, _, raw = text.partition(b"\n")
+    try:
+        queue, _, _, _, reason, parked, _, crashes = _decode_header(head.decode("utf-8", "replace"))
+        crashes = int(crashes)
+    except (ValueError, TypeError):
+        queue, reason, parked, crashes = "", "this dead letter is malformed and cannot be revived", False, 0
+    return DeadLetter(decode_envelope(raw, str(queue)).message, str(reason), buried_at, crashes, bool(parked))
+
+
+def _raise_if_error(reply: Any) -> Any:
+    if type(reply) is ServerError:
+        raise translate_error(reply)
+    return reply

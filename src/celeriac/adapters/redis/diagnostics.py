@@ -1,0 +1,123 @@
+"""Startup warnings about a Redis server's persistence, eviction and replication settings.
+
+Warnings about unusable keys and failed maintenance, each logged at most once an hour.
+
+These problems lose no messages, so they raise no error, but an operator needs to know about them.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Iterable, Mapping
+
+from celeriac.adapters.redis.client.errors import ServerError
+from celeriac.adapters.redis.client.shared import SharedRedisConnection
+from celeriac.adapters.redis.client.url import RedisAddress
+
+KEEPS_ALL = "noeviction"
+
+
+def fetch_notices(shared: SharedRedisConnection, publish_replicas: int = 0) -> list[str]:
+    """Return one warning, naming the setting, per way in which this server can lose tasks or results.
+
+    Takes one round trip. Raises `StoreUnavailable` or `StoreMisconfigured`.
+    """
+    replies = shared.run([("INFO", section) for section in ("persistence", "memory", "replication", "cluster")])
+    facts: dict[str, str] = {}
+    for reply in replies:
+        # ACL rules may forbid INFO, or the section may not exist. There is nothing to report then.
+        if not isinstance(reply, ServerError):
+            facts |= parse_info(reply)
+    return build_notices(facts, shared.address, publish_replicas)
+
+
+def parse_info(reply: bytes) -> dict[str, str]:
+    """Parse an INFO reply into names and values."""
+    pairs = (row.partition(":") for row in reply.decode("utf-8", "replace").splitlines())
+    return {name: value for name, colon, value in pairs if colon}
+
+
+def build_notices(facts: Mapping[str, str], address: RedisAddress, publish_replicas: int) -> list[str]:
+    """Return the warnings that follow from the server's INFO fields."""
+    notices: list[str] = []
+    if facts.get("aof_enabled") == "0":
+        notices.append(
+            "the Redis server has appendonly off: tasks that it accepted since its last snapshot are lost when it dies; "
+            "set appendonly yes"
+        )
+    policy = facts.get("maxmemory_policy", KEEPS_ALL)
+    if policy != KEEPS_ALL:
+        what = "results" if policy.startswith("volatile") else "tasks and results"
+        notices.append(
+            f"the Redis server has maxmemory-policy {policy}: when memory is low it silently evicts {what}; set "
+            f"maxmemory-policy {KEEPS_ALL}"
+        )
+    replicas = int(facts.get("connected_slaves") or 0)
+    is_cluster = facts.get("cluster_enabled") == "1"
+    if not publish_replicas and (address.master_name or (is_cluster and replicas)):
+        notices.append(
+            "publish_replicas is 0: tasks that the master accepted but has not yet replicated are lost in a failover; "
+            "set publish_replicas to 1 in broker_transport_options"
+        )
+    if publish_replicas > replicas:
+        notices.append(
+            f"publish_replicas is {publish_replicas}, and {replicas} replicas are connected: sending fails until there "
+            "are enough"
+        )
+    if is_cluster:
+        notices.append(
+            f"all keys of this app begin with {address.prefix} and so are on one node of the cluster: it carries the "
+            "whole load of the app; give each app its own global_keyprefix to spread the load"
+        )
+    return notices
+
+
+log = logging.getLogger("celeriac.redis")
+
+_AGAIN_S = 3600.0
+_LOGGED_MAX = 1000
+"""The maximum number of distinct warnings. More than this suggests that the server belongs to another application."""
+_CHARS_MAX = 300
+_PUT_ASIDE = "put aside"
+_WRONG_TYPE = (
+    "the key %(key)r on the Redis server has the wrong type, so work that needs it is on hold; rename or delete "
+    "it, or use another global_keyprefix"
+)
+_RENAMED = "the key %(key)r on the Redis server had the wrong type and was renamed to '%(key)s:put-aside'"
+_REFUSED = "the Redis server refused access to the key %(key)r, so work that needs it is on hold: %(error)s"
+
+_logged_at: dict[str, float] = {}
+
+
+def log_bad_keys(keys: Iterable[bytes]) -> None:
+    """Log the unusable keys that a script reported.
+
+    An entry is a key name, optionally followed by a newline and either the action taken or the server's error.
+    """
+    for key in keys:
+        name, _, more = key.decode("utf-8", "backslashreplace")[: 2 * _CHARS_MAX].partition("\n")
+        if not _should_log(f"key {name} {more}"):
+            continue
+        if more == _PUT_ASIDE:
+            text, action = _RENAMED, "key_put_aside"
+        else:
+            text, action = (_REFUSED, "key_refused") if more else (_WRONG_TYPE, "key_strange")
+        log.warning(text, {"key": name, "error": more}, extra={"action": action, "data": {"key": name, "error": more}})
+
+
+def log_sweep_failure(what: str, error: BaseException) -> None:
+    """Log that one part of a sweep failed. The other parts still run."""
+    text = f"{type(error).__name__}: {error}"[:_CHARS_MAX]
+    if _should_log(f"{what} {text}"):
+        log.warning(
+            "could not %s, will retry: %s", what, text, extra={"action": "sweep_failed", "data": {"part": what}}
+        )
+
+
+def _should_log(text: str) -> bool:
+    now = time.monotonic()
+    if now - _logged_at.get(text, -_AGAIN_S) < _AGAIN_S or (len(_logged_at) >= _LOGGED_MAX and text not in _logged_at):
+        return False
+    _logged_at[text] = now
+    return True

@@ -1,0 +1,246 @@
+"""Emulation of exchanges on Redis. As in Celery, the producer pushes a copy to every bound queue.
+
+Each exchange has a set of bindings. Celery sends broadcasts over a pub/sub channel, where its workers and clients can
+miss each other. Celeriac gives every worker its own broadcast queue, as on RabbitMQ. That queue is bound with the empty
+key, which distinguishes it from the queues of Celery workers, and with the default key, which Celery clients use. The
+janitor deletes it when its worker has stopped renewing it.
+
+Lookup of the exchange bindings that Celery and Celeriac store in Redis.
+"""
+
+from __future__ import annotations
+
+import json
+import secrets
+import time
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from celeriac.adapters.base.errors import STORE_ERRORS, StoreRejected, StoreUnavailable
+from celeriac.adapters.redis.bus import RedisBus
+from celeriac.adapters.redis.client.connection import Command
+from celeriac.adapters.redis.client.errors import ServerError
+from celeriac.adapters.redis.client.scripts import script
+from celeriac.adapters.redis.client.shared import SharedRedisConnection
+from celeriac.adapters.redis.diagnostics import log_bad_keys
+from celeriac.adapters.redis.keys import BINDINGS_LIFE_MS, RedisKeys
+from celeriac.model.entities import Entities, Exchange, Queue
+from celeriac.model.message import Message
+from celeriac.wire.bindings import StoredBinding, decode_binding, encode_binding
+from celeriac.wire.envelope import encode_envelope
+
+
+class RedisBindings:
+    """A cache of bindings that reads each exchange once. Create a new one for each operation."""
+
+    def __init__(self, shared: SharedRedisConnection, keys: RedisKeys) -> None:
+        self._shared = shared
+        self._keys = keys
+        self._bound: dict[str, list[StoredBinding]] = {}
+
+    def of(self, exchange: str) -> list[StoredBinding]:
+        """Return all bindings of an exchange."""
+        bound = self._bound.get(exchange)
+        if bound is None:
+            members = self._shared.call("SMEMBERS", self._keys.binding(exchange))
+            read = (decode_binding(member, self._keys.sep) for member in members)
+            bound = self._bound[exchange] = [each for each in read if each is not None]
+        return bound
+
+    def queues_of(self, exchange: str, key: str) -> list[str]:
+        """Return the queues that receive a message with this routing key from a direct or topic exchange."""
+        return sorted({each.queue for each in self.of(exchange) if each.matches(key)}) if exchange else [key]
+
+
+_RENEW_EACH_S = 30.0
+"""Interval at which a worker renews its broadcast queues. This also restores them if the server has lost them."""
+_FOR_EVER_S = 1e9
+_FANOUT = "fanout"
+_TRANSIENT_MAX = 1000
+
+
+class FanOut(NamedTuple):
+    """The routed messages, one per queue, and the broadcasts to send to Celery workers once these are stored."""
+
+    messages: Sequence[Message]
+    broadcasts: Sequence[tuple[str, bytes]] = ()
+    """Pairs of channel and envelope."""
+
+
+class RedisExchanges:
+    """The exchanges of one app. Thread-safe.
+
+    Args:
+        entities: Returns the queues and exchanges of the current settings.
+    """
+
+    def __init__(
+        self, shared: SharedRedisConnection, keys: RedisKeys, bus: RedisBus, entities: Callable[[], Entities]
+    ) -> None:
+        self._shared = shared
+        self._keys = keys
+        self._entities = entities
+        self._bus = bus
+        self._declared: set[str] = set()
+        self._generation = -1
+        self._own: dict[str, Queue] = {}
+        """The broadcast queues of this process."""
+        self._transient: set[str] = set()
+        self._renew_at = 0.0
+
+    # ---------------------------------------------------------------- publishing
+
+    def fan_out(self, messages: Sequence[Message]) -> FanOut:
+        """Replace each message that is addressed to an exchange with one copy per receiving queue.
+
+        Raises:
+            StoreUnavailable: The bindings could not be read.
+            StoreRejected: A message has no receiver.
+        """
+        if not any(message.exchange for message in messages):
+            return FanOut(messages)
+        found: list[Message] = []
+        broadcasts: list[tuple[str, bytes]] = []
+        for message in messages:
+            if not message.exchange:
+                found.append(message)
+                continue
+            queues, keys = self._receivers(message.exchange, message.routing_key)
+            encoded = self._encode_broadcasts(message, keys)
+            if queues:
+                broadcasts += encoded
+            elif not sum(self._bus.publish_channel(*broadcast) or 0 for broadcast in encoded):
+                raise StoreRejected(
+                    f"exchange {message.exchange!r} has no queue for routing_key={message.routing_key!r}: start a worker that "
+                    "consumes from a bound queue, or declare one in task_queues"
+                )
+            found += [replace(message, queue=queue) for queue in queues]
+        return FanOut(found, broadcasts)
+
+    def send_broadcasts(self, broadcasts: Iterable[tuple[str, bytes]]) -> None:
+        """Publish broadcasts to the Celery workers that are connected now. Best effort: errors are ignored."""
+        for broadcast in broadcasts:
+            with suppress(*STORE_ERRORS):
+                self._bus.publish_channel(*broadcast)
+
+    def is_transient(self, queue: str) -> bool:
+        """Return whether the queue belongs to a single worker and expires with it, so that it must not be declared."""
+        return queue in self._transient
+
+    def _receivers(self, exchange: str, key: str) -> tuple[list[str], set[str]]:
+        """Return the receiving queues and, for a broadcast, the routing keys on which Celery workers listen."""
+        entity = self._entities().exchange(exchange)
+        kind = None if entity is None else entity.type
+        if kind == "headers":
+            raise StoreRejected(f"exchange {exchange!r} has the type headers, which only RabbitMQ supports; use topic")
+        self._declare(exchange)
+        keys = self._keys
+        bound = RedisBindings(self._shared, keys).of(exchange)
+        own = [each.queue for each in bound if not each.key and not each.is_topic]
+        found = set(self._live_queues(exchange, own)) if own else set[str]()
+        others: set[str] = set()
+        if found or kind == _FANOUT:
+            others = {each.key for each in bound if each.key}
+            if len(self._transient) > _TRANSIENT_MAX:
+                self._transient = set(self._own)
+            self._transient |= found
+        else:
+            found = {each.queue for each in bound if each.matches(key)}
+        return sorted(queue for queue in found if not keys.is_reserved(queue)), others
+
+    def _live_queues(self, exchange: str, queues: Sequence[str]) -> list[str]:
+        """Return the queues whose worker was seen recently. Others, including unread Celery queues, would grow forever."""
+        scores = self._shared.call("ZMSCORE", self._keys.replies, *[self._entry(exchange, queue) for queue in queues])
+        return [queue for queue, score in zip(queues, scores, strict=True) if score is not None]
+
+    def _encode_broadcasts(self, message: Message, keys: Iterable[str]) -> list[tuple[str, bytes]]:
+        """Return channel and envelope for the Celery workers that listen on these routing keys."""
+        by_channel = {self._bus.channel_of(f"{message.exchange}/{key}"): key for key in sorted(keys)}
+        return [
+            (channel, encode_envelope(replace(message, routing_key=key), tag=secrets.token_hex(16)))
+            for channel, key in by_channel.items()
+        ]
+
+    def _declare(self, exchange: str) -> None:
+        """Store the configured bindings of an exchange, once per connection."""
+        if self._generation != self._shared.generation:
+            self._generation, self._declared = self._shared.generation, set()
+        if exchange not in self._declared:
+            self._write(
+                command
+                for kind, key, queue in self._entities().bound_to(exchange)
+                if not queue.is_broadcast
+                for command in self._bind(kind, key, queue.name)
+            )
+            self._declared.add(exchange)
+
+    # ---------------------------------------------------------------- consuming
+
+    def serve(self, name: str) -> None:
+        """Bind a queue to its exchanges, so that it receives their messages.
+
+        Raises `StoreFault`. If the server only refuses the bindings of a named (non-broadcast) queue, that is logged
+        instead.
+        """
+        queue = self.entity(name)
+        if queue.is_broadcast:
+            self._own[queue.name] = queue
+            self._transient.add(queue.name)
+            self._renew(queue)
+        else:
+            self._write(c for exchange, key, _ in queue.all_bindings for c in self._bind(exchange, key, queue.name))
+
+    def entity(self, name: str) -> Queue:
+        """Return the configured declaration of a queue, or the default one if the settings do not name it."""
+        return self._entities().queue(name)
+
+    def bind(self, name: str, exchange: Exchange, key: str) -> None:
+        """Add a binding to a queue. Raises `StoreFault`."""
+        self._entities().bind(name, exchange, key)
+        self.serve(name)
+
+    def renew(self) -> None:
+        """Renew this worker's broadcast queues if the interval has passed. Raises `StoreFault`."""
+        if self._own and time.monotonic() >= self._renew_at:
+            self._renew_at = time.monotonic() + _RENEW_EACH_S
+            for queue in list(self._own.values()):
+                self._renew(queue)
+
+    def _renew(self, queue: Queue) -> None:
+        keys = self._keys
+        life_s = queue.expires or _FOR_EVER_S
+        for exchange, _, _ in queue.all_bindings:
+            script_keys = (keys.binding(exchange.name), keys.replies, keys.binding_deadlines)
+            for key in ("", self._entities().default_routing_key):
+                member = encode_binding(key, queue.name, keys.sep)
+                entry = self._entry(exchange.name, queue.name, key)
+                self._shared.eval(script("ask"), script_keys, (member, entry, life_s, exchange.name, BINDINGS_LIFE_MS))
+
+    # ---------------------------------------------------------------- internals
+
+    def _entry(self, exchange: str, queue: str, key: str = "") -> str:
+        """Return the member of the ``replies`` set that lists the keys for the janitor to delete on expiry."""
+        keys = self._keys
+        member = encode_binding(key, queue, keys.sep)
+        return json.dumps([keys.prefix + queue, keys.binding(exchange), member, queue])
+
+    def _bind(self, exchange: Exchange, key: str, queue: str) -> list[Command]:
+        keys = self._keys
+        member = encode_binding(key, queue, keys.sep, is_topic=exchange.type == "topic")
+        return [
+            ("SADD", binding_key, member)
+            for binding_key in (keys.binding(exchange.name), keys.binding_permanent(exchange.name))
+        ]
+
+    def _write(self, commands: Iterable[Command]) -> None:
+        """Store bindings. A refusal is only logged, so that work that needs no bindings continues."""
+        asked = list(commands)
+        for (_, key, _), reply in zip(asked, self._shared.run(asked) if asked else (), strict=True):
+            if isinstance(reply, ServerError):
+                error = self._shared.conn.translate_error(reply)
+                if isinstance(error, StoreUnavailable):
+                    raise error
+                log_bad_keys([f"{key!s}\n{reply.text}".encode()])

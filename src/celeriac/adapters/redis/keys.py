@@ -1,0 +1,143 @@
+"""The names of all Redis keys, both Celery's and Celeriac's.
+
+Celery's keys hold the data that either kind of worker may handle. Celeriac's own keys hold everything else. They begin
+with ``celeriac:1:``, where 1 is the layout version, and Celery ignores them. An owner is a lease owner: one open
+broker.
+
+- ``queues`` (set): every queue that Celeriac has published to or consumed from.
+- ``nodes`` (zset): owner -> server time in seconds at which its lease expires.
+- ``node:<owner>`` (hash): ``k`` is the last claim key issued, ``n`` the number of the last request, ``s`` the stale
+  receipts of that request, ``c<slot>`` the last claim of a connection, ``f<slot>`` the request number up to which that
+  connection is fenced, ``i<step>:<queue>`` marks an inbox, ``r`` lists the running claim keys, and ``a`` is the time of
+  the last claim.
+- ``inbox:<owner>:<step>:<queue>`` (list): messages that a blocked connection has received but not yet claimed.
+- ``due:<queue>`` (zset): ``<16 hex digits> <step> <envelope>`` -> due time. The digits keep ties in order.
+- ``soonest`` (zset): queue -> earliest due time in its ``due`` set.
+- ``gone`` (zset): dead owner -> time until which its inboxes are still checked after its claims were returned.
+- ``count``: the counter for the hex digits in ``due``.
+- ``sent:<client>``: the number of a publisher's last batch. Expires after some seconds.
+- ``listed`` (set, expiring): lists that a consumer polls. A producer that pushes to one publishes a wakeup.
+- ``paused`` (set): paused queues.
+- ``cancelled`` (zset): task id -> server time at which the cancellation expires.
+- ``letters`` and related keys: dead and parked letters, described in ``letters.lua``.
+- ``janitor`` (string, expiring): the id of the process that currently does the maintenance.
+- ``replies`` (zset): reply list or per-worker queue -> server time at which it counts as abandoned.
+
+A claim is stored in Celery's registry (``unacked`` and ``unacked_index``) under its `claim_tag`. Its value is the
+triple that Celery workers can restore: ``[<envelope>, "", "<queue>"]``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import lru_cache
+
+from celeriac.adapters.base.errors import StoreRejected
+
+DEFAULT_SEP = "\x06\x16"
+DEFAULT_STEPS = (0, 3, 6, 9)
+CLUSTER_PREFIX = "{celeriac}:"
+"""Puts all keys of an app on one shard, so that every script stays atomic."""
+BINDINGS_LIFE_MS = 3_600_000
+"""How long Celery keeps the bindings of an exchange that is no longer declared."""
+_OURS = "celeriac:1:"
+_UNACKED = ("unacked", "unacked_index", "unacked_mutex")
+_REPLIES = ".pidbox"
+
+
+class RedisKeys:
+    """The key names for one prefix. Names are strings, while the server returns bytes.
+
+    Args:
+        prefix: Prepended to every key (``global_keyprefix``).
+        sep: The separator between a queue name and its priority step. All clients and workers must agree on it.
+        steps: The priority steps in ascending order. The first is delivered first.
+        unacked: The names of Celery's registry, its index and its mutex.
+    """
+
+    def __init__(
+        self,
+        prefix: str = "",
+        sep: str = DEFAULT_SEP,
+        steps: Sequence[int] = DEFAULT_STEPS,
+        unacked: tuple[str, str, str] = _UNACKED,
+    ) -> None:
+        self.prefix = prefix
+        self.sep = sep
+        self.steps = tuple(steps)
+        self.unacked, self.unacked_index, self.unacked_mutex = (prefix + name for name in unacked)
+        self.own_prefix = own_prefix = prefix + _OURS
+        self.queues = own_prefix + "queues"
+        self.nodes = own_prefix + "nodes"
+        self.count = own_prefix + "count"
+        self.listed = own_prefix + "listed"
+        self.paused = own_prefix + "paused"
+        self.cancelled = own_prefix + "cancelled"
+        self.wakeup_channel = own_prefix + "bell"
+        """The channel that carries the name of a list in `listed` when a message is pushed to that list."""
+        self.janitor = own_prefix + "janitor"
+        self.replies = own_prefix + "replies"
+        self.binding_deadlines = prefix + "_kombu.binding_deadlines"
+        """The expiry times of exchange bindings that are not permanent."""
+        self.list_of = lru_cache(maxsize=4096)(self._list_of)
+        """Returns the list key of a queue and priority step: `list_of(queue, step)`."""
+
+    def _list_of(self, queue: str, step: int) -> str:
+        return f"{self.prefix}{queue}{self.sep}{step}" if step else self.prefix + queue
+
+    def lists_of(self, queue: str) -> tuple[str, ...]:
+        """Return the list keys of all priority steps, in delivery order."""
+        return tuple(self.list_of(queue, step) for step in self.steps)
+
+    def is_reserved(self, queue: str) -> bool:
+        """Return whether this queue name collides with internal keys or with reply lists of remote control."""
+        if queue.endswith(_REPLIES):
+            return True
+        others = (self.unacked, self.unacked_index, self.unacked_mutex)
+        kinds = (self.own_prefix, self.binding(""), self.binding_permanent(""))
+        return any(key in others or key.startswith(kinds) for key in self.lists_of(queue))
+
+    def check(self, queue: str) -> None:
+        """Raise `StoreRejected` if this queue name is reserved."""
+        if self.is_reserved(queue):
+            raise StoreRejected(
+                f"queue={queue[:80]!r}: this name is reserved for internal keys of Celery or celeriac on Redis; "
+                "choose another queue name"
+            )
+
+    # ---------------------------------------------------------------- Celery's
+
+    def binding(self, exchange: str) -> str:
+        """Return the key of the set of an exchange's bindings."""
+        return f"{self.prefix}_kombu.binding.{exchange}"
+
+    def binding_permanent(self, exchange: str) -> str:
+        """Return the key of the set of an exchange's bindings that never expire."""
+        return f"{self.prefix}_kombu.binding_permanent.{exchange}"
+
+    def bound(self, queue: str) -> str:
+        """Return the `binding` member for a queue that is bound by its own name."""
+        return f"{queue}{self.sep}{self.sep}{queue}"
+
+    # ---------------------------------------------------------------- Celeriac's
+
+    def node(self, owner: str) -> str:
+        """Return the key of a lease owner's state hash."""
+        return f"{self.own_prefix}node:{owner}"
+
+    def inbox(self, owner: str, step: int, queue: str) -> str:
+        """Return the key of the list into which an owner's blocked connection moves messages."""
+        return f"{self.own_prefix}inbox:{owner}:{step}:{queue}"
+
+    def due(self, queue: str) -> str:
+        """Return the key of the sorted set of a queue's delayed messages."""
+        return f"{self.own_prefix}due:{queue}"
+
+    def sent(self, client: str) -> str:
+        """Return the key that holds the number of a publisher's last batch."""
+        return f"{self.own_prefix}sent:{client}"
+
+
+def claim_tag(owner: str, key: int, step: int, queue: str) -> str:
+    """Return the tag under which a claim is stored in Celery's registry."""
+    return f"celeriac:{owner}:{key}:{step}:{queue}"

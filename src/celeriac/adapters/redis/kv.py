@@ -1,0 +1,106 @@
+"""A key-value store with expiry on Redis, under a versioned key prefix."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from celeriac.adapters.base.errors import StoreRejected
+from celeriac.adapters.base.kv import add_to_counter, check_entry, check_key, check_swap, check_ttl
+from celeriac.adapters.redis.client.errors import ServerError, translate_error
+from celeriac.adapters.redis.client.scripts import script
+from celeriac.adapters.redis.client.shared import SharedRedisConnection
+from celeriac.adapters.redis.results import milliseconds
+
+_OWN = "celeriac:1:kv:"
+_CHUNK = 1000
+_SCANNED = 4000
+"""The number of server keys, of any application, that one SCAN call examines."""
+_INT64_MAX = (1 << 63) - 1
+_GLOB = str.maketrans({sign: f"\\{sign}" for sign in "*?[]\\^"})
+
+
+class RedisKv:
+    """The `KvAtomic` operations over a shared connection."""
+
+    def __init__(self, shared: SharedRedisConnection, prefix: str) -> None:
+        self._shared = shared
+        self._prefix = f"{prefix}{_OWN}"
+
+    def _key(self, key: str) -> bytes:
+        return f"{self._prefix}{key}".encode("utf-8", "surrogatepass")
+
+    def get_many(self, keys: Sequence[str]) -> list[bytes | None]:
+        """Return the values of `keys` in order, with None for missing ones."""
+        found: list[bytes | None] = []
+        if keys:
+            names = list(map(self._key, keys))
+            for values in self._shared.run(
+                [(b"MGET", *names[start : start + _CHUNK]) for start in range(0, len(names), _CHUNK)]
+            ):
+                _check(values)
+                found += values
+        return found
+
+    def set(self, key: str, value: bytes, ttl_s: float | None) -> None:
+        """Set the value and lifetime of `key`, replacing any previous ones."""
+        check_entry(key, value, ttl_s)
+        self._shared.call(b"SET", self._key(key), value, *_life(ttl_s))
+
+    def delete_many(self, keys: Sequence[str]) -> None:
+        """Delete `keys`."""
+        if keys:
+            names = list(map(self._key, keys))
+            for reply in self._shared.run(
+                [(b"UNLINK", *names[start : start + _CHUNK]) for start in range(0, len(names), _CHUNK)]
+            ):
+                _check(reply)
+
+    def scan(self, prefix: str) -> Iterator[str]:
+        """Yield each key that starts with `prefix`, in the server's order, reading in chunks."""
+        pattern = f"{self._prefix}{prefix}".translate(_GLOB).encode("utf-8", "surrogatepass") + b"*"
+        skip, cursor = len(self._prefix.encode()), b"0"
+        seen: set[bytes] = set()  # SCAN may return a key twice if the server's table is resized
+        while True:
+            cursor, keys = self._shared.call(b"SCAN", cursor, b"MATCH", pattern, b"COUNT", _SCANNED)
+            for key in keys:
+                if key not in seen:
+                    seen.add(key)
+                    yield key[skip:].decode("utf-8", "surrogatepass")
+            if cursor == b"0":
+                return
+
+    def add_if_absent(self, key: str, value: bytes, ttl_s: float | None) -> bool:
+        """Set `key` only if it does not exist, and return whether it was set."""
+        check_entry(key, value, ttl_s)
+        return self._shared.call(b"SET", self._key(key), value, *_life(ttl_s), b"NX") is not None
+
+    def incr(self, key: str, by: int, ttl_s: float | None) -> int:
+        """Add `by` to the integer at `key` and return the sum. `ttl_s` applies only when the key is created."""
+        check_key(key)
+        check_ttl(key, ttl_s)
+        if not -_INT64_MAX - 1 <= by <= _INT64_MAX:
+            raise StoreRejected(f"by={by} of {key!r} does not fit in 64 bits")
+        done, value = self._shared.eval(script("incr"), [self._key(key)], [by, milliseconds(ttl_s)])
+        if not done:
+            add_to_counter(key, value, by)  # raises a more specific error if it can
+            raise StoreRejected(f"the value of {key!r} is not an integer in Redis format: {value!r}")
+        return int(value)
+
+    def compare_and_set(self, key: str, old: bytes | None, new: bytes | None, ttl_s: float | None) -> bool:
+        """Set `key` to `new` if its value is `old`, and return whether it was. None means that the key is absent."""
+        check_swap(key, new, ttl_s)
+        args: list[bytes | int] = [
+            b"" if old is None else b"=" + old,
+            b"" if new is None else b"=" + new,
+            milliseconds(ttl_s),
+        ]
+        return bool(self._shared.eval(script("swap"), [self._key(key)], args))
+
+
+def _life(ttl_s: float | None) -> tuple[bytes | int, ...]:
+    return () if ttl_s is None else (b"PX", milliseconds(ttl_s))
+
+
+def _check(reply: object) -> None:
+    if isinstance(reply, ServerError):
+        raise translate_error(reply)

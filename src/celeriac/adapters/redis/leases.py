@@ -1,0 +1,113 @@
+"""Lease renewal on Redis, including the claims' scores in Celery's index and the list of running claims."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+
+from celeriac.adapters.base.errors import STORE_ERRORS
+from celeriac.adapters.redis.claims import RedisClaims
+from celeriac.adapters.redis.client.shared import SharedRedisConnection
+from celeriac.adapters.redis.keys import RedisKeys
+from celeriac.adapters.redis.step import LOST, NO_DEMAND, SHORT, HeldClaim
+from celeriac.model.message import Receipt
+
+_SCORE_S = 100.0
+"""The age at which a claim's score in Celery's index is refreshed, long before it would count as abandoned."""
+_IDLE_LEASE_S = 45.0
+"""An idle owner gets this longer lease and renews it rarely, as many may be idle. Its first claim shortens it."""
+_IDLE_EACH_S = 15.0
+_ALIVE_S = 10.0
+"""Interval at which an idle owner pings the server, unless other traffic has been answered."""
+_SENTINEL_ALIVE_S = 1.5
+"""The same interval with Sentinel, where a change of master must be noticed quickly."""
+_CHECK_S = 20.0
+"""Seconds after a server error at which to check for claims that the server has but this process does not know."""
+
+
+class RedisLeases:
+    """Renews leases on a separate connection, so that a renewal never waits for a step. Not thread-safe."""
+
+    def __init__(self, claims: RedisClaims, maintenance: SharedRedisConnection, keys: RedisKeys) -> None:
+        self._claims = claims
+        self._maintenance = maintenance
+        self._keys = keys
+        self._seen_error_epoch = claims.error_epoch
+        self._check_at = 0.0
+        self._idle_until = 0.0
+        self._alive_s = _SENTINEL_ALIVE_S if maintenance.address.master_name else _ALIVE_S
+        maintenance.on_connected(claims.note_connected)
+
+    def extend(self, receipts: Sequence[Receipt], lease_s: float) -> list[Receipt]:
+        """Renew the lease and return the receipts that are no longer held. Raises `StoreUnavailable`."""
+        claims = self._claims
+        owner = claims.owner
+        held = owner.held
+        lost: list[Receipt] = []
+        asked: list[tuple[Receipt, HeldClaim]] = []
+        for receipt in receipts:
+            claim = held.get(receipt.key)
+            if claim is None or claim.attempt != receipt.attempt:
+                lost.append(receipt)
+            else:
+                asked.append((receipt, claim))
+        now = time.monotonic()
+        must_check = self._must_check(now)
+        # A check for unknown claims must not request the idle lease, because the script may then return early.
+        is_idle = not held and owner.is_joined and not claims.has_pending_work and not must_check
+        if is_idle and now < self._idle_until:
+            # If this connection is dead, the blocked connections are too.
+            if now - self._maintenance.answered_at >= self._alive_s:
+                claims.run(self._maintenance, ("PING",))
+            return lost
+        self._idle_until = now + _IDLE_EACH_S if is_idle else 0.0
+        old = [(key, claim) for key, claim in list(held.items()) if now - claim.scored_at > _SCORE_S]
+        reply = claims.run(
+            self._maintenance,
+            claims.scripts.extend_command(
+                owner,
+                lease_s,
+                [claim.tag for _, claim in asked],
+                [claim.tag for _, claim in old],
+                claims.known_keys() if must_check else None,
+                max(lease_s, _IDLE_LEASE_S) if is_idle else None,
+            ),
+        )
+        if reply == LOST:
+            claims.replace_owner(owner)
+            return list(receipts)
+        owner.is_joined = True
+        if reply == SHORT:
+            self._idle_until = 0.0
+            return lost
+        for key, claim in old:
+            if held.get(key) is claim:
+                held[key] = claim._replace(scored_at=now)
+        for at in reply:
+            receipt = asked[at - 1][0]
+            lost.append(receipt)
+            held.pop(receipt.key, None)
+        if claims.has_pending_work:
+            # An owner that takes no messages for a long time would otherwise never do its pending work.
+            with suppress(*STORE_ERRORS):
+                claims.step((), NO_DEMAND)
+        return lost
+
+    def note_running(self, keys: Sequence[int]) -> None:
+        """Record on the server which claims are running. Raises `StoreUnavailable`."""
+        claims = self._claims
+        owner = claims.owner
+        if owner.is_joined:
+            command = ("HSET", self._keys.node(owner.name), "r", " ".join(map(str, keys)))
+            self._maintenance.call(*command, timeout_s=claims.step_timeout_s)
+
+    def _must_check(self, now: float) -> bool:
+        error_epoch = self._claims.error_epoch
+        if error_epoch != self._seen_error_epoch:
+            self._seen_error_epoch = error_epoch
+            self._check_at = now + _CHECK_S
+        elif self._check_at and now > self._check_at:
+            self._check_at = 0.0
+            return True
+        return False

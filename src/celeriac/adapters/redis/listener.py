@@ -1,0 +1,289 @@
+"""The Redis result listener, which uses one connection for both subscriptions and lookups.
+
+A result record is published on a channel named after its key. A waiter subscribes and then looks the key up once, in
+case the record already exists. RESP3 allows both in one write on one connection. After a reconnect, all wanted ids are
+subscribed to and looked up again. Records from writers that do not publish are found by rechecking with backoff.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import deque
+from collections.abc import Callable, Iterable, Mapping, Sequence
+
+import hiredis
+from msgspec import Struct
+
+from celeriac.adapters.base.errors import StoreUnavailable
+from celeriac.adapters.base.records import record_of
+from celeriac.adapters.redis.client.connection import NOTHING, RedisConnection
+from celeriac.adapters.redis.client.errors import ServerError
+from celeriac.adapters.redis.results import RecordLayout
+from celeriac.model.message import Record
+from celeriac.model.states import READY_STATES
+
+_RECHECK_FIRST_S = 0.5
+"""Delay from the start of a wait to the first recheck. It doubles after each one."""
+_RECHECK_LAST_S = 5.0
+_RECHECK_MAX = 4096
+"""The maximum number of ids per recheck. The rest follow in the next one."""
+_CHUNK = 256
+"""The maximum number of ids per command. Their records, however large, come in one reply."""
+_WINDOW = 4
+"""The maximum number of lookups in flight, because the server buffers unread replies."""
+_CONNECT_FIRST_S = 0.05
+"""Initial delay before reconnecting. It doubles after each failure."""
+_CONNECT_LAST_S = 1.0
+_CONNECT_TIMEOUT_MIN_S = 1.0
+"""Minimum connect timeout. Without it, a caller that waits in short intervals would never connect."""
+_OUTAGE_S_MAX = 60.0
+"""After an outage this long, waiters get an error. It exceeds a failover and the startup of a large server."""
+
+
+class _Lookup(Struct):
+    """A lookup in flight."""
+
+    ids: list[str]
+    number: int
+    """The request number that its reply completes, or 0 for none."""
+    due_at: float
+    """The monotonic time at which the reply is overdue."""
+
+
+class RedisResultListener:
+    """The `BackendListener` for Redis. All methods except `connect` are called with the mailbox's lock held.
+
+    Args:
+        wanted: A live view of the task ids that are being waited for.
+        on_record: Called with each record received.
+    """
+
+    kind = "Redis"
+
+    def __init__(self, layout: RecordLayout, wanted: Mapping[str, object], on_record: Callable[[Record], None]) -> None:
+        self._layout = layout
+        self.connect_timeout_s = layout.address.connect_timeout_s
+        self._key_len = len(layout.task_prefix)
+        self._wanted = wanted
+        self._on_record = on_record
+        self.conn: RedisConnection | None = None
+        self.answered = 0
+        """The number of the last request whose initial lookup is complete."""
+        self._asked = 0
+        self._subscribed: set[str] = set()
+        self._seen: list[Record] = []
+        """The records found while the current connection was being opened."""
+        self._queue: deque[tuple[list[str], int]] = deque()
+        """Lookups that have not been sent yet."""
+        self._lookups: deque[_Lookup] = deque()
+        self._round: list[str] = []
+        """The ids that the current recheck round has yet to look up."""
+        self._pause_s = _RECHECK_FIRST_S
+        self._recheck_at = 0.0
+        self._down_since: float | None = None
+        self._down_pause_s = _CONNECT_FIRST_S
+        self._connect_at = 0.0
+
+    # ---------------------------------------------------------------- subscriptions
+
+    def subscribe(self, ids: Sequence[str], at_once: bool = False) -> int:
+        """Subscribe to these ids and look them up once. Return the value that `answered` will have afterwards."""
+        self._asked += 1
+        recheck_at = time.monotonic() + _RECHECK_FIRST_S
+        if len(ids) >= len(self._wanted):  # there are no other waiters
+            self._recheck_at = recheck_at
+        self._recheck_at = min(self._recheck_at, recheck_at)
+        self._pause_s = _RECHECK_FIRST_S
+        if self.conn is not None:  # otherwise `attach` subscribes to all wanted ids
+            self._enqueue(ids, self._asked)
+            self._pump()
+        return self._asked
+
+    def unsubscribe(self, ids: Iterable[str]) -> None:
+        """Unsubscribe from these ids."""
+        gone = [task_id for task_id in ids if task_id in self._subscribed]
+        if gone and self.conn is not None:
+            self._subscribed.difference_update(gone)
+            keys = list(map(self._layout.key, gone))
+            self._send([(b"UNSUBSCRIBE", *keys[start : start + _CHUNK]) for start in range(0, len(keys), _CHUNK)])
+
+    def run_timers(self) -> float:
+        """Recheck a batch of wanted ids if that is due, and return the monotonic time of the next call."""
+        now = time.monotonic()
+        if self.conn is not None and now >= self._recheck_at:
+            self._recheck(self.conn, now)
+        if self.conn is None:
+            return self._connect_at
+        return min(self._recheck_at, self._lookups[0].due_at) if self._lookups else self._recheck_at
+
+    def _recheck(self, conn: RedisConnection, now: float) -> None:
+        if conn.master_changed():
+            self.disconnect()  # the reader then connects to the new master and resubscribes
+            return
+        if not self._queue:
+            if not self._round:
+                self._round = list(self._wanted)
+            self._enqueue(self._round[-_RECHECK_MAX:], 0)
+            del self._round[-_RECHECK_MAX:]
+        self._pause_s = min(self._pause_s * 2, _RECHECK_LAST_S)
+        self._recheck_at = now + self._pause_s
+        self._pump()
+
+    def _enqueue(self, ids: Sequence[str], number: int) -> None:
+        for start in range(0, len(ids), _CHUNK):
+            self._queue.append((list(ids[start : start + _CHUNK]), number if start + _CHUNK >= len(ids) else 0))
+
+    def _pump(self) -> None:
+        """Send queued lookups until the window is full."""
+        while self._queue and len(self._lookups) < _WINDOW and self.conn is not None:
+            ids, number = self._queue.popleft()
+            ids = [task_id for task_id in ids if task_id in self._wanted]
+            if not ids:
+                continue  # no waiter needs these ids any more
+            key = self._layout.key
+            commands = [(b"MGET", *map(key, ids))]
+            new = [task_id for task_id in ids if task_id not in self._subscribed]
+            if new:
+                self._subscribed.update(new)
+                commands.insert(0, (b"SUBSCRIBE", *map(key, new)))
+            self._lookups.append(_Lookup(ids, number, time.monotonic() + self._layout.address.timeout_s))
+            self._send(commands)
+
+    def _send(self, commands: Sequence[Sequence[bytes]]) -> None:
+        assert self.conn is not None
+        try:
+            self.conn.send(commands)
+        except StoreUnavailable:
+            self.disconnect()  # the reader reconnects and resubscribes
+
+    # ---------------------------------------------------------------- reading
+
+    def fileno(self) -> int | None:
+        """Return the connection's descriptor, or None if disconnected."""
+        return None if self.conn is None else self.conn.fileno()
+
+    def read_available(self) -> None:
+        """Dispatch all received records. A lost connection is dropped for the reader to reopen; a refusal raises."""
+        conn = self.conn
+        if conn is None:
+            return
+        try:
+            reply = conn.receive(0.0)
+            while reply is not NOTHING:
+                self._dispatch(conn, reply)
+                reply = conn.read_buffered()
+            if self._lookups and self._lookups[0].due_at <= time.monotonic():
+                raise StoreUnavailable(f"{conn.where} did not answer in time")
+        except StoreUnavailable:
+            self.disconnect()
+        except BaseException:  # a refusal, which a retry would not fix
+            self.disconnect()
+            raise
+
+    def _dispatch(self, conn: RedisConnection, reply: object) -> None:
+        if isinstance(reply, hiredis.PushNotification):
+            kind, channel, data = reply
+            if kind == b"message":
+                task_id = channel[self._key_len :].decode("utf-8", "surrogatepass")
+                if task_id in self._wanted:
+                    self._on_record(record_of(task_id, data, self._layout.formats))
+            return
+        if isinstance(reply, ServerError):
+            raise conn.translate_error(reply)
+        assert isinstance(reply, list)
+        lookup = self._lookups.popleft()
+        for task_id, value in zip(lookup.ids, reply, strict=True):
+            if value is not None:
+                self._on_record(record_of(task_id, value, self._layout.formats))
+        self.answered = max(self.answered, lookup.number)
+        # Only an answer ends an outage: a server that loads its data takes connections.
+        self._down_since, self._down_pause_s = None, _CONNECT_FIRST_S
+        self._pump()
+
+    # ---------------------------------------------------------------- the connection
+
+    def connect(self, wait_s: float) -> RedisConnection | None:
+        """Open a connection for `attach`, or return None if that fails within about `wait_s`.
+
+        Called by one thread, without the lock.
+
+        Raises:
+            StoreUnavailable: The outage has lasted longer than `_OUTAGE_S_MAX`.
+            StoreMisconfigured: The credentials or settings are wrong.
+        """
+        conn = RedisConnection(self._layout.address, "celeriac-results")
+        bound_s = max(wait_s, _CONNECT_TIMEOUT_MIN_S)
+        try:
+            conn.connect(bound_s)
+            self._seen = self._fetch_existing(conn, bound_s)
+            conn.call("HELLO", "3", timeout_s=bound_s)
+        except StoreUnavailable:
+            conn.close()
+            self._record_outage()
+            if self._down_since is not None and time.monotonic() - self._down_since > _OUTAGE_S_MAX:
+                raise
+            return None
+        except BaseException:
+            conn.close()
+            raise
+        return conn
+
+    def _fetch_existing(self, conn: RedisConnection, bound_s: float) -> list[Record]:
+        """Fetch the wanted records that already exist.
+
+        This runs before subscribing, because the server disconnects a subscriber whose pending output, including large
+        replies, exceeds 32 MB.
+        """
+        ends_at = time.monotonic() + bound_s
+        wanted, found = list(self._wanted), list[Record]()
+        for start in range(0, len(wanted), _CHUNK):
+            ids = wanted[start : start + _CHUNK]
+            values = conn.call(b"MGET", *map(self._layout.key, ids), timeout_s=bound_s)
+            found += [
+                record_of(task_id, value, self._layout.formats)
+                for task_id, value in zip(ids, values, strict=True)
+                if value is not None
+            ]
+            if time.monotonic() > ends_at:
+                break
+        return found
+
+    def attach(self, conn: RedisConnection) -> None:
+        """Start using this connection, and subscribe to and look up all wanted ids."""
+        self.conn = conn
+        seen, self._seen = self._seen, []
+        for record in seen:
+            self._on_record(record)
+        self._pause_s, self._recheck_at = _RECHECK_FIRST_S, time.monotonic() + _RECHECK_FIRST_S
+        over = {record.id for record in seen if record.state in READY_STATES and record.id in self._wanted}
+        if over:  # these need no second lookup, but may still change
+            self._subscribed |= over
+            self._send([(b"SUBSCRIBE", *map(self._layout.key, over))])
+        left = [task_id for task_id in self._wanted if task_id not in over]
+        self._enqueue(left, self._asked)
+        if not left:
+            self.answered = self._asked
+        self._pump()
+
+    def disconnect(self) -> None:
+        """Drop the connection. The wanted ids are resubscribed after a reconnect."""
+        conn, self.conn = self.conn, None
+        if conn is not None:
+            conn.close()
+            self._record_outage()
+        self._subscribed.clear()
+        self._queue.clear()
+        self._lookups.clear()
+        self._round.clear()
+
+    def close(self) -> None:
+        """Drop the connection and reset the outage state, so that the next waiter starts afresh."""
+        self.disconnect()
+        self._down_since, self._down_pause_s, self._connect_at = None, _CONNECT_FIRST_S, 0.0
+
+    def _record_outage(self) -> None:
+        now = time.monotonic()
+        if self._down_since is None:
+            self._down_since = now
+        self._connect_at = now + self._down_pause_s
+        self._down_pause_s = min(2 * self._down_pause_s, _CONNECT_LAST_S)

@@ -1,0 +1,84 @@
+"""Parsing of the transport options that affect key layout and delivery."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from celeriac.adapters.base.errors import StoreMisconfigured
+from celeriac.adapters.redis.client.cluster import key_slot
+from celeriac.adapters.redis.client.url import SCHEMES, RedisAddress
+from celeriac.adapters.redis.keys import DEFAULT_SEP, DEFAULT_STEPS, RedisKeys
+from celeriac.adapters.redis.results import RecordLayout
+
+_VISIBILITY_S = 3600.0
+_NUMBERS = range(10)
+
+
+def build_keys(address: RedisAddress, options: Mapping[str, Any]) -> RedisKeys:
+    """Return the key names for these options, on which all clients and workers must agree.
+
+    Raises:
+        StoreMisconfigured: `priority_steps` is invalid.
+    """
+    names = (
+        str(options.get("unacked_key") or "unacked"),
+        str(options.get("unacked_index_key") or "unacked_index"),
+        str(options.get("unacked_mutex_key") or "unacked_mutex"),
+    )
+    return RedisKeys(
+        address.prefix, str(options.get("sep") or DEFAULT_SEP), _steps(options.get("priority_steps")), names
+    )
+
+
+def _steps(given: Any) -> Sequence[int]:
+    if given is None:
+        return DEFAULT_STEPS
+    steps = sorted(given) if isinstance(given, Sequence) and not isinstance(given, (str, bytes)) else []
+    if not steps or any(type(step) is not int or step not in _NUMBERS for step in steps):
+        raise StoreMisconfigured(f"priority_steps={given!r}: expected a list of integers from 0 to 9")
+    return steps
+
+
+def parse_visibility_timeout(options: Mapping[str, Any]) -> float:
+    """Return the seconds after which a Celery worker's claim counts as abandoned.
+
+    Raises:
+        StoreMisconfigured: `visibility_timeout` is not a number.
+    """
+    given = options.get("visibility_timeout")
+    try:
+        return _VISIBILITY_S if given is None else float(given)
+    except (TypeError, ValueError) as exc:
+        raise StoreMisconfigured(f"visibility_timeout={given!r} is not a number of seconds") from exc
+
+
+def parse_publish_replicas(options: Mapping[str, Any]) -> int:
+    """Return how many replicas must confirm a batch before it counts as stored.
+
+    Raises:
+        StoreMisconfigured: `publish_replicas` is not a non-negative integer.
+    """
+    given = options.get("publish_replicas") or 0
+    if not str(given).isdecimal():
+        raise StoreMisconfigured(f"publish_replicas={given!r} is not a number of replicas")
+    return int(given)
+
+
+def colocated_result_layout(url: str, address: RedisAddress, options: Mapping[str, Any]) -> RecordLayout | None:
+    """Return the result layout if results are stored on the broker's server, otherwise None."""
+    if "result_backend" not in options:
+        return RecordLayout.of(url, options)
+    backend = options["result_backend"]
+    if not isinstance(backend, Mapping):
+        return None
+    backend_url = backend.get("url")
+    if not isinstance(backend_url, str) or backend_url.partition("://")[0].lower() not in SCHEMES:
+        return None
+    layout = RecordLayout.of(backend_url, backend.get("options") or {})
+    there = layout.address
+    same = there.server_id == address.server_id and there.is_cluster == address.is_cluster
+    if same and address.is_cluster and key_slot(there.prefix) != key_slot(address.prefix):
+        # The slots may be on different nodes, now or after resharding, so no script can reach both.
+        return None
+    return layout if same else None

@@ -1,0 +1,296 @@
+"""Publishing to Redis in one round trip, with recovery from lost replies that avoids duplicates."""
+
+from __future__ import annotations
+
+import os
+import secrets
+import threading
+import time
+import uuid
+from collections.abc import Collection, Sequence
+from contextlib import suppress
+from typing import Any
+
+from celeriac.adapters.base.errors import STORE_ERRORS, StoreUnavailable
+from celeriac.adapters.redis.client.connection import Command
+from celeriac.adapters.redis.client.errors import ServerError, connection_error, translate_error
+from celeriac.adapters.redis.client.shared import SharedRedisConnection
+from celeriac.adapters.redis.exchanges import RedisExchanges
+from celeriac.adapters.redis.keys import RedisKeys
+from celeriac.model.message import Message
+from celeriac.wire.envelope import encode_envelope, priority_step
+
+_MARKER_MORE_S = 10
+"""Seconds that the marker of a publisher's last batch outlives the publish timeout. It is never read later."""
+_ONE_PACKET_BYTES = 1300
+"""Two small commands arrive in one packet or not at all. Larger ones may be split, so they need a transaction."""
+_FIRST_SHARE = 0.6
+"""The share of the publish timeout for the first attempt. The rest is for recovering from a lost reply."""
+_SLOWEST_BYTES_PER_S = 10_000_000
+"""The timeout of a large batch grows by its transfer time at this speed."""
+_PAUSE_S = 0.05
+_LISTED_S = 1.0
+"""Interval at which a producer refreshes the set of polled lists, which need wakeups."""
+
+
+class RedisPublisher:
+    """Publishes batches of messages. Thread-safe; batches are sent one at a time.
+
+    Args:
+        exchanges: Resolves messages that are addressed to an exchange into queues.
+        replicas: The number of replicas that must confirm a batch before it counts as stored.
+    """
+
+    def __init__(
+        self, shared: SharedRedisConnection, keys: RedisKeys, exchanges: RedisExchanges, replicas: int = 0
+    ) -> None:
+        self._shared = shared
+        self._keys = keys
+        self.exchanges = exchanges
+        self._replicas = replicas
+        self._lock = threading.RLock()
+        self._marker_s = int(shared.address.timeout_s) + _MARKER_MORE_S
+        self._pid = 0
+        self._client = self._marker = self._reply_to = ""
+        self._number = 0
+        self._declared: set[str] = set()
+        self._generation = -1
+        self._listed: Collection[bytes] = ()
+        self._listed_at = 0.0
+        self._due: dict[str, float] = {}
+
+    def publish(self, messages: Sequence[Message]) -> None:
+        """Store all messages, or raise and store none.
+
+        If the reply is lost, the batch is looked up on a new connection and resent only if it was not stored.
+
+        Raises:
+            StoreUnavailable: The server is unreachable. `maybe_sent` is set if the outcome is unknown.
+            StoreRejected: The server refused the batch.
+            BrokerRejected: A message cannot be encoded.
+        """
+        if not messages:
+            return
+        if messages[0].exchange or (len(messages) > 1 and any(message.exchange for message in messages)):
+            fan_out = self.exchanges.fan_out(messages)
+            if fan_out.messages:
+                self._store(fan_out.messages)
+            self.exchanges.send_broadcasts(fan_out.broadcasts)
+        else:
+            self._store(messages)
+
+    def _store(self, messages: Sequence[Message]) -> None:
+        """Push each message onto the list of its queue."""
+        with self._lock:
+            if self._pid != os.getpid():
+                self._begin()
+            self._number = number = self._number + 1
+            pushes = self._pushes(messages)
+            timeout_s = self._shared.address.timeout_s
+            if len(messages) > 1:
+                timeout_s += sum(len(message.body) for message in messages) / _SLOWEST_BYTES_PER_S
+                self._marker_s = max(self._marker_s, int(timeout_s) + _MARKER_MORE_S)
+            deadline = time.monotonic() + timeout_s
+            try:
+                self._send(pushes, number, _FIRST_SHARE * timeout_s)
+            except StoreUnavailable as exc:
+                if not exc.maybe_done:
+                    raise
+                self._confirm_or_resend(pushes, number, deadline, exc)
+            if self._listed:
+                self._notify_pollers(pushes)  # best effort: a consumer that misses it polls soon
+
+    def encode(self, message: Message) -> tuple[str, bytes]:
+        """Return a message's list key and envelope. Raises `BrokerRejected`."""
+        with self._lock:
+            if self._pid != os.getpid():
+                self._begin()
+            self._number += 1
+            return self._encode(message, f"{self._client}-{self._number:x}")
+
+    def declare(self, queues: Collection[str]) -> list[Command]:
+        """Return the commands that declare those of `queues` not yet declared on this connection.
+
+        Raises:
+            StoreRejected: A queue name is reserved. Messages stored under it would disrupt all clients.
+        """
+        if self._generation != self._shared.generation:
+            self._generation = self._shared.generation
+            self._declared = set()
+        fresh = [queue for queue in queues if queue not in self._declared and not self.exchanges.is_transient(queue)]
+        if not fresh:
+            return []
+        keys = self._keys
+        for queue in fresh:
+            keys.check(queue)
+        self._declared.update(fresh)
+        commands: list[Command] = [("SADD", keys.queues, *fresh)]
+        for queue in fresh:
+            commands.append(("SADD", keys.binding(queue), keys.bound(queue)))
+            commands.append(("SADD", keys.binding_permanent(queue), keys.bound(queue)))
+        return commands
+
+    # ---------------------------------------------------------------- due times
+
+    def note_due(self, queue: str, due_at: float) -> None:
+        """Record that a message in this queue becomes due at `due_at` (wall clock)."""
+        known = self._due.get(queue)
+        if known is None or due_at < known or known <= time.time():
+            self._due[queue] = due_at
+
+    def next_due_at(self, queues: Sequence[str]) -> float | None:
+        """Return the earliest known due time for these queues, or None."""
+        found = [due_at for queue in queues if (due_at := self._due.get(queue)) is not None]
+        return min(found) if found else None
+
+    def forget_due(self, now: float) -> None:
+        """Discard the due times up to `now`, after a poll has covered them."""
+        for queue in [queue for queue, due_at in self._due.items() if due_at <= now]:
+            self._due.pop(queue, None)
+
+    # ---------------------------------------------------------------- internals
+
+    def _begin(self) -> None:
+        """Create a publisher identity for this process. A forked child needs its own."""
+        self._pid = os.getpid()
+        self._client = secrets.token_hex(8)
+        self._marker = self._keys.sent(self._client)
+        self._reply_to = str(uuid.uuid4())
+        self._declared = set()
+
+    def _encode(self, message: Message, tag: str) -> tuple[str, bytes]:
+        envelope = encode_envelope(message, tag=tag, reply_to=self._reply_to)
+        if message.eta_at is not None:
+            self.note_due(message.queue, message.eta_at)
+        return self._keys.list_of(message.queue, priority_step(message.priority, self._keys.steps)), envelope
+
+    def _pushes(self, messages: Sequence[Message]) -> list[Command]:
+        tag = f"{self._client}-{self._number:x}"
+        if len(messages) == 1:
+            return [("LPUSH", *self._encode(messages[0], tag))]
+        by_list: dict[str, list[str | bytes]] = {}
+        for at, message in enumerate(messages):
+            list_key, envelope = self._encode(message, f"{tag}-{at:x}")
+            pushed = by_list.get(list_key)
+            if pushed is None:
+                by_list[list_key] = ["LPUSH", list_key, envelope]
+            else:
+                pushed.append(envelope)
+        return list(by_list.values())
+
+    def _send(self, pushes: Sequence[Command], number: int, timeout_s: float) -> None:
+        commands: list[Command] = [*pushes, ("SET", self._marker, number, "EX", self._marker_s)]
+        is_transaction = len(pushes) > 1 or len(pushes[0]) > 3 or len(pushes[0][2]) > _ONE_PACKET_BYTES  # type: ignore[arg-type]
+        if is_transaction:
+            commands = [("MULTI",), *commands, ("EXEC",)]
+        at = len(commands) - 1 if is_transaction else 0
+        fresh = self._undeclared(pushes)
+        if fresh:
+            commands = [*fresh, *commands]
+            at += len(fresh)
+        polls = time.monotonic() - self._listed_at > _LISTED_S
+        if polls:
+            commands.append(("SMEMBERS", self._keys.listed))
+        if self._replicas:
+            commands.append(("WAIT", self._replicas, int(timeout_s * 800)))
+        replies = self._shared.run(commands, timeout_s)
+        try:
+            self._check(replies, at)
+        except STORE_ERRORS:
+            self._generation = -1  # the declarations in this request may have failed too
+            self._roll_back(pushes, replies[at])
+            raise
+        if polls:
+            self._listed_at = time.monotonic()
+            self._listed = frozenset(found) if isinstance(found := replies[-2 if self._replicas else -1], list) else ()
+        if self._replicas:
+            self._check_replicas(replies[-1])
+
+    def _check_replicas(self, response: Any) -> None:
+        if type(response) is ServerError:
+            raise translate_error(response, self._shared.conn.where)
+        if response < self._replicas:
+            raise connection_error(
+                f"{self._shared.conn.where} stored the messages, but only {response} of {self._replicas} replicas "
+                "(publish_replicas) confirmed them in time",
+                maybe_done=True,
+            )
+
+    def _undeclared(self, pushes: Sequence[Command]) -> list[Command]:
+        """Return the commands that declare the queues of a batch, or none if all its lists are declared."""
+        declared, generation = self._declared, self._shared.generation
+        if generation == self._generation and all(push[1] in declared for push in pushes):
+            return []
+        commands: list[Command] = []
+        for push in pushes:
+            list_key = str(push[1])
+            queue = list_key[len(self._keys.prefix) :].split(self._keys.sep, maxsplit=1)[0]
+            commands += self.declare((queue,))
+            self._declared.add(list_key)
+        return commands
+
+    def _check(self, replies: Sequence[Any], at: int) -> None:
+        for reply in replies[: at + 1]:
+            if type(reply) is ServerError and reply.code != "EXECABORT":
+                raise translate_error(reply, self._shared.conn.where)
+        response = replies[at]
+        if type(response) is ServerError:
+            raise translate_error(response, self._shared.conn.where)
+        if isinstance(response, list):
+            for reply in response:
+                if type(reply) is ServerError:
+                    raise translate_error(reply, self._shared.conn.where)
+
+    def _roll_back(self, pushes: Sequence[Command], response: Any) -> None:
+        """Remove the stored part of a failed batch. Redis continues after a failed command, even in a transaction."""
+        replies = response if isinstance(response, list) else [response]
+        stored = [push for push, reply in zip(pushes, replies, strict=False) if type(reply) is not ServerError]
+        back = [("LREM", list_key, 1, envelope) for _, list_key, *envelopes in stored for envelope in envelopes]
+        if back:
+            with suppress(*STORE_ERRORS):  # the caller gets the original error
+                self._shared.run(back)
+
+    def _confirm_or_resend(
+        self, pushes: Sequence[Command], number: int, deadline: float, cause: StoreUnavailable
+    ) -> None:
+        """After a lost reply, check whether the batch was stored and resend it if not."""
+        old_id = self._shared.conn.client_id
+        while (left_s := deadline - time.monotonic()) > 0:
+            try:
+                # A request still in transit on the abandoned connection must not arrive after the check.
+                self._kill_connection(old_id, left_s)
+                left_s = max(deadline - time.monotonic(), 0.001)
+                marker = self._shared.call("GET", self._marker, timeout_s=left_s)
+                if marker is not None and int(marker) == number:
+                    if self._replicas:
+                        # A replica that confirms this write also has all earlier writes.
+                        mark = ("SET", self._marker, number, "EX", self._marker_s)
+                        response = self._shared.run((mark, ("WAIT", self._replicas, int(left_s * 800))), left_s)
+                        self._check_replicas(response[-1])
+                    return
+                self._send(pushes, number, max(deadline - time.monotonic(), 0.001))
+                return
+            except StoreUnavailable as exc:
+                cause = exc
+                if exc.maybe_done:
+                    old_id = self._shared.conn.client_id  # this attempt may be in transit too
+                time.sleep(min(_PAUSE_S, max(0.0, deadline - time.monotonic())))
+        cause.maybe_sent = True
+        raise cause
+
+    def _kill_connection(self, client_id: int, timeout_s: float) -> None:
+        """Kill an earlier connection of this publisher. Its name is checked, because a restarted server reuses ids."""
+        (response,) = self._shared.run((("CLIENT", "LIST", "ID", client_id),), timeout_s)
+        # If ACL rules forbid listing or killing clients, a task may be stored twice.
+        if isinstance(response, bytes) and f" name={self._shared.conn.name} ".encode() in response:
+            self._shared.run((("CLIENT", "KILL", "ID", client_id),), timeout_s)
+
+    def _notify_pollers(self, pushes: Sequence[Command]) -> None:
+        """Publish wakeups for the lists that consumers poll instead of blocking on."""
+        list_keys = {str(push[1]).encode() for push in pushes}
+        notifications: list[Command] = [
+            ("PUBLISH", self._keys.wakeup_channel, list_key) for list_key in list_keys if list_key in self._listed
+        ]
+        if notifications:
+            with suppress(*STORE_ERRORS):
+                self._shared.run(notifications)

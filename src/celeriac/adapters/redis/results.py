@@ -1,0 +1,166 @@
+"""Result records in Redis, in Celery's layout: ``celery-task-meta-<id>`` is both a record's key and its channel.
+
+`RecordLayout` also lets a broker on the same server write records within its own transaction.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from msgspec import Struct
+
+from celeriac.adapters.base.errors import StoreUnavailable
+from celeriac.adapters.base.records import record_of, value_of
+from celeriac.adapters.redis.client.connection import Command
+from celeriac.adapters.redis.client.errors import ServerError
+from celeriac.adapters.redis.client.scripts import script
+from celeriac.adapters.redis.client.shared import SharedRedisConnection
+from celeriac.adapters.redis.client.url import RedisAddress, merge_url_options
+from celeriac.model.message import Record
+from celeriac.model.states import SUCCESS
+from celeriac.wire.records import SAVED_GROUP
+from celeriac.wire.result_formats import JSON_ONLY, ResultFormats
+
+_TASK = "celery-task-meta-"
+_ENDS_OF_PREFIXES = (":", "_", "-", ".")
+_CHUNK = 1000
+"""The maximum number of keys per command, because a command blocks the server."""
+_SWAPS_MAX = 100
+"""The maximum number of compare-and-swap attempts for one record."""
+_MS_MAX = 10**14
+"""The longest lifetime, about three thousand years. Added to the server's clock, it must fit in 64 bits."""
+
+
+class RecordLayout(Struct, frozen=True):
+    """The keys and encoding of result records. Opens no connection."""
+
+    address: RedisAddress
+    prefix: str
+    """The key prefix of this backend, derived from ``global_keyprefix`` as Celery does it."""
+    task_prefix: bytes
+    ordered_chords: bool = True
+    """Whether chords that begin here keep the order of their header (`result_chord_ordered`)."""
+    formats: ResultFormats = JSON_ONLY
+
+    @classmethod
+    def of(cls, url: str, options: Mapping[str, Any]) -> RecordLayout:
+        """Return the layout of the result backend with this URL and options. Raises `StoreMisconfigured`."""
+        address = RedisAddress.parse(url, options)
+        prefix = address.prefix
+        if prefix and not prefix.endswith(_ENDS_OF_PREFIXES):
+            prefix += "_"
+        ordered = merge_url_options(url, options).get("result_chord_ordered")
+        formats = options.get("result_formats", JSON_ONLY)
+        return cls(address, prefix, f"{prefix}{_TASK}".encode(), ordered is None or bool(ordered), formats)
+
+    @property
+    def db(self) -> int:
+        """The database number."""
+        return self.address.db
+
+    @property
+    def store_id(self) -> str:
+        """An identifier of the key space."""
+        return self.address.store_id
+
+    def key(self, task_id: str) -> bytes:
+        """Return the key and channel name of a task's record. Saved groups also use Celery's key."""
+        if task_id.startswith(SAVED_GROUP):
+            return f"{self.prefix}{task_id}".encode("utf-8", "surrogatepass")
+        return self.task_prefix + task_id.encode("utf-8", "surrogatepass")
+
+    def group_key(self, group_id: str) -> str:
+        """Return the key of a group, which is also the prefix of its chord keys."""
+        return f"{self.prefix}{SAVED_GROUP}{group_id}"
+
+    def args(self, record: Record) -> tuple[bytes, bytes, int]:
+        """What ``store_record`` of ``records.lua`` is given: key, value and lifetime in milliseconds, 0 for ever."""
+        return self.key(record.id), value_of(record, self.formats), milliseconds(record.expires_s)
+
+    def store_over_compressed(self, shared: SharedRedisConnection, records: Sequence[Record]) -> None:
+        """Store records whose keys hold a compressed value, which a script cannot check for SUCCESS.
+
+        Raises:
+            StoreUnavailable: The connection failed, or a record kept changing.
+        """
+        for record in records:
+            key, value, expires_ms = self.args(record)
+            for _ in range(_SWAPS_MAX):
+                old = shared.call(b"GET", key)
+                if old is not None and record_of(record.id, old, self.formats).state == SUCCESS:
+                    break
+                if old is None:  # deleted in the meantime
+                    if not shared.eval(script("write_records"), [key], [value, expires_ms]):
+                        break
+                elif shared.eval(script("swap_record"), [key], [old, value, expires_ms]):
+                    break
+            else:
+                raise StoreUnavailable(f"the record of {record.id} changed {_SWAPS_MAX} times while it was written")
+
+
+def milliseconds(seconds: float | None) -> int:
+    """Convert a lifetime to milliseconds for the server. None (no expiry) becomes 0."""
+    return 0 if seconds is None else max(1, int(min(seconds * 1000 + 0.999, _MS_MAX)))
+
+
+class RedisResults:
+    """Reads and writes result records over a shared connection."""
+
+    def __init__(self, shared: SharedRedisConnection, layout: RecordLayout) -> None:
+        self._shared = shared
+        self._layout = layout
+
+    def write(self, records: Sequence[Record]) -> None:
+        """Store records and notify waiters. The last record of an id wins, but a SUCCESS is never replaced."""
+        for start in range(0, len(records), _CHUNK):
+            part = records[start : start + _CHUNK]
+            keys: list[bytes] = []
+            args: list[bytes | int] = []
+            for record in part:
+                key, value, expires_ms = self._layout.args(record)
+                keys.append(key)
+                args += (value, expires_ms)
+            unsure = self._shared.eval(script("write_records"), keys, args)
+            if unsure:
+                self._layout.store_over_compressed(self._shared, [part[index] for index in unsure])
+
+    def read(self, ids: Sequence[str]) -> list[Record | None]:
+        """Return the records of `ids` in order, with None for missing ones."""
+        if not ids:
+            return []
+        key = self._layout.key
+        parts = [ids[start : start + _CHUNK] for start in range(0, len(ids), _CHUNK)]
+        found: list[Record | None] = []
+        for part, values in zip(
+            parts, run_repeatable(self._shared, [(b"MGET", *map(key, part)) for part in parts]), strict=True
+        ):
+            found += (
+                None if value is None else record_of(task_id, value, self._layout.formats)
+                for task_id, value in zip(part, values, strict=True)
+            )
+        return found
+
+    def forget(self, ids: Sequence[str]) -> None:
+        """Delete records; unknown ids are ignored."""
+        if ids:
+            keys = list(map(self._layout.key, ids))
+            run_repeatable(
+                self._shared, [(b"UNLINK", *keys[start : start + _CHUNK]) for start in range(0, len(keys), _CHUNK)]
+            )
+
+
+def run_repeatable(shared: SharedRedisConnection, commands: Sequence[Command]) -> list[Any]:
+    """Run idempotent commands, retrying once if the connection breaks. An error reply raises a store exception."""
+    began = time.monotonic()
+    try:
+        replies = shared.run(commands)
+    except StoreUnavailable as exc:
+        if not exc.maybe_done or time.monotonic() - began > shared.address.timeout_s / 2:
+            raise
+        replies = shared.run(commands)  # retry on a new connection
+    for reply in replies:
+        if isinstance(reply, ServerError):
+            raise shared.conn.translate_error(reply)
+    return replies

@@ -1,0 +1,112 @@
+"""Expiry of cancellations on Redis. A cancellation is kept as long as its message may still exist.
+
+Messages do not record their age, and other programs move them too. So when a cancellation expires, every key that holds
+messages is scanned in chunks, and the cancellations of the messages found are renewed. Those that expired before the
+scan began and were not renewed by it are removed.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from typing import Literal, NamedTuple
+
+from celeriac.adapters.redis.client.scripts import script
+from celeriac.adapters.redis.client.shared import SharedRedisConnection
+from celeriac.adapters.redis.keys import RedisKeys
+
+KEEP_S = 86400.0
+"""Seconds for which a cancellation is renewed when its message is found."""
+_PIECE = 250
+_SCAN_MAX = 2000
+"""The maximum number of messages scanned per round. The next round continues the scan."""
+_PAUSE_S = 60.0
+_PAUSE_FACTOR = 10
+"""After a scan of several rounds, pause for this multiple of its duration, and for at least `_PAUSE_S`. Keeping
+cancellations longer costs little.
+"""
+_REMOVE_MAX = 500
+
+
+class _Location(NamedTuple):
+    """A key that holds messages."""
+
+    kind: Literal["registry", "due", "list"]
+    key: str
+
+
+class _Scan:
+    """The progress of one scan of the store."""
+
+    def __init__(self, began_at: float, locations: list[_Location]) -> None:
+        self.began_at = began_at
+        self.rest: Iterator[_Location] = iter(locations)
+        self.location: _Location | None = next(self.rest, None)
+        self.cursor = "0"
+        self.rounds = 0
+        self.since = time.monotonic()
+
+
+class CancellationExpirer:
+    """Removes expired cancellations. Used by the janitor; not thread-safe."""
+
+    def __init__(self, shared: SharedRedisConnection, keys: RedisKeys) -> None:
+        self._shared = shared
+        self._keys = keys
+        self._scan: _Scan | None = None
+        self._pause_until = 0.0
+
+    def remove_expired(self, *, any_over: bool, ends_at: float) -> None:
+        """Continue the scan until `ends_at` (monotonic), or start one if `any_over` reports expired cancellations."""
+        scan = self._scan
+        if scan is None:
+            if not any_over or time.monotonic() < self._pause_until:
+                return
+            scan = self._scan = self._start_scan()
+        scan.rounds += 1
+        seen = 0
+        while scan.location is not None and seen < _SCAN_MAX:
+            seen += self._scan_batch(scan, scan.location)
+            if time.monotonic() > ends_at:
+                break
+        if scan.location is None:
+            self._scan = None
+            self._remove(scan.began_at)
+            if scan.rounds > 1:
+                now = time.monotonic()
+                self._pause_until = now + max(_PAUSE_S, _PAUSE_FACTOR * (now - scan.since))
+
+    def forget(self) -> None:
+        """Discard the current scan, which is outdated because another process has become the janitor."""
+        self._scan = None
+
+    def _start_scan(self) -> _Scan:
+        keys = self._keys
+        (seconds, micros), queues = self._shared.call("TIME"), self._shared.call("SMEMBERS", keys.queues)
+        names = sorted(name.decode("utf-8", "replace") for name in queues)
+        # Follow the direction in which messages move: due sets, lists, registry. The registry is also scanned first,
+        # to catch the messages that are requeued during the scan.
+        locations = [_Location("registry", keys.unacked)]
+        locations += [_Location("due", keys.due(name)) for name in names]
+        locations += [_Location("list", key) for name in names for key in keys.lists_of(name)]
+        locations.append(_Location("registry", keys.unacked))
+        return _Scan(int(seconds) + int(micros) / 1e6, locations)
+
+    def _scan_batch(self, scan: _Scan, location: _Location) -> int:
+        """Scan one chunk and advance. Return the number of messages seen, plus one for the cost of the call."""
+        keys = self._keys
+        cursor, seen = self._shared.eval(
+            script("cancelled_seen"),
+            [keys.cancelled, location.key],
+            [location.kind, scan.cursor, _PIECE, f"{scan.began_at:.6f}", KEEP_S],
+        )
+        scan.cursor = cursor.decode()
+        if scan.cursor == "0":
+            scan.location = next(scan.rest, None)
+        return int(seen) + 1
+
+    def _remove(self, before: float) -> None:
+        keys = self._keys
+        names = [keys.cancelled, f"{keys.own_prefix}letters:ids"]
+        while self._shared.eval(script("cancelled_over"), names, [f"{before:.6f}", KEEP_S, _REMOVE_MAX]) >= _REMOVE_MAX:
+            pass

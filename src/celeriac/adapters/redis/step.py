@@ -1,0 +1,266 @@
+"""Requests and replies of the Lua scripts that settle, claim, renew and recover. Each call is one round trip.
+
+Values that are the same for every call in a process are prepended to the script text as constants.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import lru_cache
+from hashlib import sha1
+from typing import Any, NamedTuple
+
+import msgspec
+
+from celeriac.adapters.base.errors import StoreRejected
+from celeriac.adapters.base.records import record_of
+from celeriac.adapters.redis.client.scripts import Script, register_script, script
+from celeriac.adapters.redis.diagnostics import log_bad_keys
+from celeriac.adapters.redis.keys import RedisKeys
+from celeriac.model.states import SUCCESS
+from celeriac.wire.result_formats import ResultFormats
+
+_encode = msgspec.msgpack.Encoder().encode
+LOST = b"lost"
+"""Script reply: the server no longer knows the lease owner, because its claims were reclaimed."""
+SHORT = b"short"
+"""Script reply: the longer idle lease was refused, because the owner claimed a message recently."""
+
+
+class HeldClaim(NamedTuple):
+    """The local record of a claim that this process holds."""
+
+    tag: str
+    attempt: int
+    step: int
+    queue: str
+    id: str
+    task: str
+    crashes: int
+    history: int
+    scored_at: float
+    """The monotonic time at which the claim's score in Celery's index was last set."""
+
+
+class Inbox(NamedTuple):
+    """The priority step and queue that identify a blocked connection's inbox."""
+
+    step: int
+    queue: str
+
+
+class StepBatch:
+    """The settlements of one step, in the script's format. Positions start at 1, and 0 means no receipt."""
+
+    __slots__ = (
+        "broadcasts",
+        "follow_ups",
+        "inspected",
+        "others",
+        "parked",
+        "queues",
+        "records",
+        "seen",
+        "tags",
+        "unwanted",
+    )
+
+    def __init__(self, inspected: dict[bytes, list[str]] | None = None) -> None:
+        self.inspected: dict[bytes, list[str]] = {} if inspected is None else inspected
+        """By key, the SHA-1 of each value there that may be replaced; empty if the key holds a SUCCESS."""
+        """By key the SHA-1 of a compressed record that gives way; nothing for a SUCCESS, which stays."""
+        self.tags: list[str] = []
+        self.others: list[tuple[Any, ...]] = []
+        self.records: list[Any] = []
+        self.follow_ups: list[Any] = []
+        self.queues: set[str] = set()
+        """Of what follows."""
+        self.broadcasts: list[tuple[str, bytes]] = []
+        """To be said when all is done: see `Exchanges`."""
+        self.seen: dict[str, int] = {}
+        """The same digests for the script, as a set."""
+        self.unwanted: Sequence[int | str] = ()
+        self.parked: Sequence[str] = ()
+        """The keys of the unprocessed claims that this step returns, and the tags of those that it parks."""
+
+    def add_record(self, position: int, key: bytes, value: bytes, expires_ms: int) -> None:
+        """Add a result record, unless its key is known to hold a SUCCESS."""
+        if self.inspected and (seen := self.inspected.get(key)) is not None:
+            if not seen:
+                return
+            self.seen.update(dict.fromkeys(seen, 1))
+        self.records += (position, key, value, expires_ms)
+
+    def inspect_compressed(self, unsure: Sequence[Any], formats: ResultFormats) -> None:
+        """Decode the stored records whose state the script could not read, and note which may be replaced."""
+        keys, values = self.records[1::4], self.records[2::4]
+        stored = {keys[at]: old for at, old in zip(unsure[::2], unsure[1::2], strict=True)}
+        # The script also meets this batch's own records, when several of them go to one key.
+        own = [(key, value) for key, value in zip(keys, values, strict=True) if key in stored]
+        for key, old in stored.items():
+            self.inspected[key] = _digest_unless_success(old, formats)
+        for key, value in own:
+            if self.inspected[key]:
+                self.inspected[key] += _digest_unless_success(value, formats)
+
+
+def _digest_unless_success(value: bytes, formats: ResultFormats) -> list[str]:
+    return [] if record_of("", value, formats).state == SUCCESS else [sha1(value, usedforsecurity=False).hexdigest()]
+
+
+EMPTY = StepBatch()
+
+
+class ClaimDemand(NamedTuple):
+    """The queues from which a step claims, and the maximum number of messages."""
+
+    queues: Sequence[str]
+    limit: int
+    inbox: Inbox | None = None
+
+
+NO_DEMAND = ClaimDemand((), 0)
+
+
+class StepReply(NamedTuple):
+    """The decoded reply of the step script."""
+
+    first_key: int
+    """The claim key that precedes the key of the first envelope."""
+    stale: Sequence[int]
+    runs: Sequence[int]
+    """Flat triples of priority step, queue position and count, giving the origin of the envelopes."""
+    envelopes: Sequence[bytes]
+    cancelled: Sequence[int]
+    unsure: Sequence[Any]
+    """Flat pairs of record index and the compressed value at its key. If there are any, nothing was settled."""
+    due: Sequence[Any]
+    now: float
+    bad_keys: Sequence[bytes]
+    """Keys that hold an unexpected type or could not be used."""
+
+
+class LeaseScripts:
+    """The step, extend and recover scripts of one store, and builders for their commands.
+
+    Args:
+        result_db: The database number of the results on the same server.
+    """
+
+    def __init__(self, keys: RedisKeys, broker_db: int, result_db: int) -> None:
+        names = {
+            "PREFIX": _quoted(keys.prefix),
+            "SEP": _quoted(keys.sep),
+            "STEPS": "{" + ", ".join(map(str, keys.steps)) + "}",
+            "UNACKED": _quoted(keys.unacked),
+            "INDEX": _quoted(keys.unacked_index),
+            "RESULT_DB": str(result_db),
+            "BROKER_DB": str(broker_db),
+        }
+        head = "".join(f"local {name} = {value}\n" for name, value in names.items())
+        self.step = _with_constants("step", head)
+        self.extend = _with_constants("extend", head)
+        self.recover = _with_constants("recover", head)
+        self._key = keys.nodes
+
+    def step_command(
+        self, owner: RedisLeaseOwner, batch: StepBatch, demand: ClaimDemand, slot: int = 0, number: int = 0
+    ) -> tuple[bytes | str | int, ...]:
+        """Build the command for one step on the connection `slot`. `number` must be unique to the request."""
+        request = _encode(
+            (
+                owner.name,
+                owner.join_state,
+                owner.lease_s,
+                slot,
+                number,
+                batch.tags,
+                batch.others,
+                len(batch.records),
+                batch.seen or 0,
+                demand.queues,
+                demand.limit,
+                demand.inbox,
+                owner.base,
+                owner.janitor_id,
+            )
+        )
+        return ("EVALSHA", self.step.sha, 1, self._key, request, *batch.records, *batch.follow_ups)
+
+    def extend_command(
+        self,
+        owner: RedisLeaseOwner,
+        lease_s: float,
+        tags: Sequence[str],
+        renewed: Sequence[str],
+        keys: Sequence[str] | None = None,
+        idle_lease_s: float | None = None,
+    ) -> tuple[bytes | str | int, ...]:
+        """Build the command that renews a lease.
+
+        Args:
+            owner: The lease owner.
+            lease_s: The lease duration in seconds.
+            tags: Claims to check. The reply lists the positions of those that are no longer held.
+            renewed: Claims whose score in Celery's index is refreshed.
+            keys: If given, the owner's claims that are not among these keys go back to their queues.
+            idle_lease_s: A longer lease to use instead. If the owner claimed a message recently, it is refused and the
+                reply is `SHORT`.
+        """
+        request = _encode((owner.name, owner.join_state, lease_s, tags, renewed, keys, idle_lease_s))
+        return ("EVALSHA", self.extend.sha, 1, self._key, request)
+
+    def recover_command(
+        self, owner: RedisLeaseOwner, slot: int, number: int, inbox: Inbox | None = None
+    ) -> tuple[bytes | str | int, ...]:
+        """Build the command that finds out the outcome of a request whose reply was lost."""
+        return ("EVALSHA", self.recover.sha, 1, self._key, owner.name, slot, number, *(inbox or ()))
+
+
+class RedisLeaseOwner:
+    """The identity under which an open broker claims messages, until its lease is lost.
+
+    Args:
+        name: A random, unique name.
+    """
+
+    __slots__ = ("base", "held", "is_joined", "janitor_id", "lease_s", "name")
+
+    def __init__(self, name: str, base: int, lease_s: float, janitor_id: str) -> None:
+        self.name = name
+        self.base = base
+        """A random start for claim keys, later the last key issued. Keys must not repeat between owners or after the
+        server loses its latest writes, or an old receipt could match a new claim.
+        """
+        self.lease_s = lease_s
+        self.janitor_id = janitor_id
+        """The id that this process uses when it is the janitor."""
+        self.is_joined = False
+        """Whether the server has registered this owner. From then on, being unknown there means the lease is lost."""
+        self.held: dict[int | str, HeldClaim] = {}
+
+    @property
+    def join_state(self) -> int:
+        """0 if registered and holding claims, 1 if registered without claims, 2 if not yet registered."""
+        return 2 if not self.is_joined else 0 if self.held else 1
+
+
+def parse_step_reply(reply: Any) -> StepReply:
+    """Decode a step reply other than `LOST`, and log the bad keys that it reports."""
+    if not isinstance(reply, list) or len(reply) != len(StepReply._fields):
+        raise StoreRejected(f"unexpected reply {reply!r} from the step script; is the server Redis-compatible?")
+    seconds, micros = reply[7]
+    reply[7] = int(seconds) + int(micros) / 1e6
+    if reply[8]:
+        log_bad_keys(reply[8])
+    return StepReply(*reply)
+
+
+@lru_cache(maxsize=64)
+def _with_constants(name: str, head: str) -> Script:
+    return register_script(name, head + script(name).text)
+
+
+def _quoted(text: str) -> str:
+    """Return `text` as a Lua string literal with every byte escaped."""
+    return '"' + "".join(f"\\{byte:03d}" for byte in text.encode()) + '"'

@@ -1,0 +1,358 @@
+"""Maintenance of a Redis store, performed by one process at a time: the janitor.
+
+The janitor promotes delayed messages that are due, requeues the claims of dead lease owners and the overdue claims of
+Celery workers, and removes expired data. The other processes periodically try to take over, less often the more of them
+there are.
+
+Restoring of messages that Celery workers have held for longer than the visibility timeout.
+
+This follows Celery's procedure: under its mutex, each message goes to the front of its list, marked as redelivered. A
+message that no queue is bound to receive becomes a dead letter, where Celery would drop it.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import os
+import secrets
+import threading
+import time
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any, NamedTuple
+
+from celeriac.adapters.base.errors import StoreRejected
+from celeriac.adapters.redis.client.errors import ServerError, translate_error
+from celeriac.adapters.redis.client.scripts import script
+from celeriac.adapters.redis.client.shared import SharedRedisConnection
+from celeriac.adapters.redis.dead_letters import RedisDeadLetters
+from celeriac.adapters.redis.diagnostics import log_bad_keys, log_sweep_failure
+from celeriac.adapters.redis.exchanges import RedisBindings
+from celeriac.adapters.redis.keys import RedisKeys
+from celeriac.adapters.redis.revoke import CancellationExpirer
+from celeriac.model.errors import BrokerRejected
+from celeriac.wire.envelope import priority_step
+
+_MUTEX_MS = 30_000
+"""Lifetime of the mutex, which is the delay if a janitor dies holding it. Each restore checks that it is still held."""
+_BATCH = 100
+_MARK_LENGTH = 5
+_UNREADABLE = "unreadable"
+
+
+class _Destination(NamedTuple):
+    """The lists to which a message is restored, or the dead letter that it becomes if there are none."""
+
+    lists: list[str]
+    raw: bytes
+    step: int = 0
+    queue: str = ""
+    id: str = ""
+    task: str = ""
+    reason: str = ""
+
+
+class Restorer:
+    """Restores overdue claims in batches. Used by the janitor; not thread-safe.
+
+    Args:
+        visibility_s: Celery's ``visibility_timeout``.
+    """
+
+    def __init__(self, shared: SharedRedisConnection, keys: RedisKeys, visibility_s: float) -> None:
+        self._shared = shared
+        self._keys = keys
+        self._visibility_s = visibility_s
+
+    def restore(self, ends_at: float) -> int:
+        """Restore one batch, stopping at `ends_at` (monotonic). Return the count, or 0 if the mutex is taken."""
+        keys, shared = self._keys, self._shared
+        token = secrets.token_hex(16)
+        names = [keys.own_prefix, keys.unacked_mutex, keys.unacked, keys.unacked_index]
+        held, *response = shared.eval(script("overdue"), names, [token, _MUTEX_MS, self._visibility_s, _BATCH])
+        if not held:
+            return 0
+        count, bindings = 0, RedisBindings(shared, keys)
+        try:
+            # Each message is pushed to the front, so reverse order puts the oldest claim first.
+            for tag, value in reversed(list(zip(response[::2], response[1::2], strict=True))):
+                destination = self._destination(value, bindings)
+                count += shared.eval(
+                    script("restore"),
+                    [*names, *destination.lists],
+                    [
+                        token,
+                        tag,
+                        value,
+                        self._visibility_s,
+                        destination.raw,
+                        destination.queue,
+                        destination.step,
+                        destination.id,
+                        destination.task,
+                        destination.reason,
+                    ],
+                )
+                if time.monotonic() > ends_at:
+                    break
+        finally:
+            shared.eval(script("give_up"), [keys.unacked_mutex], [token])
+        return count
+
+    def _destination(self, value: bytes, bindings: RedisBindings) -> _Destination:
+        """Return the destination of a registry entry."""
+        try:
+            envelope, exchange, key = json.loads(value)
+            step = _step(envelope, self._keys)
+            raw = _redelivered(envelope)
+        except (ValueError, TypeError, LookupError, RecursionError, AttributeError) as exc:
+            digest = hashlib.sha256(value).hexdigest()[:16]
+            return _Destination(
+                [],
+                value,
+                queue=_UNREADABLE,
+                id=f"{_UNREADABLE}-{digest}",
+                reason=f"an entry in the unacked registry is not a valid message: {exc}",
+            )
+        exchange, key = _text(exchange), _text(key)
+        queues = bindings.queues_of(exchange, key)
+        if queues:
+            return _Destination([self._keys.list_of(queue, step) for queue in queues], raw)
+        headers = envelope["headers"]
+        return _Destination(
+            [],
+            raw,
+            step,
+            key or exchange,
+            _text(headers.get("id") or envelope["properties"].get("correlation_id")),
+            _text(headers.get("task")),
+            f"exchange {exchange!r} has no queue for the routing key {key!r}; if revived, the message goes to this dead letter's queue",
+        )
+
+
+def _text(value: object) -> str:
+    """Convert a value to text that is valid UTF-8. None becomes the empty string."""
+    return "" if value is None else str(value).encode("utf-8", "replace").decode()
+
+
+def _step(envelope: dict[str, Any], keys: RedisKeys) -> int:
+    """Return the priority step of a message, clamping its priority to the range 0 to 9."""
+    number = envelope["properties"].get("priority")
+    if not isinstance(number, int):
+        return keys.steps[0]
+    try:
+        return priority_step(min(max(number, 0), 9), keys.steps)
+    except BrokerRejected:
+        return keys.steps[0]
+
+
+def _redelivered(envelope: dict[str, Any]) -> bytes:
+    """Mark the envelope as redelivered, increment its delivery count and encode it."""
+    headers, properties = envelope["headers"], envelope["properties"]
+    headers["redelivered"] = True
+    properties["delivery_info"]["redelivered"] = True
+    mark = envelope.get("celeriac")
+    if isinstance(mark, list) and len(mark) == _MARK_LENGTH and isinstance(mark[2], int):
+        mark[2] += 1
+    return json.dumps(envelope).encode()
+
+
+# A janitor that is silent for this long is replaced.
+_TERM_S = 1.5
+# Maximum due messages promoted per sweep. Consumers also promote the messages that they need.
+_PROMOTE_MAX = 1024
+# Maximum claims of one dead owner that are requeued per script call.
+_RETURN_MAX = 512
+# Maximum batches per sweep, to keep sweeps short. The rest waits for the next sweep.
+_BATCHES_MAX = 8
+# Time limit of a sweep, for distant servers. The sweeping thread also has a lease to renew.
+_SWEEP_S_MAX = 1.0
+# The blocked connection of a dead machine can still receive a message until the server notices that it is gone.
+_INBOX_FOR_S = 120.0
+# Delay before the run that follows the second crash. After more crashes the message is delivered at once, to be
+# dead-lettered.
+_PAUSE_AFTER_CRASH_S = 1.0
+# Target rate of takeover attempts per second, summed over all other processes.
+_ASKED_PER_S = 5.0
+_ASK_AGAIN_S = 0.4
+_ASK_AGAIN_MAX_S = 30.0
+# Interval between checks for expired dead letters, whose lifetime is measured in days.
+_LETTERS_EACH_S = 60.0
+_REPLIES_MAX = 200
+_SWEEP_IN_TAKE_EACH_S = 0.5
+
+
+class _Work(NamedTuple):
+    """The pending maintenance that the janitor script reports."""
+
+    overdue: int
+    cancelled: int
+    replies: int
+    dead: list[str]
+    gone: list[str]
+
+
+class RedisJanitor:
+    """Runs maintenance on behalf of one broker. Thread-safe; a call during a running sweep returns at once.
+
+    Args:
+        owner: The id under which this process acts as the janitor.
+        lease_s: The lease duration, which also caps the janitor's term.
+        dead_expires_s: Seconds for which dead letters are kept.
+        visibility_s: Celery's ``visibility_timeout``.
+    """
+
+    def __init__(
+        self,
+        shared: SharedRedisConnection,
+        keys: RedisKeys,
+        owner: str,
+        *,
+        lease_s: float,
+        dead_expires_s: float,
+        visibility_s: float,
+    ) -> None:
+        self._shared = shared
+        self._keys = keys
+        self._owner = owner
+        self._term_s = min(_TERM_S, lease_s)
+        self._dead_expires_s = dead_expires_s
+        self._visibility_s = visibility_s
+        self._letters = RedisDeadLetters(shared, keys)
+        self._cancellations = CancellationExpirer(shared, keys)
+        self._restorer = Restorer(shared, keys, visibility_s)
+        self._busy = threading.Lock()
+        self._pid = os.getpid()
+        self._ask_at = self._swept_at = self._letters_at = 0.0
+        self._batches = _BATCHES_MAX
+        self._ends_at = 0.0
+        self.is_janitor = False
+        """Whether this process was the janitor at the last sweep."""
+        self.saw_parked = True
+        """Whether parked tasks existed at the last sweep. True before the first one."""
+
+    def sweep(self) -> int:
+        """Run maintenance unless another process is the janitor. Return the number of messages requeued."""
+        if self._pid != os.getpid():
+            # After a fork, the lock may be held by a parent thread that does not exist here.
+            self._busy, self._pid, self.is_janitor = threading.Lock(), os.getpid(), False
+        if time.monotonic() < self._ask_at or not self._busy.acquire(blocking=False):
+            return 0
+        try:
+            self._swept_at = time.monotonic()
+            work = self._fetch_work()
+            return 0 if work is None else self._run_work(work)
+        finally:
+            self._busy.release()
+
+    def sweep_sometimes(self) -> int:
+        """Sweep unless the last sweep was recent. For consumers in programs that run no node."""
+        return self.sweep() if time.monotonic() - self._swept_at > _SWEEP_IN_TAKE_EACH_S else 0
+
+    def leave(self) -> None:
+        """Give up the janitor role. Raises `StoreUnavailable`."""
+        if self.is_janitor:
+            self.is_janitor = False
+            self._shared.eval(script("give_up"), [self._keys.janitor], [self._owner])
+
+    # ---------------------------------------------------------------- internals
+
+    def _fetch_work(self) -> _Work | None:
+        """Run the janitor script and return the pending work, or None if another process is the janitor."""
+        keys = self._keys
+        response: list[Any] = self._shared.eval(
+            script("janitor"),
+            [keys.own_prefix, keys.prefix, keys.unacked_index],
+            [self._owner, int(self._term_s * 1000), keys.sep, self._visibility_s, _PROMOTE_MAX, *keys.steps],
+        )
+        self.is_janitor, self.saw_parked = bool(response[0]), bool(response[2])
+        if not self.is_janitor:
+            self._cancellations.forget()
+            pause_s = min(max(_ASK_AGAIN_S, response[1] / _ASKED_PER_S), _ASK_AGAIN_MAX_S)
+            self._ask_at = time.monotonic() + pause_s
+            return None
+        overdue, cancelled, replies, dead, gone, bad_keys = response[3:]
+        if bad_keys:
+            log_bad_keys(bad_keys)
+        return _Work(overdue, cancelled, replies, _names(dead), _names(gone))
+
+    def _run_work(self, work: _Work) -> int:
+        """Do the pending work and return the number of messages requeued.
+
+        Data written by other programs can make one part fail every time, so a failure does not stop the other parts.
+        """
+        self._batches, self._ends_at = _BATCHES_MAX, time.monotonic() + _SWEEP_S_MAX
+        back = 0
+        for owner in work.dead:
+            back += self._run_part("requeue the messages of a dead worker", partial(self._return_from, owner))
+        back += self._run_part("empty the inboxes of dead workers", partial(self._drain_inboxes, work))
+        back += self._run_part("restore messages past the visibility timeout", partial(self._restore, work))
+        self._run_part("remove expired cancellations", partial(self._expire_cancellations, work))
+        self._run_part("remove abandoned reply lists", partial(self._expire_replies, work))
+        self._run_part("remove old dead letters", self._expire_dead_letters)
+        return back
+
+    def _run_part(self, what: str, do: Callable[[], int]) -> int:
+        try:
+            return do()
+        except (StoreRejected, ValueError, TypeError, LookupError) as exc:
+            log_sweep_failure(what, exc)
+            return 0
+
+    def _has_time(self) -> bool:
+        return self._batches > 0 and time.monotonic() < self._ends_at
+
+    def _return_from(self, owner: str) -> int:
+        """Requeue the messages of a dead owner and return their number."""
+        back, more = 0, 1
+        while more and self._has_time():
+            ((count, more),) = self._take_back([owner])
+            back += count
+            self._batches -= bool(count or more)
+        return back
+
+    def _drain_inboxes(self, work: _Work) -> int:
+        return sum(count for count, _ in self._take_back(work.gone)) if work.gone else 0
+
+    def _restore(self, work: _Work) -> int:
+        back = 0
+        while work.overdue and self._has_time() and (restored := self._restorer.restore(self._ends_at)):
+            back += restored
+            self._batches -= 1
+        return back
+
+    def _expire_cancellations(self, work: _Work) -> int:
+        self._cancellations.remove_expired(any_over=bool(work.cancelled), ends_at=self._ends_at)
+        return 0
+
+    def _expire_replies(self, work: _Work) -> int:
+        if work.replies:
+            endings = [f"{self._keys.sep}{step}" for step in self._keys.steps if step]
+            self._shared.eval(
+                script("replies_over"), [self._keys.replies, self._keys.own_prefix], [_REPLIES_MAX, *endings]
+            )
+        return 0
+
+    def _expire_dead_letters(self) -> int:
+        now = time.monotonic()
+        if now - self._letters_at > _LETTERS_EACH_S:
+            self._letters_at = now
+            if self._letters.remove_expired(self._dead_expires_s):
+                self._letters_at = 0.0
+        return 0
+
+    def _take_back(self, holders: Sequence[str]) -> list[tuple[int, int]]:
+        """Requeue one batch per expired owner. Return, for each, the number requeued and whether more remain."""
+        keys, take_back = self._keys, script("return_claims")
+        names = [keys.own_prefix, keys.prefix, keys.unacked, keys.unacked_index]
+        rest: list[str | float] = [keys.sep, _RETURN_MAX, _INBOX_FOR_S, _PAUSE_AFTER_CRASH_S, *keys.steps]
+        replies = self._shared.run([("EVALSHA", take_back.sha, len(names), *names, owner, *rest) for owner in holders])
+        for reply in replies:
+            if type(reply) is ServerError:
+                raise translate_error(reply)
+        return [(int(count), int(more)) for count, more in replies]
+
+
+def _names(response: Sequence[bytes]) -> list[str]:
+    return [name.decode("utf-8", "replace") for name in response]

@@ -1,0 +1,214 @@
+"""The registry of adapters by URL scheme. No other module loads adapters."""
+
+from __future__ import annotations
+
+import importlib
+import os
+import threading
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+from celeriac.model.blobs import Shelf
+from celeriac.model.errors import BackendMisconfigured, BrokerMisconfigured, ImproperlyConfigured
+from celeriac.model.ports import Backend, Broker, Clock
+from celeriac.model.urls import mask_url, parse_url
+
+REDIS_SCHEMES = ("redis", "rediss", "valkey", "valkeys", "redis+socket", "socket", "unix", "sentinel")
+"""URL schemes of Redis and compatible servers."""
+
+AMQP_SCHEMES = ("amqp", "amqps", "pyamqp")
+"""URL schemes of RabbitMQ and other AMQP 0-9-1 servers."""
+
+BROKERS: Mapping[str, str] = {
+    "memory": "celeriac.adapters.memory.broker:MemoryBroker",
+    "sqlite": "celeriac.adapters.sqlite.broker:SqliteBroker",
+    **dict.fromkeys(REDIS_SCHEMES, "celeriac.adapters.redis.broker:RedisBroker"),
+    **dict.fromkeys(AMQP_SCHEMES, "celeriac.adapters.amqp.broker:AmqpBroker"),
+}
+"""URL scheme to class path of the built-in brokers."""
+
+BACKENDS: Mapping[str, str] = {
+    **dict.fromkeys(("memory", "cache+memory"), "celeriac.adapters.memory.backend:MemoryBackend"),
+    "sqlite": "celeriac.adapters.sqlite.backend:SqliteBackend",
+    **dict.fromkeys(REDIS_SCHEMES, "celeriac.adapters.redis.backend:RedisBackend"),
+    "rpc": "celeriac.adapters.amqp.rpc.backend:RpcBackend",
+}
+"""URL scheme to class path of the built-in result backends."""
+
+EXTRAS: Mapping[str, str] = {
+    **dict.fromkeys(REDIS_SCHEMES, "redis"),
+    **dict.fromkeys(AMQP_SCHEMES, "amqp"),
+    **dict.fromkeys(("postgresql", "mysql", "mariadb", "db+postgresql", "db+mysql", "sqla"), "sqlalchemy"),
+    "sqs": "sqs",
+    "mongodb": "mongodb",
+}
+"""URL scheme to the package extra that installs its driver, in releases that provide the extra."""
+
+BROKER_GROUP = "celeriac.brokers"
+BACKEND_GROUP = "celeriac.backends"
+"""Entry point groups in which other distributions register adapters as ``scheme = module:class``."""
+
+_DISABLED = frozenset({"disabled", "disabled://"})
+
+
+def open_broker_class(url: str, options: Mapping[str, Any]) -> Broker:
+    """Return a new, unopened broker for a URL.
+
+    Raises:
+        BrokerMisconfigured: No adapter supports the scheme, or its driver is missing.
+    """
+    path = _find(BROKERS, BROKER_GROUP, url, BrokerMisconfigured)
+    if path is None:
+        raise BrokerMisconfigured(_unknown_scheme_message("broker_url", url, BROKERS, BROKER_GROUP))
+    broker: Broker = _load(path, url, BrokerMisconfigured)(url, options)
+    return broker
+
+
+def open_backend_class(url: Any, options: Mapping[str, Any], aliases: Mapping[str, Any]) -> Backend | None:
+    """Return a new, unopened backend for a URL, alias, dotted class path or class, or None if results are disabled.
+
+    Raises:
+        BackendMisconfigured: No adapter supports the scheme, or its driver is missing.
+    """
+    if url in _DISABLED:
+        return None
+    if not isinstance(url, str):
+        backend: Backend = url(f"{url.__module__}.{url.__qualname__}", options)
+        return backend
+    scheme = _scheme(url, BackendMisconfigured) if "://" in url or "." not in url else url
+    path = (
+        aliases.get(scheme)
+        or _find(BACKENDS, BACKEND_GROUP, url, BackendMisconfigured)
+        or (scheme if "." in scheme else None)
+    )
+    if path is None:
+        raise BackendMisconfigured(_unknown_scheme_message("result_backend", url, BACKENDS, BACKEND_GROUP))
+    made: Backend = _load(path, url, BackendMisconfigured)(url, options)
+    return made
+
+
+def open_blob_folder(path: str, clock: Clock) -> Shelf:
+    """Return a blob store that keeps large bodies in a directory."""
+    from celeriac.adapters.base.blob_folder import BlobFolder  # imported lazily: rarely needed
+
+    return BlobFolder(path, clock)
+
+
+def is_redis(url: Any) -> bool:
+    """Return whether the URL names a Redis server or its sentinels."""
+    return isinstance(url, str) and url.partition(":")[0].lower() in REDIS_SCHEMES
+
+
+def is_amqp(url: Any) -> bool:
+    """Return whether the URL names an AMQP 0-9-1 server."""
+    return isinstance(url, str) and url.partition(":")[0].lower() in AMQP_SCHEMES
+
+
+def has_exchanges(url: Any) -> bool:
+    """Return whether the broker supports exchanges, whether the server or the producer routes them."""
+    return is_amqp(url) or is_redis(url)
+
+
+def is_rpc(url: Any) -> bool:
+    """Return whether the URL names the RPC backend, which sends results as reply messages."""
+    return isinstance(url, str) and url.partition(":")[0].lower() == "rpc"
+
+
+def can_keep_results(url: str) -> bool:
+    """Return whether a broker's URL can also serve as the result backend."""
+    _scheme(url, BrokerMisconfigured)  # a malformed URL is reported as the broker's
+    return _find(BACKENDS, BACKEND_GROUP, url, BackendMisconfigured) is not None
+
+
+_importing = threading.RLock()
+# A fork during an import would leave the module locked in the child forever, so a fork waits for the import.
+os.register_at_fork(before=_importing.acquire, after_in_parent=_importing.release, after_in_child=_importing.release)
+
+
+_Misconfigured = type[BrokerMisconfigured] | type[BackendMisconfigured]
+
+
+class _EntryPoint(NamedTuple):
+    """An adapter that another distribution registers through an entry point."""
+
+    scheme: str
+    path: str
+    distribution: str
+    """The distribution's name and version."""
+
+
+def _entry_points(group: str) -> list[_EntryPoint]:
+    """Return the adapters of other distributions. This scans all installed packages, so use it only for unknown
+    schemes.
+    """
+    from importlib.metadata import entry_points
+
+    return [
+        _EntryPoint(
+            one.name, one.value, f"{one.dist.name} {one.dist.version}" if one.dist else "an unknown distribution"
+        )
+        for one in entry_points(group=group)
+    ]
+
+
+def _scheme(url: str, error: _Misconfigured) -> str:
+    """Return the scheme of the first URL in `url`. Raises `error` if any of them is malformed."""
+    try:
+        return parse_url(url).scheme
+    except ImproperlyConfigured as exc:
+        raise error(str(exc)) from None
+
+
+def _find(known: Mapping[str, str], group: str, url: str, error: _Misconfigured) -> str | _EntryPoint | None:
+    """Locate the adapter class for a URL. Built-in schemes cannot be overridden; others must be registered only once."""
+    scheme = _scheme(url, error)
+    if scheme in known:
+        return known[scheme]
+    found = [each for each in _entry_points(group) if each.scheme == scheme]
+    if len({each.path for each in found}) > 1:
+        several = " and ".join(sorted(f"{each.distribution} ({each.path})" for each in found))
+        raise error(f"{scheme}:// is declared by several installed distributions, {several}: uninstall all but one")
+    return found[0] if found else None
+
+
+def _load(target: Any, url: str, error: _Misconfigured) -> Any:
+    """Import an adapter class from a path or entry point, or return a given class. Raises `error` with a fix."""
+    path, distribution = (
+        (target.path, f" of {target.distribution}") if isinstance(target, _EntryPoint) else (target, "")
+    )
+    if not isinstance(path, str):
+        return path
+    module, _, name = path.rpartition(":" if ":" in path else ".")
+    try:
+        with _importing:
+            return getattr(importlib.import_module(module), name)
+    except (ImportError, AttributeError) as exc:
+        advice = _install_hint(url.partition("://")[0]) if isinstance(exc, ImportError) and not distribution else ""
+        raise error(f"cannot load {path}{distribution} for {mask_url(url)}: {exc}{advice and '; ' + advice}") from exc
+
+
+def _unknown_scheme_message(field: str, url: str, known: Mapping[str, str], group: str) -> str:
+    scheme = parse_url(url).scheme
+    available = [f"{name}://" for name in sorted(known)] + [
+        f"{each.scheme}:// ({each.distribution})" for each in _entry_points(group)
+    ]
+    if scheme in AMQP_SCHEMES:
+        advice = "use rpc:// to send results over RabbitMQ"
+    else:
+        advice = _install_hint(scheme) or f"another distribution may add it (entry point {group})"
+    return (
+        f"{field}: no installed adapter supports {scheme}:// ({mask_url(url)}); "
+        f"available: {', '.join(available)}; {advice}"
+    )
+
+
+def _install_hint(scheme: str) -> str:
+    """Return the pip command for a scheme, or an empty string if this release has no extra for it."""
+    from importlib.metadata import PackageNotFoundError, metadata
+
+    extra = EXTRAS.get(scheme)
+    try:
+        provided = metadata("celeriac").get_all("Provides-Extra") or []
+    except PackageNotFoundError:  # run from a checkout
+        provided = []
+    return f"pip install 'celeriac[{extra}]'" if extra in provided else ""

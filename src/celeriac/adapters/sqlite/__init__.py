@@ -1,0 +1,1 @@
+"""SQLite broker and result store (``sqlite:///file``)."""

@@ -1,0 +1,191 @@
+"""Administrative operations on the queues of a SQLite store.
+
+Each function runs inside the caller's read or write transaction.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+import time
+from collections.abc import Iterable, Sequence
+
+from celeriac.adapters.sqlite import messages as messages_sql
+from celeriac.model.message import DeadLetter, Depth, Message, Waiting, WaitingState
+
+_DEPTH = """
+select q.name, q.paused,
+  (select count(*) from ready where queue=q.id) + (select count(*) from due where queue=q.id and due_at<=:now),
+  (select count(*) from due where queue=q.id and due_at>:now),
+  (select count(*) from claimed where queue=q.id),
+  (select count(*) from dead where queue=q.id and not parked),
+  (select count(*) from dead where queue=q.id and parked)
+from queue q
+"""
+# Maximum number of rows that one `purge` call deletes from each table.
+_PURGE_MAX = 1000
+
+
+def depth(conn: sqlite3.Connection, queues: Sequence[str]) -> list[Depth]:
+    """Return the message counts of the named queues (default: all), sorted by name."""
+    now = time.time()
+    if queues:
+        rows = [
+            conn.execute(f"{_DEPTH} where q.name=:name", {"now": now, "name": name}).fetchone()
+            for name in sorted(set(queues))
+        ]
+        rows = [
+            row or (name, 0, 0, 0, 0, 0, 0)
+            for row, name in zip(rows, sorted(set(queues)))  # noqa: B905
+        ]
+    else:
+        rows = conn.execute(f"{_DEPTH} order by q.name", {"now": now}).fetchall()
+    return [
+        Depth(name, ready, delayed, claimed, dead, parked, bool(paused))
+        for name, paused, ready, delayed, claimed, dead, parked in rows
+    ]
+
+
+def _decode_or_placeholder(key: int, data: bytes) -> Message:
+    """Decode a stored message, or return a placeholder if its bytes are damaged."""
+    try:
+        return messages_sql.unpack(data)
+    except messages_sql.UNREADABLE:
+        return messages_sql.damaged_message(key, data)
+
+
+def peek(conn: sqlite3.Connection, queue: str, limit: int, wanted: WaitingState | None = None) -> list[Waiting]:
+    """Return the next messages in delivery order, optionally only those in the state `wanted`."""
+    now = time.time()
+    row = conn.execute("select id from queue where name=?", (queue,)).fetchone()
+    if row is None or limit <= 0:
+        return []
+    views: list[Waiting] = []
+    # A message that is due but not yet promoted is listed as ready, in its delivery position.
+    sources: tuple[tuple[str, WaitingState], ...] = (
+        (
+            """select rank, key, attempt, crashes, null as due_at from ready where queue=:queue union all
+            select rank, key, attempt, crashes, null from due where queue=:queue and due_at<=:now order by rank, key""",
+            "ready",
+        ),
+        (
+            "select rank, key, attempt, crashes, due_at from due where queue=:queue and due_at>:now order by due_at, key",
+            "delayed",
+        ),
+        ("select rank, key, attempt, crashes, null from claimed where queue=:queue order by key", "claimed"),
+    )
+    for source, state in sources:
+        if wanted not in {None, state}:
+            continue
+        rows = conn.execute(
+            f"{source} limit :limit", {"queue": row[0], "now": now, "limit": limit - len(views)}
+        ).fetchall()
+        for _, key, attempt, crashes, due_at in rows:
+            body = conn.execute("select data from message where key=?", (key,)).fetchone()
+            if body is not None:
+                views.append(Waiting(_decode_or_placeholder(key, body[0]), state, due_at, attempt, crashes))
+    return views
+
+
+def purge(conn: sqlite3.Connection, queue: str) -> int:
+    """Delete one batch of ready and delayed messages and return their number, 0 once the queue is empty."""
+    row = conn.execute("select id from queue where name=?", (queue,)).fetchone()
+    if row is None:
+        return 0
+    queue_id = row[0]
+    ready = conn.execute("select queue, rank, key from ready where queue=? limit ?", (queue_id, _PURGE_MAX)).fetchall()
+    due = conn.execute("select queue, due_at, key from due where queue=? limit ?", (queue_id, _PURGE_MAX)).fetchall()
+    keys = [(one[2],) for one in ready + due]
+    messages_sql.start_cancellation_expiry(conn, [key for (key,) in keys])
+    conn.executemany("delete from ready where queue=? and rank=? and key=?", ready)
+    conn.executemany("delete from due where queue=? and due_at=? and key=?", due)
+    conn.executemany("delete from message where key=?", keys)
+    return len(keys)
+
+
+def dead(conn: sqlite3.Connection, queue: str | None, limit: int) -> list[DeadLetter]:
+    """Return dead letters, including parked ones, newest first."""
+    rows = conn.execute(
+        "select d.key, m.data, d.reason, d.buried_at, d.crashes, d.parked from dead d join message m on m.key=d.key "
+        "where ? is null or d.queue=(select id from queue where name=?) order by d.buried_at desc, d.key desc limit ?",
+        (queue, queue, max(limit, 0)),
+    ).fetchall()
+    return [
+        DeadLetter(_decode_or_placeholder(key, data), reason, at, crashes, bool(parked))
+        for key, data, reason, at, crashes, parked in rows
+    ]
+
+
+def revive(conn: sqlite3.Connection, ids: Iterable[str], parked_tasks: Iterable[str]) -> list[str]:
+    """Requeue dead letters, clearing their crash counts and failure results. Return the queue of each."""
+    found = {row[0]: row for task_id in ids for row in _dead_rows(conn, "task_id=?", task_id)}
+    found.update({row[0]: row for task in parked_tasks for row in _dead_rows(conn, "parked and task=?", task)})
+    conn.executemany(
+        "delete from result where id=? and state<>'SUCCESS'", [(task_id,) for *_, task_id in found.values()]
+    )
+    return _requeue_dead(conn, found.values())
+
+
+def _requeue_dead(conn: sqlite3.Connection, rows: Iterable[tuple[int, int, int, int, str]]) -> list[str]:
+    queues: list[str] = []
+    for key, queue, rank, attempt, _ in rows:
+        conn.execute("delete from dead where key=?", (key,))
+        messages_sql.release(conn, key, (queue, rank, attempt, 0), 0.0)
+        queues.append(messages_sql.queue_name(conn, queue))
+    return queues
+
+
+def has_parked(conn: sqlite3.Connection) -> bool:
+    """Return whether any message is parked, waiting for a worker that knows its task."""
+    return conn.execute("select 1 from dead where parked limit 1").fetchone() is not None
+
+
+def _dead_rows(conn: sqlite3.Connection, where: str, value: str) -> list[tuple[int, int, int, int, str]]:
+    rows: list[tuple[int, int, int, int, str]] = conn.execute(
+        f"select key, queue, rank, attempt, task_id from dead where {where}",  # noqa: S608 - our own text
+        (value,),
+    ).fetchall()
+    return rows
+
+
+def drop(conn: sqlite3.Connection, ids: Iterable[str]) -> int:
+    """Delete dead letters permanently and return their number."""
+    keys = {row[0] for task_id in ids for row in _dead_rows(conn, "task_id=?", task_id)}
+    messages_sql.start_cancellation_expiry(conn, keys)
+    conn.executemany("delete from dead where key=?", [(key,) for key in keys])
+    conn.executemany("delete from message where key=?", [(key,) for key in keys])
+    return len(keys)
+
+
+def pause(conn: sqlite3.Connection, queue: str, paused: bool) -> None:
+    """Pause or resume deliveries from a queue, creating the queue if necessary."""
+    conn.execute(
+        "insert into queue(name, paused) values(?,?) on conflict(name) do update set paused=excluded.paused",
+        (queue, int(paused)),
+    )
+
+
+def cancel(conn: sqlite3.Connection, ids: Sequence[str], keep_s: float) -> list[str]:
+    """Flag tasks as cancelled and requeue their parked messages. Return the queue of each requeued message."""
+    until_at = time.time() + keep_s
+    conn.executemany(
+        "insert or replace into cancel select ?, ?, ?, ifnull(max(key), 0) from message",
+        [(task_id, until_at, keep_s) for task_id in ids],
+    )
+    if not has_parked(conn):
+        return []
+    found = {row[0]: row for task_id in ids for row in _dead_rows(conn, "parked and task_id=?", task_id)}
+    return _requeue_dead(conn, found.values())
+
+
+def next_due_at(conn: sqlite3.Connection, queues: Iterable[str]) -> float | None:
+    """Return when the next delayed message of these queues is due. A single statement: idle consumers call it often."""
+    names = tuple(queues)
+    if not names:
+        return None
+    placeholders = ",?" * (len(names) - 1)
+    (first,) = conn.execute(
+        "select min((select min(due_at) from due where queue=q.id)) from queue q "  # noqa: S608 - question marks only
+        f"where not paused and name in (?{placeholders})",
+        names,
+    ).fetchone()
+    return None if first is None else float(first)

@@ -1,0 +1,429 @@
+"""A connection to a SQLite store, with locking, fork handling and error translation.
+
+The writer lock: a file lock taken before each write transaction.
+
+SQLite's busy handler sleeps in growing steps, so on a busy database an unlucky writer waits for a second and the WAL is
+never reset. Writers that wait for a file lock are served within milliseconds. A program that ignores this lock, such as
+the sqlite3 shell, is still serialized by SQLite itself.
+
+Resolution and validation of a SQLite store's path.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import re
+import sqlite3
+import threading
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Concatenate, ParamSpec, TypeVar
+
+from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected, StoreUnavailable
+from celeriac.adapters.sqlite.schema import MIGRATIONS, Migration, check_version, migrate
+from celeriac.model.shield import shield
+from celeriac.model.urls import mask_url, parse_url
+
+# The sleep grows from a fraction of a typical transaction to an interval that costs almost no CPU.
+_FIRST_SLEEP_S = 0.00005
+_LONGEST_SLEEP_S = 0.001
+
+
+class WriterLock:
+    """One connection's handle on the writer lock of a database. Not thread-safe."""
+
+    def __init__(self, path: str) -> None:
+        self._path = path
+        self.fd = -1
+
+    def open(self) -> None:
+        """Open the lock file, creating it if needed. Idempotent. Raises StoreMisconfigured."""
+        if self.fd >= 0:
+            return
+        try:
+            self.fd = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o666)
+        except OSError as exc:
+            raise StoreMisconfigured(
+                f"cannot open {self._path!r}: {exc.strerror}; the directory and this file must be writable"
+            ) from exc
+
+    def acquire(self, deadline: float) -> None:
+        """Acquire the lock. Raises StoreUnavailable if it is still busy at the monotonic time `deadline`."""
+        sleep_s = _FIRST_SLEEP_S
+        while True:
+            try:
+                fcntl.flock(self.fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except BlockingIOError:
+                if time.monotonic() >= deadline:
+                    raise StoreUnavailable(
+                        "timed out waiting for other processes to release the database; try again"
+                    ) from None
+            else:
+                return
+            time.sleep(sleep_s)
+            sleep_s = min(sleep_s * 1.5, _LONGEST_SLEEP_S)
+
+    def leave(self) -> None:
+        """Release the lock."""
+        fcntl.flock(self.fd, fcntl.LOCK_UN)
+
+    def close(self) -> None:
+        """Close the lock file. Idempotent."""
+        fd, self.fd = self.fd, -1
+        if fd >= 0:
+            os.close(fd)
+
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+_BUSY_SLEEP_S = 0.002
+# How long to assume that the file has not been replaced. Checking costs as much as a small statement.
+_TRUST_S = 0.05
+# WAL pages between checkpoints. Rare checkpoints are cheaper, and a 16 MB log is acceptable.
+_CHECKPOINT_PAGES = 4000
+_CACHE_KIB = 16 * 1024
+_MMAP_BYTES = 256 * 1024 * 1024
+# Larger than the number of distinct statements, so that none is parsed twice.
+_STATEMENTS = 256
+# How long a fork waits for other threads' transactions. After that it proceeds and the child abandons the handle.
+_FORK_WAIT_S = 5.0
+
+# Handles that a forked child inherited in the middle of a transaction. Closing them would disturb the parent's locks,
+# so they are kept alive and never used.
+_never_close: list[sqlite3.Connection] = []
+
+# Exceptions carry no error code on Python 3.10, so SQLite's messages, which are stable, are matched instead.
+_MISCONFIGURED = {
+    "file is not a database": "is not a SQLite database; move it away, or use another file",
+    "malformed": "is damaged; restore it from a backup, or move it away to start with an empty database",
+    "readonly": "cannot be written; the file and its directory must be writable by this user",
+    "unable to open": "cannot be opened; the file and its directory must be readable and writable by this user",
+}
+
+
+class SqliteConnection:
+    """A thread-safe connection that opens on first use, closes before a fork and reopens afterwards.
+
+    Args:
+        path: Path of the database.
+        timeout_s: Maximum time that a call waits for locks.
+        durable: Whether each commit must survive a power loss.
+    """
+
+    def __init__(
+        self, path: str, timeout_s: float, durable: bool, migrations: Sequence[Migration] = MIGRATIONS
+    ) -> None:
+        self.path = path
+        self.timeout_s = timeout_s
+        self.durable = durable
+        self.generation = 0
+        """Incremented by every connect and rollback, so that callers can invalidate their caches."""
+        self._migrations = migrations
+        self._lock = threading.RLock()
+        self._writer_lock = WriterLock(f"{path}-gate")
+        self._conn: sqlite3.Connection | None = None
+        self._file = (0, 0)
+        self._trusted_until = 0.0
+        self._inside = False
+        self._closed_permanently = False
+
+    def write(self, work: Callable[Concatenate[sqlite3.Connection, P], T], *args: P.args, **kwargs: P.kwargs) -> T:
+        """Run `work` as one write transaction. On a database error, roll back and raise one of `STORE_ERRORS`."""
+        # Helper calls are inlined here, because every message takes this path.
+        now = time.monotonic()
+        deadline = now + self.timeout_s
+        self._enter()
+        try:
+            conn = self._conn if now < self._trusted_until else self._connected(now, deadline)
+            assert conn is not None
+            try:
+                # From here on, an asynchronous exception at any point leaves neither a lock nor a transaction behind.
+                try:
+                    fcntl.flock(self._writer_lock.fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                except BlockingIOError:
+                    self._writer_lock.acquire(deadline)
+                try:
+                    conn.execute("begin immediate")
+                except sqlite3.OperationalError as exc:
+                    _execute_with_retry(conn, "begin immediate", deadline, exc)
+                result = work(conn, *args, **kwargs)
+                conn.execute("commit")
+                return result
+            except BaseException:
+                self.generation += 1
+                with suppress(sqlite3.Error):
+                    if conn.in_transaction:
+                        conn.execute("rollback")
+                raise
+            finally:
+                fcntl.flock(self._writer_lock.fd, fcntl.LOCK_UN)
+        except (sqlite3.Error, OverflowError, UnicodeError, OSError) as exc:
+            raise self._translate_error(exc) from exc
+        finally:
+            self._leave()
+
+    def read(self, work: Callable[Concatenate[sqlite3.Connection, P], T], *args: P.args, **kwargs: P.kwargs) -> T:
+        """Run `work`, which must only read. Raises one of `STORE_ERRORS`."""
+        now = time.monotonic()
+        deadline = now + self.timeout_s
+        self._enter()
+        try:
+            while True:
+                conn = self._conn if now < self._trusted_until else self._connected(now, deadline)
+                assert conn is not None
+                try:
+                    return work(conn, *args, **kwargs)
+                except sqlite3.OperationalError as exc:
+                    now = time.monotonic()
+                    if "locked" not in str(exc) or now >= deadline:
+                        raise
+                time.sleep(_BUSY_SLEEP_S)
+        except (sqlite3.Error, OverflowError, UnicodeError) as exc:
+            raise self._translate_error(exc) from exc
+        finally:
+            self._leave()
+
+    def _enter(self) -> None:
+        """Take the thread lock and defer time-limit exceptions. Raises StoreUnavailable."""
+        guard = shield.mine
+        guard.enter()
+        if not self._lock.acquire(timeout=self.timeout_s):
+            guard.leave()
+            raise StoreUnavailable("timed out waiting for other threads to release the database; try again")
+        if self._inside:
+            self._lock.release()
+            guard.leave()
+            raise StoreUnavailable("this thread is already using the database (in a signal handler?); try again")
+        self._inside = True
+
+    def _leave(self) -> None:
+        """Release the thread lock and raise any deferred exception."""
+        self._inside = False
+        self._lock.release()
+        guard = shield.mine
+        guard.inside -= 1
+        if guard.threat is not None:
+            guard.out()
+
+    def _connected(self, now: float, deadline: float) -> sqlite3.Connection:
+        """Return the connection, opening it if needed and checking that the file was not replaced (cached briefly)."""
+        conn = self._conn
+        if conn is not None:
+            try:
+                found = Path(self.path).stat()
+            except OSError:
+                found = None
+            if found is not None and (found.st_ino, found.st_dev) == self._file:
+                self._trusted_until = now + _TRUST_S
+                return conn
+            self._disconnect()
+            raise StoreUnavailable(
+                f"{self.path!r} was removed or replaced while it was open; the next attempt opens the current file"
+            )
+        if self._closed_permanently:
+            raise StoreUnavailable(f"{self.path!r} was closed by another thread; call open() first")
+        self._writer_lock.open()
+        self._writer_lock.acquire(deadline)
+        try:
+            conn = self._connect(deadline)
+        finally:
+            self._writer_lock.leave()
+        self._conn = conn
+        self._trusted_until = now + _TRUST_S
+        self.generation += 1
+        return conn
+
+    def _connect(self, deadline: float) -> sqlite3.Connection:
+        conn = sqlite3.connect(
+            self.path, timeout=0, isolation_level=None, check_same_thread=False, cached_statements=_STATEMENTS
+        )
+        try:
+            _execute_with_retry(conn, "pragma journal_mode=WAL", deadline)
+            conn.execute(f"pragma synchronous={'FULL' if self.durable else 'NORMAL'}")
+            conn.execute(f"pragma wal_autocheckpoint={_CHECKPOINT_PAGES}")
+            conn.execute(f"pragma cache_size=-{_CACHE_KIB}")
+            conn.execute(f"pragma mmap_size={_MMAP_BYTES}")
+            conn.execute("pragma temp_store=MEMORY")
+            if not check_version(conn, self._migrations):
+                _execute_with_retry(conn, "begin immediate", deadline)
+                migrate(conn, self._migrations)
+                conn.execute("commit")
+            stat = Path(self.path).stat()
+        except BaseException:
+            conn.close()
+            raise
+        self._file = (stat.st_ino, stat.st_dev)
+        return conn
+
+    def _translate_error(self, exc: BaseException) -> Exception:
+        text = str(exc)
+        if isinstance(exc, (sqlite3.DataError, OverflowError)) or "too big" in text:
+            return StoreRejected(f"the database cannot hold a value of that size: {text}")
+        if isinstance(exc, UnicodeError) or "binding parameter" in text:
+            return StoreRejected(f"the database cannot hold a value of that kind: {text}")
+        for sign, advice in _MISCONFIGURED.items():
+            if sign in text:
+                self._disconnect()
+                return StoreMisconfigured(f"{self.path!r} {advice} (SQLite: {text})")
+        if "locked" in text:
+            return StoreUnavailable(
+                f"{self.path!r} is locked by another program; stop it, or try again (SQLite: {text})"
+            )
+        if "full" in text or "No space" in text:
+            return StoreUnavailable(f"no space is left for {self.path!r}; free some disk space (SQLite: {text})")
+        self._disconnect()
+        return StoreUnavailable(f"access to {self.path!r} failed; the next attempt reopens it (SQLite: {text})")
+
+    def _disconnect(self) -> None:
+        conn, self._conn = self._conn, None
+        self._trusted_until = 0.0
+        if conn is not None:
+            with suppress(sqlite3.Error):
+                conn.close()
+
+    def allow_reopen(self) -> None:
+        """Allow the connection to open again after `close(permanently=True)`."""
+        self._closed_permanently = False
+
+    def close(self, *, permanently: bool = False) -> None:
+        """Close the connection. The next use reopens it, unless it was closed `permanently`.
+
+        Closing the last connection to a database merges the WAL and leaves a single file.
+        """
+        self._closed_permanently = permanently or self._closed_permanently
+        if not self._lock.acquire(timeout=self.timeout_s):
+            raise StoreUnavailable("timed out waiting for other threads to release the database; close it again later")
+        try:
+            if not self._inside:
+                self._disconnect()
+                self._writer_lock.close()
+        finally:
+            self._lock.release()
+
+    def before_fork(self) -> bool:
+        """Close the connection and hold its lock until `after_fork_in_parent`. Return False if it is in use."""
+        if not self._lock.acquire(timeout=_FORK_WAIT_S):
+            return False
+        if self._inside:
+            self._lock.release()
+            return False
+        self._disconnect()
+        self._writer_lock.close()
+        return True
+
+    def after_fork_in_parent(self) -> None:
+        """Release the lock taken by `before_fork`."""
+        self._lock.release()
+
+    def after_fork_in_child(self) -> None:
+        """Reset all state in a forked child, regardless of what the parent's threads were doing."""
+        if self._conn is not None:
+            _never_close.append(self._conn)
+            self._conn = None
+        self._trusted_until = 0.0
+        self._writer_lock.close()
+        self._inside = False
+        shield.mine.inside = 0
+        self._lock = threading.RLock()
+
+
+def _execute_with_retry(
+    conn: sqlite3.Connection, statement: str, deadline: float, refused: sqlite3.OperationalError | None = None
+) -> None:
+    """Execute `statement`, retrying while a program that ignores the writer lock has the database locked.
+
+    `refused` is the error of the caller's own first attempt, if there was one.
+    """
+    while True:
+        if refused is not None:
+            if "locked" not in str(refused) or time.monotonic() >= deadline:
+                raise refused
+            time.sleep(_BUSY_SLEEP_S)
+        try:
+            conn.execute(statement)
+        except sqlite3.OperationalError as exc:
+            refused = exc
+        else:
+            return
+
+
+# On these file systems, locks and shared memory are not coherent between machines. SQLite's WAL needs both.
+_NETWORK = frozenset(
+    {
+        "9p",
+        "afs",
+        "beegfs",
+        "ceph",
+        "cifs",
+        "coda",
+        "fuse.ceph",
+        "fuse.gcsfuse",
+        "fuse.glusterfs",
+        "fuse.rclone",
+        "fuse.s3fs",
+        "fuse.sshfs",
+        "glusterfs",
+        "gpfs",
+        "lustre",
+        "ncpfs",
+        "nfs",
+        "nfs4",
+        "orangefs",
+        "smb3",
+        "smbfs",
+        "vboxsf",
+    }
+)
+_ESCAPED = re.compile(r"\\([0-7]{3})")
+
+
+def database_path(url: str, base_dir: str = "") -> str:
+    """Return the absolute path of a ``sqlite:///`` URL, from `base_dir` if it is relative. Raises StoreMisconfigured."""
+    parsed = parse_url(url)
+    if parsed.host:
+        raise StoreMisconfigured(
+            f"{mask_url(url)!r} names a host; a relative path takes three slashes (sqlite:///file.db), "
+            "an absolute one four (sqlite:////var/lib/file.db)"
+        )
+    if not parsed.path or parsed.path == ":memory:":
+        raise StoreMisconfigured(f"{mask_url(url)!r} names no file; for a store in memory use memory://")
+    return os.path.realpath(Path(base_dir, parsed.path))
+
+
+def check_location(path: str) -> None:
+    """Raise StoreMisconfigured if the directory is missing or on a network file system, or if `path` is a directory."""
+    folder = Path(path).parent
+    if not folder.is_dir():
+        raise StoreMisconfigured(f"the directory {str(folder)!r} of the database does not exist; create it")
+    if Path(path).is_dir():
+        raise StoreMisconfigured(f"{path!r} is a directory; the URL must name a file in it")
+    try:
+        mounts = Path("/proc/self/mountinfo").read_text(encoding="utf-8", errors="surrogateescape")
+    except OSError:
+        return  # no procfs, so the check is not possible
+    kind = file_system_of(path, mounts)
+    if kind in _NETWORK:
+        raise StoreMisconfigured(
+            f"{path!r} is on a network file system ({kind}), where SQLite loses data; "
+            "move the database to a local disk, or use a broker with a server"
+        )
+
+
+def file_system_of(path: str, mountinfo: str) -> str:
+    """Return the type of the file system that contains `path`, given the text of ``/proc/self/mountinfo``."""
+    best, kind = -1, ""
+    for line in mountinfo.splitlines():
+        left, _, right = line.partition(" - ")
+        fields = left.split()
+        if len(fields) < 5 or not right:
+            continue
+        point = _ESCAPED.sub(lambda match: chr(int(match.group(1), 8)), fields[4])
+        inside = path == point or path.startswith(point.rstrip("/") + "/")
+        # Of several mounts at the same point, the last one is visible.
+        if inside and len(point) >= best:
+            best, kind = len(point), right.split()[0]
+    return kind

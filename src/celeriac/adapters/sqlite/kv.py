@@ -1,0 +1,115 @@
+"""Key-value storage in a SQLite store. Each function runs inside the caller's read or write transaction.
+
+Each expiry time is stored twice: on the monotonic lease clock together with the machine's boot id, and on the wall
+clock
+for readers after a reboot. Expired keys are hidden immediately. Writers remove a few with each write, because a file
+that is only a result store has no node to sweep it.
+"""
+
+from __future__ import annotations
+
+import json
+import sqlite3
+import time
+from collections.abc import Iterable, Sequence
+
+from celeriac.adapters.base.kv import add_to_counter
+from celeriac.adapters.sqlite.leases import BOOT_ID, lease_now
+
+# More than one write can add, so that expired rows never accumulate.
+_REMOVE_WITH_EACH_WRITE = 4
+# A scan reads this many keys per transaction.
+SCAN_MAX = 500
+ALIVE = "(expires_at is null or case when boot_id=:boot then until>:mono else expires_at>:wall end)"
+_GET = f"select value from kv where key=:key and {ALIVE}"  # noqa: S608 - our own text, here and below
+_GET_MANY = f"select key, value from kv where key in (select value from json_each(:keys)) and {ALIVE}"  # noqa: S608
+_PUT = "insert or replace into kv values(:key, :value, :wall + :ttl, :mono + :ttl, case when :ttl is not null then :boot end)"
+_SCAN = f"select key from kv where key>=:low and key<:high and {ALIVE} order by key limit {SCAN_MAX}"  # noqa: S608
+_DELETE_EXPIRED = (
+    "delete from kv where key in "  # noqa: S608
+    f"(select key from kv where expires_at<=:wall order by expires_at limit {_REMOVE_WITH_EACH_WRITE}) and not {ALIVE}"
+)
+# SQLite's JSON functions truncate a string at this character.
+_NUL = "\0"
+_LAST = "\U0010ffff"
+
+Clocks = dict[str, object]
+"""The named parameters of statements that check expiry."""
+
+
+def clocks() -> Clocks:
+    """Return the current times as the parameters of `ALIVE`."""
+    return {"boot": BOOT_ID, "mono": lease_now(), "wall": time.time()}
+
+
+def get_many(conn: sqlite3.Connection, keys: Sequence[str]) -> list[bytes | None]:
+    """Return the values in the order of `keys`, with None for missing keys."""
+    now = clocks()
+    if len(keys) == 1:
+        return [_get(conn, keys[0], now)]
+    rows = conn.execute(_GET_MANY, {**now, "keys": json.dumps(list(keys))}).fetchall()
+    found: dict[str, bytes] = dict(rows)
+    return [_get(conn, key, now) if _NUL in key else found.get(key) for key in keys]
+
+
+def _get(conn: sqlite3.Connection, key: str, now: Clocks) -> bytes | None:
+    row = conn.execute(_GET, {**now, "key": key}).fetchone()
+    return None if row is None else row[0]
+
+
+def put(conn: sqlite3.Connection, key: str, value: bytes, ttl_s: float | None) -> None:
+    """Set the value and lifetime of `key`."""
+    _put(conn, key, value, ttl_s, clocks())
+
+
+def _put(conn: sqlite3.Connection, key: str, value: bytes, ttl_s: float | None, now: Clocks) -> None:
+    conn.execute(_PUT, {**now, "key": key, "value": value, "ttl": ttl_s})
+    conn.execute(_DELETE_EXPIRED, now)
+
+
+def delete_many(conn: sqlite3.Connection, keys: Iterable[str]) -> None:
+    """Delete `keys`."""
+    conn.executemany("delete from kv where key=?", [(key,) for key in keys])
+
+
+def scan_after(conn: sqlite3.Connection, prefix: str, last: str | None) -> list[str]:
+    """Return up to SCAN_MAX unexpired keys that start with `prefix` and sort after `last`, in order."""
+    # The smallest string greater than `last` is `last` followed by the smallest character.
+    low = prefix if last is None else last + _NUL
+    rows = conn.execute(_SCAN, {**clocks(), "low": low, "high": _above(prefix)}).fetchall()
+    return [key for (key,) in rows]
+
+
+def _above(prefix: str) -> str | bytes:
+    """Return the smallest value greater than every string that starts with `prefix`. Blobs sort after all text."""
+    stem = prefix.rstrip(_LAST)
+    if not stem:
+        return b""
+    code = ord(stem[-1]) + 1
+    return stem[:-1] + chr(0xE000 if code == 0xD800 else code)  # skip the surrogate range
+
+
+def incr(conn: sqlite3.Connection, key: str, by: int, ttl_s: float | None) -> int:
+    """Add `by` to the counter at `key`. Only the first increment sets the lifetime. Raises StoreRejected."""
+    now = clocks()
+    value = _get(conn, key, now)
+    total = add_to_counter(key, value, by)
+    if value is None:
+        _put(conn, key, b"%d" % total, ttl_s, now)
+    else:
+        conn.execute("update kv set value=? where key=?", (b"%d" % total, key))
+    return total
+
+
+def compare_and_set(
+    conn: sqlite3.Connection, key: str, old: bytes | None, new: bytes | None, ttl_s: float | None
+) -> bool:
+    """Set `key` to `new` if its value is `old`, and return whether it was. None means a missing key."""
+    now = clocks()
+    if _get(conn, key, now) != old:
+        return False
+    if new is None:
+        conn.execute("delete from kv where key=?", (key,))
+    else:
+        _put(conn, key, new, ttl_s, now)
+    return True

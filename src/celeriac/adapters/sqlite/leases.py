@@ -1,0 +1,227 @@
+"""Lease owners in a SQLite store: their leases, and the file locks that reveal their death.
+
+One row per owner holds the lease for all of its claims, on a monotonic clock. An owner that has joined also locks a
+region of the file ``<database>-nodes``, and the kernel releases that lock as soon as the process dies. The region holds
+the slot table, which records the message that each of the owner's children is running.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import sqlite3
+import struct
+import time
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+from celeriac.adapters.base.errors import StoreUnavailable
+from celeriac.adapters.sqlite.aging import StarvationGuard
+
+# Regions are aligned to this size, a multiple of every page size in use, so that they can be memory-mapped.
+UNIT_BYTES = 64 * 1024
+_RECORD_BYTES = 64
+_FLOCK = struct.Struct("hhqqi4x")
+# Offset of the sweeper lock, beyond all regions.
+_SWEEPER_AT = 1 << 60
+_UNITS_MAX = 1 << 20
+# Values from the kernel's ABI. Python lacks the names when it was built against old C headers.
+_F_OFD_GETLK = 36
+_F_OFD_SETLK = 37
+
+
+def lease_now() -> float:
+    """Return the time on the lease clock, in seconds.
+
+    The clock is shared by all processes of the machine, cannot be set, and restarts at boot. It stops while the machine
+    is
+    suspended, when no process could renew a lease.
+    """
+    return time.clock_gettime(time.CLOCK_MONOTONIC)
+
+
+def boot_id() -> str:
+    """Return an id that changes at every boot of the machine."""
+    try:
+        return Path("/proc/sys/kernel/random/boot_id").read_text(encoding="ascii").strip()
+    except OSError:
+        return "unknown"
+
+
+BOOT_ID = boot_id()
+
+
+def try_lock(fd: int, start: int, length: int) -> bool:
+    """Take a lock owned by this open file description, not by the process. Return False if it is already held."""
+    try:
+        fcntl.fcntl(fd, _F_OFD_SETLK, _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, start, length, 0))
+    except (BlockingIOError, PermissionError):
+        return False
+    return True
+
+
+def is_locked(fd: int, start: int, length: int) -> bool:
+    """Return whether another open file description has a lock on this range."""
+    asked = _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, start, length, 0)
+    answer = fcntl.fcntl(fd, _F_OFD_GETLK, asked)
+    kind: int = _FLOCK.unpack(answer)[0]
+    return kind != fcntl.F_UNLCK
+
+
+def open_nodes(path: str) -> int:
+    """Open the nodes file of the database at `path`; the new descriptor owns its locks. Raises StoreUnavailable."""
+    try:
+        return os.open(f"{path}-nodes", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o666)
+    except OSError as exc:
+        raise StoreUnavailable(
+            f"cannot open '{path}-nodes': {exc.strerror}; the file and its directory must exist and be writable"
+        ) from exc
+
+
+def lock_sweeper(fd: int) -> bool:
+    """Try to take the sweeper lock, which is held until `fd` is closed."""
+    return try_lock(fd, _SWEEPER_AT, 1)
+
+
+class SqliteLeaseOwner:
+    """A broker instance as the owner of claims. Methods that take a connection run inside a write transaction."""
+
+    def __init__(self, path: str, lease_s: float, oid: str) -> None:
+        self.lease_s = lease_s
+        self.oid = oid
+        self.is_open = False
+        self.starvation_guard = StarvationGuard()
+        self.node = 0
+        """Id of this owner's row in the `node` table, or 0 before it has one."""
+        self.region = -1
+        self.units = 0
+        self._path = path
+        self._lock_fd = -1
+        self._slot_table_fd = -1
+
+    def ensure(self, conn: sqlite3.Connection) -> int:
+        """Return this owner's row id, ensuring that at least half a lease is left. Recreate the row if it was swept."""
+        now = lease_now()
+        row = conn.execute("select lease_until from node where id=?", (self.node,)).fetchone()
+        if row is None:
+            self._register(conn, now)
+        elif row[0] < now + self.lease_s / 2:
+            self.renew(conn, self.lease_s)
+        return self.node
+
+    def _register(self, conn: sqlite3.Connection, now: float) -> None:
+        region = self.region if self.region >= 0 else None
+        row = (BOOT_ID, now + self.lease_s, region, self.units, self.oid)
+        self.node = (
+            conn.execute("insert into node(boot_id, lease_until, region, units, oid) values(?,?,?,?,?)", row).lastrowid
+            or 0
+        )
+
+    def renew(self, conn: sqlite3.Connection, lease_s: float) -> bool:
+        """Renew the lease. If the row was swept, create a new one and return False."""
+        now = lease_now()
+        done = conn.execute("update node set lease_until=? where id=?", (now + lease_s, self.node)).rowcount
+        if not done:
+            self._register(conn, now)
+        return bool(done)
+
+    def join(self, conn: sqlite3.Connection, marks_bytes: int) -> int:
+        """Lock and zero a free region of at least `marks_bytes`. Return a descriptor of the file that holds no lock."""
+        if self._lock_fd < 0:
+            units = max(1, -(-marks_bytes // UNIT_BYTES))
+            lock_fd = open_nodes(self._path)
+            try:
+                region = self._free_region(conn, lock_fd, units)
+                # Write real zeros: with a sparse region, a full disk would kill the child that writes its slot.
+                os.pwrite(lock_fd, bytes(units * UNIT_BYTES), region * UNIT_BYTES)
+                self._slot_table_fd = open_nodes(self._path)
+            except BaseException:
+                os.close(lock_fd)
+                raise
+            self._lock_fd, self.region, self.units = lock_fd, region, units
+        self.ensure(conn)
+        conn.execute("update node set region=?, units=? where id=?", (self.region, self.units, self.node))
+        return self._slot_table_fd
+
+    def is_joined(self) -> bool:
+        """Return False if the nodes file was replaced, so that other processes no longer see this owner's lock.
+
+        A missing file counts as joined: it either returns with its directory or is recreated by the next process that
+        checks.
+        """
+        if self._lock_fd < 0:
+            return True
+        try:
+            found, held = Path(f"{self._path}-nodes").stat(), os.fstat(self._lock_fd)
+        except OSError:
+            return True
+        return (found.st_ino, found.st_dev) == (held.st_ino, held.st_dev)
+
+    @staticmethod
+    def _free_region(conn: sqlite3.Connection, lock_fd: int, units: int) -> int:
+        start = 0
+        rows = conn.execute("select region, units from node where region is not null order by region").fetchall()
+        for region, its_units in [*rows, (_UNITS_MAX, 0)]:
+            # A process may still be using a region after its row was deleted, so the lock decides.
+            while start + units <= region:
+                if try_lock(lock_fd, start * UNIT_BYTES, units * UNIT_BYTES):
+                    return start
+                start += 1
+            start = max(start, region + its_units)
+        raise OSError(f"all {_UNITS_MAX} regions of the nodes file are in use; remove stale nodes")
+
+    def leave(self, conn: sqlite3.Connection) -> None:
+        """Unregister at shutdown. The row is deleted unless it has claims, whose lease then runs out normally."""
+        conn.execute(
+            "delete from node where id=? and not exists(select 1 from claimed where claimed.node=node.id)", (self.node,)
+        )
+        conn.execute("update node set region=null where id=?", (self.node,))
+
+    def close_files(self) -> None:
+        """Close the descriptors. That releases the lock, unless a forked process still shares them."""
+        for fd in (self._lock_fd, self._slot_table_fd):
+            if fd >= 0:
+                with suppress(OSError):
+                    os.close(fd)
+        self._lock_fd = self._slot_table_fd = self.region = -1
+        self.units = 0
+
+    def after_fork_in_child(self, oid: str) -> None:
+        """Become a new owner in a forked child. The parent's claims stay with the parent."""
+        self.close_files()
+        self.node = 0
+        self.oid = oid
+
+
+class LostOwner(NamedTuple):
+    """A lease owner that appears to be gone."""
+
+    node: int
+    region: int | None
+    units: int
+    is_dead: bool
+    """True if its process is dead. Otherwise only its lease has expired, and it may be about to renew it."""
+
+
+def find_lost_owners(conn: sqlite3.Connection, fd: int) -> list[LostOwner]:
+    """Return the owners whose lock is free, whose boot id is outdated or whose lease has expired."""
+    now = lease_now()
+    lost: list[LostOwner] = []
+    for node, boot, lease_until, region, units in conn.execute(
+        "select id, boot_id, lease_until, region, units from node union all "
+        # Claims without an owner row should not exist, but nothing else would ever release them.
+        "select distinct node, '', 0, null, 0 from claimed where node not in (select id from node)"
+    ).fetchall():
+        dead = boot != BOOT_ID or (region is not None and not is_locked(fd, region * UNIT_BYTES, units * UNIT_BYTES))
+        if dead or lease_until < now:
+            lost.append(LostOwner(node, region, units, dead))
+    return lost
+
+
+def running_keys(fd: int, region: int, units: int) -> set[int]:
+    """Return the keys of the messages that a region's slot table shows as running."""
+    data = os.pread(fd, units * UNIT_BYTES, region * UNIT_BYTES)
+    keys = {struct.unpack_from("=Q", data, at)[0] for at in range(0, len(data) - 7, _RECORD_BYTES)}
+    keys.discard(0)
+    return keys

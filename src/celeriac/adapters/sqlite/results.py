@@ -1,0 +1,167 @@
+"""Result records in a SQLite store. Each function runs inside the caller's read or write transaction.
+
+Removal of expired results from a SQLite store by an incremental table scan.
+
+An index on the expiry time would find them at once, but would cost every task an extra page to read and write. Removal
+is not urgent, because readers check the expiry anyway. Writers do record the earliest expiry time. Once that has
+passed,
+each sweep, in whichever process, advances the scan a little, in id order.
+"""
+
+from __future__ import annotations
+
+import json
+import sqlite3
+import time
+from collections.abc import Callable, Iterable, Sequence
+
+import msgspec
+
+from celeriac.adapters.sqlite.connection import SqliteConnection
+from celeriac.model.message import Record
+
+_STEP = 500
+"""Rows per transaction, few enough not to keep workers from the writer lock."""
+_SCAN_FOR_S = 0.01
+"""How long each sweep scans. Sweeps run once a second, so the cost is negligible."""
+_WORTHWHILE = _STEP // 10
+"""If a step finds this many expired rows, more may be expiring just as fast, so the scan continues."""
+_RESTS_PER_WORK = 50
+"""Ratio of the pause after a scan to the time the scan took, regardless of what expires meanwhile."""
+_REST_MAX_S = 3600.0
+_NEVER = 1e18
+
+SOONEST = "results_soonest"
+"""Key in `meta` of the earliest expiry time. During a scan it covers only the rows already passed."""
+_SCAN_STATE = "results_walk"
+LOWER_SOONEST = "update meta set value=? where name='results_soonest' and value>?"
+"""Statement to run in every transaction that writes an expiring result. Both parameters are the expiry time."""
+_SET_META = "insert or replace into meta values(?, ?)"
+
+
+class ExpiryScan(msgspec.Struct, frozen=True):
+    """The persisted progress of the scan."""
+
+    after: str | None = None
+    """The last id examined, or None if no scan is in progress."""
+    worked_s: float = 0.0
+    seen: int = 0
+    removed: int = 0
+    rests_until: float = 0.0
+    """Wall-clock time before which no new scan starts."""
+
+
+_NOT_STARTED = ExpiryScan()
+_encode = msgspec.json.Encoder().encode
+_decode = msgspec.json.Decoder(ExpiryScan).decode
+
+
+def expire_results(connection: SqliteConnection, clock: Callable[[], float], until: float) -> None:
+    """Advance the scan briefly if it is due, or up to the monotonic time `until` while many rows are expired."""
+    if not connection.read(_is_due, clock()):
+        return
+    ends_at = time.monotonic() + _SCAN_FOR_S
+    while True:
+        scan, removed = connection.write(_step, clock())
+        now = time.monotonic()
+        if scan.after is None or now >= until or (now >= ends_at and removed < _WORTHWHILE):
+            return
+
+
+def _load(conn: sqlite3.Connection) -> tuple[ExpiryScan, float]:
+    """Return the scan state and the earliest expiry time, or initial values if they are missing or unreadable."""
+    found = dict(conn.execute("select name, value from meta where name in (?, ?)", (_SCAN_STATE, SOONEST)).fetchall())
+    try:
+        return _decode(found.get(_SCAN_STATE) or b"{}"), float(found.get(SOONEST) or 0.0)
+    except (msgspec.MsgspecError, ValueError, TypeError):
+        return _NOT_STARTED, 0.0
+
+
+def _is_due(conn: sqlite3.Connection, now: float) -> bool:
+    scan, soonest_at = _load(conn)
+    # A pause longer than the maximum was computed before the clock was changed.
+    is_resting = now < scan.rests_until <= now + _REST_MAX_S
+    return scan.after is not None or (soonest_at <= now and not is_resting)
+
+
+def _step(conn: sqlite3.Connection, now: float) -> tuple[ExpiryScan, int]:
+    """Scan one batch and return the new state and the number of results removed."""
+    began_at = time.monotonic()
+    scan, _ = _load(conn)
+    if scan.after is None:
+        scan = ExpiryScan("")
+        conn.execute(_SET_META, (SOONEST, _NEVER))
+    rows = conn.execute(
+        "select id, expires_at from result where id>? order by id limit ?", (scan.after, _STEP)
+    ).fetchall()
+    expired = [(task_id,) for task_id, at in rows if at is not None and at <= now]
+    conn.executemany("delete from result where id=?", expired)
+    left = [at for _, at in rows if at is not None and at > now]
+    if left:
+        conn.execute(LOWER_SOONEST, (min(left), min(left)))
+    seen, removed = scan.seen + len(rows), scan.removed + len(expired)
+    worked_s = scan.worked_s + time.monotonic() - began_at
+    if len(rows) == _STEP:
+        scan = ExpiryScan(rows[-1][0], worked_s, seen, removed)
+    else:
+        # A scan that removed most of its rows was worth its cost and needs no pause.
+        rest_s = 0.0 if removed * 2 > seen else min(worked_s * _RESTS_PER_WORK, _REST_MAX_S)
+        scan = ExpiryScan(rests_until=now + rest_s)
+    conn.execute(_SET_META, (_SCAN_STATE, _encode(scan)))
+    return scan, len(expired)
+
+
+_RECORD = (
+    "insert into result(id, expires_at, state, content_type, payload) values(?,?,?,?,?) "
+    "on conflict(id) do update set expires_at=excluded.expires_at, state=excluded.state, "
+    "content_type=excluded.content_type, payload=excluded.payload "
+    "where state<>'SUCCESS' or expires_at<=?"
+)
+
+_READ_ONE = "select id, state, payload, content_type, expires_at from result where id=?"
+_READ_MANY = (
+    "select r.id, r.state, r.payload, r.content_type, r.expires_at "
+    "from json_each(?) wanted cross join result r on r.id=wanted.value"
+)
+# SQLite's JSON functions truncate a string at this character.
+_NUL = "\0"
+
+
+def write_records(conn: sqlite3.Connection, records: Sequence[Record]) -> bool:
+    """Store records, never replacing an unexpired SUCCESS. Return False if a record was skipped for that reason."""
+    now = time.time()
+    rows = [
+        (one.id, None if one.expires_s is None else now + one.expires_s, one.state, one.content_type, one.payload, now)
+        for one in records
+    ]
+    kept = conn.executemany(_RECORD, rows).rowcount == len(rows)
+    lifetimes = [one.expires_s for one in records if one.expires_s is not None]
+    if lifetimes:
+        soonest_at = now + min(lifetimes)
+        conn.execute(LOWER_SOONEST, (soonest_at, soonest_at))
+    return kept
+
+
+def read_records(conn: sqlite3.Connection, ids: Sequence[str]) -> list[Record | None]:
+    """Return the records in the order of `ids`, with None for unknown or expired ones.
+
+    One statement reads them all, so they come from one snapshot.
+    """
+    if len(ids) == 1:
+        rows = conn.execute(_READ_ONE, (ids[0],)).fetchall()
+    else:
+        rows = conn.execute(_READ_MANY, (json.dumps(list(ids)),)).fetchall() if ids else []
+        for odd in [task_id for task_id in ids if _NUL in task_id]:
+            rows += conn.execute(_READ_ONE, (odd,)).fetchall()
+    now = time.time()
+    found = {
+        task_id: Record(task_id, state, payload, content_type=content_type)
+        for task_id, state, payload, content_type, expires_at in rows
+        if expires_at is None or expires_at > now
+    }
+    return [found.get(task_id) for task_id in ids]
+
+
+def forget_records(conn: sqlite3.Connection, ids: Iterable[str]) -> None:
+    """Delete records; unknown ids are ignored."""
+    conn.executemany("delete from result where id=?", [(task_id,) for task_id in ids])

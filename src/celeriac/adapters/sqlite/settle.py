@@ -1,0 +1,112 @@
+"""The transaction behind one `settle` call on a SQLite store."""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Iterable, Sequence
+
+from celeriac.adapters.sqlite.leases import SqliteLeaseOwner
+from celeriac.adapters.sqlite.messages import (
+    NOTHING_CLAIMED,
+    PackedMessage,
+    QueueIds,
+    any_cancellation,
+    claim,
+    insert,
+    pack,
+    queue_name,
+    queue_status,
+    settle_acks,
+    settle_one,
+)
+from celeriac.adapters.sqlite.results import write_records
+from celeriac.model.message import Ack, Claim, Receipt, Record, Release, Settlement
+
+
+class SettleTransaction:
+    """The input and outcome of one `settle` call.
+
+    The methods are transaction bodies, and may run again after a rollback.
+    """
+
+    def __init__(
+        self,
+        owner: SqliteLeaseOwner,
+        queues: QueueIds,
+        settlements: Sequence[Settlement],
+        then_take: Claim | None,
+        rotation: int,
+    ) -> None:
+        self._owner = owner
+        self._queues = queues
+        self._settlements = settlements
+        self._request = then_take
+        self._rotation = rotation
+        self._receipts: list[Receipt] = []
+        self._packed: list[PackedMessage] = []
+        self._packed_by_index: dict[int, list[PackedMessage]] = {}
+        self.only_acks = True
+        """True if every settlement is an acknowledgement or has no receipt."""
+        self.records: list[Record] = []
+        self.all_stored = True
+        self.stale: list[Receipt] = []
+        self.claimed_rows = NOTHING_CLAIMED
+        for index, one in enumerate(settlements):
+            if one.receipt is not None:
+                self._receipts.append(one.receipt)
+                if type(one.verdict) is not Ack:
+                    self.only_acks = False
+            if one.records:
+                self.records += one.records
+            if one.follow_ups:
+                self._packed_by_index[index] = packed_messages = pack(one.follow_ups)
+                self._packed += packed_messages
+        self.touched = {packed.queue for packed in self._packed} if self._packed else set[str]()
+        """Queues whose consumers must be notified."""
+
+    def settle_all_acks(self, conn: sqlite3.Connection) -> None:
+        """Settle a batch of acknowledgements (the fast path). Raises StaleReceipt if one is no longer held."""
+        request = self._request
+        seen = queue_status(conn, self._owner.node, request.queues) if request is not None and request.queues else {}
+        if self._receipts:
+            some = next(iter(seen.values()), None)
+            settle_acks(conn, self._owner.node, self._receipts, bool(some[4]) if some else any_cancellation(conn))
+        if self.records:
+            self.all_stored = write_records(conn, self.records)
+        if self._packed:
+            insert(conn, self._queues, self._packed)
+        if request is not None:
+            self.claimed_rows = claim(conn, self._owner, request, self._rotation, None if self._packed else seen)
+
+    def settle_each(self, conn: sqlite3.Connection) -> None:
+        """Settle messages one at a time, allowing any verdict and stale receipts."""
+        self.stale = []
+        released: set[str] = set()
+        effective: list[int] = []
+        for index, settlement in enumerate(self._settlements):
+            if settlement.receipt is None:
+                effective.append(index)
+                continue
+            queue = settle_one(conn, self._owner.node, settlement.receipt, settlement.verdict)
+            if queue is None:
+                self.stale.append(settlement.receipt)
+                continue
+            effective.append(index)
+            if isinstance(settlement.verdict, Release):
+                released.add(queue_name(conn, queue))
+        self._store_effects(conn, effective)
+        self.touched |= released
+        if self._request is not None:
+            self.claimed_rows = claim(conn, self._owner, self._request, self._rotation)
+
+    def _store_effects(self, conn: sqlite3.Connection, effective: Iterable[int]) -> None:
+        """Store the records and follow-ups of the settlements that were not stale."""
+        self.records, packed_messages = [], list[PackedMessage]()
+        for index in effective:
+            self.records += self._settlements[index].records
+            packed_messages += self._packed_by_index.get(index, ())
+        if self.records:
+            self.all_stored = write_records(conn, self.records)
+        if packed_messages:
+            insert(conn, self._queues, packed_messages)
+        self.touched = {packed.queue for packed in packed_messages}

@@ -1,0 +1,210 @@
+"""Maintenance of a SQLite store: requeues the claims of dead owners and removes expired rows.
+
+One process sweeps at a time.
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+import sqlite3
+import time
+from collections.abc import Iterable
+from contextlib import suppress
+from pathlib import Path
+
+from celeriac.adapters.sqlite import messages as messages_sql
+from celeriac.adapters.sqlite.leases import (
+    BOOT_ID,
+    LostOwner,
+    find_lost_owners,
+    lease_now,
+    lock_sweeper,
+    open_nodes,
+    running_keys,
+)
+from celeriac.adapters.sqlite.results import expire_results
+from celeriac.adapters.sqlite.store import SqliteStore
+from celeriac.adapters.sqlite.wakeup import queue_fifo_name, remove_orphaned_dirs
+from celeriac.model.history import Cause
+
+# Rows of each kind removed per transaction, few enough not to keep workers from the writer lock.
+_EXPIRE_MAX = 500
+# Time limit for removal in one sweep. It is enough to remove rows several times faster than tasks can finish.
+_EXPIRE_FOR_S = 0.1
+# Delay before redelivery, by crash count. After more crashes a message is redelivered at once, to be dead-lettered.
+_PAUSE_AFTER_CRASH_S = {2: 1.0}
+# How long broadcast messages are kept for slow subscribers.
+_BROADCAST_TTL_S = 60.0
+_SWEEP_IN_TAKE_EACH_S = 0.5
+_RENEW_WITHIN_S = 0.4
+# After finding the sweeper lock taken this many times in a row, sweep anyway. A sweep takes milliseconds.
+_REFUSED_MAX = 3
+# Interval between checks for sockets and FIFOs left behind by dead processes.
+_TIDY_EACH_S = 60.0
+# The cancellation has expired and covers no remaining message, because all of them are newer.
+_CANCEL_EXPIRED = "until_at<=? and max(upto, until_at*1e6) < ifnull((select min(key) from message), 9e18)"
+
+
+class SqliteSweeper:
+    """This process's sweeper for one store."""
+
+    def __init__(self, store: SqliteStore, dead_expires_s: float) -> None:
+        self._store = store
+        self._dead_expires_s = dead_expires_s
+        self._tidied_at = self._swept_at = 0.0
+        self._refused = 0
+        """Number of consecutive sweeps that found the sweeper lock taken."""
+        self._suspects: dict[int, float] = {}
+        """Maps each owner with an expired lease to the time at which that was first seen."""
+
+    def sweep(self) -> int:
+        """Requeue lost claims and remove expired rows. Return the number requeued, 0 if another process is sweeping."""
+        self._swept_at = time.monotonic()
+        fd = open_nodes(self._store.path)
+        try:
+            if lock_sweeper(fd):
+                self._refused = 0
+            else:
+                # The lock only avoids duplicate work. If it is never free, its process was stopped in the middle of a
+                # sweep and may itself have claims to requeue.
+                self._refused += 1
+                if self._refused < _REFUSED_MAX:
+                    return 0
+            back, queues = self._reclaim(fd)
+            for queue in queues:
+                self._store.wakeups.notify(queue_fifo_name(queue))
+            self._expire()
+            if time.monotonic() - self._tidied_at > _TIDY_EACH_S:
+                self._tidied_at = time.monotonic()
+                self._tidy()
+            return back
+        finally:
+            os.close(fd)
+
+    def sweep_if_due(self) -> int:
+        """Sweep unless the last sweep was recent. For consumers in programs where no node sweeps every second."""
+        return self.sweep() if time.monotonic() - self._swept_at > _SWEEP_IN_TAKE_EACH_S else 0
+
+    def _reclaimable(self, lost: Iterable[LostOwner]) -> set[int]:
+        """Return the ids of owners that are dead, or whose lease this process has seen expired for a grace period.
+
+        The grace period lets owners renew after the whole machine was frozen or one writer blocked all others.
+        """
+        now = time.monotonic()
+        self._suspects = {one.node: self._suspects.get(one.node, now) for one in lost}
+        return {one.node for one in lost if one.is_dead or now - self._suspects[one.node] >= _RENEW_WITHIN_S}
+
+    def _reclaim(self, fd: int) -> tuple[int, set[str]]:
+        reclaimable = self._reclaimable(self._store.main.read(lambda conn: find_lost_owners(conn, fd)))
+        if not reclaimable:
+            return 0, set()
+        checked_at = time.monotonic()
+
+        def work(conn: sqlite3.Connection) -> tuple[int, set[str]]:
+            back, queues = 0, set[str]()
+            # Check again: an owner may have renewed its lease while this process waited for the writer lock.
+            waited = time.monotonic() - checked_at >= _RENEW_WITHIN_S
+            for node, region, units, is_dead in find_lost_owners(conn, fd):
+                if not is_dead and (waited or node not in reclaimable):
+                    continue
+                running = running_keys(fd, region, units) if region is not None else set[int]()
+                rows = conn.execute("select distinct queue from claimed where node=?", (node,)).fetchall()
+                queues.update(messages_sql.queue_name(conn, queue) for (queue,) in rows)
+                back += _return_claims(conn, node, running)
+                conn.execute("delete from node where id=?", (node,))
+            return back, queues
+
+        return self._store.main.write(work)
+
+    def _expire(self) -> None:
+        """Remove expired rows for a bounded time, releasing the writer lock between batches."""
+        until = time.monotonic() + _EXPIRE_FOR_S
+        while self._store.main.read(self._any_expired):
+            full = self._store.main.write(self._remove_expired)
+            if not full or time.monotonic() > until:
+                break
+        expire_results(self._store.main, time.time, until)
+
+    def _any_expired(self, conn: sqlite3.Connection) -> bool:
+        now = time.time()
+        (due,) = conn.execute(
+            "select ifnull((select at from word order by id limit 1)<=?, 0) "  # noqa: S608 - our own text
+            "or exists(select 1 from dead where buried_at<=?) "
+            "or exists(select 1 from ear where until<=? or boot_id<>?) "
+            f"or exists(select 1 from cancel where {_CANCEL_EXPIRED})",
+            (now - _BROADCAST_TTL_S, now - self._dead_expires_s, lease_now(), BOOT_ID, now),
+        ).fetchone()
+        return bool(due)
+
+    def _remove_expired(self, conn: sqlite3.Connection) -> bool:
+        """Remove one batch of each kind of expired row and return whether there may be more."""
+        now = time.time()
+        # Ids are in time order, so only the first rows can have expired.
+        broadcasts = conn.execute("select id, at from word order by id limit ?", (_EXPIRE_MAX,)).fetchall()
+        old_broadcasts = [(number,) for number, at in broadcasts if at <= now - _BROADCAST_TTL_S]
+        conn.executemany("delete from word where id=?", old_broadcasts)
+        conn.execute("delete from ear where until<=? or boot_id<>?", (lease_now(), BOOT_ID))
+        dead_letters = conn.execute(
+            "select key from dead where buried_at<=? limit ?", (now - self._dead_expires_s, _EXPIRE_MAX)
+        ).fetchall()
+        messages_sql.start_cancellation_expiry(conn, [key for (key,) in dead_letters])
+        conn.executemany("delete from dead where key=?", dead_letters)
+        conn.executemany("delete from message where key=?", dead_letters)
+        flags = conn.execute(
+            f"delete from cancel where id in (select id from cancel where {_CANCEL_EXPIRED} limit ?)",  # noqa: S608
+            (now, _EXPIRE_MAX),
+        ).rowcount
+        return max(len(old_broadcasts), len(dead_letters), flags) >= _EXPIRE_MAX
+
+    def _tidy(self) -> None:
+        """Remove result sockets and subscriber FIFOs that no process owns any more."""
+        folder = self._store.folder
+        if folder is None:
+            return
+        alive = self._store.main.read(lambda conn: {oid for (oid,) in conn.execute("select oid from ear").fetchall()})
+        with suppress(OSError):
+            for path in Path(folder).iterdir():
+                is_stale = (path.name.startswith("r-") and not _is_bound(path)) or (
+                    path.name.startswith("e-") and path.name[2:] not in alive and _age_s(path) > _TIDY_EACH_S
+                )
+                if is_stale:
+                    path.unlink(missing_ok=True)
+        remove_orphaned_dirs(folder)
+
+
+def _return_claims(conn: sqlite3.Connection, node: int, running: set[int]) -> int:
+    """Put a dead holder's messages back; those that were running have one crash more."""
+    keys = conn.execute("select key from claimed where node=?", (node,)).fetchall()
+    for (key,) in keys:
+        # One that is not marked as running may have finished without being committed.
+        messages_sql.count_start(conn, key, Cause.WORKER_LOST if key in running else Cause.HELD_BY_LOST_WORKER)
+    for key in running:
+        row = conn.execute(
+            "select queue, rank, attempt, crashes + 1 from claimed where key=? and node=?", (key, node)
+        ).fetchone()
+        if row is not None:
+            conn.execute("delete from claimed where key=?", (key,))
+            messages_sql.release(conn, key, row, _PAUSE_AFTER_CRASH_S.get(row[3], 0.0))
+    conn.execute("insert into ready select queue, rank, key, attempt, crashes from claimed where node=?", (node,))
+    conn.execute("delete from claimed where node=?", (node,))
+    return len(keys)
+
+
+def _is_bound(path: Path) -> bool:
+    """Return whether a process is still bound to a socket file."""
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as probe:
+        try:
+            probe.connect(str(path))
+        except ConnectionRefusedError:
+            return False
+        except OSError:
+            return True
+    return True
+
+
+def _age_s(path: Path) -> float:
+    try:
+        return time.time() - path.stat().st_mtime
+    except OSError:
+        return 0.0

@@ -1,0 +1,82 @@
+"""The `task_annotations` setting, which overrides options and methods of tasks from the configuration."""
+
+# The import cycle is for type annotations only; runtime imports go one way.
+# pyright: reportImportCycles=false
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from types import FunctionType, MethodType
+from typing import TYPE_CHECKING, Any
+
+from celeriac.core.options import TASK_OPTIONS, check_name
+from celeriac.model.errors import ImproperlyConfigured
+from celeriac.settings.sources import resolve
+
+if TYPE_CHECKING:
+    from celeriac.app.task import Task
+
+ALL_TASKS = "*"
+"""The mapping key whose annotations apply to every task."""
+DECORATOR_PREFIX = "@"
+"""Prefix that marks a method to be decorated instead of replaced."""
+
+
+def annotate(task: Task[Any, Any], annotations: Any) -> None:
+    """Apply the matching annotations to `task`.
+
+    A function becomes a method. A key such as ``"@run"`` names a decorator for the existing method.
+
+    Raises:
+        ImproperlyConfigured: `annotations` is malformed.
+        UnknownOption: An option name is misspelled.
+    """
+    for wanted in _matching_annotations(task, annotations):
+        for name, value in wanted.items():
+            if name.startswith(DECORATOR_PREFIX):
+                plain = name[len(DECORATOR_PREFIX) :]
+                _set_attribute(task, plain, _decorated(task, plain, value))
+            else:
+                check_name(name, TASK_OPTIONS, "task option in task_annotations")
+                _set_attribute(task, name, MethodType(value, task) if isinstance(value, FunctionType) else value)
+
+
+def _set_attribute(task: Task[Any, Any], name: str, value: Any) -> None:
+    if name in {"name", "app", "bind", "__call__"}:
+        raise ImproperlyConfigured(
+            f"setting task_annotations: {name!r} of a task cannot be replaced; to replace the task's body, use 'run'"
+        )
+    setattr(task, name, value)
+
+
+def _decorated(task: Task[Any, Any], name: str, decorator: Any) -> Any:
+    existing = getattr(task, name, None)
+    if not callable(existing) or not callable(decorator):
+        raise ImproperlyConfigured(
+            f"setting task_annotations: {DECORATOR_PREFIX}{name} must be a decorator, for a method that {task.name} has"
+        )
+    return decorator(existing)
+
+
+def _matching_annotations(task: Task[Any, Any], annotations: Any) -> Iterator[Mapping[str, Any]]:
+    """Yield the annotations for the task in order; within each source, those for all tasks come first."""
+    for item in annotations if isinstance(annotations, (list, tuple)) else (annotations,):
+        source = resolve(item)
+        source = source() if isinstance(source, type) else source
+        if isinstance(source, Mapping):
+            found = (source.get(ALL_TASKS), source.get(task.name))
+        elif hasattr(source, "annotate") or hasattr(source, "annotate_any"):
+            found = (_call_if_defined(source, "annotate_any"), _call_if_defined(source, "annotate", task))
+        else:
+            raise ImproperlyConfigured(
+                f"setting task_annotations: {item!r} is neither a mapping of task names nor an object with annotate()"
+            )
+        for each in found:
+            if each:
+                yield each
+
+
+def _call_if_defined(source: Any, method: str, *args: Any) -> Mapping[str, Any] | None:
+    ask = getattr(source, method, None)
+    found: Mapping[str, Any] | None = None if ask is None else ask(*args)
+    return found

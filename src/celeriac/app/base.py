@@ -1,0 +1,473 @@
+"""The `Celeriac` application, which holds settings and tasks, sends tasks and reads results.
+
+Configuration is optional: by default, messages and results are stored in ``celeriac.db`` in the working directory.
+"""
+
+# The import cycle is for type annotations only; runtime imports go one way.
+# pyright: reportImportCycles=false
+
+from __future__ import annotations
+
+import importlib
+import os
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from datetime import datetime, timezone, tzinfo
+from typing import TYPE_CHECKING, Any
+from uuid import UUID
+
+from celeriac._state import (
+    get_current_task,
+    get_current_worker_task,
+    register_app,
+    set_current,
+    set_default,
+    set_default_app_factory,
+    unset_current,
+)
+from celeriac.app.absent import LacksSome
+from celeriac.app.connection import Connects
+from celeriac.app.decorating import MakesTasks
+from celeriac.app.loader import TaskDiscovery, make_router, read_default_module, resolve_timezone
+from celeriac.app.registry import TaskRegistry
+from celeriac.app.report import bugreport
+from celeriac.app.sending import send_by_name
+from celeriac.app.starting import Starts
+from celeriac.app.task import Task as BaseTask
+from celeriac.canvas.factories import SignsByName
+from celeriac.client.blobs import make_blobs, make_body_offloader
+from celeriac.client.blocking import LoopAwareBatchBlock
+from celeriac.client.producer import MessageProducer
+from celeriac.client.results import ResultConsumer
+from celeriac.core.route import Router
+from celeriac.model.blobs import BLOB
+from celeriac.model.clock import AppClock, SystemClock
+from celeriac.model.errors import ImproperlyConfigured
+from celeriac.model.logical_clock import LogicalClock
+from celeriac.model.message import Record
+from celeriac.model.ports import Backend, Broker
+from celeriac.model.run import Runnable
+from celeriac.result import AsyncResult as Result
+from celeriac.result import ResultBase
+from celeriac.result import ResultSet as Results
+from celeriac.result.backend import DisabledBackend, ResultStore
+from celeriac.result.groups import BoundGroupResult
+from celeriac.security import SignsMessages
+from celeriac.settings import Settings
+from celeriac.settings.adapters import make_backend, make_broker, result_formats
+from celeriac.settings.sources import read_source, resolve
+from celeriac.wire.records import ResultMeta, decode_record
+
+if TYPE_CHECKING:
+    from celeriac.app.control import Control
+    from celeriac.app.events import Events
+    from celeriac.worker.config import WorkerConfig
+
+_UNSUPPORTED_ARGUMENTS = frozenset({"amqp", "events", "log", "control", "loader", "fixups", "tasks"})
+"""Arguments of Celery's app that replace components which Celeriac does not have."""
+
+
+class Celeriac(MakesTasks, SignsByName, SignsMessages, Starts, Connects, LacksSome):
+    """A Celeriac application: the entry point for defining tasks, sending them and reading their results.
+
+    Args:
+        main: The name that replaces ``__main__`` in generated task names.
+        broker: The broker URL. Defaults to ``sqlite:///celeriac.db``.
+        backend: The result backend URL, or ``"disabled"`` to store no results. Defaults to the broker's URL if the
+            broker can store results.
+        include: Modules that a worker imports at startup.
+        config_source: A configuration source, as for `config_from_object`.
+        set_as_current: Whether to make this app the current app.
+        task_cls: The base class of all tasks, or its dotted name.
+        namespace: The prefix of setting names in the configuration source, such as ``CELERY``.
+        strict_typing: Whether to check a call's arguments against the task's signature before sending.
+        changes: Settings that override the configuration source.
+        autofinalize: If False, `finalize` must be called before `tasks` is used.
+        **settings: Further settings by name, such as ``task_serializer="json"``.
+
+    Raises:
+        ImproperlyConfigured: A setting is misspelled or has an invalid value.
+    """
+
+    def __init__(
+        self,
+        main: str | None = None,
+        *,
+        broker: str | None = None,
+        backend: Any = None,
+        include: Sequence[str] | None = None,
+        config_source: Any = None,
+        set_as_current: bool = True,
+        task_cls: type[BaseTask[Any, Any]] | str | None = None,
+        namespace: str | None = None,
+        strict_typing: bool = True,
+        changes: Mapping[str, Any] | None = None,
+        autofinalize: bool = True,
+        **settings: Any,
+    ) -> None:
+        for name in _UNSUPPORTED_ARGUMENTS & settings.keys():
+            if settings.pop(name):
+                raise ImproperlyConfigured(f"Celeriac({name}=...) is not supported; remove the argument")
+        self.main = main
+        self.strict_typing = strict_typing
+        self.autofinalize = autofinalize
+        self.finalized = False
+        self.namespace = namespace
+        self._config_source = config_source
+        given = {"broker_url": broker, "result_backend": backend, "include": include}
+        given = {name: value for name, value in given.items() if value is not None}
+        self.conf = Settings({**(changes or {}), **settings, **given}, self._load_configuration)
+        self._task_cls = task_cls
+        self._tasks = TaskRegistry()
+        self._discoveries: list[TaskDiscovery] = []
+        self._router: tuple[int, Router] | None = None
+        self._accepted: tuple[int, frozenset[str]] = (-1, frozenset())
+        self.options_by_name: dict[str, Any] = {}  # cache of `resolve_options_by_name`
+        self.clock = LogicalClock()
+        self.times: AppClock = SystemClock()
+        """The clock that timestamps and schedules this app's calls."""
+        self.sender = MessageProducer(self._make_open_broker)
+        self.watcher = ResultConsumer(self.make_backend)
+        self._backend = ResultStore(self)
+        if set_as_current:
+            self.set_current()
+        register_app(self)
+
+    # configuration
+
+    def config_from_object(
+        self, obj: Any, silent: bool = False, force: bool = False, namespace: str | None = None
+    ) -> None:
+        """Load the configuration from an object, replacing the previous configuration.
+
+        Args:
+            obj: A module, class, object or mapping, or the dotted name of one.
+            silent: Whether to ignore an ImportError for a dotted name.
+            force: Read the configuration now instead of on the first use of `conf`.
+            namespace: Read only names with this prefix, such as ``CELERY``.
+        """
+        self._config_source = obj
+        self.namespace = namespace if namespace is not None else self.namespace
+        self.conf.reload(lambda: self._load_configuration(silent=silent))
+        if force:
+            len(self.conf)
+
+    def config_from_envvar(
+        self, variable_name: str, silent: bool = False, force: bool = False, namespace: str | None = None
+    ) -> bool:
+        """Load the configuration from the module named by an environment variable.
+
+        Args:
+            variable_name: The environment variable.
+            silent: Whether to ignore an unset variable or an ImportError.
+            force: Read the configuration now instead of on the first use of `conf`.
+            namespace: Read only names with this prefix, such as ``CELERY``.
+
+        Returns:
+            Whether the variable is set.
+
+        Raises:
+            ImproperlyConfigured: The variable is not set and `silent` is False.
+        """
+        name = os.environ.get(variable_name)
+        if not name:
+            if silent:
+                return False
+            raise ImproperlyConfigured(
+                f"environment variable {variable_name} is not set; set it to the name of a configuration module"
+            )
+        self.config_from_object(name, silent=silent, force=force, namespace=namespace)
+        return True
+
+    def add_defaults(self, defaults: Mapping[str, Any] | Callable[[], Mapping[str, Any]]) -> None:
+        """Add default values for settings that are not configured.
+
+        Args:
+            defaults: A mapping of settings, or a function that returns one and is called lazily.
+        """
+        self.conf.add_defaults(defaults)
+
+    def _load_configuration(self, silent: bool = False) -> Mapping[str, Any]:
+        if self._config_source is None:
+            return {}
+        try:
+            source = resolve(self._config_source)
+        except ImportError:
+            if silent:
+                return {}
+            raise
+        return read_source(source, self.namespace)
+
+    def version(self) -> int:
+        """Return a counter that grows when a setting changes or the process forks, invalidating cached options."""
+        return int(self.conf.version) + self.sender.generation
+
+    @property
+    def timezone(self) -> tzinfo | None:
+        """The time zone of naive datetimes, or None for the system's local time zone."""
+        return resolve_timezone(self.conf["timezone"], bool(self.conf["enable_utc"]))
+
+    def now(self) -> datetime:
+        """Return the current time in the app's time zone."""
+        moment = datetime.now(timezone.utc)
+        return moment.astimezone(self.timezone)
+
+    def uses_utc_timezone(self) -> bool:
+        """Return whether the app's time zone is UTC."""
+        return self.timezone is timezone.utc
+
+    # tasks
+
+    @property
+    def tasks(self) -> TaskRegistry:
+        """The registry of tasks by name.
+
+        Raises:
+            RuntimeError: The app has ``autofinalize=False`` and `finalize` has not been called.
+        """
+        if not self.finalized:
+            self.finalize(auto=True)
+        return self._tasks
+
+    def finalize(self, auto: bool = False) -> None:
+        """Finish setting up the app by registering the built-in tasks. Idempotent.
+
+        Args:
+            auto: Whether the call is implicit, on the first use of `tasks`.
+
+        Raises:
+            RuntimeError: `auto` is True and the app has ``autofinalize=False``.
+        """
+        if auto and not self.autofinalize and not self.finalized:
+            raise RuntimeError("this app has autofinalize=False: call app.finalize() before its tasks are used")
+        if not self.finalized:
+            from celeriac.canvas.builtins import add_built_in_tasks  # imported here to avoid a cycle
+
+            self.finalized = True
+            add_built_in_tasks(self)
+
+    def autodiscover_tasks(
+        self,
+        packages: Iterable[str] | Callable[[], Iterable[str]] | None = None,
+        related_name: str | None = "tasks",
+        force: bool = False,
+    ) -> None:
+        """Import ``<package>.<related_name>`` from each package that has it, when tasks are loaded.
+
+        Args:
+            packages: Package names, or a function that returns them. Defaults to Django's installed apps if
+                ``DJANGO_SETTINGS_MODULE`` is set.
+            related_name: The module to look for in each package. None imports only the packages.
+            force: Import now instead of when tasks are loaded.
+        """
+        discovery = TaskDiscovery(packages, related_name)
+        if force:
+            discovery.load()
+        else:
+            self._discoveries.append(discovery)
+
+    # calling
+
+    def send_task(
+        self,
+        name: str,
+        args: Sequence[Any] | None = None,
+        kwargs: Mapping[str, Any] | None = None,
+        **options: Any,
+    ) -> Result[Any]:
+        """Send a task by name, without needing its code. The arguments are not checked against a signature.
+
+        Args:
+            name: The task's registered name.
+            args: Positional arguments, as a list or tuple.
+            kwargs: Keyword arguments.
+            **options: The options of `Task.apply_async`.
+
+        Returns:
+            The task's `AsyncResult`.
+
+        Raises:
+            BrokerUnavailable: The broker cannot be reached. See `Task.apply_async` for the other errors.
+        """
+        return send_by_name(self, name, args, kwargs, options)
+
+    async def asend_task(
+        self,
+        name: str,
+        args: Sequence[Any] | None = None,
+        kwargs: Mapping[str, Any] | None = None,
+        **options: Any,
+    ) -> Result[Any]:
+        """Send a task by name without blocking the event loop. See `send_task`."""
+        return await self.sender.sending(lambda: send_by_name(self, name, args, kwargs, options))
+
+    def batch(self) -> LoopAwareBatchBlock:
+        """Return a context manager that publishes all tasks sent inside it as one batch when it exits.
+
+        Nothing is sent if the block raises. On an event loop, use ``async with app.batch():``, which does not block.
+        """
+        return LoopAwareBatchBlock(self.sender)
+
+    def router(self) -> Router:
+        """Return the router for the current settings."""
+        version = self.conf.version
+        cached = self._router
+        if cached is None or cached[0] != version:
+            cached = self._router = (version, make_router(self.conf))
+        return cached[1]
+
+    # results
+
+    def AsyncResult(self, id: str | UUID, **kwargs: Any) -> Result[Any]:  # noqa: A002, N802 - Celery's public names
+        """Return the `AsyncResult` for a task id, bound to this app."""
+        return Result(id, app=self, **kwargs)
+
+    def ResultSet(self, results: Iterable[ResultBase], **kwargs: Any) -> Results[Any]:  # noqa: N802 - Celery's public name
+        """Return a `ResultSet` of the given results, bound to this app."""
+        return Results(results, app=self, **kwargs)
+
+    @property
+    def GroupResult(self) -> BoundGroupResult:  # noqa: N802 - Celery's public name
+        """The factory for this app's group results; ``app.GroupResult.restore(id)`` loads a saved one."""
+        return BoundGroupResult(self)
+
+    @property
+    def backend(self) -> ResultStore:
+        """The result store, for reading and writing results directly by task id."""
+        kind = ResultStore if self.watcher.keeps_results() else DisabledBackend
+        if type(self._backend) is not kind:
+            self._backend = kind(self)
+        return self._backend
+
+    def decode_result(self, record: Record) -> ResultMeta:
+        """Decode a stored result record, accepting only the formats in `result_accept_content`."""
+        if record.content_type == BLOB:
+            record = self.conf.derived(make_blobs).record_back(record)
+        version, accept = self._accepted
+        if version != self.conf.version:
+            accept = result_formats(self.conf).accepted
+            self._accepted = (self.conf.version, accept)
+        return decode_record(record, accept)
+
+    def revoke(self, task_id: str | Sequence[str], terminate: bool = False, signal: str | None = None) -> None:
+        """Revoke tasks so that they do not run. Waiting tasks become REVOKED.
+
+        Args:
+            task_id: One task id or a sequence of ids.
+            terminate: Whether to also terminate tasks that are already running.
+            signal: The name of the signal used to terminate them.
+
+        Raises:
+            ValueError: `signal` is not a signal.
+            BrokerUnavailable: The broker cannot be reached.
+            BackendUnavailable: The result backend cannot be reached.
+            NotImplementedError: The broker does not support revocation.
+        """
+        from celeriac.app.control import revoke_tasks  # imported lazily: rarely needed
+
+        revoke_tasks(self, task_id, terminate, signal)
+
+    @property
+    def control(self) -> Control:
+        """The remote control interface to the workers."""
+        from celeriac.app.control import Control  # imported lazily: rarely needed
+
+        return Control(self)
+
+    @property
+    def events(self) -> Events:
+        """The interface for receiving and sending monitoring events."""
+        from celeriac.app.events import Events  # imported lazily: rarely needed
+
+        return Events(self)
+
+    def bugreport(self) -> str:
+        """Return versions and settings as text for a bug report, with secrets masked."""
+        return bugreport(self)
+
+    # used by the worker
+
+    def load_tasks(self) -> Mapping[str, Runnable]:
+        """Import the modules from `imports`, `include` and autodiscovery, and return all tasks by name."""
+        for module in (*self.conf["imports"], *self.conf["include"]):
+            importlib.import_module(module)
+        for discovery in self._discoveries:
+            discovery.load()
+        return self.tasks
+
+    def make_broker(self) -> Broker:
+        """Return a new, unopened broker for the current settings."""
+        return make_broker(self.conf)
+
+    def _make_open_broker(self) -> Broker:
+        self.sender.on_sent = None
+        self.sender.offload_bodies = make_body_offloader(self.conf)
+        self.sender.on_sending = self.watcher.before_sends()
+        if self.conf["task_send_sent_event"]:
+            from celeriac.app.events import make_sent_event_publisher  # imported lazily: rarely needed
+
+            self.sender.on_sent = make_sent_event_publisher(self)
+        return make_broker(self.conf, for_writing=True)
+
+    def make_backend(self) -> Backend | None:
+        """Return a new, unopened result backend for the current settings, or None if results are disabled."""
+        return make_backend(self.conf)
+
+    def worker_config(self, **options: Any) -> WorkerConfig:
+        """Return the configuration of one worker.
+
+        Args:
+            **options: Overrides of the settings; see `celeriac.app.worker_options.worker_config`.
+        """
+        from celeriac.app.worker_options import worker_config  # imported lazily: only workers need it
+
+        return worker_config(self.conf, self.router(), **options)
+
+    # the current app
+
+    def set_current(self) -> None:
+        """Make this app the current app, which is used where no app is specified."""
+        set_current(self)
+
+    def set_default(self) -> None:
+        """Make this app the fallback for contexts that have no current app."""
+        set_default(self)
+
+    @property
+    def current_task(self) -> BaseTask[Any, Any] | None:
+        """The innermost running task, including one called directly as a function, or None."""
+        return get_current_task()
+
+    @property
+    def current_worker_task(self) -> BaseTask[Any, Any] | None:
+        """The task that the worker is running, ignoring tasks that it calls directly, or None."""
+        return get_current_worker_task()
+
+    def close(self) -> None:
+        """Close this process's broker and backend connections. They are reopened on the next use."""
+        self.sender.close()
+        self.watcher.close()
+        unset_current(self)
+
+    def __enter__(self) -> Celeriac:  # noqa: PYI034 - typing has Self from 3.11 only
+        return self
+
+    def __exit__(self, *exc_info: object) -> None:
+        self.close()
+
+    def __repr__(self) -> str:
+        return f"<Celeriac {self.main or '__main__'}>"
+
+
+def _default_app() -> Celeriac:
+    """Create the fallback app, configured by the module in ``CELERY_CONFIG_MODULE`` or by ``celeryconfig``, if any."""
+    named = os.environ.get("CELERY_CONFIG_MODULE")
+    app = Celeriac("default", config_source=named, set_as_current=False)
+    if not named:
+        app.conf.reload(read_default_module)
+    return app
+
+
+set_default_app_factory(_default_app)
+
+Celery = Celeriac
+"""Alias of `Celeriac`, for compatibility with Celery."""

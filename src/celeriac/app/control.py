@@ -1,0 +1,543 @@
+"""Remote control and inspection of workers (`app.control`). Names and return values match Celery's.
+
+Client-side revocation: store the cancellation, notify all nodes, and write REVOKED for tasks that no node holds.
+"""
+
+from __future__ import annotations
+
+import re
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING, Any
+
+from celeriac.control.client import NO_REPLY_TTL_S, ControlChannel, ControlReplies, request_replies, send_request
+from celeriac.control.messages import CONTROL_NAME, Reply, Request
+from celeriac.model import states
+from celeriac.model.errors import TaskRevokedError
+from celeriac.model.ids import one_or_many
+from celeriac.model.ports import Broker, BrokerAdmin, Bus
+from celeriac.model.process_signals import signal_number
+from celeriac.result.backend import make_record_head
+from celeriac.wire.records import encode_failure
+from celeriac.worker.control.revoked import can_revoke_waiting, unclaimed_unfinished_ids
+
+if TYPE_CHECKING:
+    from celeriac.app.base import Celeriac
+
+_IDS_PER_REQUEST = 5000
+"""The most ids in one control request. Broadcast messages are limited in size, and an id may be about 200 long."""
+
+
+def make_control_channel(app: Celeriac, bus: Bus) -> ControlChannel:
+    """Return the channel through which the app sends control commands over `bus`."""
+    name = app.conf["control_exchange"] or CONTROL_NAME
+    return ControlChannel(bus, app.clock, str(name), frozenset(app.conf["accept_content"]))
+
+
+def revoke_tasks(app: Celeriac, task_id: str | Sequence[str], terminate: bool, signal: str | None) -> None:
+    """Revoke tasks and notify all nodes. See `revoke_and_notify` for details and errors."""
+    broker: object = app.sender.broker()
+    ids = one_or_many(task_id)
+
+    def notify_workers() -> None:
+        if isinstance(broker, Bus):
+            for request in revoke_requests(app, ids, terminate, signal):
+                send_request(make_control_channel(app, broker), request)
+
+    revoke_and_notify(app, ids, signal, notify_workers)
+
+
+def revoke_and_notify(
+    app: Celeriac, ids: Sequence[str], signal: str | None, notify_workers: Callable[[], object]
+) -> None:
+    """Store the cancellations, call `notify_workers`, and write REVOKED for the tasks that are still waiting.
+
+    The outcome of a task that a node already holds is written by that node.
+
+    Raises:
+        ValueError: `signal` is not a signal.
+        BrokerUnavailable: The broker cannot be reached.
+        BackendUnavailable: The result backend cannot be reached.
+        NotImplementedError: The broker does not support revocation.
+    """
+    if not ids:
+        return
+    if signal is not None:
+        signal_number(signal)
+    broker: Broker = app.sender.broker()
+    if not isinstance(broker, BrokerAdmin):
+        raise NotImplementedError(f"the {broker.facts.name} broker cannot store cancellations")
+    if not (broker.facts.cancels or isinstance(broker, Bus)):
+        raise NotImplementedError(f"the {broker.facts.name} broker supports neither cancellations nor broadcast")
+    broker.cancel(ids)
+    notify_workers()
+    if can_revoke_waiting(broker):
+        _write_revoked(app, broker, ids)
+
+
+def revoke_requests(app: Celeriac, ids: Sequence[str], terminate: bool, signal: str | None) -> Iterator[Request]:
+    """Yield the revoke requests for the nodes. The cancellations must already be stored, if the broker stores them."""
+    stored = app.sender.broker().facts.cancels
+    for start in range(0, len(ids), _IDS_PER_REQUEST):
+        arguments = {"task_id": list(ids[start : start + _IDS_PER_REQUEST]), "terminate": terminate, "stored": stored}
+        yield Request("revoke", arguments if signal is None else {**arguments, "signal": str(signal)})
+
+
+def _write_revoked(app: Celeriac, broker: BrokerAdmin, ids: Sequence[str]) -> None:
+    if not app.watcher.keeps_results():
+        return
+    backend = app.watcher.backend()
+    if backend.facts.addressed:
+        return  # the worker that discards the task sends the reply
+    error = TaskRevokedError("revoked")
+    now = time.time()
+    backend.write(
+        [
+            encode_failure(make_record_head(app, task_id, None), error, None, now, states.REVOKED)
+            for task_id in unclaimed_unfinished_ids(broker, backend, ids)
+        ]
+    )
+
+
+TIMEOUT_S = 1.0
+"""Celery's default reply timeout in seconds. The full time is spent only if a subscribed node does not reply."""
+
+Matcher = str | Callable[[str, str], bool]
+
+
+class Control:
+    """Remote control of an app's workers.
+
+    A command reaches only the nodes that are listening when it is sent; a suspended node that resumes later ignores it.
+    Methods that take `destination` and ``**options`` pass them to `broadcast` and return its result.
+    """
+
+    def __init__(self, app: Celeriac) -> None:
+        self.app = app
+
+    def inspect(
+        self,
+        destination: str | Sequence[str] | None = None,
+        timeout: float = TIMEOUT_S,
+        callback: Callable[[dict[str, Any]], object] | None = None,
+        connection: Any = None,
+        limit: int | None = None,
+        pattern: str | None = None,
+        matcher: Matcher | None = None,
+    ) -> Inspect:
+        """Return an `Inspect` object for querying the selected nodes. The arguments are those of `broadcast`."""
+        return Inspect(destination, timeout, callback, connection, self.app, limit, pattern, matcher)
+
+    def ask(
+        self,
+        command: str,
+        arguments: dict[str, Any] | None = None,
+        destination: str | Sequence[str] | None = None,
+        timeout: float = TIMEOUT_S,
+        limit: int | None = None,
+        callback: Callable[[dict[str, Any]], object] | None = None,
+        pattern: str | None = None,
+        matcher: Matcher | None = None,
+    ) -> ControlReplies:
+        """Send a command and collect the replies, returning as soon as all nodes have replied. See `broadcast`."""
+        request = self._request(command, arguments, destination, pattern, matcher)
+        on_reply = None if callback is None else (lambda reply: callback(_as_dict(reply)))
+        return request_replies(self._channel(), request, timeout, limit, on_reply)
+
+    def broadcast(
+        self,
+        command: str,
+        arguments: dict[str, Any] | None = None,
+        destination: str | Sequence[str] | None = None,
+        connection: Any = None,
+        reply: bool = False,
+        timeout: float = TIMEOUT_S,
+        limit: int | None = None,
+        callback: Callable[[dict[str, Any]], object] | None = None,
+        channel: Any = None,
+        pattern: str | None = None,
+        matcher: Matcher | None = None,
+        **extra: Any,
+    ) -> list[dict[str, Any]] | None:
+        """Send a command to all nodes, or to those selected by `destination` or `pattern`.
+
+        Args:
+            command: The command's name.
+            arguments: The command's arguments.
+            destination: A node name or a list of names. Defaults to all nodes.
+            connection: Ignored; accepted for compatibility with Celery.
+            reply: Whether to wait for replies.
+            timeout: The longest wait for replies, in seconds.
+            limit: The maximum number of replies to wait for.
+            callback: Called with each ``{node: answer}`` as it arrives.
+            channel: Ignored; accepted for compatibility with Celery.
+            pattern: A pattern that selects nodes by name, if there is no `destination`.
+            matcher: How to match `pattern`: ``"glob"`` (the default), ``"pcre"`` (a regular expression), or a function
+                of the node name and the pattern.
+            **extra: Further arguments of the command.
+
+        Returns:
+            A list of ``{node: answer}`` if `reply` is True, otherwise None.
+
+        Raises:
+            BrokerUnavailable: The broker cannot be reached.
+            NotImplementedError: The broker does not support broadcast.
+            ValueError: `destination` or `matcher` is invalid.
+        """
+        given = {**(arguments or {}), **extra}
+        if reply:
+            answers = self.ask(command, given, destination, timeout, limit, callback, pattern, matcher)
+            return [_as_dict(one) for one in answers.replies]
+        send_request(self._channel(), self._request(command, given, destination, pattern, matcher))
+        return None
+
+    def ping(
+        self, destination: str | Sequence[str] | None = None, timeout: float = TIMEOUT_S, **options: Any
+    ) -> list[dict[str, Any]]:
+        """Ping the nodes and return a ``{node: {"ok": "pong"}}`` for each one that replies."""
+        return self.broadcast("ping", destination=destination, timeout=timeout, reply=True, **options) or []
+
+    def revoke(
+        self,
+        task_id: str | Sequence[str],
+        destination: str | Sequence[str] | None = None,
+        terminate: bool = False,
+        signal: str | int = "SIGTERM",
+        **options: Any,
+    ) -> list[dict[str, Any]] | None:
+        """Revoke tasks so that they do not run on any worker.
+
+        The revocation is stored, so it also applies to nodes that start later. Without a store for it (RabbitMQ without
+        `state_backend`), only the notified nodes remember it, until they exit.
+
+        Args:
+            task_id: One task id or a sequence of ids.
+            destination: The nodes to notify immediately. Does not limit a stored revocation.
+            terminate: Whether to also terminate tasks that are already running.
+            signal: The name or number of the signal used to terminate them.
+            **options: Options of `broadcast`.
+
+        Returns:
+            The replies with ``reply=True``, otherwise None.
+
+        Raises:
+            ValueError: `signal` is not a signal.
+            BrokerUnavailable: The broker cannot be reached.
+            BackendUnavailable: The result backend cannot be reached.
+            NotImplementedError: The broker does not support revocation.
+        """
+        ids = one_or_many(task_id)
+        replies: list[dict[str, Any]] = []
+
+        def notify_workers() -> None:
+            for request in revoke_requests(self.app, ids, terminate, str(signal)):
+                batch_replies = self.broadcast(request.command, dict(request.arguments), destination, **options)
+                replies.extend(batch_replies or ())
+
+        revoke_and_notify(self.app, ids, str(signal), notify_workers)
+        return replies if options.get("reply") else None
+
+    def terminate(
+        self,
+        task_id: str | Sequence[str],
+        destination: str | Sequence[str] | None = None,
+        signal: str | int = "SIGTERM",
+        **options: Any,
+    ) -> list[dict[str, Any]] | None:
+        """Revoke tasks and terminate those that are running. Equivalent to `revoke` with ``terminate=True``."""
+        return self.revoke(task_id, destination, True, signal, **options)
+
+    def revoke_by_stamped_headers(
+        self,
+        headers: Mapping[str, Any],
+        destination: str | Sequence[str] | None = None,
+        terminate: bool = False,
+        signal: str | int = "SIGTERM",
+        **options: Any,
+    ) -> list[dict[str, Any]] | None:
+        """Revoke the tasks that have one of the given stamps.
+
+        Running nodes remember the stamps until they exit. The call waits for their confirmation, so that a task sent
+        afterwards is revoked too. It waits for `timeout` seconds at most, and always that long if the broker cannot
+        count the nodes and no `destination` is given.
+
+        Args:
+            headers: Stamp names and values, such as ``{"customer": ["acme"]}``.
+            destination: A node name or a list of names. Defaults to all nodes.
+            terminate: Whether to also terminate tasks that are already running.
+            signal: The name or number of the signal used to terminate them.
+            **options: Options of `broadcast`.
+
+        Returns:
+            The replies with ``reply=True``, otherwise None.
+        """
+        given = {"headers": dict(headers), "terminate": terminate, "signal": str(signal)}
+        pattern, matcher, callback = (options.get(name) for name in ("pattern", "matcher", "callback"))
+        request = self._request("revoke_by_stamped_headers", given, destination, pattern, matcher)
+        on_reply = None if callback is None else (lambda reply: callback(_as_dict(reply)))
+        timeout_s = options.get("timeout", TIMEOUT_S)
+        answers = request_replies(self._channel(), request, timeout_s, options.get("limit"), on_reply, NO_REPLY_TTL_S)
+        return [_as_dict(one) for one in answers.replies] if options.get("reply") else None
+
+    def time_limit(
+        self,
+        task_name: str,
+        soft: float | None = None,
+        hard: float | None = None,
+        destination: str | Sequence[str] | None = None,
+        **options: Any,
+    ) -> list[dict[str, Any]] | None:
+        """Change the time limits of a task, starting with its next run.
+
+        Args:
+            task_name: The task's registered name.
+            soft: The soft time limit in seconds, or None for the worker's default.
+            hard: The hard time limit in seconds, or None for the worker's default.
+            destination: A node name or a list of names. Defaults to all nodes.
+            **options: Options of `broadcast`.
+        """
+        return self.broadcast(
+            "time_limit", {"task_name": task_name, "hard": hard, "soft": soft}, destination, **options
+        )
+
+    def rate_limit(
+        self,
+        task_name: str,
+        rate_limit: str | float,
+        destination: str | Sequence[str] | None = None,
+        **options: Any,
+    ) -> list[dict[str, Any]] | None:
+        """Change the rate limit of a task. Celeriac workers reply that they do not support this."""
+        return self.broadcast("rate_limit", {"task_name": task_name, "rate_limit": rate_limit}, destination, **options)
+
+    def add_consumer(
+        self,
+        queue: str,
+        exchange: str | None = None,
+        exchange_type: str = "direct",
+        routing_key: str | None = None,
+        options: Mapping[str, Any] | None = None,
+        destination: str | Sequence[str] | None = None,
+        **others: Any,
+    ) -> list[dict[str, Any]] | None:
+        """Make nodes consume from another queue. Celeriac workers refuse an exchange named differently from the queue."""
+        given = {"queue": queue, "exchange": exchange, "exchange_type": exchange_type, "routing_key": routing_key}
+        return self.broadcast("add_consumer", {**given, **(options or {})}, destination, **others)
+
+    def cancel_consumer(
+        self, queue: str, destination: str | Sequence[str] | None = None, **options: Any
+    ) -> list[dict[str, Any]] | None:
+        """Make nodes stop consuming from a queue. Tasks that they have already reserved still run."""
+        return self.broadcast("cancel_consumer", {"queue": queue}, destination, **options)
+
+    def enable_events(self, destination: str | Sequence[str] | None = None, **options: Any) -> Any:
+        """Make nodes send task events."""
+        return self.broadcast("enable_events", {}, destination, **options)
+
+    def disable_events(self, destination: str | Sequence[str] | None = None, **options: Any) -> Any:
+        """Make nodes stop sending task events."""
+        return self.broadcast("disable_events", {}, destination, **options)
+
+    def heartbeat(self, destination: str | Sequence[str] | None = None, **options: Any) -> Any:
+        """Make nodes send a heartbeat event now."""
+        return self.broadcast("heartbeat", {}, destination, **options)
+
+    def pool_grow(self, n: int = 1, destination: str | Sequence[str] | None = None, **options: Any) -> Any:
+        """Add `n` pool processes. Celeriac workers reply that they do not support this."""
+        return self.broadcast("pool_grow", {"n": n}, destination, **options)
+
+    def pool_shrink(self, n: int = 1, destination: str | Sequence[str] | None = None, **options: Any) -> Any:
+        """Remove `n` pool processes. Celeriac workers reply that they do not support this."""
+        return self.broadcast("pool_shrink", {"n": n}, destination, **options)
+
+    def autoscale(self, max: int, min: int, destination: str | Sequence[str] | None = None, **options: Any) -> Any:  # noqa: A002 - Celery's names
+        """Change the bounds of the pool size. Celeriac workers reply that they do not support this."""
+        return self.broadcast("autoscale", {"max": max, "min": min}, destination, **options)
+
+    def pool_restart(
+        self,
+        modules: Sequence[str] | None = None,
+        reload: bool = False,
+        reloader: Any = None,
+        destination: str | Sequence[str] | None = None,
+        **options: Any,
+    ) -> Any:
+        """Restart the pool processes. Celeriac workers reply that they do not support this."""
+        given = {"modules": modules, "reload": reload, "reloader": reloader}
+        return self.broadcast("pool_restart", given, destination, **options)
+
+    def election(self, id: str, topic: str, action: Any = None, connection: Any = None) -> None:  # noqa: A002 - Celery's names
+        """Start an election among Celery workers. Celeriac workers do not take part."""
+        self.broadcast("election", {"id": id, "topic": topic, "action": action})
+
+    def shutdown(self, destination: str | Sequence[str] | None = None, **options: Any) -> list[dict[str, Any]] | None:
+        """Shut down all workers, or the named ones. Running tasks may finish; reserved tasks are requeued."""
+        return self.broadcast("shutdown", destination=destination, **options)
+
+    def purge(self, connection: Any = None) -> int:
+        """Delete all waiting messages from the app's queues.
+
+        Returns:
+            The number of deleted messages.
+
+        Raises:
+            NotImplementedError: The broker does not support purging.
+        """
+        broker: object = self.app.sender.broker()
+        if not isinstance(broker, BrokerAdmin):
+            raise NotImplementedError("this broker does not support purging")
+        return sum(broker.purge(queue) for queue in self.app.worker_config().queues)
+
+    discard_all = purge
+
+    def _channel(self) -> ControlChannel:
+        broker: object = self.app.sender.broker()
+        if not isinstance(broker, Bus):
+            raise NotImplementedError("this broker does not support broadcast, so remote control is unavailable")
+        return make_control_channel(self.app, broker)
+
+    def _request(
+        self,
+        command: str,
+        arguments: dict[str, Any] | None,
+        destination: str | Sequence[str] | None,
+        pattern: str | None,
+        matcher: Matcher | None,
+    ) -> Request:
+        if destination is not None and not isinstance(destination, (str, list, tuple, set, frozenset)):
+            raise ValueError(f"destination must be a list of node names, not {destination!r}")
+        names = (destination,) if isinstance(destination, str) else destination
+        if pattern is None or names is not None:
+            return Request(command, arguments or {}, None if names is None else tuple(names))
+        if not callable(matcher):
+            return Request(
+                command, arguments or {}, pattern=pattern, matcher=_check_matcher(pattern, matcher or "glob")
+            )
+        # A matcher function cannot be sent to the nodes, so ping them and match their names here.
+        online = [reply.node for reply in request_replies(self._channel(), Request("ping"), TIMEOUT_S).replies]
+        return Request(command, arguments or {}, tuple(name for name in online if matcher(name, pattern)))
+
+
+def _check_matcher(pattern: str, matcher: str) -> str:
+    if matcher not in {"glob", "pcre"}:
+        raise ValueError(f"matcher={matcher!r} is unknown; give 'glob', 'pcre' or a function")
+    if matcher == "pcre":
+        re.compile(pattern)
+    return matcher
+
+
+def _as_dict(reply: Reply) -> dict[str, Any]:
+    return {reply.node: reply.answer}
+
+
+class Inspect:
+    """Queries about the state of worker nodes, returned by `Control.inspect`.
+
+    Each method returns ``{node: answer}``, only the answer if `destination` is a single name, or None if no node
+    replied. The method descriptions refer to one node's answer.
+    """
+
+    def __init__(
+        self,
+        destination: str | Sequence[str] | None = None,
+        timeout: float = TIMEOUT_S,
+        callback: Callable[[dict[str, Any]], object] | None = None,
+        connection: Any = None,
+        app: Any = None,
+        limit: int | None = None,
+        pattern: str | None = None,
+        matcher: Matcher | None = None,
+    ) -> None:
+        self.app = app
+        self.destination = destination
+        self.timeout = timeout
+        self.callback = callback
+        self.limit = limit
+        self.pattern = pattern
+        self.matcher = matcher
+
+    def _ask(self, command: str, **arguments: Any) -> Any:
+        answers = self.app.control.ask(
+            command,
+            {name: value for name, value in arguments.items() if value is not None},
+            self.destination,
+            self.timeout,
+            self.limit,
+            self.callback,
+            self.pattern,
+            self.matcher,
+        )
+        if not answers.replies:
+            return None
+        found = {reply.node: reply.answer for reply in answers.replies}
+        return found.get(self.destination) if isinstance(self.destination, str) else found
+
+    def ping(self, destination: str | Sequence[str] | None = None) -> Any:
+        """Return ``{"ok": "pong"}``."""
+        if destination:
+            self.destination = destination
+        return self._ask("ping")
+
+    def active(self, safe: bool | None = None) -> Any:
+        """Return the tasks that are running."""
+        return self._ask("active", safe=safe)
+
+    def reserved(self, safe: bool | None = None) -> Any:
+        """Return the tasks that are reserved but not started."""
+        return self._ask("reserved", safe=safe)
+
+    def scheduled(self, safe: bool | None = None) -> Any:
+        """Return the tasks in the node's queues that wait for their ETA. All consumers of a queue list the same ones."""
+        return self._ask("scheduled", safe=safe)
+
+    def revoked(self) -> Any:
+        """Return the ids of the latest 10,000 revoked tasks that the node was notified of."""
+        return self._ask("revoked")
+
+    def registered(self, *taskinfoitems: str) -> Any:
+        """Return the names of the registered tasks, with the task attributes named in `taskinfoitems`."""
+        return self._ask("registered", taskinfoitems=list(taskinfoitems))
+
+    registered_tasks = registered
+
+    def stats(self) -> Any:
+        """Return statistics: task counts, processes, pool, memory and uptime."""
+        return self._ask("stats")
+
+    def active_queues(self) -> Any:
+        """Return the queues that the node consumes from."""
+        return self._ask("active_queues")
+
+    def query_task(self, *ids: Any) -> Any:
+        """Return ``{id: [state, info]}`` for those of the given tasks that the node holds."""
+        if len(ids) == 1 and isinstance(ids[0], (list, tuple)):
+            ids = tuple(ids[0])
+        return self._ask("query_task", ids=list(ids))
+
+    def report(self) -> Any:
+        """Return versions and settings as ``{"ok": text}``."""
+        return self._ask("report")
+
+    def conf(self, with_defaults: bool = False) -> Any:
+        """Return the settings, with secrets masked."""
+        return self._ask("conf", with_defaults=with_defaults)
+
+    def clock(self) -> Any:
+        """Return the value of the logical clock."""
+        return self._ask("clock")
+
+    def hello(self, from_node: str, revoked: Any = None) -> Any:
+        """Return the revoked ids and the logical clock. A starting node uses this to synchronize with the others."""
+        return self._ask("hello", from_node=from_node, revoked=revoked)
+
+    def memsample(self) -> Any:
+        """Return the current memory use of the node process, as text."""
+        return self._ask("memsample")
+
+    def memdump(self, samples: int = 10) -> Any:
+        """Return the earlier memory samples and the current memory use, as text."""
+        return self._ask("memdump", samples=samples)
+
+    def objgraph(self, type: str = "Request", n: int = 200, max_depth: int = 10) -> Any:  # noqa: A002 - Celery's names
+        """Request a graph of objects in memory. Celeriac workers reply that they do not support this."""
+        return self._ask("objgraph", num=n, max_depth=max_depth, type=type)

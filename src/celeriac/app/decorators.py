@@ -1,0 +1,118 @@
+"""Creation of a task class from a function.
+
+The `shared_task` decorator, for libraries that define tasks without an app.
+"""
+
+from __future__ import annotations
+
+import inspect
+import warnings
+from collections.abc import Callable, Coroutine, Iterable, Mapping
+from typing import TYPE_CHECKING, Any, Literal, ParamSpec, TypeVar, overload
+
+from celeriac._state import Proxy, get_current_app, register_app_callback
+from celeriac.app.task import Task
+from celeriac.core.options import TASK_OPTIONS, check_name
+from celeriac.model.errors import DuplicateTaskNameWarning, NoEffectWarning
+
+if TYPE_CHECKING:
+    from celeriac.app.base import Celeriac
+    from celeriac.app.decorating import BoundTaskDecorator, TaskDecorator
+    from celeriac.app.task import CoroutineTask, Task
+
+_WITHOUT_EFFECT = frozenset({"app", "backend", "filter", "lazy", "shared"})
+"""Ignored options of Celery's decorator: those that control its internals, and `backend`, which causes a warning."""
+
+
+def check_task_options(names: Iterable[str]) -> None:
+    """Raise UnknownOption for a name that looks like a misspelled task option."""
+    for name in names:
+        check_name(name, TASK_OPTIONS, "task option")
+        if name == "backend":
+            message = "task option backend has no effect: an app has one result_backend for all its tasks"
+            warnings.warn(message, NoEffectWarning, stacklevel=3)
+
+
+def warn_if_duplicate(task: Task[Any, Any], function: Callable[..., Any]) -> None:
+    """Warn that `function` is ignored because a different function is registered under the same task name.
+
+    Importing a module twice causes no warning.
+    """
+    own = getattr(task, "__wrapped__", task.run)
+    if own is not function and _source_location(own) != _source_location(
+        function
+    ):  # a shared task gets here on every use
+        message = (
+            f"a task named {task.name} is already registered, so the function at {_source_location(function)} is "
+            "ignored; give one of them a different name="
+        )
+        warnings.warn(message, DuplicateTaskNameWarning, stacklevel=4)
+
+
+def _source_location(function: Callable[..., Any]) -> str:
+    code = getattr(inspect.unwrap(function), "__code__", None)
+    return repr(function) if code is None else f"{code.co_filename}:{code.co_firstlineno}"
+
+
+def task_class(
+    function: Callable[..., Any], name: str, base: type[Task[Any, Any]], bind: bool, options: Mapping[str, Any]
+) -> type[Task[Any, Any]]:
+    """Return a subclass of `base` with `function` as its body (a method if `bind`) and `options` as attributes."""
+    short_name = getattr(function, "__name__", "task")
+    attributes = {
+        "name": name,
+        "run": function if bind else staticmethod(function),
+        "__wrapped__": staticmethod(function),
+        "__doc__": function.__doc__,
+        "__module__": function.__module__,
+        "__name__": short_name,  # for the instance; the class gets its name from type() below
+        "__qualname__": getattr(function, "__qualname__", short_name),
+        "abstract": False,
+        **{option: value for option, value in options.items() if option not in _WITHOUT_EFFECT},
+    }
+    return type(short_name, (base,), attributes)
+
+
+P = ParamSpec("P")
+R = TypeVar("R")
+
+
+@overload
+def shared_task(fun: Callable[P, Coroutine[Any, Any, R]], /) -> CoroutineTask[P, R]: ...  # type: ignore[overload-overlap]
+@overload
+def shared_task(fun: Callable[P, R], /) -> Task[P, R]: ...
+@overload
+def shared_task(
+    *, bind: Literal[True], name: str | None = None, base: Any = None, **options: Any
+) -> BoundTaskDecorator: ...
+@overload
+def shared_task(
+    *, bind: Literal[False] = False, name: str | None = None, base: Any = None, **options: Any
+) -> TaskDecorator: ...
+def shared_task(*args: Any, **options: Any) -> Any:
+    """Turn a function into a task of every present and future app.
+
+    Args:
+        *args: The function, when the decorator is used without parentheses.
+        **options: The options of `Celeriac.task`.
+
+    Returns:
+        A proxy for the current app's task, or a decorator that returns one.
+
+    Raises:
+        UnknownOption: An option name is misspelled.
+    """
+    if len(args) > 1 or (args and not callable(args[0])):
+        raise TypeError("@shared_task takes keyword arguments only, as in @shared_task(name='add')")
+    check_task_options(options)
+
+    def decorate(function: Callable[..., Any]) -> Any:
+        def make(app: Celeriac) -> Task[Any, Any]:
+            to_task: Any = app.task(**options)
+            task: Task[Any, Any] = to_task(function)
+            return task
+
+        register_app_callback(make)
+        return Proxy(lambda: make(get_current_app()))
+
+    return decorate(args[0]) if args else decorate

@@ -1,0 +1,139 @@
+"""Loading of the task modules, routers and time zones that the settings name."""
+
+from __future__ import annotations
+
+import importlib
+import importlib.util
+import os
+import sys
+from collections.abc import Callable, Iterable, Mapping
+from datetime import timezone, tzinfo
+from typing import Any
+
+from celeriac.adapters.registry import has_exchanges, is_amqp
+from celeriac.core.route import Router
+from celeriac.model.errors import ImproperlyConfigured
+from celeriac.model.message import PRIORITY_MAX
+from celeriac.settings import Settings
+from celeriac.settings.adapters import broker_url, make_entities
+from celeriac.settings.sources import read_source, resolve
+
+
+class TaskDiscovery:
+    """One `autodiscover_tasks` request.
+
+    Args:
+        packages: Package names, a function that returns them at load time, or None for Django's installed apps.
+        related_name: The module to look for in each package. None imports only the packages.
+    """
+
+    def __init__(self, packages: Iterable[str] | Callable[[], Iterable[str]] | None, related_name: str | None) -> None:
+        self.packages = packages
+        self.related_name = related_name
+
+    def load(self) -> None:
+        """Import the task modules. Packages without one are skipped; errors raised inside a module propagate."""
+        packages = _django_apps if self.packages is None else self.packages
+        for package in packages() if callable(packages) else packages:
+            _import_related(package, self.related_name)
+
+
+def _django_apps() -> list[str]:
+    """Return Django's installed apps, or an empty list without Django or ``DJANGO_SETTINGS_MODULE``.
+
+    Django is set up first, because task modules import models.
+    """
+    if not os.environ.get("DJANGO_SETTINGS_MODULE") or importlib.util.find_spec("django") is None:
+        return []
+    apps = importlib.import_module("django.apps").apps
+    if not apps.ready:
+        importlib.import_module("django").setup()
+    return [config.name for config in apps.get_app_configs()]
+
+
+def _import_related(package: str, related_name: str | None) -> None:
+    named = resolve(package)
+    if isinstance(named, type):  # a Django app may be named by its AppConfig class
+        package = named.name  # type: ignore[attr-defined]
+        importlib.import_module(package)
+    if related_name is None:
+        return
+    name = f"{package}.{related_name}"
+    try:
+        found = name in sys.modules or importlib.util.find_spec(name) is not None
+    except ModuleNotFoundError:  # `package` is a plain module
+        found = False
+    if found:
+        importlib.import_module(name)
+
+
+_DEFAULT_MODULE = "celeryconfig"
+
+
+def read_default_module() -> Mapping[str, Any]:
+    """Return the settings in the ``celeryconfig`` module, or an empty mapping if there is no such module."""
+    try:
+        module = importlib.import_module(_DEFAULT_MODULE)
+    except ModuleNotFoundError as exc:
+        if exc.name != _DEFAULT_MODULE:
+            raise
+        return {}
+    return read_source(module)
+
+
+def resolved_routes(routes: Any) -> Any:
+    """Return `task_routes` with the dotted names of routers imported. Raises ImproperlyConfigured."""
+    if isinstance(routes, str):
+        routes = [routes]
+    if not isinstance(routes, (list, tuple)):
+        return routes
+    return [_router(item) if isinstance(item, str) else item for item in routes]
+
+
+def _router(name: str) -> Any:
+    try:
+        router = resolve(name)
+    except (ImportError, AttributeError) as exc:
+        raise ImproperlyConfigured(f"setting task_routes: cannot import router {name!r}: {exc}") from exc
+    if isinstance(router, type) and not isinstance(router, Mapping):
+        return router()
+    return router
+
+
+def make_router(conf: Settings) -> Router:
+    """Build the router for these settings. Raises ImproperlyConfigured."""
+    url = broker_url(conf, for_writing=True)
+    router = Router(
+        resolved_routes(conf["task_routes"]),
+        conf["task_queues"],
+        conf["task_default_queue"],
+        bool(conf["task_create_missing_queues"]),
+        conf.derived(make_entities),
+        has_exchanges(url),
+        conf["task_default_delivery_mode"],
+    )
+    if is_amqp(url):
+        router.priority_max = PRIORITY_MAX
+    return router
+
+
+def resolve_timezone(name: Any, utc: bool) -> tzinfo | None:
+    """Return the named time zone. Without a name, return UTC if `utc` is True, otherwise None for local time.
+
+    Raises:
+        ImproperlyConfigured: The name is unknown.
+    """
+    if name is None:
+        return timezone.utc if utc else None
+    if isinstance(name, tzinfo):
+        return name
+    if name in {"UTC", "utc"}:
+        return timezone.utc
+    from zoneinfo import ZoneInfo
+
+    try:
+        return ZoneInfo(str(name))
+    except (KeyError, ValueError, OSError) as exc:
+        raise ImproperlyConfigured(
+            f"setting timezone: {name!r} is not a known time zone; use a name such as Europe/London"
+        ) from exc

@@ -1,0 +1,80 @@
+"""Construction of the call that retries the current run."""
+
+# `Task` is needed for annotations here, and its module imports this one.
+# pyright: reportImportCycles=false
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Any, NoReturn
+
+from celeriac.core.prepare import prepare_retry
+from celeriac.model.context import amend_fields, get_current_run
+from celeriac.model.errors import EncodeError, Reject, Retry
+from celeriac.wire.saferepr import saferepr
+from celeriac.wire.serialization.serializers import by_content_type
+
+if TYPE_CHECKING:
+    from celeriac.app.task import Task
+    from celeriac.model.call import RequestFields
+
+
+def collect_retry(
+    task: Task[Any, Any],
+    args: Sequence[Any] | None,
+    kwargs: Mapping[str, Any] | None,
+    options: Mapping[str, Any],
+    cause: BaseException | None,
+) -> None:
+    """Attach the retry call to the current run, to be committed with the run's outcome.
+
+    Raises:
+        Reject: The options or arguments are invalid.
+        RuntimeError: The task is not being run by a worker or by `apply`.
+    """
+    request, run = task.request, get_current_run()
+    fields = request.fields
+    while run is not None and run.context is not request:
+        run = run.parent
+    if run is None or fields is None:
+        raise RuntimeError(f"{task.name}: retry() can only be used in a task run by a worker or by apply()")
+    fields = amend_fields(fields, request)
+    try:
+        call = prepare_retry(
+            fields,
+            task.app.router(),
+            by_content_type(fields.content_type).name,
+            {**_redacted_reprs(fields, args, kwargs), **task.app.times.placed(options)},
+            fields.args if args is None else args,
+            fields.kwargs if kwargs is None else kwargs,
+            task.app.times.wall(),
+        )
+        if (models := task.models()) is not None:
+            models.check(call.args, call.kwargs, call.serializer)
+    except (TypeError, ValueError, EncodeError, LookupError) as exc:
+        raise Reject(exc, requeue=False) from cause
+    run.retry_calls.append(call)
+
+
+def _redacted_reprs(
+    fields: RequestFields, args: Sequence[Any] | None, kwargs: Mapping[str, Any] | None
+) -> dict[str, str]:
+    """Return placeholder reprs for new arguments if the original call had custom ones, which may hide secrets."""
+    reprs: dict[str, str] = {}
+    if args is not None and fields.argsrepr:
+        plain = (saferepr(tuple(fields.args)), saferepr(list(fields.args)))  # JSON makes lists of tuples
+        if fields.argsrepr not in plain:
+            reprs["argsrepr"] = "(...)"
+    if kwargs is not None and fields.kwargsrepr and fields.kwargsrepr != saferepr(fields.kwargs):
+        reprs["kwargsrepr"] = "{...}"
+    return reprs
+
+
+def raise_original(exc: BaseException | None, current: BaseException | None) -> NoReturn:
+    """Raise `exc`, else the exception being handled, else Retry. Used when a directly called task cannot be retried."""
+    if exc is None and current is None:
+        raise Retry("Task can be retried", None)
+    if exc is None or exc is current:
+        assert current is not None
+        raise current
+    raise exc from current

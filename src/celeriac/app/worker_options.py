@@ -1,0 +1,177 @@
+"""Construction of a worker's configuration from the settings and command-line options."""
+
+from __future__ import annotations
+
+import socket
+import sys
+from collections.abc import Iterable
+from typing import Any
+
+from celeriac.client.blobs import blob_bytes_min
+from celeriac.control.messages import CONTROL_NAME
+from celeriac.core.route import Router
+from celeriac.model.entities import DIRECT
+from celeriac.model.errors import EncodeError, ImproperlyConfigured
+from celeriac.model.policy import EnginePolicy
+from celeriac.model.run import ResultPolicy
+from celeriac.settings import Settings
+from celeriac.settings.pools import PoolSelection
+from celeriac.wire.serialization.compression import get_compression
+from celeriac.worker.config import EventOptions, WorkerConfig
+
+_SHOWN_MAX = 80
+"""The most characters of an invalid value that an error message shows."""
+
+
+def worker_config(
+    conf: Settings,
+    router: Router,
+    *,
+    hostname: str | None = None,
+    queues: Iterable[str] | str | None = None,
+    exclude_queues: Iterable[str] | str | None = None,
+    concurrency: int | None = None,
+    pool: str | None = None,
+    async_slots: int | None = None,
+    prefetch_multiplier: int | None = None,
+    time_limit: float | None = None,
+    soft_time_limit: float | None = None,
+    max_tasks_per_child: int | None = None,
+    max_memory_per_child: int | None = None,
+    grace_s: float | None = None,
+    start: str | None = None,
+    loglevel: str | int | None = None,
+    logfile: str | None = None,
+    log_json: bool | None = None,
+    **others: Any,
+) -> WorkerConfig:
+    """Build a worker's configuration. Each option overrides its setting, unless it is None or an empty string.
+
+    `others` are fields of `WorkerConfig`, or the options that `_event_options` reads.
+
+    Raises:
+        ImproperlyConfigured: An option is invalid.
+        TypeError: An option is unknown.
+    """
+    chosen = PoolSelection(conf, pool, concurrency, async_slots)
+    policy = EnginePolicy(
+        pools=chosen.pools,
+        time_limit_s=_first(time_limit, conf.seconds("task_time_limit")) or None,
+        soft_time_limit_s=_first(soft_time_limit, conf.seconds("task_soft_time_limit")) or None,
+        prefetch_multiplier=_first(prefetch_multiplier, conf["worker_prefetch_multiplier"]),
+        task_unknown=conf["task_unknown"],
+        crash_limit=conf["task_crash_limit"],
+    )
+    name = _hostname(hostname or f"celery@{socket.gethostname()}")
+    fields: dict[str, Any] = {
+        "hostname": name,
+        "queues": _queues(router, queues, exclude_queues) + ((name + DIRECT,) if conf["worker_direct"] else ()),
+        "policy": policy,
+        "results": result_policy(conf),
+        "adds_pools": chosen.adds,
+        "added_threads": chosen.slots,
+        "added_async_slots": chosen.async_slots,
+        "start": start or conf["worker_start"],
+        "workdir": conf.resolve_path(),
+        "lease_s": conf.seconds("worker_lease_s") or 6.0,
+        "grace_s": _grace_s(conf, grace_s),
+        "tasks_per_child_max": _first(max_tasks_per_child, conf["worker_max_tasks_per_child"]) or None,
+        "memory_per_child_max_kib": _first(max_memory_per_child, conf["worker_max_memory_per_child"]) or None,
+        "logfile": logfile or None,
+        "events": _event_options(conf, others),
+        "control_name": (conf["control_exchange"] or CONTROL_NAME) if conf["worker_enable_remote_control"] else None,
+        **_log_fields(conf, log_json),
+    }
+    if loglevel is not None:
+        fields["loglevel"] = loglevel
+    unknown = others.keys() - set(WorkerConfig.__struct_fields__)
+    if unknown:
+        raise TypeError(f"worker_config() has no option {min(unknown)!r}")
+    return WorkerConfig(**{**fields, **others})
+
+
+def _event_options(conf: Settings, others: dict[str, Any]) -> EventOptions:
+    """Pop task_events, without_heartbeat, heartbeat_interval, gossip and mingle from `others` and combine them."""
+    silent, heartbeat_s = others.pop("without_heartbeat", None), others.pop("heartbeat_interval", None)
+    return EventOptions(
+        task_events=bool(_first(others.pop("task_events", None), conf["worker_send_task_events"])),
+        heartbeat_s=None if silent else heartbeat_s or EventOptions().heartbeat_s,
+        exchange=conf["event_exchange"] or EventOptions().exchange,
+        gossip=bool(others.pop("gossip", None)),
+        mingle=bool(others.pop("mingle", None)),
+        version=sys.modules["celeriac"].__version__,  # the package imports this module
+    )
+
+
+def _hostname(name: str) -> str:
+    """Return the node name after checking that it is printable, since it appears in logs and tables."""
+    if not name.isprintable():
+        raise ImproperlyConfigured(
+            f"the node name (-n, --hostname) {name[:_SHOWN_MAX]!r} has characters that cannot be printed; remove them"
+        )
+    return name
+
+
+def _log_fields(conf: Settings, as_json: bool | None) -> dict[str, Any]:
+    return {
+        "log_format": conf["worker_log_format"],
+        "task_log_format": conf["worker_task_log_format"],
+        "redirect_stdouts": bool(conf["worker_redirect_stdouts"]),
+        "redirect_stdouts_level": str(conf["worker_redirect_stdouts_level"]),
+        "log_color": conf["worker_log_color"],
+        "log_json": bool(_first(as_json, conf["worker_log_json"])),
+    }
+
+
+def result_policy(conf: Settings) -> ResultPolicy:
+    """Return the policy for writing results. Raises ImproperlyConfigured for an unusable compression method."""
+    return ResultPolicy(
+        serializer=conf["result_serializer"],
+        accept=tuple(conf["accept_content"]),
+        expires_s=conf.seconds("result_expires"),
+        extended=bool(conf["result_extended"]),
+        track_started=bool(conf["task_track_started"]),
+        body_bytes_max=conf["task_body_bytes_max"],
+        compression=_compression(conf["result_compression"]),
+        blob_bytes_min=blob_bytes_min(conf),
+    )
+
+
+def _compression(method: str | None) -> str | None:
+    """Validate the compression method at startup; finding the error after a task has run would lose its result."""
+    if method:
+        try:
+            get_compression(method)
+        except EncodeError as exc:
+            raise ImproperlyConfigured(f"setting result_compression: {exc}") from None
+    return method or None
+
+
+def _grace_s(conf: Settings, given: float | None) -> float | None:
+    if given is not None:
+        return given
+    value = conf["worker_shutdown_grace_s"]
+    # 0 is meaningful here: requeue everything immediately.
+    return 0.0 if value == 0 else conf.seconds("worker_shutdown_grace_s")
+
+
+def _queues(
+    router: Router, chosen: Iterable[str] | str | None, excluded: Iterable[str] | str | None
+) -> tuple[str, ...]:
+    wanted = [router.name_of(name) for name in _names(chosen)] or list(router.queues)
+    without = {router.name_of(name) for name in _names(excluded)}
+    queues = tuple(dict.fromkeys(name for name in wanted if name not in without))
+    for name in queues:
+        router.queue_of({"queue": name})
+    if not queues:
+        raise ImproperlyConfigured("the worker has no queue left to consume from; check --queues and --exclude-queues")
+    return queues
+
+
+def _names(value: Iterable[str] | str | None) -> list[str]:
+    items = value.split(",") if isinstance(value, str) else value or ()
+    return [item.strip() for item in items if item.strip()]
+
+
+def _first(*values: Any) -> Any:
+    return next((value for value in values if value is not None and value != ""), None)

@@ -1,0 +1,168 @@
+"""The `chord` primitive: parallel tasks followed by one task that receives all their results."""
+
+# pyright: reportImportCycles=false
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, TypeVar, overload
+
+from msgspec.structs import replace
+
+from celeriac.canvas.mapping import as_node, signature_if_task
+from celeriac.canvas.primitives import collect_parts, find_app, group
+from celeriac.canvas.signature import Signature
+from celeriac.canvas.streaming import HeaderSource, stream_chord
+from celeriac.client.producer import current_batch
+from celeriac.model.canvas import NODES, Chain, Chord, Group, Node, apply_partial, is_empty
+from celeriac.result import AsyncResult
+
+if TYPE_CHECKING:
+    from celeriac.app.base import Celeriac
+    from celeriac.app.task import Task
+
+R = TypeVar("R")
+R2 = TypeVar("R2")
+
+
+class chord(Signature[R], node=Chord):  # noqa: N801 - Celery's public name
+    """A group of parallel tasks (the header) followed by one task (the body) that receives their results.
+
+    ``chord(header)(body)`` sends the chord. ``chord(header, body)`` and ``group(...) | body`` create it as a signature.
+    When all header tasks have finished, the body runs once, with the list of their results in header order.
+
+    The result of a chord is the result of its body, whose `parent` is the `GroupResult` of the header. If a header task
+    fails, the body does not run and its stored result is a ChordError; `get` on the returned result raises the
+    exception of the failed task.
+
+    Arguments given when the chord is sent go to every header task. Options apply to the header tasks and the body,
+    except `task_id`, which sets the id of the body.
+
+    Args:
+        header: The header tasks: a group or an iterable of signatures. An iterator is read lazily; see `apply_async`.
+        body: The signature to call with the results. It can also be given when the chord is called.
+        **options: Call options, and `app`, the app that sends the chord.
+    """
+
+    __slots__ = ("_lazy",)
+
+    _lazy: tuple[Chord, HeaderSource] | None
+    """While `node` is unset: the chord without its members, and the iterator that yields them."""
+
+    @overload
+    def __init__(self: chord[R2], header: Any, body: Signature[R2], **options: Any) -> None: ...
+    @overload
+    def __init__(
+        self: chord[Any], header: Any, body: Mapping[str, Any] | Task[Any, Any] | None = None, **options: Any
+    ) -> None: ...
+    def __init__(self: Any, header: Any, body: Any = None, **options: Any) -> None:
+        is_lazy = isinstance(header, Iterator)
+        parts, body = collect_parts((itertools.islice(header, 1) if is_lazy else header,)), signature_if_task(body)
+        own = body if isinstance(body, Signature) else None
+        self._app: Celeriac | None = options.pop("app", None) or find_app((*parts, own))
+        node = apply_partial(
+            Chord(build_header_group(parts), Chain() if body is None else as_node(body)), options=options
+        )
+        if is_lazy and parts:
+            self._lazy = (replace(node, header=Group()), HeaderSource(itertools.chain(parts, header)))
+        else:
+            self.node = node
+
+    if not TYPE_CHECKING:  # a type checker would accept every attribute
+
+        def __getattr__(self, name: str) -> Any:
+            """Read the rest of a generated header when anything other than sending needs the node."""
+            if name == "_lazy":
+                return None
+            if name != "node" or self._lazy is None:
+                return object.__getattribute__(self, name)
+            node, source = self._lazy
+            self.node, self._lazy = replace(node, header=build_header_group(source)), None
+            return self.node
+
+    @property
+    def tasks(self) -> tuple[Signature[Any], ...]:
+        """The signatures in the header."""
+        return self.header.parts()
+
+    @property
+    def header(self) -> group[Any]:
+        """The header, as a group."""
+        header, _ = self.parts()
+        assert isinstance(header, group)
+        return header
+
+    @property
+    def body(self) -> Signature[R] | None:
+        """The body, or None if it has not been set."""
+        _, body = self.parts()
+        return None if is_empty(body.node) else body
+
+    @overload
+    def __call__(self, body: Signature[R2], **options: Any) -> AsyncResult[R2]: ...
+    @overload
+    def __call__(self, body: Mapping[str, Any] | Task[Any, Any] | None = None, **options: Any) -> AsyncResult[R]: ...
+    def __call__(self, body: Any = None, **options: Any) -> AsyncResult[Any]:
+        """Send the chord, using `body` if it is given. See `apply_async` for the options, result and errors."""
+        if body is None:
+            return self.apply_async(**options)
+        node = self._chord() if self._lazy is None else self._lazy[0]
+        chosen = self._copy_with_node(Chord(node.header, as_node(signature_if_task(body)), node.options))
+        if self._lazy is not None:
+            chosen._lazy = (chosen._chord(), self._lazy[1])  # noqa: SLF001 - same class
+            del chosen.node
+        return chosen.apply_async(**options)
+
+    def apply_async(
+        self,
+        args: Sequence[Any] | None = None,
+        kwargs: Mapping[str, Any] | None = None,
+        route_name: str | None = None,
+        **options: Any,
+    ) -> AsyncResult[R]:
+        """Send the chord.
+
+        A header that was given as a generator or another iterator is sent while it is read, except inside a batch. If
+        reading or sending it raises, the members already sent still run, and the body never does.
+
+        Args:
+            args: Positional arguments to put before those of every header task.
+            kwargs: Keyword arguments for every header task.
+            route_name: Ignored; accepted for compatibility with Celery.
+            **options: Call options for the header tasks and the body. `task_id` sets the id of the body.
+
+        Returns:
+            The result of the body.
+
+        Raises:
+            NotImplementedError: The result backend does not support chords. See `Signature.apply_async` for other
+                errors.
+        """
+        lazy, app = self._lazy, self.app
+        if lazy is None or is_empty(lazy[0].body) or current_batch() is not None or app.conf["task_always_eager"]:
+            return super().apply_async(args, kwargs, route_name, **options)
+        result: AsyncResult[R] = stream_chord(*lazy, app, tuple(args or ()), kwargs or {}, options)
+        return result
+
+    def _chord(self) -> Chord:
+        assert isinstance(self.node, Chord)
+        return self.node
+
+    def __len__(self) -> int:
+        return len(self._chord().header.members)
+
+    def __bool__(self) -> bool:
+        return True  # the body runs even if the header is empty
+
+    def __repr__(self) -> str:
+        try:
+            return f"chord({list(self.tasks)!r}, {self.body!r})"
+        except RecursionError:
+            return "chord(...)"
+
+
+def build_header_group(parts: Iterable[Any]) -> Group:
+    """Return the header members as a group. A single member that is a group is returned unchanged."""
+    members: tuple[Node, ...] = tuple(part if isinstance(part, NODES) else as_node(part) for part in parts)
+    return members[0] if len(members) == 1 and isinstance(members[0], Group) else Group(members)

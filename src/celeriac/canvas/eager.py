@@ -1,0 +1,282 @@
+"""Eager execution: running tasks in the caller's process, on the same code path as a worker.
+
+Arguments and results pass through the serializer, options and routes are validated, and hooks are called. Limits, ETA
+and expiry are ignored, and retries run immediately.
+"""
+
+# An app and its tasks know each other's types; at run time the imports go one way.
+# pyright: reportImportCycles=false
+
+from __future__ import annotations
+
+import time
+from collections import deque
+from collections.abc import Coroutine, Mapping, Sequence
+from contextvars import ContextVar
+from datetime import datetime, timezone
+from typing import TYPE_CHECKING, Any
+
+from msgspec import structs
+
+from celeriac.client.embedded_calls import with_models
+from celeriac.client.options import ResolvedOptions
+from celeriac.core.execute import execute, raised_outcome
+from celeriac.core.prepare import prepare
+from celeriac.model import states
+from celeriac.model.call import RequestFields
+from celeriac.model.chords import Header, Part, Whole
+from celeriac.model.clock import SystemClock
+from celeriac.model.context import LINKS, Run, RunEnvironment, amend_fields, context_of, get_worker_run
+from celeriac.model.errors import EncodeError, Replaced
+from celeriac.model.ids import new_id
+from celeriac.model.message import Message
+from celeriac.model.result_handle import tuple_if_handle
+from celeriac.model.run import Outcome, ResultPolicy
+from celeriac.result import EagerResult
+from celeriac.wire.protocol2 import decode_request, encode_call
+from celeriac.wire.records import RecordHead, ResultMeta, decode_record, encode_failure, encode_success
+from celeriac.wire.serialization.serializers import serializer_named
+from celeriac.worker.child.coroutines import CoroutineRunner
+from celeriac.worker.child.workflow import Workflow, read_workflow
+
+if TYPE_CHECKING:
+    from celeriac.app.base import Celeriac
+    from celeriac.app.task import Task
+
+_CLOCK = SystemClock()
+_ENDS_CALLER = (MemoryError, SystemExit, KeyboardInterrupt)
+"""An eager task runs in its caller's process, so these reach the caller, as they would from a function."""
+
+
+def run_eagerly(
+    task: Task[Any, Any],
+    args: Sequence[Any],
+    kwargs: Mapping[str, Any],
+    options: dict[str, Any],
+    retries: int,
+    throw: bool | None,
+) -> EagerResult[Any]:
+    """Run a task now, with its retries, callbacks and later steps, and return its result.
+
+    With `throw` (default: the `task_eager_propagates` setting), the first exception of a task is raised at the end.
+    Invalid options and arguments that cannot be serialized raise the same errors as in `apply_async`.
+
+    Raises:
+        NotRegistered: A later task is not registered in this process.
+    """
+    app, resolved = task.app, task.resolved()
+    send, parent = resolved.send, get_worker_run()
+    call = prepare(
+        send,
+        args,
+        kwargs,
+        send.routed(args, kwargs, options, task),
+        None if parent is None else parent.context,
+        time.time(),
+        new_id,
+    )
+    call = with_models(app, resolved, call)
+    if retries:
+        call = structs.replace(call, retries=retries)
+    session = _EagerSession(app)
+    session.run([encode_call(call)])
+    session.raise_if(throw)
+    return EagerResult.of(session.metas[call.id], task.name, app, session.metas)
+
+
+def run_all_eagerly(
+    app: Celeriac, messages: Sequence[Message], headers: Sequence[Header], throw: bool | None
+) -> Mapping[str, ResultMeta]:
+    """Run the tasks in `messages` and all later steps in order, and return the outcome of each task by id.
+
+    `headers` describes the chords that start with these messages. Raises the same errors as `run_eagerly`.
+    """
+    session = _EagerSession(app)
+    session.counter.expect(headers)
+    session.run(messages)
+    session.raise_if(throw)
+    return session.metas
+
+
+class _ChordCounter:
+    """An in-memory chord store for eager workflows, where each header task is reported exactly once."""
+
+    def __init__(self) -> None:
+        self._headers: dict[str, Header] = {}
+        self._parts: dict[str, list[Part]] = {}
+
+    def can_join(self) -> bool:
+        """Return True, because eager mode always supports chords."""
+        return True
+
+    def expect(self, headers: Sequence[Header]) -> None:
+        """Record the header size of each chord."""
+        self._headers.update((header.group_id, header) for header in headers)
+
+    def enlarge(self, group_id: str) -> None:
+        """Add one to the header size of a chord."""
+        header = self._headers[group_id]
+        self._headers[group_id] = structs.replace(header, size=header.size + 1)
+
+    def join(self, part: Part) -> Whole | None:
+        """Record one finished header task. Return all header results if it completed the chord, else None."""
+        parts = self._parts.setdefault(part.group_id, [])
+        parts.append(part)
+        header = self._headers.get(part.group_id)
+        if header is None or len(parts) != header.size:
+            return None
+        parts.sort(key=lambda each: each.index or 0)
+        return Whole(tuple(each.entry for each in parts), header.saved)
+
+
+_counter: ContextVar[_ChordCounter | None] = ContextVar("celeriac_eager_chords", default=None)
+"""The counter of the running eager workflow. Nested eager calls share it, so that they can be parts of its chords."""
+
+
+def enlarge_eager_chord(group_id: str) -> None:
+    """Add one to the header size of a chord in the running eager workflow."""
+    counter = _counter.get()
+    assert counter is not None
+    counter.enlarge(group_id)
+
+
+class _EagerSession:
+    """The state of one eager workflow run, including the outcome of each task."""
+
+    def __init__(self, app: Celeriac) -> None:
+        self.app = app
+        self.metas: dict[str, ResultMeta] = {}
+        self.error: BaseException | None = None
+        """The exception of the first task that failed."""
+        conf = app.conf
+        self.tasks = app.tasks
+        self.clock = _CLOCK
+        self.counter = _counter.get() or _ChordCounter()
+        self.environment = RunEnvironment(hostname=app.sender.origin)
+        self.accept = frozenset(conf["accept_content"])
+        self.serializer = serializer_named(conf["result_serializer"])
+        self.results = ResultPolicy(
+            expires_s=conf.seconds("result_expires"), body_bytes_max=conf["task_body_bytes_max"]
+        )
+
+    def run(self, messages: Sequence[Message]) -> None:
+        """Run the messages, and the messages that they produce, until none are left."""
+        waiting = deque(messages)
+        token = _counter.set(self.counter)
+        try:
+            while waiting:
+                fields = decode_request(waiting.popleft(), self.accept)
+                waiting.extend(self._run_task(self.app.tasks[fields.task], fields))
+        finally:
+            _counter.reset(token)
+
+    def raise_if(self, throw: bool | None) -> None:
+        """Raise the first task error if `throw` is true, or if it is None and `task_eager_propagates` is set."""
+        raises = bool(self.app.conf["task_eager_propagates"]) if throw is None else throw
+        if raises and self.error is not None:
+            raise self.error
+
+    def _run_task(self, task: Task[Any, Any], fields: RequestFields) -> Sequence[Message]:
+        """Run one task with its retries, and return the messages that follow it."""
+        resolved = task.resolved()
+        while True:
+            run, outcome, workflow = self._run_once(task, resolved, fields)
+            if not run.retry_calls:
+                break
+            fields = decode_request(encode_call(run.retry_calls[-1]), self.accept)
+        if isinstance(outcome.raised, Replaced):
+            self.counter.expect(outcome.raised.headers)
+            return outcome.raised.messages
+        _store(task, resolved, fields, outcome)
+        self.metas[fields.id] = _meta(task, fields, run, outcome)
+        if outcome.state == states.FAILURE and self.error is None:
+            self.error = outcome.error
+        if workflow is None:
+            return ()
+        for record in workflow.records:
+            self.metas[record.id] = decode_record(record, {self.serializer.name})  # written by this process, so trusted
+        return workflow.messages
+
+    def _run_once(
+        self, task: Task[Any, Any], resolved: ResolvedOptions, fields: RequestFields
+    ) -> tuple[Run, Outcome, Workflow | None]:
+        context = context_of(fields, resolved.policy, self.environment)
+        context.update(is_eager=True)
+        run = Run(task, context, collects=True, propagates=_ENDS_CALLER)
+        workflow = read_workflow(self, self.tasks, run, fields) if fields.is_linked else None
+
+        def seal(outcome: Outcome) -> Outcome:
+            nonlocal workflow
+            sealed = self._sealed(run, outcome)
+            try:
+                if not LINKS.isdisjoint(vars(context)):
+                    workflow = read_workflow(self, self.tasks, run, amend_fields(fields, context))
+                if workflow is not None and sealed.state == states.SUCCESS:
+                    workflow.succeed(sealed.value)
+            except Exception as error:  # noqa: BLE001 - the task fails if its next steps cannot be sent
+                if sealed.state == states.SUCCESS:
+                    sealed = raised_outcome(error, outcome.runtime_s)
+            return sealed
+
+        outcome = execute(run, fields.args, fields.kwargs, _CLOCK, seal=seal, run_coroutine=_run_coroutine)
+        if workflow is not None and outcome.state != states.SUCCESS:
+            workflow.end(outcome)  # after the hooks, because a hook that retries keeps the workflow going
+        if workflow is not None and not isinstance(outcome.raised, Replaced):
+            workflow.join(outcome)
+        return run, outcome, workflow
+
+    def _sealed(self, run: Run, outcome: Outcome) -> Outcome:
+        """Round-trip the return value through the result serializer. A value that cannot be encoded fails the task."""
+        if outcome.state != states.SUCCESS:
+            return outcome
+        value = tuple_if_handle(outcome.value)
+        try:
+            if run.check_result is not None:
+                run.check_result(value, self.serializer)
+            return structs.replace(outcome, value=self.serializer.loads(self.serializer.dumps(value)))
+        except EncodeError as error:
+            return raised_outcome(error, outcome.runtime_s)
+
+
+def _run_coroutine(coroutine: Coroutine[Any, Any, Any]) -> Any:
+    runner = CoroutineRunner()
+    try:
+        return runner(coroutine)
+    finally:
+        runner.close()
+
+
+def _store(task: Task[Any, Any], resolved: ResolvedOptions, fields: RequestFields, outcome: Outcome) -> None:
+    """Write the result to the backend if the task has `store_eager_result` set."""
+    ignored = resolved.policy.ignore_result if fields.ignore_result is None else fields.ignore_result
+    if not task.store_eager_result or ignored or not task.app.watcher.keeps_results():
+        return
+    conf = task.app.conf
+    head = RecordHead(
+        fields.id,
+        parent_id=fields.parent_id,
+        expires_s=conf.seconds("result_expires"),
+        serializer=serializer_named(conf["result_serializer"]),
+        compression=conf["result_compression"],
+    )
+    if outcome.state == states.SUCCESS:
+        task.app.watcher.backend().write([encode_success(head, outcome.value, time.time())])
+    elif outcome.state == states.FAILURE and outcome.error is not None:
+        task.app.watcher.backend().write([encode_failure(head, outcome.error, outcome.traceback, time.time())])
+
+
+def _meta(task: Task[Any, Any], fields: RequestFields, run: Run, outcome: Outcome) -> ResultMeta:
+    return ResultMeta(
+        task_id=fields.id,
+        status=outcome.state,
+        result=outcome.error if outcome.error is not None else outcome.value,
+        traceback=outcome.traceback,
+        children=[tuple_if_handle(child) for child in run.context.children],
+        date_done=datetime.now(timezone.utc).isoformat(),
+        parent_id=fields.parent_id,
+        name=task.name,
+        args=fields.args,
+        kwargs=fields.kwargs,
+        retries=fields.retries,
+        queue=fields.queue,
+    )

@@ -1,0 +1,39 @@
+"""Conversion of a workflow to a graph drawing."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from celeriac.model.canvas import Chain, Chord, Leaf, Node, parts_of
+from celeriac.utils.graph import Arrow, Drawing
+from celeriac.wire.saferepr import saferepr
+
+
+def draw_workflow(node: Node) -> Drawing:
+    """Return a drawing with a box for each task and an arrow from each task that it waits for."""
+    builder = _GraphBuilder()
+    builder.draw(node, [])
+    return Drawing(builder.boxes, builder.arrows)
+
+
+class _GraphBuilder:
+    def __init__(self) -> None:
+        self.boxes: list[str] = []
+        self.arrows: list[Arrow] = []
+
+    def draw(self, node: Node, before: Sequence[int], label: str = "") -> list[int]:
+        """Add the node after the boxes in `before`, and return the numbers of its last boxes."""
+        if isinstance(node, Leaf):
+            number = len(self.boxes)
+            self.boxes.append(f"{node.task}{saferepr(node.args) if node.args else '()'}")
+            self.arrows += [Arrow(start, number, label) for start in before]
+            for links, name in ((node.links, "success"), (node.errlinks, "failure")):
+                for link in links:
+                    self.draw(link, [number], name)
+            return [number]
+        ends = list(before)
+        if isinstance(node, (Chain, Chord)):
+            for part in parts_of(node):
+                ends, label = self.draw(part, ends, label), ""
+            return ends
+        return [end for member in node.members for end in self.draw(member, before, label)] or ends

@@ -1,0 +1,229 @@
+"""The dictionary interface of a signature: the six keys of its serialized form."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any, ClassVar, NoReturn, TypeVar, cast
+
+from celeriac.app.task_base import BoundTask
+from celeriac.canvas.options import ObservedDict
+from celeriac.model.canvas import Node, parts_of, with_part
+from celeriac.model.errors import DecodeError
+from celeriac.wire.signatures import KEYS, mapping_of, node_of
+
+M = TypeVar("M", bound="NodeMapping")
+
+
+class _EncoderGuard:
+    """A placeholder that is stored in the underlying dict and cannot be serialized.
+
+    Some encoders written in C bypass the methods of a dict subclass. The placeholder makes them fail instead of writing
+    an empty signature. `__json__` returns the real contents.
+    """
+
+    __slots__ = ()
+
+
+_ENCODER_GUARD = _EncoderGuard()
+
+
+class NodeMapping(dict[str, Any]):
+    """A dictionary view of a workflow node, in its serialized form.
+
+    The six keys are fixed. Setting a value updates the node: ``sig["args"] = (1, 2)``, ``sig.options["queue"] =
+    "slow"``.
+    """
+
+    __slots__ = ("container", "linked_parts", "node", "part_index")
+
+    node: Node
+    """The immutable value that this mapping presents."""
+    linked_parts: tuple[NodeMapping, ...]
+    """The parts that have been handed out. They are kept in sync with this mapping, in both directions."""
+    container: NodeMapping | None
+    """The workflow that this mapping is part number `part_index` of, if it was obtained from one."""
+    part_index: int
+    kind: ClassVar[str] = ""
+    """The ``subtask_type`` that the class was registered under, or an empty string."""
+
+    def __new__(cls: type[M], *_args: Any, **_kwargs: Any) -> M:  # noqa: PYI019 - typing has Self from 3.11 only
+        """Create an instance whose node is not set yet."""
+        made = dict.__new__(cls)
+        dict.__setitem__(made, "task", _ENCODER_GUARD)
+        made.linked_parts = ()
+        made.container = None
+        return made
+
+    # writing
+
+    def set_node(self, node: Node) -> None:
+        """Replace the node, and update the linked parts and every containing workflow."""
+        self.sync_node(node)
+        part, container = self, self.container
+        while container is not None:
+            container.node = with_part(container.node, part.part_index, part.node)
+            part, container = container, container.container
+
+    def sync_node(self, node: Node) -> None:
+        """Replace the node and update the linked parts, but not the container."""
+        self.node = node
+        if self.linked_parts:
+            nodes = parts_of(node)
+            if len(nodes) == len(self.linked_parts):
+                for part, part_node in zip(self.linked_parts, nodes, strict=True):
+                    part.sync_node(part_node)
+            else:  # the structure changed, so detach the linked parts
+                for part in self.linked_parts:
+                    part.container = None
+                self.linked_parts = ()
+
+    def __setitem__(self, key: str, value: Any) -> None:
+        if key not in KEYS:
+            raise KeyError(f"{key!r} is not a signature key; the keys are {', '.join(KEYS)}")
+        self.set_node(as_node({**mapping_of(self.node), key: value}))
+
+    def update(self, *others: Any, **values: Any) -> None:
+        """Set several keys, like `dict.update`."""
+        for key, value in dict(*others, **values).items():
+            self[key] = value
+
+    def setdefault(self, key: str, default: Any = None, /) -> Any:
+        """Return the value of `key`. The default is never used, because all six keys always exist."""
+        return self[key]
+
+    def _refuse(self, *_args: Any) -> NoReturn:
+        raise TypeError(f"cannot remove keys from a signature ({', '.join(KEYS)}); set a key to None to empty it")
+
+    __delitem__ = pop = popitem = clear = _refuse
+
+    # reading
+
+    def __json__(self) -> dict[str, Any]:
+        """Return the serialized form, made of plain dictionaries and lists."""
+        mapping = mapping_of(self.node)
+        return {**mapping, "subtask_type": self.kind} if self.kind else mapping
+
+    def __getitem__(self, key: str) -> Any:
+        value = self.__json__()[key]
+        if key in ("options", "kwargs"):
+            return ObservedDict(value, lambda changed: self.__setitem__(key, changed))
+        return value
+
+    def get(self, key: str, default: Any = None, /) -> Any:
+        """Return the value of `key`, or `default` if it is not a signature key."""
+        return self[key] if key in KEYS else default
+
+    def copy(self) -> dict[str, Any]:
+        """Return the contents as a plain dictionary."""
+        return self.__json__()
+
+    def __contains__(self, key: object) -> bool:
+        return key in KEYS
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(KEYS)
+
+    def __reversed__(self) -> Iterator[str]:
+        return reversed(KEYS)
+
+    def __len__(self) -> int:
+        return len(KEYS)
+
+    def keys(self) -> Any:
+        """Return a view of the six keys."""
+        return dict.fromkeys(KEYS).keys()
+
+    def items(self) -> Any:
+        """Return a view of the keys and their values."""
+        return self.__json__().items()
+
+    def values(self) -> Any:
+        """Return a view of the six values."""
+        return self.__json__().values()
+
+    # attribute access
+
+    @property
+    def task(self) -> str:
+        """The name of the task."""
+        return str(self["task"])
+
+    name = task
+
+    @property
+    def args(self) -> tuple[Any, ...]:
+        """The stored positional arguments."""
+        return tuple(self["args"])
+
+    @args.setter
+    def args(self, args: Iterable[Any]) -> None:
+        self["args"] = tuple(args)
+
+    @property
+    def kwargs(self) -> dict[str, Any]:
+        """The stored keyword arguments. Changing this dictionary changes the signature."""
+        mapping: dict[str, Any] = self["kwargs"]
+        return mapping
+
+    @kwargs.setter
+    def kwargs(self, kwargs: Mapping[str, Any]) -> None:
+        self["kwargs"] = kwargs
+
+    @property
+    def options(self) -> dict[str, Any]:
+        """The call options, including callbacks. Changing this dictionary changes the signature."""
+        mapping: dict[str, Any] = self["options"]
+        return mapping
+
+    @options.setter
+    def options(self, options: Mapping[str, Any]) -> None:
+        self["options"] = options
+
+    @property
+    def subtask_type(self) -> str | None:
+        """The kind of signature: ``chain``, ``group``, ``chord``, ``xmap``, ``xstarmap``, or None for a single task."""
+        kind: str | None = self["subtask_type"]
+        return kind
+
+    @property
+    def immutable(self) -> bool:
+        """Whether the signature ignores the result of the previous task."""
+        return self.node.immutable
+
+    @immutable.setter
+    def immutable(self, immutable: bool) -> None:
+        self["immutable"] = immutable
+
+    @property
+    def id(self) -> str | None:
+        """The task id, or None if the signature has neither been frozen nor given an id."""
+        return self.node.options.get("task_id")
+
+    @property
+    def parent_id(self) -> str | None:
+        """The id of the parent task, if it was set."""
+        return self.node.options.get("parent_id")
+
+    @property
+    def root_id(self) -> str | None:
+        """The id of the first task of the workflow, if it was set."""
+        return self.node.options.get("root_id")
+
+
+def as_node(signature: Any) -> Node:
+    """Return the node of a signature or of its dictionary form.
+
+    Raises:
+        TypeError: The value is not a signature.
+    """
+    try:
+        return node_of(signature)
+    except DecodeError as exc:
+        raise TypeError(f"not a signature: {exc}; create one with task.s()") from None
+
+
+def signature_if_task(part: Any) -> Any:
+    """Return ``part.s()`` for a task, or a proxy of one, and anything else unchanged."""
+    if isinstance(part, dict) or not isinstance(part, BoundTask):
+        return part
+    return cast("Any", part).s()

@@ -1,0 +1,234 @@
+"""The `chain` and `group` primitives, which are composed of other signatures."""
+
+# pyright: reportImportCycles=false
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from itertools import count
+from math import inf
+from typing import TYPE_CHECKING, Any, TypeVar, overload
+
+from msgspec.structs import replace
+
+from celeriac.canvas.mapping import as_node, signature_if_task
+from celeriac.canvas.sending import aapply_node, apply_node, send_node
+from celeriac.canvas.signature import Signature
+from celeriac.core.workflow.build import new_chain
+from celeriac.model.canvas import Chain, Group, Node, apply_partial
+from celeriac.result import AsyncResult, GroupResult
+
+if TYPE_CHECKING:
+    from celeriac.app.base import Celeriac
+    from celeriac.app.task import Task
+
+R = TypeVar("R")
+R2 = TypeVar("R2")
+
+
+class chain(Signature[R], node=Chain):  # noqa: N801 - Celery's public name
+    """A sequence of tasks that run one after the other: ``chain(a, b, c)`` or ``a | b | c``.
+
+    Each task receives the result of the previous one as its first argument, unless its signature is immutable. Nested
+    chains are flattened. Each member of a group receives the result of the task before the group. The step after a
+    group receives the list of its results once all members have finished, as in a `chord`.
+
+    The result of a chain is the result of its last step; follow `parent` to reach the earlier ones. Options given when
+    the chain is sent apply to the first task, except `task_id`, which sets the id of the last.
+
+    Args:
+        *tasks: The signatures in running order, or one iterable of them.
+        **options: Call options, and `app`, the app that sends the chain.
+    """
+
+    __slots__ = ()
+
+    @overload
+    def __init__(self: chain[R2], first: Signature[R2], /, **options: Any) -> None: ...
+    @overload
+    def __init__(self: chain[R2], first: Signature[Any], last: Signature[R2], /, **options: Any) -> None: ...
+    @overload
+    def __init__(
+        self: chain[R2], first: Signature[Any], second: Signature[Any], last: Signature[R2], /, **options: Any
+    ) -> None: ...
+    @overload
+    def __init__(
+        self: chain[R2],
+        first: Signature[Any],
+        second: Signature[Any],
+        third: Signature[Any],
+        last: Signature[R2],
+        /,
+        **options: Any,
+    ) -> None: ...
+    @overload
+    def __init__(self: chain[Any], *tasks: Any, **options: Any) -> None: ...
+    def __init__(self: Any, *tasks: Any, **options: Any) -> None:  # type: ignore[misc] # covers every self type
+        parts = collect_parts(tasks)
+        self._app: Celeriac | None = options.pop("app", None) or find_app(parts)
+        self.node = apply_partial(new_chain([as_node(part) for part in parts]), options=options)
+
+    @property
+    def tasks(self) -> tuple[Signature[Any], ...]:
+        """The steps, in running order. Changing a step in place changes the chain."""
+        return self.parts()
+
+    def unchain_tasks(self) -> list[Signature[Any]]:
+        """Return the steps as independent signatures."""
+        return [Signature.of(step, self._app) for step in self._steps()]
+
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        """Send the chain and return the result of its last step, or None if the chain is empty."""
+        return self.apply_async(args, kwargs)
+
+    def run(
+        self, args: Sequence[Any] | None = None, kwargs: Mapping[str, Any] | None = None, **options: Any
+    ) -> AsyncResult[R]:
+        """Send the chain. This is an alias of `apply_async`."""
+        return self.apply_async(args, kwargs, **options)
+
+    def _steps(self) -> tuple[Node, ...]:
+        assert isinstance(self.node, Chain)
+        return self.node.steps
+
+    def __repr__(self) -> str:
+        try:
+            return " | ".join(map(repr, self.tasks)) if self._steps() else "chain()"
+        except RecursionError:
+            return "chain(...)"
+
+
+class group(Signature[list[R]], node=Group):  # noqa: N801 - Celery's public name
+    """A set of tasks that run in parallel: ``group(a, b)`` or ``group(add.s(i, i) for i in range(10))``.
+
+    Arguments and options given when the group is sent apply to every member. Nested groups are flattened, so the result
+    is a single `GroupResult` in member order.
+
+    Args:
+        *tasks: The member signatures, or one iterable of them.
+        **options: Call options, and `app`, the app that sends the group.
+    """
+
+    __slots__ = ()
+
+    @overload
+    def __init__(self: group[R2], tasks: Iterable[Signature[R2]], /, **options: Any) -> None: ...
+    @overload
+    def __init__(self: group[R2], *tasks: Signature[R2], **options: Any) -> None: ...
+    @overload
+    def __init__(self: group[Any], *tasks: Mapping[str, Any] | Task[Any, Any], **options: Any) -> None: ...
+    @overload
+    def __init__(self: group[Any], tasks: Iterable[Mapping[str, Any] | Task[Any, Any]], /, **options: Any) -> None: ...
+    def __init__(self: Any, *tasks: Any, **options: Any) -> None:  # type: ignore[misc] # covers every self type
+        parts = collect_parts(tasks)
+        self._app: Celeriac | None = options.pop("app", None) or find_app(parts)
+        self.node = apply_partial(Group(tuple(as_node(part) for part in parts)), options=options)
+
+    @property
+    def tasks(self) -> tuple[Signature[Any], ...]:
+        """The members. Changing a member in place changes the group."""
+        return self.parts()
+
+    def __call__(self, *args: Any, **options: Any) -> GroupResult[R]:
+        """Send the group. Keyword arguments are call options, as for `apply_async`."""
+        return self.apply_async(args, **options)
+
+    def delay(self, *args: Any, **kwargs: Any) -> GroupResult[R]:  # type: ignore[override]
+        """Send the group, with `args` before each member's own arguments and `kwargs` overriding its own."""
+        return self.apply_async(args, kwargs)
+
+    def apply_async(  # type: ignore[override]
+        self,
+        args: Sequence[Any] | None = None,
+        kwargs: Mapping[str, Any] | None = None,
+        route_name: str | None = None,
+        **options: Any,
+    ) -> GroupResult[R]:
+        """Send all members in one batch. If this raises, nothing was sent.
+
+        Args:
+            args: Positional arguments to put before those of every member.
+            kwargs: Keyword arguments for every member.
+            route_name: Ignored; accepted for compatibility with Celery.
+            **options: Call options for every member. `task_id` sets the id of the group.
+
+        Returns:
+            The results of the members, in order.
+
+        Raises:
+            TypeError: `link` was given. A group has no result of its own to pass to a callback. See `Task.apply_async`
+                for other errors.
+        """
+        result: GroupResult[R] = send_node(self.node, self.app, args or (), kwargs or {}, options)
+        return result
+
+    async def adelay(self, *args: Any, **kwargs: Any) -> GroupResult[R]:  # type: ignore[override]
+        """Send the group like `delay`, without blocking the event loop."""
+        return await self.aapply_async(args, kwargs)
+
+    async def aapply_async(  # type: ignore[override]
+        self, args: Sequence[Any] | None = None, kwargs: Mapping[str, Any] | None = None, **options: Any
+    ) -> GroupResult[R]:
+        """Send the group like `apply_async`, without blocking the event loop."""
+        result: GroupResult[R] = await aapply_node(self.node, self.app, args or (), kwargs or {}, options)
+        return result
+
+    def apply(  # type: ignore[override]
+        self, args: Sequence[Any] | None = None, kwargs: Mapping[str, Any] | None = None, **options: Any
+    ) -> GroupResult[R]:
+        """Run the members one after the other in this process, and return their results. See `Signature.apply`."""
+        result: GroupResult[R] = apply_node(self.node, self.app, args or (), kwargs or {}, options)
+        return result
+
+    def __invert__(self) -> list[R]:
+        return self.apply_async().get()
+
+    def skew(self, start: float = 1.0, stop: float | None = None, step: float = 1.0) -> group[R]:
+        """Stagger the members by giving each a longer countdown than the one before.
+
+        Args:
+            start: The countdown of the first member, in seconds.
+            stop: The longest countdown, in seconds. Members that would exceed it get the last countdown that does not.
+            step: Seconds between one member and the next.
+
+        Returns:
+            This group, changed in place.
+
+        Raises:
+            ValueError: `step` is not positive, or `stop` is less than `start`.
+        """
+        if step <= 0 or (stop is not None and stop < start):
+            raise ValueError(f"skew(start={start}, stop={stop}, step={step}) needs step > 0 and stop >= start")
+        last = inf if stop is None else (stop - start) // step
+        delays = (start + step * min(index, last) for index in count())
+        members = tuple(apply_partial(member, options={"countdown": next(delays)}) for member in self._members())
+        self.set_node(replace(self.node, members=members))
+        return self
+
+    def _members(self) -> tuple[Node, ...]:
+        assert isinstance(self.node, Group)
+        return self.node.members
+
+    def __len__(self) -> int:
+        return len(self._members())
+
+    def __repr__(self) -> str:
+        try:
+            return f"group([{', '.join(map(repr, self.tasks))}])"
+        except RecursionError:
+            return "group(...)"
+
+
+def collect_parts(tasks: tuple[Any, ...]) -> tuple[Any, ...]:
+    """Return the signatures that were given one by one, or as one list, generator or other iterable."""
+    parts = tuple(map(signature_if_task, tasks))
+    if len(parts) == 1 and not isinstance(parts[0], Mapping):
+        if not isinstance(parts[0], Iterable):
+            raise TypeError(f"{parts[0]!r} is not a signature or a list of signatures; create one with task.s()")
+        return tuple(map(signature_if_task, parts[0]))
+    return parts
+
+
+def find_app(parts: Iterable[Any]) -> Celeriac | None:
+    """Return the app of the first part that is bound to one, or None."""
+    return next((app for app in (getattr(part, "_app", None) for part in parts) if app is not None), None)

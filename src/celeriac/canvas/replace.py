@@ -1,0 +1,90 @@
+"""Changes that a running task makes to its workflow: replacing itself, and adding a task to its chord."""
+
+# pyright: reportImportCycles=false
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from celeriac.canvas.mapping import as_node
+from celeriac.canvas.sending import split_start_actions
+from celeriac.canvas.signature import Signature
+from celeriac.canvas.workflow_form import make_binder
+from celeriac.client.embedded_calls import check_workflow
+from celeriac.core.workflow.replace import ReplacedTask, replacement
+from celeriac.core.workflow.start import as_part, freeze, options_of, part_ids
+from celeriac.model.call import RequestFields
+from celeriac.model.context import amend_fields
+from celeriac.model.derived_ids import DerivedIds
+from celeriac.model.errors import ImproperlyConfigured, Replaced
+from celeriac.wire.signatures import node_of
+from celeriac.worker.child.chords import chord_life_s, patiently
+
+if TYPE_CHECKING:
+    from celeriac.app.task import Task
+
+
+def replace_task(task: Task[Any, Any], sig: Any) -> Any:
+    """Implement `Task.replace`. If the task was called as a plain function, run `sig` eagerly and return its result."""
+    node = as_node(sig)
+    if "chord" in node.options:
+        raise ImproperlyConfigured(
+            "the replacement of a task must not belong to a chord: it inherits the chord of the task that it replaces"
+        )
+    request = task.request
+    fields = request.fields
+    if request.called_directly or fields is None:
+        return Signature.of(node, task.app).apply(throw=True).get()
+    check_workflow(task.app, node)
+    ids = DerivedIds(fields.id, f"REPLACED {fields.replaced_task_nesting}")
+    binder = make_binder(task.app, DerivedIds(fields.id, f"REPLACED {fields.replaced_task_nesting} PLAN"))
+    sends, headers = split_start_actions(
+        task.app, replacement(node, _describe_replaced_task(amend_fields(fields, request)), ids, binder)
+    )
+    if headers and not request.is_eager and not task.app.watcher.can_join():
+        task.app.watcher.joins()  # raises an error that names the missing setting
+    messages = [
+        message
+        for send in sends
+        for message in task.follow_ups(send.leaf.task, send.leaf.args, send.leaf.kwargs, options_of(send))
+    ]
+    if binder is not None and binder.pages:
+        patiently(partial(task.plans().write, binder.pages))
+    raise Replaced(messages, headers)
+
+
+def _describe_replaced_task(fields: RequestFields) -> ReplacedTask:
+    position = {"group_id": fields.group, "group_index": fields.group_index, "chord": fields.chord}
+    return ReplacedTask(
+        fields.id,
+        fields.replaced_task_nesting,
+        tuple(node_of(signature) for signature in fields.callbacks or ()),
+        tuple(node_of(signature) for signature in fields.errbacks or ()),
+        fields.chain,
+        {name: value for name, value in position.items() if value is not None} if fields.group else {},
+        fields.stamps,
+        fields.reply_to,
+    )
+
+
+def add_to_chord(task: Task[Any, Any], sig: Any, lazy: bool) -> Any:
+    """Implement `Task.add_to_chord`."""
+    fields = task.request.fields
+    if fields is None or not fields.chord or not fields.group:
+        raise ValueError(f"{task.name}: add_to_chord() can only be called by a task in the header of a chord")
+    own = task.request.__dict__
+    own["_added"] = added = own.get("_added", 0) + 1
+    frozen = freeze(as_node(sig), DerivedIds(fields.id, f"ADDED {added}"), None, fields.reply_to)
+    position = {"group_id": fields.group, "chord": fields.chord, "group_index": fields.group_index}
+    node = as_part(frozen, position)
+    made = Signature.of(node, task.app)
+    if task.request.is_eager:
+        from celeriac.canvas.eager import enlarge_eager_chord
+
+        for _ in part_ids(node):
+            enlarge_eager_chord(fields.group)
+        return made if lazy else made.apply(throw=False)
+    for task_id in part_ids(node):
+        task.app.watcher.enlarge(fields.group, task_id, chord_life_s(task.app.conf.seconds("result_expires")))
+    return made if lazy else made.delay()

@@ -1,0 +1,62 @@
+"""The `workflow_form` setting: whether the remaining steps of a workflow are stored or embedded in each message."""
+
+# pyright: reportImportCycles=false
+
+from __future__ import annotations
+
+import time
+from typing import TYPE_CHECKING
+
+from celeriac.client.options import resolve_options_by_name
+from celeriac.core.workflow.start import NewId
+from celeriac.model.canvas import Leaf, Node, parts_of
+from celeriac.model.plans import PlanBuilder
+from celeriac.model.ports import Serializer
+from celeriac.settings import Settings
+from celeriac.settings.adapters import broker_url
+from celeriac.wire.plans import PlanBinder
+from celeriac.wire.serialization.serializers import serializer_named
+
+if TYPE_CHECKING:
+    from celeriac.app.base import Celeriac
+
+_CELERIAC_ONLY_SCHEMES = frozenset({"memory", "sqlite"})
+"""URL schemes of the brokers that no Celery worker can consume from."""
+
+
+def resolve_workflow_form(conf: Settings) -> str:
+    """Return the workflow form that the settings select: ``stored`` or ``embedded``."""
+    form = conf["workflow_form"]
+    if form is None:
+        scheme = broker_url(conf).partition(":")[0].lower()
+        return "stored" if scheme in _CELERIAC_ONLY_SCHEMES and conf["task_protocol"] == 2 else "embedded"
+    return str(form)
+
+
+def stores_plans(app: Celeriac) -> bool:
+    """Return True if the settings select stored workflows and the result backend supports them."""
+    return app.conf.derived(resolve_workflow_form) == "stored" and app.watcher.keeps_keys()
+
+
+def make_binder(app: Celeriac, new_id: NewId) -> PlanBuilder | None:
+    """Return the builder of stored workflow plans, or None if workflows are embedded in messages."""
+    if not stores_plans(app):
+        return None
+
+    def serializer_of(first: Node) -> Serializer:
+        waiting = [first]
+        while not isinstance(first := waiting.pop(), Leaf):
+            waiting.extend(reversed(parts_of(first)))  # the header of a chord may be empty
+        name = first.options.get("serializer")
+        return resolve_options_by_name(app, first.task).serializer if name is None else serializer_named(name)
+
+    return PlanBinder(new_id, serializer_of, time.time(), app.conf["workflow_stored_steps_min"])
+
+
+def require_store(app: Celeriac) -> None:
+    """Raise NotImplementedError if `workflow_form` is ``stored`` and the result backend cannot store workflows."""
+    if app.conf["workflow_form"] == "stored" and not app.watcher.keeps_keys():
+        raise NotImplementedError(
+            "workflow_form='stored' needs a result backend with key-value storage: set result_backend to one that has it, "
+            "such as redis://, or set workflow_form to 'embedded'"
+        )

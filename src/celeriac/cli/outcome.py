@@ -1,0 +1,116 @@
+"""Formatting of a task's result as text, JSON and an exit code."""
+
+from __future__ import annotations
+
+import json
+from contextlib import suppress
+from datetime import datetime
+from typing import TYPE_CHECKING, Any
+
+import click
+from msgspec import Struct
+
+from celeriac.cli.failure import EXIT_FAILED, EXIT_NOT_YET
+from celeriac.cli.invocation import suggest_command
+from celeriac.model.errors import TimeoutError as ResultTimeoutError
+from celeriac.model.states import PENDING, READY_STATES, SUCCESS
+from celeriac.result.diagnosis import Diagnosis
+
+if TYPE_CHECKING:
+    from celeriac.result import AsyncResult
+
+_DIAGNOSIS_WAIT_S = 5.0
+
+
+class ResultSnapshot(Struct, frozen=True):
+    """A snapshot of a task's state and result."""
+
+    id: str
+    state: str
+    value: Any
+    """The return value, or the exception."""
+    traceback: str | None
+    date_done: datetime | None
+
+    @property
+    def exit_code(self) -> int:
+        """0 if the task succeeded, 1 if it failed, 75 if it has not finished."""
+        if self.state == SUCCESS:
+            return 0
+        return EXIT_FAILED if self.state in READY_STATES else EXIT_NOT_YET
+
+
+def read_result(result: AsyncResult[Any], wait_s: float | None = None) -> ResultSnapshot:
+    """Read a result, first waiting up to `wait_s` seconds for it if given."""
+    if wait_s is not None:
+        with suppress(ResultTimeoutError):
+            result.get(timeout=wait_s, propagate=False)
+    state = str(result.state)
+    traceback = result.traceback
+    date_done = result.date_done
+    return ResultSnapshot(
+        id=str(result.id),
+        state=state,
+        value=result.result,
+        traceback=None if traceback is None else str(traceback),
+        date_done=date_done if isinstance(date_done, datetime) else None,
+    )
+
+
+def reason_for_delay(result: AsyncResult[Any]) -> str:
+    """Return a sentence that says why the task has no result yet, or an empty string if that is not known."""
+    reason = Diagnosis(result.app, (result.id,), destination=result.destination)(_DIAGNOSIS_WAIT_S)
+    return reason and f"{reason[0].upper()}{reason[1:]}."
+
+
+def print_result(answer: ResultSnapshot, with_traceback: bool) -> None:
+    """Print it for people: a value to standard output, everything else to standard error."""
+    if answer.state == SUCCESS:
+        click.echo(answer.value if isinstance(answer.value, str) else repr(answer.value))
+        return
+    if with_traceback and answer.traceback:
+        click.echo(answer.traceback.rstrip("\n"))
+    if answer.state not in READY_STATES:
+        click.echo(_format_not_ready(answer), err=True)
+        return
+    click.echo(f"{answer.state}: {_format_error(answer.value)}", err=True)
+    if answer.traceback and not with_traceback:
+        click.echo(f"To see the traceback: {suggest_command(f'result {answer.id} --traceback')}", err=True)
+
+
+def _format_not_ready(answer: ResultSnapshot) -> str:
+    if answer.state == PENDING:
+        return f"{answer.id} has no result: the task is waiting, running or unknown, or its result was deleted."
+    meta = "" if answer.value is None else f" {answer.value!r}"
+    return f"{answer.id} is not ready: {answer.state}{meta}"
+
+
+def format_state(state: str, value: Any) -> str:
+    """Format an intermediate state with its metadata."""
+    if value is None:
+        return state
+    return f"{state}  {_format_error(value) if isinstance(value, BaseException) else repr(value)}"
+
+
+def _format_error(error: Any) -> str:
+    if isinstance(error, BaseException):
+        text = str(error)
+        return f"{type(error).__name__}: {text}" if text else type(error).__name__
+    return repr(error)
+
+
+def as_json(answer: ResultSnapshot) -> str:
+    """Format a result as one JSON object, using `repr` for values that JSON cannot represent."""
+    failed = isinstance(answer.value, BaseException)
+    return json.dumps(
+        {
+            "id": answer.id,
+            "state": answer.state,
+            "ready": answer.state in READY_STATES,
+            "result": _format_error(answer.value) if failed else answer.value,
+            "traceback": answer.traceback,
+            "date_done": None if answer.date_done is None else answer.date_done.isoformat(),
+        },
+        default=repr,
+        ensure_ascii=False,
+    )

@@ -1,0 +1,206 @@
+"""Click parameter types for CLI options."""
+
+from __future__ import annotations
+
+import difflib
+import json
+import logging
+import math
+from datetime import datetime, timedelta, timezone
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from celeriac.cli.command import DID_YOU_MEAN_CUTOFF
+from celeriac.model.errors import ImproperlyConfigured
+from celeriac.model.message import PRIORITY_MAX
+from celeriac.settings.pools import parse_pool_names
+
+if TYPE_CHECKING:
+    _ParamType = click.ParamType[Any]
+else:
+    # ParamType is generic only in newer releases of click.
+    _ParamType = click.ParamType
+
+_SHOWN_MAX = 60
+"""Number of characters shown around a JSON syntax error; chosen to fit on one terminal line."""
+
+
+def _bad_parameter(message: str, param: click.Parameter | None, ctx: click.Context | None) -> click.BadParameter:
+    """Build an error that names the option."""
+    return click.BadParameter(message, ctx=ctx, param=param)
+
+
+class OrEmpty(_ParamType):
+    """A value of another type, or an empty text, which counts as not given: ``--concurrency=$UNSET``."""
+
+    def __init__(self, kind: _ParamType) -> None:
+        self._kind = kind
+        self.name = kind.name
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        """Return the converted value, or None for an empty one."""
+        return self._kind.convert(value, param, ctx) if str(value).strip() else None
+
+
+class JsonType(_ParamType):
+    """A JSON value of one kind: a list or an object."""
+
+    name = "json"
+
+    def __init__(self, kind: type, example: str) -> None:
+        self._kind = kind
+        self._example = example
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        """Parse the JSON, showing the position of a syntax error."""
+        if not isinstance(value, str):
+            return value
+        try:
+            found = json.loads(value)
+        except ValueError as exc:
+            raise _bad_parameter(f"{_json_error(value, exc)}\nExample: {self._example}", param, ctx) from exc
+        if not isinstance(found, self._kind):
+            wanted = "a list" if self._kind is list else "an object"
+            raise _bad_parameter(f"{value} is valid JSON, but not {wanted}. Example: {self._example}", param, ctx)
+        return found
+
+
+def _json_error(text: str, error: ValueError) -> str:
+    if not isinstance(error, json.JSONDecodeError):
+        return f"invalid JSON: {error}."
+    lines = text.splitlines() or [""]
+    line = lines[min(error.lineno, len(lines)) - 1]
+    start = max(0, error.colno - 1 - _SHOWN_MAX // 2)
+    shown = line[start : start + _SHOWN_MAX]
+    pointer = " " * (error.colno - 1 - start) + "^"
+    where = f"line {error.lineno}, column {error.colno}" if len(lines) > 1 else f"column {error.colno}"
+    return f"invalid JSON: {error.msg} at {where}:\n    {shown}\n    {pointer}"
+
+
+class DateTimeType(_ParamType):
+    """An ISO 8601 date and time. The local time zone is the default."""
+
+    name = "moment"
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> datetime:
+        """Return an aware datetime."""
+        if isinstance(value, datetime):
+            return value
+        moment = parse_datetime(str(value))
+        if moment is None:
+            raise _bad_parameter(f"{value!r} is not a valid date and time. Example: {_example_datetime()}", param, ctx)
+        return moment
+
+
+class SecondsOrDateTimeType(DateTimeType):
+    """A number of seconds from now, or a date and time."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        """Return seconds as a float, or an aware datetime."""
+        try:
+            seconds = float(value)
+        except (TypeError, ValueError) as exc:
+            moment = parse_datetime(str(value))
+            if moment is None:
+                text = f"{value!r} is neither seconds (300) nor a date and time ({_example_datetime()})"
+                raise _bad_parameter(text, param, ctx) from exc
+            return moment
+        if not math.isfinite(seconds):
+            raise _bad_parameter(
+                f"{value!r} is not a valid time. Use seconds (300) or a date and time ({_example_datetime()})",
+                param,
+                ctx,
+            )
+        return seconds
+
+
+def parse_datetime(text: str) -> datetime | None:
+    """Parse ISO 8601 text into an aware datetime (local time by default). Return None if it is invalid."""
+    # Python 3.10 does not accept the Z suffix.
+    plain = f"{text[:-1]}+00:00" if text[-1:] in {"Z", "z"} else text
+    try:
+        return datetime.fromisoformat(plain).astimezone()
+    except ValueError:
+        return None
+
+
+def _example_datetime() -> str:
+    return (datetime.now(timezone.utc) + timedelta(hours=1)).strftime("%Y-%m-%dT%H:%M:%SZ")
+
+
+class NameListType(_ParamType):
+    """A comma-separated list of names."""
+
+    name = "names"
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> tuple[str, ...]:
+        """Return the names without duplicates or empty entries."""
+        if isinstance(value, tuple):
+            return value
+        names = [part.strip() for part in str(value).split(",")]
+        found = tuple(dict.fromkeys(name for name in names if name))
+        if not found:
+            raise _bad_parameter("no name given. Separate names with commas: mail,celery", param, ctx)
+        return found
+
+
+class LogLevelType(_ParamType):
+    """A log level by name or number."""
+
+    name = "level"
+    _NAMES = ("DEBUG", "INFO", "WARNING", "ERROR", "CRITICAL", "FATAL")
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> str:
+        """Return the level's name, or its number as a string if it has no name."""
+        text = str(value).strip().upper()
+        if text.isdigit():
+            return str(logging.getLevelName(int(text))).rpartition(" ")[2]
+        if text == "WARN":
+            return "WARNING"
+        if text in self._NAMES:
+            return "CRITICAL" if text == "FATAL" else text
+        near = difflib.get_close_matches(text, self._NAMES, n=1, cutoff=DID_YOU_MEAN_CUTOFF)
+        meant = f" Did you mean {near[0]}?" if near else ""
+        raise _bad_parameter(f"{value!r} is not a log level. Use one of {', '.join(self._NAMES)}.{meant}", param, ctx)
+
+
+class PriorityType(_ParamType):
+    """A task priority, by number or name."""
+
+    name = "priority"
+    _NAMES = ("high", "normal", "low")
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int | str:
+        """Return the priority as an int or a lowercase name."""
+        text = str(value).lower()
+        if text in self._NAMES:
+            return text
+        if text.isdigit() and int(text) <= PRIORITY_MAX:
+            return int(text)
+        raise _bad_parameter(
+            f"{value!r} is not a priority. Use 0 to 9 (up to 255 on RabbitMQ), or {', '.join(self._NAMES)}.", param, ctx
+        )
+
+
+class PoolListType(_ParamType):
+    """A comma-separated list of pools. Celery's pool names and class paths are also accepted."""
+
+    name = "pool"
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> str:
+        """Return the canonical pool names, comma-separated, with the default pool first."""
+        try:
+            return ",".join(parse_pool_names(str(value)))
+        except ImproperlyConfigured as exc:
+            raise _bad_parameter(str(exc), param, ctx) from exc
+
+
+JSON_LIST = JsonType(list, "-a '[2, \"text\"]'")
+JSON_OBJECT = JsonType(dict, "-k '{\"x\": 2}'")
+DATETIME = DateTimeType()
+SECONDS_OR_DATETIME = SecondsOrDateTimeType()
+NAMES = NameListType()
+LEVEL = LogLevelType()
+PRIORITY = PriorityType()
+POOL_NAMES = PoolListType()

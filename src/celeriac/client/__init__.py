@@ -1,0 +1,1 @@
+"""Client side: sending task messages and waiting for their results."""

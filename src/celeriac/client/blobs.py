@@ -1,0 +1,220 @@
+"""Offloading of large bodies to a blob store. Messages and records carry a reference based on the content's hash.
+
+There are no reference counts that a killed process could leave wrong. Instead, each blob has a lifetime that restarts
+whenever it is sent, and whenever it is read after half of the lifetime has passed.
+
+Construction of the blob store for large message and result bodies from the settings.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import msgspec
+from msgspec import Struct
+from msgspec.structs import replace
+
+from celeriac.adapters.registry import open_backend_class, open_blob_folder
+from celeriac.model.blobs import BLOB, Shelf
+from celeriac.model.clock import SystemClock
+from celeriac.model.errors import DecodeError, ImproperlyConfigured
+from celeriac.model.message import Message, Record
+from celeriac.model.ports import Clock, Kv
+from celeriac.model.urls import mask_url
+from celeriac.settings import Settings
+
+_PREFIX = "celeriac-blob-"
+_KEY_CHARS = 64
+
+
+class BlobReference(Struct, frozen=True, omit_defaults=True):
+    """The reference that is sent in place of a large body."""
+
+    blob: str
+    """The SHA-256 of the body, in hexadecimal."""
+    bytes: int
+    content_type: str
+    content_encoding: str = "utf-8"
+    keep_s: int | None = None
+    """The lifetime in seconds. It is part of the key, so a short-lived copy cannot cut the life of a long-lived one."""
+    until: float | None = None
+    """The POSIX time at which the blob expires unless it is used again."""
+
+    @property
+    def key(self) -> str:
+        """The key of the blob in the store."""
+        return f"{self.blob}-{self.keep_s or 'ever'}"
+
+
+def _hash(data: bytes) -> str:
+    from hashlib import sha256  # few programs need it
+
+    return sha256(data).hexdigest()
+
+
+class KvBlobStore:
+    """A blob store on top of a key-value store."""
+
+    def __init__(self, kv: Kv) -> None:
+        self._kv = kv
+
+    def put(self, key: str, data: bytes, keep_s: float | None) -> None:
+        """Store a blob and restart its lifetime."""
+        self._kv.set(_PREFIX + key, data, keep_s)
+
+    def get(self, key: str) -> bytes | None:
+        """Return a blob, or None if it is absent or has expired."""
+        return self._kv.get_many([_PREFIX + key])[0]
+
+
+class BlobOffloader:
+    """An implementation of `LargeBodies` on a blob store, which each process opens on first use.
+
+    Args:
+        open_store: Opens the blob store.
+        bytes_min: The size in bytes from which a body is offloaded.
+        keep_s: The lifetime of message bodies in seconds. The body of a result lives as long as the result.
+        clock: The clock for expiry times.
+    """
+
+    def __init__(self, open_store: Callable[[], Shelf], bytes_min: int, keep_s: float, clock: Clock) -> None:
+        self._open_store = open_store
+        self._bytes_min = bytes_min
+        self._keep_s = max(1, math.ceil(keep_s))
+        self._clock = clock
+        self._opened: tuple[int, Shelf] | None = None
+
+    def _store(self) -> Shelf:
+        opened, pid = self._opened, os.getpid()
+        if opened is None or opened[0] != pid:
+            # Two threads may both open a store at first; the later one is kept.
+            opened = self._opened = (pid, self._open_store())
+        return opened[1]
+
+    def away(self, messages: Sequence[Message]) -> Sequence[Message]:
+        """Store the large bodies and return the messages with references in their place."""
+        if all(len(message.body) < self._bytes_min for message in messages):
+            return messages
+        return [self._offload(message) for message in messages]
+
+    def _offload(self, message: Message) -> Message:
+        # Without a task header, the task name is in the body, where nodes must be able to read it.
+        if len(message.body) < self._bytes_min or message.content_type == BLOB or b'"task"' not in message.headers:
+            return message
+        wait_s = 0.0 if message.eta_at is None else max(0.0, message.eta_at - self._clock.wall())
+        # Round up to a power of two, so that calls with many different delays share few blobs.
+        keep_s = self._keep_s * 2 ** math.ceil(math.log2(1 + wait_s / self._keep_s))
+        body = self._put(message.body, message.content_type, message.content_encoding, keep_s)
+        return replace(message, body=body, content_type=BLOB, content_encoding="utf-8")
+
+    def back(self, message: Message) -> Message:
+        """Return the message with its original body."""
+        if message.content_type != BLOB:
+            return message
+        reference, body = self._get(message.body, "the arguments")
+        kind, charset = reference.content_type, reference.content_encoding
+        return replace(message, body=body, content_type=kind, content_encoding=charset)
+
+    def record_away(self, record: Record) -> Record:
+        """Store the payload if it is large, and return the record to write to the backend."""
+        if len(record.payload) < self._bytes_min or record.content_type == BLOB:
+            return record
+        keep_s = None if record.expires_s is None else max(1, math.ceil(record.expires_s))
+        return replace(
+            record, payload=self._put(record.payload, record.content_type, "binary", keep_s), content_type=BLOB
+        )
+
+    def record_back(self, record: Record) -> Record:
+        """Return the record with its original payload."""
+        if record.content_type != BLOB:
+            return record
+        reference, payload = self._get(record.payload, "the result")
+        return replace(record, payload=payload, content_type=reference.content_type)
+
+    def _put(self, data: bytes, content_type: str, content_encoding: str, keep_s: int | None) -> bytes:
+        until = None if keep_s is None else self._clock.wall() + keep_s
+        reference = BlobReference(_hash(data), len(data), content_type, content_encoding, keep_s, until)
+        self._store().put(reference.key, data, keep_s)
+        return msgspec.json.encode(reference)
+
+    def _get(self, encoded: bytes, what: str) -> tuple[BlobReference, bytes]:
+        reference = _decode_reference(encoded)
+        data = self._store().get(reference.key)
+        if data is None:
+            raise DecodeError(
+                f"{what} ({reference.bytes} bytes) cannot be found in the blob store under {reference.key}: "
+                "sender and reader need the same task_blob_store, and blobs expire after task_blob_expires_s"
+            )
+        if _hash(data) != reference.blob:
+            raise DecodeError(f"{what} in the blob store failed the checksum test: {reference.key} was changed")
+        keep_s, until = reference.keep_s, reference.until
+        if keep_s is not None and until is not None and until - self._clock.wall() < keep_s / 2:
+            self._store().put(reference.key, data, keep_s)
+        return reference, data
+
+
+def _decode_reference(encoded: bytes) -> BlobReference:
+    try:
+        reference: Any = msgspec.json.decode(encoded, type=BlobReference)
+    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as exc:
+        raise DecodeError(f"the reference to a large body cannot be read: {exc}") from None
+    blob = reference.blob
+    if len(blob) != _KEY_CHARS or not set(blob) <= set("0123456789abcdef") or (reference.keep_s or 1) < 1:
+        raise DecodeError(f"{blob[:_KEY_CHARS]!r} is not a valid reference to a large body")
+    made: BlobReference = reference
+    return made
+
+
+_FOLDER = "file://"
+
+
+def blob_bytes_min(conf: Settings) -> int | None:
+    """Return the size in bytes from which bodies go to the blob store, or None if offloading is off.
+
+    Raises:
+        ImproperlyConfigured: A size is set but `task_blob_store` is not.
+    """
+    least: int | None = conf["task_blob_bytes_min"]
+    if least is not None:
+        _store_location(conf)
+    return least
+
+
+def make_body_offloader(conf: Settings) -> Callable[[Sequence[Message]], Sequence[Message]] | None:
+    """Return the function that moves large message bodies to the blob store, or None if offloading is off."""
+    return None if blob_bytes_min(conf) is None else conf.derived(make_blobs).away
+
+
+def _store_location(conf: Settings) -> str:
+    location = conf["task_blob_store"]
+    if not location:
+        raise ImproperlyConfigured(
+            "setting task_blob_store is missing: set it to a directory that all machines share, or a Redis or SQLite URL"
+        )
+    return str(location)
+
+
+def make_blobs(conf: Settings) -> BlobOffloader:
+    """Return the app's blob storage, which is opened on first use. Raises ImproperlyConfigured."""
+    location, clock = _store_location(conf), SystemClock()
+    keep_s = conf.seconds("task_blob_expires_s") or 1.0
+
+    def open_store() -> Shelf:
+        if "://" not in location or location.startswith(_FOLDER):
+            return open_blob_folder(conf.resolve_path(location.removeprefix(_FOLDER)), clock)
+        options = {
+            "connect_timeout_s": conf.seconds("broker_connection_timeout") or 4.0,
+            "base_dir": conf.resolve_path(),
+        }
+        backend = open_backend_class(location, options, conf["override_backends"] or {})
+        if backend is None or not isinstance(backend, Kv):
+            raise ImproperlyConfigured(
+                f"task_blob_store: {mask_url(location)!r} is not a key-value store; use a directory, Redis or SQLite"
+            )
+        backend.open()
+        return KvBlobStore(backend)
+
+    return BlobOffloader(open_store, conf["task_blob_bytes_min"] or 1, keep_s, clock)

@@ -1,0 +1,95 @@
+"""Validation of the models in a call and in the calls embedded in its message: later steps, callbacks, map items.
+
+A worker receives them as plain data and cannot know their original types, so the producer has to check them.
+"""
+
+# The import cycle is for type annotations only; runtime imports go one way.
+# pyright: reportImportCycles=false
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
+
+from celeriac.client.options import MAP_TASKS, ResolvedOptions, resolve_options_by_name
+from celeriac.model.call import Call
+from celeriac.model.canvas import NODES, Chain, Chord, Leaf, Node, parts_of
+from celeriac.model.errors import EncodeError
+from celeriac.wire.serialization.models import holds_model
+from celeriac.wire.serialization.serializers import is_pickle, serializer_named
+from celeriac.wire.signatures import node_of
+
+if TYPE_CHECKING:
+    from celeriac.app.base import Celeriac
+
+
+def check_workflow(app: Celeriac, workflow: Node) -> None:
+    """Raise EncodeError if a model among the arguments of a later step would not arrive equal."""
+    first = workflow
+    while not isinstance(first, Leaf):
+        parts = parts_of(first)
+        if not parts:
+            break
+        first = parts[0]
+    carrier = _serializer_of(app, first) if isinstance(first, Leaf) else app.conf["task_serializer"]
+    _check_steps(app, [(workflow, False)], carrier)
+
+
+def with_models(app: Celeriac, resolved: ResolvedOptions, call: Call) -> Call:
+    """Check the models in a call and return the call in the form that is sent. Raises like `TaskModels.plain`."""
+    _check_embedded(app, call)
+    if resolved.models is None:
+        return call
+    if resolved.by_name:
+        resolved.models.check(call.args, call.kwargs, call.serializer)
+        return call
+    args, kwargs = resolved.models.plain(call.args, call.kwargs, call.serializer)
+    return replace(call, args=args, kwargs=kwargs)
+
+
+def _check_embedded(app: Celeriac, call: Call) -> None:
+    """Check the callbacks of a call, and its items if it is a map."""
+    links = (getattr(link, "node", link) for link in call.callbacks or ())
+    _check_steps(app, [(link, True) for link in links if isinstance(link, NODES)], call.serializer)
+    if call.task in MAP_TASKS and holds_model(call.kwargs.get("it")):
+        leaf = node_of(call.kwargs.get("task"))
+        if isinstance(leaf, Leaf) and (models := resolve_options_by_name(app, leaf.task).models) is not None:
+            for item in call.kwargs["it"]:
+                args = (item,) if call.task == "celery.map" else item
+                models.check((*args, *leaf.args), leaf.kwargs, call.serializer)
+
+
+def _check_steps(app: Celeriac, pending: list[tuple[Node, bool]], carrier: str) -> None:
+    """Check workflow nodes, each paired with whether it is sent later with a result prepended to its arguments."""
+    while pending:
+        node, follows = pending.pop()
+        if isinstance(node, Leaf):
+            if follows and (node.args or node.kwargs):
+                _check_leaf(app, node, carrier)
+            if node.links:
+                pending += [(link, True) for link in node.links]
+        elif isinstance(node, Chain):
+            pending += [(step, follows or at > 0) for at, step in enumerate(node.steps)]
+        elif isinstance(node, Chord):
+            pending += [(node.header, follows), (node.body, True)]
+        else:
+            pending += [(member, follows) for member in node.members]
+
+
+def _check_leaf(app: Celeriac, leaf: Leaf, carrier: str) -> None:
+    task = app.tasks.get(leaf.task)
+    models = None if task is None else task.models()
+    if models is None or not holds_model((leaf.args, dict(leaf.kwargs))):
+        return
+    own = _serializer_of(app, leaf)
+    if is_pickle(serializer_named(own)) and not is_pickle(serializer_named(carrier)):
+        raise EncodeError(
+            f"{leaf.task} uses pickle, but its arguments are first embedded in a {carrier} message, which turns models "
+            "into mappings; give the first task serializer='pickle', too"
+        )
+    models.check(leaf.args if leaf.immutable else (None, *leaf.args), leaf.kwargs, own)
+
+
+def _serializer_of(app: Celeriac, leaf: Leaf) -> str:
+    return str(leaf.options.get("serializer") or resolve_options_by_name(app, leaf.task).serializer.name)

@@ -1,0 +1,412 @@
+"""The options and hooks of a task, with Celery's names.
+
+Resolution of a task's options against the app's settings. The result is cached until either changes.
+"""
+
+from __future__ import annotations
+
+import inspect
+import warnings
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Any, ClassVar
+
+from msgspec import Struct, structs
+
+from celeriac.client.producer import NO_RETRIES, PublishRetries, publish_retries
+from celeriac.core.options import check_options, drop_conflicting
+from celeriac.core.prepare import SendDefaults, prepare
+from celeriac.model.errors import EncodeError, MaxRetriesExceededError, NoEffectWarning, OperationalError
+from celeriac.model.policy import TaskPolicy
+from celeriac.model.ports import Serializer
+from celeriac.settings.pools import check_task_pool
+from celeriac.wire.arguments import TaskModels
+from celeriac.wire.serialization.serializers import serializer_named
+from celeriac.wire.template import MessageTemplate, make_template
+
+if TYPE_CHECKING:
+    from celeriac.app.base import Celeriac
+    from celeriac.app.task import Task
+
+HOOKS = ("before_start", "on_success", "on_failure", "on_retry", "after_return")
+"""The methods that the worker calls before and after a task's body."""
+
+
+class TaskOptions:
+    """The options and hooks of a task.
+
+    Set options as class attributes or pass them to the decorator. Options declared without a value default to a setting
+    (see `celeriac.client.options.FROM_SETTINGS`). Hooks do nothing unless a subclass overrides them.
+    """
+
+    abstract: ClassVar[bool] = False
+
+    max_retries: int | None = 3
+    """The maximum number of retries, or None for no limit."""
+    default_retry_delay: float = 180
+    """Seconds before a retry that specifies neither `countdown` nor `eta`."""
+    autoretry_for: Sequence[type[BaseException]] = ()
+    """Exceptions that retry the task automatically."""
+    dont_autoretry_for: Sequence[type[BaseException]] = ()
+    """Exceptions excluded from `autoretry_for`."""
+    retry_kwargs: Mapping[str, Any] | None = None
+    """Arguments passed to `retry` for automatic retries."""
+    retry_backoff: bool | float = False
+    """The first delay in seconds of exponential backoff for automatic retries. True means 1; False disables it."""
+    retry_backoff_max: float = 600
+    """The longest backoff delay in seconds."""
+    retry_jitter: bool = True
+    """Whether to randomize backoff delays."""
+    throws: tuple[type[BaseException], ...] = ()
+    """Expected exceptions. They are logged without a traceback; the state is still FAILURE."""
+    typing: bool | None = None
+    """Whether to check arguments against the signature before sending. None uses the app's `strict_typing`."""
+    resultrepr_maxsize: int = 1024
+    trail: bool = True
+    send_events: bool = True
+    time_limit: float | None = None
+    soft_time_limit: float | None = None
+    expires: float | None = None
+    queue: str | None = None
+    pool: str | None = None
+    """The pool that runs the task: "prefork", "threads" or "asyncio".
+
+    None selects asyncio for a coroutine function and the worker's default pool otherwise. A worker that lacks the pool
+    uses its default pool.
+    """
+
+    serializer: str
+    compression: str | None
+    rate_limit: str | float | None
+    priority: int | str | None
+    ignore_result: bool
+    track_started: bool | None
+    acks_late: bool | None
+    acks_on_failure: bool | None
+    acks_on_timeout: bool | None
+    reject_on_worker_lost: bool | None
+    store_eager_result: bool
+    store_errors_even_if_ignored: bool
+
+    MaxRetriesExceededError = MaxRetriesExceededError
+    OperationalError = OperationalError
+
+    def before_start(self, task_id: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
+        """Called in the worker before the body runs. An exception raised here fails the task.
+
+        Args:
+            task_id: The task's id.
+            args: The task's positional arguments.
+            kwargs: The task's keyword arguments.
+        """
+
+    def on_success(self, retval: Any, task_id: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
+        """Called in the worker after the task succeeds.
+
+        Args:
+            retval: The task's return value.
+            task_id: The task's id.
+            args: The task's positional arguments.
+            kwargs: The task's keyword arguments.
+        """
+
+    def on_failure(
+        self, exc: BaseException, task_id: str, args: Sequence[Any], kwargs: Mapping[str, Any], einfo: Any
+    ) -> None:
+        """Called in a worker after the task fails, including when the process that ran it died.
+
+        Args:
+            exc: The exception that failed the task.
+            task_id: The task's id.
+            args: The task's positional arguments.
+            kwargs: The task's keyword arguments.
+            einfo: The exception with its traceback.
+        """
+
+    def on_retry(
+        self, exc: BaseException, task_id: str, args: Sequence[Any], kwargs: Mapping[str, Any], einfo: Any
+    ) -> None:
+        """Called in the worker when the task is going to be retried.
+
+        Args:
+            exc: The exception that caused the retry.
+            task_id: The task's id.
+            args: The task's positional arguments.
+            kwargs: The task's keyword arguments.
+            einfo: The exception with its traceback.
+        """
+
+    def after_return(
+        self, status: str, retval: Any, task_id: str, args: Sequence[Any], kwargs: Mapping[str, Any], einfo: Any
+    ) -> None:
+        """Called in the worker after the other hooks, when the task has succeeded or failed.
+
+        Args:
+            status: The final state, SUCCESS or FAILURE.
+            retval: The return value or the exception.
+            task_id: The task's id.
+            args: The task's positional arguments.
+            kwargs: The task's keyword arguments.
+            einfo: The exception with its traceback, or None after a success.
+        """
+
+    def shadow_name(self, args: Sequence[Any], kwargs: Mapping[str, Any], options: Mapping[str, Any]) -> str | None:
+        """Return the name to show for a call in logs and monitors, or None to use the task's name.
+
+        Args:
+            args: The call's positional arguments.
+            kwargs: The call's keyword arguments.
+            options: The call's options.
+        """
+        return None
+
+
+_NAMES_MAX = 1000
+"""The most unregistered task names whose options are cached; programs usually send few."""
+
+MAP_TASKS = frozenset({"celery.map", "celery.starmap"})
+"""Built-in tasks whose arguments contain the arguments of another task."""
+
+_TASK_CALL_OPTIONS = (
+    "queue",
+    "exchange",
+    "routing_key",
+    "priority",
+    "serializer",
+    "compression",
+    "expires",
+    "time_limit",
+    "soft_time_limit",
+    "delivery_mode",
+)
+"""Task attributes that are defaults for its calls. `ignore_result` is not one: the worker reads it from the task, and
+the message carries it only if the call sets it.
+"""
+
+FROM_SETTINGS: Mapping[str, str] = {
+    "serializer": "task_serializer",
+    "compression": "task_compression",
+    "rate_limit": "task_default_rate_limit",
+    "priority": "task_default_priority",
+    "track_started": "task_track_started",
+    "acks_late": "task_acks_late",
+    "acks_on_failure": "task_acks_on_failure",
+    "acks_on_timeout": "task_acks_on_timeout",
+    "acks_on_failure_or_timeout": "task_acks_on_failure_or_timeout",
+    "reject_on_worker_lost": "task_reject_on_worker_lost",
+    "ignore_result": "task_ignore_result",
+    "store_eager_result": "task_store_eager_result",
+    "store_errors_even_if_ignored": "task_store_errors_even_if_ignored",
+}
+"""Task attribute to the setting that supplies its value when the attribute is unset."""
+
+
+class ResolvedOptions(Struct, frozen=True):
+    """The effective options for sending and running one task."""
+
+    version: int
+    send: SendDefaults
+    policy: TaskPolicy
+    retries: PublishRetries
+    serializer: Serializer
+    """The serializer of a call without options."""
+    plain: MessageTemplate | None = None
+    """The template for calls without options, if their messages differ only in the arguments."""
+    models: TaskModels | None = None
+    """Converts arguments to plain data, if the task's annotations name models."""
+    by_name: bool = False
+    """Whether the task is sent by name, in which case only the worker checks plain data against the annotations."""
+    always_eager: bool = False
+    names_shadow: bool = False
+    """Whether the task's class overrides `shadow_name`."""
+    own_apply_async: bool = False
+    own_send_task: bool = False
+    """Whether the app's class overrides `send_task`. Such overrides, like those of `apply_async`, add headers or take
+    locks, so no call may bypass them.
+    """
+    trail: bool = True
+    protocol: int = 2
+    """The message protocol version."""
+    from_settings: Mapping[str, Any] = {}
+    """The values of the task attributes that are not set explicitly."""
+
+
+_WITHOUT_EFFECT: Mapping[str, str] = {
+    "rate_limit": "in this version yet",
+    "Strategy": "(the worker's engine cannot be replaced with a class)",
+    "Request": "(the worker's engine cannot be replaced with a class)",
+}
+"""Celery task options that are accepted but have no effect, with the reason."""
+
+
+def check_task(task: Task[Any, Any]) -> None:
+    """Validate the call options set as attributes of a task. Raises TypeError or ValueError naming the task."""
+    try:
+        check_options({name: explicit_option(task, name) for name in _TASK_CALL_OPTIONS})
+        if task.pool is not None:
+            check_task_pool(task.pool)
+    except (TypeError, ValueError) as exc:
+        raise type(exc)(f"task {task.name}: {exc}") from None
+    for name, why in _WITHOUT_EFFECT.items():
+        if explicit_option(task, name):
+            warnings.warn(f"task {task.name}: option {name} has no effect {why}", NoEffectWarning, stacklevel=5)
+
+
+def error_classes(task: Task[Any, Any], name: str) -> tuple[type[BaseException], ...]:
+    """Return the exception classes in a task option as a tuple. Raises TypeError if it contains anything else."""
+    value = explicit_option(task, name)
+    classes = tuple(value) if isinstance(value, (list, tuple, set, frozenset)) else (value,)
+    for cls in classes:
+        if not (isinstance(cls, type) and issubclass(cls, BaseException)):
+            raise TypeError(f"task {task.name}: {name}={value!r} is not an exception class or a tuple of them")
+    return classes
+
+
+def missing_attribute_message(task: Task[Any, Any], name: str) -> str:
+    """Return the error message for an attribute that the task does not have."""
+    message = f"task {task.__dict__.get('name') or type(task).__name__} has no attribute {name!r}"
+    if "app" in task.__dict__:
+        return message
+    return f"{message}: it is not bound to an app; use the task that app.register_task({type(task).__name__}()) returns"
+
+
+def explicit_option(task: Task[Any, Any], name: str) -> Any:
+    """Return an option set on the task or its classes, or None, without falling back to the settings."""
+    try:
+        return object.__getattribute__(task, name)
+    except AttributeError:
+        return None
+
+
+def resolve_options(task: Task[Any, Any], app: Celeriac) -> ResolvedOptions:
+    """Resolve the options of a task. Raises TypeError or ValueError naming an invalid option."""
+    return _resolve_options(app, task.name, task)
+
+
+def resolve_options_by_name(app: Celeriac, name: str) -> ResolvedOptions:
+    """Resolve the options for sending a task by name, using the task's own options if it is registered."""
+    task = app.tasks.get(name)
+    if task is not None:
+        return structs.replace(task.resolved(), always_eager=False, by_name=True)
+    known = app.options_by_name
+    resolved = known.get(name)
+    if resolved is None or resolved.version != app.version():
+        resolved = _resolve_options(app, name, None)
+        if len(known) >= _NAMES_MAX:
+            known.clear()
+        known[name] = resolved
+    return resolved
+
+
+def _resolve_options(app: Celeriac, name: str, task: Task[Any, Any] | None) -> ResolvedOptions:
+    send, protocol = _resolve_send_defaults(app, name, task), int(app.conf["task_protocol"])
+    models = None if task is None else task.models()
+    if models is not None and not models.has_parameters:
+        models = None
+    return ResolvedOptions(
+        version=app.version(),
+        send=send,
+        policy=TaskPolicy(name) if task is None else task.policy,
+        retries=_resolve_publish_retries(app),
+        serializer=serializer_named(send.options["serializer"]),
+        plain=_message_template(send) if protocol == 2 and models is None and name not in MAP_TASKS else None,
+        models=models,
+        always_eager=task is not None and bool(app.conf["task_always_eager"]),
+        names_shadow=task is not None and type(task).shadow_name is not TaskOptions.shadow_name,
+        own_apply_async=_is_overridden(task, "apply_async"),
+        own_send_task=_is_overridden(app, "send_task"),
+        trail=task is None or task.trail,
+        protocol=protocol,
+        from_settings={attribute: app.conf[setting] for attribute, setting in FROM_SETTINGS.items()},
+    )
+
+
+def _is_overridden(owner: object, method: str) -> bool:
+    return sum(method in vars(cls) for cls in type(owner).__mro__) > 1
+
+
+def _message_template(send: SendDefaults) -> MessageTemplate | None:
+    if not send.router.is_static:
+        return None
+    try:
+        return make_template(prepare(send, (), {}, {}, None, 0.0, lambda: ""))
+    except (TypeError, ValueError, EncodeError):
+        return None  # each call then hits the same error and reports it
+
+
+def _resolve_send_defaults(app: Celeriac, name: str, task: Task[Any, Any] | None) -> SendDefaults:
+    """Return the defaults for every call of the task `name`. `task` is None if it is not registered here."""
+    conf = app.conf
+    own = {key: explicit_option(task, key) for key in _TASK_CALL_OPTIONS} if task is not None else {}
+    own = {key: value for key, value in own.items() if value is not None}
+    check_options(own)
+    options: dict[str, Any] = {"serializer": conf["task_serializer"]}
+    for key, setting in (("compression", "task_compression"), ("priority", "task_default_priority")):
+        if conf[setting] is not None:
+            options[key] = conf[setting]
+    router = app.router()
+    if router.is_static:
+        options.update(router.route(name))
+    drop_conflicting(options, own)
+    options.update(own)
+    address = router.address_of(options)
+    return SendDefaults(
+        task=name,
+        options=options,
+        router=router,
+        queue=address.queue,
+        exchange=address.exchange,
+        routing_key=address.routing_key,
+        is_transient=address.is_transient,
+        own=own,
+        zone=app.timezone,
+        inherit_priority=bool(conf["task_inherit_parent_priority"]),
+        origin=app.sender.origin,
+        reply_to=app.watcher.address(),
+        body_bytes_max=conf["task_body_bytes_max"],
+    )
+
+
+def _resolve_publish_retries(app: Celeriac) -> PublishRetries:
+    """Return the policy for retrying a publish while the broker is unavailable."""
+    conf = app.conf
+    if not conf["task_publish_retry"]:
+        return NO_RETRIES
+    return publish_retries(conf["task_publish_retry_policy"] or {}, conf.seconds("broker_connection_timeout") or 0.0)
+
+
+def publish_retries_for_call(options: Mapping[str, Any], resolved: PublishRetries) -> PublishRetries:
+    """Apply a call's `retry` and `retry_policy` options to the default publish retry policy."""
+    if options.get("retry") is False:
+        return NO_RETRIES
+    policy = options.get("retry_policy")
+    return resolved if policy is None else publish_retries(policy, resolved.timeout_s)
+
+
+def make_task_policy(task: Task[Any, Any], app: Celeriac) -> TaskPolicy:
+    """Return the worker's policy for a task, from its options and the settings."""
+    conf = app.conf
+
+    def choose(name: str, setting: str) -> Any:
+        value = explicit_option(task, name)
+        return conf[setting] if value is None else value
+
+    both = explicit_option(task, "acks_on_failure_or_timeout")
+    both = conf["task_acks_on_failure_or_timeout"] if both is None else both
+    failure = choose("acks_on_failure", "task_acks_on_failure")
+    timeout = choose("acks_on_timeout", "task_acks_on_timeout")
+    expires = explicit_option(task, "expires")
+    return TaskPolicy(
+        name=task.name,
+        time_limit_s=explicit_option(task, "time_limit") or None,
+        soft_time_limit_s=explicit_option(task, "soft_time_limit") or None,
+        acks_late=choose("acks_late", "task_acks_late"),
+        acks_on_failure=both if failure is None else failure,
+        acks_on_timeout=both if timeout is None else timeout,
+        reject_on_worker_lost=choose("reject_on_worker_lost", "task_reject_on_worker_lost"),
+        ignore_result=bool(choose("ignore_result", "task_ignore_result")),
+        track_started=choose("track_started", "task_track_started"),
+        store_errors_even_if_ignored=bool(choose("store_errors_even_if_ignored", "task_store_errors_even_if_ignored")),
+        expires_s=float(expires) if isinstance(expires, (int, float)) else None,
+        pool=task.pool or ("asyncio" if inspect.iscoroutinefunction(task.run) else None),
+        send_events=bool(task.send_events),
+    )

@@ -1,0 +1,385 @@
+"""The message producer of a process, with publish retries and batches.
+
+The broker is opened on the first send. The producer is thread-safe. A forked child shares no broker, lock or origin
+with its parent.
+"""
+
+from __future__ import annotations
+
+import itertools
+import os
+import platform
+import threading
+import time
+import weakref
+from collections.abc import Callable, Collection, Sequence
+from contextvars import ContextVar, Token
+from typing import TYPE_CHECKING, TypeVar
+
+from celeriac.client.retry_policy import NO_RETRIES, RETRY_CUTOFF_FRACTION, PublishRetries, publish_retries
+from celeriac.model.blobs import Outlet
+from celeriac.model.context import TASK_SCOPED
+from celeriac.model.message import Message
+from celeriac.model.ports import Broker
+from celeriac.model.shield import shield
+
+if TYPE_CHECKING:
+    from celeriac.client.async_producer import AsyncProducer
+
+T = TypeVar("T")
+
+_generations = itertools.count(0, 1 << 20)
+"""Spaced so widely that a generation plus a settings version never equals another generation."""
+
+__all__ = ["NO_RETRIES", "Batch", "BatchBlock", "MessageProducer", "PublishRetries", "current_batch", "publish_retries"]
+
+
+class Batch:
+    """Messages that are published together when the `with` block ends.
+
+    Threads and coroutines started inside the block add to the batch while it is open. Afterwards they publish at once.
+    """
+
+    def __init__(self, sender: MessageProducer, outer: Batch | None) -> None:
+        self.sender = sender
+        self.outer = outer
+        self.retries = NO_RETRIES
+        self._lock = threading.Lock()
+        self._messages: list[Message] = []
+        self._is_open = True
+
+    def add(self, message: Message, retries: PublishRetries) -> bool:
+        """Add a message. Return False, without adding it, if the batch has ended."""
+        with self._lock:
+            if self._is_open:
+                self._messages.append(message)
+                self.retries = retries
+            return self._is_open
+
+    def add_all(self, messages: Sequence[Message], retries: PublishRetries) -> bool:
+        """Add several messages. Return False, without adding them, if the batch has ended."""
+        with self._lock:
+            if self._is_open:
+                self._messages.extend(messages)
+                self.retries = retries
+            return self._is_open
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the batch still accepts messages."""
+        return self._is_open
+
+    def holds(self, task_ids: Collection[str]) -> bool:
+        """Return whether the batch is open and contains one of the tasks."""
+        with self._lock:
+            return self._is_open and any(message.id in task_ids for message in self._messages)
+
+    def end(self) -> list[Message]:
+        """Close the batch and return its messages."""
+        with self._lock:
+            self._is_open = False
+            return self._messages
+
+
+_batch: ContextVar[Batch | None] = ContextVar("celeriac_batch", default=None)
+TASK_SCOPED.append(_batch)
+
+current_batch: Callable[[], Batch | None] = _batch.get
+"""Return the caller's innermost batch, regardless of its producer."""
+
+
+class BatchBlock:
+    """The context manager behind ``with app.batch():`` and ``async with app.batch():``.
+
+    Messages that the thread or coroutine sends inside the block are published together at its end. If the block raises,
+    nothing is sent. A nested batch joins the outer one.
+    """
+
+    def __init__(self, sender: MessageProducer) -> None:
+        self._sender = sender
+        self._entered: list[tuple[Batch, Token[Batch | None]] | None] = []
+
+    def _end(self, error: object) -> Batch | None:
+        begun = self._entered.pop()
+        if begun is None:
+            return None
+        batch, token = begun
+        _batch.reset(token)
+        if error is not None:
+            batch.end()
+            return None
+        return batch
+
+    def __enter__(self) -> None:
+        self._entered.append(self._sender.begin_batch())
+
+    def __exit__(self, kind: object, error: object, trace: object) -> None:
+        batch = self._end(error)
+        if batch is not None:
+            self._sender.send_batch(batch)
+
+    async def __aenter__(self) -> None:
+        self.__enter__()
+
+    async def __aexit__(self, kind: object, error: object, trace: object) -> None:
+        batch = self._end(error)
+        if batch is not None:
+            await self._sender.asend_batch(batch)
+
+
+class BlobOffloadingBroker:
+    """A broker wrapper that moves large bodies to the blob store before publishing."""
+
+    def __init__(self, broker: Broker, offload_bodies: Callable[[Sequence[Message]], Sequence[Message]]) -> None:
+        self._broker = broker
+        self._offload_bodies = offload_bodies
+
+    def publish(self, messages: Sequence[Message]) -> None:
+        """Publish as `Broker.publish` does. Also raises BackendUnavailable if the blob store cannot be reached."""
+        self._broker.publish(self._offload_bodies(messages))
+
+
+class MessageProducer:
+    """The producer of one app's messages in this process.
+
+    Args:
+        make_broker: Returns a new broker that is not yet open.
+    """
+
+    def __init__(self, make_broker: Callable[[], Broker]) -> None:
+        self._make_broker = make_broker
+        self.generation: int
+        """A number, unique among all producers, that changes on fork and on close to invalidate cached options."""
+        self.on_sending: Callable[[], None] | None = None
+        """An optional hook called before each publish. Its exceptions propagate to the sender."""
+        self.on_sent: Callable[[Sequence[Message]], None] | None = None
+        """An optional hook called with the published messages. It must not raise."""
+        self.offload_bodies: Callable[[Sequence[Message]], Sequence[Message]] | None = None
+        """An optional function that replaces large bodies with references. It applies to subsequent sends."""
+        self._reset()
+        _instances.add(self)
+
+    def _reset(self) -> None:
+        self._lock = threading.Lock()
+        self._broker: Broker | None = None
+        self.origin = f"gen{os.getpid()}@{platform.node()}"
+        self.generation = next(_generations)
+        self._async_producer: AsyncProducer | None = None
+
+    def broker(self) -> Broker:
+        """Return this process's broker, opening it if necessary.
+
+        Raises:
+            BrokerUnavailable: The broker cannot be reached.
+            BrokerMisconfigured: The broker's URL or options are invalid.
+        """
+        broker = self._broker
+        if broker is None:
+            with self._lock:
+                broker = self._broker
+                if broker is None:
+                    broker = self._make_broker()
+                    broker.open()
+                    self._broker = broker
+        return broker
+
+    def send(self, message: Message, retries: PublishRetries) -> None:
+        """Publish a message, or add it to the caller's open batch.
+
+        Raises:
+            BrokerUnavailable: The broker was still unavailable after all retries.
+            BrokerRejected: The broker refused the message.
+            BrokerMisconfigured: The broker's URL or options are invalid.
+        """
+        batch = current_batch()
+        if batch is not None:
+            if batch.sender is not self:
+                batch = self._own_batch()
+            if batch is not None and batch.add(message, retries):
+                return
+        began_at = time.monotonic()
+        # `_attempt` is inlined here because every message takes this path.
+        guard = shield.mine
+        guard.inside += 1
+        try:
+            try:
+                if guard.threat is not None:
+                    guard.raise_if_sent()
+                broker = self._broker or self.broker()
+                if self.on_sending is not None:
+                    self.on_sending()
+                broker.publish((message,) if self.offload_bodies is None else self.offload_bodies((message,)))
+            finally:
+                guard.inside -= 1
+                if guard.threat is not None:
+                    guard.out()
+        except retries.errors as exc:
+            self._retry_publish([message], retries, exc, began_at)
+        else:
+            if self.on_sent is not None:
+                self.on_sent((message,))
+
+    def send_many(self, messages: Sequence[Message], retries: PublishRetries) -> None:
+        """Publish messages in one request, or add them to the caller's open batch. Raises as `send` does."""
+        if not messages:
+            return
+        if current_batch() is not None:
+            batch = self._own_batch()
+            if batch is not None and batch.add_all(messages, retries):
+                return
+        self._publish(list(messages), retries)
+
+    async def asend(self, message: Message, retries: PublishRetries) -> None:
+        """Send a message without blocking the event loop. Concurrent sends are published together."""
+        if current_batch() is not None:
+            batch = self._own_batch()
+            if batch is not None and batch.add(message, retries):
+                return
+        await (self._async_producer or self._make_async_producer()).send((message,), retries)
+
+    async def sending(self, call: Callable[[], T]) -> T:
+        """Run `call`, publish its messages together without blocking the event loop, and return its result.
+
+        Inside a batch, the messages join that batch. If `call` raises, nothing is sent. Publishing raises as `send`
+        does.
+        """
+        begun = self.begin_batch()
+        if begun is None:
+            return call()
+        batch, token = begun
+        try:
+            made = call()
+        except BaseException:
+            batch.end()
+            raise
+        finally:
+            _batch.reset(token)
+        await self.asend_batch(batch)
+        return made
+
+    def collect_messages(self, call: Callable[[], object]) -> list[Message]:
+        """Run `call` and return the messages that it sends, without publishing them."""
+        return self.collect(call)[0]
+
+    def collect(self, call: Callable[[], object]) -> tuple[list[Message], PublishRetries]:
+        """Return the messages that `call` sends, unpublished, and the retry policy to publish them with."""
+        batch = Batch(self, _batch.get())
+        token = _batch.set(batch)
+        try:
+            call()
+        finally:
+            _batch.reset(token)
+            messages = batch.end()
+        return messages, batch.retries
+
+    def _make_async_producer(self) -> AsyncProducer:
+        from celeriac.client.async_producer import AsyncProducer  # deferred: it imports asyncio
+
+        with self._lock:
+            if self._async_producer is None:
+                self._async_producer = AsyncProducer(self._prepare_outlet, self._notify_sent)
+            return self._async_producer
+
+    def is_unsent(self, task_ids: Collection[str]) -> bool:
+        """Return whether one of the tasks is still in the caller's open batch."""
+        batch = self._own_batch()
+        return batch is not None and batch.holds(task_ids)
+
+    def begin_batch(self) -> tuple[Batch, Token[Batch | None]] | None:
+        """Start collecting the caller's messages. Return the batch and its context token, or None if one is open."""
+        batch = self._own_batch()
+        if batch is not None and batch.is_open:
+            return None
+        batch = Batch(self, _batch.get())
+        return batch, _batch.set(batch)
+
+    def send_batch(self, batch: Batch) -> None:
+        """Close a batch and publish its messages."""
+        messages = batch.end()
+        if messages:
+            self._publish(messages, batch.retries)
+
+    async def asend_batch(self, batch: Batch) -> None:
+        """Close a batch and publish its messages without blocking the event loop."""
+        messages = batch.end()
+        if messages:
+            await (self._async_producer or self._make_async_producer()).send(messages, batch.retries)
+
+    def close(self) -> None:
+        """Wait for pending asynchronous sends, then close the broker. The next send opens a new one."""
+        if self._async_producer is not None:
+            self._async_producer.close()
+        with self._lock:
+            broker, self._broker = self._broker, None
+            self.generation = next(_generations)
+        if broker is not None:
+            broker.close()
+
+    def _own_batch(self) -> Batch | None:
+        batch = _batch.get()
+        while batch is not None and batch.sender is not self:
+            batch = batch.outer
+        return batch
+
+    def _publish(self, messages: list[Message], retries: PublishRetries) -> None:
+        began_at = time.monotonic()
+        try:
+            self._attempt(messages)
+        except retries.errors as exc:
+            self._retry_publish(messages, retries, exc, began_at)
+
+    def _attempt(self, messages: list[Message]) -> None:
+        """Publish once, shielded from time limits, which could leave a broker half open or a lock held forever."""
+        guard = shield.mine
+        guard.enter()
+        try:
+            self._prepare_outlet().publish(messages)
+        finally:
+            guard.leave()
+        self._notify_sent(messages)
+
+    def _prepare_outlet(self) -> Outlet:
+        """Open the broker, run `on_sending` and return the publish target.
+
+        Raises as `broker` does, or BackendUnavailable.
+        """
+        broker = self.broker()
+        if self.on_sending is not None:
+            self.on_sending()
+        return broker if self.offload_bodies is None else BlobOffloadingBroker(broker, self.offload_bodies)
+
+    def _notify_sent(self, messages: Sequence[Message]) -> None:
+        if self.on_sent is not None:
+            self.on_sent(messages)
+
+    def _retry_publish(
+        self, messages: list[Message], retries: PublishRetries, error: BaseException, began_at: float
+    ) -> None:
+        retry = 0
+        while retries.allows(error, retry):
+            pause_s = retries.pause_s(retry)
+            if time.monotonic() + pause_s - began_at > retries.timeout_s * RETRY_CUTOFF_FRACTION:
+                break
+            time.sleep(pause_s)
+            retry += 1
+            try:
+                self._attempt(messages)
+            except retries.errors as exc:
+                error = exc
+            else:
+                return
+        raise error
+
+
+_instances: weakref.WeakSet[MessageProducer] = weakref.WeakSet()
+
+
+def _reset_after_fork() -> None:
+    """Drop the parent's brokers and locks in a forked child. A lock may be held by a thread that no longer exists."""
+    _batch.set(None)
+    for sender in list(_instances):
+        sender._reset()  # noqa: SLF001 - our own object
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_reset_after_fork)

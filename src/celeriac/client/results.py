@@ -1,0 +1,351 @@
+"""The result consumer of a process, which reads records and waits for them.
+
+The result backend is opened on first use. The consumer is thread-safe. Blocking callers wait in their own thread;
+coroutines and callbacks share the thread of `celeriac.client.listener`. A forked child shares nothing with its parent.
+
+Result polling for backends that cannot push, at an interval that grows while nothing changes.
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+import time
+import weakref
+from collections.abc import Callable, Generator, Sequence
+from contextlib import closing
+from typing import Any, cast
+
+from celeriac.client.listener import ResultListener
+from celeriac.client.plans import StoredPlans
+from celeriac.model.chords import Header, Joins, Part, Whole
+from celeriac.model.clock import SystemClock
+from celeriac.model.facts import BackendFacts
+from celeriac.model.message import Record
+from celeriac.model.plans import Plans
+from celeriac.model.ports import Backend, Clock, Kv, Reachable, Waiter
+from celeriac.model.states import READY_STATES
+from celeriac.model.watch import Watch
+
+_PAUSE_S_MIN = 0.002
+_PAUSE_S_MAX = 0.1
+_PAUSE_SHARE = 0.05
+"""The poll interval as a fraction of the time since the last activity, within the bounds above.
+
+Polling therefore adds at most 5% to a wait.
+"""
+_IDLE_S = 5.0
+"""The longest sleep while no ids are watched."""
+
+
+class PolledWatch:
+    """A `Watch` that polls a backend."""
+
+    def __init__(self, backend: Backend) -> None:
+        self._backend = backend
+        self._changed = threading.Condition()
+        self._last_payloads: dict[str, bytes | None] = {}
+        self._woken = False
+        self._active_at = time.monotonic()
+
+    def add(self, ids: Sequence[str]) -> None:
+        """Start watching these task ids."""
+        with self._changed:
+            for task_id in ids:
+                self._last_payloads.setdefault(task_id, None)
+            self._active_at = time.monotonic()
+            self._changed.notify_all()
+
+    def discard(self, ids: Sequence[str]) -> None:
+        """Stop watching these task ids."""
+        with self._changed:
+            for task_id in ids:
+                self._last_payloads.pop(task_id, None)
+
+    def wait(self, wait_s: float) -> Sequence[Record]:
+        """Return the records that have changed, or nothing after about `wait_s` seconds or a call to `wake`.
+
+        Raises:
+            BackendUnavailable: The backend cannot be reached.
+        """
+        deadline = time.monotonic() + wait_s
+        while True:
+            with self._changed:
+                ids = list(self._last_payloads)
+            began_at = time.monotonic()
+            records = self._backend.read(ids) if ids else ()
+            now = time.monotonic()
+            with self._changed:
+                found = [
+                    record
+                    for record in records
+                    if record is not None and self._last_payloads.get(record.id, record.payload) != record.payload
+                ]
+                for record in found:
+                    self._last_payloads[record.id] = record.payload
+                if found:
+                    self._active_at = now
+                if found or self._woken or now >= deadline:
+                    self._woken = False
+                    return found
+                pause_s = min(max((now - self._active_at) * _PAUSE_SHARE, _PAUSE_S_MIN), _PAUSE_S_MAX)
+                # Pause at least as long as the read took, so that polling uses at most half of the time.
+                pause_s = max(pause_s, now - began_at) if ids else _IDLE_S
+                self._changed.wait(min(pause_s, deadline - now))
+
+    def wake(self) -> None:
+        """Make a pending `wait` return."""
+        with self._changed:
+            self._woken = True
+            self._changed.notify_all()
+
+    def close(self) -> None:
+        """Stop watching all ids. Idempotent."""
+        with self._changed:
+            self._last_payloads.clear()
+        self.wake()
+
+
+_WAIT_S_MAX = 5.0
+"""The longest single wait in a backend, which bounds the cost of a missed wakeup."""
+_STEP_S_MIN = 0.002
+"""The shortest interval between calls of `on_interval`."""
+
+
+class ResultConsumer:
+    """The consumer of one app's results in this process.
+
+    Args:
+        make_backend: Returns a new backend that is not yet open, or None if results are disabled.
+        clock: The clock for timeouts.
+    """
+
+    def __init__(self, make_backend: Callable[[], Backend | None], clock: Clock | None = None) -> None:
+        self._make_backend = make_backend
+        self._clock: Clock = SystemClock() if clock is None else clock
+        self._reset()
+        _instances.add(self)
+
+    def _reset(self) -> None:
+        self._lock = threading.Lock()
+        self._backend: Backend | None = None
+        self._is_waiter = self._is_reachable = self._is_chord_store = self._is_kv = False
+        """Whether the backend is a `Waiter`, `Reachable`, `Joins` and `Kv`. Cached: the checks take longer than a read.
+        """
+        self._is_open = False
+        self.listener = ResultListener(self.watch)
+        """The listener for callers that cannot block."""
+        self.plans: Plans = StoredPlans(self.keys)
+        """The workflow plans stored in the backend."""
+
+    def backend(self) -> Backend:
+        """Return this process's backend, opening it if necessary.
+
+        Raises:
+            NotImplementedError: Results are disabled.
+            BackendUnavailable: The backend cannot be reached.
+            BackendMisconfigured: The backend's URL or options are invalid.
+        """
+        backend = self._backend
+        if backend is None or not self._is_open:
+            with self._lock:
+                backend = self._ensure_backend()
+                if not self._is_open:
+                    backend.open()
+                    self._is_open = True
+        return backend
+
+    def address(self) -> str:
+        """Return the `reply_to` that pushes results to this process, or "" if there is none. Does not connect."""
+        with self._lock:
+            try:
+                backend = self._ensure_backend()
+            except NotImplementedError:
+                return ""
+        return backend.address if isinstance(backend, Waiter) else ""
+
+    def before_sends(self) -> Callable[[], None] | None:
+        """Return the hook that must run before each send for its result to reach this process, if any.
+
+        Does not connect.
+        """
+        with self._lock:
+            try:
+                self._ensure_backend()
+            except NotImplementedError:
+                return None
+        return self._reach if self._is_reachable else None
+
+    def _reach(self) -> None:
+        backend: Any = self._backend if self._is_open and self._backend is not None else self.backend()
+        backend.reach()
+
+    def facts(self) -> BackendFacts | None:
+        """Return the backend's facts, or None if results are disabled. Does not connect."""
+        with self._lock:
+            try:
+                return self._ensure_backend().facts
+            except NotImplementedError:
+                return None
+
+    def _ensure_backend(self) -> Backend:
+        if self._backend is None:
+            backend = self._make_backend()
+            self._is_waiter, self._is_reachable = isinstance(backend, Waiter), isinstance(backend, Reachable)
+            self._is_chord_store, self._is_kv = isinstance(backend, Joins), isinstance(backend, Kv)
+            self._backend = backend  # assigned last because it is read without the lock
+        if self._backend is None:
+            raise NotImplementedError(
+                "results are disabled for this app (result_backend='disabled'); "
+                "set result_backend, for instance to sqlite:///celeriac.db, to keep them"
+            )
+        return self._backend
+
+    def keeps_results(self) -> bool:
+        """Return whether results are enabled. Does not connect."""
+        if self._backend is None:
+            with self._lock:
+                try:
+                    self._ensure_backend()
+                except NotImplementedError:
+                    return False
+        return True
+
+    def can_join(self) -> bool:
+        """Return whether the backend can count the header results of chords. Does not connect."""
+        return self.keeps_results() and self._is_chord_store
+
+    def joins(self) -> Joins:
+        """Return the open backend as a chord store.
+
+        Raises as `backend` does, and NotImplementedError if the backend does not support chords.
+        """
+        backend = self.backend()
+        if not self._is_chord_store:
+            raise NotImplementedError(
+                f"chords need a result store that can count header results, and result_backend={backend.facts.name}:// "
+                "cannot; set result_backend to one that can, for instance redis://"
+            )
+        return cast("Joins", backend)
+
+    def keeps_keys(self) -> bool:
+        """Return whether the backend is also a key-value store. Does not connect."""
+        return self.keeps_results() and self._is_kv
+
+    def keys(self) -> Kv:
+        """Return the open backend as a key-value store.
+
+        Raises as `backend` does, and NotImplementedError if the backend is not a key-value store.
+        """
+        backend = self.backend()
+        if not self._is_kv:
+            raise NotImplementedError(
+                f"the rest of this task's workflow is in a result store, but result_backend={backend.facts.name}:// "
+                "cannot store workflows; all clients and workers need the same result_backend"
+            )
+        return cast("Kv", backend)
+
+    def expect(self, headers: Sequence[Header]) -> None:
+        """Call `Joins.expect` on the backend. Also raises as `joins` does."""
+        self.joins().expect(headers)
+
+    def enlarge(self, group_id: str, task_id: str, expires_s: float | None) -> None:
+        """Call `Joins.enlarge` on the backend. Also raises as `joins` does."""
+        self.joins().enlarge(group_id, task_id, expires_s)
+
+    def join(self, part: Part) -> Whole | None:
+        """Call `Joins.join` on the backend. Also raises as `joins` does."""
+        return self.joins().join(part)
+
+    def read(self, task_id: str) -> Record | None:
+        """Return a task's current record, or None if it is unknown or has expired."""
+        backend = self._backend if self._is_open and self._backend is not None else self.backend()
+        return backend.read((task_id,))[0]
+
+    def watch(self) -> Watch:
+        """Return a watch on the backend, which polls if the backend cannot push. The caller must close it."""
+        backend = self.backend()
+        return backend.watch() if isinstance(backend, Waiter) else PolledWatch(backend)
+
+    # ---------------------------------------------------------------- in the caller's thread
+
+    def wait(
+        self,
+        task_id: str,
+        timeout_s: float | None,
+        on_record: Callable[[Record], object] | None = None,
+        on_interval: Callable[[], object] | None = None,
+        interval_s: float = _WAIT_S_MAX,
+    ) -> Record | None:
+        """Block until a task's final record arrives and return it, or None after `timeout_s` seconds.
+
+        `on_record` is called with each new record, and `on_interval` about every `interval_s` seconds.
+        """
+        backend: Any = self._backend if self._is_open and self._backend is not None else self.backend()
+        if on_record is not None or not self._is_waiter:
+            for records in self.wait_many((task_id,), timeout_s, on_record, on_interval, interval_s):
+                return records[0]
+            return None
+        deadline = None if timeout_s is None else self._clock.monotonic() + timeout_s
+        step_s = _WAIT_S_MAX if on_interval is None else max(_STEP_S_MIN, interval_s)
+        while True:
+            left_s = step_s if deadline is None else min(step_s, deadline - self._clock.monotonic())
+            found: Sequence[Record] = backend.wait((task_id,), max(0.0, left_s), True)
+            if found:
+                return found[0]
+            if deadline is not None and self._clock.monotonic() >= deadline:
+                return None
+            if on_interval is not None:
+                on_interval()
+
+    def wait_many(
+        self,
+        ids: Sequence[str],
+        timeout_s: float | None,
+        on_record: Callable[[Record], object] | None = None,
+        on_interval: Callable[[], object] | None = None,
+        interval_s: float = _WAIT_S_MAX,
+    ) -> Generator[list[Record], None, None]:
+        """Yield lists of final records as they arrive, until all have arrived or `timeout_s` seconds have passed."""
+        deadline = None if timeout_s is None else self._clock.monotonic() + timeout_s
+        step_s = _WAIT_S_MAX if on_interval is None else max(_STEP_S_MIN, interval_s)
+        left = set(ids)
+        with closing(self.watch()) as watch:
+            watch.add(tuple(left))
+            while left:
+                left_s = step_s if deadline is None else min(step_s, deadline - self._clock.monotonic())
+                records = watch.wait(max(0.0, left_s))
+                if on_record is not None:
+                    for record in records:
+                        on_record(record)
+                final = [record for record in records if record.state in READY_STATES and record.id in left]
+                if final:
+                    done = [record.id for record in final]
+                    left.difference_update(done)
+                    watch.discard(done)
+                    yield final
+                if deadline is not None and left and self._clock.monotonic() >= deadline:
+                    return
+                if on_interval is not None and not records:
+                    on_interval()
+
+    def close(self) -> None:
+        """Close the backend. Coroutines that await a result get BackendUnavailable; the next use opens a new backend."""
+        self.listener.close()
+        with self._lock:
+            backend, self._backend, self._is_open = self._backend, None, False
+        if backend is not None:
+            backend.close()
+
+
+_instances: weakref.WeakSet[ResultConsumer] = weakref.WeakSet()
+
+
+def _reset_after_fork() -> None:
+    """Drop the parent's backends in a forked child."""
+    for watcher in list(_instances):
+        watcher._reset()  # noqa: SLF001 - our own object
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_reset_after_fork)

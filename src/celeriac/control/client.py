@@ -1,0 +1,112 @@
+"""Sending of control requests over a `Bus`, and collection of the replies."""
+
+from __future__ import annotations
+
+import time
+import uuid
+from collections.abc import Callable, Collection
+from contextlib import suppress
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from celeriac.control.messages import (
+    CONTROL_NAME,
+    MalformedMessage,
+    Reply,
+    Request,
+    control_topic,
+    decode_reply,
+    encode_request,
+    reply_topic,
+)
+from celeriac.model.errors import OperationalError
+from celeriac.model.logical_clock import LogicalClock
+from celeriac.model.ports import Bus
+from celeriac.wire.serialization.serializers import ACCEPT_DEFAULT
+
+NO_REPLY_TTL_S = 10.0
+"""How long a request without a reply stays valid. A node that is stalled for longer ignores it."""
+_RECEIVE_S = 1.0
+"""The longest single wait for replies."""
+
+
+class ControlReplies(Struct, frozen=True):
+    """The replies to one request."""
+
+    replies: tuple[Reply, ...]
+    listeners: int | None
+    """The number of nodes that received the request, or None if the broker cannot count them."""
+
+
+class ControlChannel(Struct, frozen=True):
+    """The bus and the settings with which a process exchanges control messages."""
+
+    bus: Bus
+    clock: LogicalClock
+    name: str = CONTROL_NAME
+    """The prefix of the control topics."""
+    accept: Collection[str] = ACCEPT_DEFAULT
+    """The serializers accepted for replies. Requests are encoded with one of them."""
+
+
+def send_request(channel: ControlChannel, request: Request) -> int | None:
+    """Broadcast a request without waiting for replies.
+
+    Returns:
+        The number of nodes that received it, or None if the broker cannot count them.
+
+    Raises:
+        BrokerUnavailable: The broker cannot be reached.
+        EncodeError: An argument cannot be serialized.
+    """
+    topic = control_topic(channel.name)
+    stamped = replace(request, expires_at=time.time() + NO_REPLY_TTL_S, clock=channel.clock.forward())
+    return channel.bus.publish_topic(topic, encode_request(stamped, topic, channel.accept))
+
+
+def request_replies(
+    channel: ControlChannel,
+    request: Request,
+    timeout_s: float,
+    limit: int | None = None,
+    on_reply: Callable[[Reply], object] | None = None,
+    life_s: float = 0.0,
+) -> ControlReplies:
+    """Say a request and gather replies: all that can come, at most `limit`, for `timeout_s` at the longest.
+
+    It returns early when every node that listens, or everyone named in `destination`, has answered. Nodes obey the
+    request for `timeout_s` or `life_s`, whichever is longer. Raises what `send_request` raises.
+    """
+    bus, ticket, topic = channel.bus, str(uuid.uuid4()), control_topic(channel.name)
+    reply_to = reply_topic(str(uuid.uuid4()), channel.name)
+    deadline = time.monotonic() + timeout_s
+    expires_at = time.time() + max(timeout_s, life_s)
+    stamped = replace(request, ticket=ticket, reply_to=reply_to, expires_at=expires_at, clock=channel.clock.forward())
+    encoded = encode_request(stamped, topic, channel.accept)
+    subscription = bus.subscribe([reply_to])
+    try:
+        listeners = bus.publish_topic(topic, encoded)
+        enough = [count for count in (limit, listeners) if count is not None]
+        if request.destination is not None:
+            enough.append(len(set(request.destination)))
+        wanted = min(enough, default=None)
+        replies: list[Reply] = []
+        while wanted is None or len(replies) < wanted:
+            left_s = deadline - time.monotonic()
+            if left_s <= 0:
+                break
+            for _, data in subscription.receive(min(left_s, _RECEIVE_S)):
+                # A malformed reply did not come from a node.
+                with suppress(MalformedMessage):
+                    reply = decode_reply(data, channel.accept)
+                    if reply.ticket == ticket:
+                        channel.clock.adjust(reply.clock)
+                        replies.append(reply)
+                        if on_reply is not None:
+                            on_reply(reply)
+        return ControlReplies(tuple(replies if limit is None else replies[:limit]), listeners)
+    finally:
+        # A subscription that cannot be deleted now expires by itself.
+        with suppress(OperationalError):
+            subscription.close()

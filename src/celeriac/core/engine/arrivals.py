@@ -1,0 +1,177 @@
+"""Handling of newly delivered messages."""
+
+from __future__ import annotations
+
+from math import inf
+
+from celeriac.core.engine.effects import FinalState, LogMessage, SettleItem
+from celeriac.core.engine.events import Arrival, Delivered, Now
+from celeriac.core.engine.settle import ACK, BACK, REVOKED_FINAL, conclude, settle_arrival
+from celeriac.core.engine.state import (
+    ALONE_WAIT_S,
+    UNKNOWN_NAMES_MAX,
+    UNKNOWN_NOTE_S,
+    EngineState,
+    InFlightJob,
+    PoolState,
+    StepOutput,
+)
+from celeriac.model.message import Bury, Head
+from celeriac.model.policy import TaskPolicy
+from celeriac.model.states import FAILURE, REVOKED
+
+_EXPIRED = FinalState(REVOKED, "TaskRevokedError", ("expired",))
+_ONCE_MEMORY = 16.0
+"""The approximate number of arrivals over which the share of at-most-once tasks is averaged."""
+_PINNED_HOLD_S = 0.5
+"""How long a job without a slot is held under a fixed prefetch. It is limited so that other pools get messages."""
+_NAME_CHARS_MAX = 255
+"""Unknown task names are cut to this length, because the sender controls them and they are stored and logged."""
+_ONCE_RARE = 0.001
+"""A smaller share is rounded to zero."""
+
+
+def on_delivered(state: EngineState, event: Delivered, now: Now, out: StepOutput) -> None:
+    """Refuse the delivered messages that must not run, and add the others to the backlog."""
+    state.asked = 0
+    if state.stopping:
+        out.items.extend(SettleItem(arrival.delivery.receipt, BACK) for arrival in event.arrivals)
+        return
+    tasks = state.tasks
+    backlog, mixed = state.default_pool.backlog, state.mixed
+    wall = now.wall
+    release_at = inf
+    if not state.pinned:
+        release_at = now.monotonic + state.policy.hand_back_s - state.policy.overrun_s
+    elif mixed:
+        release_at = now.monotonic + _PINNED_HOLD_S
+    first = seq = state.next_seq
+    once = 0
+    for arrival in event.arrivals:
+        head = arrival.head
+        delivery = arrival.delivery
+        if head is None or arrival.decode_error is not None:
+            _bury_undecodable(arrival, out)
+            continue
+        task = tasks.get(head.task)
+        expires_at = head.expires_at
+        if task is None or delivery.crashes or delivery.cancelled or (expires_at is not None and expires_at <= wall):
+            state.next_seq = seq
+            _handle_special(state, arrival, head, task, now, release_at, out)
+            seq = state.next_seq
+            continue
+        job = InFlightJob(seq, arrival, head, task, task.acks_late is False, release_at=release_at)
+        seq += 1
+        if job.once or delivery.unsecured:
+            job.unsecured = not job.once
+            once += 1
+        if mixed:
+            backlog = state.pool_of(task).backlog
+        backlog.append(job)
+    state.next_seq = seq
+    if mixed:
+        for pool in state.pools.values():
+            _learn_once_mixed(state, pool, first)
+    elif once or state.default_pool.once_share:
+        _learn_once(state, state.default_pool, once, len(event.arrivals), first)
+
+
+def _learn_once_mixed(state: EngineState, pool: PoolState, first: int) -> None:
+    new = [job.once or job.unsecured for job in pool.backlog if job.seq >= first]
+    once = sum(new)
+    if once or (new and pool.once_share):
+        _learn_once(state, pool, once, len(new), first)
+
+
+def _learn_once(state: EngineState, pool: PoolState, once: int, arrivals: int, first: int) -> None:
+    if not arrivals:
+        return
+    share = pool.once_share
+    share += (once / arrivals - share) * arrivals / (arrivals + _ONCE_MEMORY)
+    pool.once_share = share if share > _ONCE_RARE else 0.0
+    if once and not state.pinned:
+        # At-most-once jobs need an empty slot and delay the rest of their batch, so hold all for `reserve_s` longer.
+        for job in pool.backlog:
+            if job.seq >= first and not job.concluding:
+                job.release_at += state.policy.reserve_s
+
+
+def _handle_special(
+    state: EngineState,
+    arrival: Arrival,
+    head: Head,
+    task: TaskPolicy | None,
+    now: Now,
+    release_at: float,
+    out: StepOutput,
+) -> None:
+    """Handle a message that is cancelled, expired, has crashed before, or names an unknown task."""
+    if arrival.delivery.cancelled:
+        _end(state, arrival, head, task, REVOKED_FINAL, now, out)
+    elif head.expires_at is not None and head.expires_at <= now.wall:
+        _end(state, arrival, head, task, _EXPIRED, now, out)
+    elif task is None:
+        _unknown(state, arrival, head, now, out)
+    else:
+        job = InFlightJob(state.take_seq(), arrival, head, task, task.acks_late is False, release_at=release_at)
+        job.unsecured = arrival.delivery.unsecured and not job.once
+        if arrival.delivery.crashes >= state.policy.crash_limit:
+            _poison(state, job, now, out)
+        elif state.is_suspect(job, state.pool_of(task)):
+            job.release_at = now.monotonic + ALONE_WAIT_S
+            state.backlog_of(job).append(job)
+        else:
+            state.backlog_of(job).append(job)
+
+
+def _end(
+    state: EngineState,
+    arrival: Arrival,
+    head: Head,
+    task: TaskPolicy | None,
+    final: FinalState,
+    now: Now,
+    out: StepOutput,
+) -> None:
+    """Give a message a final state without running it."""
+    if head.linked:
+        job = InFlightJob(state.take_seq(), arrival, head, task or TaskPolicy(head.task))
+        conclude(state, out, now, job, ACK, final, again=True)
+    else:
+        settle_arrival(out, arrival, ACK, final, task)
+
+
+def _bury_undecodable(arrival: Arrival, out: StepOutput) -> None:
+    reason = arrival.decode_error or "the head of the message could not be read"
+    settle_arrival(out, arrival, Bury(reason), FinalState(FAILURE, "DecodeError", (reason,)), None)
+    message = arrival.delivery.message
+    fields = {"id": message.id, "queue": message.queue, "reason": reason}
+    out.effects.append(
+        LogMessage("error", "message_buried", "A message cannot be decoded and was moved to the dead letters.", fields)
+    )
+
+
+def _poison(state: EngineState, job: InFlightJob, now: Now, out: StepOutput) -> None:
+    crashes = job.arrival.delivery.crashes
+    reason = f"{crashes} runs of this task ended with the death of their process"
+    conclude(state, out, now, job, Bury(reason), FinalState(FAILURE, "WorkerLostError", (reason,)), again=True)
+
+
+def _unknown(state: EngineState, arrival: Arrival, head: Head, now: Now, out: StepOutput) -> None:
+    name = head.task
+    shown = name if len(name) <= _NAME_CHARS_MAX else f"{name[:_NAME_CHARS_MAX]}..."
+    if state.policy.task_unknown == "fail":
+        _end(state, arrival, head, TaskPolicy(name), FinalState(FAILURE, "NotRegistered", (name,)), now, out)
+    else:
+        reason = f"no task {shown!r} is registered in this worker"
+        out.items.append(SettleItem(arrival.delivery.receipt, Bury(reason, parked=True), head=head))
+    noted = state.unknown_noted
+    if now.monotonic - noted.get(shown, -inf) >= UNKNOWN_NOTE_S:
+        if len(noted) >= UNKNOWN_NAMES_MAX:
+            noted.clear()
+        noted[shown] = now.monotonic
+        fields = {"task": shown, "id": head.id[:_NAME_CHARS_MAX], "queue": arrival.delivery.message.queue}
+        text = (
+            "Received an unregistered task; its messages are parked (or failed, if configured) until it is registered."
+        )
+        out.effects.append(LogMessage("warning", "task_unknown", text, fields))

@@ -1,0 +1,177 @@
+"""Handling of a child's death: crashed jobs, unstarted jobs and the replacement child."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from celeriac.core.engine.children import respawn_delay_s
+from celeriac.core.engine.effects import Dropped, FinalState, LogMessage, SettleItem
+from celeriac.core.engine.events import ChildDied, Now
+from celeriac.core.engine.pool_size import adjust_children, count_missing
+from celeriac.core.engine.settle import (
+    ACK,
+    conclude,
+    finish_interrupted,
+    needs_failure_path,
+    requeue_jobs,
+    settle_final,
+)
+from celeriac.core.engine.state import (
+    CONCLUDE_TRIES_MAX,
+    INNOCENT_S,
+    ChildState,
+    EngineState,
+    InFlightJob,
+    PendingSpawn,
+    StepOutput,
+)
+from celeriac.model.history import Cause
+from celeriac.model.message import Bury, Release, Verdict
+from celeriac.model.states import FAILURE
+
+
+def on_died(state: EngineState, event: ChildDied, now: Now, out: StepOutput) -> None:
+    """Treat a dead child's running jobs as crashed, requeue its unstarted jobs, and replace it."""
+    child = state.children.pop(event.child, None)
+    if child is None:
+        return
+    pool = child.pool_state
+    was_host = child in pool.hosts
+    for children in (pool.hosts, pool.spares, pool.alone):
+        if child in children:
+            children.remove(child)
+    crashed, unbegun = _sort_out(child, event, out)
+    innocent = child.killed or _died_of_interrupt(child, now)
+    for job in crashed:
+        _crash(state, job, event.reason, now, out, innocent=innocent)
+    requeue_jobs(state, out, now, unbegun)
+    _note_death(state, child, event, crashed, out)
+    failures = 0 if child.proven or crashed else child.failures + 1
+    again_at = now.monotonic + respawn_delay_s(failures, state.policy.respawn_max_s)
+    if state.stopping:
+        pass
+    elif child.alone:
+        if failures and pool.suspects:
+            state.spawns.append(PendingSpawn(again_at, pool, failures, alone=True))
+    elif was_host and child.replace and count_missing(state, pool) > 0:
+        if pool.spares:
+            adjust_children(state, pool, now, out)
+        else:
+            state.spawns.append(PendingSpawn(again_at, pool, failures))
+
+
+def _sort_out(child: ChildState, event: ChildDied, out: StepOutput) -> tuple[list[InFlightJob], list[InFlightJob]]:
+    """Return the jobs of a dead child that crashed and those that had not started, and deal with the others."""
+    running = set(event.running)
+    unbegun: list[InFlightJob] = []
+    crashed: list[InFlightJob] = []
+    for job in child.in_flight.values():
+        if job.lost and job.seq in running:
+            out.effects.append(Dropped(job.head))
+        if job.confirming or job.lost:
+            continue  # the former waits for its confirmation alone, the latter is no longer ours
+        # What was seen to begin but is not in its body any more was about to report: that is no crash. But it cannot
+        # be run again if it promised to run once, nor if it was being ended.
+        begun = job.started_at is not None and (job.acked or job.final is not None)
+        if begun or job.seq in running or (event.garbled and job.acked):
+            crashed.append(job)
+        elif event.garbled and not job.concluding and job.cancel is None:
+            out.items.append(SettleItem(job.receipt, Release(cause=Cause.UNREADABLE)))
+        else:
+            unbegun.append(job)
+    return crashed, unbegun
+
+
+def _died_of_interrupt(child: ChildState, now: Now) -> bool:
+    """True if a child died of being told to break off a job.
+
+    A process signal can arrive after the job has finished and hit the next one. An interrupt that names the job by its
+    number can affect only that job.
+    """
+    if child.pool_state.shared:
+        return any(job.broken for job in child.in_flight.values())
+    return now.monotonic - child.broken_at <= INNOCENT_S
+
+
+def _crash(state: EngineState, job: InFlightJob, reason: str, now: Now, out: StepOutput, *, innocent: bool) -> None:
+    """Retry, fail or bury a job that was running when its child died."""
+    policy = state.policy
+    task = job.task
+    if job.verdict is not None and job.final is not None:
+        _crash_concluding(state, job, job.verdict, job.final, now, out, innocent=innocent)
+        return
+    if job.final is not None:
+        finish_interrupted(state, out, now, job, job.final)
+        return
+    lost = FinalState(FAILURE, "WorkerLostError", (f"the process that ran the task ended: {reason}",))
+    if job.acked:
+        conclude(state, out, now, job, ACK, lost)
+    elif innocent:
+        cause = Cause.SHUTDOWN if state.over else Cause.NEIGHBOUR
+        out.items.append(SettleItem(job.receipt, Release(cause=cause)))
+    elif task.acks_late is True and task.reject_on_worker_lost is False:
+        conclude(state, out, now, job, ACK, lost)
+    else:
+        before = job.arrival.delivery.crashes
+        if before + 1 >= policy.crash_limit:
+            conclude(state, out, now, job, Bury(str(lost.args[0]), crashed=True), lost)
+        else:
+            delays = policy.crash_delays_s
+            after_s = delays[min(before, len(delays) - 1)] if delays else 0.0
+            out.items.append(SettleItem(job.receipt, Release(after_s, crashed=True)))
+
+
+def _crash_concluding(
+    state: EngineState,
+    job: InFlightJob,
+    verdict: Verdict,
+    final: FinalState,
+    now: Now,
+    out: StepOutput,
+    *,
+    innocent: bool,
+) -> None:
+    """Handle a crash in a failure path. Retry it a few times if other tasks depend on it, else just settle."""
+    # An interrupted job caused its child's death, so it always counts a try. Otherwise it would be retried forever.
+    job.tries += job.broken or not innocent
+    if needs_failure_path(job) and job.tries < CONCLUDE_TRIES_MAX:
+        conclude(state, out, now, job, verdict, final)
+        return
+    if needs_failure_path(job):
+        text = "A task's failure handling killed its process on every attempt; giving up. Error callbacks may not have run."
+        fields = {"id": job.head.id, "task": job.head.task, "tries": job.tries, "state": final.state}
+        out.effects.append(LogMessage("error", "failure_path_given_up", text, fields))
+    settle_final(out, job, verdict, final)
+
+
+def _note_death(
+    state: EngineState, child: ChildState, event: ChildDied, crashed: Collection[InFlightJob], out: StepOutput
+) -> None:
+    expected = child.retired or child.killed or (child.leaving and not crashed)
+    fields = {
+        "child": child.id,
+        "reason": event.reason,
+        "running": [job.head.id for job in crashed],
+        "tasks": sorted({job.head.task for job in crashed}),
+    }
+    if expected and not crashed:
+        out.effects.append(LogMessage("debug", "child_ended", "A child process exited.", fields))
+    elif child.up and _was_intended(child, crashed):
+        text = "A child process was killed; its running tasks are requeued or marked as finished."
+        out.effects.append(LogMessage("info", "child_ended", text, fields))
+    elif child.up:
+        out.effects.append(
+            LogMessage("error", "child_died", "A child process died; its running tasks are retried or failed.", fields)
+        )
+    elif state.stopping:
+        out.effects.append(LogMessage("debug", "child_ended", "A child process was stopped during startup.", fields))
+    else:
+        text = "A child process died during startup; restarting it with backoff."
+        out.effects.append(LogMessage("error", "child_start_failed", text, fields))
+
+
+def _was_intended(child: ChildState, crashed: Collection[InFlightJob]) -> bool:
+    """Return whether the node caused the child's death, by a kill or an interrupt, and no other job fails from it."""
+    if any(job.acked and not job.broken for job in crashed):
+        return False
+    return child.killed or (not child.pool_state.shared and bool(crashed) and all(job.broken for job in crashed))

@@ -1,0 +1,105 @@
+"""Flow control for several pools that share one message request.
+
+A full pool must neither starve the other pools nor make the node loop. A message for a full pool is set aside: it is
+held briefly and then returned without penalty to its position in the queue, where other nodes can take it at once. The
+node can therefore reach as many messages past those of a full pool as it may hold.
+
+A budget limits the rate. The node never requests more messages than it could set aside, and starts to search past a
+full pool only when the budget is full.
+"""
+
+from __future__ import annotations
+
+from math import inf
+
+from celeriac.core.engine.effects import SettleItem
+from celeriac.core.engine.events import Now
+from celeriac.core.engine.settle import hand_back, settle_without_child
+from celeriac.core.engine.state import START_WAIT_S, EngineState, InFlightJob, PoolState, StepOutput
+from celeriac.model.message import Release
+
+_REST_S = 0.2
+"""The minimum pause between setting a message aside and the next search, so that other nodes can take it."""
+_ALONE_AFTER_MAX_S = 10.0
+"""The maximum redelivery delay of a task that must run in isolation and found no child."""
+
+
+def refill_budget(state: EngineState, now: Now) -> float:
+    """Refill and return the number of messages that may be set aside now.
+
+    The budget covers half a second, so that no full second exceeds `aside_max`.
+    """
+    most = state.policy.aside_max / 2
+    state.aside = min(most, state.aside + max(0.0, now.monotonic - state.aside_at) * most)
+    state.aside_at = now.monotonic
+    return state.aside
+
+
+def limit_request(state: EngineState, now: Now, total: int, least: int, surplus: int, *, has_demand: bool) -> int:
+    """Return how many messages to request.
+
+    `total` is the free capacity of all pools, `least` that of the fullest pool, and `surplus` the number of held jobs
+    beyond capacity.
+    """
+    state.refill_at = inf
+    t = now.monotonic
+    if not total or not any(child.up for child in state.children.values()):
+        return 0
+    budget = refill_budget(state, now) - surplus - sum(len(pool.suspects) for pool in state.pools.values())
+    if least:
+        return min(total, least + max(0, int(budget)))
+    at = state.rest_at
+    if surplus <= 0:
+        # Start a new search with the full budget, so that it reaches as far as possible.
+        most = state.policy.aside_max / 2
+        at = max(at, t + (most - state.aside) / most)
+    if at > t:
+        if has_demand:
+            state.refill_at = at
+        return 0
+    # Most messages may be for the full pool, so the capacity of the other pools is not the limit here.
+    return max(0, int(budget))
+
+
+def expected_capacity(pool: PoolState, now: Now) -> int:
+    """Return the capacity that an on-demand pool with no ready child is about to have."""
+    coming = now.monotonic < pool.started_at + START_WAIT_S and any(
+        not child.failures and not child.leaving for child in pool.hosts
+    )
+    return pool.target * pool.policy.slots if pool.dormant or coming else 0
+
+
+def release_overdue(state: EngineState, pool: PoolState, out: StepOutput, now: Now) -> None:
+    """Hand back jobs that found no slot in time, and settle failure paths that found no child."""
+    # A pool with no current or pending child will never run them.
+    served = pool.hosts or pool.dormant or any(start.pool is pool for start in state.spawns)
+    t = now.monotonic if served else inf
+    if pool.started_at > -inf and not any(child.up for child in pool.hosts):
+        for job in pool.backlog:
+            job.release_at = max(job.release_at, pool.started_at + START_WAIT_S)
+    for queue in (pool.backlog, pool.suspects):
+        if not any(job.release_at <= t for job in queue):
+            continue
+        kept = [job for job in queue if job.release_at > t]
+        overdue = [job for job in queue if job.release_at <= t]
+        for job in overdue:
+            _release(state, job, now, out, alone=queue is pool.suspects)
+        queue.clear()
+        queue.extend(kept)
+
+
+def _release(state: EngineState, job: InFlightJob, now: Now, out: StepOutput, *, alone: bool) -> None:
+    pause_s = 0.0
+    if alone:
+        # Delay it, or it would come straight back to wait behind the same suspects.
+        pause_s = min(_ALONE_AFTER_MAX_S, state.policy.alone_s * job.arrival.delivery.receipt.attempt)
+    elif state.mixed:
+        # Jobs that lost their capacity also end up here. A negative budget would block searches for a long time.
+        state.aside = max(0.0, refill_budget(state, now) - 1)
+        state.rest_at = now.monotonic + _REST_S
+    if job.concluding:
+        settle_without_child(out, job, pause_s)
+    elif pause_s and not job.acked:
+        out.items.append(SettleItem(job.receipt, Release(pause_s)))
+    else:
+        hand_back(out, job)

@@ -1,0 +1,69 @@
+"""Demand for messages. One request is outstanding at a time, and it is replaced when the capacity changes."""
+
+from __future__ import annotations
+
+from celeriac.core.engine.deferral import expected_capacity, limit_request
+from celeriac.core.engine.effects import RequestMessages
+from celeriac.core.engine.events import Now
+from celeriac.core.engine.state import EngineState, StepOutput
+
+
+def request_messages(state: EngineState, now: Now, out: StepOutput) -> None:
+    """Emit a `RequestMessages` effect sized to the free prefetch capacity.
+
+    For each pool, `capacity` is the number of additional jobs that fit and `idle` the number that fit in idle slots.
+    Both are negative if the node holds too many. A request is due when a slot is idle or a child has less than half its
+    prefetch depth.
+    """
+    total = idle_slots = surplus = 0
+    least = state.policy.batch_max
+    has_demand = False
+    for pool in () if state.stopping else state.pools.values():
+        capacity = idle = -len(pool.backlog)
+        wants = pool.dormant
+        up = False
+        for child in pool.hosts:
+            if not child.up or child.leaving:
+                continue
+            up = True
+            held = len(child.in_flight)
+            slots = child.slots
+            depth = slots if child.blocked or child.depth < slots else child.depth
+            if slots > held:
+                idle += slots - held
+                wants = True
+            if depth > held:
+                capacity += depth - held
+                if held * 2 < depth:
+                    wants = True
+        if not up:
+            capacity += expected_capacity(pool, now)
+        elif pool.once_share and not state.pinned:
+            capacity = min(capacity, _capacity_for_once(idle, pool.once_share))
+        if capacity > 0:
+            total += capacity
+            least = min(least, capacity)
+            has_demand = has_demand or wants
+        else:
+            least = 0
+            surplus -= capacity
+        if idle > 0:
+            idle_slots += idle
+    if state.mixed:
+        total = limit_request(state, now, total, least, surplus, has_demand=has_demand)
+        # The budget refills continuously, so the request would otherwise be enlarged at every step.
+        idle_slots //= 2
+    limit = min(total, state.policy.batch_max)
+    asked = state.asked
+    if asked:
+        if limit < asked or asked < min(idle_slots, limit):
+            state.asked = limit
+            out.take = RequestMessages(limit)
+    elif has_demand and limit > 0:
+        state.asked = limit
+        out.take = RequestMessages(limit)
+
+
+def _capacity_for_once(idle: int, share: float) -> int:
+    """Return a capacity at which each at-most-once job finds an idle slot, or gets the next one that frees up."""
+    return max(idle, int(idle / share)) if idle > 0 else int(1.0 / share) - 1

@@ -1,0 +1,55 @@
+"""Task results: `AsyncResult` for one task, `GroupResult` and `ResultSet` for many, `EagerResult` for eager runs."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from celeriac.result.async_result import AsyncResult
+from celeriac.result.base import ResultBase, register_rebuilder
+from celeriac.result.eager import EagerResult
+from celeriac.result.groups import GroupResult
+from celeriac.result.in_tasks import E_WOULD_BLOCK, allow_join_result, assert_will_not_block, denied_join_result
+from celeriac.result.sets import ResultSet
+
+if TYPE_CHECKING:
+    from celeriac.app.base import Celeriac
+
+__all__ = [
+    "E_WOULD_BLOCK",
+    "AsyncResult",
+    "EagerResult",
+    "GroupResult",
+    "ResultBase",
+    "ResultSet",
+    "allow_join_result",
+    "assert_will_not_block",
+    "denied_join_result",
+    "result_from_tuple",
+]
+
+for _class in (ResultBase, AsyncResult, EagerResult, ResultSet, GroupResult):
+    # Pickles refer to the public import path.
+    _class.__module__ = __name__
+
+
+def result_from_tuple(value: Any, app: Celeriac | None = None) -> Any:
+    """Rebuild a result from the value that `as_tuple` returned.
+
+    Args:
+        value: The tuple, or its deserialized form. A result object is returned unchanged.
+        app: The app whose result backend is queried. Defaults to the current app.
+
+    Returns:
+        A GroupResult if the tuple lists members, otherwise an AsyncResult.
+    """
+    if isinstance(value, ResultBase):
+        return value
+    head, members = value
+    known_id, parent = head if isinstance(head, (list, tuple)) else (head, None)
+    before = result_from_tuple(parent, app) if parent else None
+    if members is not None:
+        return GroupResult[Any](known_id, [result_from_tuple(member, app) for member in members], before, app)
+    return AsyncResult[Any](known_id, app=app, parent=before)
+
+
+register_rebuilder(result_from_tuple)

@@ -1,0 +1,700 @@
+"""The `AsyncResult` class: a handle to the result of one task.
+
+The attributes of `AsyncResult` that report the current state of a task.
+
+Traversal of a result and its descendants.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import AsyncIterator, Callable, Generator, Iterable, Iterator, Mapping
+from datetime import datetime, timezone
+from typing import TYPE_CHECKING, Any, Generic, TextIO, TypeVar
+from uuid import UUID
+
+from celeriac._state import get_current_app
+from celeriac.client.producer import current_batch
+from celeriac.core.options import require_text
+from celeriac.model import states
+from celeriac.model.context import get_current_run
+from celeriac.model.errors import ChordError, IncompleteStream, TimeoutError  # noqa: A004 - Celery's public name
+from celeriac.result.base import ResultBase, rebuild_result
+from celeriac.result.callbacks import ResultCallbacks, call_when_ended
+from celeriac.result.chord_errors import watch_header
+from celeriac.result.diagnosis import Diagnosis
+from celeriac.result.in_tasks import assert_will_not_block
+from celeriac.result.outcomes import as_dict, throw
+from celeriac.result.sync_wait import wait_for_end
+from celeriac.utils.graph import Arrow, Drawing
+from celeriac.wire.arguments import as_annotated
+from celeriac.wire.headers import parse_header_datetime
+from celeriac.wire.records import ResultMeta
+
+if TYPE_CHECKING:
+    from celeriac.app.base import Celeriac
+    from celeriac.result.async_wait import StateChange
+
+
+class ResultTree(ResultBase):
+    """The methods of a result that traverse its descendants: the tasks it sent and the later steps of its chain."""
+
+    __slots__ = ()
+
+    def iterdeps(self, intermediate: bool = False) -> Iterator[tuple[ResultBase | None, ResultBase]]:
+        """Iterate over this result and its descendants, breadth first. Each result is expanded once, even in a cycle.
+
+        Args:
+            intermediate: Skip the descendants of an unfinished result instead of raising.
+
+        Yields:
+            ``(parent, result)`` pairs. The parent of this result is None.
+
+        Raises:
+            IncompleteStream: A result has not finished and `intermediate` is false.
+        """
+        queue: deque[tuple[ResultBase | None, ResultBase]] = deque([(None, self)])
+        known: set[ResultBase] = set()
+        while queue:
+            parent, result = queue.popleft()
+            yield parent, result
+            if result in known:
+                continue
+            known.add(result)
+            if result.ready():
+                queue.extend((result, child) for child in result.children or ())
+            elif not intermediate:
+                raise IncompleteStream(
+                    f"{result} has not finished, so its children are not known yet; wait for it first"
+                )
+
+    def collect(self, intermediate: bool = False, **kwargs: Any) -> Iterator[tuple[ResultBase, Any]]:
+        """Wait for this result and each of its descendants in turn.
+
+        Args:
+            intermediate: Skip the descendants of an unfinished result instead of raising.
+            **kwargs: Passed to `get`.
+
+        Yields:
+            ``(result, value)`` pairs, breadth first.
+
+        Raises:
+            IncompleteStream: A result has not finished and `intermediate` is false.
+        """
+        for _, result in self.iterdeps(intermediate=intermediate):
+            yield result, result.get(**kwargs)
+
+    def get_leaf(self) -> Any:
+        """Wait for this result and all its descendants, and return the value of the last one."""
+        value: Any = None
+        for _, result in self.iterdeps():
+            value = result.get()
+        return value
+
+    def build_graph(self, intermediate: bool = False, formatter: Callable[[Any], str] | None = None) -> ResultGraph:
+        """Return the graph of this result and its descendants.
+
+        Args:
+            intermediate: Skip the descendants of an unfinished result instead of raising.
+            formatter: Returns the label of a result. Defaults to its id.
+
+        Raises:
+            IncompleteStream: A result has not finished and `intermediate` is false.
+        """
+        return ResultGraph(self.iterdeps(intermediate=intermediate), formatter)
+
+    @property
+    def graph(self) -> ResultGraph:
+        """The graph of this result and its descendants. Raises IncompleteStream if one of them has not finished."""
+        return self.build_graph()
+
+
+class ResultGraph:
+    """A graph of results, with an edge from each result to its children.
+
+    Args:
+        steps: ``(parent, result)`` pairs.
+        formatter: Returns the label of a result. Defaults to its id.
+    """
+
+    def __init__(
+        self, steps: Iterable[tuple[ResultBase | None, ResultBase]], formatter: Callable[[Any], str] | None = None
+    ) -> None:
+        self._name = formatter or str
+        self.adjacent: dict[ResultBase, list[ResultBase]] = {}
+        """The children of each result."""
+        for parent, result in steps:
+            self.adjacent.setdefault(result, [])
+            if parent is not None:
+                self.adjacent.setdefault(parent, []).append(result)
+
+    def edges(self) -> Iterator[tuple[ResultBase, ResultBase]]:
+        """Return an iterator over the ``(parent, result)`` edges."""
+        return ((parent, result) for parent, followers in self.adjacent.items() for result in followers)
+
+    def drawing(self, formatter: Callable[[Any], str] | None = None) -> Drawing:
+        """Return a drawing of the graph: ``print(result.graph.drawing().mermaid())``."""
+        name = formatter or self._name
+        numbers = {result: number for number, result in enumerate(self.adjacent)}
+        arrows = [Arrow(numbers[parent], numbers[result]) for parent, result in self.edges()]
+        return Drawing([name(result) for result in self.adjacent], arrows)
+
+    def to_dot(self, fh: TextIO, formatter: Callable[[Any], str] | None = None) -> None:
+        """Write the graph to the file `fh` in the Graphviz DOT language."""
+        fh.write(self.drawing(formatter).dot() + "\n")
+
+    def __iter__(self) -> Iterator[ResultBase]:
+        return iter(self.adjacent)
+
+    def __contains__(self, result: object) -> bool:
+        return result in self.adjacent
+
+    def __len__(self) -> int:
+        return len(self.adjacent)
+
+    def __str__(self) -> str:
+        return self.drawing().dot()
+
+
+ENCODED_MODEL_TYPES = (dict, list)
+"""The types that a model, or a collection of models, has in a decoded record."""
+
+
+class ResultLooks(ResultTree):
+    """The attributes of a result that report the current state of its task."""
+
+    __slots__ = ()
+
+    id: str
+    _app: Celeriac | None
+    _name: str | None
+
+    def _meta(self) -> ResultMeta:
+        """Return the current record of the task."""
+        raise NotImplementedError
+
+    @property
+    def app(self) -> Celeriac:
+        """The app whose result backend is queried."""
+        return self._app if self._app is not None else get_current_app()
+
+    @property
+    def backend(self) -> Any:
+        """The result backend of the app, `app.backend`."""
+        return self.app.backend
+
+    @property
+    def task_id(self) -> str:
+        """The id of the task. This is an alias of `id`."""
+        return self.id
+
+    @property
+    def state(self) -> str:
+        """The current state of the task, such as STARTED or SUCCESS. An unknown task is PENDING."""
+        return self._meta().status
+
+    status = state
+
+    @property
+    def result(self) -> Any:
+        """The return value or exception of the task, or the metadata of its current state. Does not wait."""
+        return self.value_of(self._meta())
+
+    info = result
+
+    def value_of(self, meta: ResultMeta) -> Any:
+        """Return the value in a record, as a model if the task is known and its return annotation names one."""
+        value = meta.result
+        if type(value) in ENCODED_MODEL_TYPES and self._name is not None and meta.status == states.SUCCESS:
+            return as_annotated(self.app, self._name, value)
+        return value
+
+    @property
+    def traceback(self) -> str | None:
+        """The worker's traceback as text, or None if the task has not raised."""
+        return self._meta().traceback
+
+    def ready(self) -> bool:
+        """Return True if the task has finished, that is, its state is SUCCESS, FAILURE or REVOKED."""
+        return self.state in states.READY_STATES
+
+    def successful(self) -> bool:
+        """Return True if the state of the task is SUCCESS."""
+        return self.state == states.SUCCESS
+
+    def failed(self) -> bool:
+        """Return True if the state of the task is FAILURE."""
+        return self.state == states.FAILURE
+
+    def exists(self) -> bool:
+        """Return True if the result backend has a record for this id."""
+        return self.app.watcher.read(self.id) is not None
+
+    @property
+    def children(self) -> list[ResultBase] | None:
+        """The results of the tasks and groups that this task sent. Available once the task has finished."""
+        children = self._meta().children
+        return None if children is None else [rebuild_result(child, self._app) for child in children]
+
+    @property
+    def name(self) -> str | None:
+        """The name of the task. Requires `result_extended`, unless this process sent the task."""
+        return self._meta().name or self._name
+
+    task_name = name
+
+    @property
+    def args(self) -> Any:
+        """The positional arguments of the task. Requires `result_extended`."""
+        return self._meta().args
+
+    @property
+    def kwargs(self) -> Any:
+        """The keyword arguments of the task. Requires `result_extended`."""
+        return self._meta().kwargs
+
+    @property
+    def worker(self) -> str | None:
+        """The name of the worker that ran the task. Requires `result_extended`."""
+        return self._meta().worker
+
+    @property
+    def retries(self) -> int | None:
+        """The number of times the task was retried. Requires `result_extended`."""
+        return self._meta().retries
+
+    @property
+    def queue(self) -> str | None:
+        """The queue that the task was delivered from. Requires `result_extended`."""
+        return self._meta().queue
+
+    @property
+    def date_done(self) -> datetime | None:
+        """The time at which the task finished, in UTC, or None."""
+        moment = parse_header_datetime(self._meta().date_done, "date_done")
+        return None if moment is None else moment.astimezone(timezone.utc)
+
+
+R_co = TypeVar("R_co", covariant=True)
+
+
+class AsyncResult(ResultLooks, Generic[R_co]):
+    """A handle to the state and result of a task. Two handles with the same id are equal.
+
+    An unknown task has the state PENDING.
+
+    Args:
+        id: The id of the task.
+        backend: The `app.backend` to query. Takes precedence over `app`.
+        task_name: The name of the task, if it is known.
+        app: The app whose result backend is queried. Defaults to the current app.
+        parent: The result of the previous step of the workflow.
+        ignored: Whether the task stores no result.
+        sent: For internal use: the task has just been sent by this process.
+
+    Raises:
+        ValueError: `id` is neither a non-empty string nor a UUID.
+    """
+
+    __slots__ = ("__weakref__", "_app", "_final", "_ignored", "_name", "_sent", "destination", "id", "parent")
+
+    def __init__(
+        self: AsyncResult[Any],  # so that a handle made of an id needs no annotation
+        id: str | UUID,  # noqa: A002 - Celery's public name
+        backend: Any = None,
+        task_name: str | None = None,
+        app: Celeriac | None = None,
+        parent: ResultBase | None = None,
+        ignored: bool = False,
+        sent: bool = False,
+    ) -> None:
+        if not isinstance(id, str) or not id:
+            if not isinstance(id, UUID):
+                raise ValueError(f"AsyncResult needs the id of a task, not {id!r}")
+            id = str(id)  # noqa: A001 - as above
+        if not id.isascii():
+            require_text("id", id)  # a backend would reject it, and with it every id in the same request
+        self.id = id
+        self._app = app if backend is None else backend.app
+        self._name = task_name
+        self._ignored = ignored
+        self._sent = sent
+        """Whether the handle was created by sending the task, so that the result is unlikely to exist yet."""
+        self._final: ResultMeta | None = None
+        self.parent = parent
+        self.destination: tuple[str | None, float | None] = (None, None)
+        """The queue and the ETA that this process sent the task with, if it did."""
+
+    @property
+    def ignored(self) -> bool:
+        """Whether the task stores no result. If so, `get` returns None without waiting."""
+        return self._ignored
+
+    @ignored.setter
+    def ignored(self, ignored: bool) -> None:
+        self._ignored = ignored
+
+    # waiting
+
+    def get(
+        self,
+        timeout: float | None = None,
+        propagate: bool = True,
+        interval: float = 0.5,
+        no_ack: bool = True,
+        follow_parents: bool = True,
+        callback: Callable[[str, Any], object] | None = None,
+        on_message: Callable[[Any], object] | None = None,
+        on_interval: Callable[[], object] | None = None,
+        disable_sync_subtasks: bool = True,
+        EXCEPTION_STATES: Any = states.EXCEPTION_STATES,  # noqa: N803 - Celery's public name
+        PROPAGATE_STATES: Any = states.PROPAGATE_STATES,  # noqa: N803 - Celery's public name
+    ) -> R_co:
+        """Wait for the task to finish and return its result.
+
+        If the task failed, its exception is rebuilt from the stored record and raised, with the worker's traceback as
+        its cause. A BaseException that is not an `Exception`, such as CancelledError, is wrapped in a TaskError.
+
+        Args:
+            timeout: Seconds to wait, or None to wait indefinitely.
+            propagate: Raise the exception of a failed task. If false, return the exception.
+            interval: Approximate seconds between calls of `on_interval`.
+            no_ack: Ignored; accepted for compatibility with Celery.
+            follow_parents: Also raise if an earlier step of the workflow fails. After a failed chord header, raise the
+                exception of the failed member instead of the stored ChordError.
+            callback: Called with the task id and the value before the value is returned.
+            on_message: Called with a dictionary for each state that is received while waiting.
+            on_interval: Called without arguments while waiting.
+            disable_sync_subtasks: Refuse to wait inside a task, where waiting can deadlock.
+            EXCEPTION_STATES: Ignored; accepted for compatibility with Celery.
+            PROPAGATE_STATES: The states in which `propagate` raises.
+
+        Returns:
+            The return value of the task, or None if its result is ignored.
+
+        Raises:
+            TimeoutError: `timeout` has passed. The task is not cancelled. The message gives the cause if it is known.
+            RuntimeError: The call would wait inside a task, or the task is in a batch that has not been sent.
+        """
+        if self._ignored:
+            return None  # type: ignore[return-value]
+        if disable_sync_subtasks and self._final is None and get_current_run() is not None:
+            assert_will_not_block()
+        follows = follow_parents and propagate
+        header = watch_header(self) if self.parent is not None and follows else None
+        if header is not None:
+            on_interval = header.polling(on_interval)
+        try:
+            meta = self._final or self._wait(timeout, interval, on_message, on_interval, follows)
+            if meta.status == states.SUCCESS:
+                self._final = meta
+            elif propagate:
+                throw(meta, PROPAGATE_STATES)
+        except (ChordError, TimeoutError) as error:
+            if header is not None:
+                header.explain(error, timeout)
+            raise
+        value: R_co = self.value_of(meta) if type(meta.result) in ENCODED_MODEL_TYPES else meta.result
+        if callback is not None:
+            callback(self.id, value)
+        return value
+
+    wait = get
+
+    async def aget(
+        self,
+        timeout: float | None = None,
+        propagate: bool = True,
+        follow_parents: bool = True,
+        callback: Callable[[str, Any], object] | None = None,
+        on_message: Callable[[Any], object] | None = None,
+    ) -> R_co:
+        """Wait for the task like `get`, without blocking the event loop. ``await result`` does so with the defaults.
+
+        One thread per process serves all waiting coroutines. Cancelling the wait does not affect the task. Unlike
+        `get`, this is allowed inside a task, because the wait does not occupy a slot.
+
+        Args:
+            timeout: Seconds to wait, or None to wait indefinitely.
+            propagate: Raise the exception of a failed task. If false, return the exception.
+            follow_parents: Also raise if an earlier step of the workflow fails.
+            callback: Called with the task id and the value before the value is returned.
+            on_message: Called with a dictionary for each state that is received while waiting.
+
+        Returns:
+            The return value of the task, or None if its result is ignored.
+
+        Raises:
+            TimeoutError: `timeout` has passed. The task is not cancelled.
+            RuntimeError: The task is in a batch that has not been sent.
+        """
+        if self._ignored:
+            return None  # type: ignore[return-value]
+        follows = follow_parents and propagate
+        header = watch_header(self) if self.parent is not None and follows else None
+        try:
+            meta = self._final
+            if meta is None:
+                ending = self._await_end(timeout, on_message, follows)
+                meta = await (ending if header is None else header.apolling(ending))
+            if meta.status == states.SUCCESS:
+                self._final = meta
+            elif propagate:
+                throw(meta)
+        except (ChordError, TimeoutError) as error:
+            if header is not None:
+                await header.aexplain(error, timeout)
+            raise
+        value: R_co = self.value_of(meta) if type(meta.result) in ENCODED_MODEL_TYPES else meta.result
+        if callback is not None:
+            callback(self.id, value)
+        return value
+
+    def __await__(self) -> Generator[Any, None, R_co]:
+        return self.aget().__await__()
+
+    async def astates(self, timeout: float | None = None) -> AsyncIterator[StateChange]:
+        """Follow the task's progress without polling: ``async for state, info in result.astates()``.
+
+        States that change in quick succession may be skipped. A failure is not raised; its exception is the `info`.
+
+        Args:
+            timeout: Seconds to wait in total, or None to wait indefinitely.
+
+        Yields:
+            A ``(state, info)`` pair for each state, including the final one.
+
+        Raises:
+            TimeoutError: The task has not finished within `timeout`.
+        """
+        from celeriac.result.async_wait import StateChange, await_states  # imports asyncio
+
+        known = self.known()
+        if known is not None:
+            yield StateChange(known.status, known.result)
+            return
+        self.check_sent()
+        async for change in await_states(self.app, self.id, timeout, self._timeout_error):
+            yield change
+
+    def then(
+        self,
+        callback: Callable[[AsyncResult[R_co]], object],
+        on_error: Callable[[BaseException], object] | None = None,
+        weak: bool = False,
+    ) -> None:
+        """Register a callback for when the task finishes.
+
+        The callback runs on the running event loop if there is one, otherwise on the result listener thread. It must
+        not block. Exceptions that it raises are logged.
+
+        Args:
+            callback: Called with this result, whatever the outcome, unless `on_error` is called.
+            on_error: Called with the exception, instead of `callback`, if the task fails.
+            weak: Hold only weak references to the callbacks.
+
+        Raises:
+            TypeError: `callback` is not callable.
+            RuntimeError: The task is in a batch that has not been sent.
+        """
+        self.check_sent()
+        call_when_ended(self.app, (self,), ResultCallbacks(self, callback, on_error, weak))
+
+    def _wait(
+        self,
+        timeout_s: float | None,
+        interval_s: float,
+        on_message: Callable[[Any], object] | None,
+        on_interval: Callable[[], object] | None,
+        follows: bool,
+    ) -> ResultMeta:
+        app = self._app or self.app
+        if current_batch() is not None:
+            self.check_sent()
+        followed = () if self.parent is None or not follows else self.unfinished_before()
+        if self._sent and not followed and on_message is None and get_current_run() is None:
+            record = app.watcher.wait(self.id, timeout_s, None, on_interval, interval_s)
+        else:
+            record = None if followed else app.watcher.read(self.id)
+            if record is None or record.state not in states.READY_STATES:
+                record = wait_for_end(app, self.id, followed, timeout_s, on_message, on_interval, interval_s)
+            elif on_message is not None:
+                on_message(as_dict(app.decode_result(record)))
+        if record is None:
+            raise self._timeout_error(timeout_s, self.state)
+        return app.decode_result(record)
+
+    async def _await_end(
+        self, timeout_s: float | None, on_message: Callable[[Any], object] | None, follows: bool
+    ) -> ResultMeta:
+        from celeriac.result.async_wait import await_end  # imports asyncio
+
+        app = self._app or self.app
+        self.check_sent()
+        followed = () if self.parent is None or not follows else self.unfinished_before()
+        record, seen = await await_end(app, self.id, followed, timeout_s, on_message)
+        if record is None:
+            raise self._timeout_error(timeout_s, seen)
+        return app.decode_result(record)
+
+    def _timeout_error(self, timeout_s: float | None, state: str) -> TimeoutError:
+        shown = f"{self._name}[{self.id}]" if self._name else self.id
+        before = [leaf.id for leaf in self.leaves_before()]
+        diagnosis = Diagnosis(self.app, (self.id,), before, self.destination)
+        return TimeoutError(f"no result of {shown} after {timeout_s} s; its state is {state}", diagnosis=diagnosis)
+
+    def maybe_throw(self, propagate: bool = True, callback: Callable[[str, Any], object] | None = None) -> Any:
+        """Return the current result without waiting, or raise the task's exception if it has failed.
+
+        Args:
+            propagate: Raise the exception of a failed task. If false, return the exception.
+            callback: Called with the task id and the value before the value is returned.
+        """
+        meta = self._meta()
+        if propagate:
+            throw(meta, states.PROPAGATE_STATES)
+        value = self.value_of(meta)
+        if callback is not None:
+            callback(self.id, value)
+        return value
+
+    maybe_reraise = maybe_throw
+
+    def throw(self, exc: BaseException | None = None, tb: Any = None) -> None:
+        """Raise `exc` if it is given; otherwise raise the task's exception if it has failed. `tb` is ignored."""
+        if exc is not None:
+            raise exc
+        self.maybe_throw()
+
+    # forgetting and revoking
+
+    def forget(self) -> None:
+        """Delete the stored results of this task and its parents. Their state becomes PENDING again."""
+        lineage, before = self._lineage()
+        for result in lineage:
+            result._final = None  # noqa: SLF001 - same class
+        self.app.watcher.backend().forget([result.id for result in lineage])
+        if before is not None:
+            before.forget()
+
+    def revoke(
+        self,
+        connection: Any = None,
+        terminate: bool = False,
+        signal: str | None = None,
+        wait: bool = False,
+        timeout: float | None = None,
+    ) -> None:
+        """Revoke the task. A task that has not started does not run, and its state becomes REVOKED.
+
+        Args:
+            connection: Ignored; accepted for compatibility with Celery.
+            terminate: Also stop the task if it is already running.
+            signal: The name of the signal that `terminate` uses.
+            wait: Ignored; accepted for compatibility with Celery.
+            timeout: Ignored; accepted for compatibility with Celery.
+        """
+        self.app.revoke(self.id, terminate=terminate, signal=signal)
+
+    def revoke_by_stamped_headers(
+        self,
+        headers: Mapping[str, Any],
+        connection: Any = None,
+        terminate: bool = False,
+        signal: str | None = None,
+        wait: bool = False,
+        timeout: float | None = None,
+    ) -> None:
+        """Revoke all tasks that carry one of these stamps. See `Control.revoke_by_stamped_headers`.
+
+        The call returns when all workers have confirmed, or after `timeout` at the latest.
+
+        Args:
+            headers: The stamps, as names and values.
+            connection: Ignored; accepted for compatibility with Celery.
+            terminate: Also stop matching tasks that are already running.
+            signal: The name of the signal that `terminate` uses. Defaults to SIGTERM.
+            wait: Passed on as the `reply` option.
+            timeout: Seconds to wait for the workers. Defaults to 1.
+        """
+        given: dict[str, Any] = {"reply": wait} if timeout is None else {"reply": wait, "timeout": timeout}
+        self.app.control.revoke_by_stamped_headers(headers, terminate=terminate, signal=signal or "SIGTERM", **given)
+
+    def tuple_with_parent(self, before: tuple[Any, Any] | None) -> tuple[Any, Any]:
+        """Return ``((id, parent), None)``."""
+        return (self.id, before), None
+
+    def as_list(self) -> list[str]:
+        """Return the ids of this task and its parents."""
+        lineage, before = self._lineage()
+        return [*(result.id for result in lineage), *(() if before is None else before.as_list())]
+
+    def _lineage(self) -> tuple[list[AsyncResult[Any]], ResultBase | None]:
+        """Return this result and its single-task parents, nearest first, and the group before them if there is one."""
+        lineage: list[AsyncResult[Any]] = [self]
+        for parent in self.parents():
+            if not isinstance(parent, AsyncResult):
+                return lineage, parent
+            lineage.append(parent)
+        return lineage, None
+
+    def leaves(self) -> list[AsyncResult[Any]]:
+        """Return a list that contains only this result."""
+        return [self]
+
+    def known(self) -> ResultMeta | None:
+        """Return the outcome if it is known without querying the result backend, else None."""
+        return ResultMeta(task_id=self.id, status=states.SUCCESS) if self._ignored else self._final
+
+    def cache_if_successful(self, meta: ResultMeta) -> None:
+        """Cache a successful outcome. A failure is not cached, because the task may be requeued and end differently."""
+        if meta.status == states.SUCCESS:
+            self._final = meta
+
+    def cache_final(self, meta: ResultMeta) -> None:
+        """Cache any outcome, even a failure, because this result is being handed to user code as finished."""
+        self._final = meta
+
+    def _meta(self) -> ResultMeta:
+        if self._final is not None:
+            return self._final
+        record = self.app.watcher.read(self.id)
+        meta = ResultMeta(task_id=self.id, status=states.PENDING) if record is None else self.app.decode_result(record)
+        self.cache_if_successful(meta)
+        return meta
+
+    def _get_task_meta(self) -> dict[str, Any]:
+        """Return the current record in Celery's dictionary format. Private in Celery too, but progress bars use it."""
+        return as_dict(self._meta())
+
+    def __eq__(self, other: object) -> bool:
+        if isinstance(other, AsyncResult):
+            return bool(other.id == self.id)
+        if isinstance(other, str):
+            return other == self.id
+        return NotImplemented
+
+    def __hash__(self) -> int:
+        return hash(self.id)
+
+    def __str__(self) -> str:
+        return self.id
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__}: {self.id}>"
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        if self.parent is None:
+            return (type(self), (self.id, None, self._name, None, None, self._ignored))
+        entries: list[tuple[Any, ...]] = []
+        result: ResultBase | None = self
+        while isinstance(result, AsyncResult) and type(result).__reduce__ is AsyncResult.__reduce__:
+            entries.append((type(result), result.id, result._name, result._ignored))  # noqa: SLF001 - same class
+            result = result.parent
+        return (_unpickled, (entries, result))
+
+
+def _unpickled(lineage: list[tuple[Any, ...]], before: ResultBase | None) -> Any:
+    for cls, task_id, name, ignored in reversed(lineage):
+        before = cls(task_id, None, name, None, before, ignored)
+    return before

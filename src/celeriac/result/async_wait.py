@@ -1,0 +1,154 @@
+"""Waiting for results on an event loop. This module is imported on first use, because it imports asyncio."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
+from contextlib import aclosing, nullcontext
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from celeriac.client.async_results import RecordStream, wait_for_record
+from celeriac.model import states
+from celeriac.model.context import get_worker_run
+from celeriac.model.message import Record
+from celeriac.result.in_tasks import waiting
+from celeriac.result.sync_wait import (
+    OnMessage,
+    PendingResults,
+    make_record_callback,
+    make_timeout_error,
+    pick_record,
+    pick_results,
+)
+
+if TYPE_CHECKING:
+    from celeriac.app.base import Celeriac
+    from celeriac.wire.records import ResultMeta
+
+_QUICK_WAIT_S = 0.005
+"""How long a task waits for a result before it reports to its pool that it is waiting."""
+
+
+class StateChange(NamedTuple):
+    """An observed state of a task, as yielded by `AsyncResult.astates`."""
+
+    state: str
+    info: Any
+    """The data of the state: progress metadata, the return value, or the exception."""
+
+
+async def await_end(
+    app: Celeriac, task_id: str, followed: Sequence[str], timeout_s: float | None, on_message: OnMessage | None
+) -> tuple[Record | None, str]:
+    """Wait for a task and return its final record and last seen state. The record is None after `timeout_s`.
+
+    If a task in `followed` fails first, its exception is raised.
+    """
+    listener = app.watcher.listener
+    if timeout_s is not None and timeout_s <= 0:
+        record = await asyncio.to_thread(app.watcher.read, task_id)
+        state = states.PENDING if record is None else record.state
+        return (record if state in states.READY_STATES else None), state
+    if followed or on_message is not None:
+        return await _await_end_following(app, task_id, followed, timeout_s, on_message)
+    if get_worker_run() is not None:
+        first_s = _QUICK_WAIT_S if timeout_s is None else min(timeout_s, _QUICK_WAIT_S)
+        record, state = await wait_for_record(listener, task_id, first_s)
+        if record is not None or first_s == timeout_s:
+            return record, state
+    with waiting():
+        return await wait_for_record(listener, task_id, timeout_s)
+
+
+async def _await_end_following(
+    app: Celeriac, task_id: str, followed: Sequence[str], timeout_s: float | None, on_message: OnMessage | None
+) -> tuple[Record | None, str]:
+    """Implement `await_end` for waits that also follow parent tasks or report intermediate states."""
+    notify = make_record_callback(app, on_message, (task_id,))
+    seen = states.PENDING
+    async with aclosing(_stream_records(app, (task_id, *followed), timeout_s, follows=notify is not None)) as arriving:
+        async for records in arriving:
+            for record in records:
+                if record.id == task_id:
+                    seen = record.state
+                    if notify is not None:
+                        notify(record)
+            ended = pick_record(app, task_id, [record for record in records if record.state in states.READY_STATES])
+            if ended is not None:
+                return ended, seen
+    return None, seen
+
+
+async def _stream_records(
+    app: Celeriac, ids: Iterable[str], timeout_s: float | None, *, follows: bool, single_wait: bool = False
+) -> AsyncGenerator[list[Record], None]:
+    """Yield batches of records as they arrive, until all tasks have finished or `timeout_s` has passed.
+
+    Set `single_wait` if no user code runs between the batches: the pool is then notified of one wait instead of one per
+    batch.
+    """
+    loop = asyncio.get_running_loop()
+    deadline = None if timeout_s is None else loop.time() + timeout_s
+    left = set(ids)
+    arrivals = RecordStream(app.watcher.listener, left, follows)
+    try:
+        if get_worker_run() is not None:
+            records = await arrivals.next(_QUICK_WAIT_S)
+            left.difference_update(_finished_ids(records))
+            yield records
+        if not left:
+            return
+        with waiting() if single_wait else nullcontext():
+            while left:
+                with nullcontext() if single_wait else waiting():
+                    records = await arrivals.next(None if deadline is None else max(0.0, deadline - loop.time()))
+                if not records:
+                    return
+                left.difference_update(_finished_ids(records))
+                yield records
+    finally:
+        arrivals.close()
+
+
+def _finished_ids(records: Iterable[Record]) -> list[str]:
+    return [record.id for record in records if record.state in states.READY_STATES]
+
+
+async def await_ends(
+    app: Celeriac, waited: PendingResults, timeout_s: float | None, on_message: OnMessage | None
+) -> AsyncGenerator[tuple[str, ResultMeta], None]:
+    """Yield the id and outcome of each task as it finishes. Raises TimeoutError after `timeout_s` in total."""
+    if not waited.ids:
+        return
+    notify = make_record_callback(app, on_message, waited.ids)
+    missing = set(waited.ids)
+    wanted = (*waited.ids, *waited.followed)
+    async with aclosing(
+        _stream_records(app, wanted, timeout_s, follows=notify is not None, single_wait=waited.single_wait)
+    ) as arriving:
+        async for records in arriving:
+            if notify is not None:
+                for record in records:
+                    notify(record)
+            for end in pick_results(
+                app, missing, [record for record in records if record.state in states.READY_STATES]
+            ):
+                yield end
+            if not missing:
+                return
+    raise make_timeout_error(app, missing, waited, timeout_s)
+
+
+async def await_states(
+    app: Celeriac, task_id: str, timeout_s: float | None, timeout_error: Callable[[float | None, str], Exception]
+) -> AsyncGenerator[StateChange, None]:
+    """Yield each state of a task, including the final one. Raises TimeoutError after `timeout_s`."""
+    seen = states.PENDING
+    async with aclosing(_stream_records(app, (task_id,), timeout_s, follows=True)) as arriving:
+        async for records in arriving:
+            for record in records:
+                meta = app.decode_result(record)
+                seen = meta.status
+                yield StateChange(seen, meta.result)
+    if seen not in states.READY_STATES:
+        raise timeout_error(timeout_s, seen)

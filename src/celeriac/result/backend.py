@@ -1,0 +1,342 @@
+"""The object behind `app.backend`: access to results by task id, with Celery's method names.
+
+Backend adapters only write, read and delete records (`celeriac.model.ports.Backend`). The rest of Celery's backend API
+is implemented here, once for all of them.
+
+Writing of task states that user code sets, through `Task.update_state` or `app.backend`.
+"""
+
+from __future__ import annotations
+
+import time
+import warnings
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, ClassVar
+
+from celeriac.model import states
+from celeriac.model.context import Context, get_current_run
+from celeriac.model.errors import NoEffectWarning, TaskRevokedError
+from celeriac.model.message import Record
+from celeriac.model.ports import Backend
+from celeriac.model.shield import shielded
+from celeriac.model.unsupported import MissingAttributeHints
+from celeriac.model.urls import mask_url
+from celeriac.result.groups import GroupResult
+from celeriac.result.outcomes import as_dict
+from celeriac.settings.adapters import backend_url
+from celeriac.wire.records import ExtendedFields, RecordHead, ResultMeta, encode_failure, encode_state
+from celeriac.wire.serialization.serializers import serializer_named
+
+if TYPE_CHECKING:
+    from celeriac.app.base import Celeriac
+
+_START_WAIT_S = 1.0
+"""How long a task waits for its STARTED record. The node writes it at once, so a longer delay means a fault."""
+_START_POLL_S = 0.002
+
+
+def write_state(
+    app: Celeriac, task_id: str, state: str, meta: Any, request: Context | None, traceback: str | None = None
+) -> None:
+    """Write one state record, unless results are disabled.
+
+    An exception in `meta` is stored in Celery's format. In an exception state, other data is wrapped in an Exception,
+    because readers cannot decode anything else there.
+    """
+    if not app.watcher.keeps_results():
+        return
+    run = get_current_run()
+    if run is not None and run.context.id != task_id:
+        run = None
+    head = make_record_head(app, task_id, request if request is not None or run is None else run.context)
+    if state in states.EXCEPTION_STATES and meta is not None and not _is_exception(meta):
+        meta = Exception(meta)
+    if isinstance(meta, BaseException):
+        record = encode_failure(head, meta, traceback, time.time(), state)
+    else:
+        record = encode_state(head, state, meta, time.time(), traceback)
+    backend = app.watcher.backend()
+    if run is not None and run.started is not None:
+        if run.started.is_followed or not _is_written(backend, run.started.record):
+            # Use the same channel as STARTED, which preserves the order. A time limit must not interrupt the write.
+            run.started.is_followed = True
+            shielded(run.started.write)(record)
+            return
+        run.started = None
+    backend.write([record])
+
+
+def _is_exception(meta: Any) -> bool:
+    return isinstance(meta, BaseException) or (isinstance(meta, Mapping) and "exc_type" in meta)
+
+
+def _is_written(backend: Backend, started: Record) -> bool:
+    """Wait briefly for STARTED to be stored, and return True if it is. A later write would replace the user's state."""
+    if backend.facts.addressed:  # only the client that waits for the result can read it
+        return False
+    end = time.monotonic() + _START_WAIT_S
+    while time.monotonic() < end:
+        found = backend.read([started.id])[0]
+        if found is not None and found.payload == started.payload:
+            return True
+        time.sleep(_START_POLL_S)
+    return False
+
+
+def make_record_head(app: Celeriac, task_id: str, request: Context | None) -> RecordHead:
+    """Return the metadata for a record that is written outside a worker's normal handling of a task's outcome."""
+    conf = app.conf
+    extended = None
+    if request is not None and conf["result_extended"]:
+        queue = (request.delivery_info or {}).get("routing_key")
+        extended = ExtendedFields(
+            str(request.task), request.args or (), request.kwargs or {}, request.hostname, request.retries, queue
+        )
+    return RecordHead(
+        task_id,
+        request.group if request is not None else None,
+        request.parent_id if request is not None else None,
+        extended=extended,
+        expires_s=conf.seconds("result_expires"),
+        reply_to=(request.reply_to or "") if request is not None else "",
+        serializer=serializer_named(conf["result_serializer"]),
+        compression=conf["result_compression"],
+    )
+
+
+class ResultStore(MissingAttributeHints):
+    """The result backend of an app, available as `app.backend`.
+
+    It caches nothing and connects on first use. Methods that read or write raise BackendUnavailable while the backend
+    is unreachable. If results are disabled, writing does nothing and reading raises NotImplementedError.
+    """
+
+    instead: ClassVar[Mapping[str, str]] = {
+        **dict.fromkeys(
+            ("apply_chord", "on_chord_part_return", "set_chord_size", "add_to_chord", "on_task_call"),
+            "workers count chord header tasks as they finish; send a chord(), and add tasks to it with task.add_to_chord()",
+        ),
+        **dict.fromkeys(("client", "get", "set", "delete"), "create your own client to read and write your own keys"),
+    }
+
+    def __init__(self, app: Celeriac) -> None:
+        self.app = app
+
+    def as_uri(self, include_password: bool = False) -> str:
+        """Return the URL of the backend, with the password masked unless `include_password` is true."""
+        address = str(backend_url(self.app.conf)) if self.app.watcher.keeps_results() else "disabled://"
+        return address if include_password else mask_url(address)
+
+    def ensure_chords_allowed(self) -> None:
+        """Raise NotImplementedError, naming the setting to change, if the backend does not support chords."""
+        self.app.watcher.joins()
+
+    # reading
+
+    def get_task_meta(self, task_id: str, cache: bool = True) -> dict[str, Any]:
+        """Return the stored record of a task.
+
+        Args:
+            task_id: The id of the task.
+            cache: Ignored; accepted for compatibility with Celery.
+
+        Returns:
+            A dictionary with ``status``, ``result``, ``traceback``, ``children``, ``date_done`` and other keys. The
+                status of an unknown task is PENDING.
+        """
+        return as_dict(self._meta(task_id))
+
+    def get_state(self, task_id: str) -> str:
+        """Return the current state of a task. An unknown task is PENDING."""
+        return self._meta(task_id).status
+
+    get_status = get_state
+
+    def get_result(self, task_id: str) -> Any:
+        """Return the return value or exception of a task, or the metadata of its current state."""
+        return self._meta(task_id).result
+
+    def get_traceback(self, task_id: str) -> str | None:
+        """Return the worker's traceback as text, or None if the task has not raised."""
+        return self._meta(task_id).traceback
+
+    def get_children(self, task_id: str) -> Sequence[Any] | None:
+        """Return the results of the tasks that a task sent, as tuples for `result_from_tuple`."""
+        return self._meta(task_id).children
+
+    def get_many(
+        self, task_ids: Iterable[str], timeout: float | None = None, **options: Any
+    ) -> Iterator[tuple[str, dict[str, Any]]]:
+        """Wait for several tasks.
+
+        Args:
+            task_ids: The ids of the tasks.
+            timeout: Seconds to wait in total, or None to wait indefinitely.
+            **options: Passed to `ResultSet.iter_native`.
+
+        Returns:
+            An iterator of ``(id, record)`` pairs in the order in which the tasks finish. Records are as for
+                `get_task_meta`.
+
+        Raises:
+            TimeoutError: `timeout` passed during iteration.
+        """
+        return self.app.ResultSet(map(self.app.AsyncResult, task_ids)).iter_native(timeout, **options)
+
+    def wait_for(self, task_id: str, timeout: float | None = None, **options: Any) -> dict[str, Any]:
+        """Wait for one task and return its record, even if it failed. Arguments and errors are as for `get_many`."""
+        return dict(self.get_many([task_id], timeout, **options))[task_id]
+
+    def _meta(self, task_id: str) -> ResultMeta:
+        return self.app.AsyncResult(task_id)._meta()  # noqa: SLF001 - the one way from an id to its record
+
+    # writing
+
+    def store_result(
+        self, task_id: str, result: Any, state: str, traceback: str | None = None, request: Context | None = None
+    ) -> Any:
+        """Store the state of a task and notify waiting clients. A stored SUCCESS is never replaced.
+
+        Args:
+            task_id: The id of the task.
+            result: The return value, exception or metadata that belongs to the state.
+            state: The state, such as ``SUCCESS`` or a custom one.
+            traceback: The traceback as text.
+            request: The task's request. It supplies the group and parent ids, and the reply queue for ``rpc://``.
+
+        Returns:
+            `result`, unchanged.
+
+        Raises:
+            EncodeError: `result` cannot be serialized.
+        """
+        write_state(self.app, task_id, state, result, request, traceback)
+        return result
+
+    def mark_as_started(self, task_id: str, **meta: Any) -> None:
+        """Store the state STARTED, with `meta` as its metadata."""
+        self.store_result(task_id, meta, states.STARTED)
+
+    def mark_as_retry(
+        self, task_id: str, exc: BaseException, traceback: str | None = None, request: Context | None = None
+    ) -> None:
+        """Store the state RETRY, with `exc` as its cause. This does not send the task again."""
+        self.store_result(task_id, exc, states.RETRY, traceback, request)
+
+    def mark_as_done(
+        self,
+        task_id: str,
+        result: Any,
+        request: Context | None = None,
+        store_result: bool = True,
+        state: str = states.SUCCESS,
+    ) -> None:
+        """Store the return value of a task.
+
+        This does not continue the task's workflow, which advances only when the task itself finishes. A NoEffectWarning
+        is issued if `request` has a chord, a chain or error callbacks.
+
+        Args:
+            task_id: The id of the task.
+            result: The return value.
+            request: The task's request, as for `store_result`.
+            store_result: If false, store nothing.
+            state: The state to store.
+        """
+        _warn_of_workflow(request)
+        if store_result:
+            self.store_result(task_id, result, state, request=request)
+
+    def mark_as_failure(
+        self,
+        task_id: str,
+        exc: BaseException,
+        traceback: str | None = None,
+        request: Context | None = None,
+        store_result: bool = True,
+        call_errbacks: bool = True,
+        state: str = states.FAILURE,
+    ) -> None:
+        """Store the exception of a task. Like `mark_as_done`, this does not continue the task's workflow.
+
+        Args:
+            task_id: The id of the task.
+            exc: The exception.
+            traceback: The traceback as text.
+            request: The task's request, as for `store_result`.
+            store_result: If false, store nothing.
+            call_errbacks: Ignored. Error callbacks are never called.
+            state: The state to store.
+        """
+        _warn_of_workflow(request)
+        if store_result:
+            self.store_result(task_id, exc, state, traceback, request)
+
+    def mark_as_revoked(
+        self,
+        task_id: str,
+        reason: str = "",
+        request: Context | None = None,
+        store_result: bool = True,
+        state: str = states.REVOKED,
+    ) -> None:
+        """Store the state REVOKED. This does not keep the task from running; use `AsyncResult.revoke` for that.
+
+        Args:
+            task_id: The id of the task.
+            reason: The message of the stored TaskRevokedError.
+            request: The task's request, as for `mark_as_done`.
+            store_result: If false, store nothing.
+            state: The state to store.
+        """
+        _warn_of_workflow(request)
+        if store_result:
+            self.store_result(task_id, TaskRevokedError(reason), state, request=request)
+
+    def forget(self, task_id: str) -> None:
+        """Delete the stored result of a task. Its state becomes PENDING again."""
+        self.app.AsyncResult(task_id).forget()
+
+    # groups
+
+    def save_group(self, group_id: str, result: GroupResult[Any]) -> GroupResult[Any]:
+        """Store the members of `result` under `group_id`, and return `result`. See `GroupResult.save`."""
+        self.app.GroupResult(group_id, result.results, result.parent).save()
+        return result
+
+    def restore_group(self, group_id: str, cache: bool = True) -> GroupResult[Any] | None:
+        """Return the group that was saved under this id, or None. `cache` is ignored."""
+        return self.app.GroupResult.restore(group_id)
+
+    def delete_group(self, group_id: str) -> None:
+        """Delete a saved group, but not the results of its members."""
+        self.app.GroupResult(group_id).delete()
+
+    # no-ops for compatibility with Celery
+
+    def cleanup(self) -> None:
+        """Do nothing, because results expire by themselves after `result_expires`."""
+
+    process_cleanup = cleanup
+
+    def reload_task_result(self, task_id: str) -> None:
+        """Do nothing, because results are not cached."""
+
+    reload_group_result = reload_task_result
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__}: {self.as_uri()}>"
+
+
+class DisabledBackend(ResultStore):
+    """The `app.backend` of an app that stores no results. Programs detect this case with `isinstance`."""
+
+
+def _warn_of_workflow(request: Context | None) -> None:
+    if request is not None and (request.chord or request.chain or request.errbacks):
+        warnings.warn(
+            f"marking task {request.id} manually only stores its result: its chord, chain and error callbacks run only "
+            "when the task itself returns or raises",
+            NoEffectWarning,
+            stacklevel=3,
+        )

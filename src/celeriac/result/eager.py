@@ -1,0 +1,128 @@
+"""The result of a task that ran eagerly, in the caller's process."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import TYPE_CHECKING, Any
+
+from celeriac.model import states
+from celeriac.model.ids import new_id
+from celeriac.result.async_result import AsyncResult, R_co
+from celeriac.result.base import ResultBase
+from celeriac.result.groups import GroupResult
+from celeriac.wire.records import ResultMeta
+
+if TYPE_CHECKING:
+    from celeriac.app.base import Celeriac
+
+
+class EagerResult(AsyncResult[R_co]):
+    """The result of a task that ran eagerly, so its outcome is already known.
+
+    Tests can also create one directly, to pass to the code under test.
+
+    Args:
+        id: The task id, or None to generate one.
+        ret_value: The return value or the exception of the task.
+        state: The state of the task, such as ``SUCCESS``.
+        traceback: The traceback as text, if the task raised.
+        name: The name of the task.
+    """
+
+    __slots__ = ("_meta_known", "_metas")
+
+    def __init__(
+        self: EagerResult[Any],
+        id: str | None,  # noqa: A002 - Celery's public name
+        ret_value: Any,
+        state: str,
+        traceback: str | None = None,
+        name: str | None = None,
+    ) -> None:
+        super().__init__(new_id() if id is None else id, task_name=name)
+        self._meta_known = ResultMeta(task_id=self.id, status=state, result=ret_value, traceback=traceback, name=name)
+        self._metas: Mapping[str, ResultMeta] = {}
+
+    @classmethod
+    def of(
+        cls,
+        meta: ResultMeta,
+        name: str | None = None,
+        app: Celeriac | None = None,
+        metas: Mapping[str, ResultMeta] | None = None,
+    ) -> EagerResult[R_co]:
+        """Create a result from a decoded record.
+
+        Args:
+            meta: The outcome of the task.
+            name: The name of the task.
+            app: The app that ran the task.
+            metas: The outcomes of all tasks in the same eager run, including this task's children, by id.
+        """
+        made = cls(meta.task_id, meta.result, meta.status, meta.traceback, name)
+        made._app = app
+        made._meta_known = meta
+        made._metas = metas or {}
+        return made
+
+    @property
+    def children(self) -> list[ResultBase] | None:
+        """The results of the tasks and groups that this task sent. Those that also ran eagerly are eager results."""
+        children = super().children
+        return None if children is None else [self._as_known(child) for child in children]
+
+    def _as_known(self, child: ResultBase) -> ResultBase:
+        """Return `child` and its parents as eager results, where their outcomes are known."""
+        before: ResultBase | None = None
+        for one in (*reversed([*child.parents()]), child):
+            if isinstance(one, GroupResult):
+                before = GroupResult(one.id, [self._as_known(member) for member in one.results], before, self._app)
+                continue
+            meta = self._metas.get(one.id) if isinstance(one, AsyncResult) else None
+            if meta is None:
+                before = one
+            else:
+                known: EagerResult[Any] = EagerResult.of(meta, meta.name, self._app, self._metas)
+                known.parent, before = before, known
+        assert before is not None
+        return before
+
+    def known(self) -> ResultMeta | None:
+        """Return the outcome of the task."""
+        return self._meta_known
+
+    def _wait(
+        self,
+        timeout_s: float | None,
+        interval_s: float,
+        on_message: Callable[[Any], object] | None,
+        on_interval: Callable[[], object] | None,
+        follows: bool,
+    ) -> ResultMeta:
+        return self._meta_known
+
+    async def _await_end(
+        self, timeout_s: float | None, on_message: Callable[[Any], object] | None, follows: bool
+    ) -> ResultMeta:
+        return self._meta_known
+
+    def _meta(self) -> ResultMeta:
+        return self._meta_known
+
+    def exists(self) -> bool:
+        """Return True, because an eager result is always known."""
+        return True
+
+    def forget(self) -> None:
+        """Do nothing, because an eager result is held in this object."""
+
+    def revoke(self, *args: Any, **kwargs: Any) -> None:
+        """Set the state of this result to REVOKED."""
+        self._final = None
+        self._meta_known = ResultMeta(task_id=self.id, status=states.REVOKED, name=self._meta_known.name)
+
+    def __repr__(self) -> str:
+        return f"<EagerResult: {self.id}>"
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return (EagerResult.of, (self._meta_known, self._name))

@@ -1,0 +1,141 @@
+"""Blocking waits for results, in the caller's thread."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from contextlib import closing, nullcontext
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from celeriac.model import states
+from celeriac.model.context import get_current_run
+from celeriac.model.errors import TimeoutError  # noqa: A004 - Celery's public name
+from celeriac.model.message import Record
+from celeriac.result.diagnosis import Diagnosis
+from celeriac.result.in_tasks import waiting
+from celeriac.result.outcomes import as_dict, throw
+
+if TYPE_CHECKING:
+    from celeriac.app.base import Celeriac
+    from celeriac.wire.records import ResultMeta
+
+OnMessage = Callable[[Any], object]
+OnInterval = Callable[[], object]
+
+
+def make_record_callback(
+    app: Celeriac, on_message: OnMessage | None, ids: Iterable[str]
+) -> Callable[[Record], object] | None:
+    """Return a function that decodes the records of `ids` and passes them to `on_message`, or None without one."""
+    if on_message is None:
+        return None
+    notify, own = on_message, frozenset(ids)
+    return lambda record: notify(as_dict(app.decode_result(record))) if record.id in own else None
+
+
+def wait_for_end(
+    app: Celeriac,
+    task_id: str,
+    followed: Sequence[str],
+    timeout_s: float | None,
+    on_message: OnMessage | None,
+    on_interval: OnInterval | None,
+    interval_s: float,
+) -> Record | None:
+    """Wait for a task and return its final record, or None after `timeout_s`.
+
+    If a task in `followed` fails first, its exception is raised.
+    """
+    notify = make_record_callback(app, on_message, (task_id,))
+    if get_current_run() is not None:
+        record = app.watcher.read(task_id)
+        if record is not None and record.state in states.READY_STATES:
+            return record
+    with waiting():
+        if not followed:
+            return app.watcher.wait(task_id, timeout_s, notify, on_interval, interval_s)
+        for records in app.watcher.wait_many((task_id, *followed), timeout_s, notify, on_interval, interval_s):
+            record = pick_record(app, task_id, records)
+            if record is not None:
+                return record
+        return None
+
+
+def pick_record(app: Celeriac, task_id: str, records: Sequence[Record]) -> Record | None:
+    """Return the task's record from a batch of final records. If it is absent, raise any other task's exception."""
+    for record in records:
+        if record.id == task_id:
+            return record
+    for record in records:
+        if record.state in states.PROPAGATE_STATES:
+            throw(app.decode_result(record))
+    return None
+
+
+class PendingResults(NamedTuple):
+    """The tasks that one call waits for."""
+
+    ids: Sequence[str]
+    followed: Sequence[str] = ()
+    """Earlier steps of the workflow. If one fails, its exception is raised, because the tasks may never run."""
+    single_wait: bool = False
+    """True if no user code runs between results, so that the pool is notified of one wait instead of many."""
+
+
+def wait_for_ends(
+    app: Celeriac,
+    waited: PendingResults,
+    timeout_s: float | None,
+    on_message: OnMessage | None,
+    on_interval: OnInterval | None,
+    interval_s: float,
+) -> Generator[tuple[str, ResultMeta], None, None]:
+    """Yield the id and outcome of each task as it finishes. Raises TimeoutError after `timeout_s` in total."""
+    missing, single_wait = set(waited.ids), waited.single_wait
+    in_task = get_current_run() is not None
+    if in_task:
+        ended = [
+            one
+            for one in app.watcher.backend().read(waited.ids)
+            if one is not None and one.state in states.READY_STATES
+        ]
+        yield from pick_results(app, missing, ended)
+    if not missing:
+        return
+    wanted = (*missing, *waited.followed)
+    arriving = app.watcher.wait_many(
+        wanted, timeout_s, make_record_callback(app, on_message, waited.ids), on_interval, interval_s
+    )
+    with closing(arriving), waiting() if single_wait else nullcontext():
+        while missing:
+            with nullcontext() if single_wait else waiting():
+                records = next(arriving, ())
+            if not records:
+                raise make_timeout_error(app, missing, waited, timeout_s)
+            yield from pick_results(app, missing, records)
+
+
+def pick_results(app: Celeriac, missing: set[str], records: Sequence[Record]) -> Iterator[tuple[str, ResultMeta]]:
+    """Yield the id and outcome of each task in `missing` that has a final record, and remove it from `missing`.
+
+    If tasks are still missing afterwards, raise the exception of any other failed task in `records`.
+    """
+    others: list[Record] = []
+    for record in records:
+        if record.id in missing:
+            missing.discard(record.id)
+            yield record.id, app.decode_result(record)
+        elif record.state in states.PROPAGATE_STATES:
+            others.append(record)
+    if missing:
+        for record in others:
+            throw(app.decode_result(record))
+
+
+def make_timeout_error(
+    app: Celeriac, missing: set[str], waited: PendingResults, timeout_s: float | None
+) -> TimeoutError:
+    """Return the error for a wait that ended before all results came."""
+    return TimeoutError(
+        f"{len(missing)} of {len(waited.ids)} results did not arrive within {timeout_s} s, including that of {min(missing)}",
+        diagnosis=Diagnosis(app, missing, waited.followed),
+    )

@@ -1,1 +1,0 @@
-"""Implementation of the result classes. Users import them from `celeriac.result`."""

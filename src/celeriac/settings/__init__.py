@@ -1,0 +1,281 @@
+"""The settings of an app (`app.conf`), in layers: runtime changes, the configuration source, and defaults."""
+
+from __future__ import annotations
+
+import os
+import threading
+import warnings
+from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping
+from datetime import timedelta
+from typing import Any, TypeVar
+
+from celeriac.model.errors import ImproperlyConfigured, NoEffectWarning
+from celeriac.settings.defaults import OLD_NAMES, SETTINGS
+from celeriac.settings.validate import censor, check_name, checked_value
+
+_ENVIRONMENT = {
+    "broker_url": ("CELERY_BROKER_URL", "CELERIAC_BROKER_URL"),
+    "broker_read_url": ("CELERY_BROKER_READ_URL", "CELERIAC_BROKER_READ_URL"),
+    "broker_write_url": ("CELERY_BROKER_WRITE_URL", "CELERIAC_BROKER_WRITE_URL"),
+    "result_backend": ("CELERY_RESULT_BACKEND", "CELERIAC_RESULT_BACKEND"),
+}
+"""Environment variables that override all other configuration, as in Celery."""
+
+_LOAD_S_MAX = 30.0
+"""The longest wait for another thread to load the configuration. Threads that import each other's modules would
+otherwise deadlock.
+"""
+
+
+T = TypeVar("T")
+
+
+class Settings(MutableMapping[str, Any]):
+    """An app's settings, accessible as attributes and as items.
+
+    The first read loads the configuration. An assignment validates the name and the value immediately, and raises
+    ImproperlyConfigured if either is invalid.
+
+    Args:
+        changes: Settings that override the configuration.
+        load: Called once, on the first read. Returns the configured settings by their lowercase names.
+    """
+
+    _load: Callable[[], Mapping[str, Any]]
+
+    def __init__(self, changes: Mapping[str, Any], load: Callable[[], Mapping[str, Any]]) -> None:
+        own = self.__dict__
+        own["_load"] = load
+        own["_source"] = None
+        own["_pending"] = {}
+        own["_lock"] = threading.RLock()
+        own["_is_loading"] = False
+        own["_added"] = []  # functions
+        own["changes"] = {}
+        own["version"] = 0
+        own["_derived"] = {}
+        self.pin_directory()
+        self.update(changes)
+
+    # reading
+
+    @property
+    def defaults(self) -> Mapping[str, Any]:
+        """The default of every known setting, and those added with `add_defaults`."""
+        return {**{name: row.default for name, row in SETTINGS.items()}, **self._added_defaults()}
+
+    def __getitem__(self, key: str) -> Any:
+        name = OLD_NAMES.get(key, key)
+        for variable in _ENVIRONMENT.get(name, ()):
+            value = os.environ.get(variable)
+            if value:
+                return value
+        if name in self.changes:
+            return self.changes[name]
+        source = self._configured()
+        if name in source:
+            return source[name]
+        added = self._added_defaults()
+        if name in added:
+            return added[name]
+        if name in SETTINGS:
+            default = SETTINGS[name].default
+            # Store a copy of a mutable default, so that changing it in place takes effect.
+            if isinstance(default, dict):
+                return self.changes.setdefault(name, dict(default))
+            return default
+        raise KeyError(key)
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("__"):
+            raise AttributeError(name)
+        try:
+            return self[name]
+        except KeyError:
+            raise AttributeError(f"no setting {name!r}") from None
+
+    def __contains__(self, key: object) -> bool:
+        try:
+            self[str(key)]
+        except KeyError:
+            return False
+        return True
+
+    def __iter__(self) -> Iterator[str]:
+        return iter({**self.defaults, **self._configured(), **self.changes})
+
+    def __len__(self) -> int:
+        return sum(1 for _ in self)
+
+    def seconds(self, name: str) -> float | None:
+        """Return a duration setting in seconds, or None if it is None or 0."""
+        value = self[name]
+        if isinstance(value, timedelta):
+            value = value.total_seconds()
+        return float(value) if value else None
+
+    def resolve_path(self, path: str = "") -> str:
+        """Return `path` resolved against the directory the app was created in, or that directory itself."""
+        base: str = self.__dict__["_base_dir"]
+        return os.path.join(base, path) if path else base  # noqa: PTH118 - pathlib is slow to import
+
+    def get_by_parts(self, *parts: str) -> Any:
+        """Return a setting by the parts of its name: ``get_by_parts("worker", "pool")`` reads ``worker_pool``."""
+        return self["_".join(part for part in parts if part)]
+
+    def find_option(self, name: str, namespace: str = "") -> tuple[str, str, Any]:
+        """Look up a setting as `name`, then as ``<namespace>_<name>``.
+
+        Returns:
+            A tuple ``(namespace, key, value)``.
+
+        Raises:
+            KeyError: Neither name is a setting.
+        """
+        for key in (name, f"{namespace}_{name}"):
+            if key in self:
+                return namespace, key, self[key]
+        raise KeyError(name)
+
+    def find_value_for_key(self, name: str, namespace: str = "celery") -> Any:
+        """Return the value of the setting that `find_option` finds."""
+        return self.find_option(name, namespace)[2]
+
+    def first(self, *names: str) -> Any:
+        """Return the value of the first named setting that exists and is not None, otherwise None."""
+        return next((value for value in map(self.get, names) if value is not None), None)
+
+    def derived(self, make: Callable[[Settings], T]) -> T:
+        """Return ``make(self)``, cached until any setting changes."""
+        self._configured()
+        known: dict[Any, tuple[int, Any]] = self.__dict__["_derived"]
+        version, found = known.get(make, (-1, None))
+        if version != self.__dict__["version"]:
+            version = self.__dict__["version"]
+            found = make(self)
+            known[make] = (version, found)
+        made: T = found
+        return made
+
+    # writing
+
+    def __setitem__(self, key: str, value: Any) -> None:
+        name = OLD_NAMES.get(key, key)
+        check_name(name)
+        self.changes[name] = checked_value(name, value)
+        self._touch()
+        if self.__dict__["_source"] is not None:  # otherwise it is reported with the others when they are loaded
+            self._report([name])
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        self[name] = value
+
+    def __delitem__(self, key: str) -> None:
+        del self.changes[OLD_NAMES.get(key, key)]
+        self._touch()
+
+    def pin_directory(self) -> None:
+        """Resolve relative paths against the current working directory from now on, whatever `os.chdir` does later."""
+        try:
+            self.__dict__["_base_dir"] = os.getcwd()  # noqa: PTH109 - pathlib is slow to import
+        except FileNotFoundError:  # the directory was deleted; an app with absolute paths still works
+            self.__dict__["_base_dir"] = ""
+
+    def add_defaults(self, defaults: Mapping[str, Any] | Callable[[], Mapping[str, Any]]) -> None:
+        """Add defaults that take precedence over the built-in ones.
+
+        Args:
+            defaults: A mapping of settings, or a function that returns one and is called lazily.
+        """
+        self._added.append(defaults if callable(defaults) else lambda: defaults)
+        self._touch()
+
+    def reload(self, load: Callable[[], Mapping[str, Any]]) -> None:
+        """Discard the loaded configuration and later changes, and use `load` as the new configuration source.
+
+        Settings passed to the app's constructor, or changed before the configuration was first read, are kept.
+        """
+        if self.__dict__["_source"] is not None:
+            self.__dict__["changes"] = dict(self._pending)
+        self.__dict__.update(_load=load, _source=None)
+        self._touch()
+
+    # display
+
+    def without_defaults(self) -> dict[str, Any]:
+        """Return the settings that were configured or changed explicitly."""
+        return {**self._configured(), **self.changes}
+
+    def table(self, with_defaults: bool = False, censored: bool = True) -> dict[str, Any]:
+        """Return the settings as a dict.
+
+        Args:
+            with_defaults: Whether to include settings that were not set explicitly.
+            censored: Whether to mask secrets and the passwords in URLs.
+        """
+        own = self.without_defaults()
+        shown = {name: self[name] for name in (self if with_defaults else own)}
+        return {name: censor(name, value) for name, value in shown.items()} if censored else shown
+
+    def humanize(self, with_defaults: bool = False, censored: bool = True) -> str:
+        """Return the settings as text, one per line. The arguments are those of `table`."""
+        return "\n".join(f"{name}: {value!r}" for name, value in sorted(self.table(with_defaults, censored).items()))
+
+    def without_effect(self) -> dict[str, str]:
+        """Return the explicitly set settings that have no effect, each mapped to the reason."""
+        return {name: reason for name in self.without_defaults() if (reason := _no_effect_reason(name))}
+
+    # internals
+
+    def _configured(self) -> Mapping[str, Any]:
+        source: Mapping[str, Any] | None = self.__dict__["_source"]
+        return self._load_once() if source is None else source
+
+    def _load_once(self) -> Mapping[str, Any]:
+        """Load the configuration. Other threads wait; reads from the configuration's own code see an empty one."""
+        own = self.__dict__
+        if not own["_lock"].acquire(timeout=_LOAD_S_MAX):
+            raise ImproperlyConfigured(
+                f"another thread has been loading the configuration for {_LOAD_S_MAX:g} s; "
+                "check whether the configuration module blocks on import"
+            )
+        try:
+            source: Mapping[str, Any] | None = own["_source"]
+            if source is None:
+                if own["_is_loading"]:
+                    return {}
+                own["_pending"] = dict(self.changes)
+                own["_is_loading"] = True
+                try:
+                    source = own["_load"]()
+                finally:
+                    own["_is_loading"] = False
+                own["_source"] = source
+                self._touch()
+                self._report(self.without_defaults())
+        finally:
+            own["_lock"].release()
+        assert source is not None
+        return source
+
+    def _added_defaults(self) -> dict[str, Any]:
+        merged: dict[str, Any] = {}
+        for layer in self.__dict__["_added"]:
+            merged.update(layer())
+        return merged
+
+    def _touch(self) -> None:
+        self.__dict__["version"] += 1
+
+    def _report(self, names: Iterable[str]) -> None:
+        lines = "; ".join(f"{name}: {reason}" for name in sorted(names) if (reason := _no_effect_reason(name)))
+        if lines:
+            warnings.warn(f"settings without effect here: {lines}", NoEffectWarning, stacklevel=4)
+
+
+def _no_effect_reason(name: str) -> str:
+    """Return why a setting has no effect, or an empty string if it has one."""
+    row = SETTINGS.get(name)
+    if row is None or row.status == "used":
+        return ""
+    return row.meaning if row.status == "moot" else "has no effect in this version yet"

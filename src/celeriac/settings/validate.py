@@ -1,0 +1,137 @@
+"""Validation of setting names and values, and masking of secrets."""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Callable, Mapping
+from datetime import timedelta
+from typing import Any
+
+from celeriac.core.options import nearest
+from celeriac.model.errors import ImproperlyConfigured
+from celeriac.model.message import PRIORITY_MAX
+from celeriac.model.urls import mask_url
+from celeriac.settings.defaults import OLD_NAMES, SETTINGS
+
+_SECRET = re.compile(r"API|TOKEN|KEY|SECRET|PASS|PROFANITIES_LIST|SIGNATURE|DATABASE|BEAT_DBURI", re.IGNORECASE)
+_PASSWORD = re.compile(r"PASSWORD|SECRET", re.IGNORECASE)
+_CONNECTION = re.compile(r"(URL|URI|BACKEND|STORE|OPTIONS|SSL)$", re.IGNORECASE)
+_STARS = "********"
+
+
+def _is_number(value: Any) -> bool:
+    return isinstance(value, (int, float)) and not isinstance(value, bool) and not math.isnan(value)
+
+
+def _is_whole(value: Any, least: int) -> bool:
+    return isinstance(value, int) and not isinstance(value, bool) and value >= least
+
+
+def _is_priority(value: Any) -> bool:
+    return (
+        value in {"low", "normal", "high"} if isinstance(value, str) else _is_whole(value, 0) and value <= PRIORITY_MAX
+    )
+
+
+def _is_seconds(value: Any) -> bool:
+    return (_is_number(value) and value >= 0) or (isinstance(value, timedelta) and value >= timedelta(0))
+
+
+def _is_texts(value: Any) -> bool:
+    return isinstance(value, (list, tuple, set, frozenset)) and all(isinstance(item, str) for item in value)
+
+
+KINDS: dict[str, tuple[Callable[[Any], bool], str]] = {
+    "any": (lambda _: True, "anything"),
+    "flag": (lambda value: isinstance(value, bool) or (isinstance(value, int) and value in {0, 1}), "True or False"),
+    "number": (_is_number, "a number"),
+    "count": (lambda value: _is_whole(value, 0), "a whole number from 0"),
+    "positive": (lambda value: _is_whole(value, 1), "a whole number from 1"),
+    "secs": (_is_seconds, "a number of seconds from 0, or a timedelta"),
+    "priority": (_is_priority, "a whole number from 0 to 9, or low, normal or high; on RabbitMQ numbers go up to 255"),
+    "mode": (lambda value: value in (1, 2, "persistent", "transient"), "2 (persistent) or 1 (transient)"),
+    "protocol": (lambda value: value in (1, 2), "2 or 1"),
+    "text": (lambda value: isinstance(value, str) or callable(value), "a string"),
+    "texts": (_is_texts, "a list or tuple of strings"),
+    "map": (lambda value: isinstance(value, Mapping), "a mapping"),
+}
+"""Kind of value to its validator and its description in error messages."""
+
+
+_NUMERIC = frozenset({"number", "count", "positive", "secs"})
+_ZERO_IS_DEFAULT = frozenset({"task_body_bytes_max", "worker_async_slots"})
+"""Limits for which 0 selects the default. Settings shared with Celery keep their 0, which is interpreted on use."""
+
+
+def checked_value(name: str, value: Any) -> Any:
+    """Return the value to store for a setting: its default if a number is empty. Raises ImproperlyConfigured."""
+    setting = SETTINGS.get(name)
+    if setting is not None and isinstance(setting.kind, str) and setting.kind.rstrip("?") in _NUMERIC:
+        is_empty = isinstance(value, str) and not value.strip()
+        if is_empty or (name in _ZERO_IS_DEFAULT and value == 0):
+            return setting.default
+    _check_value(name, value)
+    return value
+
+
+def _check_value(name: str, value: Any) -> None:
+    """Raise ImproperlyConfigured, naming the setting and the expected type, if `value` is invalid.
+
+    Names that are not in the table are user-defined and accept any value.
+    """
+    setting = SETTINGS.get(name)
+    if setting is None or value is setting.default:
+        return
+    kind = setting.kind
+    if isinstance(kind, tuple):
+        if value not in kind:
+            raise ImproperlyConfigured(f"setting {name}: {value!r} is not one of {', '.join(kind)}")
+        return
+    optional = kind.endswith("?")
+    if value is None and optional:
+        return
+    accepts, expected = KINDS[kind.rstrip("?")]
+    if not accepts(value):
+        also = ", or None" if optional else ""
+        hint = _hint(kind.rstrip("?"), value)
+        raise ImproperlyConfigured(
+            f"setting {name}: {censor(name, value)!r} ({type(value).__name__}) is not {expected}{also}{hint}"
+        )
+
+
+def censor(name: str, value: Any) -> Any:
+    """Return the value of a setting for display, with secrets and the passwords in URLs replaced by asterisks."""
+    if isinstance(value, Mapping):
+        return {key: censor(str(key), item) for key, item in value.items()}
+    if isinstance(value, (list, tuple)):
+        return [censor(name, item) for item in value]
+    if not value or isinstance(value, (bool, type)):
+        return value
+    if _PASSWORD.search(name) or (isinstance(value, (str, bytes)) and _SECRET.search(name)):
+        return _STARS
+    if _CONNECTION.search(name):
+        # Also a malformed URL, an object that stands for a URL, and options that were given as text.
+        text = str(value)
+        masked = _STARS if "://" not in text and _PASSWORD.search(text) else mask_url(text)
+        return value if masked == text else masked
+    return mask_url(value) if isinstance(value, str) and "://" in value else value
+
+
+def _hint(kind: str, value: Any) -> str:
+    if kind == "texts" and isinstance(value, str):
+        return f"; write [{value!r}]"
+    if isinstance(value, str) and kind in {"flag", "number", "count", "positive", "secs"}:
+        return "; write it without quotes"
+    return ""
+
+
+def check_name(name: str) -> None:
+    """Raise ImproperlyConfigured if `name` is unknown but so close to a known setting that it must be a typo."""
+    if name in SETTINGS or name in OLD_NAMES:
+        return
+    meant = nearest(name, OLD_NAMES if name.isupper() else SETTINGS)
+    if meant is not None:
+        raise ImproperlyConfigured(
+            f"unknown setting {name}: did you mean {meant}? (If this is a custom setting, choose a less similar name.)"
+        )

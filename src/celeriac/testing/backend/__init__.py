@@ -1,0 +1,1 @@
+"""Parts of `celeriac.testing.backend_suite`."""

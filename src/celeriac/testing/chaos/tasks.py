@@ -1,0 +1,134 @@
+"""The tasks of the chaos test.
+
+Each run logs its own start and end to a per-process file, so that this data does not depend on the code under test.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import os
+import time
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Any
+
+from msgspec import Struct
+
+from celeriac.adapters.registry import is_amqp
+from celeriac.app.base import Celeriac
+from celeriac.app.task import Task
+
+CONFIG_VARIABLE = "CELERIAC_CHAOS"
+"""Environment variable with a worker's configuration.
+
+The value is a JSON object with ``url``, ``queue``, ``folder``, ``settings`` and ``parent``, the id of the process whose
+exit also ends the worker.
+"""
+BLOCKING = "chaos.work"
+COROUTINE = "chaos.work_async"
+TASKS_OF_POOL: dict[str, tuple[str, ...]] = {
+    "prefork": (BLOCKING,),
+    "threads": (BLOCKING,),
+    "asyncio": (COROUTINE,),
+    "mixed": (BLOCKING, COROUTINE),
+}
+"""The task names to send, in rotation, for each pool."""
+_KEEP_S = 86400.0
+"""Result expiry, longer than any chaos test."""
+
+
+class ChaosTaskRun(Struct, frozen=True):
+    """One started run of a task. Timestamps use the monotonic clock, which all processes share."""
+
+    id: str
+    name: str
+    """Unique name of the run. The task returns it as its result."""
+    main: int
+    """Process id of the worker's main process."""
+    pid: int
+    begun_at: float
+    ended_at: float | None = None
+
+
+class RunLog:
+    """Writer for the run log of the current process.
+
+    Args:
+        folder: The folder that contains the run logs of all processes.
+    """
+
+    def __init__(self, folder: str) -> None:
+        self._folder = folder
+        self._pid = 0
+        self._fd = -1
+        self._numbers = itertools.count()
+
+    def begin(self, task_id: str) -> str:
+        """Log the start of a run and return the run's name."""
+        pid = os.getpid()
+        if pid != self._pid:
+            # First use after a fork; the parent is the worker's main process. Two threads may race here and open the
+            # file twice, which is harmless.
+            path = f"{self._folder}/runs-{os.getppid()}-{pid}"
+            self._fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
+            self._pid = pid
+        name = f"{pid}-{next(self._numbers)}-{time.monotonic_ns()}"
+        # One write per line, so that a kill never leaves a partial line.
+        os.write(self._fd, f"{name} {time.monotonic():.6f} {task_id}\n".encode())
+        return name
+
+    def end(self, name: str) -> str:
+        """Log the end of a run, just before its task returns, and return the run's name."""
+        os.write(self._fd, f"{name} {time.monotonic():.6f}\n".encode())
+        return name
+
+
+def read_run_logs(folder: str) -> Iterator[ChaosTaskRun]:
+    """Yield all runs logged in `folder`."""
+    for path in sorted(Path(folder).glob("runs-*")):
+        _, main, pid = path.name.split("-")
+        begun: dict[str, tuple[str, float]] = {}
+        ended: dict[str, float] = {}
+        for line in path.read_text(encoding="ascii").splitlines():
+            name, at, *task_id = line.split()
+            if task_id:
+                begun[name] = (task_id[0], float(at))
+            else:
+                ended[name] = float(at)
+        for name, (task_id_, at_) in begun.items():
+            yield ChaosTaskRun(task_id_, name, int(main), int(pid), at_, ended.get(name))
+
+
+def make_app(url: str, queue: str, folder: str, settings: Mapping[str, Any]) -> Celeriac:
+    """Create the app used by both the workers and the producer of a chaos test.
+
+    Args:
+        url: The broker URL. It is also the result backend, except that AMQP uses ``rpc://``.
+        queue: The default queue.
+        folder: The folder for the run logs.
+        settings: Additional app settings.
+    """
+    run_log = RunLog(folder)
+    app = Celeriac("chaos", broker=url, backend="rpc://" if is_amqp(url) else url)
+    app.conf.update({"task_default_queue": queue, "result_expires": _KEEP_S, **settings})
+
+    @app.task(name=BLOCKING, bind=True)
+    def work(self: Task[..., str], seconds: float) -> str:
+        name = run_log.begin(_id_of(self))
+        time.sleep(seconds)
+        return run_log.end(name)
+
+    @app.task(name=COROUTINE, bind=True)
+    async def work_async(self: Task[..., str], seconds: float) -> str:
+        name = run_log.begin(_id_of(self))
+        await asyncio.sleep(seconds)
+        return run_log.end(name)
+
+    return app
+
+
+def _id_of(task: Task[..., Any]) -> str:
+    task_id = task.request.id
+    assert task_id is not None, "a chaos task was called directly, not run by a worker"
+    return str(task_id)

@@ -1,0 +1,1 @@
+"""Serializers, compression and signing of message bodies and results."""

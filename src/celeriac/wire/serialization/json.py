@@ -1,0 +1,238 @@
+"""Celery's JSON format with typed values.
+
+A mapping with exactly the keys ``__type__`` and ``__value__`` represents a type that JSON lacks: dates, times,
+decimals, UUIDs and bytes. Tuples become arrays; ``NaN`` and ``Infinity`` are written unquoted.
+"""
+
+from __future__ import annotations
+
+import base64
+import json
+import uuid
+from collections.abc import Callable, Iterable
+from datetime import date, datetime, time
+from decimal import Decimal
+from functools import partial
+from json import encoder as json_encoder
+from typing import Any
+
+import msgspec
+
+from celeriac.model.errors import DecodeError, EncodeError
+from celeriac.model.iso import parse_iso
+from celeriac.wire.serialization.diagnose import describe_encode_error
+from celeriac.wire.serialization.models import is_model, is_same, plain_model
+
+_TYPE, _VALUE = "__type__", "__value__"
+TYPE_MARK = b'"__type__"'
+"""JSON without these bytes contains no typed value."""
+_TYPE_MARK_TEXT = TYPE_MARK.decode("ascii")
+_TYPED_KEYS = 2
+
+Encoder = Callable[[Any], tuple[str | None, Any]]
+Decoder = Callable[[Any], Any]
+
+
+def _encode_bytes(value: bytes) -> tuple[str | None, Any]:
+    try:
+        return "bytes", value.decode("utf-8")
+    except UnicodeDecodeError:
+        return "base64", base64.b64encode(value).decode("ascii")
+
+
+def _encode_iso(cls: type, marker: str, value: Any) -> tuple[str | None, Any]:
+    """Raises ValueError for an instance of a subclass that would not be read back equal, such as pandas' NaT."""
+    text = value.isoformat()
+    if type(value) is not cls and not is_same(value, _DECODERS[marker](text)):
+        raise ValueError(f"a {marker} cannot hold its value")
+    return marker, text
+
+
+_ENCODERS: dict[type, Encoder] = {
+    datetime: partial(_encode_iso, datetime, "datetime"),
+    date: partial(_encode_iso, date, "date"),
+    time: partial(_encode_iso, time, "time"),
+    Decimal: lambda value: ("decimal", Decimal.__str__(value)),  # a subclass may format itself for people
+    uuid.UUID: lambda value: ("uuid", {"hex": value.hex}),
+    bytes: _encode_bytes,
+}
+
+_DECODERS: dict[str, Decoder] = {
+    "datetime": parse_iso,
+    "date": lambda value: parse_iso(value).date(),
+    "time": time.fromisoformat,
+    "decimal": Decimal,
+    "uuid": lambda value: uuid.UUID(hex=value["hex"]),
+    "bytes": lambda value: value.encode("utf-8"),
+    "base64": lambda value: base64.b64decode(value.encode("ascii"), validate=True),
+}
+
+
+LOOKUP_HOOKS: list[Callable[[type | str], None]] = []
+"""Hooks called with an unknown class or marker. Each may `register_type` it from another registry in the process."""
+
+
+def register_type(
+    cls: type, marker: str | None, encode: Callable[[Any], Any], decode: Callable[[Any], Any] = lambda value: value
+) -> None:
+    """Make a type and its subclasses serializable as JSON.
+
+    Every process that reads such values must register the type too. The last registration wins.
+
+    Args:
+        cls: The type.
+        marker: The name of the type in messages. With None, values arrive as the output of `encode`.
+        encode: A function that converts an instance to JSON-serializable data.
+        decode: A function that converts that data back.
+    """
+    _ENCODERS[cls] = lambda value: (marker, encode(value))
+    if marker is not None:
+        _DECODERS[marker] = decode
+
+
+def _known_encoder(cls: type) -> Encoder | None:
+    return next((_ENCODERS[one] for one in cls.__mro__ if one in _ENCODERS), None)
+
+
+def _encoder_for(cls: type) -> Encoder | None:
+    found = _known_encoder(cls)
+    if found is None and LOOKUP_HOOKS:
+        for hook in LOOKUP_HOOKS:
+            hook(cls)
+        found = _known_encoder(cls)
+    return found
+
+
+def _decoder_for(marker: object) -> Decoder | None:
+    if not isinstance(marker, str):
+        return None
+    if marker not in _DECODERS:
+        for hook in LOOKUP_HOOKS:
+            hook(marker)
+    return _DECODERS.get(marker)
+
+
+_LAZY_TEXT = ("django.utils.functional", "Promise")
+"""The class of Django's lazy strings, such as the result of `gettext_lazy`."""
+
+
+def _is_lazy_text(cls: type) -> bool:
+    return any((one.__module__, one.__qualname__) == _LAZY_TEXT for one in cls.__mro__)
+
+
+def _default(value: Any) -> Any:
+    """Convert a value that JSON lacks to a typed mapping or plain data, or raise `TypeError`."""
+    reduce = getattr(type(value), "__json__", None)
+    if reduce is not None:
+        return reduce(value)
+    encode = _encoder_for(type(value))
+    if encode is not None:
+        marker, inner = encode(value)
+        return inner if marker is None else {_TYPE: marker, _VALUE: inner}
+    if _is_lazy_text(type(value)):
+        return str(value)
+    if is_model(type(value)):
+        return plain_model(value)
+    raise TypeError(f"object of type {type(value).__name__} is not JSON serializable")
+
+
+def _make_encoder() -> Callable[[Any], Iterable[str]]:
+    """Build the standard encoder once; `JSONEncoder.encode` rebuilds its C encoder for each value.
+
+    Cycle detection is off because threads would share its state. A circular value raises `RecursionError`.
+    """
+    make = getattr(json_encoder, "c_make_encoder", None)
+    escape = json_encoder.encode_basestring_ascii
+    if make is None:  # an interpreter without the C accelerator
+        plain = json.JSONEncoder(default=_default, check_circular=False)
+        return lambda value: [plain.encode(value)]
+    encode = make(None, _default, escape, None, ": ", ", ", False, False, True)  # the C signature
+    return partial(encode, _current_indent_level=0)
+
+
+_encode_chunks = _make_encoder()
+
+
+def encode_text(value: Any) -> str:
+    """Encode a value as ASCII JSON with Celery's separators.
+
+    Raises:
+        EncodeError: An element cannot be encoded. The message gives its path.
+    """
+    try:
+        text = "".join(_encode_chunks(value))
+    except Exception as exc:  # hooks are user code and may raise anything
+        raise EncodeError(describe_encode_error(value, exc, _encode_chunks, "JSON")) from exc
+    if _TYPE_MARK_TEXT in text:
+        _refuse_lookalikes(value)
+    return text
+
+
+def _refuse_lookalikes(value: Any) -> None:
+    """Raise EncodeError if a mapping of the user would be read back as a typed value."""
+    stack = [value]
+    while stack:
+        item = stack.pop()
+        if isinstance(item, dict):
+            if len(item) == _TYPED_KEYS and _TYPE in item and _VALUE in item:
+                raise EncodeError(
+                    "a mapping of exactly the keys '__type__' and '__value__' cannot be sent as JSON, "
+                    "because it is how typed values are written; add or rename a key, or choose another serializer"
+                )
+            stack.extend(item.values())
+        elif isinstance(item, (list, tuple)):
+            stack.extend(item)
+        elif is_model(type(item)) and not hasattr(type(item), "__json__") and _encoder_for(type(item)) is None:
+            stack.append(plain_model(item))
+
+
+def _hook(mapping: dict[str, Any]) -> Any:
+    """Decode a typed mapping and return other mappings unchanged. Raise `ValueError` for an unknown type."""
+    if len(mapping) != _TYPED_KEYS or _TYPE not in mapping or _VALUE not in mapping:
+        return mapping
+    marker = mapping[_TYPE]
+    decode = _decoder_for(marker)
+    if decode is None:
+        raise ValueError(f"unknown type {str(marker)[:60]!r}; register it with register_type")
+    return decode(mapping[_VALUE])
+
+
+_typed_decoder = json.JSONDecoder(object_hook=_hook)
+_decode_fast = msgspec.json.Decoder().decode
+
+
+def decode(data: bytes) -> Any:
+    """Decode UTF-8 JSON and restore typed values.
+
+    Python's limit of 4300 digits per integer applies, because converting longer ones takes quadratic time.
+
+    Raises:
+        DecodeError: The data is invalid.
+    """
+    try:
+        if TYPE_MARK not in data:
+            try:
+                return _decode_fast(data)
+            except (msgspec.DecodeError, ValueError):
+                pass  # bare NaN and lone surrogates are not strict JSON, but Python's writers send them
+        return _typed_decoder.decode(data.decode("utf-8"))
+    except RecursionError:
+        raise DecodeError("JSON is nested too deeply") from None
+    except Exception as exc:  # decoders of registered types are user code and may raise anything
+        raise DecodeError(f"not valid JSON: {exc}") from exc
+
+
+class JsonSerializer:
+    """The JSON serializer. Use the shared instance `celeriac.wire.serialization.serializers.JSON`."""
+
+    name = "json"
+    content_type = "application/json"
+    content_encoding = "utf-8"
+
+    def dumps(self, value: Any) -> bytes:
+        """Serialize a value, or raise `EncodeError` naming the offending element."""
+        return encode_text(value).encode("ascii")
+
+    def loads(self, data: bytes) -> Any:
+        """Deserialize a value, or raise `DecodeError`."""
+        return decode(data)

@@ -1,0 +1,179 @@
+"""Message signing in the format of Celery's ``auth`` serializer.
+
+Only the body is signed. `celeriac.wire.serialization.seal` copies the headers into it.
+"""
+
+from __future__ import annotations
+
+import importlib
+import os
+import warnings
+from base64 import b64decode, b64encode
+from collections.abc import Collection, Mapping
+from datetime import datetime, timezone
+from typing import Any
+
+from msgspec import Struct
+
+from celeriac.model.errors import CeleriacWarning, ImproperlyConfigured, SecurityError, SignatureError
+from celeriac.wire.serialization.registry import serializer_named
+from celeriac.wire.serialization.serializers import load_body
+
+SIGNED = "application/data"
+"""Content type of signed bodies."""
+_SEPARATOR = b"\0\1"
+_PARTS = 5
+"""Signer, signature, content type, charset, body."""
+
+
+def _library(name: str) -> Any:
+    try:
+        return importlib.import_module(f"cryptography.{name}")
+    except ImportError:
+        raise ImproperlyConfigured("signed messages need cryptography; run: pip install 'celeriac[auth]'") from None
+
+
+class Certificate(Struct, frozen=True):
+    """A signer's identity and public key."""
+
+    name: str
+    """The issuer and serial number, as written in messages."""
+    key: Any
+    ends_at: datetime
+
+    def is_expired(self) -> bool:
+        """Return whether the certificate has expired."""
+        return datetime.now(timezone.utc) >= self.ends_at
+
+
+def read_certificate(data: bytes, place: str) -> Certificate:
+    """Parse a PEM certificate. Raise `SecurityError`, naming the source `place`, if it is invalid."""
+    try:
+        read = _library("x509").load_pem_x509_certificate(data)
+        key = read.public_key()
+    except ValueError as exc:
+        raise SecurityError(f"{place} is not an X.509 certificate in PEM format: {exc}") from exc
+    if not isinstance(key, _library("hazmat.primitives.asymmetric.rsa").RSAPublicKey):
+        raise SecurityError(f"{place}: the key of the certificate is not RSA, which Celery's format requires")
+    issuer = " ".join(str(each.value) for each in read.issuer)
+    return Certificate(f"{issuer} {read.serial_number}", key, read.not_valid_after_utc)
+
+
+def read_store(pattern: str) -> dict[str, Certificate]:
+    """Load the trusted certificates from a directory or a glob pattern such as ``/etc/certs/*.pem``.
+
+    An expired certificate causes a warning but is kept, so that its messages are rejected with that reason.
+
+    Raises:
+        SecurityError: No file matches, a file is not a certificate, or two certificates have the same name.
+    """
+    import glob  # few programs sign
+    from pathlib import Path
+
+    found: dict[str, Certificate] = {}
+    seen: dict[str, bytes] = {}
+    paths = sorted(glob.glob(os.path.join(pattern, "*") if os.path.isdir(pattern) else pattern))  # noqa: PTH112, PTH118, PTH207 - a pattern
+    for path in filter(os.path.isfile, paths):
+        data = Path(path).read_bytes()
+        one = read_certificate(data, path)
+        if seen.get(one.name, data) != data:
+            raise SecurityError(
+                f"{path}: another certificate in the store has the same issuer and number: {one.name!r}"
+            )
+        if one.is_expired():
+            text = f"certificate {one.name!r} in {path} has expired: messages signed with it are rejected"
+            warnings.warn(text, CeleriacWarning, stacklevel=3)
+        found[one.name], seen[one.name] = one, data
+    if not found:
+        raise SecurityError(f"security_cert_store: no certificate matches {pattern!r}")
+    return found
+
+
+def read_key(data: bytes, place: str, password: bytes | None = None) -> Any:
+    """Parse a PEM private key. Raise `SecurityError`, naming the source `place`, if it is invalid."""
+    try:
+        key = _library("hazmat.primitives.serialization").load_pem_private_key(data, password)
+    except (ValueError, TypeError) as exc:  # TypeError: the password is missing or unexpected
+        raise SecurityError(f"{place} cannot be read as a private key: {exc}") from exc
+    if not isinstance(key, _library("hazmat.primitives.asymmetric.rsa").RSAPrivateKey):
+        raise SecurityError(f"{place} is not an RSA key, which Celery's format requires")
+    return key
+
+
+class SignedSerializer:
+    """The ``auth`` serializer.
+
+    Args:
+        key: The private key to sign with.
+        own: The certificate for that key.
+        trusted: The trusted certificates, by name.
+        digest: The name of the hash function, such as ``sha256``.
+        inner: The name of the serializer for the signed body.
+        accept: The serializers accepted inside a signed body.
+        requires_seal: Whether to reject messages whose headers are not signed.
+    """
+
+    name = "auth"
+    content_type = SIGNED
+    content_encoding = "utf-8"
+
+    def __init__(
+        self,
+        key: Any,
+        own: Certificate,
+        trusted: Mapping[str, Certificate],
+        digest: str,
+        inner: str,
+        accept: Collection[str],
+        requires_seal: bool,
+    ) -> None:
+        self._key = key
+        self._own = own
+        self._trusted = trusted
+        self._inner = serializer_named(inner)
+        self._accept = frozenset(accept) | {inner}
+        self.requires_seal = requires_seal
+        hashes, padding = _library("hazmat.primitives.hashes"), _library("hazmat.primitives.asymmetric.padding")
+        kind = getattr(hashes, digest.upper(), None)
+        if kind is None:
+            raise ImproperlyConfigured(f"security_digest: unknown hash {digest!r}; use sha256")
+        self._hash = kind()
+        self._padding = padding.PSS(mgf=padding.MGF1(self._hash), salt_length=padding.PSS.MAX_LENGTH)
+        self._invalid = _library("exceptions").InvalidSignature
+
+    def dumps(self, value: Any) -> bytes:
+        """Serialize and sign a value, or raise `EncodeError` naming the offending element."""
+        inner = self._inner
+        body = inner.dumps(value)
+        signature = self._key.sign(body, self._padding, self._hash)
+        kind, charset = inner.content_type.encode("ascii"), inner.content_encoding.encode("ascii")
+        signer = b64encode(self._own.name.encode())
+        return b64encode(_SEPARATOR.join((signer, b64encode(signature), kind, charset, body)))
+
+    def loads(self, data: bytes) -> Any:
+        """Verify the signature and deserialize the body.
+
+        Raises:
+            SignatureError: The body is not signed by a trusted, unexpired certificate.
+            DecodeError: The body is malformed.
+        """
+        try:
+            parts = b64decode(data).split(_SEPARATOR, _PARTS - 1)
+            signer, signature = b64decode(parts[0]).decode(), b64decode(parts[1])
+            kind, charset, body = parts[2].decode("ascii"), parts[3].decode("ascii"), parts[4]
+        except (ValueError, IndexError):
+            raise SignatureError("the body is not a signed message") from None
+        certificate = self._trusted.get(signer)
+        if certificate is None:
+            raise SignatureError(
+                f"signed by {signer[:200]!r}, whose certificate is not in security_cert_store; add it if you trust it"
+            )
+        if certificate.is_expired():
+            raise SignatureError(f"signed by {signer!r}, whose certificate expired on {certificate.ends_at:%Y-%m-%d}")
+        try:
+            certificate.key.verify(signature, body, self._padding, self._hash)
+        except self._invalid:
+            raise SignatureError(
+                f"the signature of {signer!r} does not match the body: the message was changed in transit"
+            ) from None
+        return load_body(body, kind, charset, accept=self._accept)

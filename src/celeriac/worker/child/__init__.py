@@ -1,0 +1,1 @@
+"""The child process: runs tasks and builds their outcomes."""

@@ -1,0 +1,337 @@
+"""The handlers of remote commands. They run on the responder thread, never on the node's own.
+
+Each handler takes validated arguments and returns a reply in Celery's format.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections import OrderedDict
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Protocol
+
+from celeriac.control.commands import BadArguments
+from celeriac.core.engine.effects import FinalState
+from celeriac.core.engine.events import TasksCancelled, TimeLimitsChanged
+from celeriac.model.entities import Exchange, Queue
+from celeriac.model.errors import CeleriacError
+from celeriac.model.message import Head, Message
+from celeriac.model.ports import Backend, BrokerAdmin, Naming
+from celeriac.model.process_signals import signal_number
+from celeriac.model.run import Runnable
+from celeriac.model.server import Exchanges
+from celeriac.model.states import REVOKED
+from celeriac.wire.protocol2 import decode_head, decode_request
+from celeriac.worker.child.failures import final_record
+from celeriac.worker.config import Home, WorkerConfig
+from celeriac.worker.control.revoked import (
+    RevokedStamps,
+    SetQueues,
+    can_revoke_waiting,
+    stamps_of,
+    unclaimed_unfinished_ids,
+)
+from celeriac.worker.control.snapshot import (
+    SHOWN_MAX,
+    NodeSnapshot,
+    broker_facts,
+    pool_facts,
+    query,
+    queue_record,
+    registered_lines,
+    scheduled_info,
+    task_info,
+    usage,
+)
+from celeriac.worker.process import MemoryUse
+
+log = logging.getLogger("celeriac.worker")
+
+REVOKED_MAX = 10_000
+"""The number of most recently revoked ids that are remembered. Durable revocations are in the store."""
+
+_QUEUE_CHARS_MAX = 255
+_QUEUES_MAX = 1000
+"""The maximum number of queues that a node consumes from, since each adds to the cost of every poll."""
+_RUNS_CODE = frozenset({"pickle", "application/x-python-serialize"})
+_CANNOT = "this worker cannot do that: "
+
+Arguments = Mapping[str, Any]
+
+
+class EventControl(Protocol):
+    """The part of the event emitter that remote control uses."""
+
+    def enable(self) -> bool:
+        """Enable task events. Return False if they were already enabled."""
+        ...
+
+    def disable(self) -> bool:
+        """Disable task events. Return False if they were already disabled."""
+        ...
+
+    def beat(self) -> object:
+        """Send a heartbeat now."""
+        ...
+
+
+class CommandHandlers:
+    """The remote command handlers of one node."""
+
+    def __init__(
+        self,
+        config: WorkerConfig,
+        home: Home,
+        tasks: Mapping[str, Runnable],
+        broker: Any,
+        backend: Backend | None,
+    ) -> None:
+        self._config = config
+        self._home = home
+        self._tasks = tasks
+        self._broker = broker
+        self._backend = backend
+        self._began_at = time.monotonic()
+        self._revoked: OrderedDict[str, None] = OrderedDict()
+        self._memory = MemoryUse()
+        self.queues = config.queues
+        """The queues that the node was last asked to consume from."""
+        self.emitter: EventControl | None = None
+        self.post: Callable[[Any], object] = lambda _: None
+        """Posts an event to the node's mailbox."""
+        self._handlers: dict[str, Callable[[Arguments, NodeSnapshot], Any]] = {
+            "ping": lambda _, __: {"ok": "pong"},
+            "active": lambda arguments, snapshot: self._infos(arguments, snapshot, snapshot.running),
+            "reserved": lambda arguments, snapshot: self._infos(arguments, snapshot, snapshot.waiting),
+            "scheduled": self._scheduled,
+            "revoked": lambda _, __: list(self._revoked),
+            "registered": self._registered,
+            "stats": self._stats,
+            "active_queues": lambda _, __: [queue_record(self._entity(name)) for name in self.queues],
+            "query_task": self._query,
+            "report": lambda _, __: {"ok": home.bugreport()},
+            "conf": lambda arguments, _: home.conf.table(with_defaults=arguments["with_defaults"]),
+            "clock": lambda _, __: {"clock": home.clock.value},
+            "hello": self._hello,
+            "memsample": lambda _, __: self._memory.sample(),
+            "memdump": lambda arguments, _: self._memory.dump(int(arguments["samples"])),
+            "objgraph": lambda _, __: {"error": "ImportError('Requires the objgraph library')"},
+            "shutdown": lambda _, __: {"ok": "shutting down"},
+            "revoke": self._revoke,
+            "terminate": lambda arguments, snapshot: self._revoke({**arguments, "terminate": True}, snapshot),
+            "revoke_by_stamped_headers": self._revoke_stamps,
+            "time_limit": self._time_limit,
+            "rate_limit": self._rate_limit,
+            "add_consumer": self._add_consumer,
+            "cancel_consumer": self._cancel_consumer,
+            "enable_events": lambda _, __: self._events(True),
+            "disable_events": lambda _, __: self._events(False),
+            "heartbeat": lambda _, __: self._heartbeat(),
+            "pool_grow": lambda _, __: {"error": _CANNOT + "its pools have a fixed size (see --concurrency)"},
+            "pool_shrink": lambda _, __: {"error": _CANNOT + "its pools have a fixed size (see --concurrency)"},
+            "pool_restart": lambda _, __: {"error": "ValueError('Pool restarts not enabled')"},
+            "autoscale": lambda _, __: {"error": "ValueError('Autoscale not enabled')"},
+            "election": lambda _, __: {"error": _CANNOT + "it takes no part in elections"},
+        }
+
+    def answer(self, command: str, arguments: Arguments, snapshot: NodeSnapshot) -> Any:
+        """Run a command and return its reply. Handler errors propagate; an unknown command raises KeyError."""
+        return self._handlers[command](arguments, snapshot)
+
+    def _infos(self, arguments: Arguments, snapshot: NodeSnapshot, helds: Sequence[Any]) -> list[dict[str, Any]]:
+        infos = [task_info(held, self._config.hostname, snapshot.now) for held in helds]
+        if not arguments["safe"]:
+            for info, held in zip(infos, helds, strict=True):
+                info.update(self._values(held.delivery.message))
+        return infos
+
+    def _values(self, message: Message) -> dict[str, Any]:
+        """Decode a message's arguments. Return {} if that fails or would run the sender's code, as pickle does."""
+        try:
+            fields = decode_request(message, frozenset(self._config.results.accept) - _RUNS_CODE)
+        except CeleriacError:
+            return {}
+        return {"args": fields.args, "kwargs": fields.kwargs}
+
+    def _query(self, arguments: Arguments, snapshot: NodeSnapshot) -> dict[str, Any]:
+        found = query(snapshot, arguments["ids"], self._config.hostname)
+        for held in (*snapshot.running, *snapshot.waiting):
+            if held.head.id in found:
+                found[held.head.id][1].update(self._values(held.delivery.message))
+        return found
+
+    def _scheduled(self, arguments: Arguments, _snapshot: NodeSnapshot) -> list[dict[str, Any]]:
+        broker = self._broker
+        if not isinstance(broker, BrokerAdmin):
+            return []
+        shown: list[dict[str, Any]] = []
+        accept = self._config.results.accept
+        for queue in self.queues:
+            for waiting in broker.peek(queue, SHOWN_MAX - len(shown), "delayed"):
+                try:
+                    head = decode_head(waiting.message, accept)
+                except Exception:  # noqa: BLE001 - whatever is wrong with it, it is shown by its id
+                    head = Head(waiting.message.id, waiting.message.task)
+                info = scheduled_info(waiting, head, self._config.hostname)
+                if not arguments["safe"]:
+                    info["request"].update(self._values(waiting.message))
+                shown.append(info)
+            if len(shown) >= SHOWN_MAX:
+                break
+        return shown
+
+    def _registered(self, arguments: Arguments, _snapshot: NodeSnapshot) -> list[str]:
+        return list(registered_lines(self._tasks, arguments["taskinfoitems"], arguments["builtins"]))
+
+    def _stats(self, _arguments: Arguments, snapshot: NodeSnapshot) -> dict[str, Any]:
+        config, facts = self._config, self._broker.facts
+        return {
+            "total": snapshot.totals,
+            "active": snapshot.running_count,
+            "reserved": snapshot.waiting_count,
+            "pid": snapshot.pid,
+            "clock": str(self._home.clock.value),
+            "uptime": int(time.monotonic() - self._began_at),
+            "pool": pool_facts(config.policy, snapshot, config.tasks_per_child_max),
+            "broker": broker_facts(facts.name, facts.store_id),
+            "prefetch_count": snapshot.prefetch_count,
+            "queues": list(self.queues),
+            "rusage": usage(),
+        }
+
+    # Commands that change state.
+
+    def _revoke(self, arguments: Arguments, snapshot: NodeSnapshot) -> dict[str, str]:
+        ids: list[str] = arguments["task_id"]
+        signal_number(arguments["signal"])
+        if not arguments["stored"]:
+            self._cancel_in_store(ids, snapshot)
+            self.post(TasksCancelled(tuple(ids), arguments["terminate"], arguments["signal"]))
+        self.note_revoked(ids)
+        if not arguments["terminate"]:
+            return {"ok": f"tasks {set(ids)} flagged as revoked"}
+        wanted = set(ids)
+        here = [held.head.id for held in snapshot.running if held.head.id in wanted]
+        return {"ok": f"terminate: {', '.join(here) or 'tasks unknown'}"}
+
+    def _hello(self, arguments: Arguments, _snapshot: NodeSnapshot) -> dict[str, Any] | None:
+        """Exchange revoked ids with a node that is starting.
+
+        The ids arrive as a list or, from older nodes, as the keys of a mapping. The reply uses the same form.
+        """
+        if arguments["from_node"] == self._config.hostname:
+            return None
+        received = arguments["revoked"]
+        news = [task_id for task_id in received or () if isinstance(task_id, str) and task_id not in self._revoked]
+        if news:
+            del news[REVOKED_MAX:]
+            broker = self._broker
+            if isinstance(broker, BrokerAdmin):
+                broker.cancel(news)
+            self.post(TasksCancelled(tuple(news)))
+            self.note_revoked(news)
+        known = list(self._revoked)
+        at = time.monotonic()
+        revoked: Any = {task_id: [at, task_id] for task_id in known} if isinstance(received, Mapping) else known
+        return {"revoked": revoked, "clock": self._home.clock.forward()}
+
+    def _revoke_stamps(self, arguments: Arguments, snapshot: NodeSnapshot) -> dict[str, str]:
+        headers: dict[str, list[Any]] = arguments["headers"]
+        signal_number(arguments["signal"])
+        terminate: bool = arguments["terminate"]
+        wanted = RevokedStamps()
+        wanted.add(headers)
+        if not terminate:
+            return {"ok": f"headers {headers} flagged as revoked, but not terminated"}
+        here = any(wanted.cover(stamps_of(held.delivery.message)) for held in snapshot.running)
+        return {"ok": f"headers {headers} {'revoked' if here else 'were not terminated'}"}
+
+    def _time_limit(self, arguments: Arguments, _snapshot: NodeSnapshot) -> dict[str, str]:
+        name = arguments["task_name"]
+        if name not in self._tasks:
+            return {"error": "unknown task"}
+        self.post(TimeLimitsChanged(name, arguments["soft"] or None, arguments["hard"] or None))
+        return {"ok": "time limits set successfully"}
+
+    def _rate_limit(self, arguments: Arguments, _snapshot: NodeSnapshot) -> dict[str, str]:
+        if arguments["task_name"] not in self._tasks:
+            return {"error": "unknown task"}
+        return {"error": _CANNOT + "it has no rate limits"}
+
+    def _add_consumer(self, arguments: Arguments, _snapshot: NodeSnapshot) -> dict[str, str]:
+        queue: str = arguments["queue"]
+        if not queue or len(queue) > _QUEUE_CHARS_MAX or not queue.isprintable():
+            raise BadArguments(f"add_consumer: queue={queue[:80]!r} is not a valid queue name")
+        bound = any(arguments[name] not in {None, "", queue} for name in ("exchange", "routing_key"))
+        if bound and not isinstance(self._broker, Exchanges):
+            given = arguments["exchange"] or arguments["routing_key"]
+            return {"error": f"{_CANNOT}its broker does not support exchange bindings; leave out {given[:80]!r}"}
+        if queue not in self.queues and len(self.queues) >= _QUEUES_MAX:
+            return {"error": f"{_CANNOT}it consumes from {_QUEUES_MAX} queues already"}
+        if bound:
+            exchange = Exchange(arguments["exchange"] or queue, arguments["exchange_type"] or "direct")
+            self._broker.bind_queue(queue, exchange, arguments["routing_key"] or queue)
+        if queue not in self.queues:
+            if isinstance(self._broker, Naming):
+                self._broker.check_queue(queue)
+            self._take_from((*self.queues, queue))
+        return {"ok": f"add consumer {queue}"}
+
+    def _entity(self, queue: str) -> Queue:
+        return (
+            self._broker.entity(queue) if isinstance(self._broker, Exchanges) else Queue(queue, Exchange(queue), queue)
+        )
+
+    def _cancel_consumer(self, arguments: Arguments, _snapshot: NodeSnapshot) -> dict[str, str]:
+        queue = arguments["queue"]
+        if queue in self.queues:
+            self._take_from(tuple(name for name in self.queues if name != queue))
+        return {"ok": f"no longer consuming from {queue}"}
+
+    def _take_from(self, queues: tuple[str, ...]) -> None:
+        self.queues = queues
+        self.post(SetQueues(queues))
+
+    def _events(self, enable: bool) -> dict[str, str]:
+        emitter = self.emitter
+        if emitter is None:
+            return {"error": _CANNOT + "it sends no events"}
+        status = "enabled" if enable else "disabled"
+        changed = emitter.enable() if enable else emitter.disable()
+        return {"ok": f"task events {status}" if changed else f"task events already {status}"}
+
+    def _heartbeat(self) -> dict[str, str] | None:
+        if self.emitter is None:
+            return {"error": _CANNOT + "it sends no events"}
+        self.emitter.beat()
+        return None
+
+    def note_revoked(self, ids: Sequence[str]) -> None:
+        """Remember task ids for the `revoked` and `hello` commands."""
+        for task_id in ids:
+            self._revoked[task_id] = None
+            self._revoked.move_to_end(task_id)
+        while len(self._revoked) > REVOKED_MAX:
+            self._revoked.popitem(last=False)
+
+    def _cancel_in_store(self, ids: Sequence[str], snapshot: NodeSnapshot) -> None:
+        """Record a revocation in the store. Celeriac clients do this before they broadcast; other clients do not."""
+        broker = self._broker
+        if not isinstance(broker, BrokerAdmin):
+            return
+        broker.cancel(ids)
+        backend = self._backend
+        if backend is None or not can_revoke_waiting(self._broker):
+            return
+        here = {held.head.id for held in (*snapshot.running, *snapshot.waiting)}
+        wall = time.time()
+        final = FinalState(REVOKED, "TaskRevokedError", ("revoked",))
+        backend.write(
+            [
+                final_record(final, Head(task_id, ""), "", self._config.results, wall)
+                for task_id in unclaimed_unfinished_ids(
+                    broker, backend, [task_id for task_id in ids if task_id not in here]
+                )
+            ]
+        )

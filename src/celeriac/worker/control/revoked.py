@@ -1,0 +1,154 @@
+"""Node state that remote control changes: the queues to consume from and the revoked tasks.
+
+Both last only as long as the node. Revocations that must outlive it are kept in the store, if the store supports that.
+
+Selection of the revoked tasks that can be marked REVOKED at once. The others are left to the node that gets them.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from msgspec import Struct
+
+from celeriac.core.engine.events import TasksCancelled
+from celeriac.core.engine.state import EngineState
+from celeriac.model.errors import CeleriacError
+from celeriac.model.message import Message, Record
+from celeriac.model.ports import Backend, Broker, BrokerAdmin
+from celeriac.model.states import READY_STATES
+from celeriac.wire.protocol2 import decode_stamps
+
+STAMPS_MAX = 10_000
+"""The number of most recently revoked stamp values that are remembered."""
+IDS_MAX = 50_000
+"""The number of revoked ids remembered if no store keeps them. A Celery worker has the same limit."""
+
+
+class SetQueues(Struct, frozen=True):
+    """A mailbox event: consume from exactly these queues."""
+
+    queues: tuple[str, ...]
+
+
+class StampsRevoked(Struct, frozen=True):
+    """A mailbox event: tasks with one of these stamps are revoked. With `terminate`, running ones are terminated."""
+
+    headers: Mapping[str, list[Any]]
+    terminate: bool = False
+    signal: str = "SIGTERM"
+
+
+class RevokedStamps:
+    """A bounded set of revoked stamp values."""
+
+    def __init__(self) -> None:
+        self.values: OrderedDict[tuple[str, str], None] = OrderedDict()
+
+    def add(self, headers: Mapping[str, list[Any]]) -> None:
+        """Add stamp values, evicting the oldest beyond `STAMPS_MAX`."""
+        for name, values in headers.items():
+            for value in values:
+                self.values[name, str(value)] = None
+                self.values.move_to_end((name, str(value)))
+        while len(self.values) > STAMPS_MAX:
+            self.values.popitem(last=False)
+
+    def cover(self, stamps: Mapping[str, Any]) -> bool:
+        """Return whether any value of the given stamps is revoked."""
+        return any(
+            (name, str(value)) in self.values
+            for name, values in stamps.items()
+            for value in (values if isinstance(values, (list, tuple)) else (values,))
+        )
+
+
+class RevokedTasks:
+    """The tasks that must not run on this node, by id or by stamp.
+
+    Args:
+        keeps_ids: Whether to remember ids as well as stamps, because no store does.
+    """
+
+    def __init__(self, keeps_ids: bool) -> None:
+        self._stamps = RevokedStamps()
+        self._keeps_ids = keeps_ids
+        self._ids: OrderedDict[str, None] = OrderedDict()
+        self.any = False
+        """Whether anything has ever been revoked."""
+
+    def note(self, event: TasksCancelled | StampsRevoked, state: EngineState) -> TasksCancelled:
+        """Record a revocation and return the engine event for the tasks that the node holds."""
+        self.any = True
+        if isinstance(event, StampsRevoked):
+            self._stamps.add(event.headers)
+            # The engine knows only ids, not stamps.
+            return cancelled_in(state, event)
+        if self._keeps_ids:
+            for task_id in event.ids:
+                self._ids[task_id] = None
+                self._ids.move_to_end(task_id)
+            while len(self._ids) > IDS_MAX:
+                self._ids.popitem(last=False)
+        return event
+
+    def covers(self, message: Message) -> bool:
+        """Return whether the message is revoked."""
+        if message.id in self._ids:
+            return True
+        return bool(self._stamps.values) and self._stamps.cover(stamps_of(message))
+
+
+def stamps_of(message: Message) -> Mapping[str, Any]:
+    """Return the stamps of a message, or none if they cannot be decoded."""
+    try:
+        return decode_stamps(message)
+    except CeleriacError:
+        return {}
+
+
+def cancelled_in(state: EngineState, revoked: StampsRevoked) -> TasksCancelled:
+    """Return a cancellation for the node's tasks that have one of the revoked stamps."""
+    wanted = RevokedStamps()
+    wanted.add(revoked.headers)
+    in_flight = [job for child in state.children.values() for job in child.in_flight.values()] + state.backlog
+    found = (job.head.id for job in in_flight if wanted.cover(stamps_of(job.arrival.delivery.message)))
+    return TasksCancelled(tuple(found), revoked.terminate, revoked.signal)
+
+
+_CLAIMED_MAX = 10_000
+"""The maximum number of claimed messages inspected per queue. Beyond it, all results are left to the nodes."""
+
+
+def can_revoke_waiting(broker: Broker) -> bool:
+    """Return whether the broker can both keep a revoked task from starting and show that no node holds it.
+
+    Otherwise the REVOKED result is written only when a node takes the task.
+    """
+    return broker.facts.cancels and broker.facts.sees_inside
+
+
+def unclaimed_unfinished_ids(broker: BrokerAdmin, backend: Backend, ids: Sequence[str]) -> list[str]:
+    """Return those of the already cancelled `ids` that no node holds and that have no final result.
+
+    A claimed task is left to its node: it may be running, and if it is only reserved the node revokes it. An unclaimed
+    task can no longer start because it is cancelled. A result is written before its claim is released, so the claims
+    must be read before the records.
+    """
+    wanted = set(ids)
+    for depth in broker.depth():
+        if not depth.claimed:
+            continue
+        claimed = broker.peek(depth.queue, _CLAIMED_MAX, "claimed")
+        if len(claimed) >= _CLAIMED_MAX:
+            return []
+        wanted.difference_update(waiting.message.id for waiting in claimed)
+    left = [task_id for task_id in ids if task_id in wanted]
+    records: Sequence[Record | None] = backend.read(left) if left else ()
+    return [
+        task_id
+        for task_id, record in zip(left, records, strict=True)
+        if record is None or record.state not in READY_STATES
+    ]

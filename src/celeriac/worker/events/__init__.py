@@ -1,0 +1,1 @@
+"""Publishing of worker and task events."""

@@ -1,0 +1,144 @@
+"""Mingle and gossip: a node's optional exchanges with other workers.
+
+With mingle, a node asks the others for their revoked tasks at startup. With gossip, it listens to their events.
+Celeriac needs neither if the store records revocations, and leases recover the work of dead nodes. Both exist for
+fleets whose other workers rely on them, and for brokers without such a store.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from collections.abc import Collection
+from typing import Any
+
+from celeriac.control.client import ControlChannel, request_replies
+from celeriac.control.messages import Request
+from celeriac.events.messages import Event
+from celeriac.events.receiver import Receiver
+from celeriac.events.state import State, Worker
+from celeriac.model.errors import CeleriacError
+from celeriac.model.logical_clock import LogicalClock
+from celeriac.model.ports import BrokerAdmin, Bus, Clock
+from celeriac.worker.config import Home, WorkerConfig
+from celeriac.worker.control.service import ControlService
+from celeriac.worker.events.emitter import EventEmitter
+
+log = logging.getLogger("celeriac.worker")
+
+_MINGLE_S = 1.0
+_REVOKED_MAX = 50_000
+"""The maximum number of revoked ids adopted. A Celery worker remembers the same number."""
+_POLL_S = 5.0
+"""How often to check for missed heartbeats."""
+
+
+def make_emitter(
+    config: WorkerConfig, home: Home, broker: Any, clock: Clock, service: ControlService | None
+) -> EventEmitter | None:
+    """Create the worker's event emitter, with gossip if enabled. Return None if the broker cannot broadcast.
+
+    With mingle enabled, wait one second for other nodes to reply and pass their revoked ids to `service`.
+    """
+    if not isinstance(broker, Bus):
+        return None
+    emitter = EventEmitter(config.hostname, config.events, broker, home.clock, clock)
+    if config.events.mingle and config.control_name is not None:
+        revoked_ids = mingle(
+            config, ControlChannel(broker, home.clock, config.control_name, frozenset(config.results.accept))
+        )
+        if revoked_ids and service is not None:
+            service.adopt_revoked(revoked_ids)
+    if config.events.gossip:
+        emitter.listener = Gossip(config, broker, home.clock, emitter)
+    return emitter
+
+
+def mingle(config: WorkerConfig, channel: ControlChannel) -> list[str]:
+    """Fetch the ids that other nodes have revoked, record them in the store and return them.
+
+    Errors are logged and do not prevent startup.
+    """
+    try:
+        answers = request_replies(channel, Request("hello", {"from_node": config.hostname, "revoked": {}}), _MINGLE_S)
+        replies = [reply.answer for reply in answers.replies if isinstance(reply.answer, dict)]
+        # A list of ids or, from older nodes, a mapping with the ids as keys.
+        ids = {task_id for answer in replies for task_id in answer.get("revoked") or () if isinstance(task_id, str)}
+        revoked = sorted(ids)[:_REVOKED_MAX]
+        if revoked and isinstance(channel.bus, BrokerAdmin):
+            channel.bus.cancel(revoked)
+    except CeleriacError as exc:
+        log.warning("could not ask other nodes for their revoked tasks: %s", exc, extra={"action": "mingle_failed"})
+        return []
+    log.info("mingled with %d nodes", len(replies), extra={"action": "mingled", "data": {"revoked": len(revoked)}})
+    return revoked
+
+
+class Gossip:
+    """A listener that logs nodes joining and leaving, and acknowledges their elections.
+
+    This node is never a candidate, but candidates wait for an acknowledgement from every node that they know.
+    """
+
+    exchange: str
+    accept: Collection[str]
+
+    def __init__(self, config: WorkerConfig, bus: Bus, clock: LogicalClock, emitter: EventEmitter) -> None:
+        self.clock = clock
+        self.exchange = config.events.exchange
+        self.accept = frozenset({"json", *config.results.accept})
+        self.state = State(on_node_join=self._joined, on_node_leave=self._left)
+        self._node = config.hostname
+        self._bus = bus
+        self._emitter = emitter
+        self._check_at = time.monotonic() + _POLL_S
+        self._missing: set[str] = set()
+        handlers = {"*": self._on_event, "worker-elect": self._on_election}
+        self._receiver = Receiver(handlers=handlers, routing_key="worker.#", app=self)
+
+    def bus(self) -> Bus:
+        """Return the bus that carries events."""
+        return self._bus
+
+    def ask_for_heartbeats(self) -> None:
+        """Do nothing: nodes send a heartbeat every two seconds anyway."""
+
+    def start(self) -> None:
+        """Start listening on a separate thread."""
+        threading.Thread(target=self._listen, name="gossip", daemon=True).start()
+
+    def stop(self) -> None:
+        """Ask the listener to stop, without waiting."""
+        self._receiver.stop()
+
+    def _listen(self) -> None:
+        try:
+            self._receiver.capture(wakeup=False)
+        except Exception:
+            log.exception("gossip failed; events from other nodes are now ignored", extra={"action": "gossip_failed"})
+
+    def _on_event(self, event: Event) -> None:
+        if event["hostname"] != self._node:
+            self.state.event(event)
+            self._missing.discard(event["hostname"])
+        if time.monotonic() >= self._check_at:
+            self._check_at = time.monotonic() + _POLL_S
+            self._check_heartbeats()
+
+    def _on_election(self, event: Event) -> None:
+        self._on_event(event)
+        self._emitter.send_now("worker-elect-ack", {"id": event.get("id")})
+
+    def _check_heartbeats(self) -> None:
+        """Log nodes whose heartbeats have stopped. The node's own heartbeats ensure that this runs regularly."""
+        for worker in self.state.freeze_while(lambda: list(self.state.workers.values())):
+            if not worker.alive and worker.hostname not in self._missing:
+                self._missing.add(worker.hostname)
+                log.info("missed heartbeat from %s", worker.hostname, extra={"action": "node_missed"})
+
+    def _joined(self, worker: Worker) -> None:
+        log.info("%s joined", worker.hostname, extra={"action": "node_joined"})
+
+    def _left(self, worker: Worker) -> None:
+        log.info("%s left", worker.hostname, extra={"action": "node_left"})

@@ -1,0 +1,76 @@
+"""Log messages about a worker's pools: startup warnings, and engine messages that name a child."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+from typing import Any
+
+from celeriac.core.engine.effects import LogMessage
+from celeriac.model.policy import EnginePolicy, TaskPolicy
+from celeriac.pools.pool import HostedPool
+from celeriac.worker.log.configure import name_in_log
+from celeriac.worker.log.format import on_one_line
+
+log = logging.getLogger("celeriac.worker")
+
+_NAMES_MAX = 5
+_LEVELS = {"debug": 10, "info": 20, "warning": 30, "error": 40, "critical": 50}
+
+
+def log_pool_warnings(policy: EnginePolicy, tasks: Sequence[TaskPolicy]) -> None:
+    """Log the limits that some pools cannot enforce, and the tasks whose requested pool is missing."""
+    default = policy.pools[0].name
+    names = {pool.name for pool in policy.pools}
+    if "threads" in names or default == "asyncio":
+        _log_thread_limits(policy, tasks, default)
+    if default == "solo":
+        return
+    astray: dict[str, list[str]] = {}
+    for task in tasks:
+        if task.pool is not None and task.pool not in names:
+            astray.setdefault(task.pool, []).append(task.name)
+    for pool, wanting in sorted(astray.items()):
+        log.info(
+            "tasks that request the pool %s run in %s because this worker has no such pool: %s",
+            pool,
+            default,
+            _abbreviate(wanting),
+            extra={"action": "pool_absent", "data": {"pool": pool, "instead": default, "tasks": len(wanting)}},
+        )
+
+
+def log_engine_message(note: LogMessage, pool: HostedPool) -> None:
+    """Log a message from the engine, replacing a child's internal id with its log name and process id."""
+    fields: dict[str, Any] = {}
+    for name, value in note.fields.items():
+        found = pool.whereabouts(value) if name == "child" else None
+        if found is None:
+            fields[name] = value
+        else:
+            fields.update(child=name_in_log(found.pool, found.place), pid=found.pid)
+    facts = on_one_line(", ".join(f"{name}: {value}" for name, value in fields.items()))
+    log.log(_LEVELS[note.level], "%s [%s]", note.text, facts, extra={"action": note.action, "data": fields})
+
+
+def _log_thread_limits(policy: EnginePolicy, tasks: Sequence[TaskPolicy], default: str) -> None:
+    limited = [
+        task.name
+        for task in tasks
+        if task.soft_time_limit_s is not None
+        and (task.pool == "threads" or (task.pool is None and default != "prefork"))
+    ]
+    is_limited = bool(limited) or policy.soft_time_limit_s is not None
+    log.log(
+        logging.WARNING if is_limited else logging.INFO,
+        "a soft time limit cannot interrupt a blocking C call on a thread and is raised only when the call "
+        "returns; a hard limit ends the process%s",
+        f" ({_abbreviate(limited)})" if limited else "",
+        extra={"action": "soft_limits_on_threads", "data": {"tasks": len(limited)}},
+    )
+
+
+def _abbreviate(names: Sequence[str]) -> str:
+    shown = sorted(names)[:_NAMES_MAX]
+    more = len(names) - len(shown)
+    return ", ".join(shown) + (f" and {more} more" if more else "")

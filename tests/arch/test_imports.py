@@ -1,0 +1,244 @@
+"""Import rules: the order of the packages, cycles, drivers and the purity of `core`."""
+
+from __future__ import annotations
+
+import ast
+import sys
+
+import pytest
+
+from arch.source import Module, imports, modules, names, package_of
+
+LAYERS = (
+    {"model"},
+    {"runtime", "core", "wire"},
+    {"adapters", "pools", "control", "events"},
+    {"worker"},
+    {"utils", "settings"},
+    {"_state"},
+    {"client"},
+    {"result"},
+    {"canvas"},
+    {"app"},
+    {"public"},
+    {"testing"},
+    {"cli", "contrib"},
+)
+"""A package may import only packages of earlier layers, also inside functions and under ``TYPE_CHECKING``."""
+
+RANK = {package: rank for rank, layer in enumerate(LAYERS) for package in layer}
+
+UPWARD_IMPORTS = {("app", "celeriac.cli")}
+"""(package, module): the one exception. ``app.start()`` runs the command line."""
+
+TYPE_ONLY_CYCLES = {"app": 11, "canvas": 3}
+"""Package -> size of the one cycle of type-only imports that it may contain. These numbers must not grow."""
+
+REGISTRY = "celeriac.adapters.registry"
+"""The one module that loads adapters, by URL scheme."""
+
+DRIVERS = {"sqlite3": "sqlite", "hiredis": "redis"}
+"""Driver -> the adapter that may import it."""
+
+BASE_DEPENDENCIES = {"msgspec"}
+CLI_DEPENDENCIES = {"click", "rich"}
+"""Only the command line may import these, so that worker processes never load them."""
+
+OPTIONAL = {
+    ("yaml", "celeriac.wire"),
+    ("backports", "celeriac.wire.serialization.compression"),
+    ("brotli", "celeriac.wire.serialization.compression"),
+    ("cryptography", "celeriac.wire.serialization.signing"),
+    ("pydantic", "celeriac.wire.converters"),
+    ("pydantic_core", "celeriac.wire.serialization.models"),
+    ("annotationlib", "celeriac.model.introspection"),  # in the standard library from Python 3.14 on
+    ("django", "celeriac.app.loader"),
+    ("pytest", "celeriac.testing"),
+    ("celeriac_pytest", "celeriac.contrib.pytest"),
+    ("hypothesis", "celeriac.testing"),
+    ("IPython", "celeriac.cli.shell"),
+    ("traitlets", "celeriac.cli.shell"),
+    ("bpython", "celeriac.cli.shell"),
+    ("gevent", "celeriac.pools"),
+    ("eventlet", "celeriac.pools"),
+}
+"""(package, where it may be imported)."""
+
+IMPURE = {
+    "asyncio",
+    "io",
+    "logging",
+    "multiprocessing",
+    "os",
+    "pathlib",
+    "queue",
+    "random",
+    "secrets",
+    "select",
+    "selectors",
+    "shutil",
+    "signal",
+    "socket",
+    "sqlite3",
+    "subprocess",
+    "sys",
+    "tempfile",
+    "threading",
+    "time",
+    "uuid",
+    "celeriac.model.ids",
+}
+"""What `core` must not import: I/O, threads, clocks and chance are passed in."""
+
+IMPURE_CALLS = {"open", "print", "input", "now", "utcnow", "today"}
+
+
+def _adapter_of(name: str) -> str | None:
+    """Return the technology that a module belongs to, or None if it is not part of an adapter."""
+    parts = name.split(".")
+    is_adapter = parts[:2] == ["celeriac", "adapters"] and len(parts) > 2 and parts[2] not in {"base", "registry"}
+    return parts[2] if is_adapter else None
+
+
+def _import_graph(*, with_types: bool) -> dict[str, set[str]]:
+    return {
+        module.name: {
+            found.target
+            for found in imports(module)
+            if (with_types or not found.for_types_only)
+            and found.target in names() - {module.name}
+            and (module.package, found.target) not in UPWARD_IMPORTS
+        }
+        for module in modules()
+    }
+
+
+@pytest.mark.parametrize("module", modules(), ids=lambda module: module.name)
+def test_a_package_imports_only_earlier_layers(module: Module):
+    wrong = [
+        f"{module.where}:{found.line} imports {found.target}"
+        for found in imports(module)
+        if (target := package_of(found.target)) not in {None, module.package}
+        and RANK[target] >= RANK[module.package]
+        and (module.package, found.target) not in UPWARD_IMPORTS
+    ]
+    assert not wrong
+
+
+def test_adapters_never_import_each_other():
+    wrong = [
+        f"{module.where}:{found.line} imports {found.target}"
+        for module in modules()
+        if module.package == "adapters" and module.name != REGISTRY
+        for found in imports(module)
+        if _adapter_of(found.target) not in {None, _adapter_of(module.name)}
+    ]
+    assert not wrong
+
+
+def test_only_the_registry_and_test_support_load_adapters():
+    wrong = [
+        f"{module.where}:{found.line} imports {found.target}"
+        for module in modules()
+        if module.package not in {"adapters", "testing", "contrib"} and not module.name.startswith("celeriac.backends.")
+        for found in imports(module)
+        if package_of(found.target) == "adapters" and found.target != REGISTRY
+    ]
+    assert not wrong
+
+
+def test_no_import_cycle_not_even_inside_functions():
+    assert not [component for component in _strong_components(_import_graph(with_types=False)) if len(component) > 1]
+
+
+def test_type_only_cycles_are_the_listed_ones_and_do_not_grow():
+    cycles = [component for component in _strong_components(_import_graph(with_types=True)) if len(component) > 1]
+    found = sorted(("+".join(sorted({str(package_of(name)) for name in cycle})), len(cycle)) for cycle in cycles)
+    assert found == sorted(TYPE_ONLY_CYCLES.items()), cycles
+
+
+def _strong_components(graph: dict[str, set[str]]) -> list[list[str]]:
+    """Kosaraju's two walks: by the order of finishing, then backwards."""
+    finished: list[str] = []
+    seen: set[str] = set()
+    for start, first in graph.items():
+        stack = [(start, iter(sorted(first)))] if start not in seen else []
+        seen.add(start)
+        while stack:
+            name, targets = stack[-1]
+            target = next(targets, None)
+            if target is None:
+                finished.append(name)
+                stack.pop()
+            elif target not in seen:
+                seen.add(target)
+                stack.append((target, iter(sorted(graph[target]))))
+    backwards: dict[str, set[str]] = {name: set() for name in graph}
+    for name, targets in graph.items():
+        for target in targets:
+            backwards[target].add(name)
+    components: list[list[str]] = []
+    placed: set[str] = set()
+    for start in reversed(finished):
+        component: list[str] = []
+        todo = [start]
+        while todo:
+            name = todo.pop()
+            if name not in placed:
+                placed.add(name)
+                component.append(name)
+                todo.extend(backwards[name])
+        if component:
+            components.append(sorted(component))
+    return components
+
+
+def test_the_search_for_cycles_finds_one():
+    graph = {"a": {"b"}, "b": {"c"}, "c": {"a"}, "d": {"a"}}
+    assert [c for c in _strong_components(graph) if len(c) > 1] == [["a", "b", "c"]]
+
+
+def test_a_driver_is_imported_only_by_its_adapter():
+    wrong = [
+        f"{module.where}:{found.line} imports {found.target}"
+        for module in modules()
+        for found in imports(module)
+        if DRIVERS.get(found.target.split(".")[0]) not in {None, _adapter_of(module.name)}
+    ]
+    assert not wrong
+
+
+def test_nothing_but_the_declared_dependencies_is_imported():
+    known = set(sys.stdlib_module_names) | BASE_DEPENDENCIES | set(DRIVERS)
+    wrong = []
+    for module in modules():
+        for found in imports(module):
+            package = found.target.split(".")[0]
+            if package in known or package == "celeriac":
+                continue
+            if package in CLI_DEPENDENCIES and module.package == "cli":
+                continue
+            if any(package == name and module.name.startswith(where) for name, where in OPTIONAL):
+                continue
+            wrong.append(f"{module.where}:{found.line} imports {found.target}")
+    assert not wrong
+
+
+def test_core_has_no_io_threads_clock_or_chance():
+    wrong = []
+    for module in modules():
+        if module.package != "core":
+            continue
+        wrong += [
+            f"{module.where}:{found.line} imports {found.target}"
+            for found in imports(module)
+            if {found.target, found.target.split(".")[0]} & IMPURE or "SystemClock" in found.names
+        ]
+        for node in ast.walk(module.tree):
+            if isinstance(node, ast.Call):
+                called = ast.unparse(node.func)
+                if called in {"open", "print", "input"} or (
+                    called.split(".")[-1] in IMPURE_CALLS - {"open"} and "datetime" in called
+                ):
+                    wrong.append(f"{module.where}:{node.lineno} calls {called}")
+    assert not wrong

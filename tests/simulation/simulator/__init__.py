@@ -1,0 +1,1 @@
+"""A deterministic simulator that runs the real engine against fake time, processes and stores."""

@@ -1,0 +1,92 @@
+"""Topics of the bus as exchanges, keys, queues and bindings of RabbitMQ: those of Celery's programs, and others."""
+
+from __future__ import annotations
+
+import pytest
+
+from celeriac.adapters.amqp.bus import TOPICS_EXCHANGE, BusExchange, BusOptions, SubscriptionPlan, destination_of
+from celeriac.model.errors import BrokerRejected
+
+NAMES = BusOptions.of({})
+EVENTS = BusExchange("celeryev", "topic", True)
+PIDBOX = BusExchange("celery.pidbox", "fanout", False)
+REPLIES = BusExchange("reply.celery.pidbox", "direct", False)
+
+
+@pytest.mark.parametrize(
+    ("topic", "exchange", "key"),
+    [
+        ("celery.pidbox", PIDBOX, ""),
+        ("my.app.pidbox", BusExchange("my.app.pidbox", "fanout", False), ""),
+        ("reply.celery.pidbox/1a", REPLIES, "1a"),
+        ("celeryev/task.failed", EVENTS, "task.failed"),
+        ("news", BusExchange(TOPICS_EXCHANGE, "topic", True), "news"),
+        ("news/a", BusExchange(TOPICS_EXCHANGE, "topic", True), "news/a"),
+        ("reply.celery.pidbox", BusExchange(TOPICS_EXCHANGE, "topic", True), "reply.celery.pidbox"),
+    ],
+)
+def test_a_message_goes_where_celerys_programs_would_send_it(topic: str, exchange: BusExchange, key: str) -> None:
+    place = destination_of(topic, NAMES)
+    assert (place.exchange, place.routing_key) == (exchange, key)
+
+
+def test_a_renamed_exchange_of_events_is_one_beside_the_usual_one() -> None:
+    names = BusOptions.of({"event_exchange": "mine", "event_queue_prefix": "ours"})
+    assert destination_of("mine/task.sent", names).exchange == BusExchange("mine", "topic", True)
+    assert destination_of("celeryev/task.sent", names).exchange == EVENTS
+    assert SubscriptionPlan(["mine/*"], names).queue("x", False) == "ours.x"
+
+
+def test_a_topic_that_is_too_long_is_refused() -> None:
+    with pytest.raises(BrokerRejected, match="255"):
+        destination_of("celeryev/" + "x" * 256, NAMES)
+
+
+@pytest.mark.parametrize(
+    ("topic", "exchange", "key"),
+    [
+        ("celery.pidbox", PIDBOX, ""),
+        ("reply.celery.pidbox/1a", REPLIES, "1a"),
+        ("celeryev/*", EVENTS, "#"),
+        ("celeryev/worker.*", EVENTS, "worker.#"),
+        ("celeryev/task.f*", EVENTS, "task.#"),
+        ("celeryev/task.failed", EVENTS, "task.failed"),
+        ("celeryev/#.x", EVENTS, "#"),
+        ("*", BusExchange(TOPICS_EXCHANGE, "topic", True), "#"),
+        ("a.b.c*", BusExchange(TOPICS_EXCHANGE, "topic", True), "a.b.#"),
+        ("a.#.c*", BusExchange(TOPICS_EXCHANGE, "topic", True), "#"),
+    ],
+)
+def test_a_queue_is_bound_by_the_narrowest_pattern_that_brings_all_of_a_topic(
+    topic: str, exchange: BusExchange, key: str
+) -> None:
+    (binding,) = SubscriptionPlan([topic], NAMES).bindings
+    assert (binding.exchange, binding.routing_key) == (exchange, key)
+
+
+def test_of_what_a_pattern_brings_only_what_is_meant_is_told() -> None:
+    plan = SubscriptionPlan(["celeryev/task.f*", "celeryev/worker.online"], NAMES)
+    assert plan.topic_of("celeryev", "task.failed") == "celeryev/task.failed"
+    assert plan.topic_of("celeryev", "worker.online") == "celeryev/worker.online"
+    assert plan.topic_of("celeryev", "task.received") is None
+    assert plan.topic_of(TOPICS_EXCHANGE, "celeryev/task.failed") == "celeryev/task.failed"
+
+
+def test_what_comes_to_all_nodes_has_their_topic_whatever_its_key() -> None:
+    assert SubscriptionPlan(["celery.pidbox"], NAMES).topic_of("celery.pidbox", "some key") == "celery.pidbox"
+
+
+def test_queues_have_the_names_and_lifetimes_that_celery_gives_them() -> None:
+    named = BusOptions.of({"node_name": "w1@host"})
+    assert SubscriptionPlan(["celery.pidbox"], named).queue("x", False) == "w1@host.celery.pidbox"
+    assert SubscriptionPlan(["celery.pidbox"], named).queue("x", True) == "w1@host.x.celery.pidbox"
+    assert SubscriptionPlan(["celery.pidbox"], NAMES).queue("x", False) == "x.celery.pidbox"
+    assert SubscriptionPlan(["reply.celery.pidbox/1a"], NAMES).queue("x", False) == "1a.reply.celery.pidbox"
+    assert SubscriptionPlan(["celeryev/*"], NAMES).queue("x", False) == "celeryev.x"
+    assert SubscriptionPlan(["celery.pidbox"], NAMES).arguments == {"x-expires": 10_000, "x-message-ttl": 300_000}
+    assert SubscriptionPlan(["celeryev/*"], NAMES).arguments == {"x-expires": 60_000, "x-message-ttl": 5_000}
+
+
+def test_lifetimes_are_those_of_the_settings_and_none_is_for_ever() -> None:
+    names = BusOptions.of({"event_queue_expires": 1.5, "event_queue_ttl": None})
+    assert SubscriptionPlan(["celeryev/*"], names).arguments == {"x-expires": 1500}

@@ -1,0 +1,53 @@
+"""What a server's refusal says of the queue that is there already."""
+
+from __future__ import annotations
+
+import pytest
+
+from celeriac.adapters.amqp.declare import DeclareQueue, correct_declaration
+
+OURS = DeclareQueue("q", arguments={"x-queue-type": "quorum", "x-max-priority": 5})
+REFUSED = "PRECONDITION_FAILED - inequivalent arg '{0}' for queue 'q' in vhost 'v': received {1} but current is {2}"
+
+
+@pytest.mark.parametrize(
+    ("name", "received", "current", "arguments"),
+    [
+        ("x-queue-type", "'quorum'", "'classic'", {"x-queue-type": "classic", "x-max-priority": 5}),
+        ("x-queue-type", "the value 'quorum' of type 'longstr'", "none", {"x-max-priority": 5}),
+        ("x-max-priority", "'5'", "'9'", {"x-queue-type": "quorum", "x-max-priority": 9}),
+        (
+            "x-message-ttl",
+            "none",
+            "the value '60000' of type 'signedint'",
+            {"x-queue-type": "quorum", "x-max-priority": 5, "x-message-ttl": 60000},
+        ),
+        (
+            "x-single-active-consumer",
+            "none",
+            "the value 'true' of type 'bool'",
+            {"x-queue-type": "quorum", "x-max-priority": 5, "x-single-active-consumer": True},
+        ),
+        (
+            "x-dead-letter-exchange",
+            "none",
+            "the value 'it's \n mine' of type 'longstr'",
+            {"x-queue-type": "quorum", "x-max-priority": 5, "x-dead-letter-exchange": "it's \n mine"},
+        ),
+    ],
+    ids=str,
+)
+def test_an_argument_that_differs_is_learned(name, received, current, arguments):
+    assert correct_declaration(OURS, REFUSED.format(name, received, current)) == OURS._replace(arguments=arguments)
+
+
+@pytest.mark.parametrize("flag", ["durable", "auto_delete"])
+def test_a_flag_that_differs_is_learned(flag):
+    ours = getattr(OURS, flag)
+    said = REFUSED.format(flag, f"'{str(ours).lower()}'", f"'{str(not ours).lower()}'")
+    assert correct_declaration(OURS, said) == OURS._replace(**{flag: not ours})
+
+
+@pytest.mark.parametrize("reason", ["", "PRECONDITION_FAILED - something else", "inequivalent arg '' for exchange 'q'"])
+def test_a_reason_that_says_nothing_of_a_queue_teaches_nothing(reason):
+    assert correct_declaration(OURS, reason) is None

@@ -1,0 +1,55 @@
+from hypothesis import given
+from hypothesis import strategies as st
+
+from celeriac.adapters.amqp.consumer.unacked import DeliveryTags
+
+
+def acknowledged(tags, batches):
+    """What a server has left of deliveries 1 to n, told by what `DeliveryTags` says to send."""
+    left = set(tags)
+    line = DeliveryTags()
+    for batch in batches:
+        top, alone = line.done(list(batch))
+        if top:
+            assert top in left, "a server closes the channel over a tag that is not out"
+            left = {tag for tag in left if tag > top}
+        for tag in alone:
+            assert tag in left
+            left.remove(tag)
+        yield left
+
+
+def test_what_is_done_from_the_beginning_on_is_one_acknowledgement():
+    line = DeliveryTags()
+    assert line.done([3, 1, 2]) == (3, [])
+    assert line.done([4]) == (4, [])
+
+
+def test_what_is_done_beyond_one_that_is_not_is_acknowledged_alone():
+    line = DeliveryTags()
+    assert line.done([2, 3]) == (0, [2, 3])
+    assert line.done([1]) == (1, [])
+    assert line.low == 4
+    assert line.done([5, 4]) == (5, [])
+
+
+def test_what_was_given_back_is_not_acknowledged():
+    line = DeliveryTags()
+    assert line.done([1, 3]) == (1, [3])
+    assert line.done([2]) == (2, [])
+    assert line.low == 4
+
+
+@given(st.data(), st.integers(1, 40))
+def test_the_server_has_left_exactly_what_is_not_done(data, count):
+    order = data.draw(st.permutations(range(1, count + 1)))
+    batches = []
+    at = 0
+    while at < count:
+        size = data.draw(st.integers(1, 10))
+        batches.append(order[at : at + size])
+        at += size
+    done = set()
+    for batch, left in zip(batches, acknowledged(range(1, count + 1), batches), strict=True):
+        done.update(batch)
+        assert left == set(range(1, count + 1)) - done

@@ -1,0 +1,33 @@
+"""Copies are made to fit a frame, at the least cost."""
+
+from __future__ import annotations
+
+from celeriac.adapters.amqp.client.publisher import Outgoing
+from celeriac.adapters.amqp.codec.fields import encode_table
+from celeriac.adapters.amqp.codec.properties import Properties, decode_properties, encode_properties
+from celeriac.adapters.amqp.codec.publishing import publish_frames
+from celeriac.adapters.amqp.header_limit import CONTENT_HEAD, fit_headers
+
+NEEDED = {"id": "i" * 36, "task": "shop.total", "x-celeriac-reason": "r" * 200}
+
+
+def copy_with(**headers: object) -> Outgoing:
+    return Outgoing("", "q", encode_properties(Properties(headers=encode_table({**NEEDED, **headers}))), b"body")
+
+
+def headers_within(copy: Outgoing, frame_max: int) -> dict[str, object]:
+    made = fit_headers(copy, frame_max)
+    assert publish_frames(1, "", "q", made.properties, made.body, frame_max).endswith(b"body\xce")
+    return dict(decode_properties(CONTENT_HEAD + made.properties)[1].table())
+
+
+def test_the_largest_header_goes_when_one_byte_is_missing_and_not_before() -> None:
+    copy = copy_with(large="x" * 5000, small="y")
+    just_bytes = len(copy.properties) + 20
+    assert "large" in headers_within(copy, just_bytes)
+    assert headers_within(copy, just_bytes - 1) == {**NEEDED, "small": "y"}
+
+
+def test_what_makes_it_a_task_outlasts_many_smaller_headers() -> None:
+    copy = copy_with(**{f"h{number}": "x" for number in range(1000)})
+    assert headers_within(copy, 4096).items() >= NEEDED.items()

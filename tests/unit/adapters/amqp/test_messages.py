@@ -1,0 +1,338 @@
+"""Messages on AMQP: priorities, what does not fit, typed headers, and what a copy leaves out."""
+
+from __future__ import annotations
+
+import json
+import math
+from datetime import datetime, timedelta, timezone
+from decimal import Decimal
+
+import pytest
+from msgspec.structs import replace
+
+from celeriac.adapters.amqp.codec.fields import decode_table, encode_table
+from celeriac.adapters.amqp.codec.properties import Properties, decode_properties, encode_properties
+from celeriac.adapters.amqp.messages.marks import EXTRA_HEADER, NO_MARKS, DeliveryMarks, format_app_id, parse_app_id
+from celeriac.adapters.amqp.messages.reading import decode_message_fast
+from celeriac.adapters.amqp.messages.tasks import (
+    DeathRecord,
+    amqp_priority,
+    copy_properties,
+    decode_message,
+    encode_message,
+)
+from celeriac.adapters.amqp.messages.writing import encode_properties_fast
+from celeriac.model.call import Call
+from celeriac.model.errors import BrokerRejected, DecodeError
+from celeriac.model.message import Message
+from celeriac.wire import protocol1, protocol2
+from celeriac.wire.headers import UNREADABLE
+from celeriac.wire.serialization.json import encode_text
+
+HEADERS = b'{"lang":"py","task":"t.add","id":"i1"}'
+
+
+def a_message(**fields):
+    return Message("i1", "t.add", "q", **{"headers": HEADERS, "body": b"[[2,3],{},{}]", **fields})
+
+
+def header_of(properties):
+    return bytes.fromhex("003c0000") + bytes(8) + properties
+
+
+def sent(message, *args, **kwargs):
+    return decode_properties(header_of(encode_message(message, *args, **kwargs)[0]))[1]
+
+
+def again(message, *args, **kwargs):
+    properties, body = encode_message(message, *args, **kwargs)
+    return decode_message(header_of(properties), body, message.queue)
+
+
+def foreign(headers=None, body=b"[[2,3],{},{}]", **properties):
+    table = encode_table(headers) if headers is not None else b""
+    return decode_message(header_of(encode_properties(Properties(headers=table, **properties))), body, "q")
+
+
+# ------------------------------------------------------------------------------------------------------- priorities
+
+
+@pytest.mark.parametrize(
+    ("priority", "maximum", "number"),
+    [
+        (None, 10, 0),
+        (0, 10, 0),
+        (7, 3, 7),
+        (255, 0, 255),
+        ("high", 10, 10),
+        ("normal", 10, 5),
+        ("low", 10, 1),
+        ("high", 255, 255),
+        ("normal", 1, 1),
+        ("high", 0, 10),
+        ("normal", 0, 5),
+    ],
+)
+def test_the_larger_number_goes_first_and_none_goes_last(priority, maximum, number):
+    assert amqp_priority(priority, maximum) == number
+
+
+@pytest.mark.parametrize("priority", [-1, 256, True, 1.5, "urgent"])
+def test_what_is_no_priority_is_refused(priority):
+    with pytest.raises(BrokerRejected, match="priority is"):
+        encode_message(a_message(priority=priority))
+
+
+@pytest.mark.parametrize("priority", [None, 0, 3, 255, "high", "normal", "low"])
+def test_a_priority_comes_back_as_it_was_given(priority):
+    assert again(a_message(priority=priority), priority=amqp_priority(priority, 3)).message.priority == priority
+    assert sent(a_message(priority=priority), priority=amqp_priority(priority, 3)).priority == amqp_priority(
+        priority, 3
+    )
+
+
+# ------------------------------------------------------------------------------------------------- what does not fit
+
+
+@pytest.mark.parametrize(
+    ("fields", "words"),
+    [
+        ({"eta_at": math.inf}, "eta_at"),
+        ({"reply_to": "r" * 256}, "reply_to"),
+        ({"content_type": "\ud800"}, "content_type"),
+        ({"headers": b'{"big":%d}' % (1 << 64)}, r"\['big'\]"),
+        ({"headers": b'{"a":{"%s":1}}' % (b"k" * 256)}, r"\['a'\]"),
+        ({"headers": b"[]"}, "not an object"),
+        ({"headers": b"{"}, "not JSON"),
+        ({"headers": b'{"a":' * 100 + b"1" + b"}" * 100}, "nested"),
+        ({"properties": b"{"}, "properties"),
+        ({"properties": b'{"a":"\xff"}'}, "i1"),
+        ({"headers": b'{"a":' * 900 + b'{"__type__":1}' + b"}" * 900}, "nested"),
+    ],
+)
+def test_what_amqp_cannot_hold_is_refused_by_its_field(fields, words):
+    with pytest.raises(BrokerRejected, match=words):
+        encode_message(a_message(**fields))
+
+
+def test_an_id_that_is_too_long_is_refused():
+    with pytest.raises(BrokerRejected, match="correlation_id is 256 bytes long"):
+        encode_message(replace(a_message(), id="i" * 256))
+
+
+# ------------------------------------------------------------------------------------------------------- properties
+
+
+def test_no_message_gets_a_time_to_live():
+    message = a_message(
+        properties=b'{"expiration":"5000","message_id":"m","timestamp":12,"delivery_mode":1,"priorty":3}'
+    )
+    properties = sent(message)
+    assert not properties.expiration
+    assert (properties.message_id, properties.timestamp, properties.delivery_mode) == ("m", 12, 1)
+    assert again(message).message == message
+
+
+def test_a_message_without_anything_of_ours_says_nothing_of_us():
+    properties = sent(a_message())
+    assert not properties.app_id
+    assert EXTRA_HEADER not in properties.table()
+
+
+def test_the_callers_own_app_id_stays_where_we_have_nothing_to_say():
+    message = a_message(properties=b'{"app_id":"billing"}')
+    assert sent(message).app_id == "billing"
+    assert again(message).message == message
+    assert parse_app_id(sent(message, DeliveryMarks(1)).app_id) == (DeliveryMarks(1), True)
+    assert again(message, DeliveryMarks(1)).message == message
+
+
+def test_properties_that_amqp_cannot_hold_travel_beside_it():
+    message = a_message(properties=b'{"type":"\\ud800","message_id":"%s","timestamp":-1,"user_id":5}' % (b"m" * 300))
+    properties = sent(message)
+    assert (properties.type, properties.message_id, properties.timestamp, properties.user_id) == ("", "", None, "")
+    assert again(message).message == message
+
+
+def test_headers_that_nobody_can_read_do_not_hinder_a_copy():
+    header = header_of(b"\x20\x00\x00\x00\x00\x07\x01aF\xff\xff\xff\xff")
+    copy = decode_properties(header_of(copy_properties(header, DeliveryMarks(1), {"x-celeriac-reason": "odd"})))[1]
+    assert copy.table() == {"x-celeriac-reason": "odd"}
+
+
+@pytest.mark.parametrize(
+    "entry",
+    [b"T" + b"\xff" * 8, b"D\x00\x80\x00\x00\x00", b"D\xff\x7f\xff\xff\xff", b"l" + b"\xff" * 8, b"f\x7f\xc0\x00\x00"],
+)
+def test_whatever_is_read_can_be_written_again(entry):
+    name = b"\x03\xff\xfea"
+    data = (len(name + entry)).to_bytes(4, "big") + name + entry
+    table, _ = decode_table(data)
+    assert list(table) == ["a"]
+    assert encode_table(table)
+
+
+def test_an_app_id_that_looks_like_ours_is_not_taken_for_it():
+    message = a_message(properties=b'{"app_id":"celeriac/1 5 5 -"}')
+    arrival = again(message)
+    assert (arrival.message, arrival.marks) == (message, NO_MARKS)
+
+
+def test_what_celery_makes_of_ours_loses_what_was_ours_alone():
+    properties = sent(a_message(eta_at=5.0), DeliveryMarks(3, 2, True, "c"))
+    retried = Properties(headers=properties.headers, correlation_id="i1")
+    arrival = decode_message(header_of(encode_properties(retried)), b"", "q")
+    assert arrival.marks == NO_MARKS
+    assert arrival.message.eta_at is None
+    assert EXTRA_HEADER.encode() not in arrival.message.headers
+
+
+# ----------------------------------------------------------------------------------------------------------- headers
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        datetime(2026, 11, 20, 10, 0, tzinfo=timezone.utc),
+        datetime(2026, 11, 20, 10, 0, 0, 5, tzinfo=timezone.utc),
+        datetime(2026, 11, 20, 10, 0, tzinfo=timezone(timedelta(hours=5.5))),
+        datetime(2026, 11, 20, 10, 0),  # noqa: DTZ001 - a naive one must stay naive
+        datetime(1960, 1, 1, tzinfo=timezone.utc),
+        Decimal("1.50"),
+        Decimal("1e400"),
+        Decimal("-0.00001"),
+        b"text",
+        b"\xff\x00",
+        [b"x", {"deep": Decimal(1)}],
+    ],
+)
+def test_typed_headers_come_back_as_they_were(value):
+    headers = encode_text({"task": "t.add", "id": "i1", "custom": value}).encode()
+    found = again(a_message(headers=headers)).message
+    assert json.loads(found.headers) == json.loads(headers)
+
+
+def test_moments_decimals_and_bytes_are_those_of_a_table_for_other_clients():
+    moment = datetime(2026, 11, 20, 10, 0, tzinfo=timezone.utc)
+    given = {"task": "t.add", "when": moment, "much": Decimal("1.50"), "raw": b"\xff"}
+    table = sent(a_message(headers=encode_text(given).encode())).table()
+    assert table == given
+
+
+def test_headers_of_other_clients_with_every_type_are_read():
+    moment = datetime(2026, 11, 20, 10, 0, tzinfo=timezone.utc)
+    arrival = foreign({"task": "t.add", "id": "i1", "when": moment, "raw": b"\xff", "nan": math.inf})
+    told = json.loads(arrival.message.headers)
+    assert told["when"] == {"__type__": "datetime", "__value__": "2026-11-20T10:00:00+00:00"}
+    assert told["nan"] == math.inf
+    assert protocol2.decode_head(arrival.message).task == "t.add"
+
+
+# ----------------------------------------------------------------------------------------------------------- reading
+
+
+def test_deaths_and_deliveries_are_told_apart_from_the_task():
+    deaths = [{"queue": "hold", "reason": "expired", "count": 2, "exchange": ""}, "odd", {"queue": 5}]
+    arrival = foreign({"task": "t", "id": "i", "x-death": deaths, "x-first-death-queue": "hold", "x-delivery-count": 4})
+    assert arrival.deaths == (DeathRecord("hold", "expired", 2), DeathRecord("5", "", 0))
+    assert arrival.delivery_count == 4
+    assert json.loads(arrival.message.headers) == {"task": "t", "id": "i"}
+
+
+def test_a_message_of_protocol_1_is_named_by_its_body_and_ours_by_itself():
+    call = Call(id="i1", task="t.add", queue="q", args=(2, 3), kwargs={})
+    message = protocol1.encode_call(call)
+    theirs = foreign({}, message.body, content_type="application/json", content_encoding="utf-8")
+    assert (theirs.message.id, theirs.message.task) == ("i1", "t.add")
+    assert (again(message).message.id, again(message).message.task) == ("i1", "t.add")
+    secret = replace(message, body=b"\x80", content_type="application/x-python-serialize", content_encoding="binary")
+    assert again(secret).message == secret
+
+
+def test_a_message_without_an_id_says_so():
+    message = foreign({"task": "t"}).message
+    assert message.content_type == UNREADABLE
+    assert message.id.startswith("unreadable-")
+    with pytest.raises(DecodeError, match="no id"):
+        protocol2.decode_head(message)
+    assert again(message).message == message
+
+
+def test_a_header_table_that_cannot_be_read_says_so():
+    header = header_of(b"\x20\x00\x00\x00\x00\x07\x01aF\xff\xff\xff\xff")
+    message = decode_message(header, b"body", "q").message
+    assert (message.content_type, message.body) == (UNREADABLE, b"body")
+    with pytest.raises(DecodeError, match="field table"):
+        protocol2.decode_head(message)
+
+
+def test_an_eta_that_is_no_moment_is_none_until_the_request_is_decoded():
+    message = foreign({"task": "t", "id": "i", "eta": "soon"}).message
+    assert message.eta_at is None
+
+
+# ----------------------------------------------------------------------------------------------------------- copying
+
+
+def test_a_copy_leaves_out_what_would_do_harm_and_keeps_what_it_said():
+    theirs = Properties(
+        content_type="application/json",
+        content_encoding="utf-8",
+        headers=encode_table({"task": "t", "id": "i", "x-death": [{"queue": "q", "count": 1}], "custom": 1}),
+        delivery_mode=1,
+        priority=4,
+        correlation_id="i",
+        reply_to="r",
+        expiration="100",
+        message_id="m",
+        user_id="alice",
+        app_id="billing",
+    )
+    header = header_of(encode_properties(theirs))
+    marks = DeliveryMarks(0, 1, True, "n:1", True)
+    ends = copy_properties(header, marks, {"x-celeriac-reason": "no"})
+    copy = decode_properties(header_of(ends))[1]
+    assert (copy.expiration, copy.user_id) == ("", "")
+    assert (copy.delivery_mode, copy.priority, copy.message_id, copy.reply_to) == (1, 4, "m", "r")
+    assert copy.table().keys() == {"task", "id", "custom", EXTRA_HEADER, "x-celeriac-reason"}
+    assert decode_message(header_of(ends), b"", "q") == (decode_message(header, b"", "q").message, marks, (), 0)
+    third = header_of(copy_properties(header_of(ends), NO_MARKS))
+    assert decode_message(third, b"", "q").message == decode_message(header, b"", "q").message
+
+
+# ----------------------------------------------------------------------------------------------------- the quick way
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        Call(id="a-b", task="t.add", queue="q", args=(1, 'it\'s "q"\\'), kwargs={"é": "\n"}),
+        Call(id="é", task="t.é", queue="q", args=(), kwargs={}, parent_id="p", root_id="r", group="g", group_index=3),
+        Call(id="i", task="t", queue="q", args=(), kwargs={}, retries=2, time_limit_s=3.5, origin="gen1@host"),
+        Call(
+            id="i",
+            task="t",
+            queue="q",
+            args=(),
+            kwargs={},
+            eta=datetime(2030, 1, 1, 1, 1, 1, 500_000, tzinfo=timezone.utc),
+        ),
+    ],
+)
+def test_usual_messages_go_the_quick_way_on_both_kinds_of_queues(call):
+    message = protocol2.encode_call(call)
+    properties = encode_properties_fast(message, None, 2, "", 0)
+    assert properties is not None
+    found = decode_message_fast(header_of(properties), message.body, "q")
+    assert found is not None
+    assert json.loads(found[0].headers) == json.loads(message.headers)
+    assert replace(found[0], headers=b"") == replace(message, headers=b"")
+    _, read = decode_properties(header_of(properties))
+    table = {**read.table(), "x-delivery-count": 2}
+    ends = encode_properties(
+        replace(read, headers=encode_table(dict(sorted(table.items()))), app_id=format_app_id(DeliveryMarks(1), False))
+    )
+    quorum = decode_message_fast(header_of(ends), message.body, "q")
+    assert quorum is not None
+    assert json.loads(quorum[0].headers) == json.loads(message.headers)
+    assert quorum[1:] == (DeliveryMarks(1), 2)

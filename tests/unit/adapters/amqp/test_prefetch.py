@@ -1,0 +1,51 @@
+from hypothesis import given
+from hypothesis import strategies as st
+
+from celeriac.adapters.amqp.consumer.prefetch import WINDOW_MAX, first_window, grown_window, may_subscribe
+
+counts = st.integers(0, 100_000)
+
+
+def test_a_consumer_begins_with_what_is_wished_for():
+    assert first_window(4, 1) == 4
+
+
+def test_several_consumers_share_the_wish_and_each_may_have_one():
+    assert [first_window(4, 3), first_window(1, 9), first_window(0, 1)] == [2, 1, 1]
+
+
+def test_a_window_that_holds_up_at_once_doubles_and_ends_at_what_the_worker_would_have():
+    window, seen = 4, []
+    while window < 512:
+        window = grown_window(window, window, window, 512 - window, is_quick=True)
+        seen.append(window)
+        if len(seen) > 10:
+            break
+    assert seen[-1] == 512
+    assert len(seen) <= 8
+
+
+def test_a_window_that_lasted_is_followed_by_one_of_the_wish_alone():
+    assert grown_window(4, 4, 4, 1, is_quick=False) == 1
+
+
+def test_a_window_stays_while_the_server_has_room_in_it_or_nobody_wishes_for_more():
+    assert grown_window(8, 7, 7, 100, is_quick=True) is None
+    assert grown_window(8, 8, 8, 0, is_quick=True) is None
+
+
+def test_past_what_cannot_be_taken_yet_a_node_looks_slowly_and_not_far():
+    assert may_subscribe(0, 0, is_quick=True)
+    assert not may_subscribe(1, 0, is_quick=True)
+    assert may_subscribe(511, 511, is_quick=False)
+    assert not may_subscribe(512, 0, is_quick=False)
+    assert not may_subscribe(0, 512, is_quick=False)
+
+
+@given(counts, counts, counts, counts, st.booleans())
+def test_a_new_window_holds_the_wish_and_is_never_unbounded(window, out, held, wish, is_quick):
+    window = max(1, min(window, WINDOW_MAX))
+    grown = grown_window(window, out, held, wish, is_quick)
+    assert grown is None or min(wish, WINDOW_MAX) <= grown <= WINDOW_MAX
+    assert grown is None or grown <= max(wish, held + wish)
+    assert 1 <= first_window(wish, 1) <= WINDOW_MAX

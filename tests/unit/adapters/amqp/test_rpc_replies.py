@@ -1,0 +1,182 @@
+"""Results as messages: as Celery's workers write them, read back whoever wrote them, and kept within a bound."""
+
+from __future__ import annotations
+
+import json
+import struct
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from celeriac.adapters.amqp.codec.properties import Properties, decode_properties, encode_properties
+from celeriac.adapters.amqp.rpc import listener
+from celeriac.adapters.amqp.rpc.listener import ReplyCache
+from celeriac.adapters.amqp.rpc.replies import decode_reply, encode_reply, fence
+from celeriac.model.errors import BackendRejected
+from celeriac.model.message import Record
+from celeriac.wire.records import RecordHead, decode_record, encode_failure, encode_state, encode_success
+from celeriac.wire.serialization.serializers import serializer_named
+from golden.vector import FOLDER as VECTORS
+from golden.vector import raw_bytes
+
+CASES = [
+    (path.name, number)
+    for path in sorted(VECTORS.glob("*.amqp.json"))
+    for number in range(len(json.loads(path.read_text())["raw"].get("result_messages", ())))
+]
+
+
+def header_of(properties: bytes, body: bytes) -> bytes:
+    """A content header as a server sends it."""
+    return struct.pack(">HHQ", 60, 0, len(body)) + properties
+
+
+def sent(case: str, number: int) -> tuple[bytes, bytes, dict[str, object]]:
+    vector = json.loads((VECTORS / case).read_text())
+    raw = vector["raw"]["result_messages"][number]
+    told = vector["decoded"]["result_messages"][number]
+    return raw_bytes(raw["header_frame_payload"]), raw_bytes(raw["body"]), told
+
+
+@pytest.mark.parametrize(("case", "number"), CASES)
+def test_what_celerys_workers_sent_is_the_record_of_that_task(case: str, number: int) -> None:
+    header, body, told = sent(case, number)
+    record = decode_reply(header, body)
+    assert isinstance(record, Record)
+    assert record.id == told["properties"]["correlation_id"]  # type: ignore[index]
+    if isinstance(told["body"], dict) and "status" in told["body"]:
+        assert record.state == told["body"]["status"]
+    accept = frozenset({"json", "pickle", "msgpack", "yaml"})
+    assert decode_record(record, accept).task_id == record.id
+
+
+@pytest.mark.parametrize(("case", "number"), CASES)
+def test_we_send_such_a_record_as_celerys_workers_do(case: str, number: int) -> None:
+    header, body, _ = sent(case, number)
+    record = decode_reply(header, body)
+    assert isinstance(record, Record)
+    properties, written = encode_reply(record, persistent=False)
+    assert written == body
+    assert decode_properties(header_of(properties, body))[1] == decode_properties(header)[1]
+
+
+def test_there_are_enough_of_them() -> None:
+    assert len(CASES) > 20
+
+
+@given(
+    st.text(min_size=1, max_size=60),
+    st.text(min_size=1, max_size=20),
+    st.binary(max_size=200),
+    st.sampled_from(["application/json", "application/x-msgpack", "application/x-yaml", "application/x-none"]),
+    st.booleans(),
+)
+def test_any_record_comes_back_as_it_was(
+    task_id: str, state: str, payload: bytes, content_type: str, persistent: bool
+) -> None:
+    if "\0" in state or "\0" in task_id:
+        return
+    record = Record(task_id, state, payload, content_type=content_type)
+    properties, body = encode_reply(record, persistent)
+    assert decode_reply(header_of(properties, body), body) == record
+
+
+@pytest.mark.parametrize("serializer", ["json", "pickle", "yaml", "msgpack"])
+def test_a_compressed_result_says_so_in_its_headers_as_celerys_messages_do(serializer: str) -> None:
+    head = RecordHead("a", serializer=serializer_named(serializer), compression="zlib")
+    record = encode_state(head, "SUCCESS", "x" * 1000, 1.0)
+    properties, body = encode_reply(record, persistent=True)
+    header = header_of(properties, body)
+    assert decode_properties(header)[1].table() == {"compression": "application/x-gzip"}
+    assert decode_properties(header)[1].delivery_mode == 2
+    back = decode_reply(header, body)
+    assert isinstance(back, Record)
+    assert decode_record(back, frozenset({serializer})).result == "x" * 1000
+
+
+def test_a_fence_is_told_from_results() -> None:
+    assert decode_reply(header_of(fence(17), b""), b"") == 17
+
+
+@pytest.mark.parametrize(
+    ("header", "body"),
+    [
+        (b"", b""),
+        (header_of(encode_properties(Properties(content_type="application/json")), b"{}"), b"{}"),
+        (header_of(b"\xff\xff", b""), b""),
+    ],
+)
+def test_what_is_no_result_is_nothing(header: bytes, body: bytes) -> None:
+    assert decode_reply(header, body) is None
+
+
+def test_a_result_that_nobody_can_read_is_a_failure() -> None:
+    properties = Properties(content_type="application/json", correlation_id="a")
+    record = decode_reply(header_of(encode_properties(properties), b"nonsense"), b"nonsense")
+    assert isinstance(record, Record)
+    assert (record.id, record.state) == ("a", "FAILURE")
+
+
+def test_an_id_that_is_too_long_is_refused() -> None:
+    with pytest.raises(BackendRejected, match="correlation_id"):
+        encode_reply(Record("x" * 256, "SUCCESS", b"1"), persistent=False)
+
+
+# what is kept
+
+
+def record(name: str, state: str = "SUCCESS", size: int = 10) -> Record:
+    return Record(name, state, b"x" * size)
+
+
+def test_the_last_record_is_kept_but_a_success_is_final() -> None:
+    kept = ReplyCache(set(), None)
+    assert kept.put(record("a", "STARTED"))
+    assert kept.put(record("a", "SUCCESS"))
+    assert not kept.put(record("a", "FAILURE"))
+    assert kept.get("a") == record("a", "SUCCESS")
+    kept.forget("a")
+    assert kept.get("a") is None
+    assert kept.put(record("a", "FAILURE"))
+
+
+def test_of_too_many_the_oldest_is_dropped_and_whoever_asks_for_it_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(listener, "RECORDS_MAX", 3)
+    kept = ReplyCache({"b"}, None)
+    for name in "abcde":
+        kept.put(record(name))
+    assert len(kept) == 3
+    assert kept.get("b") == record("b"), "somebody waits for it"
+    told = kept.get("a")
+    assert told is not None
+    error = decode_record(told, frozenset({"json"})).result
+    assert isinstance(error, BackendRejected)
+    assert "result_backend" in str(error)
+    kept.put(record("a"))
+    assert kept.get("a") == record("a"), "it came again"
+
+
+def test_of_too_much_the_oldest_is_dropped(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(listener, "BYTES_MAX", 10_000)
+    kept = ReplyCache(set(), None)
+    for name in "abc":
+        kept.put(record(name, size=4000))
+    assert [name for name in "abc" if (found := kept.get(name)) and found.state == "SUCCESS"] == ["b", "c"]
+    kept.clear()
+    assert (len(kept), kept.get("a")) == (0, None)
+
+
+def test_what_is_waited_for_is_kept_even_if_there_is_no_room(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(listener, "RECORDS_MAX", 1)
+    kept = ReplyCache({"a", "b"}, None)
+    kept.put(record("a"))
+    kept.put(record("b"))
+    assert [kept.get(name) for name in "ab"] == [record("a"), record("b")]
+
+
+def test_a_record_is_forgotten_when_results_do_not_matter_any_more() -> None:
+    kept = ReplyCache(set(), 0.0)
+    kept.put(encode_success(RecordHead("a"), 1, 1.0))
+    kept.put(encode_failure(RecordHead("b"), ValueError(), None, 1.0))
+    assert kept.get("a") is None

@@ -1,0 +1,78 @@
+import pytest
+
+from celeriac.adapters.amqp.consumer.triage import (
+    Disposition,
+    choose_disposition,
+    count_crashes,
+    hold_queue_name,
+    hold_queue_owner,
+)
+
+
+def fate(**facts):
+    plain = {"is_done": False, "left_s": 0.0, "was_delayed": False, "crashes": 0, "is_suspect": False}
+    return choose_disposition(**{**plain, **facts})
+
+
+def test_a_message_that_nothing_is_known_against_is_given():
+    assert fate() is Disposition.DELIVER
+    assert fate(left_s=-5.0) is Disposition.DELIVER
+
+
+def test_what_was_settled_before_its_connection_was_lost_is_dropped_whatever_else_it_is():
+    assert fate(is_done=True, is_suspect=True, crashes=2, left_s=9.0) is Disposition.DROP
+
+
+def test_what_is_not_due_for_a_second_or_more_goes_to_the_delays_and_the_rest_waits_here():
+    assert fate(left_s=1.0) is Disposition.DELAY
+    assert fate(left_s=0.99) is Disposition.KEEP
+
+
+def test_what_the_server_has_delayed_is_not_delayed_again_for_a_second():
+    assert fate(left_s=1.9, was_delayed=True) is Disposition.KEEP
+    assert fate(left_s=2.0, was_delayed=True) is Disposition.DELAY
+
+
+def test_an_early_suspect_waits_like_others():
+    assert fate(left_s=1.0, is_suspect=True) is Disposition.DELAY
+    assert fate(left_s=0.5, crashes=1) is Disposition.KEEP
+
+
+def test_a_suspect_without_crashes_may_run_beside_others_once_it_is_safe():
+    assert fate(is_suspect=True) is Disposition.SECURE
+
+
+def test_what_somebody_died_with_runs_alone():
+    assert fate(crashes=1) is Disposition.ISOLATE
+    assert fate(crashes=2, is_suspect=True) is Disposition.ISOLATE
+
+
+@pytest.mark.parametrize("queue", ["q", "a.b.c", "", "x" * 250, "ü" * 120])
+def test_a_hold_queue_tells_its_node(queue):
+    name = hold_queue_name("c0ffeec0ffee", queue)
+    assert len(name.encode()) <= 255
+    assert hold_queue_owner([("other", "expired", 3), (name, "expired", 1)]) == "c0ffeec0ffee"
+
+
+def test_hold_queues_of_two_queues_or_nodes_differ():
+    names = {hold_queue_name(node, queue) for node in ("a", "b") for queue in ("q", "q" * 250, "q" * 251)}
+    assert len(names) == 6
+
+
+def test_what_comes_back_from_no_hold_queue_has_no_holder():
+    assert hold_queue_owner([]) is None
+    assert hold_queue_owner([("celery_delayed_1", "expired", 1)]) is None
+
+
+@pytest.mark.parametrize(
+    "name", ["celeriac.hold." + 250 * "a", "celeriac.hold.", "celeriac.hold.x.q", "celeriac.hold.c0ffeec0ffee"]
+)
+def test_what_only_looks_like_a_hold_queue_has_no_holder(name):
+    assert hold_queue_owner([(name, "expired", 1)]) is None
+
+
+def test_only_what_was_running_with_another_node_counts_a_crash():
+    assert count_crashes(1, was_running=True, owner="other", instance="me") == 2
+    assert count_crashes(1, was_running=False, owner="other", instance="me") == 1
+    assert count_crashes(1, was_running=True, owner="me", instance="me") == 1
+    assert count_crashes(1, was_running=True, owner=None, instance="me") == 1

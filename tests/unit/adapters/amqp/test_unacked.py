@@ -1,0 +1,27 @@
+"""By what a delivery is known again."""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import Any
+
+from celeriac.adapters.amqp.consumer.unacked import AmqpConsumer, Fingerprint, QueueFeed, UnackedDelivery
+from celeriac.adapters.amqp.messages.marks import NO_MARKS
+from celeriac.model.message import Message
+
+
+def trace_of(headers: bytes) -> Fingerprint:
+    sub = AmqpConsumer(QueueFeed("q", deque()), "c1", 1, 0.0)
+    lane: Any = None
+    return UnackedDelivery(
+        1, 1, Message("a", "t", "q", headers, b"[]"), NO_MARKS, b"", lane, 1, sub, False, 0, 0.0
+    ).fingerprint
+
+
+def test_what_was_run_is_known_again_when_the_server_has_sorted_its_headers() -> None:
+    sent = trace_of(b'{"task":"t","id":"a","retries":0,"timelimit":[null,null]}')
+    assert sent == trace_of(b'{"id":"a","retries":0,"task":"t","timelimit":[null,null]}')
+
+
+def test_a_retry_is_not_taken_for_the_run_before_it() -> None:
+    assert trace_of(b'{"id":"a","retries":0}') != trace_of(b'{"id":"a","retries":1}')

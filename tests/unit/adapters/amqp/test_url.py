@@ -1,0 +1,199 @@
+"""Addresses and options of RabbitMQ, taken apart."""
+
+from __future__ import annotations
+
+import itertools
+import ssl
+
+import pytest
+
+from celeriac.adapters.amqp.client.url import SCHEMES, AmqpAddress
+from celeriac.adapters.base.errors import StoreMisconfigured
+
+
+def parse(url, **options):
+    return AmqpAddress.parse(url, options)
+
+
+def places(address):
+    return tuple((each.host, each.port) for each in address.endpoints)
+
+
+@pytest.mark.parametrize(
+    ("url", "host", "port", "vhost"),
+    [
+        ("amqp://", "localhost", 5672, "/"),
+        ("amqp", "localhost", 5672, "/"),
+        ("pyamqp://box", "box", 5672, "/"),
+        ("amqp://box/", "box", 5672, "/"),
+        ("amqp://box//", "box", 5672, "/"),
+        ("amqp://box/%2F", "box", 5672, "/"),
+        ("amqp://box:7000/orders", "box", 7000, "orders"),
+        ("amqp://box:7000//orders", "box", 7000, "/orders"),
+        ("amqp://box/%2Forders%2feu", "box", 5672, "/orders/eu"),
+        ("amqp://[::1]:7000/x", "::1", 7000, "x"),
+    ],
+)
+def test_a_server_is_a_host_a_port_and_a_virtual_host(url, host, port, vhost):
+    address = parse(url)
+
+    assert (places(address), address.vhost, address.tls) == (((host, port),), vhost, None)
+
+
+def test_the_port_of_tls_is_another():
+    assert places(parse("amqps://box")) == (("box", 5671),)
+    assert places(parse("amqps://box:7000")) == (("box", 7000),)
+
+
+def test_who_says_nothing_is_guest():
+    one = parse("amqp://box").endpoints[0]
+
+    assert (one.user, one.password) == ("guest", "guest")
+
+
+def test_a_user_without_a_password_has_none():
+    one = parse("amqp://alice@box").endpoints[0]
+
+    assert (one.user, one.password) == ("alice", "")
+
+
+def test_user_and_password_are_unquoted_and_never_shown():
+    address = parse("amqp://al%40ice:s%2Fec%3Aret@box/v")
+
+    assert (address.endpoints[0].user, address.endpoints[0].password) == ("al@ice", "s/ec:ret")
+    for shown in (repr(address), str(address), repr(address.endpoints), address.store_id, address.endpoints[0].peer):
+        assert "s/ec:ret" not in shown
+        assert "al@ice" not in shown
+
+
+def test_the_address_counts_more_than_options_and_these_more_than_defaults():
+    options = {"virtual_host": "w", "host": "other", "port": 1, "username": "u", "password": "p", "heartbeat": 7}
+
+    told = AmqpAddress.parse("amqp://x:y@box:7000/v?heartbeat=3", options)
+    untold = AmqpAddress.parse("amqp://", options)
+
+    assert (places(told), told.vhost, told.heartbeat_s) == ((("box", 7000),), "v", 3.0)
+    assert (told.endpoints[0].user, told.endpoints[0].password) == ("x", "y")
+    assert (places(untold), untold.vhost, untold.heartbeat_s) == ((("other", 1),), "w", 7.0)
+    assert (untold.endpoints[0].user, untold.endpoints[0].password) == ("u", "p")
+
+
+@pytest.mark.parametrize(
+    "url",
+    ["amqp://u:p@one:1/v;amqp://x:y@two:2/v;three:3", ["amqp://u:p@one:1/v", "amqp://x:y@two:2/v", "amqp://three:3"]],
+)
+def test_several_addresses_are_servers_of_one_cluster_each_with_its_way_in(url):
+    address = parse(url)
+
+    assert places(address) == (("one", 1), ("two", 2), ("three", 3))
+    assert [each.user for each in address.endpoints] == ["u", "x", "guest"]
+    assert address.vhost == "v"
+
+
+def test_which_server_is_named_first_makes_no_other_store():
+    one, other = parse("amqp://a/v;amqp://b/v"), parse("amqp://b/v;amqp://a/v")
+
+    assert one.store_id == other.store_id == "amqp://a:5672,b:5672/v"
+    assert one.store_id != parse("amqp://a/w;amqp://b/w").store_id
+
+
+def test_equal_addresses_are_equal_keys():
+    assert {parse("amqp://a/v;amqp://b/v"): 1}[parse("amqp://a/v;amqp://b/v")] == 1
+
+
+def test_round_robin_goes_on_behind_the_server_that_was_lost():
+    address = parse("amqp://a;amqp://b;amqp://c")
+    a, b, c = address.endpoints
+
+    assert list(address.order(None)) == [a, b, c]
+    assert list(address.order(a)) == [b, c, a]
+    assert list(address.order(c)) == [a, b, c]
+
+
+def test_shuffled_servers_are_the_same_servers():
+    address = parse("amqp://a;amqp://b;amqp://c", failover_strategy="shuffle")
+
+    orders = {tuple(each.host for each in address.order(None)) for _ in range(200)}
+    assert orders == set(itertools.permutations("abc"))
+
+
+def test_a_function_gives_the_order_and_may_go_round_for_ever():
+    address = parse("amqp://a;amqp://b;amqp://c", failover_strategy=lambda servers: itertools.cycle(servers[1:]))
+
+    assert [each.host for each in address.order(None)] == ["b", "c", "b"]
+
+
+def test_tls_is_asked_for_by_the_scheme_or_by_options():
+    assert parse("amqps://box").tls.verify == ssl.CERT_REQUIRED
+    assert parse("amqp://box", ssl=True).tls is not None
+    told = parse("amqp://box", ssl={"ca_certs": "/ca", "cert_reqs": ssl.CERT_NONE, "server_hostname": "rabbit"})
+    assert (told.tls.ca_certs, told.tls.verify, told.server_hostname) == ("/ca", ssl.CERT_NONE, "rabbit")
+    assert parse("amqps://box?ssl_ca_certs=/ca").tls.ca_certs == "/ca"
+    assert parse("amqp://box", ssl=False).tls is None
+
+
+@pytest.mark.parametrize(("value", "seconds"), [(None, 0.0), (0, 0.0), (10, 10.0), ("2.5", 2.5), (1.5, 1.5)])
+def test_a_heartbeat_is_a_number_of_seconds_or_none(value, seconds):
+    assert parse("amqp://box", heartbeat=value).heartbeat_s == seconds
+
+
+def test_ten_seconds_lie_between_heartbeats_unless_somebody_says_otherwise():
+    assert parse("amqp://box").heartbeat_s == 10.0
+
+
+@pytest.mark.parametrize("name", ["connect_timeout", "connect_timeout_s"])
+def test_connecting_has_a_bound_always(name):
+    assert parse("amqp://box", **{name: 1.5}).connect_timeout_s == 1.5
+    assert parse("amqp://box", **{name: None}).connect_timeout_s == 4.0
+    assert parse("amqp://box", **{name: 0}).connect_timeout_s == 4.0
+
+
+def test_who_bounds_the_wait_for_a_server_bounds_that_for_its_answer():
+    assert parse("amqp://box").timeout_s == 5.0
+    assert parse("amqp://box", connect_timeout_s=1.5).timeout_s == 1.5
+    assert parse("amqp://box", connect_timeout_s=1.5, timeout_s=7).timeout_s == 7.0
+
+
+@pytest.mark.parametrize(("value", "name"), [(None, ""), ("", ""), ("plain", "PLAIN"), ("EXTERNAL", "EXTERNAL")])
+def test_login_methods_are_written_in_any_case(value, name):
+    assert parse("amqp://box", login_method=value).login_method == name
+
+
+@pytest.mark.parametrize(
+    ("url", "options", "named"),
+    [
+        ("", {}, "empty"),
+        ([], {}, "empty"),
+        ("redis://box", {}, "amqp://"),
+        ("amqp://a;amqps://b", {}, "amqps://"),
+        ("amqp://a/v;amqp://b/w", {}, "virtual hosts"),
+        ("amqp://box", {"heartbeat": "often"}, "heartbeat"),
+        ("amqp://box", {"heartbeat": -1}, "heartbeat"),
+        ("amqp://box", {"heart_beat": 1}, "heartbeat"),
+        ("amqp://box?logn_method=PLAIN", {}, "login_method"),
+        ("amqp://box", {"login_method": "KERBEROS"}, "broker_login_method"),
+        ("amqp://box", {"failover_strategy": "random"}, "broker_failover_strategy"),
+        ("amqp://box", {"port": "x"}, "port"),
+        ("amqp://box", {"connect_timeout": "soon"}, "connect_timeout"),
+        ("amqp://box:port", {}, "address"),
+    ],
+)
+def test_what_cannot_be_meant_is_refused_by_name_and_shows_no_password(url, options, named):
+    with pytest.raises(StoreMisconfigured, match=named):
+        AmqpAddress.parse(url, options)
+
+
+def test_a_refused_address_shows_no_password():
+    with pytest.raises(StoreMisconfigured) as refused:
+        parse("amqp://u:secret@a/v;amqp://u:secret@b/w")
+
+    assert "secret" not in str(refused.value)
+
+
+def test_an_option_nobody_knows_and_nothing_resembles_is_the_users_own():
+    assert parse("amqp://box", colour="blue").vhost == "/"
+
+
+def test_all_schemes_lead_to_a_server():
+    for scheme in SCHEMES:
+        assert parse(f"{scheme}://box").endpoints[0].host == "box"

@@ -1,0 +1,86 @@
+"""The table of features says what is so, as far as names tell."""
+
+from __future__ import annotations
+
+import inspect
+import re
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+import celeriac
+from celeriac import AsyncResult, Celeriac, GroupResult, exceptions
+from celeriac.core.options import CALL_OPTIONS, TASK_OPTIONS
+from celeriac.settings import Settings
+from celeriac.settings.defaults import SETTINGS
+
+PAGE = Path(__file__).resolve().parents[3] / "docs" / "features.md"
+STATES = re.compile(r"yes|part|no|waits for \w.*")
+AREAS = {
+    "Application and configuration",
+    "Tasks",
+    "Calling",
+    "Workflows",
+    "Results",
+    "Messages",
+    "Routing and queues",
+}
+"""Those whose names are looked up."""
+
+_NAME = re.compile(r"`(?:app\.|conf\.)?([A-Za-z]\w*)(?:=\S*|\(.*?\))?`")
+_ELSEWHERE = {
+    "celeryconfig",
+    "get_task_logger",
+    "register",
+    "result_from_tuple",
+    "route_for_task",
+    "low",
+    "normal",
+    "high",
+}
+
+
+def _rows() -> Iterator[tuple[str, str, str, str]]:
+    area = ""
+    for line in PAGE.read_text(encoding="utf-8").splitlines():
+        if line.startswith("## "):
+            area = line[3:]
+        elif line.startswith("| ") and not line.startswith("| Feature"):
+            feature, state, note = (cell.strip() for cell in re.split(r"(?<!\\)\|", line)[1:-1])
+            yield area, feature, state, note
+
+
+def test_each_feature_is_there_or_the_note_says_what_instead():
+    rows = [row for row in _rows() if row[0] in AREAS]
+    assert not [row for row in rows if not STATES.fullmatch(row[2]) or (row[2] in {"part", "no"} and not row[3])]
+
+
+@pytest.fixture
+def known(app) -> set[str]:
+    """Everything that a user can name."""
+    task = app.task(lambda: None, name="t")
+    objects = (
+        celeriac,
+        app,
+        app.backend,
+        task,
+        task.s(),
+        celeriac.group,
+        AsyncResult("id"),
+        GroupResult,
+        exceptions,
+        Settings,
+    )
+    names = {name for each in objects for name in dir(each)}
+    for function in (Celeriac, AsyncResult.get, Celeriac.config_from_object):
+        names.update(inspect.signature(function).parameters)
+    settings = {name for name, row in SETTINGS.items() if row.status == "used"}
+    return names | settings | CALL_OPTIONS | TASK_OPTIONS | _ELSEWHERE
+
+
+def test_what_is_said_to_work_has_a_name_here(known):
+    rows = [feature for area, feature, state, _ in _rows() if area in AREAS and state == "yes"]
+    named = {name for feature in rows for name in _NAME.findall(feature) if not name.isupper()}
+    assert len(named) > 100
+    assert not sorted(named - known)

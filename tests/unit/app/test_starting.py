@@ -1,0 +1,134 @@
+"""Programs that start workers, the command line and connections by themselves."""
+
+from __future__ import annotations
+
+import sys
+
+import pytest
+
+from celeriac import Celeriac, _state, current_app
+from celeriac.app.starting import AppWorker
+from celeriac.exceptions import BackendMisconfigured, BrokerUnavailable
+
+
+def test_an_app_runs_the_command_line_on_itself(tmp_path, peek):
+    with Celeriac("own", broker=f"sqlite:///{tmp_path}/own.db", set_as_current=False) as app:
+        app.task(lambda: None, name="t")
+        assert app.start(["call", "t"]) == 0
+        assert [message.task for message in peek(app)] == ["t"]
+
+
+def test_worker_main_wants_the_word_worker(app):
+    with pytest.raises(ValueError, match="'worker' is missing"):
+        app.worker_main(["--loglevel=info"])
+    assert app.worker_main(["worker", "--help"]) == 0
+
+
+def test_a_worker_is_made_with_the_options_of_the_command_line(app):
+    worker = app.Worker(hostname="w1@here", queues=["a", "b"], pool="solo", include=["json"])
+    assert isinstance(worker, AppWorker)
+    assert (worker.config.hostname, worker.config.queues, worker.exitcode) == ("w1@here", ("a", "b"), None)
+    assert app.conf.include == ("json",)
+
+
+def test_a_connection_tells_whether_the_broker_is_there(app):
+    with app.connection_for_read() as connection:
+        assert connection.ensure_connection(max_retries=1).connected
+    assert not connection.connected
+    assert connection.as_uri() == app.conf.broker_url
+
+
+def test_a_broker_that_is_away_is_tried_again_and_then_told(app):
+    told = []
+    connection = app.connection_for_write("redis://user:secret@127.0.0.1:1/0")
+    assert "secret" not in repr(connection)
+    with pytest.raises(BrokerUnavailable):
+        connection.ensure_connection(lambda exc, pause_s: told.append(pause_s), 2, interval_start=0, interval_step=0.01)
+    assert told == [0, 0.01]
+
+
+def test_a_producer_by_hand_is_taken_and_sends_over_the_shared_connection(app, peek):
+    task = app.task(lambda: None, name="t")
+    with app.producer_or_acquire() as producer, app.producer_or_acquire(producer) as same:
+        assert same is producer
+        task.apply_async(producer=producer)
+    with app.connection_or_acquire() as connection:
+        task.apply_async(connection=connection)
+    assert [message.properties for message in peek(app)] == [b"", b""]
+
+
+def test_what_is_taken_from_a_pool_serves_calls_and_checks_of_health(app, peek):
+    task = app.task(lambda: None, name="t")
+    with app.producer_pool.acquire(block=True) as producer:
+        task.apply_async(producer=producer)
+        assert not producer.connected
+    connection = app.pool.acquire().ensure_connection(max_retries=1)
+    task.apply_async(connection=connection)
+    app.pool.release(connection)
+    assert not connection.connected
+    assert len(peek(app)) == 2
+
+
+@pytest.mark.parametrize(
+    ("name", "words"),
+    [
+        ("add_periodic_task", "support for schedules is planned"),
+        ("amqp", "task_queues and task_routes"),
+        ("nonsense", "'nonsense'$"),
+    ],
+)
+def test_what_an_app_lacks_it_says_with_what_stands_in_its_place(app, name, words):
+    assert not hasattr(app, name)
+    with pytest.raises(AttributeError, match=words):
+        getattr(app, name)
+
+
+def test_a_result_backend_and_a_connection_say_what_to_use_for_methods_of_celerys(app):
+    with pytest.raises(AttributeError, match="'client': create your own client"):
+        _ = app.backend.client
+    with pytest.raises(
+        AttributeError, match="'default_channel': it has no channels; use `celeriac queues --json` to count"
+    ):
+        _ = app.connection().default_channel
+
+
+def test_results_over_rabbitmq_are_named_rpc():
+    app = Celeriac("old", broker="amqp://", backend="amqp://", set_as_current=False)
+    with pytest.raises(BackendMisconfigured, match="use rpc:// to send results over RabbitMQ"):
+        app.make_backend()
+
+
+def test_what_goes_wrong_inside_an_attribute_is_not_taken_for_its_absence():
+    class Odd(Celeriac):
+        @property
+        def broken(self):
+            return None.real
+
+    with pytest.raises(AttributeError, match="'NoneType' object has no attribute 'real'"):
+        _ = Odd("odd", set_as_current=False).broken
+
+
+@pytest.fixture
+def nobody(monkeypatch):
+    """No app is current, and none has been."""
+    monkeypatch.setattr(_state, "_default", None)
+    token = _state._context_app.set(None)
+    yield
+    _state._context_app.reset(token)
+
+
+@pytest.mark.usefixtures("nobody")
+def test_a_program_without_an_app_is_configured_by_the_module_celeryconfig(tmp_path, monkeypatch):
+    (tmp_path / "celeryconfig.py").write_text("task_default_queue = 'from-the-module'\n")
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.delitem(sys.modules, "celeryconfig", raising=False)
+    assert current_app.conf.task_default_queue == "from-the-module"
+
+
+@pytest.mark.usefixtures("nobody")
+def test_that_module_need_not_be_there_and_is_not_for_apps_of_ones_own(tmp_path, monkeypatch):
+    monkeypatch.delitem(sys.modules, "celeryconfig", raising=False)
+    assert current_app.conf.task_default_queue == "celery"
+    (tmp_path / "celeryconfig.py").write_text("task_default_queue = 'from-the-module'\n")
+    monkeypatch.syspath_prepend(tmp_path)
+    assert Celeriac("own", set_as_current=False).conf.task_default_queue == "celery"

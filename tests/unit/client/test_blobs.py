@@ -1,0 +1,240 @@
+"""Large bodies in a store of their own: what travels, how long it is kept, what is refused."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+import threading
+import time
+from pathlib import Path
+
+import msgspec
+import pytest
+from msgspec.structs import replace
+
+from celeriac import Celeriac
+from celeriac.adapters.base.blob_folder import BlobFolder
+from celeriac.adapters.memory.kv import MemoryKv
+from celeriac.client.blobs import BlobOffloader, KvBlobStore
+from celeriac.exceptions import BackendUnavailable, DecodeError, ImproperlyConfigured
+from celeriac.model.blobs import BLOB
+from celeriac.model.message import Message, Record
+
+DAY_S = 86400.0
+HEADERS = b'{"task": "t", "id": "1"}'
+
+
+class Clock:
+    """Time by hand, from now on: files have times of their own."""
+
+    def __init__(self):
+        self.now = time.time()
+
+    def wall(self):
+        return self.now
+
+    monotonic = wall
+
+
+@pytest.fixture
+def clock():
+    return Clock()
+
+
+@pytest.fixture(params=["folder", "keys"])
+def shelf(request, tmp_path, clock):
+    if request.param == "folder":
+        return BlobFolder(str(tmp_path / "deep" / "blobs"), clock)
+    return KvBlobStore(MemoryKv(threading.RLock(), clock))
+
+
+@pytest.fixture
+def blobs(shelf, clock):
+    return BlobOffloader(lambda: shelf, 100, DAY_S, clock)
+
+
+def message(size, **fields):
+    return Message("1", "t", "celery", HEADERS, b"x" * size, "application/x-mine", "latin-1", **fields)
+
+
+def test_a_large_body_comes_back_and_a_small_one_stays(blobs):
+    small, large = message(99), message(100)
+    sent = blobs.away([small, large])
+    assert sent[0] is small
+    assert sent[1].content_type == BLOB
+    assert b"x" * 10 not in sent[1].body
+    assert (sent[1].headers, sent[1].queue) == (large.headers, large.queue)
+    assert [blobs.back(one) for one in sent] == [small, large]
+    only_small = [small]
+    assert blobs.away(only_small) is only_small
+
+
+def test_what_is_put_away_once_is_not_put_away_again(blobs):
+    sent = blobs.away([replace(message(200), body=bytes(range(200)))])
+    again = BlobOffloader(blobs._open_shelf, 1, DAY_S, blobs._clock).away(sent)
+    assert list(again) == list(sent)
+
+
+def test_messages_whose_body_says_what_task_it_is_stay_whole(blobs):
+    old = replace(message(200), headers=b"{}")
+    assert blobs.away([old]) == [old]
+
+
+def test_a_result_comes_back(blobs):
+    record = Record("1", "SUCCESS", b"r" * 200, DAY_S, "", "application/json")
+    kept = blobs.record_away(record)
+    assert (kept.content_type, kept.state, len(kept.payload) < 250) == (BLOB, "SUCCESS", True)
+    assert blobs.record_back(kept) == record
+
+
+def test_a_body_is_gone_after_its_lifetime_and_names_the_settings(blobs, clock):
+    (sent,) = blobs.away([message(200)])
+    clock.now += DAY_S - 1
+    assert blobs.back(sent).content_type == "application/x-mine"
+    clock.now += DAY_S + 1
+    with pytest.raises(
+        DecodeError, match=r"arguments \(200 bytes\) cannot be found .*task_blob_store.*task_blob_expires_s"
+    ):
+        blobs.back(sent)
+
+
+def test_use_begins_the_lifetime_anew(blobs, clock):
+    (sent,) = blobs.away([message(200)])
+    for _ in range(5):
+        clock.now += DAY_S * 0.7
+        blobs.back(sent)
+    clock.now += DAY_S * 0.7
+    blobs.away([message(200)])
+    clock.now += DAY_S * 0.7
+    assert len(blobs.back(sent).body) == 200
+
+
+def test_a_task_that_waits_for_long_keeps_its_body_whatever_others_do(blobs, clock):
+    (late,) = blobs.away([message(200, eta_at=clock.now + 5 * DAY_S)])
+    (soon,) = blobs.away([message(200)])
+    assert late.body != soon.body
+    clock.now += 6 * DAY_S
+    assert len(blobs.back(late).body) == 200
+    with pytest.raises(DecodeError):
+        blobs.back(soon)
+
+
+@pytest.mark.parametrize(
+    "told", [b"", b"{}", b"[1]", b"\xff", b'{"blob": "../../etc/passwd", "bytes": 1, "content_type": "x"}']
+)
+def test_a_reference_that_is_none_is_refused(blobs, told):
+    with pytest.raises(DecodeError, match="reference"):
+        blobs.back(replace(message(1), body=told, content_type=BLOB))
+
+
+def test_a_body_that_was_changed_in_its_store_is_refused(blobs, shelf):
+    (sent,) = blobs.away([message(200)])
+    told = msgspec.json.decode(sent.body)
+    shelf.put(f"{told['blob']}-{told['keep_s']}", b"something else", DAY_S)
+    with pytest.raises(DecodeError, match="was changed"):
+        blobs.back(sent)
+
+
+# ---------------------------------------------------------------- the folder
+
+
+def names(folder):
+    return sorted(path.name for path in folder.iterdir() if path.name != ".lock")
+
+
+def test_a_folder_is_cleared_of_what_is_over_and_of_what_killed_writers_left(tmp_path, clock):
+    first = BlobFolder(str(tmp_path), clock)
+    first.put("old", b"1", DAY_S)
+    first.put("ever", b"2", None)
+    left = tmp_path / ".new-left"
+    left.write_bytes(b"half")
+    os.utime(left, (clock.now, clock.now))
+    clock.now += 61
+    first.put("young", b"3", 2 * DAY_S)
+    assert names(tmp_path) == [".new-left", "ever", "old", "young"]
+    clock.now += DAY_S
+    assert first.get("old") is None
+    assert names(tmp_path) == ["ever", "young"]
+
+
+def test_a_writer_that_is_killed_leaves_nothing_for_good(tmp_path):
+    """And what it had written whole is there."""
+    program = (
+        "import os, sys\n"
+        "from celeriac.model.clock import SystemClock\n"
+        "from celeriac.adapters.base.blob_folder import BlobFolder\n"
+        "folder = BlobFolder(sys.argv[1], SystemClock())\n"
+        "folder.put('whole', b'w' * 1000, 60)\n"
+        "os.utime = lambda *args: os.kill(os.getpid(), 9)\n"
+        "folder.put('half', b'h' * 1000, 60)\n"
+    )
+    done = subprocess.run([sys.executable, "-c", program, str(tmp_path)], check=False, timeout=60)
+    assert done.returncode == -9
+    clock = Clock()
+    clock.now = (tmp_path / "whole").stat().st_mtime - 1
+    later = BlobFolder(str(tmp_path), clock)
+    assert later.get("whole") == b"w" * 1000
+    assert later.get("half") is None
+    clock.now += 7200
+    assert later.get("whole") is None
+    assert names(tmp_path) == []
+
+
+def test_a_body_that_is_renewed_while_others_clear_the_folder_stays(tmp_path, clock):
+    writer, stop, missing = BlobFolder(str(tmp_path), clock), threading.Event(), []
+
+    def clear():
+        while not stop.is_set():
+            sweeper = BlobFolder(str(tmp_path), clock)
+            sweeper.get("none")
+
+    thread = threading.Thread(target=clear)
+    thread.start()
+    try:
+        for _ in range(300):
+            writer.put("same", b"1", 1.0)
+            if writer.get("same") != b"1":
+                missing.append(clock.now)
+            clock.now += 1.0  # over, so that the others find it old
+    finally:
+        stop.set()
+        thread.join()
+    assert not missing
+
+
+def test_a_folder_that_cannot_be_used_is_unavailable(tmp_path, clock):
+    (tmp_path / "file").write_text("")
+    with pytest.raises(BackendUnavailable, match="folder of large bodies"):
+        BlobFolder(str(tmp_path / "file"), clock).put("a", b"1", 1.0)
+
+
+# ---------------------------------------------------------------- the settings
+
+
+def test_large_arguments_leave_the_client_as_references(tmp_path):
+    settings = {"task_blob_bytes_min": 1000, "task_blob_store": f"file://{tmp_path}"}
+    with Celeriac("large", broker="memory://large-arguments", set_as_current=False, **settings) as app:
+        app.send_task("t", ["x" * 2000])
+        with app.batch():
+            app.send_task("t", ["y" * 2000])
+            app.send_task("t", ["small"])
+        taken = app.sender.broker().take(["celery"], 10, 0)
+        assert [one.message.content_type for one in taken] == [BLOB, BLOB, "application/json"]
+        assert len(names(Path(tmp_path))) == 2
+
+
+def test_the_place_for_large_bodies_must_be_named_and_fit():
+    with Celeriac("large", broker="memory://", set_as_current=False, task_blob_bytes_min=10) as app:
+        with pytest.raises(ImproperlyConfigured, match="task_blob_store is missing"):
+            app.send_task("t", ["x" * 20])
+        with pytest.raises(ImproperlyConfigured, match="task_blob_store is missing"):
+            app.worker_config()
+        app.conf.task_blob_store = "disabled"
+    with (
+        Celeriac(
+            "large", broker="memory://", set_as_current=False, task_blob_bytes_min=10, task_blob_store="rpc://"
+        ) as app,
+        pytest.raises(ImproperlyConfigured, match="is not a key-value store"),
+    ):
+        app.send_task("t", ["x" * 20])

@@ -1,0 +1,146 @@
+"""Settings that lead to a Redis: which options broker and result backend get, and which server they mean."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from importlib.metadata import metadata
+
+import pytest
+
+from celeriac import Celeriac
+from celeriac.adapters.redis.client.url import SCHEMES
+from celeriac.adapters.registry import BACKENDS, BROKERS, EXTRAS, REDIS_SCHEMES, is_redis
+from celeriac.exceptions import BrokerMisconfigured
+from celeriac.model.errors import NoEffectWarning
+from celeriac.settings.adapters import _backend_options, broker_url, make_broker
+
+SERVER = "redis://:secret@box:7000/2"
+SENTINELS = "sentinel://one:1;sentinel://two:2/0"
+
+
+def conf(broker=SERVER, **settings):
+    app = Celeriac("settings", broker=broker, set_as_current=False)
+    app.conf.update(settings)
+    return app.conf
+
+
+def test_the_catalogue_and_the_store_know_the_same_addresses():
+    assert set(REDIS_SCHEMES) == SCHEMES
+    for scheme in REDIS_SCHEMES:
+        assert {BROKERS[scheme], BACKENDS[scheme], EXTRAS[scheme]} == {
+            "celeriac.adapters.redis.broker:RedisBroker",
+            "celeriac.adapters.redis.backend:RedisBackend",
+            "redis",
+        }
+        assert is_redis(f"{scheme}://box/0")
+    assert not is_redis("sqlite:///a.db")
+
+
+def test_results_are_kept_where_the_messages_are_unless_it_is_said_otherwise():
+    app = Celeriac("settings", broker=SERVER, set_as_current=False)
+
+    backend = app.make_backend()
+
+    assert backend.facts.store_id.startswith("redis://box:7000/2")
+    assert "secret" not in backend.facts.store_id
+    assert app.make_broker().facts.atomic_commit
+    app.conf.result_backend = "disabled"
+    assert app.make_backend() is None
+
+
+def test_a_backend_on_another_server_shares_no_transaction():
+    assert make_broker(conf(result_backend="redis://:secret@box:7000/5")).facts.atomic_commit
+    assert not make_broker(conf(result_backend="redis://other:7000/2")).facts.atomic_commit
+
+
+@pytest.mark.parametrize("given", [SENTINELS, SENTINELS.split(";")])
+def test_sentinels_are_several_addresses_of_one_store(given):
+    settings = conf(given, broker_transport_options={"master_name": "tasks"})
+
+    assert broker_url(settings) == SENTINELS
+    assert make_broker(settings).facts.store_id.startswith("sentinel://tasks@one:1,two:2/0")
+
+
+def test_a_backend_that_follows_the_broker_goes_the_same_way():
+    tls = {"ssl_ca_certs": "/ca"}
+    ways = {"master_name": "tasks", "sentinel_kwargs": {"password": "p"}, "visibility_timeout": 10}
+
+    options = _backend_options(conf(SENTINELS, broker_transport_options=ways, broker_use_ssl=tls))
+
+    assert options["master_name"] == "tasks"
+    assert options["sentinel_kwargs"] == {"password": "p"}
+    assert options["ssl"] == tls
+    assert "visibility_timeout" not in options
+
+
+def test_a_backend_with_an_address_of_its_own_takes_nothing_from_the_broker():
+    own = {
+        "result_backend": "redis://other",
+        "redis_socket_timeout": 7,
+        "redis_backend_use_ssl": {"ssl_certfile": "/own"},
+    }
+
+    options = _backend_options(
+        conf(broker_use_ssl={"ssl_ca_certs": "/ca"}, broker_transport_options={"cluster": True}, **own)
+    )
+
+    assert options["ssl"] == {"ssl_certfile": "/own"}
+    assert options["socket_timeout"] == 7
+    assert "cluster" not in options
+
+
+def test_the_wait_for_an_answer_is_bounded_as_that_for_the_server():
+    assert _backend_options(conf(broker_connection_timeout=1.5))["connect_timeout_s"] == 1.5
+
+
+def test_several_servers_that_are_no_cluster_are_refused():
+    with pytest.raises(BrokerMisconfigured, match="several servers"):
+        make_broker(conf("redis://one;redis://two"))
+
+
+def test_a_setting_for_redis_has_its_effect_or_says_what_stands_in_its_place():
+    used = {
+        "broker_use_ssl": True,
+        "redis_backend_use_ssl": {},
+        "redis_host": "box",
+        "redis_port": 1,
+        "redis_db": 1,
+        "redis_username": "u",
+        "redis_password": "p",
+        "redis_socket_timeout": 1,
+        "redis_socket_connect_timeout": 1,
+        "redis_client_name": "n",
+    }
+    moot = {"redis_max_connections": 1, "redis_retry_on_timeout": True, "redis_socket_keepalive": True}
+
+    settings = conf(**used, **moot)
+    with pytest.warns(NoEffectWarning, match="redis_max_connections"):
+        without = settings.without_effect()
+
+    assert set(without) == set(moot)
+    assert "in this version yet" not in " ".join(without.values())
+
+
+WITHOUT_DRIVER = """
+import sys
+sys.modules["hiredis"] = None
+from celeriac import Celeriac
+from celeriac.exceptions import BrokerMisconfigured
+try:
+    Celeriac(broker="redis://:secret@box").make_broker()
+except BrokerMisconfigured as exc:
+    print(exc)
+"""
+
+
+def test_without_its_driver_an_address_of_redis_says_what_to_install():
+    done = subprocess.run(
+        [sys.executable, "-c", WITHOUT_DRIVER], check=True, capture_output=True, text=True, timeout=50
+    )
+
+    assert "hiredis" in done.stdout
+    assert "secret" not in done.stdout
+    if "redis" not in (metadata("celeriac").get_all("Provides-Extra") or []):
+        pytest.skip("this environment was set up before the extra was there: make setup")
+    assert "pip install 'celeriac[redis]'" in done.stdout

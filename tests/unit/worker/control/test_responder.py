@@ -1,0 +1,432 @@
+"""The desk of a node: it answers, and nothing that is asked of it does harm."""
+
+from __future__ import annotations
+
+import itertools
+import json
+import logging
+import re
+import select
+import time
+from collections.abc import Callable, Iterator, Mapping
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from celeriac import Celeriac
+from celeriac.adapters.memory.broker import MemoryBroker
+from celeriac.control.client import ControlChannel
+from celeriac.control.messages import Request, control_topic, decode_reply, encode_request
+from celeriac.core.engine.events import Now, TasksCancelled, TimeLimitsChanged
+from celeriac.core.engine.state import EngineState
+from celeriac.model.clock import SystemClock
+from celeriac.worker.control.handlers import CommandHandlers
+from celeriac.worker.control.responder import ControlRequest, ControlResponder, LogThrottle
+from celeriac.worker.control.revoked import SetQueues, StampsRevoked
+from celeriac.worker.control.snapshot import take_snapshot
+from celeriac.worker.node.threads import Ear, Mailbox, cancelled_by
+
+_numbers = itertools.count()
+VECTORS = Path(__file__).parents[3] / "golden" / "vectors"
+REPLY_TO = "reply.celery.pidbox/x"
+
+
+class Office:
+    """A desk with everything behind it but a node."""
+
+    def __init__(self) -> None:
+        self.app = Celeriac("desk", broker=f"memory://desk-{next(_numbers)}", set_as_current=False)
+        self.app.task(name="proj.add", max_retries=7)(lambda x: x)
+        config = self.app.worker_config(hostname="w1@h")
+        self.broker: Any = self.app.sender.broker()
+        assert isinstance(self.broker, MemoryBroker)
+        self.commands = CommandHandlers(
+            config, self.app, self.app.load_tasks(), self.broker, self.app.watcher.backend()
+        )
+        self.posted: list[Any] = []
+        self.commands.post = self.posted.append
+        self.ended = 0
+        self.desk = ControlResponder(
+            "w1@h", self.commands, ControlChannel(self.broker, self.app.clock), self.end, time.time
+        )
+        self.state = EngineState(config.policy, {})
+        self.ear = self.broker.subscribe([REPLY_TO])
+        self.desk.start()
+
+    def end(self) -> None:
+        self.ended += 1
+
+    def hand(self, command: str, arguments: Mapping[str, Any] | None = None, expires_at: float | None = None) -> None:
+        request = Request(command, arguments or {}, ticket="t", reply_to=REPLY_TO, expires_at=expires_at)
+        sight = take_snapshot(self.state, {}, {"proj.add": 3}, Now(0.0, time.time()))
+        self.desk.submit([ControlRequest(request)], sight)
+
+    def ask(self, command: str, **arguments: Any) -> Any:
+        self.hand(command, arguments)
+        (word,) = self.ear.receive(10)
+        reply = decode_reply(word[1])
+        assert (reply.ticket, reply.node) == ("t", "w1@h")
+        return reply.answer
+
+    def close(self) -> None:
+        self.ear.close()
+        self.desk.close()
+        assert not self.desk.is_alive()
+        self.app.close()
+
+
+@pytest.fixture
+def office() -> Iterator[Office]:
+    made = Office()
+    yield made
+    made.close()
+
+
+def test_stats_have_celerys_keys(office: Office):
+    stats = office.ask("stats")
+    assert stats["total"] == {"proj.add": 3}
+    assert stats["clock"].isdigit()
+    assert set(stats) >= {"pid", "uptime", "pool", "broker", "prefetch_count", "rusage"}
+    assert set(stats["pool"]) >= {"implementation", "max-concurrency", "processes", "max-tasks-per-child", "timeouts"}
+    assert stats["broker"]["transport"] == "memory"
+    assert stats["rusage"]["maxrss"] > 0
+
+
+def test_registered_shows_names_with_attributes(office: Office):
+    # Shared tasks of whatever else was imported into this process are in the registry, too.
+    assert [line for line in office.ask("registered") if line.startswith("proj.")] == ["proj.add"]
+    lines = office.ask("registered", taskinfoitems=["max_retries", "no_such"])
+    assert [line for line in lines if line.startswith("proj.")] == ["proj.add [max_retries=7]"]
+
+
+def test_settings_are_shown_without_secrets(office: Office):
+    office.app.conf.security_key_password = "hunter2"
+    office.app.conf.result_backend = "redis://user:hunter3@host/1"
+    shown = str(office.ask("conf")) + office.ask("report")["ok"]
+    assert "hunter" not in shown
+    assert "security_key_password" in shown
+    assert len(office.ask("conf", with_defaults=True)) > len(office.ask("conf"))
+
+
+def test_values_of_settings_that_json_has_no_form_for_are_shown_as_text(office: Office):
+    office.app.conf.task_routes = [lambda name, *_: None]
+    assert "function" in office.ask("conf")["task_routes"][0]
+
+
+def test_delayed_tasks_are_scheduled_and_ready_ones_are_not(office: Office):
+    office.app.send_task("proj.add", (1,))
+    later = office.app.send_task("proj.add", (2,), {"deep": "x"}, countdown=100, priority=3)
+    (entry,) = office.ask("scheduled")
+    assert entry["priority"] == 6
+    assert entry["eta"].endswith("+00:00")
+    assert entry["request"] == {
+        "id": later.id,
+        "name": "proj.add",
+        "args": [2],
+        "kwargs": {"deep": "x"},
+        "type": "proj.add",
+        "hostname": "w1@h",
+        "time_start": None,
+        "acknowledged": False,
+        "delivery_info": {"exchange": "", "routing_key": "celery", "priority": 3, "redelivered": False},
+        "worker_pid": None,
+    }
+
+
+def test_arguments_are_shown_as_text_to_whoever_wants_no_values(office: Office):
+    office.app.send_task("proj.add", (2,), {"deep": "x"}, countdown=100)
+    ((entry),) = office.ask("scheduled", safe=True)
+    assert (entry["request"]["args"], entry["request"]["kwargs"]) == ("(2,)", "{'deep': 'x'}")
+
+
+def test_what_only_running_code_would_read_is_shown_as_text(office: Office):
+    office.app.conf.accept_content = ["json", "pickle"]
+    office.app.send_task("proj.add", (2,), countdown=100, serializer="pickle")
+    ((entry),) = office.ask("scheduled")
+    assert entry["request"]["args"] == "(2,)"
+
+
+def test_an_unknown_command_is_answered_with_an_error(office: Office):
+    assert office.ask("no_such") == {"error": "KeyError('no_such')"}
+    assert "no argument 'x'" in office.ask("ping", x=1)["error"]
+
+
+def test_long_names_and_many_failures_do_not_fill_the_log(office: Office, caplog: pytest.LogCaptureFixture):
+    with caplog.at_level(logging.WARNING):
+        answer = office.ask("x" * 100_000)
+        for number in range(50):
+            assert "KeyError" in office.ask(f"no_such_{number}")["error"]
+    assert len(answer["error"]) < 200
+    lines = [record.getMessage() for record in caplog.records if record.name == "celeriac.worker"]
+    assert lines[1] == "the remote command 'no_such_0' failed: there is no such command"
+    assert 2 <= len(lines) <= 25
+    assert max(map(len, lines)) < 400
+
+
+def test_what_is_not_told_one_by_one_is_counted():
+    sparing = LogThrottle(2, 10.0)
+    assert [sparing.allow(1.0 + number) for number in range(5)] == [True, True, False, False, False]
+    assert sparing.pop_suppressed(10.9) == 0
+    assert sparing.pop_suppressed(11.0) == 3
+    assert sparing.pop_suppressed(11.0) == 0
+    assert [sparing.allow(12.0) for _ in range(3)] == [True, True, False]
+    assert sparing.allow(30.0)
+    assert sparing.pop_suppressed(30.0) == 1
+
+
+def test_a_command_that_fails_is_answered_with_an_error_and_the_next_one_with_its_answer(
+    office: Office, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+):
+    def broken() -> str:
+        raise RuntimeError("no report today")
+
+    monkeypatch.setattr(office.app, "bugreport", broken, raising=True)
+    with caplog.at_level(logging.WARNING):
+        assert "no report today" in office.ask("report")["error"]
+    assert "report" in caplog.text
+    assert office.ask("ping") == {"ok": "pong"}
+
+
+def test_an_answer_that_cannot_be_written_is_answered_with_an_error(office: Office, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(office.app, "bugreport", lambda: "\ud800 half a character")
+    assert "error" in office.ask("report")
+    assert office.ask("ping") == {"ok": "pong"}
+
+
+def test_an_expired_request_is_neither_answered_nor_obeyed(office: Office):
+    office.hand("shutdown", expires_at=time.time() - 60)
+    assert office.ask("ping") == {"ok": "pong"}
+    assert office.ended == 0
+
+
+def test_shutdown_is_answered_first_and_done_once(office: Office):
+    assert "ok" in office.ask("shutdown")
+    assert "ok" in office.ask("shutdown")
+    office.ask("ping")
+    assert office.ended == 1
+
+
+def test_a_worker_that_ends_already_is_not_hastened(office: Office):
+    office.state.stopping = True
+    office.ask("shutdown")
+    office.ask("ping")
+    assert office.ended == 0
+
+
+def test_revoke_by_another_client_is_marked_in_the_store_and_told_to_the_node(office: Office):
+    sent = office.app.send_task("proj.add", (1,))
+    assert office.ask("revoke", task_id=[sent.id]) == {"ok": f"tasks {{'{sent.id}'}} flagged as revoked"}
+    assert office.posted == [TasksCancelled((sent.id,), False, "SIGTERM")]
+    assert sent.state == "REVOKED"
+    assert office.broker.take(["celery"], 1, 0.0)[0].cancelled
+    assert office.ask("revoked") == [sent.id]
+
+
+def test_a_task_that_a_node_has_is_not_revoked_in_its_result(office: Office):
+    sent = office.app.send_task("proj.add", (1,))
+    (delivery,) = office.broker.take(["celery"], 1, 0.0)
+    assert delivery.message.id == sent.id
+    assert "flagged" in office.ask("revoke", task_id=[sent.id, "other"])["ok"]
+    assert sent.state == "PENDING"
+    assert office.app.AsyncResult("other").state == "REVOKED"
+
+
+def test_revoke_by_our_own_client_is_not_marked_again(office: Office):
+    assert "flagged" in office.ask("revoke", task_id=["x"], stored=True)["ok"]
+    assert office.posted == []
+    assert office.app.AsyncResult("x").state == "PENDING"
+
+
+def test_terminating_what_is_not_here_says_so_and_a_bad_signal_is_refused(office: Office):
+    assert office.ask("terminate", task_id=["x"], signal="KILL") == {"ok": "terminate: tasks unknown"}
+    assert "not a signal" in office.ask("revoke", task_id=["x"], terminate=True, signal="SIGNONSENSE")["error"]
+
+
+def test_the_engine_is_told_at_once_what_the_store_has_already():
+    told = cancelled_by(Request("revoke", {"task_id": ["a"], "terminate": True, "stored": True}))
+    assert told == TasksCancelled(("a",), True, "SIGTERM")
+    assert cancelled_by(Request("terminate", {"task_id": "a", "signal": "9", "stored": True})) == TasksCancelled(
+        ("a",), True, "9"
+    )
+    for other in (
+        Request("revoke", {"task_id": ["a"]}),
+        Request("revoke", {"task_id": [1], "stored": True}),
+        Request("ping", {"stored": True}),
+        Request("nothing", {"stored": True}),
+    ):
+        assert cancelled_by(other) is None
+
+
+def test_a_node_that_starts_learns_what_is_revoked_and_tells(office: Office):
+    waiting = office.app.send_task("proj.add", (1,))
+    answer = office.ask("hello", from_node="other@h", revoked=[waiting.id, 7])
+    assert answer["revoked"] == [waiting.id]
+    assert answer["clock"] > 0
+    assert office.posted == [TasksCancelled((waiting.id,))]
+    assert office.broker.take(["celery"], 1, 0.0)[0].cancelled
+    assert office.ask("revoked") == [waiting.id]
+    assert office.ask("hello", from_node="w1@h", revoked=["mine"]) is None
+
+
+def test_older_nodes_that_start_tell_and_get_revoked_ids_with_times(office: Office):
+    answer = office.ask("hello", from_node="other@h", revoked={"a": [12.5, "a"]})
+    ((task_id, (at, again)),) = answer["revoked"].items()
+    assert (task_id, again) == ("a", "a")
+    assert isinstance(at, float)
+    assert office.ask("hello", from_node="third@h", revoked={})["revoked"].keys() == {"a"}
+    assert len(office.posted) == 1
+
+
+def test_clocks_of_nodes_go_on_with_each_answer(office: Office):
+    first, second = office.ask("clock")["clock"], office.ask("clock")["clock"]
+    assert first < second
+
+
+def test_who_asks_by_a_pattern_that_cannot_be_used_is_told_so_and_nothing_is_done(office: Office):
+    mailbox = Mailbox()
+    voice = ControlChannel(office.broker, office.app.clock)
+    ear = Ear(voice, "w1@h", mailbox, SystemClock(), lambda *_: None)
+    endless = Request("shutdown", pattern=".*" * 60 + "!", matcher="pcre", ticket="t", reply_to=REPLY_TO)
+    ear.start()
+    deadline = time.monotonic() + 30
+    asked: list[ControlRequest] = []
+    while not asked and time.monotonic() < deadline:
+        office.broker.publish_topic(control_topic(), encode_request(endless))
+        select.select([mailbox], [], [], 0.2)
+        asked = mailbox.collect()
+    ear.stop()
+    ear.join(10)
+    mailbox.close()
+    office.desk.submit(asked[:1], take_snapshot(office.state, {}, {}, Now(0.0, time.time())))
+    (word,) = office.ear.receive(10)
+    error = decode_reply(word[1]).answer["error"]
+    assert "shutdown" in error
+    assert "pattern" in error
+    assert not office.ended
+
+
+def test_memory_is_shown_for_people(office: Office):
+    assert re.fullmatch(r"[0-9.]+[kMG]B", office.ask("memsample"))
+    assert office.ask("memdump", samples=1).count("- rss (sample): ") == 1
+    assert office.ask("memdump", samples=0).startswith("- rss (end): ")
+
+
+def test_queues_are_added_and_cancelled_and_shown(office: Office):
+    assert office.ask("add_consumer", queue="late", exchange=None, exchange_type="direct", routing_key=None) == {
+        "ok": "add consumer late"
+    }
+    assert office.ask("add_consumer", queue="late", exchange="late", routing_key="late") == {"ok": "add consumer late"}
+    assert [record["name"] for record in office.ask("active_queues")] == ["celery", "late"]
+    assert office.ask("stats")["queues"] == ["celery", "late"]
+    assert office.ask("cancel_consumer", queue="celery") == {"ok": "no longer consuming from celery"}
+    assert office.ask("cancel_consumer", queue="unknown") == {"ok": "no longer consuming from unknown"}
+    assert office.posted == [SetQueues(("celery", "late")), SetQueues(("late",))]
+    assert "does not support exchange bindings" in office.ask("add_consumer", queue="q", exchange="ex2")["error"]
+    assert "does not support exchange bindings" in office.ask("add_consumer", queue="q", routing_key="a.#")["error"]
+    assert "not a valid queue name" in office.ask("add_consumer", queue="\n")["error"]
+
+
+def test_time_limits_are_told_to_the_engine(office: Office):
+    assert office.ask("time_limit", task_name="proj.add", soft=60, hard=120) == {"ok": "time limits set successfully"}
+    assert office.ask("time_limit", task_name="proj.add") == {"ok": "time limits set successfully"}
+    assert office.posted == [TimeLimitsChanged("proj.add", 60, 120), TimeLimitsChanged("proj.add", None, None)]
+    assert office.ask("time_limit", task_name="nope", soft=1) == {"error": "unknown task"}
+
+
+def test_stamps_are_told_to_the_node(office: Office):
+    said = "headers {'tenant': ['acme', 'other']} flagged as revoked, but not terminated"
+    assert office.ask("revoke_by_stamped_headers", headers={"tenant": ["acme", "other"]}) == {"ok": said}
+    answer = office.ask("revoke_by_stamped_headers", headers={"tenant": "acme"}, terminate=True, signal="KILL")
+    assert answer == {"ok": "headers {'tenant': ['acme']} were not terminated"}
+    for arguments, applied in (
+        ({"headers": {"tenant": ["acme", "other"]}}, StampsRevoked({"tenant": ["acme", "other"]})),
+        ({"headers": {"a": "b"}, "terminate": True, "signal": "KILL"}, StampsRevoked({"a": ["b"]}, True, "KILL")),
+        ({"headers": {"a": "b"}, "signal": "SIGNONSENSE"}, None),
+    ):
+        assert cancelled_by(Request("revoke_by_stamped_headers", arguments)) == applied
+    assert "no signal" in office.ask("revoke_by_stamped_headers", headers={"a": "b"}, signal="SIGNONSENSE")["error"]
+
+
+class Emits:
+    def __init__(self) -> None:
+        self.on = False
+        self.beats = 0
+
+    def enable(self) -> bool:
+        self.on, before = True, self.on
+        return not before
+
+    def disable(self) -> bool:
+        self.on, before = False, self.on
+        return before
+
+    def beat(self) -> None:
+        self.beats += 1
+
+
+def test_events_are_switched_on_and_off_and_heartbeats_sent(office: Office):
+    for command in ("enable_events", "disable_events", "heartbeat"):
+        assert "sends no events" in office.ask(command)["error"]
+    office.commands.emitter = emits = Emits()
+    assert office.ask("enable_events") == {"ok": "task events enabled"}
+    assert office.ask("enable_events") == {"ok": "task events already enabled"}
+    assert office.ask("disable_events") == {"ok": "task events disabled"}
+    assert office.ask("disable_events") == {"ok": "task events already disabled"}
+    assert office.ask("heartbeat") is None
+    assert emits.beats == 1
+
+
+@pytest.mark.parametrize(
+    ("command", "arguments", "said"),
+    [
+        ("pool_grow", {"n": 1}, "cannot"),
+        ("pool_shrink", {"n": 1}, "cannot"),
+        (
+            "pool_restart",
+            {"modules": None, "reload": False, "reloader": None},
+            "ValueError('Pool restarts not enabled')",
+        ),
+        ("autoscale", {"max": 4, "min": 1}, "ValueError('Autoscale not enabled')"),
+        ("rate_limit", {"task_name": "proj.add", "rate_limit": "10/m"}, "cannot"),
+        ("rate_limit", {"task_name": "nope", "rate_limit": 0}, "unknown task"),
+        ("objgraph", {"num": 10, "max_depth": 2, "type": "Request"}, "ImportError('Requires the objgraph library')"),
+        ("election", {"id": "x", "topic": "task", "action": {"task": "t"}}, "cannot"),
+    ],
+)
+def test_what_a_node_cannot_do_it_says_and_does_not(office: Office, command: str, arguments: dict[str, Any], said: str):
+    answer = office.ask(command, **arguments)
+    assert answer.keys() == {"error"}
+    assert said in answer["error"]
+    assert office.posted == []
+
+
+def vectors() -> list[str]:
+    return sorted(path.name for path in VECTORS.glob("control-*.redis.json"))
+
+
+@pytest.mark.parametrize("case", vectors())
+def test_every_request_that_celery_sends_is_understood(office: Office, case: str):
+    for decoded in json.loads((VECTORS / case).read_text())["decoded"]["requests"]:
+        body = decoded["body"]
+        if "reply_to" not in body:
+            continue
+        answer = office.ask(body["method"], **body["arguments"])
+        text = str(answer.get("error", "")) if isinstance(answer, dict) else ""
+        if case.startswith(("control-unknown", "control-bad-arguments")):
+            assert text
+        else:
+            assert not any(
+                sign in text for sign in ("KeyError", "has no argument", " is not a ", " is not text", "needs '")
+            ), text
+
+
+def test_a_flood_of_requests_is_dropped_not_kept(
+    office: Office, caplog: pytest.LogCaptureFixture, eventually: Callable[..., None]
+):
+    with caplog.at_level(logging.WARNING):
+        for _ in range(5000):
+            office.hand("ping")
+    assert [record for record in caplog.records if getattr(record, "action", "") == "control_flooded"]
+    eventually(lambda: not office.ear.receive(0.2), what="what was taken is answered")
+    assert office.ask("ping") == {"ok": "pong"}

@@ -1,0 +1,79 @@
+"""What must not run on a node: messages with a revoked stamp, and ids where nothing else keeps them."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgspec
+import pytest
+
+from celeriac.core.engine.events import TasksCancelled
+from celeriac.core.engine.state import EngineState
+from celeriac.model.message import Message
+from celeriac.model.policy import EnginePolicy
+from celeriac.worker.control.revoked import IDS_MAX, STAMPS_MAX, RevokedStamps, RevokedTasks, StampsRevoked, stamps_of
+
+
+def message(**headers: Any) -> Message:
+    return Message("id", "t", "q", msgspec.json.encode({"task": "t", "id": "id", **headers}), b"[[], {}, {}]")
+
+
+@pytest.mark.parametrize(
+    ("stamps", "revoked"),
+    [
+        ({"tenant": ["acme"]}, True),
+        ({"tenant": "acme"}, True),
+        ({"tenant": ["x", "acme"], "other": 1}, True),
+        ({"count": 7}, True),
+        ({"tenant": ["x"]}, False),
+        ({"other": ["acme"]}, False),
+        ({}, False),
+    ],
+)
+def test_one_value_of_one_stamp_is_enough(stamps: dict[str, Any], revoked: bool):
+    known = RevokedStamps()
+    assert not known.values
+    known.add({"tenant": ["acme", "other"], "count": ["7"]})
+    assert known.values
+    found = stamps_of(message(stamped_headers=list(stamps), stamps=stamps))
+    assert found == stamps
+    assert known.cover(found) is revoked
+
+
+def test_stamps_are_found_beside_headers_of_the_callers_own():
+    assert stamps_of(message(stamps={"a": ["1"]}, colour="red")) == {"a": ["1"]}
+
+
+def test_what_cannot_be_read_bears_no_stamps():
+    assert stamps_of(Message("id", "t", "q", b"[" * 100_000, b"")) == {}
+    assert stamps_of(Message("id", "t", "q", b"{}", b"{}")) == {}
+    assert stamps_of(message(stamps=[1])) == {}
+
+
+def test_the_newest_are_remembered():
+    known = RevokedStamps()
+    known.add({"n": list(range(STAMPS_MAX + 1))})
+    assert not known.cover({"n": [0]})
+    assert known.cover({"n": [STAMPS_MAX]})
+
+
+def test_where_no_store_keeps_cancellations_a_node_remembers_the_newest_ids():
+    barred, empty = RevokedTasks(keeps_ids=True), EngineState(EnginePolicy(), {})
+    word = TasksCancelled(("id", "other"), terminate=True)
+    assert barred.note(word, empty) is word
+    assert barred.covers(message())
+    barred.note(TasksCancelled(tuple(f"n{number}" for number in range(IDS_MAX))), empty)
+    assert not barred.covers(message())
+
+
+def test_where_a_store_keeps_cancellations_a_node_remembers_no_ids():
+    barred = RevokedTasks(keeps_ids=False)
+    barred.note(TasksCancelled(("id",)), EngineState(EnginePolicy(), {}))
+    assert not barred.covers(message())
+
+
+def test_messages_with_a_revoked_stamp_are_barred():
+    barred = RevokedTasks(keeps_ids=False)
+    barred.note(StampsRevoked({"tenant": ["acme"]}), EngineState(EnginePolicy(), {}))
+    assert barred.covers(message(stamps={"tenant": ["acme"]}))
+    assert not barred.covers(message(stamps={"tenant": ["x"]}))

@@ -1,0 +1,214 @@
+"""What a store refuses stays with the node that holds it, and keeps nothing else from being committed."""
+
+from __future__ import annotations
+
+import selectors
+import uuid
+
+import pytest
+from msgspec.structs import replace
+
+from celeriac.adapters.memory.broker import MemoryBroker
+from celeriac.model.errors import BrokerRejected, BrokerUnavailable
+from celeriac.model.message import Ack, Bury, Message, Settlement
+from celeriac.worker.node.consumer import Committed, Committer, Link
+
+
+class Picky:
+    """A broker that takes no verdict on some of its messages."""
+
+    def __init__(self, name: str) -> None:
+        self._inner = MemoryBroker(f"memory://{name}", {"lease_s": 30.0})
+        self.facts = replace(self._inner.facts, atomic_commit=False, claims_in_settle=False)
+        self.refuses = set()
+        self.away_after = None
+        self.open, self.close, self.publish = self._inner.open, self._inner.close, self._inner.publish
+        self.take, self.depth = self._inner.take, self._inner.depth
+        self.is_deaf = False
+        self.heard, self.changed, self.ring = self._inner.heard, self._inner.changed, self._inner.ring
+        self.next_due_at = self._inner.next_due_at
+
+    def listen(self, queues):
+        if self.is_deaf:
+            raise BrokerUnavailable("gone fishing")
+        return self._inner.listen(queues)
+
+    def settle(self, settlements, then_take=None):
+        if any(one.receipt in self.refuses for one in settlements):
+            raise BrokerRejected("no right to declare q.dead")
+        if self.away_after is not None:
+            if self.away_after == 0:
+                raise BrokerUnavailable("gone fishing")
+            self.away_after -= 1
+        return self._inner.settle(settlements, then_take)
+
+
+class ByHand:
+    """A clock that moves when it is told."""
+
+    def __init__(self) -> None:
+        self.now = 100.0
+
+    def monotonic(self):
+        return self.now
+
+    def wall(self):
+        return self.now
+
+
+@pytest.fixture
+def broker():
+    broker = Picky(uuid.uuid4().hex)
+    broker.open()
+    yield broker
+    broker.close()
+
+
+@pytest.fixture
+def told():
+    return []
+
+
+@pytest.fixture
+def link(broker, told):
+    selector = selectors.DefaultSelector()
+    committer = Committer(broker, None, lambda action, text, **_: told.append(action))
+    link = Link(broker, committer, ("q",), selector, ByHand(), lambda action, text, **_: told.append(action))
+    link.clock = link._clock
+    yield link
+    link.close()
+    selector.close()
+
+
+@pytest.fixture
+def held(broker):
+    broker.publish([Message(name, "t", "q", b"{}", b"[]") for name in ("a", "b", "c")])
+    return [delivery.receipt for delivery in broker.take(["q"], 3, 0.0)]
+
+
+@pytest.mark.parametrize("verdict", [Ack(), Bury("because")])
+def test_what_is_refused_is_kept_and_tried_again_and_all_else_is_committed_and_told(broker, link, told, held, verdict):
+    broker.refuses = {held[1]}
+    link.settle([Settlement(held[0], Ack()), Settlement(held[1], verdict), Settlement(held[2], Ack())], held)
+    (news,) = link.step()
+    assert isinstance(news, Committed)
+    assert set(news.done) == {held[0], held[2]}
+    assert news.stale == ()
+    assert link.pending == 1
+    assert broker.depth(["q"])[0].claimed == 1
+    assert told.count("settlement_kept") == 1
+    link.clock.now += 0.5
+    assert not link.step(), "it is not tried all the time"
+    link.clock.now += 1.0
+    assert not [one for one in link.step() if one.done or one.stale]
+    assert told.count("settlement_kept") == 1, "nor told all the time"
+    broker.refuses = set()
+    link.clock.now += 1.1
+    (news,) = link.step()
+    assert news.done == (held[1],)
+    assert link.pending == 0
+    depth = broker.depth(["q"])[0]
+    assert (depth.claimed, depth.dead) == (0, isinstance(verdict, Bury))
+
+
+def test_what_was_committed_before_the_broker_went_away_is_told_and_not_taken_for_lost(broker, link, held):
+    broker.refuses = {held[0]}
+    broker.away_after = 1
+    link.settle([Settlement(receipt, Ack()) for receipt in held], held)
+    (news,) = link.step()
+    assert (news.done, news.stale) == ((held[1],), ())
+    assert link.pending == 2
+    broker.refuses, broker.away_after = set(), None
+    link.clock.now += 5.0
+    (news,) = link.step()
+    assert set(news.done) == {held[0], held[2]}
+    assert news.stale == ()
+    assert broker.depth(["q"])[0].claimed == 0
+
+
+def test_a_broker_that_goes_away_while_it_is_listened_to_is_asked_again_and_what_came_is_told(broker, link, told):
+    broker.publish([Message("a", "t", "q", b"{}", b"[]")])
+    broker.is_deaf = True
+    link.want(2)
+    (news,) = link.step()
+    assert [delivery.message.id for delivery in news.deliveries] == ["a"]
+    assert "broker_away" in told
+    broker.is_deaf = False
+    link.want(2)
+    link.clock.now += 5.0
+    assert link.step() == []
+    assert link._listening
+
+
+def test_what_is_refused_later_does_not_replace_what_was_refused_before(broker, link, held):
+    broker.refuses = set(held[:2])
+    for receipt in held:
+        link.settle([Settlement(receipt, Ack())], held)
+        link.step()
+        link.clock.now += 0.3
+    assert link.pending == 2
+    broker.refuses = set()
+    link.clock.now += 1.1
+    link.step()
+    assert link.pending == 0
+    assert broker.depth(["q"])[0].claimed == 0
+
+
+def test_what_is_kept_is_not_told_as_done_when_something_else_is(broker, link, held):
+    broker.refuses = {held[0]}
+    link.settle([Settlement(held[0], Ack())], held[:1])
+    assert not [one for one in link.step() if one.done]
+    link.settle([Settlement(held[1], Ack())], held[1:2])
+    (news,) = link.step()
+    assert news.done == (held[1],)
+    link.want(1)
+    assert not [one for one in link.step() if getattr(one, "done", ())]
+    broker.refuses = set()
+    link.clock.now += 1.1
+    assert [one.done for one in link.step()] == [(held[0],)]
+
+
+def test_who_got_all_that_he_wished_for_finds_more_though_nothing_changed_since(broker, link):
+    # As where senders cannot ring, and what a node does itself is no change.
+    changes = [True]
+    broker.changed = lambda: bool(changes and changes.pop())
+    link.want(1)
+    # Once more after it began to listen.
+    assert not link.step()
+    assert not link.step()
+    broker.publish([Message(name, "t", "q", b"{}", b"[]") for name in ("a", "b")])
+    link.clock.now += 1.0
+    for name in ("a", "b"):
+        (arrived,) = link.step()
+        assert [each.message.id for each in arrived.deliveries] == [name]
+        link.want(1)
+
+
+class Fencing(Picky):
+    """One that knows what it has lost."""
+
+    def __init__(self, name: str) -> None:
+        super().__init__(name)
+        self.lost = set()
+
+    def stale(self, receipts):
+        return [receipt for receipt in receipts if receipt in self.lost]
+
+
+def test_an_end_that_is_lost_after_what_follows_was_published_is_not_remembered():
+    broker = Fencing(uuid.uuid4().hex)
+    broker.open()
+    try:
+        broker.publish([Message("a", "t", "q", b"{}", b"[]")])
+        (delivery,) = broker.take(["q"], 1, 0.0)
+        committer = Committer(broker, None, lambda action, text, **_: None)
+        end = Settlement(delivery.receipt, Ack(), follow_ups=(Message("b", "t", "q", b"{}", b"[]"),))
+        broker.away_after = 0
+        with pytest.raises(BrokerUnavailable):
+            committer.commit([end], None)
+        broker.away_after, broker.lost = None, {delivery.receipt}
+        assert committer.commit([end], None).settled.stale == (delivery.receipt,)
+        assert broker.depth(["q"])[0].ready == 1, "it was published once"
+        assert not committer._published
+    finally:
+        broker.close()
