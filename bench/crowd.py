@@ -18,8 +18,8 @@ from celeriac.model.clock import SystemClock
 from celeriac.model.logical_clock import LogicalClock
 from celeriac.worker.config import EventOptions
 from celeriac.worker.events.emitter import EventEmitter
-from celeriac.worker.node.consumer import Committer, Link
-from celeriac.worker.node.threads import Keeper, Mailbox
+from celeriac.worker.node.consumer import BrokerConsumer, Committer
+from celeriac.worker.node.threads import LeaseRenewer, Mailbox
 
 QUEUES = ("celery",)
 LEASE_S = 6.0
@@ -38,30 +38,32 @@ class IdleNode:
         self._broker: Any = app.make_broker()
         self._broker.open()
         self._selector = selectors.DefaultSelector()
-        self._link = Link(
+        self._consumer = BrokerConsumer(
             self._broker, Committer(self._broker, None, _trouble), QUEUES, self._selector, self._clock, _trouble
         )
         mailbox = Mailbox()
-        self._keeper = Keeper(self._broker, LEASE_S, tuple, self._clock.monotonic, mailbox, self._clock, _trouble)
+        self._renewer = LeaseRenewer(
+            self._broker, LEASE_S, tuple, self._clock.monotonic, mailbox, self._clock, _trouble
+        )
         options = EventOptions(version="bench", heartbeat_s=None if "--without-heartbeat" in sys.argv else 2.0)
         self._emitter = EventEmitter(f"idle{number}@bench", options, self._broker, LogicalClock(), self._clock)
         self._ear = self._broker.subscribe(["celery.pidbox"])
 
     def start(self) -> None:
         """Wait for work, on threads of its own."""
-        self._link.want(1)
-        self._link.step()
-        self._keeper.start()
+        self._consumer.want(1)
+        self._consumer.step()
+        self._renewer.start()
         self._emitter.start()
         threading.Thread(target=self._wait, daemon=True).start()
         threading.Thread(target=self._hear, daemon=True).start()
 
     def _wait(self) -> None:
         while True:
-            pause_s = min(self._link.due_at - self._clock.monotonic(), 5.0)
+            pause_s = min(self._consumer.due_at - self._clock.monotonic(), 5.0)
             for _ in self._selector.select(max(0.0, pause_s)):
-                self._link.rung()
-            self._link.step()
+                self._consumer.on_wakeup()
+            self._consumer.step()
 
     def _hear(self) -> None:
         while True:

@@ -12,7 +12,7 @@ from celeriac.canvas import chain, chord, group, signature
 from celeriac.model.context import RunEnvironment
 from celeriac.model.message import Ack, Settlement
 from celeriac.wire.signatures import mapping_of, node_of
-from celeriac.worker.child.env import Env, Seat
+from celeriac.worker.child.env import ExecutionSlot, ProcessEnv
 from celeriac.worker.child.execute import perform
 from golden import vector
 
@@ -133,7 +133,7 @@ def test_a_worker_goes_on_as_celery_does(app, name):
     captured = vector.messages_of(vector.load(f"{name}.redis.json"))
     broker = app.sender.broker()
     broker.publish([captured[0][0]])
-    seat = Seat(Env(RunEnvironment("n"), app.worker_config().results))
+    seat = ExecutionSlot(ProcessEnv(RunEnvironment("n"), app.worker_config().results))
     followed = []
     while deliveries := broker.take(("celery",), 10, 0):
         for delivery in deliveries:
@@ -158,7 +158,7 @@ def test_a_chain_of_protocol_1_is_callbacks_in_callbacks(app, transport):
     ((message, _, _),) = vector.messages_of(vector.load(f"proto1-chain.{transport}.json"))
     broker = app.sender.broker()
     broker.publish([message])
-    seat = Seat(Env(RunEnvironment("n"), app.worker_config().results))
+    seat = ExecutionSlot(ProcessEnv(RunEnvironment("n"), app.worker_config().results))
     while deliveries := broker.take(("celery",), 10, 0):
         for delivery in deliveries:
             ended = perform(app.tasks, delivery.message, seat)

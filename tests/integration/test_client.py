@@ -17,7 +17,7 @@ from celeriac import Celeriac
 from celeriac.exceptions import BrokerMisconfigured, OperationalError
 from celeriac.model.context import RunEnvironment
 from celeriac.model.message import Settlement
-from celeriac.worker.child.env import Env, Seat
+from celeriac.worker.child.env import ExecutionSlot, ProcessEnv
 from celeriac.worker.child.execute import perform
 from waiting import limit_s
 
@@ -27,7 +27,7 @@ SCALE = float(os.environ.get("CELERIAC_TEST_SCALE", "1"))
 
 def work(app: Celeriac, count: int) -> None:
     """Run `count` tasks in this thread, as a worker would."""
-    seat = Seat(Env(RunEnvironment("celery@test"), app.worker_config().results))
+    seat = ExecutionSlot(ProcessEnv(RunEnvironment("celery@test"), app.worker_config().results))
     broker = app.make_broker()
     broker.open()
     ends_at = time.monotonic() + 30

@@ -77,7 +77,7 @@ def begins_a_body_for_the_first_who_asks_alone(patch):
 
 
 def forgets_the_chord_of_a_chain_that_has_failed(patch):
-    patch.setattr(child_workflow, "lost_places", lambda signatures, reply_to: ())
+    patch.setattr(child_workflow, "skipped_positions", lambda signatures, reply_to: ())
 
 
 @pytest.mark.parametrize(

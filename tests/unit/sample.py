@@ -9,7 +9,7 @@ from celeriac.model.policy import TaskPolicy
 from celeriac.model.run import ResultPolicy
 from celeriac.wire.protocol2 import encode_call
 from celeriac.wire.records import decode_record
-from celeriac.worker.child.env import Env, Seat
+from celeriac.worker.child.env import ExecutionSlot, ProcessEnv
 from celeriac.worker.child.execute import perform
 
 
@@ -62,7 +62,7 @@ def no_keys():
 
 
 def seat_of(**options):
-    return Seat(Env(RunEnvironment("node@here"), ResultPolicy(**options)))
+    return ExecutionSlot(ProcessEnv(RunEnvironment("node@here"), ResultPolicy(**options)))
 
 
 def message_of(task="sample", args=(), kwargs=None, **more):

@@ -19,7 +19,7 @@ from celeriac.model.context import amend_fields
 from celeriac.model.derived_ids import DerivedIds
 from celeriac.model.errors import ImproperlyConfigured, Replaced
 from celeriac.wire.signatures import node_of
-from celeriac.worker.child.chords import chord_life_s, patiently
+from celeriac.worker.child.chords import chord_life_s, retry_backend_call
 
 if TYPE_CHECKING:
     from celeriac.app.task import Task
@@ -50,7 +50,7 @@ def replace_task(task: Task[Any, Any], sig: Any) -> Any:
         for message in task.follow_ups(send.leaf.task, send.leaf.args, send.leaf.kwargs, options_of(send))
     ]
     if binder is not None and binder.pages:
-        patiently(partial(task.plans().write, binder.pages))
+        retry_backend_call(partial(task.plans().write, binder.pages))
     raise Replaced(messages, headers)
 
 

@@ -1,1 +1,1 @@
-"""What runs tasks: child hosts with slots, and the node's side of them. A pool never sees a broker."""
+"""Worker pools: the hosts that run jobs in child processes, and the node's side of them. Pools never use a broker."""

@@ -1,9 +1,7 @@
-"""The host of an asyncio pool: the main thread runs one event loop, on which N coroutine tasks run at once.
+"""The host of the asyncio pool: one event loop on the main thread runs N coroutine tasks concurrently.
 
-Functions run on threads of the same child, so that they do not hold the loop. Orders are heard by a thread of their
-own, so that they are heard while a coroutine holds it.
-
-Where coroutine tasks run: places on the loop of an asyncio child, and what is asked of those who run them.
+Plain functions run on threads of the same child, so that they do not block the loop. A separate thread reads control
+frames, so that they are handled even while a coroutine blocks the loop.
 """
 
 from __future__ import annotations
@@ -25,52 +23,51 @@ from typing import Any, NamedTuple, Protocol
 from celeriac.model.message import Record
 from celeriac.model.run import JobResult
 from celeriac.model.shield import Guard, shield
-from celeriac.pools.channel import Line
-from celeriac.pools.coroutine_interrupts import Steered
-from celeriac.pools.executor import SOON_S, Crew, error_of, pack_done, take_out
-from celeriac.pools.executor import Seat as ThreadSeat
-from celeriac.pools.prefork import SOFT_SIGNAL, Allowance, Sockets
-from celeriac.pools.slots import Roster, Stand
+from celeriac.pools.channel import NodeChannel
+from celeriac.pools.coroutine_interrupts import InterruptibleCoroutine
+from celeriac.pools.executor import WAKE_INTERVAL_S, JobRunner, ThreadExecutor, error_of, pack_done, remove_jobs
+from celeriac.pools.prefork import SOFT_SIGNAL, ChildLimits, Sockets
+from celeriac.pools.slots import SlotRange, SlotRegistry
 from celeriac.wire.ipc import HelloFrame, InterruptFrame, JobFrame, RecordFrame, ReturnedFrame
 
 
-class Seat(ThreadSeat, Protocol):
-    """What runs jobs in one place of the loop, or on one thread."""
+class AsyncJobRunner(JobRunner, Protocol):
+    """A runner of jobs in one slot of the loop, or on one thread."""
 
     def perform_async(self, job: JobFrame) -> Coroutine[Any, Any, JobResult]:
-        """Run one job of a coroutine task, in an `asyncio.Task` of its own."""
+        """Run one job of a coroutine task. Await it in its own `asyncio.Task`."""
         ...
 
 
-class Bench(NamedTuple):
-    """How jobs are run."""
+class RunnerFactory(NamedTuple):
+    """The callables that create job runners and decide where a job runs."""
 
-    make_seat: Callable[[Guard | None, Callable[[], AbstractContextManager[None]]], Seat]
+    make_runner: Callable[[Guard | None, Callable[[], AbstractContextManager[None]]], AsyncJobRunner]
     is_coroutine: Callable[[JobFrame], bool]
-    """True if the job runs on the loop, False if on a thread."""
+    """Returns True if the job runs on the loop, False if on a thread."""
 
 
-class Place:
-    """Where one coroutine task runs after another."""
+class LoopSlot:
+    """A slot on the event loop that runs one coroutine task at a time."""
 
-    __slots__ = ("record", "seat", "seq", "steered", "task")
+    __slots__ = ("interruptible", "record", "runner", "seq", "task")
 
-    seat: Seat
+    runner: AsyncJobRunner
 
     def __init__(self, record: int) -> None:
         self.record = record
         self.seq = 0
         self.task: asyncio.Task[None] | None = None
-        self.steered: Steered | None = None
+        self.interruptible: InterruptibleCoroutine | None = None
 
 
-class LoopStrike:
-    """A break-in into a coroutine."""
+class LoopInterrupt:
+    """A pending interrupt of a coroutine."""
 
-    __slots__ = ("at", "error", "is_done", "place", "seq")
+    __slots__ = ("at", "error", "is_done", "loop_slot", "seq")
 
-    def __init__(self, place: Place, order: InterruptFrame, at: float) -> None:
-        self.place = place
+    def __init__(self, loop_slot: LoopSlot, order: InterruptFrame, at: float) -> None:
+        self.loop_slot = loop_slot
         self.seq = order.seq
         self.error = error_of(order)
         self.at = at
@@ -81,134 +78,139 @@ log = logging.getLogger("celeriac.worker")
 
 _THREADS_MAX = 32
 _THREADS_BESIDE_CORES = 4
-"""Functions mostly wait, or they would be in a process of their own."""
-_HELD_S = 0.02
-"""A loop that does not come round within this time is held by a coroutine: the break-in comes by a signal then."""
-_LOOK_S = 0.05
-"""How often a child that is leaving looks whether its threads are done."""
+"""Threads in addition to one per core. Functions in this pool are mostly I/O-bound."""
+_BLOCKED_S = 0.02
+"""A loop that does not respond within this time is blocked by a coroutine, which is then interrupted by a signal."""
+_POLL_S = 0.05
+"""How often an exiting child checks whether its threads have finished."""
 _CLEANUP_S = 1.0
-"""For what tasks have left running on the loop to end when it is cancelled."""
+"""How long leftover asyncio tasks get to finish after cancellation."""
 _SWITCH_S = 0.001
-"""A thread that computes lets others run after this time."""
+"""The interpreter's thread switch interval."""
 
 
 class AsyncioHost:
-    """Runs jobs on an event loop until told to leave."""
+    """A host that runs jobs on an event loop until it is told to exit."""
 
-    def __init__(self, sockets: Sockets, stand: Stand, bench: Bench, allowance: Allowance) -> None:
-        self._line = Line(sockets)
-        self._roster = Roster(self._line, stand, allowance, self._waits)
-        self._roster.room_locked = self._room_locked
-        self._bench = bench
+    def __init__(self, sockets: Sockets, slot_range: SlotRange, factory: RunnerFactory, limits: ChildLimits) -> None:
+        self._channel = NodeChannel(sockets)
+        self._registry = SlotRegistry(self._channel, slot_range, limits, self._waits)
+        self._registry.on_capacity_locked = self._on_capacity_locked
+        self._factory = factory
         cores = os.cpu_count() or 1
         threads_max = min(_THREADS_MAX, cores + _THREADS_BESIDE_CORES)
-        self._crew = Crew(self._line, self._roster, bench.make_seat, threads_max)
+        self._executor = ThreadExecutor(self._channel, self._registry, factory.make_runner, threads_max)
         self._waiting: deque[JobFrame] = deque()
-        """Coroutine tasks that have not begun. Under the roster's lock, as the next two."""
-        self._free: list[Place] = []
+        """Coroutine jobs that have not started. The registry lock guards this and the next two attributes."""
+        self._free: list[LoopSlot] = []
         self._starting = 0
-        """Places whose first step will look for a job."""
-        self._ended: list[Place] = []
-        """Places whose outcomes are still to be sent."""
-        self._strikes: list[LoopStrike] = []
-        """Replaced by the thread that hears orders alone."""
+        """The number of slots whose asyncio task has been created but has not yet taken a job."""
+        self._ended: list[LoopSlot] = []
+        """Slots whose outcomes have not been sent yet."""
+        self._interrupts: list[LoopInterrupt] = []
+        """Replaced only by the control thread."""
         self._loop = asyncio.new_event_loop()
         self._context = contextvars.copy_context()
-        """What belongs to no run runs in it, so that no run inherits the variables of another."""
+        """The context of the host's own callbacks, so that no run inherits the variables of another."""
         self._thread = threading.get_ident()
         self._is_copy = False
         self._stops = False
         self._ends_soon = False
-        self._stirs_soon = False
+        self._wake_scheduled = False
 
     def serve(self) -> None:
-        """Say hello and run jobs until the node says leave, closes the socket, or the allowance is used up. On the main
-        thread. Raises what a job has raised to end this process, when the others have had time to finish."""
-        line, loop = self._line, self._loop
+        """Run jobs until the node requests an exit or closes the socket, or a child limit is reached.
+
+        Call it on the main thread. A fatal exception of a job is re-raised after the other jobs have had time to
+        finish.
+        """
+        channel, loop = self._channel, self._loop
         sys.setswitchinterval(_SWITCH_S)
-        loop.set_exception_handler(_log_trouble)
+        loop.set_exception_handler(_log_loop_error)
         signal.signal(SOFT_SIGNAL, self._on_signal)
         os.register_at_fork(after_in_child=self._forked)
-        line.listen(self, self._roster.fail)
-        line.tell(HelloFrame(os.getpid()))
-        loop.add_reader(line.data.fileno(), self._readable)
+        channel.listen(self, self._registry.fail)
+        channel.send_frame(HelloFrame(os.getpid()))
+        loop.add_reader(channel.data.fileno(), self._readable)
         self._run_loop()
-        if self._roster.is_leaving:
-            self._roster.finish()
-            self._crew.end()
+        if self._registry.is_leaving:
+            self._registry.finish()
+            self._executor.end()
             self._clean_up()
 
     def keep(self, record: Record) -> None:
-        """Have the node write this record now."""
-        self._line.tell(RecordFrame(record))
+        """Ask the node to write this record immediately."""
+        self._channel.send_frame(RecordFrame(record))
 
-    # Orders, on the thread that hears them.
+    # Control frames, on the control thread.
 
     def recall(self, seqs: frozenset[int] | None) -> None:
-        """Give these back, as far as they have not begun."""
+        """Return the given jobs (all if None) to the node, unless they have started."""
         back: list[JobFrame] = []
-        with self._roster.lock:
+        with self._registry.lock:
             self._receive_locked()
-            for waiting in (self._waiting, self._crew.waiting):
-                back += take_out(waiting, seqs)
-            self._crew.stir_all_locked()
+            for waiting in (self._waiting, self._executor.waiting):
+                back += remove_jobs(waiting, seqs)
+            self._executor.wake_all_locked()
             if self._waiting:
                 self._call(self._begin)
         if back or seqs is not None:
-            # A recall is answered even when nothing comes back: what is not named then has begun.
-            self._line.tell(ReturnedFrame(tuple(job.seq for job in back)))
+            # Always answer a recall: the node treats the jobs that are not listed as started.
+            self._channel.send_frame(ReturnedFrame(tuple(job.seq for job in back)))
 
     def leave(self) -> None:
-        """Begin nothing more; end when what runs is done."""
-        with self._roster.lock:
-            self._roster.leave_locked()
-        self._line.wake()
+        """Stop starting jobs, and exit when the running ones have finished."""
+        with self._registry.lock:
+            self._registry.leave_locked()
+        self._channel.wake()
 
     def break_in(self, order: InterruptFrame) -> None:
-        """Break into one running job."""
-        with self._roster.lock:
-            slot = self._roster.running.get(order.seq)
-        if isinstance(slot, Place):
-            strike = LoopStrike(slot, order, time.monotonic())
-            self._strikes = [*self._strikes, strike]
+        """Interrupt one running job."""
+        with self._registry.lock:
+            slot = self._registry.running.get(order.seq)
+        if isinstance(slot, LoopSlot):
+            strike = LoopInterrupt(slot, order, time.monotonic())
+            self._interrupts = [*self._interrupts, strike]
             self._call(self._cancel, strike)
         else:
-            self._crew.strike(slot, order)
+            self._executor.strike(slot, order)
 
-    def tend(self) -> float | None:
-        """Go on with break-ins; where a coroutine holds the loop, by a signal."""
-        wait_s = self._crew.tend()
-        if not self._strikes:
+    def retry_interrupts(self) -> float | None:
+        """Retry pending interrupts, using a signal if a coroutine blocks the loop."""
+        wait_s = self._executor.retry_interrupts()
+        if not self._interrupts:
             return wait_s
-        self._strikes = [strike for strike in self._strikes if not strike.is_done and strike.place.seq == strike.seq]
+        self._interrupts = [
+            strike for strike in self._interrupts if not strike.is_done and strike.loop_slot.seq == strike.seq
+        ]
         now = time.monotonic()
-        if any(now - strike.at >= _HELD_S for strike in self._strikes):
+        if any(now - strike.at >= _BLOCKED_S for strike in self._interrupts):
             signal.pthread_kill(self._thread, SOFT_SIGNAL)
-        return _HELD_S if self._strikes else wait_s
+        return _BLOCKED_S if self._interrupts else wait_s
 
-    # Break-ins, on the loop's thread.
+    # Interrupts, on the loop's thread.
 
-    def _cancel(self, strike: LoopStrike) -> None:
-        """The loop has come round: the coroutine awaits something."""
-        place = strike.place
-        if strike.is_done or place.seq != strike.seq:
+    def _cancel(self, strike: LoopInterrupt) -> None:
+        """Interrupt a coroutine that is suspended at an await."""
+        loop_slot = strike.loop_slot
+        if strike.is_done or loop_slot.seq != strike.seq:
             return
         strike.is_done = True
-        if place.steered is not None and place.seat.open_to(strike.error):
-            place.steered.break_in(strike.error)
+        if loop_slot.interruptible is not None and loop_slot.runner.accept_interrupt(strike.error):
+            loop_slot.interruptible.break_in(strike.error)
 
     def _on_signal(self, _signum: int, frame: FrameType | None) -> None:
-        """Something holds the loop; if it is a coroutine that is to be broken into, it is now, in its own code."""
-        if not self._strikes or self._is_copy or not self._loop.is_running():
+        """Raise a pending interrupt directly in its coroutine, if that coroutine is blocking the loop."""
+        if not self._interrupts or self._is_copy or not self._loop.is_running():
             return
         task = asyncio.current_task(self._loop)
-        if task is None or (frame is not None and frame.f_code.co_filename == _STEERED_FILE):
+        if task is None or (frame is not None and frame.f_code.co_filename == _INTERRUPTIBLE_FILE):
             return
-        for strike in self._strikes:
-            place = strike.place
-            if strike.is_done or place.seq != strike.seq or place.task is not task:
+        for strike in self._interrupts:
+            loop_slot = strike.loop_slot
+            if strike.is_done or loop_slot.seq != strike.seq or loop_slot.task is not task:
                 continue
-            if place.seat.open_to(strike.error):
+            if loop_slot.runner.accept_interrupt(strike.error):
                 strike.is_done = True
                 guard = shield.mine
                 if not guard.inside:
@@ -218,132 +220,134 @@ class AsyncioHost:
     # Jobs, on the loop's thread.
 
     def _readable(self) -> None:
-        with self._roster.lock:
-            is_on = self._receive_locked() and not self._roster.is_leaving
-            self._stir_locked()
+        with self._registry.lock:
+            is_on = self._receive_locked() and not self._registry.is_leaving
+            self._wake_threads_locked()
             self._begin_locked()
         if not is_on:
-            self._loop.remove_reader(self._line.data.fileno())
+            self._loop.remove_reader(self._channel.data.fileno())
             self.recall(None)
             self._end()
 
     def _receive_locked(self) -> bool:
-        """Take what the node has sent; False when it is gone."""
-        jobs = self._line.receive()
+        """Queue the jobs that the node has sent. Return False if it has disconnected."""
+        jobs = self._channel.receive()
         if jobs is None:
             return False
-        is_coroutine, crew = self._bench.is_coroutine, self._crew
+        is_coroutine, executor = self._factory.is_coroutine, self._executor
         for job in jobs:
-            (self._waiting if is_coroutine(job) else crew.waiting).append(job)
+            (self._waiting if is_coroutine(job) else executor.waiting).append(job)
         return True
 
-    def _stir_locked(self) -> None:
-        """Let threads look for work. On the loop's thread."""
-        if self._crew.stir_locked() and not self._stirs_soon:
-            self._stirs_soon = True
-            self._loop.call_later(SOON_S, self._stir, context=self._context)
+    def _wake_threads_locked(self) -> None:
+        """Wake threads for queued jobs. Called on the loop's thread."""
+        if self._executor.wake_some_locked() and not self._wake_scheduled:
+            self._wake_scheduled = True
+            self._loop.call_later(WAKE_INTERVAL_S, self._wake_threads, context=self._context)
 
-    def _stir(self) -> None:
-        with self._roster.lock:
-            self._stirs_soon = False
-            self._stir_locked()
+    def _wake_threads(self) -> None:
+        with self._registry.lock:
+            self._wake_scheduled = False
+            self._wake_threads_locked()
 
     def _begin(self) -> None:
-        with self._roster.lock:
+        with self._registry.lock:
             self._begin_locked()
 
     def _begin_locked(self) -> None:
-        """Let as many tasks look for a job as there are jobs and slots. A job is begun by the first step of its task, so
-        that it can be recalled while another one holds the loop."""
-        roster = self._roster
-        room = min(len(self._waiting), roster.slots - roster.busy) - self._starting
-        while room > 0 and not roster.is_leaving:
+        """Create an asyncio task for each queued job that has a free slot.
+
+        A task takes its job only in its first step, so the job can be recalled while another one blocks the loop.
+        """
+        registry = self._registry
+        room = min(len(self._waiting), registry.slots - registry.busy) - self._starting
+        while room > 0 and not registry.is_leaving:
             if self._free:
-                place = self._free.pop()
-            elif roster.free:
-                place = self._new_place(roster.free.pop())
+                loop_slot = self._free.pop()
+            elif registry.free:
+                loop_slot = self._new_slot(registry.free.pop())
             else:
                 return
-            # To asyncio it is a coroutine; to the type stubs only the real thing is.
-            body: Any = Steered(self._one(place))
-            place.steered = body
-            # Not by a factory that a task has set: this may not be run at once.
-            place.task = body.task = asyncio.Task(body, loop=self._loop)
+            # asyncio accepts it as a coroutine; the type stubs do not.
+            body: Any = InterruptibleCoroutine(self._run_job(loop_slot))
+            loop_slot.interruptible = body
+            # Bypass any task factory set by user code, which might start the task eagerly.
+            loop_slot.task = body.task = asyncio.Task(body, loop=self._loop)
             self._starting += 1
             room -= 1
 
-    def _new_place(self, record: int) -> Place:
-        place = Place(record)
-        waits = self._roster.waits
-        place.seat = self._bench.make_seat(None, lambda: waits.of(place.seq))
-        return place
+    def _new_slot(self, record: int) -> LoopSlot:
+        loop_slot = LoopSlot(record)
+        waits = self._registry.waits
+        loop_slot.runner = self._factory.make_runner(None, lambda: waits.of(loop_slot.seq))
+        return loop_slot
 
-    async def _one(self, place: Place) -> None:
-        """One task of the loop: one job, if there is one still."""
-        job = self._take(place)
+    async def _run_job(self, loop_slot: LoopSlot) -> None:
+        """Run one job in this slot, if one is still queued."""
+        job = self._take(loop_slot)
         if job is not None:
             try:
-                performed = await place.seat.perform_async(job)
+                performed = await loop_slot.runner.perform_async(job)
             except GeneratorExit:
                 raise
             except BaseException as exc:  # noqa: BLE001 - the main thread raises it again
-                self._roster.fail(exc, job.seq)
+                self._registry.fail(exc, job.seq)
                 return
             if self._is_copy:
-                # The task forked and the copy came back to us: its outcome is the original's business.
+                # The task forked and this is the forked process. Only the original reports the outcome.
                 os._exit(0)
-            self._roster.waits.forget(job.seq)
-            self._line.put_by(pack_done(job, performed, self._roster.is_last(), place.seat.perform))
+            self._registry.waits.forget(job.seq)
+            self._channel.buffer(pack_done(job, performed, self._registry.is_last(), loop_slot.runner.perform))
         if not self._ended:
-            # After what else this turn of the loop has to do, so that all outcomes of a turn leave together.
-            self._loop.call_soon(self._tell, context=self._context)
-        self._ended.append(place)
+            # Send after this loop iteration, so that all its outcomes go in one write.
+            self._loop.call_soon(self._send_outcomes, context=self._context)
+        self._ended.append(loop_slot)
 
-    def _take(self, place: Place) -> JobFrame | None:
-        roster = self._roster
-        with roster.lock:
+    def _take(self, loop_slot: LoopSlot) -> JobFrame | None:
+        registry = self._registry
+        with registry.lock:
             self._starting -= 1
-            if roster.is_leaving or not self._waiting or roster.busy >= roster.slots:
+            if registry.is_leaving or not self._waiting or registry.busy >= registry.slots:
                 return None
             job = self._waiting.popleft()
-            place.seq = job.seq
-            roster.begins_locked(job.seq, place)
-        roster.marks.begin(place.record, job.key, job.seq, time.monotonic_ns())
+            loop_slot.seq = job.seq
+            registry.begins_locked(job.seq, loop_slot)
+        registry.slot_table.begin(loop_slot.record, job.key, job.seq, time.monotonic_ns())
         return job
 
-    def _tell(self) -> None:
-        """Send what has ended; then these places are free."""
+    def _send_outcomes(self) -> None:
+        """Send the buffered outcomes and free their slots."""
         ended, self._ended = self._ended, []
-        roster = self._roster
+        registry = self._registry
         try:
-            self._line.flush()
+            self._channel.flush()
         except OSError as exc:
-            roster.fail(exc)
-        with roster.lock:
-            for place in ended:
-                if place.seq:
-                    roster.marks.clear(place.record)
-                    roster.ends_locked(place.seq)
-                    place.seq = 0
-                if place.steered is not None:
-                    place.steered.let_go()
-                place.task = place.steered = None
-                self._free.append(place)
-            self._stir_locked()
+            registry.fail(exc)
+        with registry.lock:
+            for loop_slot in ended:
+                if loop_slot.seq:
+                    registry.slot_table.clear(loop_slot.record)
+                    registry.ends_locked(loop_slot.seq)
+                    loop_slot.seq = 0
+                if loop_slot.interruptible is not None:
+                    loop_slot.interruptible.release_references()
+                loop_slot.task = loop_slot.interruptible = None
+                self._free.append(loop_slot)
+            self._wake_threads_locked()
             self._begin_locked()
-        if roster.is_leaving:
+        if registry.is_leaving:
             self._end()
 
     def _waits(self, seq: int, waits: bool) -> None:
-        """A job has begun to wait for others, or goes on. On any thread."""
-        with self._roster.lock:
-            if not isinstance(self._roster.running.get(seq), Place):
-                self._crew.waits_locked(seq, waits=waits)
-            self._crew.stir_all_locked()
-            self._room_locked()
+        """Handle a job blocking on other tasks' results, or resuming. Called on any thread."""
+        with self._registry.lock:
+            if not isinstance(self._registry.running.get(seq), LoopSlot):
+                self._executor.waits_locked(seq, waits=waits)
+            self._executor.wake_all_locked()
+            self._on_capacity_locked()
 
-    def _room_locked(self) -> None:
-        """There is room for one more job. On any thread."""
+    def _on_capacity_locked(self) -> None:
+        """Schedule a queued job now that a slot is free. Called on any thread."""
         if self._waiting:
             self._call(self._begin)
 
@@ -356,30 +360,34 @@ class AsyncioHost:
             except (SystemExit, KeyboardInterrupt):
                 if self._is_copy:
                     raise
-                # No job raised it, or it would have been caught: what a job had left behind did.
-                text = "something that a task left running on the loop wanted to end the process; it goes on"
+                # Exceptions of jobs are caught elsewhere, so this came from code that a job left on the loop.
+                text = (
+                    "Code that a task left running on the event loop tried to exit the process; the child keeps running"
+                )
                 log.critical(text, exc_info=True, extra={"action": "loop_trouble"})
 
     def _end(self) -> None:
-        """Stop the loop when the process may end, or nobody listens any more. Once: afterwards it is being cleaned."""
-        roster = self._roster
+        """Stop the loop if the process may exit or the node has disconnected. Only once, because cleanup reuses the
+        loop.
+        """
+        registry = self._registry
         if self._stops:
             return
-        if roster.is_done() or not roster.is_leaving:
+        if registry.is_done() or not registry.is_leaving:
             self._stops = True
             self._loop.stop()
         elif not self._ends_soon:
             self._ends_soon = True
-            self._loop.call_later(_LOOK_S, self._look, context=self._context)
+            self._loop.call_later(_POLL_S, self._poll_exit, context=self._context)
 
-    def _look(self) -> None:
+    def _poll_exit(self) -> None:
         self._ends_soon = False
         self._end()
 
     def _clean_up(self) -> None:
-        """End what tasks have left on the loop, and close it."""
+        """Cancel leftover asyncio tasks and close the loop."""
         loop = self._loop
-        loop.set_task_factory(None)  # that of a task might refuse
+        loop.set_task_factory(None)  # a factory set by user code might raise
         left = asyncio.all_tasks(loop)
         for task in left:
             task.cancel()
@@ -394,7 +402,7 @@ class AsyncioHost:
             return
 
     def _forked(self) -> None:
-        """In a copy that a task has made of this process: if it comes back to the loop, it ends there."""
+        """In a process forked by a task, arrange to exit if control returns to the loop."""
         self._is_copy = True
         if threading.get_ident() == self._thread:
             ready = getattr(self._loop, "_ready", None)
@@ -403,10 +411,10 @@ class AsyncioHost:
             self._loop.call_soon(os._exit, 0)
 
 
-_STEERED_FILE = Steered.throw.__code__.co_filename
+_INTERRUPTIBLE_FILE = InterruptibleCoroutine.throw.__code__.co_filename
 
 
-def _log_trouble(_loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-    """What nobody caught on the loop: said, and no more."""
-    text = "on the event loop of tasks: %s"
+def _log_loop_error(_loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+    """Log an unhandled exception on the loop."""
+    text = "Unhandled error on the event loop of tasks: %s"
     log.error(text, context.get("message"), exc_info=context.get("exception"), extra={"action": "loop_trouble"})

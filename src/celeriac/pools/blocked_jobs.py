@@ -1,4 +1,4 @@
-"""Jobs that wait for the results of others: told to the node, which lets others run meanwhile."""
+"""Tracking of jobs that block on other tasks' results, so that the node can run other jobs meanwhile."""
 
 from __future__ import annotations
 
@@ -9,11 +9,12 @@ from types import TracebackType
 from celeriac.model.shield import shield
 
 
-class Waits:
-    """Which jobs wait now. A job may wait for several results at once; it is told once.
+class BlockedJobs:
+    """The jobs that are currently blocked. A job that waits for several results at once is reported once.
 
-    :param begins: called with the job's number when it begins to wait
-    :param ends: called when it goes on
+    Args:
+        begins: Called with the job number when the job blocks.
+        ends: Called with the job number when it resumes.
     """
 
     def __init__(self, begins: Callable[[int], None], ends: Callable[[int], None]) -> None:
@@ -22,19 +23,19 @@ class Waits:
         self._lock = threading.Lock()
         self._depths: dict[int, int] = {}
 
-    def of(self, seq: int) -> Wait:
-        """To be entered around a wait of this job."""
-        return Wait(self, seq)
+    def of(self, seq: int) -> BlockedScope:
+        """Return a context manager to enter while this job waits."""
+        return BlockedScope(self, seq)
 
     def forget(self, seq: int) -> bool:
-        """The job has ended; True if it was waiting still, which is not told."""
+        """Remove a finished job without calling `ends`. Return whether it was still blocked."""
         if not self._depths:
             return False
         with self._lock:
             return self._depths.pop(seq, 0) > 0
 
     def begin(self, seq: int) -> None:
-        """One wait more."""
+        """Register the start of a wait."""
         with self._lock:
             depth = self._depths.get(seq, 0)
             self._depths[seq] = depth + 1
@@ -42,7 +43,7 @@ class Waits:
                 self._begins(seq)
 
     def end(self, seq: int) -> None:
-        """One wait less."""
+        """Register the end of a wait."""
         with self._lock:
             depth = self._depths.get(seq, 0)
             if depth > 1:
@@ -52,12 +53,12 @@ class Waits:
                 self._ends(seq)
 
 
-class Wait:
-    """One wait, as a context manager. Nothing breaks into its telling."""
+class BlockedScope:
+    """A context manager for one wait. Interrupts are deferred while it updates the state."""
 
     __slots__ = ("_seq", "_waits")
 
-    def __init__(self, waits: Waits, seq: int) -> None:
+    def __init__(self, waits: BlockedJobs, seq: int) -> None:
         self._waits = waits
         self._seq = seq
 
@@ -72,7 +73,7 @@ class Wait:
         try:
             guard.leave()
         except BaseException:
-            # What was held back breaks in before the wait has begun.
+            # A deferred interrupt was raised before the wait began.
             self._waits.end(self._seq)
             raise
 

@@ -1,4 +1,4 @@
-"""A child of many slots and its node: the two sockets between them, for many threads."""
+"""The thread-safe connection of a multi-slot child to its node."""
 
 from __future__ import annotations
 
@@ -24,28 +24,28 @@ from celeriac.wire.ipc import (
 _RECEIVE_BYTES = 65536
 
 
-class Orders(Protocol):
-    """What the node may ask over the control socket. Called on the thread that hears it."""
+class ControlHandler(Protocol):
+    """The handler of the node's control frames. Its methods are called on the control thread."""
 
     def recall(self, seqs: frozenset[int] | None) -> None:
-        """Give these back (all, if None), as far as they have not begun."""
+        """Return the given jobs (all if None) to the node, unless they have started."""
         ...
 
     def leave(self) -> None:
-        """Begin nothing more."""
+        """Stop starting jobs."""
         ...
 
     def break_in(self, order: InterruptFrame) -> None:
-        """Break into one running job."""
+        """Interrupt one running job."""
         ...
 
-    def tend(self) -> float | None:
-        """Go on with what could not be done at once. In how many seconds again; None: when there are new orders."""
+    def retry_interrupts(self) -> float | None:
+        """Retry pending interrupts. Return the seconds until the next call, or None to wait for the next frame."""
         ...
 
 
-class Line:
-    """Both sockets. Every method may be called by any thread, but for `receive`, whose callers take turns."""
+class NodeChannel:
+    """The data and control sockets to the node. Thread-safe, except that callers must serialize `receive`."""
 
     def __init__(self, sockets: Sockets) -> None:
         self.data, self._control = sockets
@@ -54,7 +54,7 @@ class Line:
         self._out = bytearray()
 
     def send(self, data: bytes) -> None:
-        """Send, after all that was put by. Raises OSError when the node is gone."""
+        """Send any buffered bytes and then `data`. Raises OSError if the node has disconnected."""
         with self._lock:
             if not self._out:
                 self.data.sendall(data)
@@ -62,61 +62,64 @@ class Line:
             out, self._out = self._out, bytearray()
             self.data.sendall(out + data)
 
-    def tell(self, frame: FromChild) -> None:
+    def send_frame(self, frame: FromChild) -> None:
         """Send one frame."""
         self.send(pack(frame))
 
-    def put_by(self, data: bytes) -> bool:
-        """Keep it for the next `send` or `flush`; True if it is the first."""
+    def buffer(self, data: bytes) -> bool:
+        """Buffer `data` until the next `send` or `flush`. Return whether the buffer was empty."""
         with self._lock:
             is_first = not self._out
             self._out += data
             return is_first
 
     def flush(self) -> None:
-        """Send what was put by."""
+        """Send the buffered bytes."""
         with self._lock:
             if self._out:
                 data, self._out = self._out, bytearray()
                 self.data.sendall(data)
 
     def receive(self) -> list[JobFrame] | None:
-        """What the node has sent, without waiting; None when it is gone. Raises OSError when the socket is closed."""
+        """Return the received jobs without blocking, or None if the node has disconnected.
+
+        Raises OSError if the socket was closed in this process.
+        """
         try:
             data = self.data.recv(_RECEIVE_BYTES, socket.MSG_DONTWAIT)
         except (BlockingIOError, InterruptedError):
             return []
         except OSError as exc:
             if exc.errno == errno.EBADF:
-                raise  # a task has closed what is not its own
+                raise  # a task closed our descriptor
             return None
         if not data:
             return None
         return [job for frame in self._reader.feed(data) if isinstance(frame, JobsFrame) for job in frame.jobs]
 
     def wake(self) -> None:
-        """Let whoever waits for data look: nothing more will come."""
+        """Shut down the data socket for reading, which wakes any thread that waits on it."""
         try:
             self.data.shutdown(socket.SHUT_RD)
         except OSError:
             return
 
-    def listen(self, orders: Orders, failed: Callable[[BaseException], None]) -> threading.Thread:
-        """Start the thread that hears orders, until the node is gone. An error of its own goes to `failed`."""
+    def listen(self, handler: ControlHandler, failed: Callable[[BaseException], None]) -> threading.Thread:
+        """Start the control thread, which runs until the node disconnects. Its exceptions are passed to `failed`."""
 
         def target() -> None:
             try:
-                self._listen(orders)
+                self._listen(handler)
             except OSError:
-                return  # the node is gone, which its other socket tells too
-            except BaseException as exc:  # noqa: BLE001 - a child that hears no orders must end
+                return  # the node has disconnected, which the data socket also reports
+            except BaseException as exc:  # noqa: BLE001 - a child without a control thread must exit
                 failed(exc)
 
         thread = threading.Thread(target=target, name="orders", daemon=True)
         thread.start()
         return thread
 
-    def _listen(self, orders: Orders) -> None:
+    def _listen(self, handler: ControlHandler) -> None:
         reader = FrameReader(from_child=False)
         poller = select.poll()
         poller.register(self._control, select.POLLIN)
@@ -126,13 +129,13 @@ class Line:
                 data = self._control.recv(_RECEIVE_BYTES)
                 if not data:
                     return
-                # Where a body keeps everybody else from running, what has ended before is told now.
+                # Send finished outcomes now, in case a task body is blocking the loop.
                 self.flush()
                 for frame in reader.feed(data):
                     if isinstance(frame, RecallFrame):
-                        orders.recall(frozenset(frame.seqs))
+                        handler.recall(frozenset(frame.seqs))
                     elif isinstance(frame, InterruptFrame):
-                        orders.break_in(frame)
+                        handler.break_in(frame)
                     elif isinstance(frame, ExitFrame):
-                        orders.leave()
-            wait_s = orders.tend()
+                        handler.leave()
+            wait_s = handler.retry_interrupts()

@@ -1,7 +1,9 @@
-"""Breaking into a coroutine: what it awaits is cancelled, and the exception it sees there says why.
+"""Interruption of coroutines: the awaited operation is cancelled, and the coroutine sees an exception that gives the
+cause.
 
-The exception is a `CancelledError` too, so that what the standard library does for a cancelled coroutine (ending tasks
-of a group, letting go of a lock) is done for one that is broken into.
+The exception is also a `CancelledError`, so the standard library performs its usual cleanup, such as cancelling the
+tasks
+of a group or releasing a lock.
 """
 
 from __future__ import annotations
@@ -16,14 +18,14 @@ from celeriac.model.shield import Guard
 if TYPE_CHECKING:
     import asyncio
 
-BREAK_INS = (SoftTimeLimitExceeded, TimeLimitExceeded, Terminated)
-"""What may be raised in a body from outside."""
+INTERRUPT_ERRORS = (SoftTimeLimitExceeded, TimeLimitExceeded, Terminated)
+"""The exceptions that may be raised in a task body from outside."""
 
 
-class Steered:
-    """A coroutine that can be broken into where it awaits; for an `asyncio.Task` to run.
+class InterruptibleCoroutine:
+    """A coroutine wrapper, run by an `asyncio.Task`, that can be interrupted at an await.
 
-    Costs nothing until then: steps go to the coroutine itself.
+    It adds no overhead until then, because `send` is the coroutine's own method.
     """
 
     __slots__ = ("_coroutine", "_error", "send", "task")
@@ -33,24 +35,27 @@ class Steered:
         self._error: BaseException | None = None
         self.send: Callable[[Any], Any] = coroutine.send
         self.task: asyncio.Task[Any] | None = None
-        """The task that runs it; set when it is made."""
+        """The asyncio task that runs it, set after that task is created."""
 
     def break_in(self, error: BaseException) -> None:
-        """Raise `error` in the coroutine, where it awaits. On the loop's thread, while the coroutine does not run."""
+        """Raise `error` at the coroutine's current await. Call it on the loop's thread while the coroutine is
+        suspended.
+        """
         if self.task is not None:
             self._error = error
             self.task.cancel()
 
-    def let_go(self) -> None:
-        """It is over: let go of what holds this in turn, so that nothing is left for the garbage collector."""
+    def release_references(self) -> None:
+        """Break the reference cycles after completion, so that no garbage collection is needed."""
         self.task = None
         del self.send
 
     def throw(self, error: BaseException, value: object = None, traceback: object = None) -> Any:
-        """As a coroutine's; a cancellation of ours comes as the exception that it is for.
+        """Throw into the coroutine, replacing our own cancellation with the interrupt that caused it.
 
-        What has not begun begins: whoever cancels all tasks of a loop cannot mean what is not there yet, and a
-        coroutine that never begins would keep its place for ever.
+        An unstarted coroutine is started instead: code that cancels all tasks of a loop cannot mean a job that has not
+        begun, and
+        a coroutine that never starts would occupy its slot forever.
         """
         if inspect.getcoroutinestate(self._coroutine) == inspect.CORO_CREATED:
             while self._uncancel():
@@ -59,7 +64,7 @@ class Steered:
         return self._coroutine.throw(self._reason_for(error))
 
     def close(self) -> None:
-        """As a coroutine's; but what has not begun still will."""
+        """Close the coroutine, unless it has yet to start."""
         if inspect.getcoroutinestate(self._coroutine) != inspect.CORO_CREATED:
             self._coroutine.close()
 
@@ -80,14 +85,15 @@ class Steered:
         return as_cancelled(reason)
 
     def _uncancel(self) -> int:
-        """How many requests are left. Python 3.11 counts them."""
+        """Withdraw one cancellation request and return how many remain. Python counts them from 3.11 on."""
         uncancel: Callable[[], int] | None = getattr(self.task, "uncancel", None)
         return 0 if uncancel is None else uncancel()
 
 
-class GuardedSteered(Steered):
-    """A steered coroutine on a thread that other threads may break into: only while the coroutine itself runs, never
-    while its loop does."""
+class GuardedCoroutine(InterruptibleCoroutine):
+    """An interruptible coroutine that other threads may interrupt only while its own code runs, never in the loop's
+    code.
+    """
 
     __slots__ = ("_guard",)
 
@@ -97,11 +103,11 @@ class GuardedSteered(Steered):
         self.send = self._send
 
     def throw(self, error: BaseException, value: object = None, traceback: object = None) -> Any:
-        """As a coroutine's; a cancellation of ours comes as the exception that it is for."""
+        """Throw into the coroutine, replacing our own cancellation with the interrupt that caused it."""
         return self._step(self._coroutine.throw, self._reason_for(error))
 
-    def poke(self) -> None:
-        """On the loop's thread, while the coroutine does not run: wake it for what is held back for it."""
+    def wake_coroutine(self) -> None:
+        """Deliver the guard's deferred interrupt. Call it on the loop's thread while the coroutine is suspended."""
         threat = self._guard.threat
         if isinstance(threat, BaseException):
             self._guard.threat = None
@@ -120,25 +126,25 @@ class GuardedSteered(Steered):
                     return call(value)
                 finally:
                     guard.enter()
-            except BREAK_INS as error:
+            except INTERRUPT_ERRORS as error:
                 guard.inside = depth
-                if is_over(self._coroutine):
+                if is_finished(self._coroutine):
                     raise
-                # It came just before or after the coroutine's own instructions.
+                # The interrupt arrived just before or after the coroutine's own code.
                 call, value = self._coroutine.throw, as_cancelled(error)
 
 
 def as_cancelled(error: BaseException) -> BaseException:
-    """An exception that is both `error` and a CancelledError; `plain` gives `error` back."""
+    """Wrap `error` in an exception that is also a CancelledError. `unwrap_interrupt` reverses this."""
     if hasattr(error, "stands_for"):
         return error
-    made = _class_of(next(kind for kind in BREAK_INS if isinstance(error, kind)))(*error.args)
+    made = _class_of(next(kind for kind in INTERRUPT_ERRORS if isinstance(error, kind)))(*error.args)
     vars(made)["stands_for"] = error
     return made
 
 
-def plain(error: BaseException) -> BaseException:
-    """What an exception stands for that was raised in a coroutine: itself, or that which broke in."""
+def unwrap_interrupt(error: BaseException) -> BaseException:
+    """Return the original interrupt if `error` wraps one, else `error` itself."""
     original = vars(error).get("stands_for")
     if not isinstance(original, BaseException):
         return error
@@ -147,8 +153,8 @@ def plain(error: BaseException) -> BaseException:
     return original.with_traceback(error.__traceback__)
 
 
-def is_over(coroutine: Coroutine[Any, Any, Any]) -> bool:
-    """True if nothing of it is left to run."""
+def is_finished(coroutine: Coroutine[Any, Any, Any]) -> bool:
+    """Return whether the coroutine has finished."""
     return getattr(coroutine, "cr_frame", None) is None
 
 

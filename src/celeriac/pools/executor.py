@@ -1,4 +1,4 @@
-"""Threads that run jobs, each one after another; started when there is work for them, and kept."""
+"""A pool of threads that run jobs. Threads are started on demand and reused."""
 
 from __future__ import annotations
 
@@ -17,74 +17,73 @@ from msgspec.structs import replace
 from celeriac.model.errors import SoftTimeLimitExceeded, Terminated, TimeLimitExceeded
 from celeriac.model.run import JobResult
 from celeriac.model.shield import Guard, shield
-from celeriac.pools.channel import Line
-from celeriac.pools.coroutine_interrupts import BREAK_INS
+from celeriac.pools.channel import NodeChannel
+from celeriac.pools.coroutine_interrupts import INTERRUPT_ERRORS
 from celeriac.pools.prefork import pack_failure
-from celeriac.pools.slots import Roster
+from celeriac.pools.slots import SlotRegistry
 from celeriac.pools.thread_interrupts import ThreadGuard
 from celeriac.wire.ipc import DoneFrame, InterruptFrame, JobFrame, pack
 
 log = logging.getLogger("celeriac.worker")
 
-_AGAIN_S = 0.01
-"""A job that cannot be broken into now (it has not begun its body) is tried again after this time."""
+_RETRY_S = 0.01
+"""The delay before an interrupt is retried for a job whose body has not started."""
 _APART_S = 0.02
-"""Two exceptions are not sent to one thread within this time: it may still be handling the first."""
-SOON_S = 0.001
-"""When `stir_locked` is to be asked again."""
+"""The minimum time between two exceptions sent to one thread, which may still be handling the first."""
+WAKE_INTERVAL_S = 0.001
+"""The delay between calls of `wake_some_locked`."""
 _QUICK = 8
-"""When so many jobs have begun since it was asked last, more threads would only wait for each other: while one runs
-Python code, no other does."""
+"""If this many jobs have started since the last call, more threads would only contend for the GIL."""
 _WAVE_MAX = 1024
 _JOIN_S = 1.0
-"""For threads without work to end; what one does then is user code (closing a loop)."""
+"""How long idle threads get to exit. They may run user code while closing their event loop."""
 
 
-class Seat(Protocol):
-    """What runs jobs on one thread. `worker.env.Seat` and what is around it."""
+class JobRunner(Protocol):
+    """A runner of jobs on one thread. Implemented by `celeriac.worker.child.execute.JobSlot`."""
 
     def perform(self, job: JobFrame) -> JobResult:
-        """Run one job. Raises only what must end the process."""
+        """Run one job. Raises only exceptions that must end the process."""
         ...
 
-    def open_to(self, error: BaseException) -> bool:
-        """True if the body runs, into which `error` may break now; it will."""
+    def accept_interrupt(self, error: BaseException) -> bool:
+        """Return whether the body can be interrupted now. If so, the caller must deliver `error`."""
         ...
 
-    def poke(self) -> None:
-        """Wake what waits on this seat's own event loop for what the guard holds back. From another thread."""
+    def wake_coroutine(self) -> None:
+        """Wake the coroutine on this runner's loop to deliver a deferred interrupt. Called by another thread."""
         ...
 
     def close(self) -> None:
-        """Let go of what the thread has kept. On the thread itself."""
+        """Release the thread's resources. Called on that thread."""
         ...
 
 
-MakeSeat = Callable[[Guard, Callable[[], AbstractContextManager[None]]], Seat]
-"""Called on the seat's own thread, with its guard and `Run.waiting`."""
+MakeRunner = Callable[[Guard, Callable[[], AbstractContextManager[None]]], JobRunner]
+"""Creates a runner. Called on the runner's thread with its guard and the value for `Run.waiting`."""
 
 
 class _Slot:
     """One thread."""
 
-    __slots__ = ("guard", "record", "seat", "seq", "struck_at", "thread", "wake")
+    __slots__ = ("guard", "interrupted_at", "record", "runner", "seq", "thread", "wake")
 
     guard: ThreadGuard
-    seat: Seat
+    runner: JobRunner
     thread: threading.Thread
 
     def __init__(self, record: int) -> None:
         self.record = record
         self.seq = 0
-        """Its present job, 0 for none."""
-        self.struck_at = 0.0
+        """The number of the current job, or 0."""
+        self.interrupted_at = 0.0
         self.wake = threading.Lock()
-        """Held, but while there may be work for it."""
+        """Released to wake the thread when there may be work."""
         self.wake.acquire()
 
 
-class _Strike:
-    """A break-in that is still to be done."""
+class _PendingInterrupt:
+    """An interrupt that has not been delivered yet."""
 
     __slots__ = ("error", "seq", "slot")
 
@@ -94,36 +93,36 @@ class _Strike:
         self.error = error
 
 
-class Crew:
-    """The threads of one child.
+class ThreadExecutor:
+    """The job threads of one child.
 
-    :param threads_max: how many run jobs at once, besides those whose jobs wait for others
+    Args:
+        threads_max: The number of jobs that run at once, not counting those blocked on other tasks' results.
     """
 
-    def __init__(self, line: Line, roster: Roster, make_seat: MakeSeat, threads_max: int) -> None:
+    def __init__(self, channel: NodeChannel, registry: SlotRegistry, make_runner: MakeRunner, threads_max: int) -> None:
         self.waiting: deque[JobFrame] = deque()
-        """Jobs that have not begun. Under the roster's lock."""
-        self._line = line
-        self._roster = roster
-        self._make_seat = make_seat
+        """Jobs that have not started. Guarded by the registry lock."""
+        self._channel = channel
+        self._registry = registry
+        self._make_runner = make_runner
         self._threads_max = threads_max
         self._busy: set[int] = set()
-        """Jobs that threads run and that do not wait."""
+        """Jobs that run on threads and are not blocked."""
         self._slots: list[_Slot] = []
         self._idle: list[_Slot] = []
         self._begun = 0
-        """Jobs since threads were stirred last."""
+        """The number of jobs started since the last `wake_some_locked`."""
         self._wave = 1
         """How many threads are woken next."""
-        self._looking = 0
-        """Threads that have been woken and have not looked yet."""
-        self._strikes: list[_Strike] = []
-        """Only the thread that hears orders uses it."""
+        self._waking = 0
+        """The number of woken threads that have not yet checked the queue."""
+        self._interrupts: list[_PendingInterrupt] = []
+        """Used only by the control thread."""
         self._pid = os.getpid()
 
-    def stir_locked(self) -> bool:
-        """Let threads look for work: few at first, and no more while they are quick; True if it should be asked again in
-        a moment."""
+    def wake_some_locked(self) -> bool:
+        """Wake threads in growing batches, unless jobs are starting quickly. Return whether to call again soon."""
         begun, self._begun = self._begun, 0
         if not self._wanted_locked():
             self._wave = 1
@@ -133,47 +132,49 @@ class Crew:
             self._wave = min(2 * self._wave, _WAVE_MAX)
         return self._wanted_locked() > 0
 
-    def stir_all_locked(self) -> None:
-        """Let as many threads look for work as there is work for."""
+    def wake_all_locked(self) -> None:
+        """Wake a thread for every job that can start."""
         self._wake_locked(_WAVE_MAX)
 
     def _wanted_locked(self) -> int:
-        roster = self._roster
-        if roster.is_leaving:
+        registry = self._registry
+        if registry.is_leaving:
             return 0
-        wanted = min(len(self.waiting), roster.slots - roster.busy, self._threads_max - len(self._busy)) - self._looking
-        return wanted if self._idle or roster.free else 0
+        wanted = (
+            min(len(self.waiting), registry.slots - registry.busy, self._threads_max - len(self._busy)) - self._waking
+        )
+        return wanted if self._idle or registry.free else 0
 
     def _wake_locked(self, at_most: int) -> None:
         for _ in range(min(at_most, self._wanted_locked())):
             if self._idle:
                 self._idle.pop().wake.release()
-            elif not self._roster.free or not self._start_locked():
+            elif not self._registry.free or not self._start_locked():
                 return
-            self._looking += 1
+            self._waking += 1
 
     def waits_locked(self, seq: int, *, waits: bool) -> None:
-        """A job has begun to wait for others, or goes on."""
+        """Record that a job has blocked on other tasks' results, or resumed."""
         if waits:
             self._busy.discard(seq)
         else:
             self._busy.add(seq)
 
     def strike(self, slot: object, order: InterruptFrame) -> None:
-        """Break into a job of this crew. On the thread that hears orders, as `tend`."""
+        """Queue an interrupt for a job of this executor. Called on the control thread, like `retry_interrupts`."""
         if isinstance(slot, _Slot):
-            self._strikes.append(_Strike(slot, order.seq, error_of(order)))
+            self._interrupts.append(_PendingInterrupt(slot, order.seq, error_of(order)))
 
-    def tend(self) -> float | None:
-        """Do what strikes can be done; when to try again."""
+    def retry_interrupts(self) -> float | None:
+        """Deliver pending interrupts where possible. Return the seconds until the next attempt, or None."""
         now = time.monotonic()
-        self._strikes = [strike for strike in self._strikes if not self._is_done(strike, now)]
-        return _AGAIN_S if self._strikes else None
+        self._interrupts = [strike for strike in self._interrupts if not self._is_done(strike, now)]
+        return _RETRY_S if self._interrupts else None
 
     def end(self) -> None:
-        """Nothing is left to do: end all threads that have no job. Bounded in time."""
-        with self._roster.lock:
-            assert self._roster.is_leaving
+        """Stop all idle threads at shutdown, waiting at most `_JOIN_S` seconds."""
+        with self._registry.lock:
+            assert self._registry.is_leaving
             idle, self._idle = self._idle, []
             for slot in idle:
                 slot.wake.release()
@@ -181,22 +182,22 @@ class Crew:
         for slot in idle:
             slot.thread.join(max(0.0, until - time.monotonic()))
 
-    def _is_done(self, strike: _Strike, now: float) -> bool:
+    def _is_done(self, strike: _PendingInterrupt, now: float) -> bool:
         slot, seq, error = strike.slot, strike.seq, strike.error
         if slot.seq != seq:
             return True
-        if now - slot.struck_at < _APART_S:
+        if now - slot.interrupted_at < _APART_S:
             return False
-        if not slot.guard.strike(error, lambda: slot.seq == seq and slot.seat.open_to(error)):
+        if not slot.guard.strike(error, lambda: slot.seq == seq and slot.runner.accept_interrupt(error)):
             return False
-        slot.struck_at = now
-        slot.seat.poke()
+        slot.interrupted_at = now
+        slot.runner.wake_coroutine()
         return True
 
     def _start_locked(self) -> bool:
-        """Start one more thread; False, and said, if the system has none to give and work can go on without."""
-        roster = self._roster
-        slot = _Slot(roster.free[-1])
+        """Start a thread. If the system refuses and other threads exist, log a warning and return False."""
+        registry = self._registry
+        slot = _Slot(registry.free[-1])
         slot.thread = threading.Thread(
             target=self._work, args=(slot,), name=f"slot-{len(self._slots) + 1}", daemon=True
         )
@@ -205,76 +206,81 @@ class Crew:
         except RuntimeError:
             if not self._slots:
                 raise
-            log.warning("the system has no more threads for this child", extra={"action": "no_more_threads"})
+            log.warning(
+                "Cannot start another thread in this child; continuing with the existing threads",
+                extra={"action": "no_more_threads"},
+            )
             self._threads_max = len(self._slots)
             return False
-        roster.free.pop()
+        registry.free.pop()
         self._slots.append(slot)
         return True
 
     # On the slots' threads.
 
     def _work(self, slot: _Slot) -> None:
-        roster = self._roster
+        registry = self._registry
         try:
             slot.guard = shield.mine = ThreadGuard()
-            slot.seat = self._make_seat(slot.guard, lambda: roster.waits.of(slot.seq))
+            slot.runner = self._make_runner(slot.guard, lambda: registry.waits.of(slot.seq))
             job = self._next(slot, 0, is_woken=True)
             while job is not None:
                 self._run(slot, job)
                 job = self._next(slot, job.seq, is_woken=False)
-            slot.seat.close()
+            slot.runner.close()
         except BaseException as exc:  # noqa: BLE001 - the main thread raises it again
-            roster.fail(exc, slot.seq)
+            registry.fail(exc, slot.seq)
 
     def _next(self, slot: _Slot, ended: int, *, is_woken: bool) -> JobFrame | None:
-        """The next job; blocks. None when this thread is to end. `ended` is the job before, whose outcome is told."""
-        roster = self._roster
+        """Block until the next job, or return None if the thread must exit. `ended` is the previous, already reported
+        job.
+        """
+        registry = self._registry
         while True:
-            with roster.lock:
+            with registry.lock:
                 if ended:
                     self._busy.discard(ended)
-                    roster.ends_locked(ended)
+                    registry.ends_locked(ended)
                     ended = slot.seq = 0
-                    if roster.room_locked is not None:
-                        roster.room_locked()
+                    if registry.on_capacity_locked is not None:
+                        registry.on_capacity_locked()
                 if is_woken:
-                    self._looking -= 1
-                if roster.is_leaving:
-                    roster.marks.clear(slot.record)
+                    self._waking -= 1
+                if registry.is_leaving:
+                    registry.slot_table.clear(slot.record)
                     return None
-                if self.waiting and roster.busy < roster.slots and len(self._busy) < self._threads_max:
+                if self.waiting and registry.busy < registry.slots and len(self._busy) < self._threads_max:
                     job = self.waiting.popleft()
                     slot.seq = job.seq
-                    roster.begins_locked(job.seq, slot)
+                    registry.begins_locked(job.seq, slot)
                     self._busy.add(job.seq)
                     self._begun += 1
                     return job
-                roster.marks.clear(slot.record)
+                registry.slot_table.clear(slot.record)
                 self._idle.append(slot)
             slot.wake.acquire()  # until there is work, or the host ends
             is_woken = True
 
     def _run(self, slot: _Slot, job: JobFrame) -> None:
-        """Run one job and tell what became of it."""
-        roster = self._roster
-        roster.marks.begin(slot.record, job.key, job.seq, time.monotonic_ns())
+        """Run one job and send its outcome."""
+        registry = self._registry
+        registry.slot_table.begin(slot.record, job.key, job.seq, time.monotonic_ns())
         try:
-            # In a context of its own, as on a thread of its own: no run inherits the variables of another.
-            performed = Context().run(slot.seat.perform, job)
-        except BREAK_INS as error:
-            # It came so late, and another one with it, that it got past all who wait for it.
+            # Use a fresh context, as a new thread would, so that no run inherits the variables of another.
+            performed = Context().run(slot.runner.perform, job)
+        except INTERRUPT_ERRORS as error:
+            # A second, late interrupt escaped all handlers.
             slot.guard.close()
-            performed = slot.seat.perform(replace(job, conclude=("FAILURE", type(error).__name__, error.args)))
+            performed = slot.runner.perform(replace(job, conclude=("FAILURE", type(error).__name__, error.args)))
         if os.getpid() != self._pid:
-            # The task forked and the copy came back to us: its outcome is the original's business.
+            # The task forked and this is the forked process. Only the original reports the outcome.
             os._exit(0)
-        roster.waits.forget(job.seq)
-        self._line.send(pack_done(job, performed, roster.is_last(), slot.seat.perform))
+        registry.waits.forget(job.seq)
+        self._channel.send(pack_done(job, performed, registry.is_last(), slot.runner.perform))
 
 
 def pack_done(job: JobFrame, performed: JobResult, retiring: bool, perform: Callable[[JobFrame], JobResult]) -> bytes:
-    """The frame that tells of an outcome; of one that cannot be told, that the job has failed for this reason."""
+    """Pack the outcome of a job, or a failure if the outcome cannot be packed."""
     try:
         return pack(
             DoneFrame(
@@ -289,18 +295,18 @@ def pack_done(job: JobFrame, performed: JobResult, retiring: bool, perform: Call
                 performed.passed,
             )
         )
-    except Exception as exc:  # noqa: BLE001 - half of a surrogate pair in an id, gigabytes, no memory
+    except Exception as exc:  # noqa: BLE001 - a lone surrogate in an id, an oversized frame, or no memory
         return pack_failure(job, exc, retiring, perform)
 
 
 def error_of(order: InterruptFrame) -> BaseException:
-    """What a break-in raises."""
+    """Return the exception that an interrupt frame raises."""
     if order.how == "soft":
         return SoftTimeLimitExceeded()
     return TimeLimitExceeded() if order.how == "hard" else Terminated(order.signum)
 
 
-def take_out(waiting: deque[JobFrame], seqs: frozenset[int] | None) -> list[JobFrame]:
+def remove_jobs(waiting: deque[JobFrame], seqs: frozenset[int] | None) -> list[JobFrame]:
     """Remove the jobs of these numbers (all, if None) and return them."""
     out = [job for job in waiting if seqs is None or job.seq in seqs]
     if out:

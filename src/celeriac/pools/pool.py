@@ -1,8 +1,8 @@
-"""The node's side of its children: sockets, marks, interrupts. Turns bytes into events and back.
+"""The node's side of its children: their sockets, slot table records and interrupts.
 
-It never blocks: what a child's socket does not take now waits here and goes out when there is room.
-
-The kinds of children, and how much of the marks each takes.
+The pool converts between bytes and frames. It never blocks: data that a child's socket does not accept is buffered
+until
+the socket is writable.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from celeriac.model.policy import PoolPolicy
 from celeriac.model.ports import Pool
 from celeriac.model.process_signals import signal_number
 from celeriac.pools.prefork import SOFT_SIGNAL
-from celeriac.pools.slot_table import Marks
+from celeriac.pools.slot_table import SlotTable
 from celeriac.pools.spawner import ABANDON, Exited, Spawned, Spawner
 from celeriac.wire.ipc import (
     ExitFrame,
@@ -39,17 +39,17 @@ from celeriac.wire.ipc import (
 )
 
 _EXTRA_MIN = 64
-"""Records of a child of many slots beyond its slots: for jobs that run while others wait for results."""
+"""The minimum number of extra records of a multi-slot child, for jobs that run while others wait for results."""
 
 
 def facts_of(pool: PoolPolicy) -> PoolFacts:
-    """Facts of the children of one of a worker's pools."""
+    """Return the facts about the children of a pool."""
     by_signal = pool.name not in ("threads", "asyncio")
     return PoolFacts(pool.name, pool.slots, pool.kills, by_signal)
 
 
 def records_of(facts: PoolFacts) -> int:
-    """How many records one child of this kind has in the marks."""
+    """Return the number of slot table records that one child of this kind needs."""
     slots = facts.slots_per_child
     return slots if facts.by_signal else slots + max(_EXTRA_MIN, slots)
 
@@ -57,47 +57,47 @@ def records_of(facts: PoolFacts) -> int:
 _RECEIVE_BYTES = 65536
 _SOCKET_BUFFER_BYTES = 1 << 20
 _MOMENT_NS = 200_000_000
-"""A body that ends sooner need not be told of: most do."""
-_LEFT_MAX = 64
-"""So many children that are gone are remembered: until the log has told of it."""
+"""Jobs that have run for less than this are not reported as running. Most finish sooner."""
+_EXITED_MAX = 64
+"""The number of exited children that are remembered, so that their exit can be logged."""
 
 
-class Gone(Struct, frozen=True, gc=False):
-    """A child is gone. `last_words` are the frames it had sent and nobody had read, `running` the jobs it was in."""
+class ChildExit(Struct, frozen=True, gc=False):
+    """The exit of a child, with the jobs it was `running` and the `unread_frames` it had sent."""
 
     child: int
     pid: int
     running: tuple[int, ...]
     status: str
-    last_words: tuple[FromChild, ...]
+    unread_frames: tuple[FromChild, ...]
     garbled: bool = False
-    """What it sent was corrupt, so outcomes may be missing."""
+    """Whether its output was corrupt, so that outcomes may be missing."""
 
 
-class Whereabouts(Struct, frozen=True, gc=False):
-    """Where a child is, or was: what people see of it."""
+class ChildInfo(Struct, frozen=True, gc=False):
+    """The pool, index and process id of a child, for display."""
 
     pool: str
-    place: int
+    index: int
     pid: int
 
 
-class _Post:
-    """Where one child stands: its kind, its number to the owner of processes, its records in the marks."""
+class _ChildSlots:
+    """The kind of a child, its index in the spawner, and its records in the slot table."""
 
-    __slots__ = ("count", "facts", "first", "place", "seen")
+    __slots__ = ("count", "facts", "first", "index", "seen")
 
-    def __init__(self, facts: PoolFacts, place: int, first: int) -> None:
+    def __init__(self, facts: PoolFacts, index: int, first: int) -> None:
         self.facts = facts
-        self.place = place
+        self.index = index
         self.first = first
         self.count = records_of(facts)
         self.seen = [0] * self.count
-        """The jobs of its slots that were told of as begun."""
+        """The job of each slot that was last reported as started."""
 
 
-class _Line:
-    """One child's sockets and what is under way on them."""
+class _ChildConnection:
+    """The sockets of one child and their buffers."""
 
     __slots__ = ("broken", "child", "control", "control_out", "data", "out", "pid", "reader")
 
@@ -107,85 +107,90 @@ class _Line:
         self.data = spawned.data
         self.control = spawned.control
         self.out = bytearray()
-        """What the socket did not take yet; while it is not empty, the selector watches for room."""
+        """Unsent bytes for the data socket. While there are any, the selector watches for writability."""
         self.control_out = bytearray()
-        """The same of the other socket."""
+        """Unsent bytes for the control socket."""
         self.reader = FrameReader(from_child=True)
         self.broken = False
-        """Somebody else wrote to the socket: nothing more can be read from it."""
+        """Whether foreign data was written to the socket, which makes the rest unreadable."""
 
 
 class HostedPool(Pool):
-    """Children of several kinds, started through a `Spawner`.
+    """A pool of children of several kinds, started through a `Spawner`.
 
-    :param selector: the node's; sockets of children are registered with ``data=("child", number)``
-    :param kinds: by the names of pools
+    Args:
+        selector: The node's selector. Child sockets are registered with ``data=("child", number)``.
+        kinds: The facts of each pool, by pool name.
     """
 
     def __init__(
-        self, spawner: Spawner, marks: Marks, selector: selectors.BaseSelector, kinds: Mapping[str, PoolFacts]
+        self, spawner: Spawner, slot_table: SlotTable, selector: selectors.BaseSelector, kinds: Mapping[str, PoolFacts]
     ) -> None:
         self.kinds = kinds
         self.spawner = spawner
-        self._marks = marks
+        self._slot_table = slot_table
         self.selector = selector
-        self._lines: dict[int, _Line] = {}
-        self._posts: dict[int, _Post] = {}
+        self._connections: dict[int, _ChildConnection] = {}
+        self._child_slots: dict[int, _ChildSlots] = {}
         self._children: dict[int, int] = {}
-        self._whereabouts: dict[int, Whereabouts] = {}
-        """Of children that were started, and of the last ones that are gone."""
-        self._left: deque[int] = deque()
-        """Those that are gone."""
+        self._child_info: dict[int, ChildInfo] = {}
+        """The running and the most recently exited children."""
+        self._exited: deque[int] = deque()
+        """The exited children, oldest first."""
 
     def start(self, child: int, pool: str) -> None:
-        """Ask for a child of this pool; `Up` follows when it has imported everything.
+        """Request a child for `pool`. It sends a `HelloFrame` when it is ready.
 
-        A child is known to its spawner and in logs by its place, the lowest that is free.
+        The spawner and the logs identify the child by the lowest free index.
         """
         facts = self.kinds[pool]
-        place = next(place for place in itertools.count() if place not in self._children)
-        post = _Post(facts, place, self._free_records(facts))
-        self._posts[child] = post
-        self._children[place] = child
-        self._marks.wipe(post.first, post.count)
-        self.spawner.spawn(place, pool, post.first)
+        index = next(index for index in itertools.count() if index not in self._children)
+        child_slots = _ChildSlots(facts, index, self._free_records(facts))
+        self._child_slots[child] = child_slots
+        self._children[index] = child
+        self._slot_table.wipe(child_slots.first, child_slots.count)
+        self.spawner.spawn(index, pool, child_slots.first)
 
     def slots(self, child: int) -> int:
-        """How many jobs this child runs at once."""
-        return self._posts[child].facts.slots_per_child
+        """Return how many jobs the child runs at once."""
+        return self._child_slots[child].facts.slots_per_child
 
     def _free_records(self, facts: PoolFacts) -> int:
-        """The first record of a free stretch: lowest for processes, highest for children of many slots, so that the
-        small ones do not cut up the room of the large ones."""
+        """Return the first record of a free range.
+
+        Single-slot children take the lowest range and multi-slot children the highest, to avoid fragmentation.
+        """
         count = records_of(facts)
-        taken = sorted((post.first, post.first + post.count) for post in self._posts.values())
+        taken = sorted(
+            (child_slots.first, child_slots.first + child_slots.count) for child_slots in self._child_slots.values()
+        )
         free: list[int] = []
         start = 0
-        for first, end in [*taken, (self._marks.records, self._marks.records)]:
+        for first, end in [*taken, (self._slot_table.records, self._slot_table.records)]:
             if first - start >= count:
                 free.append(start if facts.by_signal else first - count)
             start = end
         if not free:
             raise RuntimeError(
-                f"no room in the marks for {count} more slots of {facts.name}: {len(taken)} children live"
+                f"the slot table has no space for {count} more slots of {facts.name}: {len(taken)} children are running"
             )
         return free[0] if facts.by_signal else free[-1]
 
     def adopt(self, spawned: Spawned) -> None:
-        """Take a new child's sockets over."""
+        """Take over the sockets of a new child."""
         child = self._children[spawned.child]
-        line = _Line(child, spawned)
-        for sock in (line.data, line.control):
+        connection = _ChildConnection(child, spawned)
+        for sock in (connection.data, connection.control):
             sock.setblocking(False)
-        line.data.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _SOCKET_BUFFER_BYTES)
-        self._lines[child] = line
-        self._whereabouts[child] = Whereabouts(self._posts[child].facts.name, spawned.child, spawned.pid)
-        self.selector.register(line.data, selectors.EVENT_READ, ("child", child))
+        connection.data.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _SOCKET_BUFFER_BYTES)
+        self._connections[child] = connection
+        self._child_info[child] = ChildInfo(self._child_slots[child].facts.name, spawned.child, spawned.pid)
+        self.selector.register(connection.data, selectors.EVENT_READ, ("child", child))
 
     def submit(self, child: int, jobs: Sequence[JobFrame]) -> bool:
-        """Hand jobs to a child; False if it is gone (`Gone` tells, or told)."""
-        line = self._lines.get(child)
-        if line is None:
+        """Send jobs to a child. Return False if it has exited, which `ChildExit` reports."""
+        connection = self._connections.get(child)
+        if connection is None:
             return False
         try:
             frame = pack(JobsFrame(tuple(jobs)))
@@ -193,178 +198,184 @@ class HostedPool(Pool):
             half = len(jobs) // 2
             if not half:
                 raise
-            # More than one frame holds, of large bodies.
+            # The message bodies are too large for one frame.
             return self.submit(child, jobs[:half]) and self.submit(child, jobs[half:])
-        if line.out:
-            line.out += frame
+        if connection.out:
+            connection.out += frame
             return True
         try:
-            sent = line.data.send(frame)
+            sent = connection.data.send(frame)
         except (BlockingIOError, InterruptedError):
             sent = 0
         except OSError:
-            return True  # it is dying; `Gone` will say so
+            return True  # the child is exiting; `ChildExit` will report it
         if sent < len(frame):
-            line.out += frame[sent:]
-            with suppress(KeyError):  # not watched any more: it is ending, what it runs and waits for with it
-                self.selector.modify(line.data, selectors.EVENT_READ | selectors.EVENT_WRITE, ("child", line.child))
+            connection.out += frame[sent:]
+            with suppress(KeyError):  # already unregistered: the child is exiting
+                self.selector.modify(
+                    connection.data, selectors.EVENT_READ | selectors.EVENT_WRITE, ("child", connection.child)
+                )
         return True
 
     def recall(self, child: int, seqs: Sequence[int]) -> None:
-        """Ask for jobs back; `Back` follows, unless the child dies first."""
-        self._tell(child, RecallFrame(tuple(seqs)))
+        """Ask a child to return unstarted jobs. A `ReturnedFrame` follows unless the child dies first."""
+        self._send_control(child, RecallFrame(tuple(seqs)))
 
     def retire(self, child: int) -> None:
-        """Ask a child to end when its present job is done."""
-        self._tell(child, ExitFrame())
+        """Ask a child to exit after its current job."""
+        self._send_control(child, ExitFrame())
 
     def interrupt(self, child: int, seq: int, how: Literal["soft", "hard", "terminate"], signal_name: str) -> None:
-        """Break into job `seq`: by exception; or, if not softly, by killing the process it has to itself."""
-        post = self._posts.get(child)
-        if post is None:
+        """Interrupt job `seq` with an exception or, if it has its own process and `how` is not soft, with a fatal
+        signal.
+        """
+        child_slots = self._child_slots.get(child)
+        if child_slots is None:
             return
         signum = _signal_of(signal_name) if how == "terminate" else signal.SIGKILL
-        if not post.facts.by_signal:
-            self._tell(child, InterruptFrame(seq, how, signum))
+        if not child_slots.facts.by_signal:
+            self._send_control(child, InterruptFrame(seq, how, signum))
             return
-        if post.facts.kills and how != "soft" and self._marks.running(post.first)[0] != seq:
-            # It has ended meanwhile; its successor must not pay.
+        if child_slots.facts.kills and how != "soft" and self._slot_table.running(child_slots.first)[0] != seq:
+            # The job has already ended; do not kill the next one.
             return
-        self._marks.ask_to_stop(post.first, seq)
-        self.spawner.kill(post.place, SOFT_SIGNAL if how == "soft" else signum)
+        self._slot_table.ask_to_stop(child_slots.first, seq)
+        self.spawner.kill(child_slots.index, SOFT_SIGNAL if how == "soft" else signum)
 
     def kill(self, child: int) -> None:
-        """End a child at once; `Gone` follows."""
-        post = self._posts.get(child)
-        if post is not None:
-            is_process = post.facts.kills or not post.facts.by_signal
-            self.spawner.kill(post.place, signal.SIGKILL if is_process else ABANDON)
+        """Kill a child immediately. A `ChildExit` follows."""
+        child_slots = self._child_slots.get(child)
+        if child_slots is not None:
+            is_process = child_slots.facts.kills or not child_slots.facts.by_signal
+            self.spawner.kill(child_slots.index, signal.SIGKILL if is_process else ABANDON)
 
     def writable(self, child: int) -> None:
-        """There is room on this child's socket."""
-        line = self._lines.get(child)
-        if line is None:
+        """Flush buffered data to a child whose socket has become writable."""
+        connection = self._connections.get(child)
+        if connection is None:
             return
-        if line.out and _flush(line.data, line.out):
-            self.selector.modify(line.data, selectors.EVENT_READ, ("child", line.child))
-        if line.control_out and _flush(line.control, line.control_out):
-            self.selector.unregister(line.control)
+        if connection.out and _flush(connection.data, connection.out):
+            self.selector.modify(connection.data, selectors.EVENT_READ, ("child", connection.child))
+        if connection.control_out and _flush(connection.control, connection.control_out):
+            self.selector.unregister(connection.control)
 
     def readable(self, child: int) -> list[FromChild]:
-        """What this child has sent."""
-        line = self._lines.get(child)
-        if line is None:
+        """Read and return the frames that a child has sent."""
+        connection = self._connections.get(child)
+        if connection is None:
             return []
         try:
-            data = line.data.recv(_RECEIVE_BYTES)
+            data = connection.data.recv(_RECEIVE_BYTES)
         except (BlockingIOError, InterruptedError):
             return []
         except OSError:
             data = b""
         if data:
             try:
-                return line.reader.feed(data)
+                return connection.reader.feed(data)
             except DecodeError:
                 # A task wrote to descriptors not its own.
-                line.broken = True
+                connection.broken = True
                 self.kill(child)
-        elif (facts := self._posts[child].facts).kills or not facts.by_signal:
-            # A process that ends is beyond being killed. One that goes on has lost its sockets to a task.
+        elif (facts := self._child_slots[child].facts).kills or not facts.by_signal:
+            # Killing an exiting process is harmless. One that keeps running has had its sockets closed by a task.
             self.kill(child)
-        # It ends: wait for the owner of processes to tell how.
-        self._stop_reading(line)
+        # The child is exiting; the spawner will report its status.
+        self._stop_reading(connection)
         return []
 
-    def gone(self, exited: Exited) -> Gone:
-        """A child was reaped: read its last words, tell which jobs it was in, forget it."""
+    def gone(self, exited: Exited) -> ChildExit:
+        """Remove a reaped child, and return its unread frames and the jobs it was running."""
         child = self._children.pop(exited.child)
-        post = self._posts.pop(child)
-        running = self._marks.all_running(post.first, post.count)
-        line = self._lines.pop(child, None)
-        last_words: Sequence[FromChild] = ()
-        if line is not None:
-            last_words = self._last_words(line)
-            if line.broken:
-                # Its outcomes cannot be read, and most likely it was one of the last jobs that wrote.
-                running = self._marks.all_last(post.first, post.count)
-        self._marks.wipe(post.first, post.count)
-        self._left.append(child)
-        if len(self._left) > _LEFT_MAX:
-            self._whereabouts.pop(self._left.popleft(), None)
+        child_slots = self._child_slots.pop(child)
+        running = self._slot_table.all_running(child_slots.first, child_slots.count)
+        connection = self._connections.pop(child, None)
+        unread_frames: Sequence[FromChild] = ()
+        if connection is not None:
+            unread_frames = self._drain(connection)
+            if connection.broken:
+                # Its outcomes are unreadable, and one of the latest jobs most likely corrupted the stream.
+                running = self._slot_table.all_last(child_slots.first, child_slots.count)
+        self._slot_table.wipe(child_slots.first, child_slots.count)
+        self._exited.append(child)
+        if len(self._exited) > _EXITED_MAX:
+            self._child_info.pop(self._exited.popleft(), None)
         jobs = tuple(seq for seq in running if seq)
-        return Gone(child, exited.pid, jobs, exited.status, tuple(last_words), line is not None and line.broken)
+        return ChildExit(
+            child, exited.pid, jobs, exited.status, tuple(unread_frames), connection is not None and connection.broken
+        )
 
     def begun(self) -> list[tuple[int, int, float]]:
-        """(child, job, monotonic start) of each job seen in its body that was not told before."""
-        news: list[tuple[int, int, float]] = []
-        for child in self._lines:
-            post = self._posts[child]
-            running = self._marks.all_running(post.first, post.count)
-            if running == post.seen:
+        """Return (child, job number, monotonic start time) for each running job not reported before."""
+        started: list[tuple[int, int, float]] = []
+        for child in self._connections:
+            child_slots = self._child_slots[child]
+            running = self._slot_table.all_running(child_slots.first, child_slots.count)
+            if running == child_slots.seen:
                 continue
-            for slot, (seq, seen) in enumerate(zip(running, post.seen, strict=True)):
+            for slot, (seq, seen) in enumerate(zip(running, child_slots.seen, strict=True)):
                 if seq and seq != seen:
-                    now, at = self._marks.running(post.first + slot)
+                    now, at = self._slot_table.running(child_slots.first + slot)
                     if now == seq:
-                        news.append((child, seq, at))
+                        started.append((child, seq, at))
                     else:  # it has ended meanwhile
                         running[slot] = seen
-            post.seen = running
-        return news
+            child_slots.seen = running
+        return started
 
     def keys_running(self) -> list[int]:
-        """The keys of the messages that have been in a body for a moment. Any thread."""
-        return self._marks.keys_running(time.monotonic_ns() - _MOMENT_NS)
+        """Return the message keys of the jobs that have run for at least `_MOMENT_NS`. Thread-safe."""
+        return self._slot_table.keys_running(time.monotonic_ns() - _MOMENT_NS)
 
-    def whereabouts(self, child: int) -> Whereabouts | None:
-        """Where a child is, or was a moment ago; None if it never was anywhere."""
-        return self._whereabouts.get(child)
+    def child_info(self, child: int) -> ChildInfo | None:
+        """Return information on a running or recently exited child, or None if it is unknown."""
+        return self._child_info.get(child)
 
     def pids(self) -> dict[int, int]:
-        """Process ids by child."""
-        return {child: line.pid for child, line in self._lines.items()}
+        """Return the process ids by child."""
+        return {child: connection.pid for child, connection in self._connections.items()}
 
     def close(self) -> None:
-        """Let go of all sockets; the children end when they see it."""
-        for line in self._lines.values():
-            self._stop_reading(line)
-            line.data.close()
-            line.control.close()
-        self._lines.clear()
+        """Close all sockets, which makes the children exit."""
+        for connection in self._connections.values():
+            self._stop_reading(connection)
+            connection.data.close()
+            connection.control.close()
+        self._connections.clear()
 
-    def _last_words(self, line: _Line) -> list[FromChild]:
+    def _drain(self, connection: _ChildConnection) -> list[FromChild]:
         frames: list[FromChild] = []
         try:
-            while data := line.data.recv(_RECEIVE_BYTES):
-                frames += line.reader.feed(data)
+            while data := connection.data.recv(_RECEIVE_BYTES):
+                frames += connection.reader.feed(data)
         except DecodeError:
-            line.broken = True
+            connection.broken = True
         except OSError:
             pass  # nothing more is there
-        self._stop_reading(line)
-        line.data.close()
-        line.control.close()
+        self._stop_reading(connection)
+        connection.data.close()
+        connection.control.close()
         return frames
 
-    def _stop_reading(self, line: _Line) -> None:
-        """What it has to say is over; so is what it could be told."""
-        for sock in (line.data, line.control):
+    def _stop_reading(self, connection: _ChildConnection) -> None:
+        """Unregister the child's sockets and drop its unsent control frames."""
+        for sock in (connection.data, connection.control):
             with suppress(KeyError):
                 self.selector.unregister(sock)
-        line.control_out.clear()
+        connection.control_out.clear()
 
-    def _tell(self, child: int, frame: RecallFrame | ExitFrame | InterruptFrame) -> None:
-        line = self._lines.get(child)
-        if line is None:
+    def _send_control(self, child: int, frame: RecallFrame | ExitFrame | InterruptFrame) -> None:
+        connection = self._connections.get(child)
+        if connection is None:
             return
-        is_waiting = bool(line.control_out)
-        line.control_out += pack(frame)
-        if not is_waiting and not _flush(line.control, line.control_out):
-            self.selector.register(line.control, selectors.EVENT_WRITE, ("child", child))
+        is_waiting = bool(connection.control_out)
+        connection.control_out += pack(frame)
+        if not is_waiting and not _flush(connection.control, connection.control_out):
+            self.selector.register(connection.control, selectors.EVENT_WRITE, ("child", child))
 
 
 def _flush(sock: socket.socket, out: bytearray) -> bool:
-    """Send what the socket takes; True if nothing is left to be sent, also because nobody reads any more."""
+    """Send as much as the socket accepts. Return True if the buffer is empty or the peer has closed."""
     try:
         while out:
             del out[: sock.send(out[:_SOCKET_BUFFER_BYTES])]
@@ -379,5 +390,5 @@ def _signal_of(name: str) -> int:
     try:
         return signal_number(name)
     except ValueError:
-        # From a client of another system: to end the task is what was asked for.
+        # The name comes from a client on another platform, which still wants the task terminated.
         return signal.SIGTERM

@@ -1,8 +1,8 @@
-"""A child's side: take jobs from the node, run them one by one, answer each before beginning the next.
+"""The host of a prefork child: it runs jobs one at a time and reports each outcome before starting the next job.
 
-Two sockets lead to the node. Jobs and outcomes go over *data*; recalls come over *control*, where a thread
-answers them while the main thread is inside a task. Whoever takes a job from the waiting list does so under
-one lock, so a job is begun or given back, never both.
+Two sockets connect it to the node. Jobs and outcomes use *data*. Recalls use *control*, where a thread answers them
+while
+the main thread runs a task. One lock guards the job queue, so a job is either started or returned, never both.
 """
 
 from __future__ import annotations
@@ -26,8 +26,8 @@ from msgspec.structs import replace
 from celeriac.model.errors import SoftTimeLimitExceeded
 from celeriac.model.message import Bury, Record
 from celeriac.model.run import JobResult
-from celeriac.pools.blocked_jobs import Wait, Waits
-from celeriac.pools.slot_table import Marks
+from celeriac.pools.blocked_jobs import BlockedJobs, BlockedScope
+from celeriac.pools.slot_table import SlotTable
 from celeriac.wire.ipc import (
     DoneFrame,
     ExitFrame,
@@ -47,22 +47,22 @@ from celeriac.wire.ipc import WaitingFrame as Waiting
 _RECEIVE_BYTES = 65536
 _WAIT_MS = 1000
 SOFT_SIGNAL = signal.SIGUSR1
-"""Tells a child to look whether its present job was asked to stop softly."""
+"""The signal that makes a child check whether its current job has a soft interrupt pending."""
 
 
 Performer = Callable[[JobFrame], JobResult]
-"""Runs one job. Raises only what must end the process."""
+"""Runs one job. Raises only exceptions that must end the process."""
 
 
-class Allowance(Struct, frozen=True, gc=False):
-    """How much one child may do before a fresh one takes over; None is unlimited."""
+class ChildLimits(Struct, frozen=True, gc=False):
+    """The limits after which a child is replaced. None means unlimited."""
 
     tasks_max: int | None = None
     memory_max_kib: int | None = None
 
 
 class Sockets(NamedTuple):
-    """A child's two lines to its node."""
+    """The two sockets that connect a child to its node."""
 
     data: socket.socket
     """Stream of jobs and outcomes."""
@@ -70,35 +70,36 @@ class Sockets(NamedTuple):
     """Stream of recalls."""
 
 
-class MarkOf(NamedTuple):
-    """The record of a child of one slot."""
+class SlotRef(NamedTuple):
+    """The slot table record of a single-slot child."""
 
-    marks: Marks
+    slot_table: SlotTable
     record: int
 
 
-class Host:
-    """Runs jobs on the calling thread until told to leave. They share its context variables.
+class PreforkHost:
+    """A host that runs jobs on the calling thread until it is told to exit. Jobs share that thread's context variables.
 
-    :param sockets: to the node
-    :param mark: where to mark the job that runs
-    :param break_in: raises its argument in the body that runs now, on the thread that calls it
+    Args:
+        sockets: The connection to the node.
+        slot_ref: The record in which to publish the running job.
+        break_in: Raises its argument in the running task body, on the calling thread.
     """
 
     def __init__(
         self,
         sockets: Sockets,
-        mark: MarkOf,
+        slot_ref: SlotRef,
         perform: Performer,
         break_in: Callable[[BaseException], None],
-        allowance: Allowance,
+        limits: ChildLimits,
     ) -> None:
         self._data, self._control = sockets
-        self._marks, self._record = mark
+        self._slot_table, self._record = slot_ref
         self._perform = perform
         self._break_in = break_in
-        self._allowance = allowance
-        self._is_limited = allowance != Allowance()
+        self._limits = limits
+        self._is_limited = limits != ChildLimits()
         self._reader = FrameReader(from_child=False)
         self._waiting: deque[JobFrame] = deque()
         self._lock = threading.Lock()
@@ -107,12 +108,12 @@ class Host:
         self._pid = os.getpid()
         self._seq = 0
         self._count = 0
-        self._waits = Waits(lambda seq: self._send(Waiting(seq)), lambda seq: self._send(ResumedFrame(seq)))
+        self._waits = BlockedJobs(lambda seq: self._send(Waiting(seq)), lambda seq: self._send(ResumedFrame(seq)))
         self._poller = select.poll()
         self._poller.register(self._data, select.POLLIN)
 
     def serve(self, *, soft_signal: bool = True) -> None:
-        """Say hello and run jobs until the node says leave, closes the socket, or the allowance is used up."""
+        """Run jobs until the node requests an exit or closes the socket, or a child limit is reached."""
         if soft_signal:
             signal.signal(SOFT_SIGNAL, self._on_soft_signal)
         listener = threading.Thread(target=self._listen, name="recalls", daemon=True)
@@ -124,20 +125,20 @@ class Host:
                 break
             if self._run(job):
                 break
-        self._marks.clear(self._record)
+        self._slot_table.clear(self._record)
         self._give_back(None)
 
-    def waiting(self) -> Wait:
-        """To be entered around a wait of the present job."""
+    def waiting(self) -> BlockedScope:
+        """Return a context manager to enter while the current job waits for other tasks."""
         return self._waits.of(self._seq)
 
     def is_asked_to_stop(self) -> bool:
-        """True if it is the present job that was asked to stop; forgets the question."""
+        """Return whether the current job was asked to stop, and clear the request."""
         seq = self._seq
-        return bool(seq) and self._marks.is_asked_to_stop(self._record, seq)
+        return bool(seq) and self._slot_table.is_asked_to_stop(self._record, seq)
 
     def _next(self) -> JobFrame | None:
-        """The next job; blocks. None when it is time to leave."""
+        """Block until the next job, or return None if the child must exit."""
         is_idle = False
         while True:
             with self._lock:
@@ -146,13 +147,13 @@ class Host:
                 if self._waiting:
                     return self._waiting.popleft()
             if not is_idle:
-                # No job in hand: this child is idle, and says so.
+                # No job is queued, so mark the slot as idle.
                 is_idle = True
-                self._marks.clear(self._record)
+                self._slot_table.clear(self._record)
             self._poller.poll(_WAIT_MS)
 
     def _receive(self) -> bool:
-        """Move what the node sent to the waiting list; False when the node is gone. Under the lock."""
+        """Queue the jobs that the node has sent. Return False if it has disconnected. Requires the lock."""
         try:
             data = self._data.recv(_RECEIVE_BYTES, socket.MSG_DONTWAIT)
         except (BlockingIOError, InterruptedError):
@@ -167,14 +168,14 @@ class Host:
         return True
 
     def _run(self, job: JobFrame) -> bool:
-        """Run one job and answer; True if this child ends after it."""
-        self._marks.begin(self._record, job.key, job.seq, time.monotonic_ns())
+        """Run one job and send its outcome. Return whether the child must exit afterwards."""
+        self._slot_table.begin(self._record, job.key, job.seq, time.monotonic_ns())
         self._seq = job.seq
         performed = self._perform(job)
         self._seq = 0
         self._waits.forget(job.seq)
         if os.getpid() != self._pid:
-            # The task forked and the copy came back to us: its outcome is the original's business.
+            # The task forked and this is the forked process. Only the original reports the outcome.
             os._exit(0)
         self._count += 1
         retiring = self._is_limited and self._is_used_up()
@@ -192,20 +193,20 @@ class Host:
                     performed.passed,
                 )
             )
-        except Exception as exc:  # noqa: BLE001 - half of a surrogate pair in an id, gigabytes, no memory
+        except Exception as exc:  # noqa: BLE001 - a lone surrogate in an id, an oversized frame, or no memory
             frame = pack_failure(job, exc, retiring, self._perform)
         with self._send_lock:
             self._data.sendall(frame)
         return retiring
 
     def _is_used_up(self) -> bool:
-        allowance = self._allowance
-        if allowance.tasks_max is not None and self._count >= allowance.tasks_max:
+        limits = self._limits
+        if limits.tasks_max is not None and self._count >= limits.tasks_max:
             return True
-        return allowance.memory_max_kib is not None and resident_kib() > allowance.memory_max_kib
+        return limits.memory_max_kib is not None and resident_kib() > limits.memory_max_kib
 
     def keep(self, record: Record) -> None:
-        """Have the node write this record now."""
+        """Ask the node to write this record immediately."""
         self._send(RecordFrame(record))
 
     def _send(self, frame: FromChild) -> None:
@@ -214,7 +215,7 @@ class Host:
             self._data.sendall(data)
 
     def _listen(self) -> None:
-        """The thread that answers recalls, also while the main thread is inside a task."""
+        """Handle control frames on a separate thread, so that recalls are answered while a task runs."""
         reader = FrameReader(from_child=False)
         while True:
             try:
@@ -233,7 +234,7 @@ class Host:
                     self._wake()
 
     def _wake(self) -> None:
-        """Get the main thread out of its wait: nothing more will come."""
+        """Wake the main thread by shutting down the data socket for reading."""
         try:
             self._data.shutdown(socket.SHUT_RD)
         except OSError:
@@ -249,7 +250,7 @@ class Host:
             elif back:
                 self._waiting = deque(job for job in self._waiting if job.seq not in wanted)
         if back or wanted is not None:
-            # A recall is answered even when nothing comes back: what is not named then has begun.
+            # Always answer a recall: the node treats the jobs that are not listed as started.
             try:
                 self._send(ReturnedFrame(back))
             except OSError:
@@ -261,8 +262,8 @@ class Host:
 
 
 def pack_failure(job: JobFrame, error: Exception, retiring: bool, perform: Performer) -> bytes:
-    """The frame of a job whose outcome cannot be told: it has failed, once, for that reason."""
-    reason = f"its outcome cannot be told: {error}"
+    """Pack a final failure for a job whose outcome cannot be packed."""
+    reason = f"its outcome cannot be sent to the node: {error}"
     failed = perform(replace(job, conclude=("FAILURE", "EncodeError", (reason,))))
     try:
         return pack(DoneFrame(job.seq, failed.state, failed.verdict, 0.0, failed.records, failed.follow_ups, retiring))
@@ -271,7 +272,7 @@ def pack_failure(job: JobFrame, error: Exception, retiring: bool, perform: Perfo
 
 
 def resident_kib() -> int:
-    """Resident memory of this process in KiB; 0 where the system does not tell."""
+    """Return the resident memory of this process in KiB, or its peak where /proc is unavailable."""
     try:
         pages = int(Path("/proc/self/statm").read_text(encoding="ascii").split()[1])
         return pages * (os.sysconf("SC_PAGE_SIZE") // 1024)

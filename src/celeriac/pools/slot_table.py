@@ -1,20 +1,20 @@
-"""The shared page on which children mark the job they are in.
+"""The shared memory table in which children publish the jobs they are running.
 
-One record of 64 bytes per slot, all words unsigned 64-bit in machine order:
+Each slot has a 64-byte record of unsigned 64-bit words in native byte order:
 
 ====  ==========================================================================
 word  meaning
 ====  ==========================================================================
-0     key of the message whose body runs (the broker's integer key), 0 when idle
+0     the broker's integer key of the running message, 0 when idle
 1     the node's number of that job, 0 when idle
-2     when the body began, nanoseconds on the monotonic clock
-3     number of the job that is asked to stop softly, 0 for none
-4     number of the job that began last, also when idle again
+2     the start time, in nanoseconds on the monotonic clock
+3     the number of the job that is asked to stop, 0 for none
+4     the number of the job that started last, kept when idle
 ====  ==========================================================================
 
-The slots of one child have consecutive records. A child writes the record before the body, so that whoever finds it
-dead knows which jobs it was in, and that the others had not begun. Aligned 8-byte stores are not torn on the machines we run on; word 0 is written last,
-so a reader that sees it set sees the others.
+The slots of one child have consecutive records. A child writes the record before running the body, so after a crash the
+node knows which jobs had started. Aligned 8-byte stores are atomic on supported machines. Word 0 is written last, so a
+reader that sees it set also sees the others.
 """
 
 from __future__ import annotations
@@ -25,21 +25,23 @@ RECORD_BYTES = 64
 _WORDS = RECORD_BYTES // 8
 
 
-class Marks:
-    """Records in shared memory; `records` of them, numbered from 0.
+class SlotTable:
+    """Slot records in shared memory, numbered from 0.
 
-    :param memory: a shared mapping of at least ``records * RECORD_BYTES`` bytes
+    Args:
+        memory: A shared mapping of at least ``records * RECORD_BYTES`` bytes.
+        records: The number of records.
     """
 
     def __init__(self, memory: mmap.mmap, records: int) -> None:
         if len(memory) < records * RECORD_BYTES:
-            raise ValueError(f"{records} marks need {records * RECORD_BYTES} bytes, got {len(memory)}")
+            raise ValueError(f"{records} slot records need {records * RECORD_BYTES} bytes, got {len(memory)}")
         self.records = records
         self._memory = memory
         self._words = memoryview(memory)[: records * RECORD_BYTES].cast("Q")
 
     def begin(self, record: int, key: int, seq: int, started_ns: int) -> None:
-        """This slot enters the body of job `seq`."""
+        """Record that a slot starts job `seq`."""
         words = self._words
         at = record * _WORDS
         words[at] = 0
@@ -49,7 +51,7 @@ class Marks:
         words[at] = key
 
     def clear(self, record: int) -> None:
-        """This slot is in no body."""
+        """Mark a slot as idle."""
         words = self._words
         at = record * _WORDS
         words[at] = 0
@@ -57,11 +59,11 @@ class Marks:
         words[at + 3] = 0
 
     def wipe(self, first: int, count: int) -> None:
-        """These slots have never been in any body."""
+        """Reset a range of records, including their last job."""
         self._words[first * _WORDS : (first + count) * _WORDS] = memoryview(bytes(count * RECORD_BYTES)).cast("Q")
 
     def running(self, record: int) -> tuple[int, float]:
-        """(job number, monotonic seconds of its beginning); (0, 0.0) when the slot is in no body."""
+        """Return (job number, monotonic start time in seconds), or (0, 0.0) if the slot is idle."""
         at = record * _WORDS
         words = self._words
         seq = words[at + 1]
@@ -71,25 +73,25 @@ class Marks:
         return seq, started_ns / 1e9
 
     def all_running(self, first: int, count: int) -> list[int]:
-        """The job of each of these slots, 0 for one that is in no body."""
+        """Return the job number of each slot in the range, with 0 for idle slots."""
         return self._words[first * _WORDS + 1 : (first + count) * _WORDS : _WORDS].tolist()
 
     def all_last(self, first: int, count: int) -> list[int]:
-        """The job that each of these slots began last, whether it still runs or not; 0 for none."""
+        """Return the job that each slot in the range started last, running or not, with 0 for none."""
         return self._words[first * _WORDS + 4 : (first + count) * _WORDS : _WORDS].tolist()
 
     def keys_running(self, since_ns: int) -> list[int]:
-        """The keys of the messages whose bodies began before that moment of the monotonic clock, and run. Any thread."""
+        """Return the message keys of running jobs that started by the monotonic time `since_ns`. Thread-safe."""
         words = self._words
         keys = words[0 : self.records * _WORDS : _WORDS].tolist()
         return [key for record, key in enumerate(keys) if key and words[record * _WORDS + 2] <= since_ns]
 
     def ask_to_stop(self, record: int, seq: int) -> None:
-        """Name the job that the next interrupt by signal is meant for."""
+        """Set the job that the next interrupt signal is meant for."""
         self._words[record * _WORDS + 3] = seq
 
     def is_asked_to_stop(self, record: int, seq: int) -> bool:
-        """True if job `seq` is the one asked to stop; forgets the question."""
+        """Return whether job `seq` was asked to stop, and clear the request if so."""
         at = record * _WORDS + 3
         if self._words[at] != seq:
             return False
@@ -97,6 +99,6 @@ class Marks:
         return True
 
     def close(self) -> None:
-        """Give the mapping up."""
+        """Unmap the shared memory."""
         self._words.release()
         self._memory.close()

@@ -1,4 +1,4 @@
-"""Which jobs a child of many slots runs, and whether it may begin more."""
+"""The running jobs and free capacity of a multi-slot child."""
 
 from __future__ import annotations
 
@@ -9,76 +9,80 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, NamedTuple
 
-from celeriac.pools.blocked_jobs import Waits
-from celeriac.pools.channel import Line
-from celeriac.pools.prefork import Allowance, resident_kib
-from celeriac.pools.slot_table import Marks
+from celeriac.pools.blocked_jobs import BlockedJobs
+from celeriac.pools.channel import NodeChannel
+from celeriac.pools.prefork import ChildLimits, resident_kib
+from celeriac.pools.slot_table import SlotTable
 from celeriac.wire.ipc import ResumedFrame
 from celeriac.wire.ipc import WaitingFrame as Waiting
 
-_LOOK_S = 0.5
+_POLL_S = 0.5
 _NEIGHBOURS_S = 5.0
-"""When one job ends the process, the others get so long to finish, as the node gives them before it kills a child."""
+"""How long other jobs get to finish when one job ends the process. The node allows the same before it kills a child."""
 
 
 _STUCK_S = 2.0
-"""So much later the process ends without its main thread, which may be held by a body."""
+"""The additional time after which the process exits without its main thread, which a task body may be blocking."""
 _EXIT_STUCK = 70
 
 
-class Stand(NamedTuple):
-    """One child's slots."""
+class SlotRange(NamedTuple):
+    """The part of the slot table that belongs to one child."""
 
-    marks: Marks
+    slot_table: SlotTable
     first: int
-    """Its first record."""
+    """The index of its first record."""
     records: int
     slots: int
-    """How many jobs run at once, besides those that wait for others."""
+    """The number of jobs that run at once, not counting blocked ones."""
 
 
-class Roster:
-    """The state that all threads of a child share, under one lock. Methods named ``..._locked`` want it held.
+class SlotRegistry:
+    """The state shared by all threads of a child. Methods named ``..._locked`` require `lock` to be held.
 
-    :param waits: called when a job begins to wait for others (True), so that another may begin, and when it goes on
+    Args:
+        waits: Called with the job number and True when a job blocks, so that another may start, and False when it
+            resumes.
     """
 
-    def __init__(self, line: Line, stand: Stand, allowance: Allowance, waits: Callable[[int, bool], None]) -> None:
+    def __init__(
+        self, channel: NodeChannel, slot_range: SlotRange, limits: ChildLimits, waits: Callable[[int, bool], None]
+    ) -> None:
         self.lock = threading.Lock()
-        self.marks = stand.marks
-        self.slots = stand.slots
-        self.free = list(range(stand.first + stand.records - 1, stand.first - 1, -1))
-        """Records that no slot has; the lowest is last."""
+        self.slot_table = slot_range.slot_table
+        self.slots = slot_range.slots
+        self.free = list(range(slot_range.first + slot_range.records - 1, slot_range.first - 1, -1))
+        """The unassigned slot table records, lowest last."""
         self.running: dict[int, Any] = {}
-        """By the numbers of jobs, what runs them."""
+        """The slot of each running job, by job number."""
         self.busy = 0
-        """How many of them do not wait for others."""
+        """The number of running jobs that are not blocked."""
         self._waiting: set[int] = set()
         self._lost: set[int] = set()
-        """Jobs that end this process: they stay in `running`, and in the marks."""
+        """Jobs that caused this process to exit. They stay in `running` and in the slot table."""
         self.is_leaving = False
-        """True when nothing more begins."""
+        """Whether the child has stopped starting jobs."""
         self.failure: BaseException | None = None
-        """What ends this process."""
+        """The exception that ends this process."""
         self._failed_at = 0.0
         self.over = threading.Event()
-        """Set when this child is leaving and nothing runs, or it has failed."""
-        self.waits = Waits(self._begins_to_wait, self._goes_on)
-        self.room_locked: Callable[[], None] | None = None
+        """Set when the child is exiting and no jobs are running, other than those that caused the exit."""
+        self.waits = BlockedJobs(self._on_block, self._on_resume)
+        self.on_capacity_locked: Callable[[], None] | None = None
         """Called when a job has ended on a thread."""
-        self._line = line
-        self._tell = waits
-        self._allowance = allowance
-        self._is_limited = allowance != Allowance()
+        self._channel = channel
+        self._on_wait = waits
+        self._limits = limits
+        self._is_limited = limits != ChildLimits()
         self._count = 0
 
     def begins_locked(self, seq: int, slot: object) -> None:
-        """A slot takes this job."""
+        """Record that `slot` has started a job."""
         self.busy += 1
         self.running[seq] = slot
 
     def ends_locked(self, seq: int) -> None:
-        """The job has ended and its outcome is told; or it will be by nobody."""
+        """Remove a job whose outcome has been sent or never will be."""
         if self.running.pop(seq, None) is None:
             return
         if seq in self._waiting:
@@ -89,73 +93,73 @@ class Roster:
             self._end_if_empty()
 
     def leave_locked(self) -> None:
-        """Begin nothing more."""
+        """Stop starting jobs."""
         self.is_leaving = True
         self._end_if_empty()
 
     def fail(self, failure: BaseException, seq: int = 0) -> None:
-        """Something has happened, in this job, that ends this process."""
+        """Record a fatal exception, raised by job `seq` if that is not 0, and begin to exit."""
         with self.lock:
             if self.failure is None:
                 self.failure, self._failed_at = failure, time.monotonic()
-                _end_in_any_case()
+                _schedule_forced_exit()
             if seq:
                 self._lost.add(seq)
             self.leave_locked()
-        self._line.wake()
+        self._channel.wake()
 
     def is_done(self) -> bool:
-        """True if this process may end: nothing runs, or it fails and the others have had time to finish."""
+        """Return whether the process may exit: no jobs are running, or the grace period after a failure is over."""
         return self.over.is_set() or (self.failure is not None and time.monotonic() > self._failed_at + _NEIGHBOURS_S)
 
     def finish(self) -> None:
-        """Wait for all that runs to end. Raises what ends the process, when the others have had time to finish."""
+        """Wait until the process may exit, then raise the fatal exception if there is one."""
         while not self.is_done():
-            self.over.wait(_LOOK_S)
+            self.over.wait(_POLL_S)
         if self.failure is not None:
             raise self.failure
 
     def is_last(self) -> bool:
-        """Count one job that has ended; True if this child ends after those that run now."""
+        """Count a finished job against the child's limits. Return whether the child exits after its running jobs."""
         if not self._is_limited:
             return False
-        allowance = self._allowance
+        limits = self._limits
         with self.lock:
             self._count += 1
-            is_last = self.is_leaving or (allowance.tasks_max is not None and self._count >= allowance.tasks_max)
-        if not is_last and allowance.memory_max_kib is not None:
-            is_last = resident_kib() > allowance.memory_max_kib
+            is_last = self.is_leaving or (limits.tasks_max is not None and self._count >= limits.tasks_max)
+        if not is_last and limits.memory_max_kib is not None:
+            is_last = resident_kib() > limits.memory_max_kib
         if is_last:
             with self.lock:
                 self.leave_locked()
-            self._line.wake()
+            self._channel.wake()
         return is_last
 
     def _end_if_empty(self) -> None:
         if len(self.running) == len(self._lost):
             self.over.set()
 
-    def _begins_to_wait(self, seq: int) -> None:
+    def _on_block(self, seq: int) -> None:
         with self.lock:
             if seq not in self.running:
                 return
             self._waiting.add(seq)
             self.busy -= 1
-        self._line.tell(Waiting(seq))
-        self._tell(seq, True)
+        self._channel.send_frame(Waiting(seq))
+        self._on_wait(seq, True)
 
-    def _goes_on(self, seq: int) -> None:
+    def _on_resume(self, seq: int) -> None:
         with self.lock:
             if seq not in self._waiting:
                 return
             self._waiting.discard(seq)
             self.busy += 1
-        self._tell(seq, False)
-        self._line.tell(ResumedFrame(seq))
+        self._on_wait(seq, False)
+        self._channel.send_frame(ResumedFrame(seq))
 
 
-def _end_in_any_case() -> None:
+def _schedule_forced_exit() -> None:
     timer = threading.Timer(_NEIGHBOURS_S + _STUCK_S, os._exit, (_EXIT_STUCK,))
     timer.daemon = True
-    with suppress(RuntimeError, MemoryError):  # then the main thread has to do it
+    with suppress(RuntimeError, MemoryError):  # then only the main thread can exit the process
         timer.start()

@@ -1,4 +1,4 @@
-"""How a node gets children: somebody else (the main process) starts, kills and reaps them."""
+"""The interface through which a node has the main process start, kill and reap its children."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from typing import Protocol, Union
 from msgspec import Struct
 
 ABANDON = -1
-"""For `Spawner.kill`, in place of a signal: report a child that is no process of its own as exited, and leave it behind."""
+"""A pseudo-signal for `Spawner.kill`: report a child that has no process of its own as exited, and abandon it."""
 
 
 class Spawned(Struct, frozen=True):
-    """A child process exists; the two sockets lead to it."""
+    """A child has started, and is connected through the two sockets."""
 
     child: int
     pid: int
@@ -22,7 +22,7 @@ class Spawned(Struct, frozen=True):
 
 
 class Exited(Struct, frozen=True):
-    """A child process is gone and reaped. `status` is for people: "signal 9 (SIGKILL)", "exit code 3"."""
+    """A child has exited and was reaped. `status` is for display, such as "signal 9 (SIGKILL)" or "exit code 3"."""
 
     child: int
     pid: int
@@ -30,31 +30,31 @@ class Exited(Struct, frozen=True):
 
 
 class Signalled(Struct, frozen=True):
-    """The worker got a signal to shut down; `name` as "SIGTERM"."""
+    """The worker received a shutdown signal. `name` is, for example, "SIGTERM"."""
 
     name: str
 
 
-News = Union[Spawned, Exited, Signalled]
+SpawnerEvent = Union[Spawned, Exited, Signalled]
 
 
 class Spawner(Protocol):
-    """The one who owns processes. Its methods are called on the node's thread and never block for long."""
+    """The manager of child processes. Its methods are called on the node's thread and never block for long."""
 
     def fileno(self) -> int:
-        """Readable when `receive` has news."""
+        """Return a descriptor that is readable when `receive` has events."""
         ...
 
-    def receive(self) -> Sequence[News]:
-        """What happened; empty when nothing did. Raises EOFError when the owner is gone."""
+    def receive(self) -> Sequence[SpawnerEvent]:
+        """Return the pending events, if any. Raises EOFError if the main process has exited."""
         ...
 
-    def share_marks(self, fd: int, offset: int, size: int) -> None:
-        """Let children map this part of the file as their marks. Before the first `spawn`."""
+    def share_slot_table(self, fd: int, offset: int, size: int) -> None:
+        """Set the part of a file that children map as the slot table. Call it before the first `spawn`."""
         ...
 
     def spawn(self, child: int, pool: str, record: int) -> None:
-        """Start a child of this pool, whose slots are marked from this record on; `Spawned` follows, later `Exited`."""
+        """Start a child of `pool` whose slot records begin at `record`. `Spawned` follows, and later `Exited`."""
         ...
 
     def kill(self, child: int, signum: int) -> None:

@@ -1,4 +1,4 @@
-"""Breaking into a body on another thread, by an exception that the interpreter raises there."""
+"""Interruption of a task body on another thread, using an asynchronous exception."""
 
 from __future__ import annotations
 
@@ -7,14 +7,15 @@ import threading
 from collections.abc import Callable
 
 from celeriac.model.shield import Guard
-from celeriac.pools.coroutine_interrupts import BREAK_INS
+from celeriac.pools.coroutine_interrupts import INTERRUPT_ERRORS
 
 
 class ThreadGuard(Guard):
-    """The guard of the thread that makes it.
+    """The interrupt guard of the thread that creates it.
 
-    What is sent arrives between two instructions, never within a call of C code. It never arrives outside of the body
-    it is meant for: `strike` looks whether that is being run, and `close`, at its end, takes back what is under way.
+    An exception arrives between two bytecode instructions, never during a C call. It never arrives outside the intended
+    body:
+    `strike` checks that the body is running, and `close` cancels an undelivered exception when the body ends.
     """
 
     __slots__ = ("_thread",)
@@ -24,26 +25,28 @@ class ThreadGuard(Guard):
         self._thread = threading.get_ident()
 
     def strike(self, error: BaseException, is_open: Callable[[], bool]) -> bool:
-        """Break in from another thread, always the same one; False if `is_open` says no. On the way the exception loses
-        its arguments, unless it is held back."""
+        """Interrupt the thread. Return False if `is_open` returns False.
+
+        Always call it from the same other thread. The exception loses its arguments unless the guard defers it.
+        """
         return self.aim(error, is_open, lambda: _send(self._thread, type(error)))
 
     def close(self) -> None:
-        """The body is over, and `is_open` says so: what was sent and has not been raised will not be."""
+        """Cancel any undelivered exception. Call it after the body has ended and `is_open` returns False."""
         while True:
             try:
-                # Whatever has happened on the way, a body ends outside.
+                # An interrupt may have left the depth unbalanced; it is always 0 after a body.
                 self.inside = 0
                 if self.threat is None:
                     return
                 self._await_aim()
                 _send(self._thread, None)
                 self.threat = None
-            except BREAK_INS:
+            except INTERRUPT_ERRORS:
                 continue
 
 
 def _send(thread: int, kind: type[BaseException] | None) -> None:
-    """Let the interpreter raise `kind` on this thread; None takes back what it has not raised yet."""
+    """Make the interpreter raise `kind` on the given thread. None cancels an undelivered exception."""
     what = None if kind is None else ctypes.py_object(kind)
     ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(thread), what)

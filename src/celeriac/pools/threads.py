@@ -1,4 +1,4 @@
-"""The host of a threads pool: N slots, each a thread; the main thread receives."""
+"""The host of the threads pool: each of N slots is a thread, and the main thread receives jobs."""
 
 from __future__ import annotations
 
@@ -7,91 +7,94 @@ import select
 import sys
 
 from celeriac.model.message import Record
-from celeriac.pools.channel import Line
-from celeriac.pools.executor import SOON_S, Crew, MakeSeat, take_out
-from celeriac.pools.prefork import Allowance, Sockets
-from celeriac.pools.slots import Roster, Stand
+from celeriac.pools.channel import NodeChannel
+from celeriac.pools.executor import WAKE_INTERVAL_S, MakeRunner, ThreadExecutor, remove_jobs
+from celeriac.pools.prefork import ChildLimits, Sockets
+from celeriac.pools.slots import SlotRange, SlotRegistry
 from celeriac.wire.ipc import HelloFrame, InterruptFrame, RecordFrame, ReturnedFrame
 
 _WAIT_MS = 1000
 _SWITCH_S = 0.001
-"""A thread that computes lets others run after this time: orders are heard within milliseconds, for a few percent."""
+"""The interpreter's thread switch interval. Control frames are handled within milliseconds, at a few percent of CPU."""
 
 
 class ThreadsHost:
-    """Runs jobs on threads until told to leave.
+    """A host that runs jobs on threads until it is told to exit.
 
-    :param make_seat: makes what runs jobs on a thread
+    Args:
+        make_runner: Creates the job runner of a thread.
     """
 
-    def __init__(self, sockets: Sockets, stand: Stand, make_seat: MakeSeat, allowance: Allowance) -> None:
-        self._line = Line(sockets)
-        self._roster = Roster(self._line, stand, allowance, self._waits)
-        self._crew = Crew(self._line, self._roster, make_seat, stand.slots)
+    def __init__(self, sockets: Sockets, slot_range: SlotRange, make_runner: MakeRunner, limits: ChildLimits) -> None:
+        self._channel = NodeChannel(sockets)
+        self._registry = SlotRegistry(self._channel, slot_range, limits, self._waits)
+        self._executor = ThreadExecutor(self._channel, self._registry, make_runner, slot_range.slots)
         self._is_short = False
         """True if more threads are to be woken in a moment."""
 
     def serve(self) -> None:
-        """Say hello and run jobs until the node says leave, closes the socket, or the allowance is used up. Raises what
-        a job has raised to end this process, when the others have had time to finish."""
-        roster, line = self._roster, self._line
+        """Run jobs until the node requests an exit or closes the socket, or a child limit is reached.
+
+        A fatal exception of a job is re-raised after the other jobs have had time to finish.
+        """
+        registry, channel = self._registry, self._channel
         sys.setswitchinterval(_SWITCH_S)
-        line.listen(self, roster.fail)
-        line.tell(HelloFrame(os.getpid()))
+        channel.listen(self, registry.fail)
+        channel.send_frame(HelloFrame(os.getpid()))
         poller = select.poll()
-        poller.register(line.data, select.POLLIN)
+        poller.register(channel.data, select.POLLIN)
         while self._take():
-            poller.poll(SOON_S * 1000 if self._is_short else _WAIT_MS)
+            poller.poll(WAKE_INTERVAL_S * 1000 if self._is_short else _WAIT_MS)
         self.recall(None)
-        if roster.is_leaving:
-            roster.finish()
-            self._crew.end()
+        if registry.is_leaving:
+            registry.finish()
+            self._executor.end()
 
     def keep(self, record: Record) -> None:
-        """Have the node write this record now."""
-        self._line.tell(RecordFrame(record))
+        """Ask the node to write this record immediately."""
+        self._channel.send_frame(RecordFrame(record))
 
-    # Orders.
+    # Control frames.
 
     def recall(self, seqs: frozenset[int] | None) -> None:
-        """Give these back, as far as they have not begun."""
-        with self._roster.lock:
-            self._crew.waiting.extend(self._line.receive() or ())
-            back = take_out(self._crew.waiting, seqs)
-            self._crew.stir_all_locked()
+        """Return the given jobs (all if None) to the node, unless they have started."""
+        with self._registry.lock:
+            self._executor.waiting.extend(self._channel.receive() or ())
+            back = remove_jobs(self._executor.waiting, seqs)
+            self._executor.wake_all_locked()
         if back or seqs is not None:
-            # A recall is answered even when nothing comes back: what is not named then has begun.
-            self._line.tell(ReturnedFrame(tuple(job.seq for job in back)))
+            # Always answer a recall: the node treats the jobs that are not listed as started.
+            self._channel.send_frame(ReturnedFrame(tuple(job.seq for job in back)))
 
     def leave(self) -> None:
-        """Begin nothing more; end when what runs is done."""
-        with self._roster.lock:
-            self._roster.leave_locked()
-        self._line.wake()
+        """Stop starting jobs, and exit when the running ones have finished."""
+        with self._registry.lock:
+            self._registry.leave_locked()
+        self._channel.wake()
 
     def break_in(self, order: InterruptFrame) -> None:
-        """Break into one running job."""
-        with self._roster.lock:
-            slot = self._roster.running.get(order.seq)
-        self._crew.strike(slot, order)
+        """Interrupt one running job."""
+        with self._registry.lock:
+            slot = self._registry.running.get(order.seq)
+        self._executor.strike(slot, order)
 
-    def tend(self) -> float | None:
-        """Go on with break-ins."""
-        return self._crew.tend()
+    def retry_interrupts(self) -> float | None:
+        """Retry pending interrupts."""
+        return self._executor.retry_interrupts()
 
     # Jobs.
 
     def _take(self) -> bool:
-        """Take what the node has sent; False when nothing more is to begin."""
-        with self._roster.lock:
-            jobs = self._line.receive()
+        """Queue the jobs that the node has sent. Return False if no more jobs may start."""
+        with self._registry.lock:
+            jobs = self._channel.receive()
             if jobs:
-                self._crew.waiting.extend(jobs)
-            self._is_short = self._crew.stir_locked()
-            return jobs is not None and not self._roster.is_leaving
+                self._executor.waiting.extend(jobs)
+            self._is_short = self._executor.wake_some_locked()
+            return jobs is not None and not self._registry.is_leaving
 
     def _waits(self, seq: int, waits: bool) -> None:
-        """A job has begun to wait for others, or goes on."""
-        with self._roster.lock:
-            self._crew.waits_locked(seq, waits=waits)
-            self._crew.stir_all_locked()
+        """Handle a job blocking on other tasks' results, or resuming."""
+        with self._registry.lock:
+            self._executor.waits_locked(seq, waits=waits)
+            self._executor.wake_all_locked()

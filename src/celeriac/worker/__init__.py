@@ -1,1 +1,1 @@
-"""Shells: the only room with threads, processes, signals and sleep. Decisions are `core`'s."""
+"""The worker's processes, threads and signal handling. Scheduling decisions are made in `celeriac.core`."""

@@ -1,4 +1,4 @@
-"""What a worker is told, and what it needs from the app: the front builds both."""
+"""A worker's configuration, and the interface that it needs from the app."""
 
 from __future__ import annotations
 
@@ -14,34 +14,33 @@ from celeriac.model.ports import Backend, Broker
 from celeriac.model.run import ResultPolicy, Runnable
 
 RESTARTED = "CELERIAC_RESTARTED"
-"""Environment variable of a worker process that has started itself anew: its options are for the second time those of
-its start, so it is in its folder already, and purges nothing."""
+"""Environment variable set in a worker process that has re-executed itself. The process sees its original options
+again, so it must not change directory or purge a second time.
+"""
 
-UNREACHABLE = "the broker lives inside one process, and a worker has several: it would never see a task"
-UNREACHABLE_HINT = (
-    "Give an address that processes share, such as sqlite:///celeriac.db; or run the tasks inside with -P solo."
-)
+UNREACHABLE = "the broker exists only inside one process, so a worker with several processes would never see a task"
+UNREACHABLE_HINT = "Use a broker URL that processes can share, such as sqlite:///celeriac.db, or use -P solo."
 
 
 class EventOptions(Struct, frozen=True):
-    """What a worker tells to who listens, and what it listens to."""
+    """Options for the events that a worker publishes and consumes."""
 
     task_events: bool = False
-    """Whether it tells of its tasks from the start."""
+    """Whether task events are enabled at startup."""
     heartbeat_s: float | None = 2.0
-    """How often it says that it is there; None: never."""
+    """Seconds between heartbeats, or None to send none."""
     exchange: str = "celeryev"
-    """The name under which events are said."""
+    """The exchange that events are published to."""
     gossip: bool = False
-    """Whether it listens to what other workers tell."""
+    """Whether the worker consumes the events of other workers."""
     mingle: bool = False
-    """Whether it asks the others at its start which tasks are revoked."""
+    """Whether the worker asks other workers for their revoked tasks at startup."""
     version: str = ""
-    """Ours, for those who show it."""
+    """The software version reported in events."""
 
 
 class WorkerConfig(Struct, frozen=True):
-    """The settled options of one worker. Built from settings and command line; nothing is read later."""
+    """The resolved options of one worker, built once from the settings and the command line."""
 
     hostname: str
     """Node name, such as ``celery@machine``."""
@@ -50,19 +49,19 @@ class WorkerConfig(Struct, frozen=True):
     results: ResultPolicy
     events: EventOptions = EventOptions()
     adds_pools: bool = False
-    """True if nobody chose the pools: `with_pools_of` adds those that tasks ask for."""
+    """True if the user chose no pools, so that `with_pools_of` adds those that tasks request."""
     added_threads: int = 1
-    """Slots of a threads pool that is added."""
+    """Number of slots of an automatically added threads pool."""
     added_async_slots: int = 1000
     start: Literal["fork", "exec", "auto"] = "auto"
-    """How children are started; `auto` forks unless the app's import has started threads."""
+    """How children are started. `auto` forks unless importing the app has started threads."""
     app_path: str = ""
-    """What ``-A`` said; children started by exec import it again."""
+    """The value of ``-A``. Children started by exec import it again."""
     workdir: str = ""
-    """Where the worker was started. Its later processes start there too, and a relative `logfile` is there."""
+    """The directory the worker was started in. Later processes start there too, and `logfile` is relative to it."""
     lease_s: float = 6.0
     grace_s: float | None = 25.0
-    """How long a warm shutdown lets running tasks go on; None: as long as they take."""
+    """Seconds that a warm shutdown waits for running tasks, or None for no limit."""
     tasks_per_child_max: int | None = None
     memory_per_child_max_kib: int | None = None
     loglevel: str = "WARNING"
@@ -72,13 +71,13 @@ class WorkerConfig(Struct, frozen=True):
     redirect_stdouts: bool = True
     redirect_stdouts_level: str = "WARNING"
     control_name: str | None = "celery"
-    """What the topics of remote control begin with; None: nobody is listened to."""
+    """The prefix of the remote control topics, or None to disable remote control."""
     log_color: bool | None = None
     log_json: bool = False
     hijack_root_logger: bool = True
     quiet: bool = False
     banner: str = ""
-    """Printed by the main process once the node is ready to take; composed by the command line."""
+    """Text built by the command line, which the main process prints once the node is ready."""
 
     @property
     def is_solo(self) -> bool:
@@ -87,9 +86,9 @@ class WorkerConfig(Struct, frozen=True):
 
 
 def with_pools_of(config: WorkerConfig, policies: Iterable[TaskPolicy]) -> WorkerConfig:
-    """The options with the pools that these tasks ask for, if nobody chose the pools. Idempotent.
+    """Return the configuration with the pools that the tasks request, unless the user chose the pools.
 
-    Nothing is started for them before the first such task comes.
+    An added pool starts no process until its first task arrives. This function is idempotent.
     """
     if not config.adds_pools:
         return config
@@ -103,19 +102,19 @@ def with_pools_of(config: WorkerConfig, policies: Iterable[TaskPolicy]) -> Worke
 
 
 class SettingsTable(Protocol):
-    """Settings, as far as others may see them."""
+    """The view of the settings that remote control may expose."""
 
     def table(self, with_defaults: bool = False, censored: bool = True) -> dict[str, Any]:
-        """As a plain dict, without secrets."""
+        """Return the settings as a dict, with secrets masked if `censored` is true."""
         ...
 
 
-class Home(Protocol):
-    """The app, as its worker sees it."""
+class WorkerApp(Protocol):
+    """The interface that a worker needs from the app."""
 
     @property
     def conf(self) -> SettingsTable:
-        """Its settings."""
+        """The app's settings."""
         ...
 
     @property
@@ -124,18 +123,20 @@ class Home(Protocol):
         ...
 
     def bugreport(self) -> str:
-        """Versions and settings as text, for those who ask from afar."""
+        """Return versions and settings as text, for the remote ``report`` command."""
         ...
 
     def load_tasks(self) -> Mapping[str, Runnable]:
-        """Import every module the app names (`imports`, `include`, autodiscovery) and return the registry.
-        Whatever the import raises passes through."""
+        """Import the app's task modules (`imports`, `include`, autodiscovery) and return the task registry.
+
+        Exceptions raised by an import propagate.
+        """
         ...
 
     def make_broker(self) -> Broker:
-        """A new, closed broker object as configured."""
+        """Return a new, unopened broker."""
         ...
 
     def make_backend(self) -> Backend | None:
-        """A new, closed backend object as configured; None when results are disabled."""
+        """Return a new, unopened result backend, or None if results are disabled."""
         ...

@@ -1,8 +1,7 @@
-"""A worker inside a process that has other things to do, such as a test: the same node as everywhere, with threads for
-children.
+"""A worker that runs inside another process, such as a test. It uses the ordinary node, with threads as children.
 
-Each child runs one task at a time. A time limit breaks into a body by an exception; a body that does not end by that is
-left behind on its thread.
+Each child runs one task at a time. A time limit raises an exception in the task. If the task keeps running, its thread
+is abandoned.
 """
 
 from __future__ import annotations
@@ -26,13 +25,13 @@ from celeriac.model.policy import TaskPolicy
 from celeriac.model.run import Runnable
 from celeriac.model.shield import shield
 from celeriac.pools.pool import HostedPool
-from celeriac.pools.prefork import SOFT_SIGNAL, Allowance, Host, MarkOf, Sockets
-from celeriac.pools.slot_table import RECORD_BYTES, Marks
-from celeriac.pools.spawner import ABANDON, Exited, News, Signalled, Spawned
+from celeriac.pools.prefork import SOFT_SIGNAL, ChildLimits, PreforkHost, SlotRef, Sockets
+from celeriac.pools.slot_table import RECORD_BYTES, SlotTable
+from celeriac.pools.spawner import ABANDON, Exited, Signalled, Spawned, SpawnerEvent
 from celeriac.pools.thread_interrupts import ThreadGuard
-from celeriac.worker.child.execute import JobSeat
+from celeriac.worker.child.execute import JobSlot
 from celeriac.worker.child.main import make_env
-from celeriac.worker.config import Home, WorkerConfig
+from celeriac.worker.config import WorkerApp, WorkerConfig
 from celeriac.worker.control.service import make_control_service
 from celeriac.worker.node.loop import Node
 from celeriac.worker.node.startup import open_stores, revive_known
@@ -40,12 +39,12 @@ from celeriac.worker.node.threads import Mailbox
 
 log = logging.getLogger("celeriac.worker")
 
-_PLACES_PER_CHILD = 8
-"""For children that were left behind, and for those that stand in while tasks wait for others."""
+_ENTRIES_PER_CHILD = 8
+"""Slot table entries per child. The extra ones are for abandoned children and for stand-ins of waiting tasks."""
 
 
 class LivePolicies(Mapping[str, TaskPolicy]):
-    """The options of all tasks there are, also of those that are made while the worker runs."""
+    """A live view of task policies, which includes tasks registered while the worker runs."""
 
     def __init__(self, tasks: Mapping[str, Runnable]) -> None:
         self._tasks = tasks
@@ -63,55 +62,55 @@ class LivePolicies(Mapping[str, TaskPolicy]):
 
 
 class _Thread:
-    """A child: a thread, and where jobs run on it."""
+    """The state of a thread that acts as a child."""
 
     def __init__(self, data: socket.socket) -> None:
         self.data = data
         self.guard: ThreadGuard | None = None
-        self.seat: JobSeat | None = None
-        self.is_left = False
+        self.seat: JobSlot | None = None
+        self.is_abandoned = False
 
     def strike(self, error: BaseException) -> None:
-        """Break into the body that runs now; nothing happens if none does."""
+        """Raise `error` in the running task, if there is one."""
         guard, seat = self.guard, self.seat
-        if guard is not None and seat is not None and guard.strike(error, lambda: seat.open_to(error)):
-            seat.poke()
+        if guard is not None and seat is not None and guard.strike(error, lambda: seat.accept_interrupt(error)):
+            seat.wake_coroutine()
 
 
 class _ThreadSpawner:
-    """Starts threads where others start processes."""
+    """A spawner that starts threads instead of processes."""
 
-    def __init__(self, config: WorkerConfig, tasks: Mapping[str, Runnable], marks: Marks) -> None:
+    def __init__(self, config: WorkerConfig, tasks: Mapping[str, Runnable], slot_table: SlotTable) -> None:
         self._config = config
         self._tasks = tasks
-        self._marks = marks
+        self._slot_table = slot_table
         self._mail = Mailbox()
         self._threads: dict[int, _Thread] = {}
 
     def fileno(self) -> int:
-        """Readable when `receive` has news."""
+        """Return a descriptor that is readable when `receive` has events."""
         return self._mail.fileno()
 
-    def receive(self) -> Sequence[News]:
-        """What happened since."""
+    def receive(self) -> Sequence[SpawnerEvent]:
+        """Return the events since the last call."""
         return self._mail.collect()
 
-    def share_marks(self, fd: int, offset: int, size: int) -> None:
-        """One process: nothing to share."""
+    def share_slot_table(self, fd: int, offset: int, size: int) -> None:
+        """Do nothing, because threads already share the slot table."""
 
     def spawn(self, child: int, pool: str, record: int) -> None:
-        """Start a thread."""
+        """Start a child thread."""
         data_ours, data_theirs = socket.socketpair()
         control_ours, control_theirs = socket.socketpair()
         thread = self._threads[child] = _Thread(data_theirs)
         self._mail.post(Spawned(child, os.getpid(), data_ours, control_ours))
         sockets = Sockets(data_theirs, control_theirs)
         threading.Thread(
-            target=self._be_child, args=(child, thread, sockets, record), name=f"{pool}-{child + 1}", daemon=True
+            target=self._run_child, args=(child, thread, sockets, record), name=f"{pool}-{child + 1}", daemon=True
         ).start()
 
     def kill(self, child: int, signum: int) -> None:
-        """Break into its body, or abandon it."""
+        """Interrupt the child's running task, or abandon the child."""
         thread = self._threads.get(child)
         if signum == ABANDON:
             self._abandon(child)
@@ -122,83 +121,84 @@ class _ThreadSpawner:
                 thread.strike(TimeLimitExceeded() if signum == signal.SIGKILL else Terminated(signum))
 
     def _abandon(self, child: int) -> None:
-        """Be done with a thread, whatever it is at."""
+        """Report a child as exited without waiting for its thread."""
         thread = self._threads.pop(child, None)
         if thread is not None:
-            thread.is_left = True
-            # If it is idle it ends now, else when its task does.
+            thread.is_abandoned = True
+            # An idle thread exits now, and a busy one when its task ends.
             with suppress(OSError):
                 thread.data.shutdown(socket.SHUT_RD)
             self._mail.post(Exited(child, os.getpid(), "left behind"))
 
     def signalled(self, name: str) -> None:
-        """The worker is to end."""
+        """Report a shutdown signal to the node."""
         self._mail.post(Signalled(name))
 
     def close(self) -> None:
-        """The node is gone."""
+        """Close the mailbox after the node has stopped."""
         self._mail.close()
 
-    def _be_child(self, child: int, thread: _Thread, sockets: Sockets, record: int) -> None:
+    def _run_child(self, child: int, thread: _Thread, sockets: Sockets, record: int) -> None:
         status = "left"
         thread.guard = shield.mine = ThreadGuard()
         env = make_env(self._config, self._tasks)
-        thread.seat = seat = JobSeat(self._tasks, env, thread.guard)
+        thread.seat = seat = JobSlot(self._tasks, env, thread.guard)
         config = self._config
-        allowance = Allowance(config.tasks_per_child_max, config.memory_per_child_max_kib)
-        host = Host(sockets, MarkOf(self._marks, record), seat.perform, seat.break_in, allowance)
+        allowance = ChildLimits(config.tasks_per_child_max, config.memory_per_child_max_kib)
+        host = PreforkHost(sockets, SlotRef(self._slot_table, record), seat.perform, seat.break_in, allowance)
         env.on_started, seat.waiting = host.keep, host.waiting
         try:
             host.serve(soft_signal=False)
             seat.close()
         except OSError:
             pass  # the node is gone
-        except BaseException as exc:  # noqa: BLE001 - what ends a process elsewhere
+        except BaseException as exc:  # noqa: BLE001 - this would end a child process
             status = f"{type(exc).__name__}: {exc}"
         finally:
             for sock in sockets:
                 sock.close()
-            if not thread.is_left:
+            if not thread.is_abandoned:
                 self._threads.pop(child, None)
                 self._mail.post(Exited(child, os.getpid(), status))
 
 
 class EmbeddedWorker:
-    """A worker on threads of this process.
+    """A worker that runs on threads of the current process.
 
-    :param config: one pool of children that run one task each
+    Args:
+        config: The worker's options. It must have one pool, whose children run one task each.
     """
 
-    def __init__(self, home: Home, config: WorkerConfig, tasks: Mapping[str, Runnable]) -> None:
+    def __init__(self, app: WorkerApp, config: WorkerConfig, tasks: Mapping[str, Runnable]) -> None:
         self.config = config
-        self._broker: Any = home.make_broker()
-        self._backend = home.make_backend()
+        self._broker: Any = app.make_broker()
+        self._backend = app.make_backend()
         pool = config.policy.pools[0]
-        records = pool.children * _PLACES_PER_CHILD + config.policy.extra_max
-        marks = Marks(mmap.mmap(-1, records * RECORD_BYTES), records)
-        self._spawner = _ThreadSpawner(config, tasks, marks)
+        records = pool.children * _ENTRIES_PER_CHILD + config.policy.extra_max
+        slot_table = SlotTable(mmap.mmap(-1, records * RECORD_BYTES), records)
+        self._spawner = _ThreadSpawner(config, tasks, slot_table)
         kinds = {pool.name: PoolFacts(pool.name, 1, kills=False)}
-        children = HostedPool(self._spawner, marks, selectors.DefaultSelector(), kinds)
+        children = HostedPool(self._spawner, slot_table, selectors.DefaultSelector(), kinds)
         open_stores(self._broker, self._backend)
         revive_known(self._broker, tasks)
         clock = SystemClock()
         end = partial(self._spawner.signalled, "SIGTERM")
-        reception = make_control_service(config, home, tasks, self._broker, self._backend, clock, end)
-        self._node = Node(config, self._broker, self._backend, LivePolicies(tasks), children, clock, reception)
+        control = make_control_service(config, app, tasks, self._broker, self._backend, clock, end)
+        self._node = Node(config, self._broker, self._backend, LivePolicies(tasks), children, clock, control)
         self._node.set_give_up(lambda: log.critical("the embedded worker has given up"))
         self._thread = threading.Thread(target=self._run, name="node", daemon=True)
         self.error: BaseException | None = None
-        """What ended the node, if it was not told to end."""
+        """The exception that ended the node, if any."""
 
     def start(self) -> None:
-        """Work from now on."""
+        """Start the worker in the background."""
         self._thread.start()
 
     def reload(self) -> None:
-        """Nothing: tasks that are made while it runs are known to it. Tests that were written for Celery ask for this."""
+        """Do nothing, because newly registered tasks are picked up automatically. Exists for tests written for Celery."""
 
     def stop(self, timeout_s: float) -> bool:
-        """Finish what runs, hand back the rest and end; False if that took longer."""
+        """Finish running tasks, requeue the rest and stop. Return False if that takes longer than `timeout_s`."""
         self._spawner.signalled("SIGTERM")
         self._thread.join(timeout_s)
         return not self._thread.is_alive()
@@ -206,7 +206,7 @@ class EmbeddedWorker:
     def _run(self) -> None:
         try:
             self._node.run()
-        except BaseException as exc:  # noqa: BLE001 - told to who stops it
+        except BaseException as exc:  # noqa: BLE001 - the caller of stop() reads it from `error`
             self.error = exc
         finally:
             self._broker.close()

@@ -1,7 +1,7 @@
-"""The process tree: what the main process and its node say to each other.
+"""Messages between a worker's main process and its node.
 
-One packet socket, one msgpack value per packet; descriptors travel beside it. The main process owns processes
-(it forks, signals and reaps them), the node owns the work.
+They share one packet socket. Each packet is one msgpack value, with descriptors as ancillary data. The main process
+forks, signals and reaps processes, and the node schedules the work.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from typing import Union
 import msgspec
 from msgspec import Struct
 
-from celeriac.pools.spawner import Exited, News, Signalled, Spawned
+from celeriac.pools.spawner import Exited, Signalled, Spawned, SpawnerEvent
 
 _PACKET_BYTES = 1 << 16
 _DESCRIPTORS_MAX = 2
@@ -25,7 +25,7 @@ _KIND = socket.SOCK_SEQPACKET if sys.platform == "linux" else socket.SOCK_DGRAM
 
 
 class SpawnChild(Struct, frozen=True, array_like=True, tag="spawn"):
-    """Node: start a child of this pool; it marks its jobs from this record on."""
+    """A request from the node to start a child of `pool`, whose slot table records begin at `record`."""
 
     child: int
     pool: str
@@ -33,32 +33,32 @@ class SpawnChild(Struct, frozen=True, array_like=True, tag="spawn"):
 
 
 class SignalChild(Struct, frozen=True, array_like=True, tag="signal"):
-    """Node: send this signal to this child."""
+    """A request from the node to send a signal to a child."""
 
     child: int
     signum: int
 
 
-class ShareMarks(Struct, frozen=True, array_like=True, tag="marks"):
-    """Node, with a descriptor: the marks of children are this part of that file."""
+class ShareSlotTable(Struct, frozen=True, array_like=True, tag="marks"):
+    """The location of the slot table in a file. The node sends it with the file's descriptor."""
 
     offset: int
     size: int
 
 
 class Ready(Struct, frozen=True, array_like=True, tag="ready"):
-    """Node: connected, taking."""
+    """A notice from the node that it is connected and consuming."""
 
 
 class ChildSpawned(Struct, frozen=True, array_like=True, tag="spawned"):
-    """Main, with two descriptors (data, control): the child lives."""
+    """A notice from the main process that a child has started, sent with its data and control descriptors."""
 
     child: int
     pid: int
 
 
 class ChildExited(Struct, frozen=True, array_like=True, tag="exited"):
-    """Main: the child is reaped."""
+    """A notice from the main process that a child has been reaped."""
 
     child: int
     pid: int
@@ -66,12 +66,12 @@ class ChildExited(Struct, frozen=True, array_like=True, tag="exited"):
 
 
 class GotSignal(Struct, frozen=True, array_like=True, tag="got"):
-    """Main: a shutdown signal arrived."""
+    """A notice from the main process that a shutdown signal arrived."""
 
     name: str
 
 
-FromNode = Union[SpawnChild, SignalChild, ShareMarks, Ready]
+FromNode = Union[SpawnChild, SignalChild, ShareSlotTable, Ready]
 FromMain = Union[ChildSpawned, ChildExited, GotSignal]
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -79,13 +79,13 @@ _from_node = msgspec.msgpack.Decoder(FromNode)
 _from_main = msgspec.msgpack.Decoder(FromMain)
 
 
-def tree_sockets() -> tuple[socket.socket, socket.socket]:
-    """(main's end, node's end)."""
+def supervisor_socketpair() -> tuple[socket.socket, socket.socket]:
+    """Return a connected socket pair: the main process's end, then the node's."""
     return socket.socketpair(socket.AF_UNIX, _KIND)
 
 
 def exit_status(wait_status: int) -> str:
-    """How a process ended, for people, from what `waitpid` returned."""
+    """Describe how a process ended, given its status from `waitpid`."""
     if os.WIFSIGNALED(wait_status):
         number = os.WTERMSIG(wait_status)
         with contextlib.suppress(ValueError):
@@ -94,20 +94,23 @@ def exit_status(wait_status: int) -> str:
     return f"exit code {os.waitstatus_to_exitcode(wait_status)}"
 
 
-class MainEnd:
-    """The main process's end of the line to its node."""
+class SupervisorChannel:
+    """The main process's end of the connection to its node."""
 
     def __init__(self, sock: socket.socket) -> None:
         self._sock = sock
         sock.setblocking(False)
 
     def fileno(self) -> int:
-        """Readable when the node said something."""
+        """Return a descriptor that is readable when the node has sent a message."""
         return self._sock.fileno()
 
     def receive(self) -> tuple[FromNode, list[int]] | None:
-        """The next word of the node with its descriptors, or None if there is none. Raises EOFError when the
-        node closed its end."""
+        """Return the node's next message and its descriptors, or None if none is waiting.
+
+        Raises:
+            EOFError: The node closed its end.
+        """
         try:
             data, descriptors, _, _ = socket.recv_fds(self._sock, _PACKET_BYTES, _DESCRIPTORS_MAX)
         except (BlockingIOError, InterruptedError):
@@ -118,34 +121,34 @@ class MainEnd:
             raise EOFError
         return _from_node.decode(data), descriptors
 
-    def send(self, word: FromMain, descriptors: Sequence[int] = ()) -> None:
-        """Tell the node; a node that is gone hears nothing, which its death then explains."""
+    def send(self, message: FromMain, descriptors: Sequence[int] = ()) -> None:
+        """Send a message to the node. Errors are ignored, because a dead node is detected when it is reaped."""
         with contextlib.suppress(OSError):
             self._sock.setblocking(True)
             try:
-                socket.send_fds(self._sock, [_encode(word)], list(descriptors))
+                socket.send_fds(self._sock, [_encode(message)], list(descriptors))
             finally:
                 self._sock.setblocking(False)
 
     def close(self) -> None:
-        """Close the line."""
+        """Close the socket."""
         self._sock.close()
 
 
-class TreeSpawner:
-    """The node's end: a `pools.spawner.Spawner` whose processes the main process owns."""
+class SupervisorSpawner:
+    """The node's end of the connection: a `celeriac.pools.spawner.Spawner` that delegates to the main process."""
 
     def __init__(self, sock: socket.socket) -> None:
         self._sock = sock
         sock.setblocking(False)
 
     def fileno(self) -> int:
-        """Readable when the main process said something."""
+        """Return a descriptor that is readable when the main process has sent a message."""
         return self._sock.fileno()
 
-    def receive(self) -> Sequence[News]:
-        """All that the main process said until now. Raises EOFError when it is gone."""
-        news: list[News] = []
+    def receive(self) -> Sequence[SpawnerEvent]:
+        """Return all pending events from the main process. Raise EOFError if it has exited."""
+        news: list[SpawnerEvent] = []
         while True:
             try:
                 data, descriptors, _, _ = socket.recv_fds(self._sock, _PACKET_BYTES, _DESCRIPTORS_MAX)
@@ -155,37 +158,37 @@ class TreeSpawner:
                 raise EOFError from exc
             if not data:
                 raise EOFError
-            word = _from_main.decode(data)
-            if isinstance(word, ChildSpawned):
+            message = _from_main.decode(data)
+            if isinstance(message, ChildSpawned):
                 data_fd, control_fd = descriptors
                 news.append(
-                    Spawned(word.child, word.pid, socket.socket(fileno=data_fd), socket.socket(fileno=control_fd))
+                    Spawned(message.child, message.pid, socket.socket(fileno=data_fd), socket.socket(fileno=control_fd))
                 )
-            elif isinstance(word, ChildExited):
-                news.append(Exited(word.child, word.pid, word.status))
+            elif isinstance(message, ChildExited):
+                news.append(Exited(message.child, message.pid, message.status))
             else:
-                news.append(Signalled(word.name))
+                news.append(Signalled(message.name))
 
-    def share_marks(self, fd: int, offset: int, size: int) -> None:
-        """Let children map this part of the file."""
-        self._send(ShareMarks(offset, size), [fd])
+    def share_slot_table(self, fd: int, offset: int, size: int) -> None:
+        """Have children map this region of the file as their slot table."""
+        self._send(ShareSlotTable(offset, size), [fd])
 
     def spawn(self, child: int, pool: str, record: int) -> None:
-        """Ask for a child of this pool, whose slots are marked from this record on."""
+        """Request a child of `pool`, whose slot table records begin at `record`."""
         self._send(SpawnChild(child, pool, record))
 
     def kill(self, child: int, signum: int) -> None:
-        """Ask for a signal to a child."""
+        """Request that a signal be sent to a child."""
         self._send(SignalChild(child, signum))
 
     def ready(self) -> None:
-        """Tell that this node takes work."""
+        """Report that this node is ready to consume."""
         self._send(Ready())
 
-    def _send(self, word: FromNode, descriptors: Sequence[int] = ()) -> None:
+    def _send(self, message: FromNode, descriptors: Sequence[int] = ()) -> None:
         try:
             self._sock.setblocking(True)
-            socket.send_fds(self._sock, [_encode(word)], list(descriptors))
+            socket.send_fds(self._sock, [_encode(message)], list(descriptors))
         except OSError as exc:
             raise EOFError from exc
         finally:

@@ -1,6 +1,6 @@
-"""What the processes of a worker ask of the kernel. Each call does nothing where the system lacks it.
+"""Operating system helpers for worker processes: forking, exiting, resource limits and memory usage.
 
-How much memory this process takes, for those who ask from afar.
+A helper does nothing on a system that lacks the feature it needs.
 """
 
 from __future__ import annotations
@@ -28,10 +28,10 @@ log = logging.getLogger("celeriac.worker")
 _PR_SET_PDEATHSIG = 1
 _PR_SET_NAME = 15
 _OOM_SCORE_CHILD = 300
-"""Of all processes of a worker, the kernel shall take the one that runs a task when memory ends."""
+"""Makes the kernel kill a process that runs tasks, rather than the node or main process, when memory runs out."""
 
 _DESCRIPTORS_NODE = 48
-"""Open files of a node without children and doorbells: about thirty, and some to spare."""
+"""Open files that a node needs apart from children and wakeups: about thirty, plus a margin."""
 _DESCRIPTORS_CHILD = 2
 _SHARED_MEMORY = "/dev/shm"  # noqa: S108 - only for files without a name
 
@@ -41,7 +41,7 @@ _libc = ctypes.CDLL(None, use_errno=True) if sys.platform == "linux" else None
 
 
 def die_with_parent(parent_pid: int) -> None:
-    """Let the kernel kill this process when its parent dies; end now if that has happened already."""
+    """Have the kernel kill this process when its parent dies. Exit now if the parent is already dead."""
     if _libc is not None:
         _libc.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
     if os.getppid() != parent_pid:
@@ -49,21 +49,26 @@ def die_with_parent(parent_pid: int) -> None:
 
 
 def fork() -> int:
-    """`os.fork` without the warning about threads: the caller has dealt with those that the app's import started."""
+    """Call `os.fork` without its warning about threads. The caller must have handled threads started at import."""
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", DeprecationWarning)
         return os.fork()
 
 
 def run_and_exit(body: Callable[[], int]) -> NoReturn:
-    """In a forked process: run `body`, and exit with the code that it returns."""
+    """Run `body` in a forked process, and exit with the code that it returns."""
     code = 70
     try:
         code = body()
     except SystemExit as exc:
         code = exc.code if isinstance(exc.code, int) else 1
     except BaseException as exc:
-        log.critical("the process ends on an error: %s", why(exc), exc_info=True, extra={"action": "process_failed"})
+        log.critical(
+            "the process is exiting because of an error: %s",
+            describe_error(exc),
+            exc_info=True,
+            extra={"action": "process_failed"},
+        )
     finally:
         exit_now(code)
 
@@ -77,8 +82,8 @@ def exit_now(code: int) -> NoReturn:
         os._exit(code)
 
 
-def exit_copy(raised: BaseException | None) -> NoReturn:
-    """End a process that a task forked, with the exit code that it asked for."""
+def exit_forked_task(raised: BaseException | None) -> NoReturn:
+    """Exit a process that a task forked, with the exit code that corresponds to `raised`."""
     code = 0
     if isinstance(raised, SystemExit):
         code = raised.code if isinstance(raised.code, int) else int(raised.code is not None)
@@ -88,13 +93,13 @@ def exit_copy(raised: BaseException | None) -> NoReturn:
 
 
 def name_process(name: str) -> None:
-    """Show this name (at most 15 bytes) in process listings."""
+    """Set the name shown in process listings, truncated to 15 bytes."""
     if _libc is not None:
         _libc.prctl(_PR_SET_NAME, name.encode()[:15], 0, 0, 0)
 
 
 def prefer_for_oom() -> None:
-    """Make this process the kernel's first choice among its relatives when memory runs out."""
+    """Make this process the OOM killer's first choice among the worker's processes."""
     try:
         Path("/proc/self/oom_score_adj").write_text(str(_OOM_SCORE_CHILD), encoding="ascii")
     except OSError:
@@ -110,8 +115,8 @@ def anonymous_file(name: str) -> int:
         return os.dup(file.fileno())
 
 
-def reaped(pid: int) -> int | None:
-    """The wait status of a child process that has ended, or None; 0 for one that is not known any more."""
+def try_reap(pid: int) -> int | None:
+    """Reap a child process and return its wait status: None if it is still running, and 0 if it is unknown."""
     if not pid:
         return None
     try:
@@ -122,7 +127,7 @@ def reaped(pid: int) -> int | None:
 
 
 def thread_names() -> list[str]:
-    """Names of the threads other than the calling one; native threads that Python does not know of count too."""
+    """Return the names of all other threads, including native threads unknown to Python."""
     names = [thread.name for thread in threading.enumerate() if thread is not threading.current_thread()]
     try:
         native = len(os.listdir("/proc/self/task")) - 1
@@ -133,7 +138,7 @@ def thread_names() -> list[str]:
 
 
 def require_descriptors(children: int) -> None:
-    """Raise ImproperlyConfigured if a node cannot have the open files that so many children take."""
+    """Raise ImproperlyConfigured if the limit on open files is too low for a node with this many children."""
     needed = _DESCRIPTORS_NODE + _DESCRIPTORS_CHILD * children
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     if most != resource.RLIM_INFINITY and most < needed:
@@ -143,22 +148,24 @@ def require_descriptors(children: int) -> None:
         )
 
 
-def ignore_stops() -> None:
-    """From now on only the end of this process is left: one more signal must not change its exit code, as it would
-    while the interpreter ends, when Python's own handlers are gone."""
+def ignore_stop_signals() -> None:
+    """Ignore shutdown signals for the rest of the process's life.
+
+    Python removes its handlers during interpreter shutdown, so a late signal would otherwise change the exit code.
+    """
     for signum in STOP_SIGNALS:
         signal.signal(signum, signal.SIG_IGN)
 
 
 def raise_descriptor_limit() -> None:
-    """Let this process open as many files as it may: sockets of children and doorbells of queues take one each."""
+    """Raise the soft limit on open files to the hard limit. Child sockets and queue wakeups each take one."""
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     with suppress(OSError, ValueError):
         resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
 
 
-def why(error: BaseException) -> str:
-    """An error in words; where the system has run out of something, with the limit to raise."""
+def describe_error(error: BaseException) -> str:
+    """Return an error's text. If a system resource ran out, add which limit to raise."""
     text = str(error) or type(error).__name__
     number = getattr(error, "errno", None)
     if number == errno.EMFILE:
@@ -169,14 +176,14 @@ def why(error: BaseException) -> str:
     return text
 
 
-_KEPT_MAX = 1000
-"""So many samples are kept, the newest."""
+_SAMPLES_MAX = 1000
+"""Number of recent memory samples to keep."""
 _UNITS = ("B", "kB", "MB", "GB", "TB")
 _STEP = 1024
 
 
 def resident_bytes() -> int:
-    """What is in memory now; where the system does not tell, the most that ever was."""
+    """Return the resident set size in bytes, or its peak if the system does not report the current value."""
     try:
         pages = int(Path("/proc/self/statm").read_text(encoding="ascii").split()[1])
     except (OSError, ValueError, IndexError):
@@ -185,8 +192,8 @@ def resident_bytes() -> int:
     return pages * resource.getpagesize()
 
 
-def shown(size: float) -> str:
-    """For people, such as ``52.27MB``."""
+def format_size(size: float) -> str:
+    """Format a number of bytes, for example as ``52.27MB``."""
     for unit in _UNITS[:-1]:
         if size < _STEP:
             return f"{size:.2f}".rstrip("0").rstrip(".") + unit
@@ -195,19 +202,19 @@ def shown(size: float) -> str:
 
 
 class MemoryUse:
-    """Samples taken when somebody asks."""
+    """Memory usage samples, taken on request by remote control."""
 
     def __init__(self) -> None:
-        self._samples: deque[int] = deque(maxlen=_KEPT_MAX)
+        self._samples: deque[int] = deque(maxlen=_SAMPLES_MAX)
 
     def sample(self) -> str:
-        """How much it is now; it is kept."""
+        """Record the current resident set size and return it formatted."""
         size = resident_bytes()
         self._samples.append(size)
-        return shown(size)
+        return format_size(size)
 
     def dump(self, count: int) -> str:
-        """Up to `count` of those that were taken, oldest first, and how much it is now."""
+        """Return a report of the last `count` samples, oldest first, followed by the current size."""
         kept = list(self._samples)[-count:] if count else []
-        lines = [f"- rss (sample): {shown(size)}." for size in kept]
-        return "\n".join([*lines, f"- rss (end): {shown(resident_bytes())}.", ""])
+        lines = [f"- rss (sample): {format_size(size)}." for size in kept]
+        return "\n".join([*lines, f"- rss (end): {format_size(resident_bytes())}.", ""])

@@ -26,70 +26,77 @@ from typing import NoReturn
 
 from celeriac.model.errors import SoftTimeLimitExceeded, Terminated, TimeLimitExceeded
 from celeriac.model.run import Runnable
-from celeriac.pools.prefork import SOFT_SIGNAL, Allowance, Host, MarkOf, Sockets
-from celeriac.pools.slot_table import Marks
+from celeriac.pools.prefork import SOFT_SIGNAL, ChildLimits, PreforkHost, SlotRef, Sockets
+from celeriac.pools.slot_table import SlotTable
 from celeriac.pools.spawner import ABANDON
-from celeriac.worker.child.execute import JobSeat
-from celeriac.worker.child.main import make_env, map_marks
-from celeriac.worker.config import RESTARTED, Home, WorkerConfig
+from celeriac.worker.child.execute import JobSlot
+from celeriac.worker.child.main import make_env, map_slot_table
+from celeriac.worker.config import RESTARTED, WorkerApp, WorkerConfig
 from celeriac.worker.ipc import (
     ChildExited,
     ChildSpawned,
     FromNode,
     GotSignal,
-    MainEnd,
-    ShareMarks,
+    ShareSlotTable,
     SignalChild,
     SpawnChild,
-    tree_sockets,
+    SupervisorChannel,
+    supervisor_socketpair,
 )
 from celeriac.worker.log.configure import announce_ready
 from celeriac.worker.node.main import node_main, run_node
 from celeriac.worker.node.threads import EXIT_GIVEN_UP, Mailbox
-from celeriac.worker.process import STOP_SIGNALS, fork, ignore_stops, raise_descriptor_limit, run_and_exit, why
+from celeriac.worker.process import (
+    STOP_SIGNALS,
+    describe_error,
+    fork,
+    ignore_stop_signals,
+    raise_descriptor_limit,
+    run_and_exit,
+)
 
 log = logging.getLogger("celeriac.worker")
 
 _POLL_S = 0.5
 _SIGNAL_AGAIN_S = 0.02
 _LEAVE_S = 0.5
-"""How long the main thread has to leave its host loop after the node has ended."""
+"""Seconds that the main thread has to leave its host loop after the node has ended."""
 _RESTART_INTERVAL_S = 1.0
-"""Keeps a node that dies again and again from filling the log."""
+"""Minimum seconds between restarts, so that a node that keeps dying does not flood the log."""
 _STUCK_S = 7.0
-"""How long an abandoned task may go on before the process restarts. The node stores its failure meanwhile."""
+"""Seconds that an abandoned task may run before the process restarts. The node stores its failure meanwhile."""
 
 
-def run_solo(home: Home, config: WorkerConfig, tasks: Mapping[str, Runnable]) -> int:
+def run_solo(app: WorkerApp, config: WorkerConfig, tasks: Mapping[str, Runnable]) -> int:
     """Run tasks on this thread until told to stop, and return the exit code."""
     raise_descriptor_limit()
-    ours, theirs = tree_sockets()
+    ours, theirs = supervisor_socketpair()
     pid = os.getpid()
-    backend = home.make_backend()
-    if home.make_broker().facts.shared and (backend is None or backend.facts.shared):
+    backend = app.make_backend()
+    if app.make_broker().facts.shared and (backend is None or backend.facts.shared):
         # The node keeps its copy of our end open. So when a task kills this process, the node does not see the end of
         # the stream and hand the task back uncounted: it is killed by the kernel, and the crash counts.
-        node: _NodeProcess | _NodeThread = _NodeProcess(partial(node_main, home, config, tasks, theirs, pid))
+        node: _NodeProcess | _NodeThread = _NodeProcess(partial(node_main, app, config, tasks, theirs, pid))
         theirs.close()
     else:
         restart = partial(restart_process, config.workdir)
-        node = _NodeThread(partial(run_node, home, config, tasks, theirs, pid, restart), theirs)
+        node = _NodeThread(partial(run_node, app, config, tasks, theirs, pid, restart), theirs)
     try:
-        return _Solo(config, tasks, MainEnd(ours), node).run()
+        return _Solo(config, tasks, SupervisorChannel(ours), node).run()
     finally:
-        ignore_stops()
+        ignore_stop_signals()
         node.kill()
         ours.close()
 
 
 def restart_process(workdir: str) -> NoReturn:
-    """Replace this process by a fresh one with the same arguments; if that cannot be, end it for a supervisor."""
+    """Re-execute this process with the same arguments. If that fails, exit so that a process manager restarts it."""
     argv = [sys.executable, *sys.orig_argv[1:]]
     try:
         os.chdir(workdir or ".")  # a task may have changed the directory
         os.execve(sys.executable, argv, {**os.environ, RESTARTED: "1"})  # noqa: S606 - our own command line
     except OSError:
-        log.critical("this process cannot restart; it ends", exc_info=True, extra={"action": "restart_failed"})
+        log.critical("this process cannot restart and is exiting", exc_info=True, extra={"action": "restart_failed"})
         os._exit(EXIT_GIVEN_UP)
 
 
@@ -102,7 +109,7 @@ class _NodeProcess:
             run_and_exit(body)
 
     def wait(self) -> int:
-        """Wait for its end; return the exit code, or the negative number of a signal."""
+        """Wait for the node to exit. Return its exit code, or the negated signal number."""
         pid, self._pid = self._pid, 0
         try:
             return os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) if pid else 0
@@ -110,7 +117,7 @@ class _NodeProcess:
             return 0
 
     def kill(self) -> None:
-        """End it at once, if it still runs."""
+        """Kill the node if it is still running."""
         if self._pid:
             with suppress(ProcessLookupError):
                 os.kill(self._pid, signal.SIGKILL)
@@ -129,11 +136,11 @@ class _NodeThread:
             try:
                 self._code.set_result(body())
             except BaseException as exc:
-                log.critical("the node failed: %s", why(exc), exc_info=True, extra={"action": "node_died"})
+                log.critical("the node failed: %s", describe_error(exc), exc_info=True, extra={"action": "node_died"})
                 self._code.set_result(EXIT_GIVEN_UP)
 
     def wait(self) -> int:
-        """Wait for its end; return the exit code."""
+        """Wait for the node to finish and return its exit code."""
         return self._code.result()
 
     def kill(self) -> None:
@@ -141,14 +148,14 @@ class _NodeThread:
 
 
 class _Child:
-    """What the node takes for a child process: one run of a host loop on the main thread."""
+    """One run of a host loop on the main thread, which the node treats as a child process."""
 
-    def __init__(self, place: int, mark: MarkOf, sockets: Sockets) -> None:
+    def __init__(self, place: int, mark: SlotRef, sockets: Sockets) -> None:
         self.place = place
         self.mark = mark
         self.sockets = sockets
         self.error: BaseException | None = None
-        """What is to be raised in the body; None once the signal handler has taken it."""
+        """The exception to raise in the task, or None once the signal handler has taken it."""
         self.abandoned_at = inf
         """When the node stopped waiting for it, on the monotonic clock."""
 
@@ -157,22 +164,26 @@ class _Solo:
     """The main process of a solo worker."""
 
     def __init__(
-        self, config: WorkerConfig, tasks: Mapping[str, Runnable], end: MainEnd, node: _NodeProcess | _NodeThread
+        self,
+        config: WorkerConfig,
+        tasks: Mapping[str, Runnable],
+        channel: SupervisorChannel,
+        node: _NodeProcess | _NodeThread,
     ) -> None:
         self._config = config
-        self._end = end
+        self._channel = channel
         self._node = node
-        self._seat = JobSeat(tasks, make_env(config, tasks), waiting=_no_waiting)
+        self._seat = JobSlot(tasks, make_env(config, tasks), waiting=_no_waiting)
         self._main_thread = threading.get_ident()
         self._started_at = time.monotonic()
         self._to_main: SimpleQueue[_Child | int] = SimpleQueue()
-        """Host loops to run, and last the exit code."""
+        """Host loops to run, followed by the exit code."""
         self._from_main = Mailbox()
         """Stop signals, and host loops that have ended."""
         self._current: _Child | None = None
         """The host loop that the main thread is in. Everything below belongs to the supervisor thread."""
         self._children: dict[int, _Child] = {}
-        self._marks: Marks | None = None
+        self._slot_table: SlotTable | None = None
         self._is_ready = False
         self._is_stopping = False
 
@@ -197,8 +208,8 @@ class _Solo:
 
     def _host(self, child: _Child) -> None:
         config, seat = self._config, self._seat
-        allowance = Allowance(config.tasks_per_child_max, config.memory_per_child_max_kib)
-        host = Host(child.sockets, child.mark, seat.perform, seat.break_in, allowance)
+        allowance = ChildLimits(config.tasks_per_child_max, config.memory_per_child_max_kib)
+        host = PreforkHost(child.sockets, child.mark, seat.perform, seat.break_in, allowance)
         seat.env.on_started = host.keep
 
         def on_signal(_signum: int, _frame: FrameType | None) -> None:
@@ -213,7 +224,7 @@ class _Solo:
             if child.abandoned_at == inf:
                 host.serve(soft_signal=False)
         except BaseException as exc:
-            status = why(exc)
+            status = describe_error(exc)
             if child.abandoned_at == inf and not isinstance(exc, ConnectionError):
                 log.critical("the task loop failed: %s", status, exc_info=True, extra={"action": "process_failed"})
         finally:
@@ -227,7 +238,9 @@ class _Solo:
         try:
             code = self._serve_node()
         except BaseException as exc:
-            log.critical("the supervisor failed: %s", why(exc), exc_info=True, extra={"action": "process_failed"})
+            log.critical(
+                "the supervisor failed: %s", describe_error(exc), exc_info=True, extra={"action": "process_failed"}
+            )
             code = None
         if code is None and not self._is_stopping:
             log.warning("the worker restarts", extra={"action": "solo_restarts"})
@@ -238,19 +251,19 @@ class _Solo:
         self._to_main.put(code)
         time.sleep(_LEAVE_S)
         child = self._current
-        if child is not None and (child.abandoned_at < inf or child.mark.marks.running(child.mark.record)[0]):
+        if child is not None and (child.abandoned_at < inf or child.mark.slot_table.running(child.mark.record)[0]):
             os._exit(code)  # its task goes to another worker, and must not go on here
 
     def _serve_node(self) -> int | None:
         """Answer the node until the worker ends; return the exit code, or None if the process must restart."""
         with selectors.DefaultSelector() as selector:
-            selector.register(self._end, selectors.EVENT_READ)
+            selector.register(self._channel, selectors.EVENT_READ)
             selector.register(self._from_main, selectors.EVENT_READ)
             while True:
                 selector.select(_SIGNAL_AGAIN_S if self._signal_main_thread() else _POLL_S)
                 try:
-                    while (request := self._end.receive()) is not None:
-                        self._obey(*request)
+                    while (request := self._channel.receive()) is not None:
+                        self._handle_request(*request)
                 except EOFError:
                     return self._node_ended()
                 for item in self._from_main.collect():
@@ -258,12 +271,12 @@ class _Solo:
                         self._host_ended(*item)
                     elif self._is_ready:
                         self._is_stopping = True
-                        self._end.send(item)
+                        self._channel.send(item)
                     else:  # nothing was taken yet
                         return int(item.name != "SIGTERM")
                 child = self._current
                 if child is not None and time.monotonic() > child.abandoned_at + _STUCK_S:
-                    log.critical("a task does not end after it was interrupted", extra={"action": "solo_stuck"})
+                    log.critical("a task is still running after it was interrupted", extra={"action": "solo_stuck"})
                     return None
 
     def _node_ended(self) -> int | None:
@@ -275,25 +288,25 @@ class _Solo:
         log.error("the node ended with status %d", code, extra={"action": "node_died"})
         return None
 
-    def _obey(self, request: FromNode, descriptors: list[int]) -> None:
+    def _handle_request(self, request: FromNode, descriptors: list[int]) -> None:
         if isinstance(request, SpawnChild):
             self._spawn(request)
         elif isinstance(request, SignalChild):
             if request.child in self._children:
                 self._interrupt(self._children[request.child], request.signum)
-        elif isinstance(request, ShareMarks):
-            self._marks = map_marks(descriptors[0], request.offset, request.size)
+        elif isinstance(request, ShareSlotTable):
+            self._slot_table = map_slot_table(descriptors[0], request.offset, request.size)
             os.close(descriptors[0])
         else:
             self._is_ready = True
             announce_ready(self._config)
 
     def _spawn(self, request: SpawnChild) -> None:
-        assert self._marks is not None
+        assert self._slot_table is not None
         data, control = socket.socketpair(), socket.socketpair()
         with data[0], control[0]:
-            self._end.send(ChildSpawned(request.child, os.getpid()), [data[0].fileno(), control[0].fileno()])
-        child = _Child(request.child, MarkOf(self._marks, request.record), Sockets(data[1], control[1]))
+            self._channel.send(ChildSpawned(request.child, os.getpid()), [data[0].fileno(), control[0].fileno()])
+        child = _Child(request.child, SlotRef(self._slot_table, request.record), Sockets(data[1], control[1]))
         self._children[child.place] = child
         self._to_main.put(child)
 
@@ -328,11 +341,11 @@ class _Solo:
 
     def _report_exit(self, child: _Child, status: str) -> None:
         del self._children[child.place]
-        self._end.send(ChildExited(child.place, os.getpid(), status))
+        self._channel.send(ChildExited(child.place, os.getpid(), status))
 
 
 def _no_waiting() -> NoReturn:
-    """Nobody else could run what a task waits for."""
+    """Reject a wait for another task, which the solo pool could never run."""
     raise RuntimeError(
         "a task cannot wait for the result of another one in the solo pool, which runs one at a time: start the worker "
         "with -P threads or -P prefork, or let the other task follow as a callback"

@@ -1,8 +1,8 @@
-"""The main process of a worker: imports the app, then stays a zygote and supervisor.
+"""The main process of a worker, which imports the app and then acts as fork server and supervisor.
 
-It has no threads and no connections, so that forking it is cheap and safe. It forks the node and, when the node
-asks, children; it reaps them all, tells the node how they ended, passes on signals, and starts a new node when
-one dies. Nothing it does depends on what is in the queue.
+It has no threads and no connections, so forking it is cheap and safe. It forks the node and the children that the node
+requests, reaps them, reports exits and signals to the node, and replaces a node that dies. Its behavior never depends
+on the contents of a queue.
 """
 
 from __future__ import annotations
@@ -22,20 +22,20 @@ from typing import NoReturn
 
 from celeriac.model.run import Runnable
 from celeriac.pools.prefork import Sockets
-from celeriac.pools.slot_table import Marks
-from celeriac.worker.child.main import ChildSpec, Post, be_child, exec_child, map_marks
-from celeriac.worker.config import Home, WorkerConfig, with_pools_of
+from celeriac.pools.slot_table import SlotTable
+from celeriac.worker.child.main import ChildPosition, ChildSpec, exec_child, map_slot_table, run_child
+from celeriac.worker.config import WorkerApp, WorkerConfig, with_pools_of
 from celeriac.worker.ipc import (
     ChildExited,
     ChildSpawned,
     FromNode,
     GotSignal,
-    MainEnd,
-    ShareMarks,
+    ShareSlotTable,
     SignalChild,
     SpawnChild,
+    SupervisorChannel,
     exit_status,
-    tree_sockets,
+    supervisor_socketpair,
 )
 from celeriac.worker.log.configure import announce_ready, name_in_log, setup_logging
 from celeriac.worker.log.pools import log_pool_warnings
@@ -43,14 +43,14 @@ from celeriac.worker.node.main import EXIT_FATAL, node_main
 from celeriac.worker.node.threads import EXIT_GIVEN_UP
 from celeriac.worker.process import (
     STOP_SIGNALS,
+    describe_error,
     fork,
-    ignore_stops,
+    ignore_stop_signals,
     name_process,
-    reaped,
     require_descriptors,
     run_and_exit,
     thread_names,
-    why,
+    try_reap,
 )
 from celeriac.worker.solo import run_solo
 
@@ -60,63 +60,67 @@ _GIVEN_UP = (EXIT_GIVEN_UP, EXIT_FATAL)
 _RESPAWN_FIRST_S = 0.1
 _RESPAWN_MAX_S = 10.0
 _RESPAWN_CALM_S = 30.0
-"""A node that lived so long may be restarted at once when it dies."""
-_LAST_WORD_S = 5.0
-"""How much longer than the grace period the node may take before the main process ends everything."""
+"""The restart backoff is reset after a node has lived this many seconds."""
+_EXIT_MARGIN_S = 5.0
+"""Seconds beyond the grace period after which the main process kills the node."""
 _STARTING_S = 1.0
-"""How long a node that has taken nothing yet may go on after a stop: it may just be getting ready."""
+"""Seconds that a node which is not ready yet may run after a stop signal. It may be about to become ready."""
 _REAP_S = 1.0
 _EXIT_NO_PROCESS = 71
-"""The system gave us no process to start with (as sysexits.h has it)."""
-_MEANT = (0, 1)
-"""Exit codes by which a node ends the worker; by any other only the very first one does. What a person must mend is
-waited for by a worker that was at work before: it will be mended, and tasks wait for it."""
+"""Exit code when the first node cannot be forked (EX_OSERR in sysexits.h)."""
+_DELIBERATE_EXITS = (0, 1)
+"""Node exit codes that end the worker. Other codes end it only if no node has been ready yet: a worker that was running
+keeps restarting its node until an operator fixes the problem.
+"""
 
 
-def run_worker(home: Home, config: WorkerConfig) -> int:
-    """Run a worker until it is told to stop; its exit code. Blocks; call it on the main thread.
+def run_worker(app: WorkerApp, config: WorkerConfig) -> int:
+    """Run a worker until it is told to stop, and return its exit code. Call this on the main thread.
 
-    Raises what importing the app raises, and ImproperlyConfigured where the system allows too few open files.
+    Exceptions raised while importing the app's tasks propagate.
+
+    Raises:
+        ImproperlyConfigured: The limit on open files is too low.
     """
     require_descriptors(sum(pool.children for pool in config.policy.pools))
     setup_logging(config, "MainProcess")
     name_process("celeriac-main")
-    tasks = home.load_tasks()
+    tasks = app.load_tasks()
     policies = [task.policy for task in tasks.values()]
     config = with_pools_of(config, policies)
     log_pool_warnings(config.policy, policies)
     if config.is_solo:
-        return run_solo(home, config, tasks)
-    return _Supervisor(home, config, tasks).run()
+        return run_solo(app, config, tasks)
+    return _Supervisor(app, config, tasks).run()
 
 
 class _Supervisor:
-    """Owns the processes."""
+    """The owner of a worker's node and child processes."""
 
-    def __init__(self, home: Home, config: WorkerConfig, tasks: Mapping[str, Runnable]) -> None:
-        self._home = home
+    def __init__(self, app: WorkerApp, config: WorkerConfig, tasks: Mapping[str, Runnable]) -> None:
+        self._app = app
         self._config = config
         self._tasks = tasks
         self._pid = os.getpid()
         self._selector = selectors.DefaultSelector()
         self._children: dict[int, int] = {}
-        self._marks: Marks | None = None
-        self._marks_at = (-1, 0, 0)
+        self._slot_table: SlotTable | None = None
+        self._slot_table_at = (-1, 0, 0)
         self._execs = False
         self._node_pid = 0
         self._node_exit: int | None = None
-        self._end: MainEnd | None = None
+        self._channel: SupervisorChannel | None = None
         self._stopping_at = inf
         self._stops = 0
         self._stop_code = 0
-        """What to exit with when we were told to stop and no node can say."""
-        self._hastened = False
+        """The exit code after a stop signal, if no node supplies one."""
+        self._is_cold_stop = False
         self._node_ready = False
         self._pause_s = _RESPAWN_FIRST_S
-        self._spoken = False
+        self._announced = False
 
     def run(self) -> int:
-        """Until the node has ended for good."""
+        """Run and restart nodes until the worker ends, and return the exit code."""
         self._choose_start()
         gc.collect()
         gc.freeze()
@@ -126,7 +130,7 @@ class _Supervisor:
                 started = time.monotonic()
                 if self._start_node():
                     self._watch(wakeup)
-                elif not self._spoken:
+                elif not self._announced:
                     return _EXIT_NO_PROCESS
                 code = self._node_exit
                 if code is not None:
@@ -139,12 +143,12 @@ class _Supervisor:
             self._kill_children()
             self._selector.close()
             signal.set_wakeup_fd(-1)
-            ignore_stops()
+            ignore_stop_signals()
 
     # Processes.
 
     def _choose_start(self) -> None:
-        """Fork, unless the app's import has started threads: a forked copy may hang on locks they hold."""
+        """Choose fork or exec. A fork can deadlock on locks held by threads that were started at import."""
         start = self._config.start
         names = thread_names()
         if start == "exec" or (start == "auto" and names):
@@ -152,89 +156,93 @@ class _Supervisor:
         if start == "exec" or not names:
             return
         log.warning(
-            "importing the app started threads (%s); children are started by %s. Better start them in the tasks that "
-            "need them",
+            "importing the app started threads (%s); children are started by %s. Start threads in the tasks that "
+            "need them instead",
             ", ".join(names),
-            "exec" if self._execs else "fork all the same, and may hang on locks they hold",
+            "exec" if self._execs else "fork anyway, and may hang on locks that those threads hold",
             extra={"action": "threads_at_import"},
         )
 
     def _start_node(self) -> bool:
-        """Start a node; False, and said, if the system has no process for it."""
+        """Fork a node. If that fails, log the error and return False."""
         self._node_exit, self._node_ready = None, False
         try:
-            ours, theirs = tree_sockets()
+            ours, theirs = supervisor_socketpair()
             pid = fork()
         except OSError as exc:
-            log.critical("cannot start the node: %s", why(exc), extra={"action": "node_not_started"})
+            log.critical("cannot start the node: %s", describe_error(exc), extra={"action": "node_not_started"})
             return False
         if pid == 0:
-            self._be(lambda: node_main(self._home, self._config, self._tasks, theirs, self._pid), keep=theirs)
+            self._run_forked(lambda: node_main(self._app, self._config, self._tasks, theirs, self._pid), keep=theirs)
         theirs.close()
         self._node_pid = pid
-        self._end = MainEnd(ours)
-        self._selector.register(self._end, selectors.EVENT_READ, "node")
+        self._channel = SupervisorChannel(ours)
+        self._selector.register(self._channel, selectors.EVENT_READ, "node")
         return True
 
-    def _start_child(self, word: SpawnChild) -> None:
-        """Start a child; what the system refuses is a death to the node, which tries again with growing pauses."""
-        if self._marks is None or self._end is None:
+    def _start_child(self, message: SpawnChild) -> None:
+        """Fork a child. A failure is reported to the node as an exit, and the node retries with backoff."""
+        if self._slot_table is None or self._channel is None:
             return
-        child = word.child
+        child = message.child
         try:
             with contextlib.ExitStack() as sockets:
                 data = [sockets.enter_context(sock) for sock in socket.socketpair()]
                 control = [sockets.enter_context(sock) for sock in socket.socketpair()]
                 pid = fork()
                 if pid == 0:
-                    self._be_child(word, data, control, self._marks)
+                    self._run_child(message, data, control, self._slot_table)
                 self._children[child] = pid
-                self._end.send(ChildSpawned(child, pid), [data[0].fileno(), control[0].fileno()])
+                self._channel.send(ChildSpawned(child, pid), [data[0].fileno(), control[0].fileno()])
         except OSError as exc:
-            log.warning("cannot start a child: %s", why(exc), extra={"action": "child_not_started"})
-            self._end.send(ChildExited(child, 0, f"could not be started: {why(exc)}"))
+            log.warning("cannot start a child: %s", describe_error(exc), extra={"action": "child_not_started"})
+            self._channel.send(ChildExited(child, 0, f"could not be started: {describe_error(exc)}"))
 
-    def _be_child(
-        self, word: SpawnChild, data: Sequence[socket.socket], control: Sequence[socket.socket], marks: Marks
+    def _run_child(
+        self,
+        message: SpawnChild,
+        data: Sequence[socket.socket],
+        control: Sequence[socket.socket],
+        slot_table: SlotTable,
     ) -> NoReturn:
-        post = Post(word.child, word.pool, word.record)
+        post = ChildPosition(message.child, message.pool, message.record)
         if self._execs:
             descriptors = data[1].fileno(), control[1].fileno()
-            exec_child(self._config, ChildSpec(post, self._pid, *descriptors, *self._marks_at))
+            exec_child(self._config, ChildSpec(post, self._pid, *descriptors, *self._slot_table_at))
         data[0].close()
         control[0].close()
 
         def body() -> int:
             setup_logging(self._config, name_in_log(post.pool, post.place), post.place + 1)
-            be_child(post, self._pid, Sockets(data[1], control[1]), marks, self._tasks, self._config)
+            run_child(post, self._pid, Sockets(data[1], control[1]), slot_table, self._tasks, self._config)
             return 0
 
-        self._be(body)
+        self._run_forked(body)
 
-    def _be(self, body: Callable[[], int], keep: socket.socket | None = None) -> NoReturn:
-        """Turn the forked copy into what it is to be; never returns."""
+    def _run_forked(self, body: Callable[[], int], keep: socket.socket | None = None) -> NoReturn:
+        """Drop the supervisor's signal handlers and sockets in a forked process, then run `body` and exit."""
 
         def run() -> int:
             signal.set_wakeup_fd(-1)
             for signum in (*STOP_SIGNALS, signal.SIGCHLD):
                 signal.signal(signum, signal.SIG_IGN if keep is not None else signal.SIG_DFL)
             self._selector.close()
-            if self._end is not None:
-                self._end.close()
+            if self._channel is not None:
+                self._channel.close()
             return body()
 
         run_and_exit(run)
 
-    # The watch.
+    # Monitoring.
 
     def _watch(self, wakeup: socket.socket) -> None:
-        """Until the node is gone."""
+        """Handle requests, signals and child exits until the node has exited."""
         while self._node_pid:
-            for key, _ in self._selector.select(self._patience_s()):
+            for key, _ in self._selector.select(self._select_timeout_s()):
                 if key.data == "wakeup":
                     self._on_signals(wakeup)
                 else:
-                    self._hear()
+                    self._read_requests()
             self._reap()
             if time.monotonic() > self._stopping_at:
                 if self._node_ready:
@@ -243,78 +251,78 @@ class _Supervisor:
                     os.kill(self._node_pid, signal.SIGKILL)
                 self._stopping_at = inf
 
-    def _patience_s(self) -> float:
+    def _select_timeout_s(self) -> float:
         return min(_REAP_S, max(0.0, self._stopping_at - time.monotonic()))
 
-    def _hear(self) -> None:
-        end = self._end
-        while end is not None:
+    def _read_requests(self) -> None:
+        channel = self._channel
+        while channel is not None:
             try:
-                word = end.receive()
+                message = channel.receive()
             except EOFError:
-                self._selector.unregister(end)
-                end.close()
-                self._end = None
+                self._selector.unregister(channel)
+                channel.close()
+                self._channel = None
                 return
-            if word is None:
+            if message is None:
                 return
-            self._obey(*word)
+            self._handle_request(*message)
 
-    def _obey(self, word: FromNode, descriptors: list[int]) -> None:
-        if isinstance(word, SpawnChild):
-            self._start_child(word)
-        elif isinstance(word, SignalChild):
-            pid = self._children.get(word.child)
+    def _handle_request(self, message: FromNode, descriptors: list[int]) -> None:
+        if isinstance(message, SpawnChild):
+            self._start_child(message)
+        elif isinstance(message, SignalChild):
+            pid = self._children.get(message.child)
             if pid is not None:
                 with contextlib.suppress(OSError):
-                    os.kill(pid, word.signum)
-        elif isinstance(word, ShareMarks):
-            if self._marks is not None:
-                self._marks.close()
-            self._marks = map_marks(descriptors[0], word.offset, word.size)
+                    os.kill(pid, message.signum)
+        elif isinstance(message, ShareSlotTable):
+            if self._slot_table is not None:
+                self._slot_table.close()
+            self._slot_table = map_slot_table(descriptors[0], message.offset, message.size)
             if self._execs:
-                if self._marks_at[0] >= 0:
-                    os.close(self._marks_at[0])
-                self._marks_at = (os.dup(descriptors[0]), word.offset, word.size)
+                if self._slot_table_at[0] >= 0:
+                    os.close(self._slot_table_at[0])
+                self._slot_table_at = (os.dup(descriptors[0]), message.offset, message.size)
         else:
             self._node_ready = True
             if self._stops:
-                # It may have taken work before it heard of the stop.
-                self._stopping_at = time.monotonic() + self._patience_of_stop_s()
-            if not self._spoken:
-                self._spoken = True
+                # The node may have claimed work before it received the stop signal.
+                self._stopping_at = time.monotonic() + self._stop_timeout_s()
+            if not self._announced:
+                self._announced = True
                 announce_ready(self._config)
         for fd in descriptors:
             os.close(fd)
 
     def _reap(self) -> None:
         for child, pid in list(self._children.items()):
-            status = reaped(pid)
+            status = try_reap(pid)
             if status is None:
                 continue
             del self._children[child]
-            if self._end is not None:
-                self._end.send(ChildExited(child, pid, exit_status(status)))
-        status = reaped(self._node_pid)
+            if self._channel is not None:
+                self._channel.send(ChildExited(child, pid, exit_status(status)))
+        status = try_reap(self._node_pid)
         if status is None:
             return
         node_pid, self._node_pid = self._node_pid, 0
-        # First of all: without their node, children must not go on.
+        # Do this first: children must not keep running without their node.
         self._kill_children()
-        if self._end is not None:
-            self._selector.unregister(self._end)
-            self._end.close()
-            self._end = None
-        if os.WIFEXITED(status) and (os.WEXITSTATUS(status) in _MEANT or not self._spoken):
+        if self._channel is not None:
+            self._selector.unregister(self._channel)
+            self._channel.close()
+            self._channel = None
+        if os.WIFEXITED(status) and (os.WEXITSTATUS(status) in _DELIBERATE_EXITS or not self._announced):
             self._node_exit = os.WEXITSTATUS(status)
         elif self._stops and not self._node_ready:
             log.info("stopped while starting; nothing was taken", extra={"action": "stopped_at_start"})
         elif os.WIFEXITED(status) and os.WEXITSTATUS(status) in _GIVEN_UP:
-            text = "the node (pid %d) gave up, for the reason it told; what it held goes to the next one"
+            text = "the node (pid %d) gave up for the reason logged above; its tasks go to the next node"
             log.warning(text, node_pid, extra={"action": "node_gave_up"})
         else:
             log.error(
-                "the node (pid %d) died: %s; what it held goes to the next one",
+                "the node (pid %d) died: %s; its tasks go to the next node",
                 node_pid,
                 exit_status(status),
                 extra={"action": "node_died"},
@@ -330,7 +338,7 @@ class _Supervisor:
         self._children.clear()
 
     def _pause(self, lived_s: float, wakeup: socket.socket) -> bool:
-        """Do not start nodes in a tight circle; False, at once, when told to stop meanwhile."""
+        """Wait out the restart backoff. Return False as soon as a stop signal arrives."""
         if lived_s > _RESPAWN_CALM_S:
             self._pause_s = _RESPAWN_FIRST_S
         ends_at = time.monotonic() + self._pause_s
@@ -349,7 +357,7 @@ class _Supervisor:
         signal.set_wakeup_fd(write.fileno(), warn_on_full_buffer=False)
         self._wakeup_write = write
         for signum in (*STOP_SIGNALS, signal.SIGCHLD):
-            signal.signal(signum, _noted)
+            signal.signal(signum, _noop_handler)
         self._selector.register(read, selectors.EVENT_READ, "wakeup")
         return read
 
@@ -363,21 +371,21 @@ class _Supervisor:
         self._stops += 1
         if self._stops == 1:
             self._stop_code = 0 if name == "SIGTERM" else 1
-        self._hastened = self._stops > 1 or name == "SIGQUIT"
-        # One that asks again and again gets its end no later.
-        self._stopping_at = min(self._stopping_at, time.monotonic() + self._patience_of_stop_s())
-        if self._end is not None:
-            self._end.send(GotSignal(name))
+        self._is_cold_stop = self._stops > 1 or name == "SIGQUIT"
+        # Repeated signals must not postpone the deadline.
+        self._stopping_at = min(self._stopping_at, time.monotonic() + self._stop_timeout_s())
+        if self._channel is not None:
+            self._channel.send(GotSignal(name))
 
-    def _patience_of_stop_s(self) -> float:
-        """How long the node may take to end."""
+    def _stop_timeout_s(self) -> float:
+        """Return how many seconds the node has to exit."""
         if not self._node_ready:
             return _STARTING_S
         grace_s = self._config.grace_s
-        if self._hastened:
-            return _LAST_WORD_S
-        return inf if grace_s is None else grace_s + _LAST_WORD_S
+        if self._is_cold_stop:
+            return _EXIT_MARGIN_S
+        return inf if grace_s is None else grace_s + _EXIT_MARGIN_S
 
 
-def _noted(_signum: int, _frame: FrameType | None) -> None:
-    """Signals are read from the wake-up socket; this only keeps Python from its default action."""
+def _noop_handler(_signum: int, _frame: FrameType | None) -> None:
+    """Suppress a signal's default action. The signal itself is read from the wakeup socket."""

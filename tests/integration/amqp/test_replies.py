@@ -27,7 +27,7 @@ from celeriac.result import GroupResult
 from celeriac.testing.clients import BackgroundCall
 from celeriac.testing.proxy import FaultyProxy
 from celeriac.wire.records import RecordHead, encode_success
-from celeriac.worker.child.env import Env, Seat
+from celeriac.worker.child.env import ExecutionSlot, ProcessEnv
 from celeriac.worker.child.execute import perform
 from servers.rabbit import PATIENT, Vhost
 from waiting import SCALE, limit_s
@@ -304,7 +304,9 @@ def test_states_of_a_tasks_own_never_overtake_its_start(rabbit_url: str) -> None
         result = own.delay()
         (delivery,) = app.sender.broker().take(["celery"], 1, WAIT_S)
         with_the_node: list[Record] = []
-        seat = Seat(Env(RunEnvironment("celery@test"), app.worker_config().results, on_started=with_the_node.append))
+        seat = ExecutionSlot(
+            ProcessEnv(RunEnvironment("celery@test"), app.worker_config().results, on_started=with_the_node.append)
+        )
         perform(app.load_tasks(), delivery.message, seat)
         seat.close()
         assert [record.state for record in with_the_node] == ["STARTED", "FAILURE"]

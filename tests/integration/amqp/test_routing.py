@@ -19,7 +19,7 @@ from celeriac.model.message import Delivery
 from celeriac.worker.control.handlers import CommandHandlers
 from celeriac.worker.control.revoked import SetQueues
 from celeriac.worker.control.snapshot import take_snapshot
-from celeriac.worker.node.startup import tell_notices
+from celeriac.worker.node.startup import log_broker_notices
 from servers.rabbit import Vhost
 
 VECTORS = Path(__file__).parents[2] / "golden" / "vectors"
@@ -125,7 +125,7 @@ def test_transient_tasks_are_marked_as_such(app: Celeriac, rabbit_vhost: Vhost):
 def test_a_worker_has_its_queues_before_it_says_that_it_is_ready(app: Celeriac, rabbit_vhost: Vhost):
     broker = app.make_broker()
     broker.open()
-    tell_notices(broker, app.router().queues)
+    log_broker_notices(broker, app.router().queues)
     assert rabbit_vhost.names() == set(app.router().queues)
     app.send_task("plain", queue="news")
     broker.close()
@@ -141,7 +141,7 @@ def test_a_queue_that_may_not_be_had_is_named_in_the_log_and_the_others_are_take
         broker = AmqpBroker(rabbit_vhost.url(user="half", password="secret"), {})
         broker.open()
         with caplog.at_level(logging.WARNING):
-            tell_notices(broker, ["bad", "good"])
+            log_broker_notices(broker, ["bad", "good"])
         assert rabbit_vhost.names() == {"good"}
         assert "'bad'" in caplog.text
         broker.close()

@@ -24,7 +24,7 @@ from celeriac.model.clock import SystemClock
 from celeriac.model.logical_clock import LogicalClock
 from celeriac.testing.proxy import FaultyProxy
 from celeriac.wire.broadcast import encode_broadcast_envelope
-from celeriac.worker.node.threads import Ear, Mailbox
+from celeriac.worker.node.threads import ControlListener, Mailbox
 from servers.redis import RedisServer
 from waiting import SCALE
 
@@ -288,7 +288,7 @@ def test_a_node_hears_again_once_the_way_is_free(
         broker = RedisBroker(f"redis://{proxy.host}:{proxy.port}/0", {"connect_timeout_s": 1.0 * SCALE})
         broker.open()
         voice = ControlChannel(broker, LogicalClock())
-        ear = Ear(voice, "w1@h", heard, SystemClock(), lambda action, text: troubles.append((action, text)))
+        ear = ControlListener(voice, "w1@h", heard, SystemClock(), lambda action, text: troubles.append((action, text)))
         ear.start()
 
         def is_heard() -> bool:

@@ -19,7 +19,7 @@ from celeriac.wire.chords import encode_part
 from celeriac.wire.protocol2 import decode_request
 from celeriac.wire.serialization.serializers import JSON
 from celeriac.worker.child import chords
-from celeriac.worker.child.env import Env, Seat
+from celeriac.worker.child.env import ExecutionSlot, ProcessEnv
 from celeriac.worker.child.execute import perform
 from golden.vector import load
 from unit.app.conftest import drain, plain_environment
@@ -72,7 +72,7 @@ def perform_next(app):
     """Run the next message of the queue, without settling it."""
     broker = app.make_broker()
     broker.open()
-    seat = Seat(Env(RunEnvironment("n"), app.worker_config().results))
+    seat = ExecutionSlot(ProcessEnv(RunEnvironment("n"), app.worker_config().results))
 
     def run(conclude=None, times=1):
         (delivery,) = broker.take(["celery"], 1, 1.0)

@@ -16,7 +16,7 @@ from celeriac.model.message import Ack, Message, Settlement
 from celeriac.worker.control.handlers import CommandHandlers
 from celeriac.worker.control.revoked import SetQueues
 from celeriac.worker.control.snapshot import take_snapshot
-from celeriac.worker.node.startup import tell_notices
+from celeriac.worker.node.startup import log_broker_notices
 
 TAKEN = [
     "unacked",
@@ -119,7 +119,7 @@ def test_a_worker_that_may_not_read_a_queue_says_so_and_takes_from_the_others(ma
     broker = RedisBroker(f"redis://shop:secret@127.0.0.1:{server.port}/0", {})
     broker.open()
     with caplog.at_level(logging.WARNING, "celeriac.worker"):
-        tell_notices(broker, ["secrets", "celery"])
+        log_broker_notices(broker, ["secrets", "celery"])
     broker.close()
     (told,) = [record for record in caplog.records if record.action == "queue_unusable"]
     assert "NOPERM" in told.getMessage()
@@ -127,6 +127,6 @@ def test_a_worker_that_may_not_read_a_queue_says_so_and_takes_from_the_others(ma
 
 def test_a_worker_says_at_its_start_from_which_queues_it_takes_nothing(broker, caplog):
     with caplog.at_level(logging.WARNING, "celeriac.worker"):
-        tell_notices(broker, ["celery", "unacked"])
+        log_broker_notices(broker, ["celery", "unacked"])
     (told,) = [record for record in caplog.records if record.action == "queue_unusable"]
     assert "'unacked'" in told.getMessage()

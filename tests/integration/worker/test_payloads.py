@@ -111,7 +111,7 @@ def hostile() -> dict[str, tuple[dict[str, Any], str]]:
             {"headers": {"compression": "x" * (1 << 20)}},
             "headers have 10[0-9]+ bytes; at most 1048576",
         ),
-        "no-blob": ({"body": b"{}", "content_type": BLOB}, "store of large bodies"),
+        "no-blob": ({"body": b"{}", "content_type": BLOB}, "cannot be read from the blob store"),
         **dict(generated()),
     }
 

@@ -95,7 +95,7 @@ def test_more_parents_than_can_be_stood_in_for_are_noted(stage: Stage) -> None:
     with stage.app.batch():
         parents = [stage.send("waits_for_sync", "elsewhere", "waiting") for _ in range(70)]
     eventually(lambda: len(lines(stage.folder / "waiting")) >= 65, 20)
-    eventually(lambda: "More tasks are waiting for results of other tasks than the pool can add" in worker.output())
+    eventually(lambda: "pool can add slots for; they may deadlock" in worker.output())
     stage.start("-c", "1", "-Q", "elsewhere")
     assert [parent.get(timeout=WAIT_S) for parent in parents] == [2] * 70
 

@@ -46,5 +46,5 @@ def test_a_worker_runs_without_optional_names(tmp_path: Path, broker_url: str, p
         assert app.send_task("process_jobs.add", (2, 3)).get(timeout=20 * SCALE) == 5
         assert app.send_task("process_jobs.add_async", (3, 4)).get(timeout=20 * SCALE) == 7
         assert worker.stop() == 0
-        assert "doorbell" not in worker.output()
+        assert "wakeups are unavailable" not in worker.output()
         assert "Traceback" not in worker.output()

@@ -125,7 +125,7 @@ def test_a_worker_that_can_hang_no_bells_says_so_once_and_polls(jobs: ModuleType
     queues = ",".join(["celery", *(f"queue-{number}" for number in range(120))])
     worker = start("-c", "1", "-Q", queues, environment={"JOBS_FILES_MAX": "90"})
     assert [jobs.add.delay(number, 1).get(timeout=10) for number in range(5)] == [1, 2, 3, 4, 5]
-    assert worker.output().count("there is no doorbell") == 1
+    assert worker.output().count("wakeups are unavailable") == 1
     assert worker.stop() == 0
 
 

@@ -10,7 +10,7 @@ import pytest
 from celeriac import Celeriac
 from celeriac.model.context import RunEnvironment
 from celeriac.model.message import Ack, Settlement
-from celeriac.worker.child.env import Env, Seat
+from celeriac.worker.child.env import ExecutionSlot, ProcessEnv
 from celeriac.worker.child.execute import JobResult, perform
 
 _numbers = itertools.count()
@@ -38,7 +38,7 @@ def drain() -> Drain:
 
     def run(app: Celeriac, *queues: str) -> list[JobResult]:
         config = app.worker_config()
-        seat = Seat(Env(RunEnvironment("celery@test"), config.results))
+        seat = ExecutionSlot(ProcessEnv(RunEnvironment("celery@test"), config.results))
         tasks = app.load_tasks()
         broker = app.make_broker()
         broker.open()

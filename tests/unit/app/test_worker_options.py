@@ -10,7 +10,7 @@ from celeriac.adapters.memory.broker import MemoryBroker
 from celeriac.cli.worker import ineffective_options
 from celeriac.exceptions import BackendMisconfigured, ImproperlyConfigured
 from celeriac.model.policy import TaskPolicy
-from celeriac.worker.config import Home, WorkerConfig, with_pools_of
+from celeriac.worker.config import WorkerApp, WorkerConfig, with_pools_of
 
 
 def make(**settings) -> Celeriac:
@@ -18,7 +18,7 @@ def make(**settings) -> Celeriac:
 
 
 def test_an_app_is_a_home_for_workers():
-    home: Home = make()
+    home: WorkerApp = make()
     assert isinstance(home.make_broker(), MemoryBroker)
     assert isinstance(home.make_backend(), MemoryBackend)
     assert "celeriac.no.such" not in home.load_tasks()

@@ -17,14 +17,14 @@ from celeriac.model.message import Bury
 from celeriac.result import result_from_tuple
 from celeriac.wire.protocol2 import decode_request, encode_call
 from celeriac.wire.records import decode_record
-from celeriac.worker.child.env import Env, Seat
+from celeriac.worker.child.env import ExecutionSlot, ProcessEnv
 from celeriac.worker.child.execute import perform, perform_async
 
 
 @pytest.fixture
 def perform_message(app):
     """What becomes of one message, without settling it."""
-    seat = Seat(Env(RunEnvironment("n"), app.worker_config().results))
+    seat = ExecutionSlot(ProcessEnv(RunEnvironment("n"), app.worker_config().results))
     yield lambda message, conclude=None: perform(app.tasks, message, seat, conclude=conclude)
     seat.close()
 
@@ -155,7 +155,7 @@ def test_an_error_callback_of_a_coroutine_does_not_hold_up_the_loop(app, tasks, 
     result = fails.apply_async(link_error=[on_error.s(), later.s(), tasks.on_error.s()])
 
     async def main():
-        seat = Seat(Env(RunEnvironment("n"), app.worker_config().results))
+        seat = ExecutionSlot(ProcessEnv(RunEnvironment("n"), app.worker_config().results))
         performing = asyncio.ensure_future(perform_async(app.tasks, peek(app)[0], seat))
         assert await asyncio.to_thread(begun.wait, 10)
         performing.cancel()  # as one who ends all tasks of the loop does
@@ -286,7 +286,7 @@ def test_a_coroutine_whose_hook_asks_for_a_retry_carries_its_workflow_on(app, ta
     result = (fails.s() | tasks.add.s(1)).apply_async(link_error=tasks.on_error3.s())
 
     async def main():
-        seat = Seat(Env(RunEnvironment("n"), app.worker_config().results))
+        seat = ExecutionSlot(ProcessEnv(RunEnvironment("n"), app.worker_config().results))
         ended = await perform_async(app.tasks, peek(app)[0], seat)
         seat.close()
         return ended
@@ -311,7 +311,7 @@ def test_what_follows_but_cannot_be_sent_fails_the_task(app, tasks, drain):
     done = drain(app)
     assert [end.state for end in done] == ["FAILURE"]
     for handle in (result, result.parent, result.parent.parent):
-        with pytest.raises(CeleriacError, match=r"t\.add, which follows, cannot be sent: .*nowhere"):
+        with pytest.raises(CeleriacError, match=r"the next task t\.add cannot be sent: .*nowhere"):
             handle.get(timeout=1)
 
 
@@ -322,7 +322,7 @@ def test_a_result_that_the_next_step_cannot_be_sent_with_fails_the_task_by_name(
 
     result = (odd.s() | tasks.keep.s()).apply_async(link_error=tasks.on_error.s())
     drain(app)
-    with pytest.raises(EncodeError, match=r"t\.keep, which follows, cannot be sent: .*object of type object"):
+    with pytest.raises(EncodeError, match=r"the next task t\.keep cannot be sent: .*object of type object"):
         app.AsyncResult(result.id).get(timeout=1)
     assert tasks.seen == [("on_error", result.parent.id)]
 
@@ -453,7 +453,9 @@ def test_large_bodies_of_a_coroutine_come_and_go_beside_its_event_loop(app, peek
     threads.clear()
 
     async def run():
-        return await perform_async(app.tasks, message, Seat(Env(RunEnvironment("n"), app.worker_config().results)))
+        return await perform_async(
+            app.tasks, message, ExecutionSlot(ProcessEnv(RunEnvironment("n"), app.worker_config().results))
+        )
 
     ended = asyncio.run(run())
     assert (ended.state, len(ended.records[0].payload) < 1000) == ("SUCCESS", True)

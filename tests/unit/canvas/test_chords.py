@@ -12,7 +12,7 @@ from celeriac.model.context import RunEnvironment
 from celeriac.model.message import Release, Settlement
 from celeriac.wire.protocol2 import decode_request
 from celeriac.worker.child import chords
-from celeriac.worker.child.env import Env, Seat
+from celeriac.worker.child.env import ExecutionSlot, ProcessEnv
 from celeriac.worker.child.execute import perform
 
 
@@ -27,7 +27,7 @@ def t(app, tasks):
 @pytest.fixture
 def run_next(app):
     """Perform the next message as often as asked, and settle it; with `final`, only conclude it."""
-    seat = Seat(Env(RunEnvironment("n"), app.worker_config().results))
+    seat = ExecutionSlot(ProcessEnv(RunEnvironment("n"), app.worker_config().results))
 
     def run_next(times=1, final=None):
         (delivery,) = app.sender.broker().take(("celery",), 1, 0)

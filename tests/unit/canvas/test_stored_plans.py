@@ -14,7 +14,7 @@ from celeriac.exceptions import BackendRejected, CeleriacError, ChordError, Task
 from celeriac.model.context import RunEnvironment
 from celeriac.model.message import Bury, Settlement
 from celeriac.wire.plans import PREFIX
-from celeriac.worker.child.env import Env, Seat
+from celeriac.worker.child.env import ExecutionSlot, ProcessEnv
 from celeriac.worker.child.execute import perform
 from celeriac.worker.node.consumer import Committer
 
@@ -39,7 +39,7 @@ def work(app):
 
     def run(lose=False, conclude=None):
         done = []
-        seat = Seat(Env(RunEnvironment("n"), app.worker_config().results))
+        seat = ExecutionSlot(ProcessEnv(RunEnvironment("n"), app.worker_config().results))
         while deliveries := broker.take(("celery",), 64, 0):
             for delivery in deliveries:
                 if lose:

@@ -20,14 +20,14 @@ from msgspec.structs import replace
 
 from celeriac.model.call import Call
 from celeriac.model.policy import PoolPolicy
-from celeriac.pools.pool import Gone, HostedPool, facts_of
+from celeriac.pools.pool import ChildExit, HostedPool, facts_of
 from celeriac.pools.prefork import Sockets
-from celeriac.pools.slot_table import RECORD_BYTES, Marks
+from celeriac.pools.slot_table import RECORD_BYTES, SlotTable
 from celeriac.pools.spawner import Exited, Spawned
 from celeriac.wire.ipc import DoneFrame, HelloFrame, JobFrame, ReturnedFrame
 from celeriac.wire.protocol2 import encode_call
 from celeriac.wire.records import decode_record
-from celeriac.worker.child.main import Post, be_child
+from celeriac.worker.child.main import ChildPosition, run_child
 from unit.pools import bodies
 
 SCALE = float(os.environ.get("CELERIAC_TEST_SCALE", "1"))
@@ -61,7 +61,7 @@ MODES = {
 class ForkingSpawner:
     """Starts children by fork, from the test's process."""
 
-    def __init__(self, marks: Marks, be: Callable[[Post, Sockets], None]) -> None:
+    def __init__(self, marks: SlotTable, be: Callable[[ChildPosition, Sockets], None]) -> None:
         self._marks = marks
         self._be = be
         self._news: list[Any] = []
@@ -80,7 +80,7 @@ class ForkingSpawner:
         news, self._news = self._news, []
         return news
 
-    def share_marks(self, fd: int, offset: int, size: int) -> None:
+    def share_slot_table(self, fd: int, offset: int, size: int) -> None:
         raise NotImplementedError
 
     def spawn(self, child: int, pool: str, record: int) -> None:
@@ -93,7 +93,7 @@ class ForkingSpawner:
             try:
                 data[0].close()
                 control[0].close()
-                self._be(Post(child, pool, record), Sockets(data[1], control[1]))
+                self._be(ChildPosition(child, pool, record), Sockets(data[1], control[1]))
                 code = 0
             except SystemExit as exc:
                 code = exc.code if isinstance(exc.code, int) else 1
@@ -115,10 +115,10 @@ class ForkingSpawner:
 class Hosting:
     """One child, seen from its node."""
 
-    def __init__(self, mode: Mode, be: Callable[..., None] = be_child, **options: Any) -> None:
+    def __init__(self, mode: Mode, be: Callable[..., None] = run_child, **options: Any) -> None:
         bodies.wipe()
         self.mode = mode
-        self.marks = Marks(mmap.mmap(-1, RECORDS * RECORD_BYTES), RECORDS)
+        self.marks = SlotTable(mmap.mmap(-1, RECORDS * RECORD_BYTES), RECORDS)
         config = bodies.app.worker_config()
         policy = PoolPolicy(mode.pool, 1, options.pop("slots", mode.slots), kills=mode.pool == "prefork")
         config = replace(config, policy=replace(config.policy, pools=(policy,)), **options)
@@ -130,7 +130,7 @@ class Hosting:
         self.selector = selectors.DefaultSelector()
         self.pool = HostedPool(self.spawner, self.marks, self.selector, {policy.name: facts_of(policy)})
         self.frames: list[Any] = []
-        self.gone: Gone | None = None
+        self.gone: ChildExit | None = None
         self._seqs = itertools.count(1)
         self.pool.start(CHILD, mode.pool)
         try:
@@ -176,7 +176,7 @@ class Hosting:
                 self.pool.adopt(news)
             else:
                 self.gone = self.pool.gone(news)
-                self.frames += self.gone.last_words
+                self.frames += self.gone.unread_frames
 
     def until(self, condition: Callable[[], Any], within_s: float | None = None) -> Any:
         """Pump until the condition holds; its value."""
@@ -230,7 +230,7 @@ class Hosting:
         self.until(lambda: len(self.said(ReturnedFrame)) > before)
         return set(self.said(ReturnedFrame)[before].seqs)
 
-    def left(self, within_s: float | None = None) -> Gone:
+    def left(self, within_s: float | None = None) -> ChildExit:
         """Wait until the child is gone."""
         self.until(lambda: self.gone, within_s)
         assert self.gone is not None

@@ -11,9 +11,9 @@ import pytest
 
 from celeriac.model.facts import PoolFacts
 from celeriac.model.message import Message
-from celeriac.pools.pool import HostedPool, Whereabouts, records_of
+from celeriac.pools.pool import ChildInfo, HostedPool, records_of
 from celeriac.pools.prefork import SOFT_SIGNAL
-from celeriac.pools.slot_table import RECORD_BYTES, Marks
+from celeriac.pools.slot_table import RECORD_BYTES, SlotTable
 from celeriac.pools.spawner import Exited, Spawned
 from celeriac.wire import ipc
 from celeriac.wire.ipc import FrameReader, InterruptFrame, JobFrame, RecallFrame
@@ -37,7 +37,7 @@ class Paper:
     def receive(self):
         return ()
 
-    def share_marks(self, fd, offset, size):
+    def share_slot_table(self, fd, offset, size):
         raise NotImplementedError
 
     def spawn(self, child, pool, record):
@@ -51,7 +51,7 @@ class Paper:
 def made():
     """(pool, spawner, marks, up): `up` lets a child that was started come up, and returns its end of the orders."""
     records = 10_000
-    marks = Marks(mmap.mmap(-1, records * RECORD_BYTES), records)
+    marks = SlotTable(mmap.mmap(-1, records * RECORD_BYTES), records)
     spawner, selector = Paper(), selectors.DefaultSelector()
     pool = HostedPool(spawner, marks, selector, KINDS)
     sockets = []
@@ -184,16 +184,16 @@ def test_where_a_child_was_is_known_until_many_others_have_gone(made):
     pool, spawner, _, up = made
     pool.start(1, "prefork")
     up()
-    assert pool.whereabouts(2) is None
+    assert pool.child_info(2) is None
     for child in range(2, 102):
         pool.start(child, "threads")
         up()
         place = spawner.spawned[-1][0]
         pid = pool.pids()[child]
         pool.gone(Exited(place, pid, "signal 9"))
-        assert pool.whereabouts(child) == Whereabouts("threads", 1, pid)
-    assert pool.whereabouts(1).pool == "prefork"
-    assert pool.whereabouts(2) is None
+        assert pool.child_info(child) == ChildInfo("threads", 1, pid)
+    assert pool.child_info(1).pool == "prefork"
+    assert pool.child_info(2) is None
 
 
 def test_jobs_that_are_too_large_for_one_frame_travel_in_several(made, monkeypatch):

@@ -14,16 +14,16 @@ from msgspec import Struct
 from celeriac.model.shield import Guard, InterruptPhase
 from celeriac.pools import thread_interrupts
 from celeriac.pools.asyncio import AsyncioHost
-from celeriac.pools.blocked_jobs import Waits
-from celeriac.pools.channel import Line
-from celeriac.pools.coroutine_interrupts import Steered
-from celeriac.pools.executor import Crew
-from celeriac.pools.slot_table import Marks
-from celeriac.pools.slots import Roster
+from celeriac.pools.blocked_jobs import BlockedJobs
+from celeriac.pools.channel import NodeChannel
+from celeriac.pools.coroutine_interrupts import InterruptibleCoroutine
+from celeriac.pools.executor import ThreadExecutor
+from celeriac.pools.slot_table import SlotTable
+from celeriac.pools.slots import SlotRegistry
 from celeriac.pools.thread_interrupts import ThreadGuard, _send
 from celeriac.wire.ipc import ReturnedFrame
-from celeriac.worker.child.env import Seat
-from celeriac.worker.child.main import be_child
+from celeriac.worker.child.env import ExecutionSlot
+from celeriac.worker.child.main import run_child
 from unit.pools import conftest, test_break_ins, test_running
 from unit.pools.conftest import MODES, Hosting, Mode
 
@@ -51,7 +51,7 @@ def _set(owner: type, name: str, value: object) -> Callable[[], None]:
 
 
 def _gives_back_all(self: Any, seqs: frozenset[int] | None) -> None:
-    self._line.tell(ReturnedFrame(tuple(seqs or ())))
+    self._channel.send_frame(ReturnedFrame(tuple(seqs or ())))
 
 
 def _sends_whatever(self: ThreadGuard, error: BaseException, is_open: Callable[[], bool]) -> bool:
@@ -71,22 +71,22 @@ def _ignores_the_shield(self: Guard, error: BaseException, is_open: Callable[[],
 def _strikes_the_slot(self: Any, strike: Any, now: float) -> bool:
     """Late, and whatever runs there then."""
     time.sleep(0.004)
-    strike.slot.guard.strike(strike.error, lambda: strike.slot.seat.open_to(strike.error))
+    strike.slot.guard.strike(strike.error, lambda: strike.slot.runner.accept_interrupt(strike.error))
     return True
 
 
-def _tells_each_wait(self: Waits, seq: int) -> None:
+def _tells_each_wait(self: BlockedJobs, seq: int) -> None:
     self._begins(seq)
 
 
-def _counts_no_return(self: Roster, seq: int) -> None:
+def _counts_no_return(self: SlotRegistry, seq: int) -> None:
     with self.lock:
         self._waiting.discard(seq)
-    self._tell(seq, False)
-    self._line.tell(test_running.Resumes(seq))
+    self._on_wait(seq, False)
+    self._channel.send_frame(test_running.Resumes(seq))
 
 
-def _keeps_outcomes(self: Line, data: bytes) -> None:
+def _keeps_outcomes(self: NodeChannel, data: bytes) -> None:
     """Sends each outcome only after the next job has ended."""
     with self._lock:
         out, self._out = bytes(self._out), bytearray(data)
@@ -112,19 +112,19 @@ def _plant_no_taking_back() -> None:
     ThreadGuard.close = Guard.close
 
 
-def _does_not_wait(self: Roster) -> bool:
+def _does_not_wait(self: SlotRegistry) -> bool:
     return self.failure is not None or self.over.is_set()
 
 
-def _cancels_only(self: Steered, error: BaseException) -> BaseException:
+def _cancels_only(self: InterruptibleCoroutine, error: BaseException) -> BaseException:
     return error
 
 
-def _opens_always(self: Seat, error: BaseException) -> bool:
+def _opens_always(self: ExecutionSlot, error: BaseException) -> bool:
     return self.run is not None
 
 
-def _forgets_who_ended_it(self: Seat, error: BaseException) -> bool:
+def _forgets_who_ended_it(self: ExecutionSlot, error: BaseException) -> bool:
     return self.run is not None and self.run.in_body
 
 
@@ -132,7 +132,7 @@ def _keep_context() -> None:
     base = asyncio.BaseEventLoop.call_soon
 
     def call_soon(self: Any, callback: Any, *args: Any, context: Any = None) -> Any:
-        if getattr(callback, "__name__", "") == "_tell":
+        if getattr(callback, "__name__", "") == "_send_outcomes":
             context = None
         return base(self, callback, *args, context=context)
 
@@ -152,19 +152,19 @@ FAULTS = [
     ),
     Fault(
         "marks nothing",
-        _set(Marks, "begin", _nothing),
+        _set(SlotTable, "begin", _nothing),
         test_running.test_marks_show_what_runs_and_nothing_when_all_is_done,
         "threads",
     ),
     Fault(
         "clears no mark",
-        _set(Marks, "clear", _nothing),
+        _set(SlotTable, "clear", _nothing),
         test_running.test_marks_show_what_runs_and_nothing_when_all_is_done,
         "asyncio",
     ),
     Fault(
         "keeps its outcome until the next",
-        _set(Line, "send", _keeps_outcomes),
+        _set(NodeChannel, "send", _keeps_outcomes),
         test_running.test_outcomes_that_nobody_had_read_are_the_last_words,
         "threads",
     ),
@@ -176,19 +176,19 @@ FAULTS = [
     ),
     Fault(
         "is never used up",
-        _set(Roster, "is_last", lambda _: False),
+        _set(SlotRegistry, "is_last", lambda _: False),
         test_running.test_after_its_allowance_of_tasks_it_takes_no_more_and_ends,
         "threads",
     ),
     Fault(
         "tells each wait",
-        _set(Waits, "begin", _tells_each_wait),
+        _set(BlockedJobs, "begin", _tells_each_wait),
         test_running.test_a_job_that_waits_is_told_once_however_often_it_waits_and_lets_another_one_run,
         "threads",
     ),
     Fault(
         "counts no return",
-        _set(Roster, "_goes_on", _counts_no_return),
+        _set(SlotRegistry, "_on_resume", _counts_no_return),
         test_running.test_when_all_that_waited_goes_on_no_more_than_the_slots_begin,
         "asyncio",
     ),
@@ -200,7 +200,7 @@ FAULTS = [
     ),
     Fault(
         "ends without its neighbours",
-        _set(Roster, "is_done", _does_not_wait),
+        _set(SlotRegistry, "is_done", _does_not_wait),
         test_running.test_neighbours_of_what_ends_the_process_orderly_may_finish_and_are_not_blamed,
         "threads",
         ("exit",),
@@ -226,7 +226,7 @@ FAULTS = [
     ),
     Fault(
         "only cancels",
-        _set(Steered, "_reason_for", _cancels_only),
+        _set(InterruptibleCoroutine, "_reason_for", _cancels_only),
         test_break_ins.test_a_soft_break_in_ends_the_body_with_its_exception,
         "asyncio",
         ("hold",),
@@ -240,7 +240,7 @@ FAULTS = [
     ),
     Fault(
         "forgets that a hard limit has ended it",
-        _set(Seat, "open_to", _forgets_who_ended_it),
+        _set(ExecutionSlot, "accept_interrupt", _forgets_who_ended_it),
         test_break_ins.test_a_hard_break_in_is_never_retried,
         "threads",
     ),
@@ -267,14 +267,14 @@ FAULTS = [
     ),
     Fault(
         "strikes whatever the slot runs",
-        _set(Crew, "_is_done", _strikes_the_slot),
+        _set(ThreadExecutor, "_is_done", _strikes_the_slot),
         test_break_ins.test_break_ins_near_the_end_hit_only_the_job_they_name,
         "threads",
         ("short",),
     ),
     Fault(
         "breaks in outside of bodies",
-        _set(Seat, "open_to", _opens_always),
+        _set(ExecutionSlot, "accept_interrupt", _opens_always),
         test_break_ins.test_break_ins_near_the_end_hit_only_the_job_they_name,
         "threads",
         ("short",),
@@ -285,7 +285,7 @@ FAULTS = [
 def test_one_who_breaks_in_slowly_hits_nothing_else(many: Mode):
     def be(*args: Any) -> None:
         _plant_slowness()
-        be_child(*args)
+        run_child(*args)
 
     hosting = Hosting(many, be)
     try:
@@ -301,7 +301,7 @@ def test_a_planted_fault_is_caught(fault: Fault, monkeypatch: pytest.MonkeyPatch
 
     def be(*args: Any) -> None:
         fault.plant()
-        be_child(*args)
+        run_child(*args)
 
     def host(mode: Mode, **options: Any) -> Hosting:
         started.append(Hosting(mode, be, **options))

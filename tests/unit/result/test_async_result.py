@@ -16,7 +16,7 @@ from celeriac.model.context import RunEnvironment
 from celeriac.model.message import Settlement
 from celeriac.result import allow_join_result, result_from_tuple
 from celeriac.result import backend as result_backend
-from celeriac.worker.child.env import Env, Seat
+from celeriac.worker.child.env import ExecutionSlot, ProcessEnv
 from celeriac.worker.child.execute import perform
 
 
@@ -232,7 +232,7 @@ def test_what_a_node_has_when_it_is_revoked_ends_as_the_node_says(app, div, drai
     assert delivery.message.id == held.id
     app.revoke([held.id, waiting.id, delayed.id])
     assert [each.state for each in (held, waiting, delayed)] == ["PENDING", "REVOKED", "REVOKED"]
-    seat = Seat(Env(RunEnvironment("n"), app.worker_config().results))
+    seat = ExecutionSlot(ProcessEnv(RunEnvironment("n"), app.worker_config().results))
     ended = perform(app.tasks, delivery.message, seat)
     seat.close()
     node.settle([Settlement(delivery.receipt, ended.verdict, ended.records)])
@@ -352,7 +352,9 @@ def test_a_state_of_the_tasks_own_is_not_replaced_by_a_start_that_the_node_repor
         reports.append(threading.Timer(0.05, app.watcher.backend().write, ([record],)))
         reports[-1].start()
 
-    seat = Seat(Env(RunEnvironment("celery@test"), app.worker_config().results, on_started=report_later))
+    seat = ExecutionSlot(
+        ProcessEnv(RunEnvironment("celery@test"), app.worker_config().results, on_started=report_later)
+    )
     (waiting,) = app.sender.broker().peek("celery", 1)
     perform(app.load_tasks(), waiting.message, seat)
     reports[0].join()
@@ -372,7 +374,9 @@ def test_states_of_the_tasks_own_queue_up_behind_a_start_that_the_node_is_slow_t
 
     result = own.delay()
     with_the_node = []
-    seat = Seat(Env(RunEnvironment("celery@test"), app.worker_config().results, on_started=with_the_node.append))
+    seat = ExecutionSlot(
+        ProcessEnv(RunEnvironment("celery@test"), app.worker_config().results, on_started=with_the_node.append)
+    )
     (waiting,) = app.sender.broker().peek("celery", 1)
     perform(app.load_tasks(), waiting.message, seat)
     seat.close()

@@ -26,7 +26,7 @@ from celeriac.model.ports import Backend, Clock
 from celeriac.model.run import Runnable
 from celeriac.wire.ipc import JobFrame
 from celeriac.wire.protocol2 import decode_head
-from celeriac.worker.child.execute import JobSeat
+from celeriac.worker.child.execute import JobSlot
 from celeriac.worker.child.failures import final_record
 from celeriac.worker.child.main import make_env
 from celeriac.worker.config import WorkerConfig
@@ -64,7 +64,7 @@ class _Child(Struct, eq=False):
     """A simulated child process that runs one job at a time."""
 
     id: int
-    slot: JobSeat
+    slot: JobSlot
     jobs: deque[fx.Job] = field(default_factory=deque[fx.Job])
     context: Context = field(default_factory=Context)
     """The context variables that its jobs share, as those of a prefork child do."""
@@ -108,7 +108,7 @@ class SandboxNode:
         self._events: list[ev.Event] = []
         self._held: dict[Receipt, Message] = {}
         self._demand = 0
-        self._barred = RevokedTasks(keeps_ids=False)
+        self._revoked = RevokedTasks(keeps_ids=False)
         self.is_dead = False
         """True after the node itself has crashed. The sandbox must then replace it."""
         self._apply_effects(start(self._state, self._now()))
@@ -152,7 +152,7 @@ class SandboxNode:
 
     def revoke_stamps(self, revoked: StampsRevoked) -> None:
         """Revoke the tasks with these stamps, now and for the life of this node."""
-        self._events.append(self._barred.note(revoked, self._state))
+        self._events.append(self._revoked.note(revoked, self._state))
 
     def close(self) -> None:
         """Close the children's event loops."""
@@ -174,7 +174,7 @@ class SandboxNode:
 
     def _arrived(self, delivery: Delivery) -> ev.Arrival:
         self._held[delivery.receipt] = delivery.message
-        if self._barred.covers(delivery.message):
+        if self._revoked.covers(delivery.message):
             delivery = replace(delivery, cancelled=True)
         try:
             return ev.Arrival(delivery, decode_head(delivery.message, self._config.results.accept))
@@ -277,7 +277,7 @@ class SandboxNode:
         env = make_env(self._config, self._tasks, self._clock)
         env.on_started = lambda record: self._backend.write((record,))
         env.propagates = (SandboxKill, KeyboardInterrupt)  # Ctrl-C must stop the test
-        child = self._children[number] = _Child(number, JobSeat(self._tasks, env, waiting=waiting))
+        child = self._children[number] = _Child(number, JobSlot(self._tasks, env, waiting=waiting))
         self._events.append(ev.ChildUp(number, 1))
 
     def _recall(self, effect: fx.RecallJobs) -> None:

@@ -146,9 +146,9 @@ def _bury_undecodable(arrival: Arrival, out: StepOutput) -> None:
     settle_arrival(out, arrival, Bury(reason), FinalState(FAILURE, "DecodeError", (reason,)), None)
     message = arrival.delivery.message
     fields = {"id": message.id, "queue": message.queue, "reason": reason}
-    out.effects.append(
-        LogMessage("error", "message_buried", "A message cannot be decoded and was moved to the dead letters.", fields)
-    )
+    label = f"{message.task[:_NAME_CHARS_MAX]}[{message.id[:_NAME_CHARS_MAX]}]"
+    text = f"Message {label} cannot be decoded ({reason}) and was moved to the dead letters."
+    out.effects.append(LogMessage("error", "message_buried", text, fields))
 
 
 def _poison(state: EngineState, job: InFlightJob, now: Now, out: StepOutput) -> None:
@@ -171,7 +171,6 @@ def _unknown(state: EngineState, arrival: Arrival, head: Head, now: Now, out: St
             noted.clear()
         noted[shown] = now.monotonic
         fields = {"task": shown, "id": head.id[:_NAME_CHARS_MAX], "queue": arrival.delivery.message.queue}
-        text = (
-            "Received an unregistered task; its messages are parked (or failed, if configured) until it is registered."
-        )
+        fate = "fail" if state.policy.task_unknown == "fail" else "are parked until a worker registers it"
+        text = f"Received an unregistered task {shown}[{fields['id']}]; its messages {fate}."
         out.effects.append(LogMessage("warning", "task_unknown", text, fields))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 
 from celeriac.core.engine.children import respawn_delay_s
 from celeriac.core.engine.effects import Dropped, FinalState, LogMessage, SettleItem
@@ -29,6 +29,9 @@ from celeriac.model.history import Cause
 from celeriac.model.message import Bury, Release, Verdict
 from celeriac.model.states import FAILURE
 
+_NAMED_MAX = 5
+"""Tasks named in the text of one log message. Its fields list all of them."""
+
 
 def on_died(state: EngineState, event: ChildDied, now: Now, out: StepOutput) -> None:
     """Treat a dead child's running jobs as crashed, requeue its unstarted jobs, and replace it."""
@@ -42,10 +45,9 @@ def on_died(state: EngineState, event: ChildDied, now: Now, out: StepOutput) -> 
             children.remove(child)
     crashed, unbegun = _sort_out(child, event, out)
     innocent = child.killed or _died_of_interrupt(child, now)
-    for job in crashed:
-        _crash(state, job, event.reason, now, out, innocent=innocent)
+    fates = [_crash(state, job, event.reason, now, out, innocent=innocent) for job in crashed]
     requeue_jobs(state, out, now, unbegun)
-    _note_death(state, child, event, crashed, out)
+    _note_death(state, child, event, crashed, fates, out)
     failures = 0 if child.proven or crashed else child.failures + 1
     again_at = now.monotonic + respawn_delay_s(failures, state.policy.respawn_max_s)
     if state.stopping:
@@ -93,32 +95,35 @@ def _died_of_interrupt(child: ChildState, now: Now) -> bool:
     return now.monotonic - child.broken_at <= INNOCENT_S
 
 
-def _crash(state: EngineState, job: InFlightJob, reason: str, now: Now, out: StepOutput, *, innocent: bool) -> None:
-    """Retry, fail or bury a job that was running when its child died."""
+def _crash(state: EngineState, job: InFlightJob, reason: str, now: Now, out: StepOutput, *, innocent: bool) -> str:
+    """Retry, fail or bury a job that was running when its child died. Return what was done, for the log."""
     policy = state.policy
     task = job.task
     if job.verdict is not None and job.final is not None:
         _crash_concluding(state, job, job.verdict, job.final, now, out, innocent=innocent)
-        return
+        return "its failure handling was interrupted"
     if job.final is not None:
         finish_interrupted(state, out, now, job, job.final)
-        return
+        return f"it was being stopped ({job.final.error or job.final.state})"
     lost = FinalState(FAILURE, "WorkerLostError", (f"the process that ran the task ended: {reason}",))
     if job.acked:
         conclude(state, out, now, job, ACK, lost)
-    elif innocent:
+        return "it fails, because it was already acknowledged"
+    if innocent:
         cause = Cause.SHUTDOWN if state.over else Cause.NEIGHBOUR
         out.items.append(SettleItem(job.receipt, Release(cause=cause)))
-    elif task.acks_late is True and task.reject_on_worker_lost is False:
+        return "requeued without counting an attempt"
+    if task.acks_late is True and task.reject_on_worker_lost is False:
         conclude(state, out, now, job, ACK, lost)
-    else:
-        before = job.arrival.delivery.crashes
-        if before + 1 >= policy.crash_limit:
-            conclude(state, out, now, job, Bury(str(lost.args[0]), crashed=True), lost)
-        else:
-            delays = policy.crash_delays_s
-            after_s = delays[min(before, len(delays) - 1)] if delays else 0.0
-            out.items.append(SettleItem(job.receipt, Release(after_s, crashed=True)))
+        return "it fails, because reject_on_worker_lost is off"
+    before = job.arrival.delivery.crashes
+    if before + 1 >= policy.crash_limit:
+        conclude(state, out, now, job, Bury(str(lost.args[0]), crashed=True), lost)
+        return f"it fails and becomes a dead letter after attempt {before + 1} of {policy.crash_limit}"
+    delays = policy.crash_delays_s
+    after_s = delays[min(before, len(delays) - 1)] if delays else 0.0
+    out.items.append(SettleItem(job.receipt, Release(after_s, crashed=True)))
+    return f"retrying, attempt {before + 2} of {policy.crash_limit}"
 
 
 def _crash_concluding(
@@ -138,14 +143,22 @@ def _crash_concluding(
         conclude(state, out, now, job, verdict, final)
         return
     if needs_failure_path(job):
-        text = "A task's failure handling killed its process on every attempt; giving up. Error callbacks may not have run."
+        text = (
+            f"The failure handling of task {job.head.task}[{job.head.id}] killed its process on every attempt; "
+            "giving up. Error callbacks may not have run."
+        )
         fields = {"id": job.head.id, "task": job.head.task, "tries": job.tries, "state": final.state}
         out.effects.append(LogMessage("error", "failure_path_given_up", text, fields))
     settle_final(out, job, verdict, final)
 
 
 def _note_death(
-    state: EngineState, child: ChildState, event: ChildDied, crashed: Collection[InFlightJob], out: StepOutput
+    state: EngineState,
+    child: ChildState,
+    event: ChildDied,
+    crashed: Sequence[InFlightJob],
+    fates: Sequence[str],
+    out: StepOutput,
 ) -> None:
     expected = child.retired or child.killed or (child.leaving and not crashed)
     fields = {
@@ -157,17 +170,34 @@ def _note_death(
     if expected and not crashed:
         out.effects.append(LogMessage("debug", "child_ended", "A child process exited.", fields))
     elif child.up and _was_intended(child, crashed):
-        text = "A child process was killed; its running tasks are requeued or marked as finished."
+        text = _describe_death(event.reason, crashed, fates)
         out.effects.append(LogMessage("info", "child_ended", text, fields))
     elif child.up:
-        out.effects.append(
-            LogMessage("error", "child_died", "A child process died; its running tasks are retried or failed.", fields)
-        )
+        out.effects.append(LogMessage("error", "child_died", _describe_death(event.reason, crashed, fates), fields))
     elif state.stopping:
         out.effects.append(LogMessage("debug", "child_ended", "A child process was stopped during startup.", fields))
     else:
-        text = "A child process died during startup; restarting it with backoff."
+        text = f"A child process died during startup ({_short_reason(event.reason)}); restarting it with backoff."
         out.effects.append(LogMessage("error", "child_start_failed", text, fields))
+
+
+def _describe_death(reason: str, crashed: Sequence[InFlightJob], fates: Sequence[str]) -> str:
+    """Return the log text for a child's death: each task that it was running, the cause, and what happens next."""
+    cause = _short_reason(reason)
+    if not crashed:
+        return f"A child process ended ({cause}) while it was running no task."
+    sentences = [
+        f"Task {job.head.task}[{job.head.id}] lost its process ({cause}); {fate}."
+        for job, fate in zip(crashed[:_NAMED_MAX], fates, strict=False)
+    ]
+    if len(crashed) > _NAMED_MAX:
+        sentences.append(f"The process was running {len(crashed) - _NAMED_MAX} more.")
+    return " ".join(sentences)
+
+
+def _short_reason(reason: str) -> str:
+    """Shorten ``signal 9 (SIGKILL)`` to ``SIGKILL``, and return any other reason unchanged."""
+    return reason.partition("(")[2][:-1] if reason.startswith("signal ") and reason.endswith(")") else reason
 
 
 def _was_intended(child: ChildState, crashed: Collection[InFlightJob]) -> bool:

@@ -40,9 +40,8 @@ def enforce_hard_limit(
     if job.final is None:
         job.final = FinalState(FAILURE, "TimeLimitExceeded", (limit_s,))
     fields = {"id": job.head.id, "task": job.head.task, "limit_s": limit_s, "child": child.id}
-    out.effects.append(
-        LogMessage("error", "time_limit_exceeded", "A task exceeded its hard time limit and is being stopped.", fields)
-    )
+    text = f"Task {job.head.task}[{job.head.id}] exceeded its hard time limit ({limit_s} s) and is being stopped."
+    out.effects.append(LogMessage("error", "time_limit_exceeded", text, fields))
     interrupt_job(state, child, job, now, out)
 
 

@@ -67,5 +67,7 @@ def _widen(state: EngineState, child: ChildState) -> None:
 def _note(pool: PoolState, now: Now, out: StepOutput) -> None:
     if now.monotonic - pool.noted_at >= _NOTE_S:
         pool.noted_at = now.monotonic
-        text = "More tasks are waiting for results of other tasks than the pool can add slots for; they may deadlock."
+        text = (
+            f"More tasks wait for other tasks' results than the {pool.name} pool can add slots for; they may deadlock."
+        )
         out.effects.append(LogMessage("warning", "waits_unserved", text, {"pool": pool.name}))

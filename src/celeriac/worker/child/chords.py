@@ -1,7 +1,8 @@
-"""The part of a run's end that belongs to a chord: it is counted, and who counts the last part begins what follows.
+"""Chord handling at the end of a run: count the header task, and start the body if it was the last one.
 
-Counting is one step in the result store, which others at the same chord see; what follows from it is committed with the
-end of the run, like all that follows. A run that is repeated in between is counted once, and takes up where it was.
+Counting is one atomic step in the result store. The resulting messages and records are committed with the run's
+outcome.
+A run that is repeated between the two steps is counted only once, and continues from there.
 """
 
 from __future__ import annotations
@@ -35,31 +36,33 @@ from celeriac.wire.signatures import iter_task_ids, node_of
 
 R = TypeVar("R")
 
-_AGAIN_FIRST_S = 0.1
-_AGAIN_LAST_S = 5.0
+_RETRY_FIRST_S = 0.1
+_RETRY_MAX_S = 5.0
 _CHORD_S_MIN = 30 * 24 * 3600.0
-"""So long a chord may take, however soon results expire: workers may be down for days, and a part may begin at a later
-date. A chord that has ended is removed in any case."""
+"""The minimum lifetime of a chord, however soon results expire: workers may be down for days, and a header task may
+have
+a later ETA. A finished chord is always removed.
+"""
 _UNAVAILABLE_S_MAX = 300.0
-"""So long a run that is over waits for the result store; then it goes back to its queue, and is run again."""
+"""How long a finished run waits for the result store before its message is requeued and run again."""
 
 
-class Around(Protocol):
-    """What the workflows of one process share: `worker.env.Env` has it."""
+class WorkflowEnv(Protocol):
+    """The settings that all workflows of a process share. Implemented by `celeriac.worker.child.env.ProcessEnv`."""
 
     @property
     def results(self) -> ResultPolicy:
-        """How results are written."""
+        """The policy for writing results."""
         ...
 
     @property
     def serializer(self) -> Serializer:
-        """That of results."""
+        """The result serializer."""
         ...
 
     @property
     def accept(self) -> frozenset[str]:
-        """Content types that messages may have."""
+        """The accepted message content types."""
         ...
 
     @property
@@ -69,155 +72,157 @@ class Around(Protocol):
 
     @property
     def counter(self) -> ChordCounter | None:
-        """Counts the parts of chords; None: the result store of the task's app."""
+        """The chord counter, or None to use the result store of the task's app."""
         ...
 
 
-class Joiner(Protocol):
-    """What a chord is ended by: a workflow at its end (`worker.advance.Workflow`)."""
+class ChordWorkflow(Protocol):
+    """The operations needed to finish a chord. Implemented by `celeriac.worker.child.workflow.Workflow`."""
 
     @property
-    def env(self) -> Around:
-        """What it shares with others."""
+    def env(self) -> WorkflowEnv:
+        """The settings shared with other workflows."""
         ...
 
     def count(self, part: Part) -> Whole | None:
-        """As `model.joining.Joins`."""
+        """Record a finished header task. Return all header results if it completed the chord."""
         ...
 
     def binder(self, end: str) -> PlanBuilder | None:
-        """What makes plans of what follows; None if all of it travels."""
+        """Return a builder for stored plans, or None if all remaining steps are sent in the message."""
         ...
 
-    def open(self, following: Following) -> Next:
-        """The next step. Raises DecodeError, BackendUnavailable."""
+    def open(self, following: Following) -> FollowingStep:
+        """Return the next step. Raises DecodeError or BackendUnavailable."""
         ...
 
     def behind(self, following: Following) -> Sequence[Any]:
-        """All that follow, as signatures, as far as it can be told."""
+        """Return the signatures of all remaining steps, as far as they can be read."""
         ...
 
     def messages_of(self, begun: Iterable[StartAction]) -> list[Message]:
-        """What is to be sent. Raises CeleriacError."""
+        """Encode the messages of the start actions. Raises CeleriacError."""
         ...
 
-    def body_failed(self, place: Place, error: BaseException) -> Iterator[Record | Message]:
-        """Records for all who wait for a body that is not run, or for what follows it, and its error callbacks."""
+    def body_failed(self, position: ChordPosition, error: BaseException) -> Iterator[Record | Message]:
+        """Yield the failure records and error callback messages of a chord body that will not run."""
         ...
 
 
-class Place(Struct, frozen=True):
-    """Where in a chord a task is."""
+class ChordPosition(Struct, frozen=True):
+    """The position of a task in a chord header."""
 
     task_id: str
     group_id: str
     index: int | None
     following: Following
-    """The body, and all that follows it, in reverse order."""
+    """The body and all steps after it, in reverse order."""
     reply_to: str = ""
 
 
-class Next(Struct, frozen=True):
-    """What is next of what follows."""
+class FollowingStep(Struct, frozen=True):
+    """The next step of a workflow and the steps after it."""
 
     node: Node
     rest: Following
     passed: tuple[str, ...] = ()
-    """Pages of plans that nobody needs once it is sent."""
+    """The plan pages that are obsolete once the step is sent."""
 
 
-class End(Struct, frozen=True):
-    """How a part of a chord has ended."""
+class HeaderOutcome(Struct, frozen=True):
+    """The outcome of one task in a chord header."""
 
-    place: Place
+    position: ChordPosition
     state: str
     value: Any
     """The result, or the exception."""
     failed_id: str = ""
-    """The task that has failed; empty: the part itself."""
+    """The id of the task that failed, or empty if it is the header task itself."""
 
 
-def place_of(task_id: str, group_id: str, index: object, chord: Any, reply_to: str = "") -> Place:
-    """The place that a message or a signature names. Raises DecodeError for a body that cannot be understood."""
+def chord_position(task_id: str, group_id: str, index: object, chord: Any, reply_to: str = "") -> ChordPosition:
+    """Return the chord position given by a message or signature. Raises DecodeError if the body is invalid."""
     following: Following = (chord,)
-    if bookmark_of(chord) is None:  # else its page is read when the header has ended, by one alone
+    if bookmark_of(chord) is None:  # a stored body is read only by the last header task
         body = node_of(chord)
         following = (body,)
         if "chain" in body.options:
             rest: Sequence[Any] = body.options["chain"] or ()
             options = {name: value for name, value in body.options.items() if name != "chain"}
             following = (*rest, replace(body, options=options))
-    return Place(task_id, group_id, index if isinstance(index, int) else None, following, reply_to)
+    return ChordPosition(task_id, group_id, index if isinstance(index, int) else None, following, reply_to)
 
 
-def next_of(following: Following, turn: Callable[[Following], NextStep]) -> Next:
-    """The next step, with so much of what follows it as must be known when it begins: what ends in a group is joined by
-    what is next. Other clients may not have put this together. Raises DecodeError, and what `turn` raises."""
+def resolve_next_step(following: Following, turn: Callable[[Following], NextStep]) -> FollowingStep:
+    """Return the next step. A step that ends in a group is merged with its successor, which joins the group.
+
+    Other clients may not have merged them. Raises DecodeError, and any exception of `turn`.
+    """
     turned = turn(following)
     node, rest, passed = _node(turned.step), turned.rest, turned.passed
     while rest and ends_in_group(node):
         turned = turn(rest)
         node, rest, passed = concatenate(node, _node(turned.step)), turned.rest, (*passed, *turned.passed)
-    return Next(node, rest, passed)
+    return FollowingStep(node, rest, passed)
 
 
 def _node(step: Any) -> Node:
     return step if isinstance(step, NODES) else node_of(step)
 
 
-def lost_places(signatures: Iterable[Any], reply_to: str) -> Iterator[Place]:
-    """The parts of chords among tasks that will not run: whoever waits for them there must be told."""
+def skipped_positions(signatures: Iterable[Any], reply_to: str) -> Iterator[ChordPosition]:
+    """Yield the chord positions of tasks that will not run, so that their chords can be failed."""
     for signature in signatures:
         for task_id, options in iter_task_ids(signature):
             chord, group_id = options.get("chord"), options.get("group_id")
             if isinstance(chord, Mapping) and isinstance(group_id, str):
-                with suppress(Exception):  # it cannot be told what follows, so nothing does
-                    yield place_of(task_id, group_id, options.get("group_index"), chord, reply_to)
+                with suppress(Exception):  # the body is unreadable, so nothing can follow
+                    yield chord_position(task_id, group_id, options.get("group_index"), chord, reply_to)
 
 
-def joined(joiner: Joiner, ends: Iterable[End]) -> Iterator[Record | Message]:
-    """Count that these parts have ended so; what follows where one was the last.
+def join_chords(workflow: ChordWorkflow, ends: Iterable[HeaderOutcome]) -> Iterator[Record | Message]:
+    """Count the header outcomes, and yield the follow-up records and messages of each chord that they complete.
 
-    Raises BackendUnavailable if it could not be counted for a long time: nothing follows then, and the run must be
-    repeated.
+    Raises:
+        BackendUnavailable: The result store stayed unavailable. Nothing follows, and the run must be repeated.
     """
     waiting, seen = deque(ends), set[tuple[str, str]]()
     while waiting:
         end = waiting.popleft()
-        place = end.place
-        if (place.group_id, place.task_id) in seen:
+        position = end.position
+        if (position.group_id, position.task_id) in seen:
             continue
-        seen.add((place.group_id, place.task_id))
-        part = _part(joiner, end)
-        whole = patiently(partial(joiner.count, part))
+        seen.add((position.group_id, position.task_id))
+        part = _build_part(workflow, end)
+        whole = retry_backend_call(partial(workflow.count, part))
         if whole is None:
             continue
-        new_id = DerivedIds(place.task_id, "JOINED")
+        new_id = DerivedIds(position.task_id, "JOINED")
         try:
-            results, body = _results(joiner, whole), joiner.open(place.following)
-            binder = joiner.binder("JOINED")
-            begun = body_starts(body.node, results, new_id, place.reply_to, body.rest or None, binder)
+            results, body = _decode_results(workflow, whole), workflow.open(position.following)
+            binder = workflow.binder("JOINED")
+            begun = body_starts(body.node, results, new_id, position.reply_to, body.rest or None, binder)
         except BackendUnavailable:
             raise
-        except Exception as exc:  # noqa: BLE001 - told as what became of the body
+        except Exception as exc:  # noqa: BLE001 - reported as the failure of the body
             error: BaseException = exc if isinstance(exc, ChordError) else ChordError(f"Join error: {exc!r}")
         else:
             try:
-                messages = joiner.messages_of(begun)
+                messages = workflow.messages_of(begun)
             except Exception as exc:  # noqa: BLE001 - as above
                 error = ChordError(f"Callback error: {exc!r}")
             else:
                 yield from messages
                 continue
-        yield from joiner.body_failed(place, error)
-        # It may have been a part of a chord itself, which would wait for it for ever.
-        outer = lost_places(joiner.behind(place.following), place.reply_to)
-        waiting.extend(End(place, states.FAILURE, error) for place in outer)
+        yield from workflow.body_failed(position, error)
+        # The body may itself be in the header of an outer chord, which would otherwise wait forever.
+        outer = skipped_positions(workflow.behind(position.following), position.reply_to)
+        waiting.extend(HeaderOutcome(position, states.FAILURE, error) for position in outer)
 
 
-def patiently(do: Callable[[], R]) -> R:
-    """Do something in the result store, however long it is away, within reason. Raises BackendUnavailable."""
-    ends_at, pause_s = time.monotonic() + _UNAVAILABLE_S_MAX, _AGAIN_FIRST_S
+def retry_backend_call(do: Callable[[], R]) -> R:
+    """Call `do`, retrying with backoff while the result store is down. Raises BackendUnavailable after five minutes."""
+    ends_at, pause_s = time.monotonic() + _UNAVAILABLE_S_MAX, _RETRY_FIRST_S
     while True:
         try:
             return do()
@@ -225,37 +230,37 @@ def patiently(do: Callable[[], R]) -> R:
             if time.monotonic() + pause_s > ends_at:
                 raise
         time.sleep(pause_s)
-        pause_s = min(2 * pause_s, _AGAIN_LAST_S)
+        pause_s = min(2 * pause_s, _RETRY_MAX_S)
 
 
-def _part(joiner: Joiner, end: End) -> Part:
-    place, task_id = end.place, end.failed_id or end.place.task_id
+def _build_part(workflow: ChordWorkflow, end: HeaderOutcome) -> Part:
+    position, task_id = end.position, end.failed_id or end.position.task_id
     try:
-        entry = encode_part(task_id, end.state, end.value, joiner.env.serializer)
+        entry = encode_part(task_id, end.state, end.value, workflow.env.serializer)
     except Exception as exc:  # noqa: BLE001 - serializers call user code; the others' results must not be lost by it
-        told = exc if isinstance(exc, EncodeError) else EncodeError(str(exc))
-        entry = encode_part(task_id, states.FAILURE, told, joiner.env.serializer)
-    return Part(place.group_id, place.task_id, place.index, entry, joiner.env.results.expires_s)
+        reported = exc if isinstance(exc, EncodeError) else EncodeError(str(exc))
+        entry = encode_part(task_id, states.FAILURE, reported, workflow.env.serializer)
+    return Part(position.group_id, position.task_id, position.index, entry, workflow.env.results.expires_s)
 
 
-def _results(joiner: Joiner, whole: Whole) -> list[Any]:
-    written = joiner.env.serializer.name
-    formats = ResultFormats(written, joiner.env.accept | {written})
+def _decode_results(workflow: ChordWorkflow, whole: Whole) -> list[Any]:
+    written = workflow.env.serializer.name
+    formats = ResultFormats(written, workflow.env.accept | {written})
     entries = [HeaderEntry(*decode_part(entry, formats)) for entry in whole.entries]
     return results_of(entries, decode_saved_group(whole.saved, formats) if whole.saved else None)
 
 
 def chord_life_s(expires_s: float | None) -> float | None:
-    """How long a chord may take where results expire so."""
+    """Return the lifetime of a chord in seconds, given the result expiry. None means unlimited."""
     return None if expires_s is None else max(expires_s, _CHORD_S_MIN)
 
 
 def header_of(join: BeginChord, serializer: Serializer, expires_s: float | None) -> Header:
-    """What the result store must know of a chord that begins, where results expire so."""
+    """Build the header that registers a new chord in the result store."""
     saved = b"" if join.header is None else encode_saved_group(_tree_of(join.header), serializer)
     return Header(join.group_id, join.size, saved, chord_life_s(expires_s))
 
 
 def _tree_of(handle: Handle) -> tuple[Any, Any]:
-    """The ids of results, without what was before them."""
+    """Return the tree of result ids, without parents."""
     return (handle.id, None), None if handle.members is None else [_tree_of(member) for member in handle.members]

@@ -1,4 +1,4 @@
-"""Coroutines of tasks, one at a time, on an event loop that a thread keeps."""
+"""Execution of coroutine tasks, one at a time, on a thread's persistent event loop."""
 
 from __future__ import annotations
 
@@ -14,8 +14,13 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from celeriac.model.context import get_current_run
 from celeriac.model.shield import Guard
-from celeriac.pools.coroutine_interrupts import BREAK_INS, GuardedSteered, Steered, plain
-from celeriac.worker.process import exit_copy
+from celeriac.pools.coroutine_interrupts import (
+    INTERRUPT_ERRORS,
+    GuardedCoroutine,
+    InterruptibleCoroutine,
+    unwrap_interrupt,
+)
+from celeriac.worker.process import exit_forked_task
 
 if TYPE_CHECKING:
     import asyncio
@@ -24,20 +29,23 @@ T = TypeVar("T")
 R = TypeVar("R")
 
 _CLEANUP_S = 1.0
-"""How long a coroutine that was broken into may take to end before it is left alone."""
+"""How long an interrupted coroutine may take to finish before it is abandoned."""
 
 _loops: weakref.WeakSet[asyncio.AbstractEventLoop] = weakref.WeakSet()
-"""The loops that runners keep."""
+"""The persistent loops of all runners."""
 
 
 class CoroutineRunner:
-    """Runs a coroutine to its end. The loop of the thread that made the runner is made at the first coroutine and kept,
-    so that what a task opens on it (connection pools) serves the next task too. A forked copy makes a loop of its own.
+    """A callable that runs a coroutine to completion.
 
-    Any other thread has a loop for each coroutine. A thread whose own loop is running (eagerly in async code) waits
-    while another thread runs the coroutine.
+    The thread that created the runner gets a loop on first use and keeps it, so that resources opened by one task (such
+    as
+    connection pools) serve the next. A forked process creates its own loop. Other threads use a new loop per coroutine.
+    A
+    thread whose loop is already running (an eager call in async code) blocks while another thread runs the coroutine.
 
-    :param guard: that of its thread, if other threads may break in
+    Args:
+        guard: The guard of the creating thread, if other threads may interrupt it.
     """
 
     def __init__(self, guard: Guard | None = None) -> None:
@@ -45,54 +53,55 @@ class CoroutineRunner:
         self._thread = threading.get_ident()
         self._loop: asyncio.AbstractEventLoop | None = None
         self._pid = 0
-        self._steered: Steered | None = None
+        self._interruptible: InterruptibleCoroutine | None = None
 
     def __call__(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
-        """What the coroutine returns; raises what it raises."""
+        """Run the coroutine and return its result, or raise its exception."""
         import asyncio
 
         if _is_in_loop():
-            return _run_beside(coroutine)
+            return _run_on_new_loop(coroutine)
         if threading.get_ident() != self._thread:
             return asyncio.run(coroutine)
         guard = self._guard
         if guard is None:
-            return self._run(coroutine, Steered(_as_itself(coroutine)))
+            return self._run(coroutine, InterruptibleCoroutine(_unwrap_interrupts(coroutine)))
         try:
             guard.enter()
         except BaseException:
             coroutine.close()
             raise
         try:
-            return self._run(coroutine, GuardedSteered(_as_itself(coroutine), guard))
+            return self._run(coroutine, GuardedCoroutine(_unwrap_interrupts(coroutine), guard))
         finally:
             guard.leave()
 
     def break_in(self, error: BaseException) -> bool:
-        """Called by a signal handler of the running thread: let the waiting coroutine end with `error`.
+        """Raise `error` in the suspended coroutine. Called by a signal handler on the running thread.
 
-        False if none is waiting: then the handler raises by itself, into the code that runs.
+        Returns:
+            False if no coroutine is suspended. The handler must then raise the error itself.
         """
         import asyncio
 
-        steered, loop = self._steered, self._loop
-        task = None if steered is None else steered.task
-        if steered is None or task is None or loop is None or task.done() or asyncio.current_task(loop) is task:
+        interruptible, loop = self._interruptible, self._loop
+        task = None if interruptible is None else interruptible.task
+        if interruptible is None or task is None or loop is None or task.done() or asyncio.current_task(loop) is task:
             return False
-        loop.call_soon_threadsafe(steered.break_in, error)
+        loop.call_soon_threadsafe(interruptible.break_in, error)
         return True
 
-    def poke(self) -> None:
-        """Called by another thread: wake the waiting coroutine, if there is one, for what the guard holds back."""
-        steered, loop = self._steered, self._loop
-        if isinstance(steered, GuardedSteered) and loop is not None:
+    def wake_coroutine(self) -> None:
+        """Wake the suspended coroutine, if any, to deliver the guard's deferred interrupt. Called by another thread."""
+        interruptible, loop = self._interruptible, self._loop
+        if isinstance(interruptible, GuardedCoroutine) and loop is not None:
             try:
-                loop.call_soon_threadsafe(steered.poke)
+                loop.call_soon_threadsafe(interruptible.wake_coroutine)
             except RuntimeError:  # closed: the thread is ending
                 return
 
     def close(self) -> None:
-        """Cancel what is left on the loop and close it. Idempotent."""
+        """Cancel the remaining tasks and close the loop. Idempotent."""
         import asyncio
 
         loop, self._loop = self._loop, None
@@ -104,27 +113,27 @@ class CoroutineRunner:
         loop.run_until_complete(asyncio.wait([loop.create_task(loop.shutdown_asyncgens())], timeout=_CLEANUP_S))
         loop.close()
 
-    def _run(self, coroutine: Coroutine[Any, Any, Any], steered: Steered) -> Any:
+    def _run(self, coroutine: Coroutine[Any, Any, Any], interruptible: InterruptibleCoroutine) -> Any:
         import asyncio
 
         loop = self._loop_of_this_process()
-        # What the type stubs ask for is the real thing; what asyncio asks for is that it steps like one.
-        body: Any = steered
-        # Not by a factory that a task has set: that is for what tasks start.
-        task = steered.task = asyncio.Task(body, loop=loop)
-        self._steered = steered
+        # The type stubs require a real coroutine; asyncio only requires its methods.
+        body: Any = interruptible
+        # Bypass any task factory set by user code, which is meant for the user's own asyncio tasks.
+        task = interruptible.task = asyncio.Task(body, loop=loop)
+        self._interruptible = interruptible
         try:
             return loop.run_until_complete(task)
         finally:
-            self._steered = None
+            self._interruptible = None
             if inspect.getcoroutinestate(coroutine) == inspect.CORO_CREATED:
-                coroutine.close()  # broken into before its first step
+                coroutine.close()  # interrupted before its first step
             if not task.done():
                 self._end(loop, task)
             elif not task.cancelled():
-                task.exception()  # seen, also where the loop let it through (SystemExit)
+                task.exception()  # mark as retrieved, also if the loop propagated it (SystemExit)
             if task.done():
-                steered.let_go()
+                interruptible.release_references()
 
     def _loop_of_this_process(self) -> asyncio.AbstractEventLoop:
         pid = os.getpid()
@@ -144,19 +153,19 @@ class CoroutineRunner:
         waiting = asyncio.wait([task], timeout=_CLEANUP_S)
         loop.run_until_complete(asyncio.Task(waiting, loop=loop))
         if task.done() and not task.cancelled():
-            task.exception()  # seen: asyncio need not warn about it
+            task.exception()  # mark as retrieved, so that asyncio does not warn
 
 
-async def _as_itself(coroutine: Coroutine[Any, Any, Any]) -> Any:
-    """Await the coroutine; what breaks into it leaves it as what it is."""
+async def _unwrap_interrupts(coroutine: Coroutine[Any, Any, Any]) -> Any:
+    """Await the coroutine, converting a wrapped interrupt back to its original exception."""
     try:
         return await coroutine
-    except BREAK_INS as error:
-        broken_by = plain(error)
+    except INTERRUPT_ERRORS as error:
+        broken_by = unwrap_interrupt(error)
     finally:
         run = get_current_run()
         if run is not None and run.is_copy and not run.context.is_eager:  # the body forked; see `_end_copy`
-            exit_copy(sys.exc_info()[1])
+            exit_forked_task(sys.exc_info()[1])
     raise broken_by
 
 
@@ -166,7 +175,7 @@ def _end_copy() -> None:
     if run is not None and not run.context.is_eager:
         for loop in _loops:
             if loop.is_running():
-                loop.call_soon(exit_copy, None)
+                loop.call_soon(exit_forked_task, None)
 
 
 if sys.version_info >= (3, 12):
@@ -184,9 +193,11 @@ def _is_in_loop() -> bool:
     return True
 
 
-async def beside(call: Callable[[T], R], given: T) -> R:
-    """What `call` returns for `given`, made on a thread of its own in the caller's context; the loop goes on meanwhile.
-    Raises what it raises. Who cancels this waits for its end all the same."""
+async def run_in_thread(call: Callable[[T], R], given: T) -> R:
+    """Return ``call(given)``, run on a new thread in the caller's context without blocking the loop.
+
+    Exceptions propagate. Cancellation is ignored until the call has finished.
+    """
     import asyncio  # loaded already: this runs on a loop
 
     loop = asyncio.get_running_loop()
@@ -197,7 +208,7 @@ async def beside(call: Callable[[T], R], given: T) -> R:
     def target() -> None:
         try:
             ends.append(call(given))
-        except BaseException as error:  # noqa: BLE001 - raised again where it was asked for
+        except BaseException as error:  # noqa: BLE001 - re-raised in the caller
             errors.append(error)
         with suppress(RuntimeError):  # the loop is closed: nobody waits
             loop.call_soon_threadsafe(over.set_result, None)
@@ -211,7 +222,7 @@ async def beside(call: Callable[[T], R], given: T) -> R:
     return ends[0]
 
 
-def _run_beside(coroutine: Coroutine[Any, Any, Any]) -> Any:
+def _run_on_new_loop(coroutine: Coroutine[Any, Any, Any]) -> Any:
     """Run the coroutine on a thread and a loop of its own, in the caller's context, and wait for its end."""
     import asyncio  # see CoroutineRunner.__call__
 
@@ -221,13 +232,13 @@ def _run_beside(coroutine: Coroutine[Any, Any, Any]) -> Any:
     def target() -> None:
         try:
             ends.append(asyncio.run(coroutine))
-        except BaseException as error:  # noqa: BLE001 - raised again where it was asked for
+        except BaseException as error:  # noqa: BLE001 - re-raised in the caller
             errors.append(error)
 
     context = contextvars.copy_context()
     thread = threading.Thread(target=context.run, args=(target,), name="coroutine", daemon=True)
     thread.start()
-    thread.join()  # as long as the body takes, like every body
+    thread.join()  # no timeout: the task body may take any time
     if errors:
         raise errors[0]
     return ends[0]

@@ -1,4 +1,4 @@
-"""What runs need: what all of one process share (`Env`), and what runs in one place after another have (`Seat`)."""
+"""The state that runs need: per process (`ProcessEnv`) and per slot (`ExecutionSlot`)."""
 
 from __future__ import annotations
 
@@ -16,25 +16,26 @@ from celeriac.wire.serialization.serializers import serializer_named
 from celeriac.worker.child.coroutines import CoroutineRunner
 
 
-class Env:
-    """What all runs of one process share.
+class ProcessEnv:
+    """The state shared by all runs of one process.
 
-    :param place: node name, log level, the worker's own limits
-    :param results: how results are written, and what messages may contain
-    :param tasks: those that are known here, by name
-    :param on_started: writes a STARTED record at once
+    Args:
+        run_environment: The node name, the log level and the worker's time limits.
+        results: The policy for writing results, and the accepted content types.
+        tasks: The registered tasks by name.
+        on_started: Writes a STARTED record immediately.
     """
 
     def __init__(
         self,
-        place: RunEnvironment,
+        run_environment: RunEnvironment,
         results: ResultPolicy,
         *,
         tasks: Mapping[str, Runnable] | None = None,
         on_started: Callable[[Record], None] | None = None,
         clock: Clock | None = None,
     ) -> None:
-        self.place = place
+        self.run_environment = run_environment
         self.tasks: Mapping[str, Runnable] = {} if tasks is None else tasks
         self.results = results
         self.on_started = on_started
@@ -42,25 +43,26 @@ class Env:
         self.accept = frozenset(results.accept)
         self.serializer = serializer_named(results.serializer)
         self.counter: ChordCounter | None = None
-        """Counts the parts of chords; None: the result store of the task's app."""
+        """The chord counter, or None to use the result store of the task's app."""
         self.propagates: tuple[type[BaseException], ...] = ()
         """`Run.propagates` of every run."""
 
 
-class Seat:
-    """Where one job runs after another: a process, a thread, a place on an event loop.
+class ExecutionSlot:
+    """A slot that runs jobs one after another: a process, a thread or a slot on an event loop.
 
-    Made on the thread that performs.
+    Create it on the thread that runs the jobs.
 
-    :param guard: that of this thread, if other threads may break in
-    :param waiting: the runs' own (`Run.waiting`)
+    Args:
+        guard: The guard of this thread, if other threads may interrupt it.
+        waiting: The value of `Run.waiting` for its runs.
     """
 
     __slots__ = ("early", "env", "guard", "run", "run_coroutine", "tells", "waiting")
 
     def __init__(
         self,
-        env: Env,
+        env: ProcessEnv,
         guard: Guard | None = None,
         waiting: Callable[[], AbstractContextManager[None]] | None = None,
     ) -> None:
@@ -69,17 +71,18 @@ class Seat:
         self.waiting = waiting
         self.run_coroutine = CoroutineRunner(guard)
         self.early: BaseException | None = None
-        """What wanted to break in while the present job had no run yet."""
+        """An interrupt that arrived before the current job had a run."""
         self.tells = False
-        """Somebody watches: the end of the present job is to be told as text, too."""
+        """Whether the current job's outcome also needs a text summary, for task events."""
         self.run: Run | None = None
-        """The run of the present job, from before its first hook until its outcome is encoded."""
+        """The run of the current job, from before its first hook until its outcome is encoded."""
 
     def break_in(self, error: BaseException) -> None:
-        """Raise `error` in the body that runs now, or as soon as it begins; nothing happens when it has ended.
+        """Raise `error` in the task body, now or as soon as it starts. Has no effect once the body has ended.
 
-        For a signal handler of the thread that performs. It never lands in our own code, so that neither an
-        outcome nor a transaction is left half made.
+        Called by a signal handler on the slot's thread. The error is never raised in Celeriac's own code, so no outcome
+        or
+        transaction is left incomplete.
         """
         run = self.run
         if run is None:
@@ -88,38 +91,40 @@ class Seat:
             run.broken_by = error
         else:
             if not isinstance(error, SoftTimeLimitExceeded):
-                run.ended_by = _telling(error, run)
+                run.ended_by = _with_limit(error, run)
             if shield.mine.inside:
                 shield.mine.threat = error
             elif not self.run_coroutine.break_in(error):
                 raise error
 
     def is_in_body(self) -> bool:
-        """True if the user's code runs: only then may something break in."""
+        """Return whether the task body is running. Only then can it be interrupted."""
         run = self.run
         return run is not None and run.in_body
 
-    def open_to(self, error: BaseException) -> bool:
-        """True if the body runs, into which another thread wants to break; it may, and will. One that is broken off for
-        good can then only succeed or fail by that."""
+    def accept_interrupt(self, error: BaseException) -> bool:
+        """Return whether another thread may interrupt the body now. If so, the caller must deliver `error`.
+
+        After any interrupt but a soft time limit, the run can only succeed or fail with that error.
+        """
         run = self.run
         if run is None or not run.in_body:
             return False
         if not isinstance(error, SoftTimeLimitExceeded):
-            run.ended_by = _telling(error, run)
+            run.ended_by = _with_limit(error, run)
         return True
 
-    def poke(self) -> None:
-        """Wake the coroutine that waits on this seat's own loop, for what the guard holds back. From another thread."""
-        self.run_coroutine.poke()
+    def wake_coroutine(self) -> None:
+        """Wake the coroutine on this slot's loop to deliver a deferred interrupt. Called by another thread."""
+        self.run_coroutine.wake_coroutine()
 
     def close(self) -> None:
-        """Close the loop of its coroutines. On its own thread; idempotent."""
+        """Close the slot's event loop. Call it on the slot's thread. Idempotent."""
         self.run_coroutine.close()
 
 
-def _telling(error: BaseException, run: Run) -> BaseException:
-    """The error that breaks off a run, with the seconds of the limit: an order to break in does not say them."""
+def _with_limit(error: BaseException, run: Run) -> BaseException:
+    """Add the limit in seconds to a `TimeLimitExceeded`, because interrupt frames do not carry it."""
     if isinstance(error, TimeLimitExceeded) and not error.args:
         limit_s = run.context.time_limit
         if limit_s is not None:

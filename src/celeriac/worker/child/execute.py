@@ -1,22 +1,24 @@
-"""Run the task that a message asks for, and encode all that must be committed with its end.
+"""Execution of a task message, and encoding of everything that is committed with its outcome.
 
-What becomes of the message (the options are Celery's):
+The message is settled as follows (the options are Celery's):
 
-| the run | `acks_late` unset or True | `acks_late=False` (acknowledged at its start) |
+| outcome | `acks_late` unset or True | `acks_late=False` (acknowledged at start) |
 |---|---|---|
 | SUCCESS, RETRY, IGNORED | ack | - |
-| FAILURE (a soft time limit too) | ack; `acks_on_failure=False`: dead letter | - |
-| ``Reject(requeue=True)`` | back to the queue at once, uncounted | FAILURE |
+| FAILURE (also a soft time limit) | ack; `acks_on_failure=False`: dead letter | - |
+| ``Reject(requeue=True)`` | requeued at once, not counted | FAILURE |
 | ``Reject(requeue=False)`` | FAILURE, dead letter | FAILURE |
 | retry that cannot be encoded | FAILURE, dead letter | FAILURE |
-| body, or what follows the task, that is not understood | FAILURE, dead letter | FAILURE |
+| message body or workflow that cannot be decoded | FAILURE, dead letter | FAILURE |
 | an error while the outcome is processed | FAILURE, ack | - |
-| hard time limit (the node decides) | FAILURE, ack; `acks_on_timeout=False`: back to the queue | FAILURE |
-| the process dies (the node decides) | again, up to the crash limit, then FAILURE and dead letter; with `acks_late=True` and `reject_on_worker_lost=False` FAILURE and ack at the first crash | FAILURE |
+| hard time limit (the node decides) | FAILURE, ack; `acks_on_timeout=False`: requeued | FAILURE |
+| the process dies (the node decides) | rerun up to the crash limit, then FAILURE and dead letter | FAILURE |
 
-What follows the task, in its chain or as a callback, is committed with its end: see `core.workflow.advance`.
+With `acks_late=True` and `reject_on_worker_lost=False`, the first crash gives FAILURE and an ack.
 
-A dead letter is final for those who wait: they see FAILURE. Reviving it makes the task PENDING again.
+Chain successors and callbacks are committed with the outcome; see `celeriac.core.workflow.advance`.
+
+Clients see a dead letter as FAILURE. Reviving it makes the task PENDING again.
 """
 
 from __future__ import annotations
@@ -46,109 +48,113 @@ from celeriac.model.message import Bury, Head, Message, Record, Release
 from celeriac.model.policy import TaskPolicy
 from celeriac.model.run import ExceptionInfo, JobResult, Outcome, Runnable
 from celeriac.model.shield import Guard
-from celeriac.pools.coroutine_interrupts import BREAK_INS, plain
+from celeriac.pools.coroutine_interrupts import INTERRUPT_ERRORS, unwrap_interrupt
 from celeriac.wire.exceptions import format_exception
 from celeriac.wire.ipc import JobFrame
 from celeriac.wire.protocol2 import decode_head, decode_request
 from celeriac.wire.records import RecordHead
-from celeriac.worker.child.coroutines import beside
-from celeriac.worker.child.env import Env, Seat
+from celeriac.worker.child.coroutines import run_in_thread
+from celeriac.worker.child.env import ExecutionSlot, ProcessEnv
 from celeriac.worker.child.failures import exception_of, failure_record
-from celeriac.worker.child.outcome import ACK, Ending, reason_of
-from celeriac.worker.child.workflow import hopeless_workflow, read_workflow
+from celeriac.worker.child.outcome import ACK, OutcomeBuilder, reason_of
+from celeriac.worker.child.workflow import fallback_workflow, read_workflow
 from celeriac.worker.log import tasks as log_tasks
 
-_AWAY_S = 5.0
-"""The pause before a message is tried again whose large body cannot be had now."""
+_UNAVAILABLE_DELAY_S = 5.0
+"""The delay before a message is redelivered when the blob store or result store is unavailable."""
 
 
 def perform(
     tasks: Mapping[str, Runnable],
     message: Message,
-    seat: Seat,
+    slot: ExecutionSlot,
     *,
     redelivered: bool = False,
     history: int = 0,
     conclude: FinalState | None = None,
 ) -> JobResult:
-    """Run what `message` asks for. With `conclude`, only say that the run ended so: hooks and record, no body.
+    """Run the task of `message`. With `conclude`, skip the body and only run the hooks and record that final state.
 
-    Once the body has begun, this raises only the classes in `Env.propagates`.
+    Once the body has started, this raises only the classes in `ProcessEnv.propagates`.
     """
-    ending = _begin(tasks, message, seat, redelivered, history, conclude)
-    if isinstance(ending, JobResult):
-        return ending
-    run, fields = ending.run, ending.fields
-    run.guard = seat.guard
-    seat.run = run
-    if seat.early is not None:
-        run.broken_by, seat.early = seat.early, None
+    builder = _begin(tasks, message, slot, redelivered, history, conclude)
+    if isinstance(builder, JobResult):
+        return builder
+    run, fields = builder.run, builder.fields
+    run.guard = slot.guard
+    slot.run = run
+    if slot.early is not None:
+        run.broken_by, slot.early = slot.early, None
     try:
         outcome = execute(
             run,
             fields.args,
             fields.kwargs,
-            seat.env.clock,
-            seal=ending.seal,
-            run_coroutine=seat.run_coroutine,
-            hook_failed=ending.hook_failed,
+            slot.env.clock,
+            seal=builder.seal,
+            run_coroutine=slot.run_coroutine,
+            hook_failed=builder.hook_failed,
         )
-        if ending.workflow is not None or run.retry_calls or outcome.state == states.IGNORED:
-            outcome = ending.end_workflow(outcome)
-        return ending.performed(outcome)
+        if builder.workflow is not None or run.retry_calls or outcome.state == states.IGNORED:
+            outcome = builder.end_workflow(outcome)
+        return builder.performed(outcome)
     except run.propagates:
         raise
     except BaseException as error:  # noqa: BLE001 - to let it end the process would repeat the body
-        return _fail_after_body(tasks, message, seat, ending, error)
+        return _fail_after_body(tasks, message, slot, builder, error)
     finally:
-        seat.run = None
+        slot.run = None
 
 
 async def perform_async(
-    tasks: Mapping[str, Runnable], message: Message, seat: Seat, *, redelivered: bool = False, history: int = 0
+    tasks: Mapping[str, Runnable], message: Message, slot: ExecutionSlot, *, redelivered: bool = False, history: int = 0
 ) -> JobResult:
-    """`perform` for a coroutine task, on the running loop, in an `asyncio.Task` of its own."""
+    """Like `perform`, for a coroutine task on the running loop. Run it in its own `asyncio.Task`."""
 
-    def begin(message: Message) -> Ending | JobResult:
-        return _begin(tasks, message, seat, redelivered, history, None)
+    def begin(message: Message) -> OutcomeBuilder | JobResult:
+        return _begin(tasks, message, slot, redelivered, history, None)
 
-    # Large bodies come and go beside the loop, on which others run.
-    ending = await beside(begin, message) if message.content_type == BLOB else begin(message)
-    if isinstance(ending, JobResult):
-        return ending
-    seat.run = ending.run
+    # Read and write blobs on a thread, so that other tasks on the loop are not blocked.
+    builder = await run_in_thread(begin, message) if message.content_type == BLOB else begin(message)
+    if isinstance(builder, JobResult):
+        return builder
+    slot.run = builder.run
     try:
         outcome = await execute_async(
-            ending.run,
-            ending.fields.args,
-            ending.fields.kwargs,
-            seat.env.clock,
-            seal=ending.seal,
-            hook_failed=ending.hook_failed,
-            translate=plain,
+            builder.run,
+            builder.fields.args,
+            builder.fields.kwargs,
+            slot.env.clock,
+            seal=builder.seal,
+            hook_failed=builder.hook_failed,
+            translate=unwrap_interrupt,
         )
-        if ending.calls_in_place(outcome):  # they may block: not the loop, on which others run
-            outcome = await beside(ending.end_workflow, outcome)
-        elif ending.workflow is not None or ending.run.retry_calls or outcome.state == states.IGNORED:
-            outcome = ending.end_workflow(outcome)
-        return await beside(ending.performed, outcome) if ending.is_heavy() else ending.performed(outcome)
-    except ending.run.propagates:
+        if builder.calls_in_place(outcome):  # may block, so keep it off the loop
+            outcome = await run_in_thread(builder.end_workflow, outcome)
+        elif builder.workflow is not None or builder.run.retry_calls or outcome.state == states.IGNORED:
+            outcome = builder.end_workflow(outcome)
+        return (
+            await run_in_thread(builder.performed, outcome)
+            if builder.has_large_payloads()
+            else builder.performed(outcome)
+        )
+    except builder.run.propagates:
         raise
     except BaseException as error:  # noqa: BLE001 - to let it end the process would repeat the body
-        return await beside(partial(_fail_after_body, tasks, message, seat, ending), error)
+        return await run_in_thread(partial(_fail_after_body, tasks, message, slot, builder), error)
     finally:
-        seat.run = None
+        slot.run = None
 
 
-class JobSeat(Seat):
-    """A seat that runs jobs as they come from a node, of these tasks."""
+class JobSlot(ExecutionSlot):
+    """A slot that runs the job frames sent by a node, looking their tasks up in `tasks`."""
 
     __slots__ = ("_at_start", "_tasks")
 
     def __init__(
         self,
         tasks: Mapping[str, Runnable],
-        env: Env,
+        env: ProcessEnv,
         guard: Guard | None = None,
         waiting: Callable[[], AbstractContextManager[None]] | None = None,
     ) -> None:
@@ -157,7 +163,7 @@ class JobSeat(Seat):
         self._at_start = copy_context()
 
     def perform(self, job: JobFrame) -> JobResult:
-        """Run one job. Raises only what must end the process."""
+        """Run one job. Raises only exceptions that must end the process."""
         conclude = None if job.conclude is None else FinalState(*job.conclude)
         self.tells = job.tells
         try:
@@ -171,7 +177,7 @@ class JobSeat(Seat):
                     variable.set(self._at_start.get(variable))
 
     def perform_async(self, job: JobFrame) -> Coroutine[Any, Any, JobResult]:
-        """Run one job of a coroutine task, in an `asyncio.Task` of its own."""
+        """Run one job of a coroutine task. Await it in its own `asyncio.Task`."""
         self.tells = job.tells
         return perform_async(self._tasks, job.message, self, redelivered=job.redelivered, history=job.history)
 
@@ -179,19 +185,19 @@ class JobSeat(Seat):
 def _begin(
     tasks: Mapping[str, Runnable],
     message: Message,
-    seat: Seat,
+    slot: ExecutionSlot,
     redelivered: bool,
     history: int,
     conclude: FinalState | None,
-) -> Ending | JobResult:
-    """All that comes before the body; what became of it, if there is no body to run."""
-    env = seat.env
+) -> OutcomeBuilder | JobResult:
+    """Prepare the run. Return the final job result instead if there is no body to run."""
+    env = slot.env
     try:
         if message.content_type == BLOB:
             message = _with_body(tasks, message)
         fields = decode_request(message, env.accept)
     except BackendUnavailable as error:
-        return _put_off(tasks, message, env, error, conclude)
+        return _postpone(tasks, message, env, error, conclude)
     except DecodeError as error:
         return _unreadable(tasks, message, env, error, conclude)
     task = tasks.get(fields.task)
@@ -203,93 +209,101 @@ def _begin(
     if history and policy.acks_late is False and cause_of(history) is Cause.HELD_BY_LOST_WORKER:
         history = 0  # it would have been acknowledged before its start
     attempt = attempt_of(history) if history else 1
-    run = Run(task, context_of(fields, policy, env.place, redelivered, attempt), collects=True, waiting=seat.waiting)
+    run = Run(
+        task, context_of(fields, policy, env.run_environment, redelivered, attempt), collects=True, waiting=slot.waiting
+    )
     run.propagates = env.propagates
     ignored = policy.ignore_result if fields.ignore_result is None else fields.ignore_result
-    ending = Ending(env, run, policy, fields, ignored, seat.tells)
+    builder = OutcomeBuilder(env, run, policy, fields, ignored, slot.tells)
     if fields.is_linked:
         try:
-            is_patient = conclude is not None or policy.acks_late is False
-            ending.workflow = read_workflow(env, tasks, run, fields, is_patient=is_patient)
+            retries_backend = conclude is not None or policy.acks_late is False
+            builder.workflow = read_workflow(env, tasks, run, fields, retries_backend=retries_backend)
         except BackendUnavailable as error:
             if conclude is None and policy.acks_late is not False:
-                return _put_off(tasks, message, env, error, conclude)
-            ending.workflow = hopeless_workflow(env, tasks, run, fields)
+                return _postpone(tasks, message, env, error, conclude)
+            builder.workflow = fallback_workflow(env, tasks, run, fields)
             if conclude is None:
-                return _refuse(ending, error)
+                return _refuse(builder, error)
         except (DecodeError, BackendError, NotImplementedError) as error:
-            ending.workflow = hopeless_workflow(env, tasks, run, fields)
+            builder.workflow = fallback_workflow(env, tasks, run, fields)
             if conclude is None:
-                return _refuse(ending, error)
+                return _refuse(builder, error)
     if conclude is not None:
-        return _conclude(ending, conclude)
+        return _conclude(builder, conclude)
     if attempt > 1:
         log_tasks.task_repeated(fields, attempt, cause_of(history))
     if env.results.track_started if policy.track_started is None else policy.track_started:
-        ending.report_start()
-    return ending
+        builder.report_start()
+    return builder
 
 
 def _fail_after_body(
-    tasks: Mapping[str, Runnable], message: Message, seat: Seat, ending: Ending, error: BaseException
+    tasks: Mapping[str, Runnable], message: Message, slot: ExecutionSlot, builder: OutcomeBuilder, error: BaseException
 ) -> JobResult:
     """Fail a task whose body has ended but whose outcome could not be processed. The body is not run again."""
-    if isinstance(error, BREAK_INS):  # a second time limit, raised while the first was being handled
-        ending.run.in_body = False
-        if seat.guard is not None:
-            seat.guard.close()
+    if isinstance(error, INTERRUPT_ERRORS):  # a second time limit, raised while the first was being handled
+        builder.run.in_body = False
+        if slot.guard is not None:
+            slot.guard.close()
         final = FinalState(states.FAILURE, type(error).__name__, error.args)
     else:
-        log_tasks.outcome_failed(ending.fields, error)
+        log_tasks.outcome_failed(builder.fields, error)
         final = FinalState(
             states.FAILURE,
             "CeleriacError",
             (f"the task ran, but processing its outcome raised {format_exception(error)}",),
         )
     try:
-        return perform(tasks, message, seat, conclude=final)
+        return perform(tasks, message, slot, conclude=final)
     except BaseException as again:  # noqa: BLE001 - give up on hooks and workflow, and keep the message as a dead letter
-        log_tasks.outcome_failed(ending.fields, again)
+        log_tasks.outcome_failed(builder.fields, again)
         cause = exception_of(final)
-        records = _bare_records(message, seat.env, cause, states.FAILURE, ending.policy)
+        records = _bare_records(message, slot.env, cause, states.FAILURE, builder.policy)
         return JobResult(states.FAILURE, Bury(reason_of(cause)), 0.0, records)
 
 
 def _with_body(tasks: Mapping[str, Runnable], message: Message) -> Message:
-    """The message with the large body that was taken out of it; any task of the app knows where that is."""
+    """Restore the message body from the blob store, which any task of the app can provide."""
     task = next(iter(tasks.values()), None)
     try:
         return message if task is None else task.large_bodies().back(message)
     except (ImproperlyConfigured, BackendRejected) as error:
-        raise DecodeError(f"its arguments are in a store of large bodies: {error}") from error
+        raise DecodeError(f"its arguments cannot be read from the blob store: {error}") from error
 
 
-def _put_off(
-    tasks: Mapping[str, Runnable], message: Message, env: Env, error: BackendUnavailable, conclude: FinalState | None
+def _postpone(
+    tasks: Mapping[str, Runnable],
+    message: Message,
+    env: ProcessEnv,
+    error: BackendUnavailable,
+    conclude: FinalState | None,
 ) -> JobResult:
-    """A message whose large body cannot be had now goes back to its queue; a FAILURE if it is acknowledged already, of
-    which the node knows for a run that is only concluded."""
+    """Requeue a message whose blob or stored plan is unavailable, or fail it if it is already acknowledged.
+
+    For a run that is only being concluded, the node knows whether it is acknowledged.
+    """
     task = tasks.get(message.task)
     if conclude is None and task is not None and task.policy.acks_late is False:
-        return _unreadable(tasks, message, env, DecodeError(f"its arguments cannot be had: {error}"), conclude)
-    log_tasks.message_put_off(message.id, message.task, error)
-    return JobResult(states.REJECTED, Release(_AWAY_S))
+        return _unreadable(tasks, message, env, DecodeError(f"its arguments cannot be loaded: {error}"), conclude)
+    log_tasks.message_postponed(message.id, message.task, error)
+    return JobResult(states.REJECTED, Release(_UNAVAILABLE_DELAY_S))
 
 
-def _conclude(ending: Ending, final: FinalState) -> JobResult:
-    """Hooks, record and workflow of a run whose own process is gone."""
+def _conclude(builder: OutcomeBuilder, final: FinalState) -> JobResult:
+    """Run the hooks and build the record and workflow outcome of a run whose process has exited."""
     outcome = _outcome_of(final)
-    token = enter_run(ending.run)
+    token = enter_run(builder.run)
     try:
-        ending.store_error(outcome, final.state)
-        call_hooks(ending.run, outcome, ending.fields.args, ending.fields.kwargs, ending.hook_failed)
-        ending.end_workflow(outcome)
+        builder.store_error(outcome, final.state)
+        call_hooks(builder.run, outcome, builder.fields.args, builder.fields.kwargs, builder.hook_failed)
+        builder.end_workflow(outcome)
     finally:
         leave_run(token)
-    if ending.goes_back_after_s:  # nothing of this end is told yet
-        return JobResult(states.REJECTED, Release(ending.goes_back_after_s))
-    passed = () if ending.workflow is None else ending.workflow.passed
-    return JobResult(final.state, ACK, 0.0, ending.records(), ending.messages(), passed=passed)
+    if builder.requeue_after_s:  # nothing of this outcome is committed yet
+        return JobResult(states.REJECTED, Release(builder.requeue_after_s))
+    passed = () if builder.workflow is None else builder.workflow.passed
+    return JobResult(final.state, ACK, 0.0, builder.records(), builder.messages(), passed=passed)
 
 
 def _outcome_of(final: FinalState) -> Outcome:
@@ -299,49 +313,49 @@ def _outcome_of(final: FinalState) -> Outcome:
 
 
 def _conclude_unknown(
-    tasks: Mapping[str, Runnable], message: Message, env: Env, fields: RequestFields, final: FinalState
+    tasks: Mapping[str, Runnable], message: Message, env: ProcessEnv, fields: RequestFields, final: FinalState
 ) -> JobResult:
-    """Record and workflow of a task that is not known here: any other task of the app knows how to send."""
+    """Build the record and workflow outcome of an unregistered task, using any other task of the app to send."""
     records = _bare_records(message, env, exception_of(final), final.state)
     sender = next(iter(tasks.values()), None)
     if sender is None or not fields.is_linked:
         return JobResult(final.state, ACK, 0.0, records)
-    run = Run(sender, context_of(fields, TaskPolicy(fields.task), env.place), collects=True)
+    run = Run(sender, context_of(fields, TaskPolicy(fields.task), env.run_environment), collects=True)
     try:
-        workflow = read_workflow(env, tasks, run, fields, is_patient=True)
+        workflow = read_workflow(env, tasks, run, fields, retries_backend=True)
     except (DecodeError, BackendError, NotImplementedError):
-        workflow = hopeless_workflow(env, tasks, run, fields)
+        workflow = fallback_workflow(env, tasks, run, fields)
     outcome = _outcome_of(final)
     try:
         workflow.end(outcome)
         workflow.join(outcome)
     except BackendError as error:
-        log_tasks.part_uncounted(fields, error)
+        log_tasks.chord_update_failed(fields, error)
         if isinstance(error, BackendUnavailable):
-            return JobResult(states.REJECTED, Release(_AWAY_S))
+            return JobResult(states.REJECTED, Release(_UNAVAILABLE_DELAY_S))
     return JobResult(final.state, ACK, 0.0, (*records, *workflow.records), workflow.messages, passed=workflow.passed)
 
 
-def _refuse(ending: Ending, error: Exception) -> JobResult:
-    """Something follows this task that is not understood: to run it and drop that would lose work without a word."""
+def _refuse(builder: OutcomeBuilder, error: Exception) -> JobResult:
+    """Fail a task whose workflow cannot be read. Running it and dropping its successors would silently lose work."""
     refused = CeleriacError(f"not run: {error}")
     outcome = raised_outcome(refused)
-    ending.store_error(outcome, states.FAILURE)
-    if ending.workflow is not None:
+    builder.store_error(outcome, states.FAILURE)
+    if builder.workflow is not None:
         try:
-            ending.workflow.end(outcome)
-            if not isinstance(error, NotImplementedError):  # nobody counts parts here
-                ending.workflow.join(outcome)
-        except BackendError as away:
-            log_tasks.part_uncounted(ending.fields, away)
-    log_tasks.message_refused(ending.fields, refused)
-    return JobResult(states.FAILURE, Bury(reason_of(refused)), 0.0, ending.records(), ending.messages())
+            builder.workflow.end(outcome)
+            if not isinstance(error, NotImplementedError):  # the result store does not support chords
+                builder.workflow.join(outcome)
+        except BackendError as backend_error:
+            log_tasks.chord_update_failed(builder.fields, backend_error)
+    log_tasks.message_refused(builder.fields, refused)
+    return JobResult(states.FAILURE, Bury(reason_of(refused)), 0.0, builder.records(), builder.messages())
 
 
 def _unreadable(
-    tasks: Mapping[str, Runnable], message: Message, env: Env, error: DecodeError, conclude: FinalState | None
+    tasks: Mapping[str, Runnable], message: Message, env: ProcessEnv, error: DecodeError, conclude: FinalState | None
 ) -> JobResult:
-    """A message whose body cannot be decoded: no run, no hooks; a dead letter, and FAILURE for those who wait."""
+    """Dead-letter a message that cannot be decoded and record FAILURE, without running the task or its hooks."""
     task = tasks.get(message.task)
     state, cause = (states.FAILURE, error) if conclude is None else (conclude.state, exception_of(conclude))
     records = _bare_records(message, env, cause, state, None if task is None else task.policy)
@@ -350,9 +364,9 @@ def _unreadable(
 
 
 def _bare_records(
-    message: Message, env: Env, error: BaseException, state: str, policy: TaskPolicy | None = None
+    message: Message, env: ProcessEnv, error: BaseException, state: str, policy: TaskPolicy | None = None
 ) -> tuple[Record, ...]:
-    """The record of an error, as far as headers alone tell whether and for whom it is wanted."""
+    """Build the error record from the message headers alone, unless the result is ignored."""
     try:
         head = decode_head(message, env.accept)
     except DecodeError:

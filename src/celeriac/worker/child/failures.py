@@ -1,6 +1,7 @@
-"""Records of exceptions, which must be told in any case.
+"""Result records for failures.
 
-Records of ends that no child reported: lost processes, hard limits, expiry, revocation, bad messages.
+This covers exceptions, which must be recorded even if they cannot be serialized, and outcomes that no child reported:
+lost processes, hard time limits, expiry, revocation and invalid messages.
 """
 
 from __future__ import annotations
@@ -27,14 +28,14 @@ def failure_record(
     state: str,
     bytes_max: int | None = None,
 ) -> Record:
-    """The record of an exception; shorter and bare if it cannot be told in full."""
+    """Encode the record of an exception, falling back to a shortened one if it is too large or not serializable."""
     if isinstance(error, (SystemExit, KeyboardInterrupt)):
         # A client that raises what it reads, as Celery's does, would exit.
         error = TaskError(f"the task ended with {format_exception(error)}")
     try:
         record = encode_failure(head, error, traceback, done_at, state)
         require_fit(len(record.payload), bytes_max, "the exception")
-    except Exception:  # noqa: BLE001 - whatever its parts do when they are encoded
+    except Exception:  # noqa: BLE001 - encoding an exception calls user code
         module, name = name_of(type(error))
         short = UnpickleableExceptionWrapper(module, name, (), format_exception(error)[:_TEXT_CHARS_MAX])
         bare = RecordHead(head.task_id, expires_s=head.expires_s, reply_to=head.reply_to)
@@ -51,24 +52,24 @@ def require_fit(size: int, size_max: int | None, what: str) -> None:
     if size_max is not None and size > size_max:
         raise EncodeError(
             f"{what} is {size} bytes, over the limit of {size_max} (setting task_body_bytes_max): "
-            "store large data elsewhere and pass its address, or raise the limit"
+            "store large data elsewhere and pass a reference to it, or raise the limit"
         )
 
 
 def exception_of(final: FinalState) -> BaseException:
-    """The exception that a final names."""
+    """Create the exception that a final state names."""
     cls = getattr(errors, final.error)
     exc: BaseException = cls(*final.args)
     return exc
 
 
 def final_record(final: FinalState, head: Head, reply_to: str, results: ResultPolicy, wall: float) -> Record:
-    """The encoded record of `final` for the task of `head`."""
+    """Encode the record of `final` for the task of `head`."""
     record_head = RecordHead(
         task_id=head.id,
         group_id=head.group,
         parent_id=head.parent_id,
-        # As Celery has it: none were sent; where nothing is known of the task, nothing is said.
+        # As in Celery: an empty list for a known task, and no value for an unknown one.
         children=() if head.task else None,
         expires_s=results.expires_s,
         reply_to=reply_to,

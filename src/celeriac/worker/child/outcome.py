@@ -1,7 +1,9 @@
-"""What is to be committed with the end of one run: record, follow-ups, verdict. The table is in `worker.perform`.
+"""The record, follow-up messages and verdict that are committed at the end of a run.
 
-`Ending.seal` encodes what the body leaves behind, before the hooks see it; `Ending.end_workflow` adds what the hooks
-asked for and, if that does not repeat the task, how its workflow ends; `Ending.performed` the verdict.
+`OutcomeBuilder.seal` encodes the body's outcome before the hooks see it. `OutcomeBuilder.end_workflow` adds the retries
+requested by hooks or, without a retry, finishes the workflow step. `OutcomeBuilder.performed` adds the verdict,
+following
+the table in `celeriac.worker.child.execute`.
 """
 
 from __future__ import annotations
@@ -26,56 +28,56 @@ from celeriac.wire.exceptions import format_exception
 from celeriac.wire.protocol2 import encode_call
 from celeriac.wire.records import ExtendedFields, RecordHead, encode_state, encode_success
 from celeriac.wire.saferepr import saferepr
-from celeriac.worker.child.chords import patiently
-from celeriac.worker.child.env import Env
+from celeriac.worker.child.chords import retry_backend_call
+from celeriac.worker.child.env import ProcessEnv
 from celeriac.worker.child.failures import failure_record, require_fit
 from celeriac.worker.child.workflow import Workflow, read_workflow
 from celeriac.worker.log import tasks as log_tasks
-from celeriac.worker.process import exit_copy
+from celeriac.worker.process import exit_forked_task
 
 ACK = Ack()
 _REASON_CHARS_MAX = 1000
 _UNCOUNTED_S = 5.0
-"""The pause before a part of a chord is run again that could not be counted for long."""
-_SAID_CHARS_MAX = 20_000
-"""Of a traceback, those who watch are told the end."""
+"""The delay before a task is run again because its chord could not be updated."""
+_TRACEBACK_CHARS_MAX = 20_000
+"""Task events carry at most this many characters from the end of a traceback."""
 
 
-class Ending(Struct, eq=False):
-    """What is to be committed with the end of one run."""
+class OutcomeBuilder(Struct, eq=False):
+    """A collector of everything that is committed at the end of one run."""
 
-    env: Env
+    env: ProcessEnv
     run: Run
     policy: TaskPolicy
     fields: RequestFields
     ignored: bool
-    """No result is wanted; errors may be all the same."""
+    """Whether the result is ignored. Errors may still be stored."""
     tells: bool = False
-    """Somebody watches: the end is to be told as text, too."""
+    """Whether the outcome also needs a text summary, for task events."""
     workflow: Workflow | None = None
     """None if nothing follows this task."""
     record: Record | None = None
     follow_ups: list[Message] = field(default_factory=list[Message])
     unsendable: BaseException | None = None
-    goes_back_after_s: float = 0.0
+    requeue_after_s: float = 0.0
 
     def seal(self, outcome: Outcome) -> Outcome:
-        """Encode what the outcome leaves behind. What cannot be encoded makes the run a failure.
+        """Encode the outcome. An encoding error turns it into a failure.
 
-        In a copy of the process that the body has made and that comes back, this ends the copy.
+        If the body forked and the forked process returns here, that process exits.
         """
         if self.run.is_copy:
-            exit_copy(outcome.raised)  # before its hooks run twice, and its end is logged twice
+            exit_forked_task(outcome.raised)  # before its hooks run twice, and its end is logged twice
         if self.run.ended_by is not None and outcome.state != states.SUCCESS:
-            # The body was broken off for good: nothing it asked for on its way out counts.
+            # The body was terminated, so discard any retry it requested while unwinding.
             self.run.retry_calls.clear()
-            outcome = broken_off(outcome, self.run.ended_by)
+            outcome = interrupted_outcome(outcome, self.run.ended_by)
         if self.run.retry_calls:
             outcome = self._encode_retries(outcome)
         if not LINKS.isdisjoint(self.run.context.__dict__):
             outcome = self._relinked(outcome)
         workflow = self.workflow
-        if workflow is not None:  # first of all: what follows is in the record as children, and may fail the run
+        if workflow is not None:  # first, because successors are recorded as children and may fail the run
             outcome = self._followed(workflow, outcome)
         state = outcome.state
         if state == states.SUCCESS:
@@ -90,9 +92,9 @@ class Ending(Struct, eq=False):
                     if env.results.body_bytes_max is not None:
                         require_fit(len(record.payload), env.results.body_bytes_max, "the result")
                 except Exception as error:  # noqa: BLE001 - serializers call user code
-                    outcome = _refused(error, outcome.runtime_s)
+                    outcome = _encoding_failure(error, outcome.runtime_s)
                     if workflow is not None:
-                        workflow.take_back()
+                        workflow.discard_success()
                     self.store_error(outcome, states.FAILURE)
                 else:
                     self.record = record
@@ -103,29 +105,32 @@ class Ending(Struct, eq=False):
         return outcome
 
     def _relinked(self, outcome: Outcome) -> Outcome:
-        """Read what follows anew: the task may have changed it. What cannot be understood makes a success a failure."""
+        """Reread the workflow, which the task may have changed. Invalid links turn a success into a failure."""
         tasks = self.env.tasks if self.workflow is None else self.workflow.tasks
         try:
             fields = amend_fields(self.fields, self.run.context)
-            self.workflow = read_workflow(self.env, tasks, self.run, fields, is_patient=True)
+            self.workflow = read_workflow(self.env, tasks, self.run, fields, retries_backend=True)
         except Exception as error:  # noqa: BLE001 - it may have put anything there
             if outcome.state == states.SUCCESS:
                 return raised_outcome(error, outcome.runtime_s)
         return outcome
 
     def _followed(self, workflow: Workflow, outcome: Outcome) -> Outcome:
-        """Encode what follows a success; what cannot be sent makes the run a failure."""
+        """Encode the successors of a successful run. The run fails if they cannot be sent."""
         if outcome.state == states.SUCCESS:
             try:
                 workflow.succeed(tuple_if_handle(outcome.value))
-            except Exception as error:  # noqa: BLE001 - nothing of it is lost: it is what the run failed with
+            except Exception as error:  # noqa: BLE001 - becomes the failure of the run
                 return raised_outcome(error, outcome.runtime_s)
         return outcome
 
     def end_workflow(self, outcome: Outcome) -> Outcome:
-        """After the hooks: encode the retries they asked for, and what follows any end but a success. Return the end that
-        counts. A workflow that a repetition carries on has no end. Where neither is there, and the run was not ignored, there is
-        nothing to do."""
+        """Encode the retries requested by hooks, finish the workflow step, and return the final outcome.
+
+        Called after the hooks. A retry takes the workflow over. The call can be skipped if there is no retry and no
+        workflow and
+        the run was not ignored.
+        """
         if isinstance(outcome.raised, Replaced):
             return self._replace(outcome, outcome.raised)
         if len(self.run.retry_calls) > len(self.follow_ups):
@@ -139,16 +144,16 @@ class Ending(Struct, eq=False):
         return outcome
 
     def _replace(self, outcome: Outcome, replaced: Replaced) -> Outcome:
-        """Others carry on what follows the task."""
+        """Hand the workflow over to the tasks that replace this one."""
         if replaced.headers:
             try:
-                patiently(partial((self.env.counter or self.run.task).expect, replaced.headers))
+                retry_backend_call(partial((self.env.counter or self.run.task).expect, replaced.headers))
             except BackendUnavailable as error:
-                log_tasks.part_uncounted(self.fields, error)
+                log_tasks.chord_update_failed(self.fields, error)
                 if self.policy.acks_late is not False:
-                    self.goes_back_after_s = _UNCOUNTED_S
-                    return raised_outcome(Reject(f"its chord was not noted: {error}", requeue=True))
-            except BackendError as error:  # refused for good: nothing has taken the task's place
+                    self.requeue_after_s = _UNCOUNTED_S
+                    return raised_outcome(Reject(f"its chord could not be registered: {error}", requeue=True))
+            except BackendError as error:  # permanent error: the task was not replaced
                 failed = raised_outcome(error, outcome.runtime_s)
                 self.store_error(failed, states.FAILURE)
                 return failed if self.workflow is None else self._end_all(self.workflow, failed)
@@ -156,29 +161,30 @@ class Ending(Struct, eq=False):
         return outcome
 
     def _end_all(self, workflow: Workflow, outcome: Outcome) -> Outcome:
-        """Tell the tasks behind one that has not ended well, and count a part of a chord. Where that cannot be done now, the
-        run goes back to its queue and leaves nothing; where it never can be, the end of the task stands."""
+        """Propagate a failure to the task's successors, and count the task in its chord.
+
+        If the store is unavailable, requeue the message and commit nothing. After a permanent error, keep the outcome.
+        """
         try:
             if outcome.state != states.SUCCESS:
                 workflow.end(outcome)
             workflow.join(outcome)
         except BackendError as error:
-            log_tasks.part_uncounted(self.fields, error)
-            # What the store refuses it will refuse again, and the body would run for ever.
+            log_tasks.chord_update_failed(self.fields, error)
+            # A permanent error would recur, and requeueing would rerun the body forever.
             if self.policy.acks_late is not False and isinstance(error, BackendUnavailable):
-                workflow.take_back()
+                workflow.discard_success()
                 self.record = None
-                self.goes_back_after_s = _UNCOUNTED_S
-                return raised_outcome(Reject(f"its part of a chord was not counted: {error}", requeue=True))
+                self.requeue_after_s = _UNCOUNTED_S
+                return raised_outcome(Reject(f"its chord could not be updated: {error}", requeue=True))
         return outcome
 
     def calls_in_place(self, outcome: Outcome) -> bool:
-        """True if `end_workflow` may block: it calls error callbacks, which are code of the user's, or tells the result store
-        of chords and their parts."""
+        """Return whether `end_workflow` may block, by calling error callbacks or by using the result store."""
         workflow = self.workflow
         if workflow is None:
             return isinstance(outcome.raised, Replaced)
-        if workflow.place is not None or workflow.headers or workflow.pages():
+        if workflow.position is not None or workflow.headers or workflow.pages():
             return True
         return outcome.state != states.SUCCESS and (bool(self.fields.chain) or workflow.calls_in_place())
 
@@ -186,21 +192,21 @@ class Ending(Struct, eq=False):
         return self.policy.acks_late is False or not (isinstance(outcome.raised, Reject) and outcome.raised.requeue)
 
     def _encode_retries(self, outcome: Outcome) -> Outcome:
-        """Encode the retries that have not been yet; a failure to do so fails the run."""
+        """Encode the retries that are not yet encoded. An encoding error fails the run."""
         calls = self.run.retry_calls
         try:
             for call in calls[len(self.follow_ups) :]:
-                message = encode_call(call, protocol=self.fields.protocol)  # others read it, too
+                message = encode_call(call, protocol=self.fields.protocol)  # other consumers must be able to read it
                 require_fit(len(message.body), self.env.results.body_bytes_max, "the message of the retry")
                 self.follow_ups.append(message)
         except Exception as error:  # noqa: BLE001 - serializers call user code
             del calls[len(self.follow_ups) :]
             self.unsendable = error
-            return _refused(error, outcome.runtime_s)
+            return _encoding_failure(error, outcome.runtime_s)
         return outcome
 
     def store_error(self, outcome: Outcome, state: str) -> None:
-        """Encode the record of an exception, if it is wanted."""
+        """Encode the record of the outcome's exception, unless errors are ignored."""
         error = outcome.error
         if error is None or (self.ignored and not self.policy.store_errors_even_if_ignored):
             return
@@ -216,7 +222,7 @@ class Ending(Struct, eq=False):
             fields.group,
             fields.parent_id,
             [tuple_if_handle(child) for child in children] if children else (),
-            _extended(fields, env.place.hostname) if env.results.extended else None,
+            _extended(fields, env.run_environment.hostname) if env.results.extended else None,
             env.results.expires_s,
             fields.reply_to,
             env.serializer,
@@ -224,28 +230,27 @@ class Ending(Struct, eq=False):
         )
 
     def report_start(self) -> None:
-        """Write that the run has begun, if results of this task are kept and somebody writes."""
+        """Write the STARTED record, unless the result is ignored or no writer is set."""
         on_started = self.env.on_started
         if on_started is not None and not self.ignored:
-            meta = {"pid": os.getpid(), "hostname": self.env.place.hostname}
+            meta = {"pid": os.getpid(), "hostname": self.env.run_environment.hostname}
             self.run.started = DeferredStart(encode_state(self._head(), states.STARTED, meta), on_started)
             on_started(self.run.started.record)
 
     def hook_failed(self, hook: str, error: BaseException) -> None:
-        """A hook raised: say so, and go on."""
+        """Log an exception raised by a hook."""
         log_tasks.hook_failed(self.fields, hook, error)
 
     def performed(self, outcome: Outcome) -> JobResult:
-        """All that is to be committed, after `end_workflow`. The run is over; the frames that its exception holds are let
-        go."""
+        """Build the job result and release the frames held by the exception. Call it after `end_workflow`."""
         state = outcome.state
         verdict = ACK if state == states.SUCCESS else self._verdict(outcome)
-        said = None
+        summary = None
         try:
             if state != states.SUCCESS or log_tasks.logger.isEnabledFor(logging.INFO):
                 log_tasks.task_ended(self.run.task, self.fields, outcome, resent=bool(self.follow_ups))
             if self.tells:
-                said = self._said(outcome)
+                summary = self._summarize(outcome)
         except self.run.propagates:
             raise
         except BaseException as error:  # noqa: BLE001 - a log line or an event never changes the outcome
@@ -257,62 +262,59 @@ class Ending(Struct, eq=False):
         records = (() if self.record is None else (self.record,)) if self.workflow is None else self.records()
         messages = tuple(self.follow_ups) if self.workflow is None else self.messages()
         if self.env.results.blob_bytes_min is not None:
-            records, messages = self._lightened(records, messages)
-        # A repetition begins where this run began.
+            records, messages = self._offload_blobs(records, messages)
+        # A retry starts from the same plan pages, so keep them.
         passed = () if self.workflow is None or self.run.retry_calls else self.workflow.passed
-        return JobResult(state, verdict, outcome.runtime_s, records, messages, said, passed)
+        return JobResult(state, verdict, outcome.runtime_s, records, messages, summary, passed)
 
-    def is_heavy(self) -> bool:
-        """True if `performed` may block: it puts large bodies away."""
+    def has_large_payloads(self) -> bool:
+        """Return whether `performed` may block by writing to the blob store."""
         least = self.env.results.blob_bytes_min
         if least is None:
             return False
         sizes = (*(len(each.payload) for each in self.records()), *(len(each.body) for each in self.messages()))
         return max(sizes, default=0) >= least
 
-    def _lightened(
+    def _offload_blobs(
         self, records: tuple[Record, ...], messages: tuple[Message, ...]
     ) -> tuple[tuple[Record, ...], tuple[Message, ...]]:
-        """Without large bodies. Where those cannot be put away now, they travel: what has run must not run again for
-        that."""
+        """Move large payloads to the blob store. If that fails, keep them inline so that the task is not run again."""
         try:
             large = self.run.task.large_bodies()
             return tuple(map(large.record_away, records)), tuple(large.away(messages))
         except (BackendError, ImproperlyConfigured) as error:
-            log_tasks.bodies_not_put_away(self.fields, error)
+            log_tasks.blob_offload_failed(self.fields, error)
             return records, messages
 
-    def _said(self, outcome: Outcome) -> OutcomeSummary:
-        """The end as text. Before the exception's frames are let go."""
+    def _summarize(self, outcome: Outcome) -> OutcomeSummary:
+        """Summarize the outcome as text. Call it before the exception's frames are released."""
         if outcome.state == states.SUCCESS:
             return OutcomeSummary(_writable(saferepr(outcome.value, self.run.task.resultrepr_maxsize)))
         error = outcome.raised if outcome.error is None else outcome.error
         text = None if error is None else _writable(saferepr(error))
-        traceback = None if outcome.traceback is None else _writable(outcome.traceback[-_SAID_CHARS_MAX:])
+        traceback = None if outcome.traceback is None else _writable(outcome.traceback[-_TRACEBACK_CHARS_MAX:])
         return OutcomeSummary(text, traceback, outcome.state == states.REJECTED)
 
     def records(self) -> tuple[Record, ...]:
-        """All records that are committed with this end."""
+        """Return all records that are committed with the outcome."""
         own = () if self.record is None else (self.record,)
         return own if self.workflow is None else (*own, *self.workflow.records)
 
     def messages(self) -> tuple[Message, ...]:
-        """All messages that are committed with this end."""
-        if self.workflow is None or self.run.retry_calls:  # a repetition carries the workflow on
+        """Return all messages that are committed with the outcome."""
+        if self.workflow is None or self.run.retry_calls:  # a retry takes the workflow over
             return tuple(self.follow_ups)
         return (*self.follow_ups, *self.workflow.messages)
 
     def _verdict(self, outcome: Outcome) -> Verdict:
-        """The table of this module."""
+        """Return the verdict according to the table in `celeriac.worker.child.execute`."""
         state, policy = outcome.state, self.policy
         if state in (states.SUCCESS, states.RETRY, states.IGNORED) or policy.acks_late is False:
             return ACK
         if state == states.REJECTED:
             raised = outcome.raised
             if isinstance(raised, Reject) and raised.requeue:
-                return Release(
-                    self.goes_back_after_s, cause=Cause.NOT_STORED if self.goes_back_after_s else Cause.REQUEUED
-                )
+                return Release(self.requeue_after_s, cause=Cause.NOT_STORED if self.requeue_after_s else Cause.REQUEUED)
             return Bury(f"rejected: {reason_of(raised)}")
         if self.unsendable is not None:
             return Bury(f"its retry could not be sent: {reason_of(self.unsendable)}")
@@ -321,19 +323,19 @@ class Ending(Struct, eq=False):
         return ACK
 
 
-def broken_off(outcome: Outcome, error: BaseException) -> Outcome:
-    """The outcome of a body that a hard limit or a termination has ended, however it has left."""
+def interrupted_outcome(outcome: Outcome, error: BaseException) -> Outcome:
+    """Return the outcome of a body stopped by a hard time limit or termination, regardless of what it raised."""
     raised = outcome.raised
     if isinstance(raised, type(error)):
         if not raised.args:
-            raised.args = error.args  # lost on the way to another thread
+            raised.args = error.args  # lost when the exception was sent across threads
         return outcome
     release(outcome.raised)
     return raised_outcome(error, outcome.runtime_s)
 
 
-def _refused(error: Exception, runtime_s: float) -> Outcome:
-    """The failure of a run whose end cannot be encoded."""
+def _encoding_failure(error: Exception, runtime_s: float) -> Outcome:
+    """Return the failure of a run whose outcome cannot be encoded."""
     if not isinstance(error, EncodeError):
         wrapped = EncodeError(format_exception(error))
         wrapped.__cause__ = error
@@ -342,14 +344,14 @@ def _refused(error: Exception, runtime_s: float) -> Outcome:
 
 
 def reason_of(error: BaseException | None) -> str:
-    """Why a message is a dead letter, bounded."""
+    """Return the error as a dead letter reason of limited length."""
     if isinstance(error, Reject):
         return _writable(str(error.reason)[:_REASON_CHARS_MAX])
     return "" if error is None else format_exception(error)[:_REASON_CHARS_MAX]
 
 
 def _writable(text: str) -> str:
-    """Text that any file takes: what is only said must not make an outcome one that cannot be told."""
+    """Escape lone surrogates, so that informational text cannot make the outcome unencodable."""
     return text if text.isascii() else text.encode("utf-8", "backslashreplace").decode("utf-8")
 
 
@@ -367,7 +369,7 @@ def _extended(fields: RequestFields, hostname: str) -> ExtendedFields:
 
 
 def _forked() -> None:
-    """In a forked copy of the process: all runs that the caller is in are copies."""
+    """Mark the current run and its parents as copies. Called in a forked process."""
     run = get_current_run()
     while run is not None:
         run.is_copy = True

@@ -1,7 +1,8 @@
-"""The part of a run's end that belongs to its workflow: what follows is encoded, and committed with the end itself.
+"""Workflow handling at the end of a run: successors are encoded and committed with the outcome.
 
-What follows from which end is decided in `core.workflow.advance`; here it becomes messages and records. Both go into
-the one settlement of the run, so that a crash neither loses nor repeats a step.
+`celeriac.core.workflow.advance` decides which steps follow an outcome; this module turns them into messages and
+records.
+Both are part of the run's single settlement, so a crash neither loses nor repeats a step.
 """
 
 from __future__ import annotations
@@ -33,67 +34,69 @@ from celeriac.wire.plans import MARK
 from celeriac.wire.records import RecordHead
 from celeriac.wire.signatures import iter_task_ids, node_of, plain
 from celeriac.worker.child.chords import (
-    Around,
-    End,
-    Next,
-    Place,
+    ChordPosition,
+    FollowingStep,
+    HeaderOutcome,
+    WorkflowEnv,
+    chord_position,
     header_of,
-    joined,
-    lost_places,
-    next_of,
-    patiently,
-    place_of,
+    join_chords,
+    resolve_next_step,
+    retry_backend_call,
+    skipped_positions,
 )
 from celeriac.worker.child.coroutines import CoroutineRunner
 from celeriac.worker.child.failures import failure_record
 from celeriac.worker.log import tasks as log_tasks
 
 E_CANNOT_JOIN = (
-    "a chord follows, whose parts the result store of this worker does not count; set result_backend to one that does, for "
-    "instance redis://"
+    "a chord follows, but the result store of this worker does not support chords; set result_backend to one that "
+    "does, for instance redis://"
 )
 
 _PARENTS_MAX = 200
-"""So many parents of a child are recorded: deeper than about twice that no serializer goes."""
+"""The maximum number of recorded parents of a child result. Serializers fail at about twice this depth."""
 
 
 class Workflow(Struct, eq=False):
-    """The place of one run in its workflow. Made before the body runs, so that links that cannot be understood fail
-    the task before it has done anything.
+    """The workflow state of one run.
+
+    It is created before the body runs, so that invalid links fail the task before it has any effect.
     """
 
-    env: Around
+    env: WorkflowEnv
     tasks: Mapping[str, Runnable]
     run: Run
     fields: RequestFields
     links: Links
     messages: tuple[Message, ...] = ()
-    """What follows, encoded."""
+    """The encoded messages of the successors."""
     records: tuple[Record, ...] = ()
-    """Of the tasks that will not run, because this one has not ended well."""
-    place: Place | None = None
-    """In the header of a chord."""
+    """The records of the tasks that will not run because this one did not succeed."""
+    position: ChordPosition | None = None
+    """The task's position in a chord header, if any."""
     children: list[Any] = field(default_factory=list[Any])
-    """What was added to the run's children for what follows."""
+    """The results of successors that were added to the run's children."""
     headers: list[Header] = field(default_factory=list[Header])
-    """Of chords that begin with these messages."""
+    """The headers of the chords that these messages start."""
     binders: list[PlanBuilder] = field(default_factory=list[PlanBuilder])
-    """Of the plans that these messages refer to."""
+    """The builders of the plans that these messages refer to."""
     passed: tuple[str, ...] = ()
-    """Pages of plans that nobody needs once this end is committed."""
+    """The plan pages that are obsolete once the outcome is committed."""
     known_behind: tuple[Following, Sequence[Any]] | None = None
-    """What was last asked of `behind`, and its answer."""
+    """The last argument and result of `behind`, as a cache."""
 
     def succeed(self, value: Any) -> None:
-        """Encode what follows a success.
+        """Encode the successors of a successful run. Any error fails the task, so no step is silently skipped.
 
-        Raises CeleriacError (EncodeError) that names what cannot be sent, NotImplementedError for a chord that nobody could
-        count. The task is a failure then: a step is never left out without a word.
+        Raises:
+            CeleriacError: A successor cannot be sent (EncodeError if it cannot be encoded).
+            NotImplementedError: A chord follows and the result store does not support chords.
         """
         run, links = self.run, self.links
-        if run.retry_calls:  # the repetition carries the workflow on
+        if run.retry_calls:  # the retry takes the workflow over
             return
-        if not (links.callbacks or links.next_step):  # only a part of a chord, as most are
+        if not (links.callbacks or links.next_step):  # the common case: only a chord header task
             return
         new_id = DerivedIds(self.fields.id, states.SUCCESS)
         followed = after_success(links, value, new_id, None if _is_bound(links) else self.binder(states.SUCCESS))
@@ -104,8 +107,8 @@ class Workflow(Struct, eq=False):
             run.task.add_trail(child)
             self.children.append(child)
 
-    def take_back(self) -> None:
-        """The success that was encoded is none."""
+    def discard_success(self) -> None:
+        """Discard everything that was encoded for a success."""
         self.messages, self.records, self.passed = (), (), ()
         self.headers.clear()
         self.binders.clear()
@@ -115,16 +118,19 @@ class Workflow(Struct, eq=False):
             self.children.clear()
 
     def end(self, outcome: Outcome) -> None:
-        """Encode what follows any other end: for FAILURE, also of a task that was rejected for good, error callbacks are
-        called or sent; it and REVOKED end the tasks behind this one in its chain. Raises BackendError if it cannot be read
-        now which they are."""
-        self.take_back()
+        """Encode the consequences of an outcome other than success.
+
+        FAILURE, including a final rejection, calls or sends the error callbacks. FAILURE and REVOKED propagate to the
+        rest of the
+        chain. Raises BackendError if the rest of the chain cannot be read.
+        """
+        self.discard_success()
         run = self.run
         state = states.FAILURE if outcome.state == states.REJECTED else outcome.state
         error = outcome.error
         if state not in states.PROPAGATE_STATES or error is None or run.retry_calls:
             return
-        if run.ended_by is not None:  # the node knows better how it ended, and has that told in another run
+        if run.ended_by is not None:  # the node determines the final state and concludes it in another run
             return
         self.records = tuple(self._ended(self.behind(self.fields.chain or ()), state, error, outcome.traceback))
         if state == states.FAILURE:
@@ -137,16 +143,15 @@ class Workflow(Struct, eq=False):
                 leave_run(token)
 
     def join(self, outcome: Outcome) -> None:
-        """After everything else: if the task, or one that will not run because of it, is in the header of a chord, count how
-        it ended, and add what follows. Then write the plans of what was begun, and note its chords.
+        """Count this task and its skipped successors in their chords, then store new plans and register new chords.
 
-        Raises BackendError if that cannot be done now.
+        Call it last. Raises BackendError if the result store fails.
         """
         if self.run.retry_calls:
             return
         token = enter_run(self.run)
         try:
-            for item in joined(self, self._ends(outcome)):
+            for item in join_chords(self, self._ends(outcome)):
                 if isinstance(item, Message):
                     self.messages = (*self.messages, item)
                 else:
@@ -155,36 +160,38 @@ class Workflow(Struct, eq=False):
             leave_run(token)
         pages = self.pages()
         if pages:
-            patiently(partial(self.run.task.plans().write, pages))
+            retry_backend_call(partial(self.run.task.plans().write, pages))
         if self.headers:
-            patiently(partial(self._counter().expect, self.headers))
+            retry_backend_call(partial(self._counter().expect, self.headers))
 
-    def _ends(self, outcome: Outcome) -> Iterator[End]:
-        """The parts of chords that have ended with this run."""
+    def _ends(self, outcome: Outcome) -> Iterator[HeaderOutcome]:
+        """Yield the outcomes of the chord header tasks that end with this run."""
         if outcome.state == states.SUCCESS:
-            if self.place is not None:
-                yield End(self.place, states.SUCCESS, tuple_if_handle(outcome.value))
+            if self.position is not None:
+                yield HeaderOutcome(self.position, states.SUCCESS, tuple_if_handle(outcome.value))
             return
         error = outcome.error
         if error is None or outcome.state == states.RETRY or self.run.ended_by is not None:  # the last as in `end`
             return
-        if self.place is not None:
-            yield End(self.place, states.FAILURE if outcome.state != states.REVOKED else states.REVOKED, error)
-        for place in lost_places(self.behind(self.fields.chain or ()), self.fields.reply_to):
-            yield End(place, states.FAILURE, error, self.fields.id)
+        if self.position is not None:
+            yield HeaderOutcome(
+                self.position, states.FAILURE if outcome.state != states.REVOKED else states.REVOKED, error
+            )
+        for position in skipped_positions(self.behind(self.fields.chain or ()), self.fields.reply_to):
+            yield HeaderOutcome(position, states.FAILURE, error, self.fields.id)
 
-    # what `worker.joining` asks for
+    # The `ChordWorkflow` protocol.
 
     def _counter(self) -> ChordCounter:
         return self.run.task if self.env.counter is None else self.env.counter
 
     def count(self, part: Part) -> Whole | None:
-        """Count a part of a chord."""
+        """Record a finished header task. Return all header results if it completed the chord."""
         return self._counter().join(part)
 
     def binder(self, end: str) -> PlanBuilder | None:
-        """What makes plans of what follows after this end."""
-        if self.env.counter is not None:  # run in place: nothing is stored
+        """Return a plan builder for the steps after the outcome `end`, or None if plans are not stored."""
+        if self.env.counter is not None:  # eager execution: nothing is stored
             return None
         # Error callbacks of the task and of a chord's body may both be plans.
         binder = self.run.task.binder(DerivedIds(self.fields.id, f"{end} PLAN {len(self.binders)}"))
@@ -193,40 +200,42 @@ class Workflow(Struct, eq=False):
         return binder
 
     def pages(self) -> Mapping[str, PlanPage]:
-        """Those of plans that are to be written before this end is committed."""
+        """Return the plan pages that must be written before the outcome is committed."""
         return {key: page for binder in self.binders for key, page in binder.pages.items()}
 
-    def open(self, following: Following) -> Next:
-        """The next step of what follows a chord's header."""
-        opened = next_of(following, partial(_turned, self.env, self.run.task, is_patient=True))
+    def open(self, following: Following) -> FollowingStep:
+        """Return the next step after a chord header."""
+        opened = resolve_next_step(following, partial(_read_step, self.env, self.run.task, retries_backend=True))
         self.passed += opened.passed
         return opened
 
     def behind(self, following: Following) -> Sequence[Any]:
-        """All that follow, as signatures. They are told how this ends, so that their plans are done with."""
+        """Return the signatures of all remaining steps. They will not run, so their plan pages are marked obsolete."""
         known = self.known_behind
         if known is None or known[0] is not following:
-            found = patiently(partial(self.run.task.plans().behind, following, self.env.accept))
+            found = retry_backend_call(partial(self.run.task.plans().behind, following, self.env.accept))
             known = self.known_behind = (following, [plain(each) for each in found.signatures])
             self.passed += found.pages
         return known[1]
 
-    def body_failed(self, place: Place, error: BaseException) -> Iterator[Record | Message]:
-        """What is told of the body of a chord that is not run."""
-        told = f"{type(error).__name__}: {error}\n"
-        yield from self._ended(self.behind(place.following), states.FAILURE, error, told)
+    def body_failed(self, position: ChordPosition, error: BaseException) -> Iterator[Record | Message]:
+        """Yield the failure records and error callback messages of a chord body that will not run."""
+        reported = f"{type(error).__name__}: {error}\n"
+        yield from self._ended(self.behind(position.following), states.FAILURE, error, reported)
         try:
-            body = self.open(place.following).node
-        except DecodeError:  # nobody knows what it would have been
+            body = self.open(position.following).node
+        except DecodeError:  # the body is unreadable, so its error callbacks are unknown
             return
         for leaf in first_tasks(body):
             task_id = str(leaf.options.get("task_id"))
             context = Context(id=task_id, task=leaf.task, args=list(leaf.args), kwargs=dict(leaf.kwargs))
-            yield from self._failed(leaf.errlinks, task_id, context, error, told)
+            yield from self._failed(leaf.errlinks, task_id, context, error, reported)
 
     def messages_of(self, begun: Iterable[StartAction]) -> list[Message]:
-        """The messages of what begins; chords among it are noted when the run has ended. Raises CeleriacError,
-        NotImplementedError."""
+        """Encode the messages of the start actions, and collect new chords for `join` to register.
+
+        Raises CeleriacError or NotImplementedError.
+        """
         messages: list[Message] = []
         headers: list[Header] = []
         for start in begun:
@@ -245,12 +254,12 @@ class Workflow(Struct, eq=False):
             return self.run.task.follow_ups(leaf.task, leaf.args, leaf.kwargs, options_of(send))
         except Exception as exc:
             cls = EncodeError if isinstance(exc, EncodeError) else CeleriacError
-            raise cls(f"{leaf.task}, which follows, cannot be sent: {format_exception(exc)}") from exc
+            raise cls(f"the next task {leaf.task} cannot be sent: {format_exception(exc)}") from exc
 
     def _ended(
         self, signatures: Sequence[Any], state: str, error: BaseException, traceback: str | None
     ) -> Iterator[Record]:
-        """Records of all tasks that will not run."""
+        """Yield a record for each task that will not run."""
         results, now = self.env.results, self.env.clock.wall()
         seen = {self.fields.id}
         for signature in signatures:
@@ -275,7 +284,7 @@ class Workflow(Struct, eq=False):
         error: BaseException,
         traceback: str | None,
     ) -> Iterator[Message]:
-        """Call the error callbacks that are called in place; the messages of the others."""
+        """Call the error callbacks that run inline, and yield the messages of the others."""
         sent: list[Node] = []
         for errback in errbacks:
             task = self._called(errback)
@@ -286,7 +295,7 @@ class Workflow(Struct, eq=False):
         try:
             new_id = DerivedIds(failed_id, states.FAILURE)
             begun = errback_starts(sent, failed_id, self.links.reply_to, new_id, self.binder(states.FAILURE))
-        except Exception as exc:  # noqa: BLE001 - told; the task has failed all the same
+        except Exception as exc:  # noqa: BLE001 - logged; the task has already failed
             log_tasks.errback_failed(self.fields, "all of them", exc)
             return
         for start in begun:
@@ -299,11 +308,11 @@ class Workflow(Struct, eq=False):
                 yield from messages
 
     def calls_in_place(self) -> bool:
-        """True if a failure has error callbacks that are called, not sent."""
+        """Return whether any error callback is called inline instead of being sent."""
         return any(self._called(errback) is not None for errback in self.links.errbacks)
 
     def _called(self, errback: Node) -> Runnable | None:
-        """The task that is called for this error callback; None if it is sent."""
+        """Return the task to call inline for this error callback, or None if the callback is sent."""
         if not isinstance(errback, Leaf):
             return None
         task = self.tasks.get(errback.task)
@@ -324,7 +333,7 @@ class Workflow(Struct, eq=False):
 
 
 def _is_bound(links: Links) -> bool:
-    """True if one task follows, with a bookmark behind it or nothing: then there is nothing to make a plan of."""
+    """Return whether a single task follows, with only a bookmark or nothing after it, so that no plan is needed."""
     rest = links.rest
     is_plan = not rest or (len(rest) == 1 and type(rest[0]) is dict and MARK in rest[0])
     return is_plan and not links.callbacks and isinstance(links.next_step[0], Leaf)
@@ -339,43 +348,48 @@ def _run(coroutine: CoroutineType[Any, Any, Any]) -> None:
 
 
 def read_workflow(
-    env: Around, tasks: Mapping[str, Runnable], run: Run, fields: RequestFields, *, is_patient: bool = False
+    env: WorkflowEnv, tasks: Mapping[str, Runnable], run: Run, fields: RequestFields, *, retries_backend: bool = False
 ) -> Workflow:
-    """What a message says about what follows its task.
+    """Read the workflow of a task from its message.
 
-    Raises DecodeError for what cannot be understood, NotImplementedError for a part of a chord that nobody could count,
-    BackendUnavailable if it lies in a result store that is away; `is_patient`: for long.
+    With `retries_backend`, retry for several minutes if the result store is unavailable.
+
+    Raises:
+        DecodeError: The links are invalid.
+        NotImplementedError: The task is in a chord and the result store does not support chords.
+        BackendUnavailable: The plan is in a result store that is unavailable.
     """
     callbacks = tuple(node_of(signature) for signature in fields.callbacks or ())
     errbacks = tuple(node_of(signature) for signature in fields.errbacks or ())
-    links, place = Links(callbacks, errbacks, reply_to=fields.reply_to), None
+    links, position = Links(callbacks, errbacks, reply_to=fields.reply_to), None
     if fields.chain:
-        following = next_of(fields.chain, partial(_turned, env, run.task, is_patient=is_patient))
+        following = resolve_next_step(fields.chain, partial(_read_step, env, run.task, retries_backend=retries_backend))
         links = Links(callbacks, errbacks, (following.node,), following.rest, following.passed, fields.reply_to)
     if fields.chord:
         if not (run.task if env.counter is None else env.counter).can_join():
             raise NotImplementedError(
-                "the message belongs to a chord, whose parts this result store does not count; revive it where one does"
+                "the message belongs to a chord, but this result store does not support chords; "
+                "revive it on a worker whose result store does"
             )
         if fields.group:
-            place = place_of(fields.id, fields.group, fields.group_index, fields.chord, fields.reply_to)
-            run.task.plans().renew(place.following, env.clock.wall())
-    return Workflow(env, tasks, run, fields, links, place=place)
+            position = chord_position(fields.id, fields.group, fields.group_index, fields.chord, fields.reply_to)
+            run.task.plans().renew(position.following, env.clock.wall())
+    return Workflow(env, tasks, run, fields, links, position=position)
 
 
-def _turned(env: Around, task: Runnable, following: Following, *, is_patient: bool) -> NextStep:
+def _read_step(env: WorkflowEnv, task: Runnable, following: Following, *, retries_backend: bool) -> NextStep:
     turn = partial(task.plans().turn, following, env.accept, env.clock.wall())
-    return patiently(turn) if is_patient else turn()
+    return retry_backend_call(turn) if retries_backend else turn()
 
 
-def hopeless_workflow(env: Around, tasks: Mapping[str, Runnable], run: Run, fields: RequestFields) -> Workflow:
-    """The same for links that cannot be read: what waits for the tasks behind this one is told as far as it can be."""
-    place = None
+def fallback_workflow(env: WorkflowEnv, tasks: Mapping[str, Runnable], run: Run, fields: RequestFields) -> Workflow:
+    """Build a partial workflow for unreadable links, so that the failure propagates as far as possible."""
+    position = None
     if fields.chord and fields.group:
         with suppress(DecodeError):
-            place = place_of(fields.id, fields.group, fields.group_index, fields.chord, fields.reply_to)
+            position = chord_position(fields.id, fields.group, fields.group_index, fields.chord, fields.reply_to)
     links = Links(errbacks=tuple(_readable(fields.errbacks)), reply_to=fields.reply_to)
-    return Workflow(env, tasks, run, fields, links, place=place)
+    return Workflow(env, tasks, run, fields, links, position=position)
 
 
 def _readable(signatures: Sequence[Any] | None) -> Iterator[Node]:
@@ -387,13 +401,13 @@ def _readable(signatures: Sequence[Any] | None) -> Iterator[Node]:
 
 
 def _tuple_of(handle: Handle) -> tuple[Any, Any]:
-    """A result as it is recorded among children, with the nearest of its parents: their form nests."""
+    """Return the nested tuple that records a child result, with at most `_PARENTS_MAX` parents."""
     line = [handle]
     while line[-1].parent is not None and len(line) <= _PARENTS_MAX:
         line.append(line[-1].parent)
-    told: tuple[Any, Any] | None = None
+    reported: tuple[Any, Any] | None = None
     for one in reversed(line):
         members = None if one.members is None else [_tuple_of(member) for member in one.members]
-        told = (one.id, told), members
-    assert told is not None
-    return told
+        reported = (one.id, reported), members
+    assert reported is not None
+    return reported

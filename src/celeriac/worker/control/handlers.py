@@ -24,7 +24,7 @@ from celeriac.model.server import Exchanges
 from celeriac.model.states import REVOKED
 from celeriac.wire.protocol2 import decode_head, decode_request
 from celeriac.worker.child.failures import final_record
-from celeriac.worker.config import Home, WorkerConfig
+from celeriac.worker.config import WorkerApp, WorkerConfig
 from celeriac.worker.control.revoked import (
     RevokedStamps,
     SetQueues,
@@ -82,7 +82,7 @@ class CommandHandlers:
     def __init__(
         self,
         config: WorkerConfig,
-        home: Home,
+        home: WorkerApp,
         tasks: Mapping[str, Runnable],
         broker: Any,
         backend: Backend | None,

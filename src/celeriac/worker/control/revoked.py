@@ -1,8 +1,8 @@
 """Node state that remote control changes: the queues to consume from and the revoked tasks.
 
 Both last only as long as the node. Revocations that must outlive it are kept in the store, if the store supports that.
-
-Selection of the revoked tasks that can be marked REVOKED at once. The others are left to the node that gets them.
+This module also selects the revoked tasks that can be marked REVOKED at once. The others are left to the node that
+receives them.
 """
 
 from __future__ import annotations

@@ -16,12 +16,12 @@ from celeriac.core.engine.events import Now, TasksCancelled
 from celeriac.core.engine.state import EngineState
 from celeriac.model.ports import Backend, Bus, Clock, Subscription
 from celeriac.model.run import Runnable
-from celeriac.worker.config import Home, WorkerConfig
+from celeriac.worker.config import WorkerApp, WorkerConfig
 from celeriac.worker.control.handlers import CommandHandlers, EventControl
 from celeriac.worker.control.responder import ControlRequest, ControlResponder
 from celeriac.worker.control.snapshot import take_snapshot
-from celeriac.worker.node.consumer import AWAY
-from celeriac.worker.node.threads import Ear, Mailbox
+from celeriac.worker.node.consumer import UNAVAILABLE_ERRORS
+from celeriac.worker.node.threads import ControlListener, Mailbox
 
 log = logging.getLogger("celeriac.worker")
 
@@ -44,7 +44,7 @@ class ControlService:
         self._clock = clock
         self._commands = commands
         self._responder = ControlResponder(node, commands, channel, shut_down, clock.wall)
-        self._listener: Ear | None = None
+        self._listener: ControlListener | None = None
         self._subscription: Subscription | None = None
         self._revoked: tuple[str, ...] = ()
 
@@ -64,7 +64,7 @@ class ControlService:
 
     def listen(self) -> None:
         """Subscribe to the control topic so that no later request is missed. A failure is retried after `start`."""
-        with suppress(*AWAY, OSError):
+        with suppress(*UNAVAILABLE_ERRORS, OSError):
             self._subscription = self._channel.bus.subscribe([control_topic(self._channel.name)])
 
     def start(self, mailbox: Mailbox, on_error: Callable[..., None]) -> None:
@@ -72,7 +72,7 @@ class ControlService:
         self._commands.post = mailbox.post
         if self._revoked:
             mailbox.post(TasksCancelled(self._revoked))
-        self._listener = Ear(self._channel, self._node, mailbox, self._clock, on_error, self._subscription)
+        self._listener = ControlListener(self._channel, self._node, mailbox, self._clock, on_error, self._subscription)
         self._listener.start()
         self._responder.start()
 
@@ -98,7 +98,7 @@ class ControlService:
 
 def make_control_service(
     config: WorkerConfig,
-    home: Home,
+    home: WorkerApp,
     tasks: Mapping[str, Runnable],
     broker: Any,
     backend: Backend | None,

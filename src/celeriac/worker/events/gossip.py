@@ -21,7 +21,7 @@ from celeriac.events.state import State, Worker
 from celeriac.model.errors import CeleriacError
 from celeriac.model.logical_clock import LogicalClock
 from celeriac.model.ports import BrokerAdmin, Bus, Clock
-from celeriac.worker.config import Home, WorkerConfig
+from celeriac.worker.config import WorkerApp, WorkerConfig
 from celeriac.worker.control.service import ControlService
 from celeriac.worker.events.emitter import EventEmitter
 
@@ -35,7 +35,7 @@ _POLL_S = 5.0
 
 
 def make_emitter(
-    config: WorkerConfig, home: Home, broker: Any, clock: Clock, service: ControlService | None
+    config: WorkerConfig, home: WorkerApp, broker: Any, clock: Clock, service: ControlService | None
 ) -> EventEmitter | None:
     """Create the worker's event emitter, with gossip if enabled. Return None if the broker cannot broadcast.
 

@@ -44,13 +44,15 @@ def log_engine_message(note: LogMessage, pool: HostedPool) -> None:
     """Log a message from the engine, replacing a child's internal id with its log name and process id."""
     fields: dict[str, Any] = {}
     for name, value in note.fields.items():
-        found = pool.whereabouts(value) if name == "child" else None
+        found = pool.child_info(value) if name == "child" else None
         if found is None:
             fields[name] = value
         else:
-            fields.update(child=name_in_log(found.pool, found.place), pid=found.pid)
+            fields.update(child=name_in_log(found.pool, found.index), pid=found.pid)
     facts = on_one_line(", ".join(f"{name}: {value}" for name, value in fields.items()))
-    log.log(_LEVELS[note.level], "%s [%s]", note.text, facts, extra={"action": note.action, "data": fields})
+    log.log(
+        _LEVELS[note.level], "%s [%s]", on_one_line(note.text), facts, extra={"action": note.action, "data": fields}
+    )
 
 
 def _log_thread_limits(policy: EnginePolicy, tasks: Sequence[TaskPolicy], default: str) -> None:

@@ -1,7 +1,7 @@
-"""What the log says of a task: one constant text per event, structured fields beside it.
+"""Log records about tasks: one constant format string per event, plus structured fields.
 
-Every record has ``action`` (a stable name, such as ``task.succeeded``) and ``data`` (the fields). Values are
-only put into words if the level is on. A log that cannot be written never costs a task.
+Every record has ``action`` (a stable name, such as ``task.succeeded``) and ``data`` (the fields). Values are formatted
+only if the level is enabled. A logging error never affects the task.
 """
 
 from __future__ import annotations
@@ -33,11 +33,11 @@ LOG_NOT_RESENT = "Task %(name)s[%(id)s] raised Retry without calling retry(): no
 LOG_HOOK = "Task %(name)s[%(id)s]: its hook %(hook)s raised %(exc)s; the state of the task stands"
 LOG_ERRBACK = "Task %(name)s[%(id)s] failed, and its error callback %(errback)s as well: %(exc)s"
 LOG_OUTCOME_FAILED = "Task %(name)s[%(id)s] ran, but processing its outcome raised %(exc)s; it is not run again"
-LOG_UNCOUNTED = "Task %(name)s[%(id)s] has ended, and its part of a chord cannot be counted: %(exc)s"
+LOG_UNCOUNTED = "Task %(name)s[%(id)s] finished, but its chord could not be updated: %(exc)s"
 LOG_UNREADABLE = "Message %(id)s of task %(name)s cannot be run and is a dead letter: %(exc)s"
-LOG_PUT_OFF = "Message %(id)s of task %(name)s goes back to its queue, since its arguments cannot be had now: %(exc)s"
+LOG_PUT_OFF = "Message %(id)s of task %(name)s is requeued because its stored data cannot be loaded now: %(exc)s"
 LOG_NOT_PUT_AWAY = (
-    "Task %(name)s[%(id)s]: its large result or messages travel whole, since they cannot be put away: %(exc)s"
+    "Task %(name)s[%(id)s]: its large result or messages are sent inline because the blob store failed: %(exc)s"
 )
 LOG_REPEATED = "Task %(name)s[%(id)s] is starting again (attempt %(attempt)d): %(reason)s"
 LOG_MAYBE_REPEATED = "Task %(name)s[%(id)s] may have run before (attempt %(attempt)d): %(reason)s"
@@ -60,31 +60,31 @@ _REPEATS = {
 }
 
 _ASIDE_MAX = 65_536
-"""So many messages that were set aside are remembered; beyond it some are told of again."""
+"""The maximum number of deferred messages that are remembered. Beyond it, some are logged as received twice."""
 
 
 def task_received(head: Head, eta_at: float | None = None) -> None:
-    """A message for a task has come to this node."""
+    """Log that this node received a task message."""
     if logger.isEnabledFor(logging.INFO):
         data = {"id": head.id, "name": head.shadow or head.task, "args": head.argsrepr, "kwargs": head.kwargsrepr}
         _write(logging.INFO, "task.received", LOG_RECEIVED, data | {"eta": eta_at})
 
 
-class Received:
-    """Knows of which messages it was said that they have come: once of each, however often this node sets it aside and gets it again."""
+class ReceivedTracker:
+    """A tracker that lets each message be logged as received once, however often the node defers and refetches it."""
 
     def __init__(self) -> None:
         self._aside: set[str] = set()
 
     def is_new(self, task_id: str) -> bool:
-        """This node has it; False if it does so again."""
+        """Register a delivery. Return False if the message was set aside earlier."""
         if self._aside and task_id in self._aside:
             self._aside.discard(task_id)
             return False
         return True
 
     def set_aside(self, task_id: str) -> None:
-        """It has not begun, and will come again."""
+        """Remember that a message has not started and will be delivered again."""
         if len(self._aside) >= _ASIDE_MAX:
             self._aside.clear()
         self._aside.add(task_id)
@@ -104,7 +104,7 @@ def outcome_dropped(head: Head, reason: str) -> None:
 
 
 def task_ended(task: Runnable, fields: RequestFields, outcome: Outcome, resent: bool = True) -> None:
-    """A run has ended as `outcome`. `resent` is False if a retry was raised that nobody sent."""
+    """Log the outcome of a run. `resent` is False if `Retry` was raised but no retry message was sent."""
     state = outcome.state
     if state == states.SUCCESS:
         if logger.isEnabledFor(logging.INFO):
@@ -144,14 +144,14 @@ def _failed(task: Runnable, fields: RequestFields, outcome: Outcome) -> None:
 
 
 def hook_failed(fields: RequestFields, hook: str, error: BaseException) -> None:
-    """A hook of the task raised; that changes nothing for the task."""
+    """Log that a hook raised. The task's state is unaffected."""
     if logger.isEnabledFor(logging.ERROR):
         data = _data(fields, hook=hook, exc=format_exception(error))
         _write(logging.ERROR, "task.hook_failed", LOG_HOOK, data, error)
 
 
 def errback_failed(fields: RequestFields, errback: str, error: BaseException) -> None:
-    """An error callback raised, or cannot be sent; the task is a failure all the same."""
+    """Log that an error callback raised or could not be sent. The task remains failed."""
     if logger.isEnabledFor(logging.ERROR):
         data = _data(fields, errback=errback, exc=format_exception(error))
         _write(logging.ERROR, "task.errback_failed", LOG_ERRBACK, data, error)
@@ -162,31 +162,31 @@ def outcome_failed(fields: RequestFields, error: BaseException) -> None:
     _write(logging.ERROR, "task.outcome_failed", LOG_OUTCOME_FAILED, _data(fields, exc=format_exception(error)), error)
 
 
-def part_uncounted(fields: RequestFields, error: BaseException) -> None:
-    """The end of a part of a chord could not be counted."""
+def chord_update_failed(fields: RequestFields, error: BaseException) -> None:
+    """Log that a chord could not be updated with the outcome of a task."""
     _write(logging.ERROR, "task.part_uncounted", LOG_UNCOUNTED, _data(fields, exc=_text(error)))
 
 
 def message_unreadable(message_id: str, task: str, error: BaseException) -> None:
-    """The body of a message cannot be decoded."""
+    """Log that the body of a message cannot be decoded."""
     if logger.isEnabledFor(logging.ERROR):
         data = {"id": message_id, "name": task, "exc": format_exception(error)}
         _write(logging.ERROR, "task.unreadable", LOG_UNREADABLE, data)
 
 
-def message_put_off(message_id: str, task: str, error: BaseException) -> None:
-    """The store of large bodies is away."""
+def message_postponed(message_id: str, task: str, error: BaseException) -> None:
+    """Log that a message is requeued because its blob or stored plan is unavailable."""
     data = {"id": message_id, "name": task, "exc": format_exception(error)}
     _write(logging.WARNING, "task.put_off", LOG_PUT_OFF, data)
 
 
-def bodies_not_put_away(fields: RequestFields, error: BaseException) -> None:
-    """The store of large bodies is away, at the end of a task."""
+def blob_offload_failed(fields: RequestFields, error: BaseException) -> None:
+    """Log that the large payloads of a finished task could not be written to the blob store."""
     _write(logging.WARNING, "task.not_put_away", LOG_NOT_PUT_AWAY, _data(fields, exc=_text(error)))
 
 
 def message_refused(fields: RequestFields, error: BaseException) -> None:
-    """A message was understood and is not run."""
+    """Log that a message was decoded but cannot be run."""
     _write(logging.ERROR, "task.refused", LOG_UNREADABLE, _data(fields, exc=_text(error)))
 
 
@@ -208,8 +208,8 @@ def _data(fields: RequestFields, **more: Any) -> dict[str, Any]:
 
 
 def _write(level: int, action: str, text: str, data: Mapping[str, Any], error: BaseException | None = None) -> None:
-    if not logger.isEnabledFor(level):  # each task comes by here several times
+    if not logger.isEnabledFor(level):  # fast path: called several times per task
         return
-    with suppress(Exception, SystemExit):  # a handler is user code; whatever it raises, the task counts more
+    with suppress(Exception, SystemExit):  # handlers are user code, and their errors must not affect the task
         shown = {**data, "id": on_one_line(data["id"]), "name": on_one_line(data["name"])}
         logger.log(level, text, shown, exc_info=error, extra={"action": action, "data": data})

@@ -1,8 +1,8 @@
-"""The line to a broker that is no `Pollable`: a thread waits in `take` for the node, one message at a time.
+"""The consumer for brokers that are not `Pollable`, in which a thread blocks in `take` on behalf of the node.
 
-A broker of six verbs can only be waited for by claiming. So the thread claims one message while the node is hungry, rings,
-and the node takes it together with what else is there. A message that came when the hunger was over is kept for a moment
-and then handed back without penalty.
+With only the six basic broker methods, the only way to wait for a message is to claim it. The thread claims one message
+while the node has demand and wakes the node, which takes it along with any others available. A message that arrives
+after demand has ended is buffered briefly and then released without penalty.
 """
 
 from __future__ import annotations
@@ -16,94 +16,94 @@ from collections.abc import Sequence
 
 from celeriac.model.message import Delivery, Release, Settlement
 from celeriac.model.ports import Broker, Clock
-from celeriac.worker.node.consumer import AWAY, Committer, Link, LinkNews, Trouble
+from celeriac.worker.node.consumer import UNAVAILABLE_ERRORS, BrokerConsumer, Committer, ConsumerEvent, ErrorReporter
 
 _TAKE_S = 1.0
-"""How long one wait in the broker is: no broker is asked to end it when the node's hunger is over."""
-_KEPT_S = 0.25
-"""How long a message that nobody is hungry for is kept: a short task may end meanwhile."""
-_AWAY_S = 0.5
-"""The pause after a broker did not answer. The node tells it, and tries on its own."""
+"""Timeout of one blocking `take`. The call cannot be cancelled when the node's demand ends."""
+_BUFFER_S = 0.25
+"""Seconds to buffer a message while there is no demand, in case a short task finishes meanwhile."""
+_RETRY_S = 0.5
+"""Seconds to pause after a broker error. The node logs the error and retries separately."""
 _END_S = 2.0
-"""How long the end of a worker waits for the thread."""
+"""Seconds to wait for the thread at shutdown."""
 
 
-class Taker:
-    """`Pollable` for a broker that is not, with a thread that lives while the node listens or holds something here."""
+class PollableAdapter:
+    """An adapter that makes any broker `Pollable` by blocking in `take` on a background thread."""
 
     def __init__(self, broker: Broker) -> None:
         self._broker = broker
         self._state = threading.Condition()
         self._queues: tuple[str, ...] = ()
-        self._hungry = False
-        self._here: list[Delivery] = []
+        self._has_demand = False
+        self._buffer: list[Delivery] = []
         self._thread: threading.Thread | None = None
         self._closed = False
         self._read, self._write = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
 
-    def hunger(self, limit: int) -> None:
-        """How many the node wishes for now."""
-        if (limit > 0) != self._hungry:
+    def set_demand(self, limit: int) -> None:
+        """Set how many messages the node wants."""
+        if (limit > 0) != self._has_demand:
             with self._state:
-                self._hungry = limit > 0
+                self._has_demand = limit > 0
                 self._state.notify_all()
 
     def take(self, queues: Sequence[str], limit: int, wait_s: float) -> Sequence[Delivery]:
-        """What the thread has claimed, and what else is there."""
+        """Return up to `limit` messages: first the buffered ones, then others from the broker."""
         with self._state:
-            got, self._here = self._here[:limit], self._here[limit:]
+            got, self._buffer = self._buffer[:limit], self._buffer[limit:]
             self._state.notify_all()
         if len(got) == limit:
             return got
         try:
             return [*got, *self._broker.take(queues, limit - len(got), wait_s)]
-        except AWAY:
+        except UNAVAILABLE_ERRORS:
             if got:
-                return got  # these are ours; the next call tells what is wrong
+                return got  # these are already claimed; the next call raises the error
             raise
 
     # ---------------------------------------------------------------- Pollable
 
     def listen(self, queues: Sequence[str]) -> int | None:
-        """A descriptor that becomes readable when the thread has something; no queues: claim no more."""
+        """Return a descriptor that is readable when a message is buffered. With no queues, stop claiming."""
         with self._state:
             self._queues = tuple(queues)
             if queues and self._thread is None:
-                self._thread = threading.Thread(target=self._attend, name="taker", daemon=True)
+                self._thread = threading.Thread(target=self._run, name="taker", daemon=True)
                 self._thread.start()
             self._state.notify_all()
         return self._read if queues else None
 
     def heard(self) -> bool:
-        """Clear the descriptor; False if it was not rung."""
+        """Drain the descriptor and return whether a notification was pending."""
         try:
             return bool(os.read(self._read, 4096))
         except BlockingIOError:
             return False
 
     def changed(self) -> bool:
-        """Whether something waits here."""
-        return bool(self._here)
+        """Return whether a message is buffered."""
+        return bool(self._buffer)
 
     def next_due_at(self, queues: Sequence[str]) -> float | None:
-        """The broker itself knows."""
+        """Return None, because the broker's blocking `take` handles due times."""
         return None
 
     def ring(self, queue: str) -> None:
-        """Other takers wait in the broker, which wakes them."""
+        """Do nothing, because the broker itself wakes other blocked consumers."""
 
     def close(self) -> None:
-        """Hand back what is here and end the thread. Idempotent."""
+        """Release buffered messages and stop the thread. This method is idempotent."""
         with self._state:
             self._closed = True
-            self._hungry = False
+            self._has_demand = False
             self._state.notify_all()
         if self._thread is not None:
             self._thread.join(_END_S)
 
     # ---------------------------------------------------------------- the thread
 
-    def _attend(self) -> None:
+    def _run(self) -> None:
         while True:
             queues = self._wanted()
             if self._closed:
@@ -114,52 +114,54 @@ class Taker:
                 continue
             try:
                 got = self._broker.take(queues, 1, _TAKE_S)
-            except Exception:  # noqa: BLE001 - without this thread nothing would be taken any more
-                self._ring()  # the node looks, meets the same error and tells it
-                time.sleep(_AWAY_S)
+            except Exception:  # noqa: BLE001 - if this thread died, nothing would be consumed
+                self._notify()  # the node polls, gets the same error and logs it
+                time.sleep(_RETRY_S)
                 continue
             if got:
                 with self._state:
-                    self._here += got
-                self._ring()
+                    self._buffer += got
+                self._notify()
 
     def _wanted(self) -> tuple[str, ...]:
-        """The queues to claim from, when something is wished for and nothing is here; none when what is here has been
-        kept for long enough, or at the end."""
+        """Block until there is demand and the buffer is empty, then return the queues to claim from.
+
+        Return no queues if the buffered messages have been held too long, or on close.
+        """
         with self._state:
-            kept_until = time.monotonic() + _KEPT_S
+            kept_until = time.monotonic() + _BUFFER_S
             while not self._closed:
-                if self._queues and self._hungry and not self._here:
+                if self._queues and self._has_demand and not self._buffer:
                     return self._queues
                 left_s = kept_until - time.monotonic()
-                if self._here and not self._hungry and left_s <= 0:
+                if self._buffer and not self._has_demand and left_s <= 0:
                     return ()
-                if self._hungry or not self._here:
-                    kept_until = time.monotonic() + _KEPT_S
-                self._state.wait(left_s if self._here and not self._hungry else None)
+                if self._has_demand or not self._buffer:
+                    kept_until = time.monotonic() + _BUFFER_S
+                self._state.wait(left_s if self._buffer and not self._has_demand else None)
             return ()
 
     def _hand_back(self) -> None:
         with self._state:
-            unwanted, self._here = self._here, []
+            unwanted, self._buffer = self._buffer, []
         if not unwanted:
             return
         try:
             self._broker.settle([Settlement(one.receipt, Release()) for one in unwanted])
-        except AWAY:
+        except UNAVAILABLE_ERRORS:
             if self._closed:
                 return  # its lease ends with this process
-            time.sleep(_AWAY_S)
+            time.sleep(_RETRY_S)
             with self._state:
-                self._here = unwanted + self._here
+                self._buffer = unwanted + self._buffer
 
-    def _ring(self) -> None:
+    def _notify(self) -> None:
         with contextlib.suppress(BlockingIOError):
             os.write(self._write, b"!")
 
 
-class TakingLink(Link):
-    """A line to a broker that is no `Pollable`."""
+class BlockingConsumer(BrokerConsumer):
+    """A consumer for a broker that is not `Pollable`."""
 
     def __init__(
         self,
@@ -168,25 +170,25 @@ class TakingLink(Link):
         queues: tuple[str, ...],
         selector: selectors.BaseSelector,
         clock: Clock,
-        trouble: Trouble,
+        report: ErrorReporter,
     ) -> None:
-        self._taker = Taker(broker)
-        super().__init__(self._taker, committer, queues, selector, clock, trouble)
+        self._taker = PollableAdapter(broker)
+        super().__init__(self._taker, committer, queues, selector, clock, report)
 
     def want(self, limit: int) -> None:
-        """The node is hungry for so many."""
+        """Set how many messages the node wants."""
         super().want(limit)
-        self._taker.hunger(limit)
+        self._taker.set_demand(limit)
 
-    def step(self) -> list[LinkNews]:
-        """Commit what is pending and take what is wished for; what came of it."""
-        # A commit that claims goes to the broker, past what the thread has claimed already.
+    def step(self) -> list[ConsumerEvent]:
+        """Commit pending settlements, take the wanted messages, and return the resulting events."""
+        # Claiming in the commit would overtake the messages that the thread has already buffered.
         self._claims_in_commit = self._committer.claims and not self._taker.changed()
         news = super().step()
-        self._taker.hunger(self._want)
+        self._taker.set_demand(self._want)
         return news
 
     def close(self) -> None:
-        """Stop listening; what was claimed and not taken goes back."""
+        """Stop listening and release buffered messages."""
         super().close()
         self._taker.close()

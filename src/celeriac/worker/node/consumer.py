@@ -1,8 +1,6 @@
-"""The node's line to its broker: gathers settlements, keeps the wish for more, commits both together.
+"""The node's broker consumer, which batches settlements and commits them together with the claim for more messages.
 
-What could not be committed stays here and is tried again; what became stale is dropped, and said so.
-
-What a node hears of its line to the broker.
+Settlements that cannot be committed are kept and retried. Stale ones are dropped and logged.
 """
 
 from __future__ import annotations
@@ -24,58 +22,59 @@ from celeriac.worker.log import tasks
 
 
 class Arrived(Struct, frozen=True, gc=False):
-    """Deliveries for the node; answers its wish."""
+    """Messages delivered in response to the node's demand."""
 
     deliveries: tuple[Delivery, ...]
 
 
 class Committed(Struct, frozen=True, gc=False):
-    """What became of the settlements that asked for it, and of what was to be secured."""
+    """The result for receipts that were waiting to be confirmed or secured."""
 
     done: tuple[Receipt, ...]
     stale: tuple[Receipt, ...]
 
 
-LinkNews = Union[Arrived, Committed]
+ConsumerEvent = Union[Arrived, Committed]
 
 
-class Trouble(Protocol):
-    """Who is told about the broker's troubles."""
+class ErrorReporter(Protocol):
+    """A callback that logs broker errors."""
 
     def __call__(self, action: str, text: str, **fields: Any) -> None:
-        """Say it, under a stable name."""
+        """Log `text` under the stable identifier `action`."""
         ...
 
 
 class Commit(NamedTuple):
-    """What became of settlements."""
+    """The result of committing a batch of settlements."""
 
     settled: Settled
     left: tuple[Settlement, ...] = ()
-    """Not committed: to be tried again."""
-    fault: Exception | None = None
-    """Why."""
-    is_away: bool = False
-    """The store did not answer; else it answered, and refused those."""
+    """Settlements that were not committed and must be retried."""
+    error: Exception | None = None
+    """The error that prevented their commit."""
+    is_unavailable: bool = False
+    """True if the store was unavailable, and False if it rejected the settlements."""
 
 
 _RETRY_FIRST_S = 0.05
 _RETRY_MAX_S = 1.0
 _LAST_COMMIT_S = 4.0  # less than the main process waits beyond the grace period
 _LAST_COMMIT_PAUSE_S = 0.05
-_ASIDE_S = 1.0
-"""How often is tried again what the store refuses while it takes everything else."""
-_LOOK_S = 0.05
-"""How often a hungry node looks for messages whose senders could not ring."""
-_NO_BELL = (
-    f"there is no doorbell, so new tasks are looked for each {_LOOK_S * 1000:.0f} ms: a bell takes an open file per queue "
-    "(see ulimit -Hn), and a private directory below $XDG_RUNTIME_DIR or /tmp"
+_REJECTED_RETRY_S = 1.0
+"""Seconds between retries of settlements that the store rejects while accepting others."""
+_POLL_S = 0.05
+"""Seconds between polls for messages whose producers could not send a wakeup."""
+_NO_WAKEUP = (
+    f"wakeups are unavailable, so the worker polls for new tasks every {_POLL_S * 1000:.0f} ms: "
+    "wakeups need one open file per queue (see ulimit -Hn) and a private directory below $XDG_RUNTIME_DIR or /tmp"
 )
 
 
-AWAY = (OperationalError, ImproperlyConfigured)
-"""What a worker that was connected once waits out. Also what only a person can mend (a directory that was moved, a file
-that may not be written): they will, and what is held here would be lost with this process."""
+UNAVAILABLE_ERRORS = (OperationalError, ImproperlyConfigured)
+"""Errors that a worker retries once it has connected. They include errors that need an operator, such as a moved
+directory or a read-only file, because exiting would lose the uncommitted outcomes.
+"""
 
 
 def _log_dropped(settlements: Sequence[Settlement], reason: str) -> None:
@@ -86,13 +85,16 @@ def _log_dropped(settlements: Sequence[Settlement], reason: str) -> None:
 
 
 class Committer:
-    """Carries settlements to broker and backend: one transaction where they share a store, else records first
-    and the acknowledgement last. Follow-ups go with the acknowledgement if the broker can do that, else before the records."""
+    """The writer of settlements to the broker and the result backend.
 
-    def __init__(self, broker: Broker, backend: Backend | None, trouble: Trouble) -> None:
+    If both share a store, a commit is one transaction. Otherwise records are written first and the acknowledgement
+    last. Follow-ups go with the acknowledgement if the broker supports that, and otherwise before the records.
+    """
+
+    def __init__(self, broker: Broker, backend: Backend | None, report: ErrorReporter) -> None:
         self._broker = broker
         self._backend = backend
-        self._trouble = trouble
+        self._report = report
         facts = broker.facts
         self._fenced = broker if isinstance(broker, Fenced) and not facts.atomic_commit else None
         self._one_step = facts.atomic_commit and (backend is None or backend.facts.store_id == facts.store_id)
@@ -101,17 +103,20 @@ class Committer:
         self.claims = facts.claims_in_settle
         self.pushes = facts.lease == "connection"
         self._published: dict[int, Settlement] = {}
-        """By identity those whose follow-ups are published and the rest is not committed: not to do it again."""
+        """Uncommitted settlements whose follow-ups are already published, by `id()`, so that a retry skips them."""
 
     def commit(self, settlements: Sequence[Settlement], claim: Claim | None) -> Commit:
-        """Commit all, but what the store refuses even as a dead letter; then delete what nobody needs any more. Raises one of
-        `AWAY` when nothing, or not all of it, could be committed."""
+        """Commit the settlements, then delete the keys that they no longer need.
+
+        A settlement that the store rejects even as a dead letter is returned in `Commit.left`. One of
+        `UNAVAILABLE_ERRORS` is raised if the store is unavailable, possibly after part of the batch was written.
+        """
         try:
             one_step = self._one_step
             settled = self._broker.settle(settlements, claim) if one_step else self._in_order(settlements, claim)
         except (BrokerRejected, BackendRejected) as exc:
             if len(settlements) == 1 and claim is None:
-                return self._alone(settlements[0], exc)
+                return self._commit_rejected(settlements[0], exc)
             return self._one_by_one(settlements, claim)
         if settled.stale:
             _log_dropped([one for one in settlements if one.receipt in settled.stale], tasks.LEASE_LOST)
@@ -121,40 +126,39 @@ class Committer:
         return Commit(settled)
 
     def _forget(self, passing: Sequence[Settlement], settled: Settled) -> None:
-        """Delete what these have passed. Where that fails, or this process is killed before it, the keys go when their time is
-        over."""
+        """Delete the `passed` keys of acknowledged settlements. If this fails or never runs, the keys expire."""
         acked = [one for one in passing if type(one.verdict) is Ack and one.receipt not in settled.stale]
         keys = [key for one in acked for key in one.passed]
         store: object = self._backend
         if keys and isinstance(store, Kv):
-            with suppress(*AWAY):
+            with suppress(*UNAVAILABLE_ERRORS):
                 store.delete_many(keys)
 
     def _one_by_one(self, settlements: Sequence[Settlement], claim: Claim | None) -> Commit:
-        """Something among them was refused: the others are committed without it."""
+        """Commit a rejected batch one settlement at a time, so that the acceptable ones succeed."""
         stale: list[Receipt] = []
         refused: list[Settlement] = []
-        fault: Exception | None = None
+        error: Exception | None = None
         for at, settlement in enumerate(settlements):
             try:
                 done = self.commit((settlement,), None)
-            except AWAY as exc:
-                # What is committed must be told: tried again, it would be taken for lost.
-                return Commit(Settled(tuple(stale)), (*refused, *settlements[at:]), exc, is_away=True)
+            except UNAVAILABLE_ERRORS as exc:
+                # Report the progress so far. A committed settlement would look stale if it were retried.
+                return Commit(Settled(tuple(stale)), (*refused, *settlements[at:]), exc, is_unavailable=True)
             stale.extend(done.settled.stale)
             refused.extend(done.left)
-            fault = done.fault or fault
+            error = done.error or error
         try:
             deliveries = () if claim is None else self._broker.settle((), claim).deliveries
-        except AWAY as exc:
-            return Commit(Settled(tuple(stale)), tuple(refused), exc, is_away=True)
-        return Commit(Settled(tuple(stale), deliveries), tuple(refused), fault)
+        except UNAVAILABLE_ERRORS as exc:
+            return Commit(Settled(tuple(stale)), tuple(refused), exc, is_unavailable=True)
+        return Commit(Settled(tuple(stale), deliveries), tuple(refused), error)
 
     def _in_order(self, settlements: Sequence[Settlement], claim: Claim | None) -> Settled:
         """Commit in several steps, of which the acknowledgement is the last."""
         lost = self._lost(settlements)
         if lost:
-            # Somebody else has them by now: nothing of theirs is to be seen.
+            # Another worker owns these messages now, so none of their effects may be written.
             for one in settlements:
                 if one.receipt in lost:
                     self._published.pop(id(one), None)
@@ -180,8 +184,8 @@ class Committer:
             self._published.pop(id(settlement), None)
         return Settled((*lost, *settled.stale), settled.deliveries) if lost else settled
 
-    def _alone(self, settlement: Settlement, exc: OperationalError) -> Commit:
-        """One that was refused by itself: without what it carries, or left."""
+    def _commit_rejected(self, settlement: Settlement, exc: OperationalError) -> Commit:
+        """Commit an individually rejected settlement without its payload, or return it for a retry."""
         try:
             settled = self._without_payload(settlement, exc)
         except (BrokerRejected, BackendRejected) as still:
@@ -190,14 +194,14 @@ class Committer:
         return Commit(settled)
 
     def _lost(self, settlements: Sequence[Settlement]) -> tuple[Receipt, ...]:
-        """Receipts that are known to be lost, where that can be known before anything is written."""
+        """Return the receipts known to be stale, if the broker can check that before anything is written."""
         fenced = self._fenced
         if fenced is None or not any(one.records or one.follow_ups for one in settlements):
             return ()
         return tuple(fenced.stale([one.receipt for one in settlements if one.receipt is not None]))
 
     def _without_payload(self, settlement: Settlement, exc: OperationalError) -> Settled:
-        """The store refuses this very settlement: keep the message, with the reason, among the dead letters."""
+        """Settle without records and follow-ups. An acknowledgement becomes a dead letter that states the reason."""
         settled = Settled()
         if settlement.receipt is not None:
             verdict = settlement.verdict
@@ -205,16 +209,17 @@ class Committer:
             settled = self._broker.settle(
                 [Settlement(settlement.receipt, Bury(reason) if isinstance(verdict, Ack) else verdict)]
             )
-        # Said when it is so: where the store refuses this as well, all of it is tried again.
-        self._trouble("settlement_refused", f"an outcome cannot be stored and its message is buried: {exc}")
+        # Log only after success: if the store rejects this too, the whole settlement is retried.
+        self._report("settlement_refused", f"an outcome cannot be stored and its message is now a dead letter: {exc}")
         _log_dropped([settlement], f"the store refused it: {exc}")
         return settled
 
 
-class Link:
-    """A line to a broker that can be polled: everything happens on the node's own thread.
+class BrokerConsumer:
+    """A consumer for a `Pollable` broker. It runs entirely on the node's main thread.
 
-    :param selector: the node's; the broker's bell is registered with ``data=("bell", 0)``
+    Args:
+        selector: The node's selector. The broker's wakeup descriptor is registered with ``data=("wakeup", 0)``.
     """
 
     def __init__(
@@ -224,7 +229,7 @@ class Link:
         queues: tuple[str, ...],
         selector: selectors.BaseSelector,
         clock: Clock,
-        trouble: Trouble,
+        report: ErrorReporter,
     ) -> None:
         self._broker = broker
         self._securing = broker if isinstance(broker, Securing) else None
@@ -233,132 +238,136 @@ class Link:
         self._queues = queues
         self._selector = selector
         self._clock = clock
-        self._trouble = trouble
+        self._report = report
         self._pending: list[Settlement] = []
-        self._aside: Sequence[Settlement] = ()
-        """What the store refuses; the messages stay held."""
-        self._aside_at = inf
+        self._rejected: Sequence[Settlement] = ()
+        """Settlements that the store rejects. Their messages stay leased."""
+        self._rejected_retry_at = inf
         self._confirm: set[Receipt] = set()
         self.unsecured: list[Receipt] = []
-        """What waits in its slot for `secured`."""
+        """Receipts of jobs that wait in their slots for `secured`."""
         self._want = 0
-        self._looked = False
-        """The last look found less than was wished for: only a ring or a change is worth another one."""
-        self._look_at = 0.0
+        self._drained = False
+        """True if the last take returned less than requested, so that only a wakeup or a change justifies another."""
+        self._poll_at = 0.0
         self._retry_s = 0.0
         self._retry_at = 0.0
-        self._told = self._told_aside = ""
-        self._bell: int | None = None
+        self._logged_error = self._logged_rejection = ""
+        self._wakeup_fd: int | None = None
         self._listening = False
         self._listens_first = committer.pushes
-        """A server that pushes is told so before anything is taken."""
-        self._deaf = False
-        """That no bell is to be had was said."""
+        """True if the server pushes messages, so that `listen` must precede the first take."""
+        self._logged_no_wakeup = False
+        """True once the lack of a wakeup descriptor has been logged."""
         self.due_at = inf
-        """Monotonic time of the next thing to do here: `step` has nothing to do before."""
+        """The monotonic time before which `step` has nothing to do."""
 
     @property
     def pending(self) -> int:
-        """Settlements not yet committed."""
-        return len(self._pending) + len(self._aside)
+        """The number of settlements not yet committed."""
+        return len(self._pending) + len(self._rejected)
 
     def want(self, limit: int) -> None:
-        """The node is hungry for so many."""
+        """Set how many messages the node wants."""
         if limit and not self._listening:
-            self._looked = False
+            self._drained = False
         self._want = limit
         if limit == 0 and self._listening:
             self._listen(False)
         self.due_at = self._retry_at
 
     def take_from(self, queues: tuple[str, ...]) -> None:
-        """Take from these queues from now on; none: from nowhere. What was taken from others stays with the node."""
+        """Replace the queues to consume from, which may be empty. Messages already taken stay with the node."""
         if self._listening:
             self._listen(False)
         self._queues = queues
-        self._looked = False
+        self._drained = False
         self.due_at = self._retry_at
 
     def settle(self, settlements: Sequence[Settlement], confirm: Sequence[Receipt]) -> None:
-        """Commit these with the next step, and tell when those of `confirm` are."""
+        """Queue settlements for the next step. The receipts in `confirm` are reported once they are committed."""
         self._pending += settlements
         self._confirm.update(confirm)
         self.due_at = self._retry_at
 
     def secure(self, receipt: Receipt) -> None:
-        """This is to be secured after the next step."""
+        """Queue a receipt to be secured after the next step."""
         self.unsecured.append(receipt)
         self.due_at = self._retry_at
 
     def secured(self) -> Committed:
-        """Secure all that is `unsecured`; which of them may run."""
+        """Secure all receipts in `unsecured`, and return which of them may run."""
         asked, self.unsecured = self.unsecured, []
         broker: Securing = self._broker
         stale = tuple(broker.secure(asked))
         return Committed(tuple(receipt for receipt in asked if receipt not in stale), stale)
 
     def drop_confirmable(self) -> None:
-        """Forget the wish, and what is to be confirmed but is not committed: an at-most-once task must not be
-        acknowledged when nobody is left to run it."""
+        """Clear the demand and drop uncommitted settlements that await confirmation.
+
+        An at-most-once task must not be acknowledged when no child is left to run it.
+        """
         self._want = 0
         self._pending = [one for one in self._pending if one.receipt not in self._confirm]
-        self._aside = [one for one in self._aside if one.receipt not in self._confirm]
+        self._rejected = [one for one in self._rejected if one.receipt not in self._confirm]
         self._confirm.clear()
 
     def commit_last(self) -> None:
-        """What has ended must be recorded, or it would run again: give a broker that is away some time."""
+        """Commit the remaining outcomes at shutdown, retrying briefly so that finished tasks do not run again."""
         self.drop_confirmable()
         deadline = self._clock.monotonic() + _LAST_COMMIT_S
         self.step()
         while self.pending and self._clock.monotonic() < deadline:
             time.sleep(_LAST_COMMIT_PAUSE_S)
             self.step()
-        _log_dropped([*self._aside, *self._pending], "the worker stopped before the outcome could be stored")
+        _log_dropped([*self._rejected, *self._pending], "the worker stopped before the outcome could be stored")
 
-    def rung(self) -> None:
-        """The bell rang."""
+    def on_wakeup(self) -> None:
+        """Handle a readable wakeup descriptor."""
         if not self._broker.heard():
             return
-        self._looked = False
+        self._drained = False
         self.due_at = self._retry_at
         if not self._want:
-            # Not ours to take: wake somebody else.
+            # This node has no demand, so pass the wakeup on to another consumer.
             if self._listening:
                 self._listen(False)
             for queue in self._queues:
                 self._broker.ring(queue)
 
-    def step(self) -> list[LinkNews]:
-        """Commit what is pending and take what is wished for; what came of it. Never raises what a broker
-        raises when it is away: then this is tried again later."""
+    def step(self) -> list[ConsumerEvent]:
+        """Commit pending settlements, take the wanted messages, and return the resulting events.
+
+        If the broker is unavailable, schedule a retry instead of raising.
+        """
         now = self._clock.monotonic()
         if now < self.due_at:
             return []
-        if now >= self._aside_at:
-            self._pending, self._aside, self._aside_at = [*self._aside, *self._pending], (), inf
+        if now >= self._rejected_retry_at:
+            self._pending, self._rejected, self._rejected_retry_at = [*self._rejected, *self._pending], (), inf
         pending, limit = self._pending, self._want if self._queues else 0
         deliveries: Sequence[Delivery] = ()
         stale: tuple[Receipt, ...] = ()
         commit: Commit | None = None
         try:
-            rests = self._looked and (now < self._look_at or not self._is_worth_a_take(now))
+            rests = self._drained and (now < self._poll_at or not self._is_worth_a_take(now))
             if not pending and (not limit or rests):
-                self.due_at = min(self._look_at if limit else inf, self._aside_at)
+                self.due_at = min(self._poll_at if limit else inf, self._rejected_retry_at)
                 return []
-            # What is committed must be told, whatever becomes of a take that is a step of its own.
+            # A separate take comes later, so that its failure cannot hide a successful commit.
             claims = limit > 0 and (not pending or self._claims_in_commit)
             if pending:
                 commit = self._committer.commit(pending, Claim(self._queues, limit) if claims else None)
                 deliveries, stale = commit.settled.deliveries, commit.settled.stale
-        except AWAY as exc:
+        except UNAVAILABLE_ERRORS as exc:
             self._back_off(now, exc)
             return []
-        news: list[LinkNews] = []
+        news: list[ConsumerEvent] = []
         if self._confirm or stale:
             news.append(self._confirmed(commit, stale))
         if commit is not None:
             self._pending = []
-            if commit.fault is not None and self._is_left(commit, commit.fault, now):
+            if commit.error is not None and self._keep_uncommitted(commit, commit.error, now):
                 return news
         if limit and not (claims and pending) and not rests:
             claims = True
@@ -367,88 +376,88 @@ class Link:
                     self._listens_first = False
                     self._listen(True)
                 deliveries = self._broker.take(self._queues, limit, 0.0)
-            except AWAY as exc:
+            except UNAVAILABLE_ERRORS as exc:
                 self._back_off(now, exc)
                 return news
         if self._retry_at:
-            self._trouble("broker_back", "the broker answers again")
+            self._report("broker_back", "the broker answers again")
             self._retry_at = self._retry_s = 0.0
-            self._told = ""
+            self._logged_error = ""
         if claims and len(deliveries) < limit:
-            # Nothing more is there: wait for a ring. What was published before the bell hung is looked for once.
-            self._looked = self._listening
+            # The queues are empty, so wait for a wakeup. Poll once more for messages published before `listen`.
+            self._drained = self._listening
             if not self._listening:
                 self._listen(True)
-            self._look_at = now + _LOOK_S
+            self._poll_at = now + _POLL_S
         if deliveries:
-            self._want, self._looked = 0, self._looked and len(deliveries) < limit
+            self._want, self._drained = 0, self._drained and len(deliveries) < limit
             news.append(Arrived(tuple(deliveries)))
-        due_at = inf if not self._want or not self._queues else self._look_at if self._looked else 0.0
-        self.due_at = min(due_at, self._aside_at)
+        due_at = inf if not self._want or not self._queues else self._poll_at if self._drained else 0.0
+        self.due_at = min(due_at, self._rejected_retry_at)
         return news
 
     def _confirmed(self, commit: Commit | None, stale: tuple[Receipt, ...]) -> Committed:
         """Return which acknowledgements of at-most-once tasks are committed, so that these may start."""
-        left = {one.receipt for one in (*self._aside, *(() if commit is None else commit.left))}
+        left = {one.receipt for one in (*self._rejected, *(() if commit is None else commit.left))}
         done = tuple(r for r in self._confirm if r not in stale and r not in left)
         self._confirm = {r for r in self._confirm if r in left}
         if done and self._securing is not None:
             self._securing.flush()
         return Committed(done, stale)
 
-    def _is_left(self, commit: Commit, fault: Exception, now: float) -> bool:
-        """Keep what is not committed; True if nothing else is to be tried now."""
-        if commit.is_away:
+    def _keep_uncommitted(self, commit: Commit, error: Exception, now: float) -> bool:
+        """Keep uncommitted settlements for a retry. Return True if the current step must end."""
+        if commit.is_unavailable:
             self._pending = list(commit.left)
-            self._back_off(now, fault)
+            self._back_off(now, error)
             return True
         if commit.left:
-            self._aside = (*self._aside, *commit.left)
-            self._aside_at = min(self._aside_at, now + _ASIDE_S)
-        text = str(fault)
-        if text != self._told_aside:
-            self._told_aside = text
-            self._trouble("settlement_kept", f"ends of tasks cannot be stored, their messages are kept here: {text}")
+            self._rejected = (*self._rejected, *commit.left)
+            self._rejected_retry_at = min(self._rejected_retry_at, now + _REJECTED_RETRY_S)
+        text = str(error)
+        if text != self._logged_rejection:
+            self._logged_rejection = text
+            self._report("settlement_kept", f"task outcomes cannot be stored; keeping their messages: {text}")
         return False
 
     def _is_worth_a_take(self, now: float) -> bool:
-        """The safety net: did anything change, or become due, without a ring? Raises one of `AWAY`."""
+        """Return whether anything changed or became due without a wakeup. May raise one of `UNAVAILABLE_ERRORS`."""
         due_at = self._broker.next_due_at(self._queues)
         changed = self._broker.changed()
         wall = self._clock.wall()
         if changed or (due_at is not None and due_at <= wall):
             return True
-        self._look_at = now + _LOOK_S
+        self._poll_at = now + _POLL_S
         if due_at is not None:
-            self._look_at = min(self._look_at, now + max(0.0, due_at - wall))
+            self._poll_at = min(self._poll_at, now + max(0.0, due_at - wall))
         return False
 
     def _listen(self, on: bool) -> None:
         self._listening = on
         if on:
             try:
-                self._bell = self._broker.listen(self._queues)
-            except AWAY as exc:
+                self._wakeup_fd = self._broker.listen(self._queues)
+            except UNAVAILABLE_ERRORS as exc:
                 self._listening = False
                 self._back_off(self._clock.monotonic(), exc)
                 return
-            if self._bell is not None:
-                self._selector.register(self._bell, selectors.EVENT_READ, ("bell", 0))
-            elif not self._deaf:
-                self._deaf = True
-                self._trouble("no_bell", _NO_BELL, queues=len(self._queues))
+            if self._wakeup_fd is not None:
+                self._selector.register(self._wakeup_fd, selectors.EVENT_READ, ("wakeup", 0))
+            elif not self._logged_no_wakeup:
+                self._logged_no_wakeup = True
+                self._report("no_bell", _NO_WAKEUP, queues=len(self._queues))
             return
-        if self._bell is not None:
-            self._selector.unregister(self._bell)
-            self._bell = None
-        with suppress(*AWAY):  # a broker that is away rings nobody
+        if self._wakeup_fd is not None:
+            self._selector.unregister(self._wakeup_fd)
+            self._wakeup_fd = None
+        with suppress(*UNAVAILABLE_ERRORS):  # an unavailable broker sends no wakeups anyway
             self._broker.listen(())
 
     def _back_off(self, now: float, exc: Exception) -> None:
         text = str(exc)
-        if text != self._told:
-            self._told = text
-            self._trouble("broker_away", f"the broker does not answer, trying again: {text}")
+        if text != self._logged_error:
+            self._logged_error = text
+            self._report("broker_away", f"the broker does not answer, trying again: {text}")
         self._retry_s = min(max(self._retry_s * 2, _RETRY_FIRST_S), _RETRY_MAX_S)
         self.due_at = self._retry_at = now + self._retry_s
 

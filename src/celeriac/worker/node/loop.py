@@ -1,12 +1,8 @@
-"""The node: the one process of a worker that talks to the broker and decides what its children do.
+"""The event loop of the node, the worker process that talks to the broker and assigns jobs to children.
 
-All decisions are the engine's (`core.engine`); this file carries them out. One thread, one selector: children,
-main process, bell and mailbox are descriptors on it. A turn is: wait, gather events, `step`, carry out the
-effects, commit; and again while that brings news.
-
-When it pays to wait a moment, so that what children have to say is committed together.
-
-Signals that end a worker, as its node understands them.
+`celeriac.core.engine` makes all decisions, and this module carries them out. One thread waits on one selector for the
+children, the main process, the broker's wakeup and the mailbox. Each iteration waits, collects events, calls `step`,
+applies the effects and commits, and repeats the last three while the commit produces new events.
 """
 
 from __future__ import annotations
@@ -51,22 +47,23 @@ from celeriac.worker.events.tasks import TaskEventPublisher
 from celeriac.worker.log import tasks as log_tasks
 from celeriac.worker.log.pools import log_engine_message
 from celeriac.worker.log.throttle import log_server_error
-from celeriac.worker.node.blocking_consumer import TakingLink
-from celeriac.worker.node.consumer import AWAY, Arrived, Committer, Link
+from celeriac.worker.node.blocking_consumer import BlockingConsumer
+from celeriac.worker.node.consumer import UNAVAILABLE_ERRORS, Arrived, BrokerConsumer, Committer
 from celeriac.worker.node.startup import revive_known
-from celeriac.worker.node.threads import Keeper, Mailbox
+from celeriac.worker.node.threads import LeaseRenewer, Mailbox
 
 GATHER_S = 0.0007
-"""While every child has much to do, outcomes are gathered for so long, to be committed together. A child of small tasks
-ends dozens meanwhile; for longer, and it would run out of work."""
+"""Seconds to let outcomes accumulate for one commit while every child is busy. A child finishes dozens of small tasks
+in that time, and would run out of work during a longer pause.
+"""
 _GATHER_DEPTH = 24
-"""That much: jobs in flight of the child that has the fewest."""
+"""In-flight jobs that every child needs in order to count as busy."""
 _GATHER_EVENTS = 16
-"""Many jobs of a child of many slots may all be waiting for something: it is busy if a turn brings so much news."""
+"""Events per iteration that a multi-slot child needs in order to count as busy, since its jobs may all be blocked."""
 
 
 def is_worth_gathering(pools: Sequence[PoolState], gathered: int) -> bool:
-    """True if some pool has work, and no child of such a pool is short of it."""
+    """Return whether to pause and batch outcomes: some pool has work, and none of its children is about to run out."""
     is_busy = False
     for pool in pools:
         in_flight = [len(child.in_flight) for child in pool.hosts if child.up]
@@ -80,18 +77,19 @@ def is_worth_gathering(pools: Sequence[PoolState], gathered: int) -> bool:
 log = logging.getLogger("celeriac.worker")
 
 
-class Stops:
-    """Those that came so far.
+class StopSignals:
+    """The translator of shutdown signals into stop requests.
 
-    :param grace_s: how long a warm end lets tasks run; None: as long as they take
+    Args:
+        grace_s: Seconds that a warm shutdown waits for running tasks, or None for no limit.
     """
 
     def __init__(self, grace_s: float | None) -> None:
         self._grace_s = grace_s
         self._count = 0
 
-    def heard(self, signalled: Signalled) -> StopRequested:
-        """TERM and INT end warmly, QUIT and any second signal at once."""
+    def on_signal(self, signalled: Signalled) -> StopRequested:
+        """Return the stop request for a signal: warm for TERM and INT, cold for QUIT and for any second signal."""
         self._count += 1
         at_once = self._count > 1 or signalled.name == "SIGQUIT"
         code = 0 if signalled.name == "SIGTERM" else 1
@@ -100,15 +98,16 @@ class Stops:
 
 
 _STEPS_MAX = 64
-"""Bound on the steps of one turn; the rest waits for the next turn, so that children are heard."""
+"""Maximum engine steps per iteration, so that reading from children is not starved."""
 _WAIT_MAX_S = 5.0
 
 
 class Node:
-    """Owns the broker's side of a worker.
+    """The event loop that connects the broker, the engine and the children.
 
-    :param pool: its children; the node shares their selector and their spawner
-    :param reception: answers remote control; None where nobody can ask
+    Args:
+        pool: The children. The node shares the pool's selector and spawner.
+        control: The service that answers remote control, or None if that is disabled.
     """
 
     def __init__(
@@ -119,7 +118,7 @@ class Node:
         tasks: Mapping[str, TaskPolicy],
         pool: HostedPool,
         clock: Clock,
-        reception: ControlService | None = None,
+        control: ControlService | None = None,
     ) -> None:
         self._config = config
         self._broker = broker
@@ -133,13 +132,15 @@ class Node:
         self._held: dict[Receipt, str] = {}
         self._records: list[Record] = []
         self._exit: int | None = None
-        self._stops = Stops(config.grace_s)
+        self._stops = StopSignals(config.grace_s)
         self._moved_at = clock.monotonic()
         self._log_received = log.isEnabledFor(logging.INFO)
-        self._received = log_tasks.Received()
+        self._received = log_tasks.ReceivedTracker()
         self._mailbox = Mailbox()
-        line: Callable[..., Link] = Link if isinstance(broker, Pollable) else TakingLink
-        self._link = line(
+        consumer_class: Callable[..., BrokerConsumer] = (
+            BrokerConsumer if isinstance(broker, Pollable) else BlockingConsumer
+        )
+        self._consumer = consumer_class(
             self._broker,
             Committer(self._broker, backend, log_server_error),
             config.queues,
@@ -147,7 +148,7 @@ class Node:
             clock,
             log_server_error,
         )
-        self._keeper = Keeper(
+        self._renewer = LeaseRenewer(
             broker,
             config.lease_s,
             lambda: list(self._held),
@@ -156,51 +157,51 @@ class Node:
             clock,
             log_server_error,
         )
-        self._keeper.unpark, self._keeper.running = (lambda: revive_known(broker, tasks)), pool.keys_running
-        self._reception = reception
-        self._asked: list[ControlRequest] = []
-        self._barred = RevokedTasks(keeps_ids=not self._broker.facts.cancels)
+        self._renewer.unpark, self._renewer.running = (lambda: revive_known(broker, tasks)), pool.keys_running
+        self._control = control
+        self._control_requests: list[ControlRequest] = []
+        self._revoked = RevokedTasks(keeps_ids=not self._broker.facts.cancels)
         self._totals = dict.fromkeys(tasks, 0)
-        self._narrator: TaskEventPublisher | None = None
-        self._watched: TaskEventPublisher | None = None  # the same, while somebody is told of tasks
+        self._publisher: TaskEventPublisher | None = None
+        self._task_events: TaskEventPublisher | None = None  # the publisher, while task events are enabled
 
     def set_give_up(self, give_up: Callable[[], object]) -> None:
-        """How to end at once when only a fresh process can go on. Before `run`."""
-        self._keeper.give_up = give_up
+        """Set the callback that ends the node when only a new process can continue. Call this before `run`."""
+        self._renewer.give_up = give_up
 
     def set_emitter(self, emitter: EventEmitter | None) -> None:
-        """Who tells of this node and its tasks. Before `run`."""
+        """Set the emitter of worker and task events. Call this before `run`."""
         if emitter is not None:
-            self._narrator = TaskEventPublisher(emitter, self._state, self._clock, self._totals)
-        if self._reception is not None:
-            self._reception.emitter = emitter
+            self._publisher = TaskEventPublisher(emitter, self._state, self._clock, self._totals)
+        if self._control is not None:
+            self._control.emitter = emitter
 
     def run(self) -> int:
-        """Work until told to stop; the exit code."""
+        """Run until told to stop, and return the exit code."""
         self._selector.register(self._spawner.fileno(), selectors.EVENT_READ, ("spawner", 0))
         self._selector.register(self._mailbox.fileno(), selectors.EVENT_READ, ("mail", 0))
-        self._keeper.start()
-        if self._reception is not None:
-            self._reception.start(self._mailbox, log_server_error)
-        if self._narrator is not None:
-            self._narrator.emitter.start()
+        self._renewer.start()
+        if self._control is not None:
+            self._control.start(self._mailbox, log_server_error)
+        if self._publisher is not None:
+            self._publisher.emitter.start()
         try:
-            self._carry(start(self._state, ev.Now(self._clock.monotonic(), self._clock.wall())))
+            self._apply(start(self._state, ev.Now(self._clock.monotonic(), self._clock.wall())))
             self._work()
-            self._link.commit_last()
+            self._consumer.commit_last()
         finally:
-            self._keeper.stop()
-            if self._reception is not None:
-                self._reception.stop()
-            if self._narrator is not None:
-                self._narrator.emitter.stop()
+            self._renewer.stop()
+            if self._control is not None:
+                self._control.stop()
+            if self._publisher is not None:
+                self._publisher.emitter.stop()
         return self._finish(self._exit or 0)
 
     def _finish(self, code: int) -> int:
-        self._keeper.join(timeout=5.0)
-        if self._reception is not None:
-            self._reception.close()
-        self._link.close()
+        self._renewer.join(timeout=5.0)
+        if self._control is not None:
+            self._control.close()
+        self._consumer.close()
         self._pool.close()
         self._selector.unregister(self._mailbox.fileno())
         self._selector.unregister(self._spawner.fileno())
@@ -208,8 +209,8 @@ class Node:
         return code
 
     def _work(self) -> None:
-        """Turn after turn, until the engine says that it is over."""
-        state, link, clock, narrator = self._state, self._link, self._clock, self._narrator
+        """Run the event loop until the engine requests an exit."""
+        state, consumer, clock, publisher = self._state, self._consumer, self._clock, self._publisher
         pools = tuple(state.pools.values())
         events: list[ev.Event] = []
         gathered = 0
@@ -217,33 +218,34 @@ class Node:
             if is_worth_gathering(pools, gathered):
                 time.sleep(GATHER_S)
             now = clock.monotonic()
-            ends_at = now if events else min(link.due_at, now + _WAIT_MAX_S, state.wake_at or inf)
+            ends_at = now if events else min(consumer.due_at, now + _WAIT_MAX_S, state.wake_at or inf)
             ready = self._selector.select(max(0.0, ends_at - now))
             self._moved_at = now = clock.monotonic()
             before = len(events)
-            if narrator is not None:
-                self._watched = narrator if narrator.emitter.task_events else None
+            if publisher is not None:
+                self._task_events = publisher if publisher.emitter.task_events else None
             self._gather(ready, events)
             gathered = len(events) - before
             if state.wake_at is not None and state.wake_at <= now:
-                events += self._begun()
+                events += self._poll_started()
                 events.append(ev.Tick())
             if self._records:
-                # Before what is settled next: the end of a task must not be overwritten by its beginning.
+                # Write these before the next commit, so that STARTED cannot overwrite a task's final state.
                 self._write_records()
             for _ in range(_STEPS_MAX):
                 if events:
-                    self._carry(step(state, events, ev.Now(clock.monotonic(), clock.wall())))
+                    self._apply(step(state, events, ev.Now(clock.monotonic(), clock.wall())))
                     events = []
                 if self._exit is not None:
                     return
-                if now < link.due_at:
+                if now < consumer.due_at:
                     break
-                told = link.step()
-                if link.unsecured:
-                    # After the commit: what has ended here is not to be counted if one of these ends the node.
-                    told.append(link.secured())
-                for news in told:
+                results = consumer.step()
+                if consumer.unsecured:
+                    # Secure after the commit, so that finished jobs are not charged a crash if one of these kills the
+                    # node.
+                    results.append(consumer.secured())
+                for news in results:
                     if isinstance(news, Arrived):
                         events.append(self._arrived(news.deliveries))
                     else:
@@ -252,20 +254,20 @@ class Node:
                         events.append(ev.Confirmed(news.done, news.stale))
                 if not events:
                     break
-            if self._asked and self._reception is not None:
-                asked, self._asked = self._asked, []
-                self._reception.answer(asked, state, self._pool.pids(), self._totals)
+            if self._control_requests and self._control is not None:
+                asked, self._control_requests = self._control_requests, []
+                self._control.answer(asked, state, self._pool.pids(), self._totals)
 
-            if self._watched is not None:
-                self._watched.emitter.flush()
+            if self._task_events is not None:
+                self._task_events.emitter.flush()
 
-    # What happened.
+    # Events.
 
-    def _begun(self) -> list[ev.Event]:
-        """What runs is seen only when somebody looks."""
+    def _poll_started(self) -> list[ev.Event]:
+        """Poll the slot table for jobs that have started. Children do not report starts."""
         seen = self._pool.begun()
-        if self._watched is not None:
-            self._watched.on_started(seen)
+        if self._task_events is not None:
+            self._task_events.on_started(seen)
         return [ev.JobStarted(child, seq, at) for child, seq, at in seen]
 
     def _gather(self, ready: Sequence[tuple[selectors.SelectorKey, int]], events: list[ev.Event]) -> None:
@@ -276,8 +278,8 @@ class Node:
                     self._pool.writable(child)
                 if mask & selectors.EVENT_READ:
                     self._from_child(child, self._pool.readable(child), events)
-            elif kind == "bell":
-                self._link.rung()
+            elif kind == "wakeup":
+                self._consumer.on_wakeup()
             elif kind == "mail":
                 self._from_mail(events)
             else:
@@ -289,28 +291,28 @@ class Node:
                 for receipt in event.receipts:
                     self._held.pop(receipt, None)
             elif isinstance(event, ControlRequest):
-                events += self._begun()
-                self._asked.append(event)
+                events += self._poll_started()
+                self._control_requests.append(event)
                 if event.cancelled is None:
                     continue
-                event = event.cancelled  # noqa: PLW2901 - the answer tells what it ends, so both go together
+                event = event.cancelled  # noqa: PLW2901 - the reply lists the tasks that it ends
             elif isinstance(event, SetQueues):
-                self._link.take_from(event.queues)
+                self._consumer.take_from(event.queues)
                 continue
             if isinstance(event, (ev.TasksCancelled, StampsRevoked)):
-                event = self._barred.note(event, self._state)  # noqa: PLW2901 - what was said, and what it means here
+                event = self._revoked.note(event, self._state)  # noqa: PLW2901 - resolved to this node's tasks
             events.append(event)
 
     def _from_child(self, child: int, frames: Sequence[FromChild], events: list[ev.Event]) -> None:
         known = self._state.children.get(child)
-        in_flight, totals, watched = known.in_flight if known is not None else {}, self._totals, self._watched
+        in_flight, totals, task_events = known.in_flight if known is not None else {}, self._totals, self._task_events
         for frame in frames:
             if isinstance(frame, DoneFrame):
-                flight = in_flight.get(frame.seq)
-                if flight is not None and flight.head.task in totals:
-                    totals[flight.head.task] += 1
-                if watched is not None and flight is not None:
-                    watched.on_finished(flight, frame)
+                in_flight_job = in_flight.get(frame.seq)
+                if in_flight_job is not None and in_flight_job.head.task in totals:
+                    totals[in_flight_job.head.task] += 1
+                if task_events is not None and in_flight_job is not None:
+                    task_events.on_finished(in_flight_job, frame)
                 events.append(
                     ev.JobFinished(
                         child,
@@ -325,8 +327,8 @@ class Node:
                     )
                 )
             elif isinstance(frame, ReturnedFrame):
-                if watched is not None:
-                    watched.on_returned(frame.seqs)
+                if task_events is not None:
+                    task_events.on_returned(frame.seqs)
                 events.append(ev.JobsReturned(child, frame.seqs))
             elif isinstance(frame, RecordFrame):
                 self._records.append(frame.record)
@@ -341,7 +343,7 @@ class Node:
         try:
             news = self._spawner.receive()
         except EOFError:
-            log.critical("the main process is gone; ending", extra={"action": "main_gone"})
+            log.critical("the main process is gone; the node is exiting", extra={"action": "main_gone"})
             self._exit = 1
             return
         for item in news:
@@ -349,42 +351,44 @@ class Node:
                 self._pool.adopt(item)
             elif isinstance(item, Exited):
                 gone = self._pool.gone(item)
-                # One that came up and died at once is told of by its death.
+                # A child that started and died at once is reported only as dead.
                 self._from_child(
-                    gone.child, [word for word in gone.last_words if not isinstance(word, HelloFrame)], events
+                    gone.child,
+                    [last_frame for last_frame in gone.unread_frames if not isinstance(last_frame, HelloFrame)],
+                    events,
                 )
-                if self._watched is not None:
-                    self._watched.on_child_died(gone.child, gone.running)
+                if self._task_events is not None:
+                    self._task_events.on_child_died(gone.child, gone.running)
                 events.append(ev.ChildDied(gone.child, gone.running, gone.status, gone.garbled))
             else:
-                events.append(self._stops.heard(item))
+                events.append(self._stops.on_signal(item))
 
     def _arrived(self, deliveries: Sequence[Delivery]) -> ev.Delivered:
         arrivals: list[ev.Arrival] = []
         held, accept = self._held, self._config.results.accept
-        log_received, watched = self._log_received, self._watched
+        log_received, task_events = self._log_received, self._task_events
         for delivery in deliveries:
             held[delivery.receipt] = delivery.message.id
             try:
                 head = decode_head(delivery.message, accept)
-            except Exception as exc:  # noqa: BLE001 - whatever a message does to its reader, it does not end the node
+            except Exception as exc:  # noqa: BLE001 - no malformed message may end the node
                 log_tasks.message_unreadable(delivery.message.id, delivery.message.task, exc)
                 arrivals.append(ev.Arrival(delivery, None, str(exc)))
             else:
-                if (log_received or watched is not None) and self._received.is_new(head.id):
+                if (log_received or task_events is not None) and self._received.is_new(head.id):
                     if log_received:
                         log_tasks.task_received(head)
-                    if watched is not None:
-                        watched.on_received(head, delivery)
-                if self._barred.any and self._barred.covers(delivery.message):
+                    if task_events is not None:
+                        task_events.on_received(head, delivery)
+                if self._revoked.any and self._revoked.covers(delivery.message):
                     delivery = replace(delivery, cancelled=True)  # noqa: PLW2901 - the engine need not know why
                 arrivals.append(ev.Arrival(delivery, head, None))
         return ev.Delivered(tuple(arrivals))
 
-    # What to do.
+    # Effects.
 
-    def _carry(self, effects: Sequence[fx.Effect]) -> None:
-        is_watched = self._watched is not None
+    def _apply(self, effects: Sequence[fx.Effect]) -> None:
+        is_watched = self._task_events is not None
         for effect in effects:
             if isinstance(effect, fx.RunJobs):
                 frames: list[JobFrame] = []
@@ -407,19 +411,19 @@ class Node:
             elif isinstance(effect, fx.Settle):
                 self._settle(effect)
             elif isinstance(effect, fx.RequestMessages):
-                self._link.want(effect.limit)
+                self._consumer.want(effect.limit)
             else:
-                self._carry_rare(effect)
+                self._apply_rare(effect)
 
-    def _carry_rare(self, effect: fx.Effect) -> None:
+    def _apply_rare(self, effect: fx.Effect) -> None:
         if isinstance(effect, fx.RecallJobs):
             self._pool.recall(effect.child, effect.seqs)
         elif isinstance(effect, fx.InterruptJob):
-            if self._watched is not None and effect.how == "terminate":
-                self._watched.on_terminating(effect.child, effect.seq, effect.signal)
+            if self._task_events is not None and effect.how == "terminate":
+                self._task_events.on_terminating(effect.child, effect.seq, effect.signal)
             self._pool.interrupt(effect.child, effect.seq, effect.how, effect.signal)
         elif isinstance(effect, fx.SecureDelivery):
-            self._link.secure(effect.receipt)
+            self._consumer.secure(effect.receipt)
         elif isinstance(effect, fx.SpawnChild):
             self._pool.start(effect.child, effect.pool)
         elif isinstance(effect, fx.KillChild):
@@ -436,8 +440,8 @@ class Node:
     def _settle(self, effect: fx.Settle) -> None:
         settlements: list[Settlement] = []
         confirm: list[Receipt] = []
-        if self._watched is not None:
-            self._watched.on_settled(effect.items)
+        if self._task_events is not None:
+            self._task_events.on_settled(effect.items)
         for item in effect.items:
             receipt, records = item.receipt, item.records
             if item.final is not None and item.head is not None:
@@ -445,20 +449,20 @@ class Node:
                 records = (*records, record)
             if receipt is not None:
                 task_id, verdict = self._held.pop(receipt, None), item.verdict
-                is_told = self._log_received or self._watched is not None
-                if is_told and task_id and isinstance(verdict, Release) and not verdict.crashed:
+                is_reported = self._log_received or self._task_events is not None
+                if is_reported and task_id and isinstance(verdict, Release) and not verdict.crashed:
                     self._received.set_aside(task_id)
                 if item.confirm:
                     confirm.append(receipt)
             settlements.append(Settlement(receipt, item.verdict, records, item.follow_ups, item.passed, item.head))
-        self._link.settle(settlements, confirm)
+        self._consumer.settle(settlements, confirm)
 
     def _write_records(self) -> None:
-        """STARTED, and states behind it: they tell people, nothing depends on them, so a failed write is only said."""
+        """Write STARTED and later intermediate states. They are informational, so a failure is only logged."""
         records, self._records = self._records, []
         if self._backend is None:
             return
         try:
             self._backend.write(records)
-        except AWAY as exc:
-            log_server_error("started_not_written", f"could not write that tasks have started: {exc}")
+        except UNAVAILABLE_ERRORS as exc:
+            log_server_error("started_not_written", f"could not store the STARTED state of tasks: {exc}")

@@ -1,4 +1,4 @@
-"""From a forked copy of the main process to a running node."""
+"""The entry point of the node process."""
 
 from __future__ import annotations
 
@@ -17,49 +17,56 @@ from celeriac.model.errors import ImproperlyConfigured
 from celeriac.model.policy import EnginePolicy, PoolPolicy
 from celeriac.model.run import Runnable
 from celeriac.pools.pool import HostedPool, facts_of, records_of
-from celeriac.pools.slot_table import RECORD_BYTES, Marks
-from celeriac.worker.child.main import map_marks
-from celeriac.worker.config import UNREACHABLE, UNREACHABLE_HINT, Home, WorkerConfig
+from celeriac.pools.slot_table import RECORD_BYTES, SlotTable
+from celeriac.worker.child.main import map_slot_table
+from celeriac.worker.config import UNREACHABLE, UNREACHABLE_HINT, WorkerApp, WorkerConfig
 from celeriac.worker.control.service import make_control_service
 from celeriac.worker.events.gossip import make_emitter
-from celeriac.worker.ipc import TreeSpawner
+from celeriac.worker.ipc import SupervisorSpawner
 from celeriac.worker.log.configure import setup_logging
 from celeriac.worker.node.loop import Node
-from celeriac.worker.node.startup import marks_descriptor, open_stores, patiently, revive_known, tell_notices
+from celeriac.worker.node.startup import (
+    log_broker_notices,
+    open_stores,
+    retry_until_available,
+    revive_known,
+    slot_table_descriptor,
+)
 from celeriac.worker.process import anonymous_file, die_with_parent, name_process, raise_descriptor_limit
 
 log = logging.getLogger("celeriac.worker")
 
 EXIT_FATAL = 78
-"""The node ends with it when only a person can help; if it is the first one, its worker ends with it, too."""
-_MARKS_UNIT_BYTES = 65536
-"""Room for the marks of 1024 slots; a multiple of every page size."""
-_PLACES_PER_CHILD = 4
-"""Children that end slowly stand beside their replacements, which may end slowly too."""
-_PLACES_PER_LARGE_CHILD = 12
-"""One of many slots may wait six seconds for its neighbours, and be replaced each second meanwhile; four more may run
-jobs alone that have killed such children before."""
+"""The node's exit code for an error that needs an operator. If the first node exits with it, so does the worker."""
+_TABLE_UNIT_BYTES = 65536
+"""The slot table's allocation unit: 1024 slots, and a multiple of every page size."""
+_ENTRIES_PER_CHILD = 4
+"""Slot table entries per child. A child that exits slowly coexists with its replacement, which may do the same."""
+_ENTRIES_PER_LARGE_CHILD = 12
+"""Entries per multi-slot child. Such a child may wait six seconds for its other jobs and be replaced every second
+meanwhile. Four more children may run jobs in isolation that have crashed such a child before.
+"""
 _GC_THRESHOLD = 20_000
-"""Messages in flight are many and make no cycles: looking for some after each 700 would only cost."""
+"""In-flight messages are numerous and form no cycles, so collecting every 700 allocations would waste time."""
 
 
 def node_main(
-    home: Home, config: WorkerConfig, tasks: Mapping[str, Runnable], sock: socket.socket, parent_pid: int
+    app: WorkerApp, config: WorkerConfig, tasks: Mapping[str, Runnable], sock: socket.socket, parent_pid: int
 ) -> int:
-    """Be the node; its exit code."""
+    """Set up the forked process as the node, run it, and return its exit code."""
     die_with_parent(parent_pid)
     name_process("celeriac-node")
     raise_descriptor_limit()
     setup_logging(config, "Node")
-    # The main process passes on what concerns us.
+    # The main process forwards shutdown signals as messages.
     for signum in (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT, signal.SIGHUP):
         signal.signal(signum, signal.SIG_IGN)
     gc.set_threshold(_GC_THRESHOLD)
-    return run_node(home, config, tasks, sock, parent_pid)
+    return run_node(app, config, tasks, sock, parent_pid)
 
 
 def run_node(
-    home: Home,
+    app: WorkerApp,
     config: WorkerConfig,
     tasks: Mapping[str, Runnable],
     sock: socket.socket,
@@ -67,27 +74,27 @@ def run_node(
     give_up: Callable[[], object] | None = None,
 ) -> int:
     """Connect, then run a node whose requests the main process answers on `sock`; return its exit code."""
-    spawner = TreeSpawner(sock)
+    spawner = SupervisorSpawner(sock)
     clock = SystemClock()
     try:
-        broker: Any = home.make_broker()
-        backend = home.make_backend()
+        broker: Any = app.make_broker()
+        backend = app.make_backend()
         if not (broker.facts.shared or config.is_solo):
             raise ImproperlyConfigured(f"{UNREACHABLE}. {UNREACHABLE_HINT}")
-        patiently(lambda: open_stores(broker, backend))
+        retry_until_available(lambda: open_stores(broker, backend))
     except ImproperlyConfigured as exc:
         log.critical("%s", exc, extra={"action": "misconfigured"})
         return EXIT_FATAL
     try:
         kinds = {pool.name: facts_of(pool) for pool in config.policy.pools}
-        marks = patiently(lambda: _share_marks(broker, spawner, records_needed(config.policy)))
-        patiently(lambda: tell_notices(broker, config.queues))
-        patiently(lambda: revive_known(broker, tasks))
-        pool = HostedPool(spawner, marks, selectors.DefaultSelector(), kinds)
+        slot_table = retry_until_available(lambda: _share_slot_table(broker, spawner, records_needed(config.policy)))
+        retry_until_available(lambda: log_broker_notices(broker, config.queues))
+        retry_until_available(lambda: revive_known(broker, tasks))
+        pool = HostedPool(spawner, slot_table, selectors.DefaultSelector(), kinds)
         policies = {name: task.policy for name, task in tasks.items()}
-        reception = make_control_service(config, home, tasks, broker, backend, clock, partial(_end_worker, main_pid))
-        node = Node(config, broker, backend, policies, pool, clock, reception)
-        node.set_emitter(make_emitter(config, home, broker, clock, reception))
+        control = make_control_service(config, app, tasks, broker, backend, clock, partial(_end_worker, main_pid))
+        node = Node(config, broker, backend, policies, pool, clock, control)
+        node.set_emitter(make_emitter(config, app, broker, clock, control))
         if give_up is not None:
             node.set_give_up(give_up)
         spawner.ready()
@@ -99,33 +106,33 @@ def run_node(
 
 
 def _end_worker(main_pid: int) -> None:
-    """Begin the warm end of the worker: it is the main process that ends it, and starts no new node then."""
+    """Begin a warm shutdown by signalling the main process, so that it does not start another node."""
     if main_pid in (os.getppid(), os.getpid()):
         os.kill(main_pid, signal.SIGTERM)
 
 
 def records_needed(policy: EnginePolicy) -> int:
-    """How many slots' marks the children of a worker's pools may need at once."""
-    return sum(_places(pool, policy) * records_of(facts_of(pool)) for pool in policy.pools)
+    """Return how many slot table records the children of all pools may need at once."""
+    return sum(_table_entries(pool, policy) * records_of(facts_of(pool)) for pool in policy.pools)
 
 
-def _places(pool: PoolPolicy, policy: EnginePolicy) -> int:
+def _table_entries(pool: PoolPolicy, policy: EnginePolicy) -> int:
     if not facts_of(pool).by_signal:
-        return pool.children * _PLACES_PER_LARGE_CHILD
-    return pool.children * _PLACES_PER_CHILD + policy.extra_max
+        return pool.children * _ENTRIES_PER_LARGE_CHILD
+    return pool.children * _ENTRIES_PER_CHILD + policy.extra_max
 
 
-def _share_marks(broker: Any, spawner: TreeSpawner, records: int) -> Marks:
-    size = _MARKS_UNIT_BYTES * -(-records * RECORD_BYTES // _MARKS_UNIT_BYTES)
-    kept = marks_descriptor(broker, size)
+def _share_slot_table(broker: Any, spawner: SupervisorSpawner, records: int) -> SlotTable:
+    size = _TABLE_UNIT_BYTES * -(-records * RECORD_BYTES // _TABLE_UNIT_BYTES)
+    kept = slot_table_descriptor(broker, size)
     if kept is None:
         fd, offset = anonymous_file("celeriac-marks"), 0
         os.ftruncate(fd, size)
     else:
         fd, offset = kept
-    spawner.share_marks(fd, offset, size)
-    marks = map_marks(fd, offset, size)
+    spawner.share_slot_table(fd, offset, size)
+    slot_table = map_slot_table(fd, offset, size)
     if kept is None:
         os.close(fd)
-    assert marks.records >= records
-    return marks
+    assert slot_table.records >= records
+    return slot_table

@@ -1,8 +1,4 @@
-"""Waiting for a server that is away while a worker starts.
-
-What a node asks of its broker beside messages: to be known as a holder, to put back what may run now, and what
-somebody who starts a worker should know.
-"""
+"""Startup steps of a node: connecting, registering with the broker, logging its notices and reviving parked messages."""
 
 from __future__ import annotations
 
@@ -23,32 +19,35 @@ _RETRY_FIRST_S = 0.1
 _RETRY_MAX_S = 2.0
 
 
-def patiently(act: Callable[[], T]) -> T:
-    """Do it, trying again while a server is away, for as long as that takes: a stop ends the process that waits.
+def retry_until_available(act: Callable[[], T]) -> T:
+    """Call `act`, retrying for as long as it raises OperationalError. Other errors propagate at once.
 
-    Raises at once what only a person can mend.
+    There is no timeout, because a shutdown kills the waiting process.
     """
-    pause_s, told = _RETRY_FIRST_S, ""
+    pause_s, logged = _RETRY_FIRST_S, ""
     while True:
         try:
             return act()
         except OperationalError as exc:
-            if str(exc) != told:
-                told = str(exc)
-                log.warning("cannot start yet, trying again: %s", told, extra={"action": "broker_away"})
+            if str(exc) != logged:
+                logged = str(exc)
+                log.warning("cannot start yet, trying again: %s", logged, extra={"action": "broker_away"})
         time.sleep(pause_s)
         pause_s = min(pause_s * 2, _RETRY_MAX_S)
 
 
 def open_stores(broker: Broker, backend: Backend | None) -> None:
-    """Open both. Raises what opening them raises."""
+    """Open the broker and, if there is one, the result backend."""
     broker.open()
     if backend is not None:
         backend.open()
 
 
-def marks_descriptor(broker: Any, size: int) -> tuple[int, int] | None:
-    """(descriptor, offset) of marks that the broker keeps for others to read after our death, or None."""
+def slot_table_descriptor(broker: Any, size: int) -> tuple[int, int] | None:
+    """Register the node with the broker, and return the descriptor and offset of its slot table.
+
+    Other nodes can read that table after this one dies. Return None if the broker does not provide one.
+    """
     if not isinstance(broker, Nodes):
         return None
     fd = broker.join(size)
@@ -57,9 +56,12 @@ def marks_descriptor(broker: Any, size: int) -> tuple[int, int] | None:
     return fd, int(getattr(broker, "marks_offset", 0))
 
 
-def tell_notices(broker: Any, queues: Collection[str]) -> None:
-    """Log what the broker has to say about its server, and from which queues nothing can be taken. Raises
-    OperationalError."""
+def log_broker_notices(broker: Any, queues: Collection[str]) -> None:
+    """Log the broker's notices about its server, and any queues that cannot be consumed.
+
+    Raises:
+        OperationalError: The broker is unavailable.
+    """
     if isinstance(broker, Noticed):
         for notice in broker.notices():
             log.warning("%s", notice, extra={"action": "broker_notice"})
@@ -68,11 +70,15 @@ def tell_notices(broker: Any, queues: Collection[str]) -> None:
             try:
                 broker.check_queue(queue)
             except BrokerRejected as exc:
-                log.warning("nothing is taken from this queue. %s", exc, extra={"action": "queue_unusable"})
+                log.warning("this queue cannot be consumed. %s", exc, extra={"action": "queue_unusable"})
 
 
 def revive_known(broker: Any, tasks: Collection[str]) -> None:
-    """Messages that were parked because nobody knew their task: now somebody may. Raises OperationalError."""
+    """Requeue messages that were parked as unregistered and whose task is in `tasks`.
+
+    Raises:
+        OperationalError: The broker is unavailable.
+    """
     if not isinstance(broker, BrokerAdmin) or (isinstance(broker, Parks) and not broker.may_have_parked()):
         return
     revived = broker.revive(parked_tasks=tuple(tasks))

@@ -1,6 +1,6 @@
-"""The node's threads beside its main one: they renew leases, sweep, and listen to the control topic.
+"""The node's background threads, which renew leases, recover the work of dead nodes and listen for remote control.
 
-User code runs in none of them, so nothing a task does can stop a lease from being renewed.
+They run no user code, so a task cannot prevent a lease from being renewed.
 """
 
 from __future__ import annotations
@@ -23,29 +23,29 @@ from celeriac.model.process_signals import signal_number
 from celeriac.worker.control.responder import ControlRequest
 from celeriac.worker.control.revoked import StampsRevoked
 from celeriac.worker.log.throttle import LogOnce
-from celeriac.worker.node.consumer import AWAY
+from celeriac.worker.node.consumer import UNAVAILABLE_ERRORS
 
 log = logging.getLogger("celeriac.worker")
 
 EXIT_GIVEN_UP = 70
-"""The node's exit code when only a new one can go on."""
+"""The node's exit code when it must be replaced by a new one."""
 _RENEWALS_PER_LEASE = 3
 _SWEEP_S = 0.5
-"""How soon a dead node's work is seen by a living one."""
+"""Seconds between sweeps for the messages of dead nodes."""
 _UNPARK_MAX_S = 5.0
-_TELL_S = 0.25
-"""How often is told what runs, where the store cannot see it."""
-_EAR_S = 1.0
+_REPORT_S = 0.25
+"""Seconds between reports of running jobs, for stores that cannot read the slot table."""
+_RECEIVE_S = 1.0
 _LATE = (
-    "a remote command came after its end and is not obeyed: this node stood still meanwhile, or the clock of the machine "
-    "it comes from differs from ours"
+    "a remote command arrived after its deadline and is ignored: either this node was suspended, or the sender's "
+    "clock differs from this machine's"
 )
 _STALL_S = 60.0
-"""A node whose main thread has not moved for so long is beyond help: it ends, and another takes over."""
+"""A node whose main thread makes no progress for this many seconds exits, so that another takes over."""
 
 
 class Mailbox:
-    """Events from other threads; its descriptor becomes readable when there are any."""
+    """A queue of events from other threads, with a descriptor that is readable while it is not empty."""
 
     def __init__(self) -> None:
         self._read, self._write = os.pipe()
@@ -54,20 +54,20 @@ class Mailbox:
         self._events: deque[Any] = deque()
 
     def fileno(self) -> int:
-        """To poll."""
+        """Return the descriptor to poll."""
         return self._read
 
     def post(self, event: Any) -> None:
-        """Leave an event; any thread."""
+        """Add an event. This may be called from any thread."""
         self._events.append(event)
         try:
             os.write(self._write, b"!")
         except OSError:
-            # Full: then it is readable already.
+            # A full pipe is already readable.
             return
 
     def collect(self) -> list[Any]:
-        """All events, in order; the node's thread."""
+        """Remove and return all events in order. Call this only from the consuming thread."""
         with contextlib.suppress(OSError):
             while os.read(self._read, 4096):
                 continue
@@ -77,17 +77,18 @@ class Mailbox:
         return events
 
     def close(self) -> None:
-        """Close both ends. Who leaves an event afterwards does not write to whatever has the descriptor by then."""
+        """Close the pipe. A later `post` does not write to a reused descriptor."""
         read, write, self._read, self._write = self._read, self._write, -1, -1
         os.close(read)
         os.close(write)
 
 
-class Keeper(threading.Thread):
-    """Renews the node's lease and sweeps after dead nodes.
+class LeaseRenewer(threading.Thread):
+    """The thread that renews the node's leases and recovers the messages of dead nodes.
 
-    :param held: the receipts the node holds now; called on this thread
-    :param moved_at: monotonic time of the main thread's last move
+    Args:
+        held: Returns the receipts that the node holds. It is called on this thread.
+        moved_at: Returns the monotonic time of the main thread's last progress.
     """
 
     def __init__(
@@ -98,7 +99,7 @@ class Keeper(threading.Thread):
         moved_at: Callable[[], float],
         mailbox: Mailbox,
         clock: Clock,
-        trouble: Callable[..., None],
+        report: Callable[..., None],
     ) -> None:
         super().__init__(name="keeper", daemon=True)
         self._broker = broker
@@ -107,80 +108,82 @@ class Keeper(threading.Thread):
         self._moved_at = moved_at
         self._mailbox = mailbox
         self._clock = clock
-        self._trouble = LogOnce(trouble)
+        self._report = LogOnce(report)
         self._stopping = threading.Event()
         self._is_node = isinstance(broker, Nodes)
         self._is_swept = isinstance(broker, Swept)
-        self._is_told = isinstance(broker, Running)
-        self._told: tuple[int, ...] = ()
+        self._reports_running = isinstance(broker, Running)
+        self._reported: tuple[int, ...] = ()
         self._sweep_at = self._unpark_at = 0.0
         self._unpark_s = _SWEEP_S
         self.running: Callable[[], Sequence[int]] = lambda: ()
-        """The keys of the messages that have been in a body for a moment."""
+        """Returns the keys of the messages whose tasks have been running for a moment."""
         self.unpark: Callable[[], object] = lambda: None
-        """Puts back what was parked by a worker that did not know its task, if this one does."""
+        """Requeues messages that another worker parked as unregistered, if this worker has their task."""
         self.give_up: Callable[[], object] = lambda: os._exit(EXIT_GIVEN_UP)
-        """Ends the node at once, so that another takes over; a worker of one process puts its own way here."""
+        """Ends the node at once so that another takes over. A single-process worker replaces this callback."""
 
     def run(self) -> None:
-        """Until stopped. A node without its keeper would lose its lease unseen, so they end together."""
+        """Run until stopped. A failure ends the node, which would otherwise lose its leases unnoticed."""
         try:
-            self._keep()
+            self._maintain()
         except BaseException:
-            log.critical("the node's keeper failed; ending the node", exc_info=True, extra={"action": "keeper_failed"})
+            log.critical("lease renewal failed; ending the node", exc_info=True, extra={"action": "keeper_failed"})
             self.give_up()
 
-    def _keep(self) -> None:
+    def _maintain(self) -> None:
         beat_s = self._lease_s / _RENEWALS_PER_LEASE
         renew_at = 0.0
         while not self._stopping.is_set():
             now = self._clock.monotonic()
             if now >= renew_at:
                 renew_at = now + (beat_s if self._renew() else min(beat_s / 4, 0.5))
-            if self._is_told:
-                self._tell_running()
+            if self._reports_running:
+                self._report_running()
             if self._is_swept and now >= self._sweep_at:
                 self._sweep_at = now + _SWEEP_S
                 self._sweep(now)
-            pause_s = _TELL_S if self._is_told else _SWEEP_S
+            pause_s = _REPORT_S if self._reports_running else _SWEEP_S
             self._stopping.wait(max(0.01, min(pause_s, renew_at - self._clock.monotonic())))
 
     def stop(self) -> None:
-        """End soon."""
+        """Ask the thread to stop."""
         self._stopping.set()
 
     def _renew(self) -> bool:
         if self._clock.monotonic() - self._moved_at() > max(_STALL_S, 5 * self._lease_s):
-            self._trouble("node_stalled", "the node's main thread is stuck; ending it so that its work goes elsewhere")
+            self._report(
+                "node_stalled", "the node's main thread is stuck; ending the node so that its tasks are redelivered"
+            )
             self.give_up()
         if self._is_node and not self._broker.is_joined():
-            self._trouble(
+            self._report(
                 "node_displaced",
-                "the file by which others see this node live was removed or replaced; a new node takes over",
+                "the file that marks this node as alive was removed or replaced; a new node takes over",
             )
             self.give_up()
         try:
             lost = self._broker.extend(tuple(self._held()), self._lease_s)
-        except AWAY as exc:
-            self._trouble("lease_not_renewed", f"the lease could not be renewed, trying again: {exc}")
+        except UNAVAILABLE_ERRORS as exc:
+            self._report("lease_not_renewed", f"the lease could not be renewed, trying again: {exc}")
             return False
-        self._trouble.clear("lease_not_renewed")
+        self._report.clear("lease_not_renewed")
         if lost:
             self._mailbox.post(LeaseLost(tuple(lost)))
         return True
 
-    def _tell_running(self) -> None:
-        """What runs must be known elsewhere if this node dies: only that counts a crash."""
+    def _report_running(self) -> None:
+        """Report the running jobs to the broker. If this node dies, only those are charged a crash."""
         running = tuple(sorted(self.running()))
-        if running == self._told:
+        if running == self._reported:
             return
         try:
             self._broker.note_running(running)
-        except AWAY as exc:
-            self._trouble("running_not_told", f"could not leave word what is being run, trying again: {exc}")
+        except UNAVAILABLE_ERRORS as exc:
+            self._report("running_not_told", f"could not report the running tasks to the broker, trying again: {exc}")
         else:
-            self._told = running
-            self._trouble.clear("running_not_told")
+            self._reported = running
+            self._report.clear("running_not_told")
 
     def _sweep(self, now: float) -> None:
         try:
@@ -188,102 +191,106 @@ class Keeper(threading.Thread):
             if now >= self._unpark_at:
                 self.unpark()
                 if not self._is_node:
-                    # A new worker asks at once; those that have asked for long need not crowd a distant server.
+                    # A new worker checks at once. Older ones back off to spare a remote server.
                     self._unpark_s = min(2 * self._unpark_s, _UNPARK_MAX_S)
                     self._unpark_at = now + self._unpark_s
-        except Exception as exc:  # noqa: BLE001 - a node that looks after others must not die of what they left
-            self._trouble("sweep_failed", f"could not look after dead workers, trying again: {exc}")
+        except Exception as exc:  # noqa: BLE001 - data left by a dead node must not kill this one
+            self._report("sweep_failed", f"could not recover the tasks of dead workers, trying again: {exc}")
         else:
-            self._trouble.clear("sweep_failed")
+            self._report.clear("sweep_failed")
 
 
-class Ear(threading.Thread):
-    """Listens to the control topic, and puts what concerns this node into its mailbox.
+class ControlListener(threading.Thread):
+    """The thread that listens to the control topic and posts requests for this node to its mailbox.
 
-    :param voice: over what it listens, and to which topic
-    :param node: its name
-    :param subscription: begun already, if any
+    Args:
+        channel: The bus and topic prefix to listen on.
+        node: This node's name.
+        subscription: An already open subscription, if any.
     """
 
     def __init__(
         self,
-        voice: ControlChannel,
+        channel: ControlChannel,
         node: str,
         mailbox: Mailbox,
         clock: Clock,
-        trouble: Callable[..., None],
+        report: Callable[..., None],
         subscription: Subscription | None = None,
     ) -> None:
         super().__init__(name="ear", daemon=True)
-        self._voice = voice
+        self._channel = channel
         self._node = node
         self._subscription = subscription
         self._mailbox = mailbox
         self._clock = clock
-        self._trouble = LogOnce(trouble)
+        self._report = LogOnce(report)
         self._stopping = threading.Event()
 
     def run(self) -> None:
-        """Until stopped."""
+        """Receive control messages until stopped, subscribing again after errors."""
         subscription = self._subscription
         while not self._stopping.is_set():
             try:
                 if subscription is None:
-                    topics = [control_topic(self._voice.name)]
-                    subscription = self._subscription = self._voice.bus.subscribe(topics)
-                for _, data in subscription.receive(_EAR_S):
-                    self._hear(data)
-                self._trouble.clear("control_unheard")
-            except Exception as exc:  # noqa: BLE001 - whatever it is, the next subscription may hear again
-                self._trouble("control_unheard", f"cannot listen to the control topic, trying again: {exc}")
+                    topics = [control_topic(self._channel.name)]
+                    subscription = self._subscription = self._channel.bus.subscribe(topics)
+                for _, data in subscription.receive(_RECEIVE_S):
+                    self._on_message(data)
+                self._report.clear("control_unheard")
+            except Exception as exc:  # noqa: BLE001 - a new subscription may work, whatever the error
+                self._report("control_unheard", f"cannot listen to the control topic, trying again: {exc}")
                 self._close(subscription)
                 subscription = None
-                self._stopping.wait(_EAR_S)
+                self._stopping.wait(_RECEIVE_S)
         self._close(subscription)
 
     def stop(self) -> None:
-        """End at once."""
+        """Stop the thread without delay."""
         self._stopping.set()
-        # Else it would wait for the next word, or for its patience to end.
+        # Closing interrupts `receive`, which would otherwise wait for a message or its timeout.
         self._close(self._subscription)
 
     @staticmethod
     def _close(subscription: Subscription | None) -> None:
         if subscription is not None:
-            with contextlib.suppress(*AWAY, OSError):
+            with contextlib.suppress(*UNAVAILABLE_ERRORS, OSError):
                 subscription.close()
 
-    def _hear(self, data: bytes) -> None:
+    def _on_message(self, data: bytes) -> None:
         try:
-            self._heard(data)
-        except Exception as exc:  # noqa: BLE001 - one word less; those behind it are not to blame
-            self._trouble("control_unreadable", f"a control message cannot be read and is ignored: {exc}")
+            self._handle_message(data)
+        except Exception as exc:  # noqa: BLE001 - one bad message must not affect later ones
+            self._report("control_unreadable", f"a control message cannot be read and is ignored: {exc}")
 
-    def _heard(self, data: bytes) -> None:
+    def _handle_message(self, data: bytes) -> None:
         try:
-            request = decode_request(data, self._voice.accept)
+            request = decode_request(data, self._channel.accept)
         except MalformedMessage as exc:
-            self._trouble("control_unreadable", f"a control message cannot be read and is ignored: {exc}")
+            self._report("control_unreadable", f"a control message cannot be read and is ignored: {exc}")
             return
-        self._voice.clock.adjust(request.clock)
+        self._channel.clock.adjust(request.clock)
         refused, cancelled = "", None
         try:
             if not request.concerns(self._node):
                 return
             cancelled = cancelled_by(request)
         except MalformedMessage as exc:
-            # Whoever asked learns from us why we do nothing; others than those that were meant may say so, too.
+            # Reply with the reason. Nodes that the request was not meant for may reply as well.
             refused = str(exc)
-        # A node that stood still for a while must not do now what somebody gave up on.
+        # A node that was suspended must not run a command that its sender has given up on.
         if request.is_late(self._clock.wall()):
-            self._trouble("control_late", _LATE)
+            self._report("control_late", _LATE)
         else:
             self._mailbox.post(ControlRequest(request, cancelled, refused))
 
 
 def cancelled_by(request: Request) -> TasksCancelled | StampsRevoked | None:
-    """Return what the node applies before it replies: revoked stamps, or tasks that the sender has marked in the store
-    as revoked. An invalid request gives None; the reply reports the error."""
+    """Return the revocation that the node must apply before it replies to a request, if any.
+
+    That is either revoked stamps, or tasks that the sender has marked as revoked in the store. An invalid request
+    returns None, and the reply reports the error.
+    """
     command = find_command(request.command)
     if command is None:
         return None

@@ -25,7 +25,7 @@ from celeriac.worker.control.handlers import CommandHandlers
 from celeriac.worker.control.responder import ControlRequest, ControlResponder, LogThrottle
 from celeriac.worker.control.revoked import SetQueues, StampsRevoked
 from celeriac.worker.control.snapshot import take_snapshot
-from celeriac.worker.node.threads import Ear, Mailbox, cancelled_by
+from celeriac.worker.node.threads import ControlListener, Mailbox, cancelled_by
 
 _numbers = itertools.count()
 VECTORS = Path(__file__).parents[3] / "golden" / "vectors"
@@ -286,7 +286,7 @@ def test_clocks_of_nodes_go_on_with_each_answer(office: Office):
 def test_who_asks_by_a_pattern_that_cannot_be_used_is_told_so_and_nothing_is_done(office: Office):
     mailbox = Mailbox()
     voice = ControlChannel(office.broker, office.app.clock)
-    ear = Ear(voice, "w1@h", mailbox, SystemClock(), lambda *_: None)
+    ear = ControlListener(voice, "w1@h", mailbox, SystemClock(), lambda *_: None)
     endless = Request("shutdown", pattern=".*" * 60 + "!", matcher="pcre", ticket="t", reply_to=REPLY_TO)
     ear.start()
     deadline = time.monotonic() + 30
@@ -345,7 +345,9 @@ def test_stamps_are_told_to_the_node(office: Office):
         ({"headers": {"a": "b"}, "signal": "SIGNONSENSE"}, None),
     ):
         assert cancelled_by(Request("revoke_by_stamped_headers", arguments)) == applied
-    assert "no signal" in office.ask("revoke_by_stamped_headers", headers={"a": "b"}, signal="SIGNONSENSE")["error"]
+    assert (
+        "is not a signal" in office.ask("revoke_by_stamped_headers", headers={"a": "b"}, signal="SIGNONSENSE")["error"]
+    )
 
 
 class Emits:

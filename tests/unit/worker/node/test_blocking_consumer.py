@@ -14,7 +14,7 @@ from celeriac.model.clock import SystemClock
 from celeriac.model.errors import BrokerUnavailable
 from celeriac.model.message import Ack, Message, Settlement
 from celeriac.model.ports import Broker, Pollable
-from celeriac.worker.node.blocking_consumer import Taker, TakingLink
+from celeriac.worker.node.blocking_consumer import BlockingConsumer, PollableAdapter
 from celeriac.worker.node.consumer import Arrived, Committer
 from celeriac.worker.node.threads import Mailbox
 
@@ -58,7 +58,7 @@ def told():
 @pytest.fixture
 def link(broker, told):
     selector = selectors.DefaultSelector()
-    link = TakingLink(
+    link = BlockingConsumer(
         broker,
         Committer(broker, None, lambda action, text, **_: None),
         ("q",),
@@ -86,7 +86,7 @@ def turn(link, until, within_s=5.0):
             if isinstance(news, Arrived):
                 got += news.deliveries
         for _ in link.selector.select(max(0.0, min(link.due_at - time.monotonic(), 0.05))):
-            link.rung()
+            link.on_wakeup()
     return got
 
 
@@ -98,7 +98,7 @@ def claimed(broker):
 def test_it_needs_no_more_than_a_broker(broker):
     assert isinstance(broker, Broker)
     assert not isinstance(broker, Pollable)
-    assert isinstance(Taker(broker), Pollable)
+    assert isinstance(PollableAdapter(broker), Pollable)
 
 
 def test_what_is_there_comes_at_once_and_what_is_published_later_rings(broker, link):
@@ -212,7 +212,7 @@ def test_what_the_thread_has_claimed_arrives_with_a_commit_that_could_claim_itse
     assert not link._taker.changed()
     broker.publish([Message("rung for", "t", "q", b"{}", b"[]")])
     assert link.selector.select(30)
-    link.rung()
+    link.on_wakeup()
     assert link._taker.changed()
     link.settle([Settlement(ended.receipt, Ack())], [])
     assert [each.message.id for news in link.step() for each in news.deliveries] == ["rung for"]

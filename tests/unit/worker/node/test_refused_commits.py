@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from celeriac.adapters.memory.broker import MemoryBroker
 from celeriac.model.errors import BrokerRejected, BrokerUnavailable
 from celeriac.model.message import Ack, Bury, Message, Settlement
-from celeriac.worker.node.consumer import Committed, Committer, Link
+from celeriac.worker.node.consumer import BrokerConsumer, Committed, Committer
 
 
 class Picky:
@@ -73,7 +73,7 @@ def told():
 def link(broker, told):
     selector = selectors.DefaultSelector()
     committer = Committer(broker, None, lambda action, text, **_: told.append(action))
-    link = Link(broker, committer, ("q",), selector, ByHand(), lambda action, text, **_: told.append(action))
+    link = BrokerConsumer(broker, committer, ("q",), selector, ByHand(), lambda action, text, **_: told.append(action))
     link.clock = link._clock
     yield link
     link.close()
