@@ -210,7 +210,7 @@ async def run_in_thread(call: Callable[[T], R], given: T) -> R:
             ends.append(call(given))
         except BaseException as error:  # noqa: BLE001 - re-raised in the caller
             errors.append(error)
-        with suppress(RuntimeError):  # the loop is closed: nobody waits
+        with suppress(RuntimeError):  # the loop is closed, so the caller is gone
             loop.call_soon_threadsafe(over.set_result, None)
 
     threading.Thread(target=contextvars.copy_context().run, args=(target,), name="beside", daemon=True).start()
