@@ -21,6 +21,7 @@ from celeriac.adapters.redis import leases, publish
 from celeriac.adapters.redis.backend import RedisBackend
 from celeriac.adapters.redis.broker import RedisBroker
 from celeriac.adapters.redis.step import StepBatch
+from celeriac.model import history
 from celeriac.model.errors import BrokerUnavailable
 from celeriac.model.message import Ack, Claim, Delivery, Message, Record, Release, Settlement
 from celeriac.testing.clients import growing_durations, scale, wait_until
@@ -139,7 +140,7 @@ class TestClaims:
         broker.settle([Settlement(take(broker, 1)[0].receipt, Release(crashed=True))])
         (back,) = outside.lrange("q", 0, -1)
         told = json.loads(back)
-        assert told.pop("celeriac") == [1, None, 1, 1, 0]
+        assert told.pop("celeriac") == [1, None, 1, 1, history.after(0, history.Cause.PROCESS_DIED)]
         assert told == json.loads(raw)
         (again,) = take(broker, 1)
         assert (again.receipt.attempt, again.crashes, again.redelivered) == (2, 1, True)
