@@ -105,35 +105,35 @@ class RedisResultsProbe:
         # A server keeps scripts until it ends; the first use of each on a new one is two round trips.
         store.kv.incr("warm", 1, 0.001)
         store.kv.compare_and_set("warm", b"?", None, None)
-        self._link = store.line.link
+        self._conn = store.shared.conn
         self._asked = 0
-        ear = store.mailbox._ear
-        send = ear._send
+        listener = store.mailbox.listener
+        send = listener._send
 
         def counted(commands):
             # A question; to unsubscribe waits for nothing.
             self._asked += any(command[0] == b"MGET" for command in commands)
             send(commands)
 
-        ear._send = counted
+        listener._send = counted
 
     def count(self):
-        return self._link.trips + self._asked
+        return self._conn.trips + self._asked
 
 
 class RedisBrokerProbe:
     """What a Redis broker wrote and waited for the answer of: on its two lines, and each wait of its listeners."""
 
     def __init__(self, adapter):
-        self._queues = adapter._queues
+        self._broker = adapter
         self._seen = set()
 
     def count(self):
-        queues = self._queues
-        listeners = [one for found in queues._spare.values() for one in found]
-        self._seen.update(listeners, queues._waiting, [queues._listener] if queues._listener else [])
-        waits = sum(watch.link.trips + watch.waits for listener in self._seen for watch in listener._watches.values())
-        return queues._line.trips + queues._beat.trips + waits
+        broker = self._broker
+        listeners = [one for found in broker._spare.values() for one in found]
+        self._seen.update(listeners, broker._waiting, [broker._listener] if broker._listener else [])
+        waits = sum(watch.conn.trips + watch.waits for listener in self._seen for watch in listener._watches.values())
+        return broker._shared.trips + broker._maintenance.trips + waits
 
 
 class AmqpBrokerProbe:
@@ -141,11 +141,10 @@ class AmqpBrokerProbe:
 
     def __init__(self, adapter):
         self._count = 0
-        queues = adapter._queues
-        for link in (queues.work, queues.send):
+        for link in (adapter.work, adapter.send):
             self._counted(link, "exchange")
             self._counted(link, "poll_events")
-        self._counted(queues.publisher, "publish")
+        self._counted(adapter.publisher, "publish")
 
     def _counted(self, part, name):
         verb = getattr(part, name)

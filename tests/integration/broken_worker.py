@@ -71,30 +71,30 @@ def sweeps_nothing() -> None:
 
 def forgets_results_on_redis() -> None:
     """Acknowledges a task without its result."""
-    from celeriac.adapters.redis.broker import RedisQueues
+    from celeriac.adapters.redis.broker import RedisBroker
 
-    whole = RedisQueues.settle
+    whole = RedisBroker.settle
 
-    def settle(self: RedisQueues, settlements: Sequence[Settlement], then_take: Claim | None) -> Settled:
+    def settle(self: RedisBroker, settlements: Sequence[Settlement], then_take: Claim | None = None) -> Settled:
         return whole(self, [structs.replace(one, records=_kept(one.records)) for one in settlements], then_take)
 
-    RedisQueues.settle = settle  # type: ignore[method-assign]
+    RedisBroker.settle = settle  # type: ignore[method-assign]
 
 
 def stores_before_it_acknowledges_on_redis() -> None:
     """Stores results in one step and acknowledges in the next."""
-    from celeriac.adapters.redis.broker import RedisQueues
+    from celeriac.adapters.redis.broker import RedisBroker
 
-    whole = RedisQueues.settle
+    whole = RedisBroker.settle
 
-    def settle(self: RedisQueues, settlements: Sequence[Settlement], then_take: Claim | None) -> Settled:
+    def settle(self: RedisBroker, settlements: Sequence[Settlement], then_take: Claim | None = None) -> Settled:
         kept = [Settlement(None, Ack(), one.records) for one in settlements if one.records]
         if kept:
             whole(self, kept, None)
             time.sleep(_BETWEEN_S)
         return whole(self, [structs.replace(one, records=()) for one in settlements], then_take)
 
-    RedisQueues.settle = settle  # type: ignore[method-assign]
+    RedisBroker.settle = settle  # type: ignore[method-assign]
 
 
 def forgets_results_on_rabbitmq() -> None:

@@ -59,7 +59,7 @@ def busy_with_a_backlog(opened: Opened) -> tuple[AmqpBroker, Delivery]:
     node = opened()
     send(node, ["first", *BACKLOG])
     (got,) = taken(node)
-    eventually(lambda: node._queues._table.backlogs, 15)
+    eventually(lambda: node._table.backlogs, 15)
     return node, got
 
 
@@ -75,9 +75,9 @@ def found_before_the_end(node: AmqpBroker, name: str) -> Delivery:
 
 def die(node: AmqpBroker) -> None:
     """Its connection ends, and it hands nothing back."""
-    node._queues._node.stop()
-    node._queues.sync_acks()
-    node._queues.work.close()
+    node._node.stop()
+    node.sync_acks()
+    node.work.close()
 
 
 @pytest.mark.parametrize("after_s", [0.0, 1.0])
@@ -101,7 +101,7 @@ def test_what_the_front_queue_is_of_no_use_for_goes_to_the_end(
     opened: Opened, rabbit_vhost: Vhost, is_deleted: bool
 ) -> None:
     node, got = busy_with_a_backlog(opened)
-    node._queues._node.stop()
+    node._node.stop()
     assert FRONT in rabbit_vhost.names()
     if is_deleted:
         rabbit_vhost.delete(FRONT)
@@ -140,14 +140,14 @@ def test_surplus_stays_while_others_have_work_and_no_longer(opened: Opened, monk
     surplus = taken(node, 5)
     node.settle([Settlement(each.receipt, Release()) for each in surplus])
     time.sleep(0.5)
-    assert all(each.receipt.key in node._queues._table.held for each in surplus)
+    assert all(each.receipt.key in node._table.held for each in surplus)
     assert {each.message.id for each in taken(opened(), len(BACKLOG))} == set(BACKLOG)
 
 
 def test_surplus_leaves_a_node_that_stays_busy_though_the_backlog_lasts(opened: Opened) -> None:
     node, got = busy_with_a_backlog(opened)
     node.settle([Settlement(each.receipt, Release()) for each in taken(node, 5)])
-    eventually(lambda: list(node._queues._table.held) == [got.receipt.key], 15)
+    eventually(lambda: list(node._table.held) == [got.receipt.key], 15)
 
 
 def test_surplus_leaves_at_once_where_it_could_keep_an_urgent_task_waiting(
@@ -157,7 +157,7 @@ def test_surplus_leaves_at_once_where_it_could_keep_an_urgent_task_waiting(
     rabbit_vhost.declare("q", x_max_priority=10)
     node, got = busy_with_a_backlog(partial(open_broker, rabbit_vhost.url()))
     node.settle([Settlement(each.receipt, Release()) for each in taken(node, 5)])
-    eventually(lambda: list(node._queues._table.held) == [got.receipt.key], 15)
+    eventually(lambda: list(node._table.held) == [got.receipt.key], 15)
 
 
 def test_a_front_queue_that_is_refused_is_named_and_done_without(
@@ -183,7 +183,7 @@ def test_a_node_that_gets_nothing_done_is_sent_no_more_than_it_asks_for(
     got: list[Delivery] = []
     while len(got) < 200:
         got += node.take(["q"], 10, 0.01)
-        assert len(node._queues._table.held) <= len(got) + 2 * 10
+        assert len(node._table.held) <= len(got) + 2 * 10
         time.sleep(0.02)
 
 
@@ -211,7 +211,7 @@ def test_a_task_whose_headers_fill_a_frame_is_counted_and_buried_as_any_other(op
     node = opened(amqp_hold_ttl_s=1.0 * SCALE)
     send(node, ["before"])
     full = properties(FRAME_MAX_DEFAULT - 20 - len(properties(0)))
-    with closing(AmqpPublisher(SharedAmqpConnection(node._queues.send.address, "stranger"))) as stranger:
+    with closing(AmqpPublisher(SharedAmqpConnection(node.send.address, "stranger"))) as stranger:
         stranger.publish([Outgoing("", "q", full, b"[[1], {}, {}]")])
     node.settle([Settlement(taken(node, 2)[0].receipt, Ack())])
     for crashes in range(2):

@@ -78,9 +78,9 @@ def test_a_hold_queue_that_nobody_leads_is_replaced(
     rabbit_of_stages: RabbitServer, vhost: Vhost, opened: Callable[..., AmqpBroker], eventually: Eventually
 ) -> None:
     broker = opened()
-    holds = broker._queues._relay.holds
+    holds = broker._relay.holds
     # As if the server had died while it made this node's.
-    dead = hold_queue_name(broker._queues._triage.instance, "q")
+    dead = hold_queue_name(broker._triage.instance, "q")
     holds._declare(dead, "q")
     rabbit_of_stages.orphan(vhost.name, dead)
     broker.publish([message("a"), message("b")])
@@ -110,7 +110,7 @@ def test_a_task_queue_that_nobody_leads_keeps_none_from_the_others(
     (got,) = heard(broker, 1, eventually, ("dead", "q"))
 
     assert got.message.id == "a"
-    assert broker._queues.work.epoch == 1
+    assert broker.work.epoch == 1
 
 
 def test_what_was_settled_is_gone_when_a_node_has_closed_its_broker(

@@ -58,7 +58,7 @@ def relayed(broker: AmqpBroker, vhost: Vhost) -> list[Delivery]:
     broker.publish([Message(f"of-{queue}", "t", queue, b"{}", b"[]") for queue in QUEUES])
     got = taken(broker, len(QUEUES))
     wait_until(lambda: len(holds(vhost)) == len(QUEUES), BOUND_S * scale(), "there are hold queues")
-    table = broker._queues._table
+    table = broker._table
 
     def are_there() -> bool:
         with table.lock:
@@ -131,7 +131,7 @@ def test_who_leaves_while_copies_are_on_their_way_leaves_one_of_each(
     assert len(former.take(QUEUES, len(ids), BOUND_S)) == len(ids)
     # What it was given comes back, and may have run.
     former.close()
-    copies, are_sent = leaving._queues._copies, threading.Event()
+    copies, are_sent = leaving._copies, threading.Event()
     send = copies.send
 
     def sent(*moves: Any) -> None:
@@ -159,7 +159,7 @@ def test_what_a_hold_queue_got_back_while_nobody_consumed_it_is_not_lost_with_it
 ) -> None:
     broker = opened()
     relayed(broker, vhost)
-    inbound = broker._queues._relay.holds.inbound
+    inbound = broker._relay.holds.inbound
     assert inbound is not None
 
     inbound.channel.close()

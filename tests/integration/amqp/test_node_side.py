@@ -147,7 +147,7 @@ def test_a_suspect_is_safe_in_a_hold_queue_before_it_runs_and_no_sooner(opened, 
     assert not holds(rabbit_vhost)
     assert not broker.secure([got.receipt])
     assert len(holds(rabbit_vhost)) == 1
-    assert broker._queues._table.held[got.receipt.key].is_running
+    assert broker._table.held[got.receipt.key].is_running
     assert not broker.settle([Settlement(got.receipt, Ack())]).stale
 
 
@@ -171,8 +171,8 @@ def test_a_task_whose_process_died_stands_behind_the_few_that_wait(opened, rabbi
     (got,) = heard(broker, 1)
     broker.listen([])
     # What its consumer still brought would not wait in the queue, and would go back to the end of a quorum queue.
-    wait_until(lambda: not broker._queues._push.has_surplus, BOUND_S * scale(), "no consumer brings more")
-    broker._queues.sync_acks()
+    wait_until(lambda: not broker._push.has_surplus, BOUND_S * scale(), "no consumer brings more")
+    broker.sync_acks()
     broker.publish([message("b"), message("c")])
     broker.settle([Settlement(got.receipt, Release(crashed=True))])
     seen = []
@@ -293,8 +293,7 @@ def test_what_is_settled_while_its_copy_is_under_way_leaves_no_copy(opened):
     for number in range(20):
         broker.publish([message(f"m{number}")])
         (got,) = heard(broker, 1)
-        queues = broker._queues
-        queues._relay.move([queues._table.held[got.receipt.key]], is_running=True)
+        broker._relay.move([broker._table.held[got.receipt.key]], is_running=True)
         assert not broker.settle([Settlement(got.receipt, Ack())]).stale
     broker.close()
     assert not opened().take(["q"], 10, 2.0 * TTL_S)
@@ -305,13 +304,12 @@ def test_a_copy_that_comes_back_since_its_node_was_slow_is_no_second_task(opened
     broker = opened(amqp_relay_s=60.0, amqp_hold_ttl_s=0.1)
     broker.publish([message("a")])
     (got,) = heard(broker, 1)
-    queues = broker._queues
-    held = queues._table.held[got.receipt.key]
-    queues._relay.holds._consume = lambda feed, inbound: None  # as if the server were long in beginning
-    queues._relay.move([held], is_running=True)
+    held = broker._table.held[got.receipt.key]
+    broker._relay.holds._consume = lambda feed, inbound: None  # as if the server were long in beginning
+    broker._relay.move([held], is_running=True)
     if is_settled:
         assert not broker.settle([Settlement(got.receipt, Ack())]).stale
-    table = queues._table
+    table = broker._table
 
     def has_come():
         assert not broker.take(["q"], 10, 0.1), "it is the same"
@@ -327,7 +325,7 @@ def test_a_node_that_only_lost_its_connection_while_it_ran_a_task_has_not_crashe
     first.publish([message("a")])
     (got,) = heard(first, 1)
     first.note_running([got.receipt.key])
-    table = first._queues._table
+    table = first._table
     wait_until(lambda: (first.heard(), table.held[got.receipt.key].is_running)[1], BOUND_S * scale(), "it is marked so")
     assert holds(rabbit_vhost)
     second = opened(amqp_relay_s=60.0)
@@ -373,11 +371,10 @@ def test_the_end_of_one_channel_leaves_no_acknowledgement_of_another_queue_out(o
     broker = opened(amqp_relay_s=60.0)
     broker.publish([message("a1", "a"), message("b1", "b")])
     got = sorted(heard(broker, 2, queues=("a", "b")), key=lambda each: each.message.id)
-    queues = broker._queues
-    queues._push.feeds["a"].inbound.channel.close()
+    broker._push.feeds["a"].inbound.channel.close()
     with pytest.raises(BrokerUnavailable):
         # As when it ends in this very moment.
-        queues._settler.settle([Settlement(each.receipt, Ack()) for each in got])
+        broker._settler.settle([Settlement(each.receipt, Ack()) for each in got])
     broker.close()
     wait_until(lambda: rabbit_vhost.look("a"), BOUND_S * scale(), "what the lost channel had is back")
     assert not rabbit_vhost.look("b")
@@ -387,13 +384,12 @@ def test_what_the_end_of_a_channel_gave_back_is_not_held_on(opened, kind):
     broker = opened(amqp_relay_s=60.0)
     broker.publish([message("a1", "a"), message("b1", "b")])
     heard(broker, 2, queues=("a", "b"))
-    queues = broker._queues
-    held = sorted(queues._table.held.values(), key=lambda each: each.message.id, reverse=True)
-    queues._push.feeds["a"].inbound.channel.close()
+    held = sorted(broker._table.held.values(), key=lambda each: each.message.id, reverse=True)
+    broker._push.feeds["a"].inbound.channel.close()
     # On a quorum queue it is a copy and an acknowledgement, whose loss is told.
     with pytest.raises(BrokerUnavailable) if kind == "quorum" else nullcontext():
-        queues._settler.release_unwanted(held)
-    assert not queues._table.held
+        broker._settler.release_unwanted(held)
+    assert not broker._table.held
 
 
 def test_a_burial_finds_its_place_after_somebody_has_deleted_that(opened, rabbit_vhost):
@@ -411,7 +407,7 @@ def test_a_node_that_wants_nothing_leaves_what_comes_to_others(opened):
     busy, other = opened(), opened()
 
     def consumers():
-        return other._queues.admin._browser.counts(["q"])["q"].consumers
+        return other.admin._browser.counts(["q"])["q"].consumers
 
     busy.listen(["q"])
     assert consumers() == 1
@@ -466,7 +462,7 @@ def test_of_a_queue_full_of_suspects_a_node_takes_in_little_more_than_it_asks_fo
     """As after a crash of the server. What it secures counts as running, and has crashed if the node dies."""
     left_by_the_dead(opened, 1500)
     broker = opened(amqp_relay_s=600.0, amqp_hold_ttl_s=600.0)
-    held = broker._queues._table.held
+    held = broker._table.held
     for _ in range(50):
         receipts = [each.receipt for each in heard(broker, 1, limit=2)]
         assert not broker.secure(receipts)
@@ -492,15 +488,14 @@ def test_a_hold_queue_gives_its_node_more_than_the_two_thousand_that_no_limit_me
     broker = opened(amqp_relay_s=600.0, amqp_hold_ttl_s=600.0)
     broker.publish([message(f"m{number}") for number in range(2100)])
     heard(broker, 2100, limit=2100)
-    queues = broker._queues
-    queues._relay.move(list(queues._table.held.values()), is_running=True)
-    wait_until(lambda: (broker.heard(), not queues._table.copies)[1], BOUND_S * scale(), "all copies are here")
+    broker._relay.move(list(broker._table.held.values()), is_running=True)
+    wait_until(lambda: (broker.heard(), not broker._table.copies)[1], BOUND_S * scale(), "all copies are here")
 
 
 def test_a_suspect_whose_copy_never_comes_runs_all_the_same(opened, rabbit_vhost):
     left_by_the_dead(opened, 1)
     broker = opened(amqp_relay_s=600.0, amqp_hold_ttl_s=600.0)
-    broker._queues._relay.holds._consume = lambda feed, inbound: None  # as if the server were long in beginning
+    broker._relay.holds._consume = lambda feed, inbound: None  # as if the server were long in beginning
     (got,) = heard(broker, 1)
     assert not broker.secure([got.receipt])
     (hold,) = holds(rabbit_vhost)
@@ -514,14 +509,13 @@ def test_a_consumer_is_not_cancelled_before_the_server_has_confirmed_it(rabbit_v
         broker = open_broker(rabbit_vhost.url(port=proxy.port), amqp_relay_s=600.0)
         broker.publish([message("a")])
         (got,) = heard(broker, 1, limit=1)
-        queues = broker._queues
         proxy.stall("to_server")
         assert not broker.take(["q"], 5, 0.0)  # subscribes anew
-        queues._push.take_surplus()
+        broker._push.take_surplus()
         proxy.heal()
-        queues.sync_acks()
+        broker.sync_acks()
         broker.listen([])
-        wait_until(lambda: not queues.admin._browser.counts(["q"])["q"].consumers, BOUND_S * scale(), "it is cancelled")
+        wait_until(lambda: not broker.admin._browser.counts(["q"])["q"].consumers, BOUND_S * scale(), "it is cancelled")
         assert not broker.settle([Settlement(got.receipt, Ack())]).stale
         broker.close()
 
@@ -534,11 +528,10 @@ def test_with_a_state_store_a_death_in_the_middle_of_a_large_hand_back_doubles_n
     dying, names = node(), [f"m{number}" for number in range(20)]
     dying.publish([message(name) for name in names])
     heard(dying, 20)
-    queues = dying._queues
-    queues._node.stop()
-    queues._push.take_surplus(["q"])
-    queues._settler._acknowledge = len  # it does not get so far
-    queues._settler.release_unwanted(list(queues._table.held.values()))
+    dying._node.stop()
+    dying._push.take_surplus(["q"])
+    dying._settler._acknowledge = len  # it does not get so far
+    dying._settler.release_unwanted(list(dying._table.held.values()))
     dying.close()
     other = node()
     wait_until(lambda: other.depth(["q"])[0].ready == 40, BOUND_S * scale(), "both of each wait")

@@ -308,15 +308,13 @@ def test_of_an_original_that_came_back_and_its_copy_one_is_delivered(
     class Dies(Exception):
         pass
 
-    queues = dying._queues
-
     def die(*_: object) -> None:
         raise Dies
 
-    queues._table.remove = die  # type: ignore[method-assign]
+    dying._table.remove = die  # type: ignore[method-assign]
     with pytest.raises(Dies):
         dying.settle([Settlement(receipt, Release(crashed=True))])
-    dying._queues.work.close()
+    dying.work.close()
     first = taken(other)
     assert first.message.id == "a"
     assert not other.take(["q"], 1, 0.5), "the other one of the two was dropped"

@@ -606,11 +606,11 @@ class TestUnanswered:
         broker.publish([message("known"), message("unknown")])
         known, unknown = broker.take(["q"], 2, 0.0)
         # As if nobody had been told of it, some time ago.
-        owner = broker._queues._claims.owner
+        owner = broker._claims.owner
         tag = owner.held.pop(unknown.receipt.key).tag
         for name in (tag, owner.held[known.receipt.key].tag):
             outside.zincrby("unacked_index", -30, name)
-        broker._queues._claims.error_epoch += 1
+        broker._claims.error_epoch += 1
         assert not broker.extend([known.receipt], 30.0)
         assert not broker.extend([known.receipt], 30.0)
         assert not broker.extend([known.receipt], 30.0)
@@ -622,9 +622,9 @@ class TestUnanswered:
         broker.publish([message("unknown")])
         (unknown,) = broker.take(["q"], 1, 0.0)
         # As if another master had not heard of its end.
-        tag = broker._queues._claims.owner.held.pop(unknown.receipt.key).tag
+        tag = broker._claims.owner.held.pop(unknown.receipt.key).tag
         outside.zincrby("unacked_index", -30, tag)
-        broker._queues._claims.error_epoch += 1
+        broker._claims.error_epoch += 1
         for _ in range(3):
             assert not broker.extend([], 30.0)
         assert not outside.exists("unacked")

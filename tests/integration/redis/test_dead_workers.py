@@ -143,7 +143,7 @@ def test_a_delayed_message_is_delivered_though_nobody_but_a_sweeping_worker_live
 def test_a_child_that_is_forked_amid_a_sweep_can_sweep(opened, eventually):
     broker = opened()
     broker.sweep()
-    janitor = broker._queues._janitor
+    janitor = broker._janitor
     janitor._busy.acquire()
     reading, writing = os.pipe()
     pid = os.fork()

@@ -26,7 +26,7 @@ def conf(broker=SERVER, **settings):
 
 def address_of(settings):
     """Where and how a broker of these settings connects."""
-    return make_broker(settings)._queues.address
+    return make_broker(settings).address
 
 
 def test_the_catalogue_and_the_store_know_the_same_addresses():

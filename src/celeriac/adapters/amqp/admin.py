@@ -71,11 +71,11 @@ _NEVER_SCANNED = _ParkedScan(0, frozenset(), 0.0, 0.0)
 class AmqpAdmin:
     """The implementation of `BrokerAdmin` for RabbitMQ. Thread-safe."""
 
-    def __init__(self, queues: BrokerComponents) -> None:
-        self._queues = queues
-        self._browser = QueueBrowser(queues.work, queues.publisher, queues.sending, queues.dead_keep_s)
+    def __init__(self, broker: BrokerComponents) -> None:
+        self._broker = broker
+        self._browser = QueueBrowser(broker.work, broker.publisher, broker.sending, broker.dead_keep_s)
         # Use the consuming connection, so that a worker needs no second connection to scan.
-        self._parking = DeadLetterQueues(queues.work, queues.topology)
+        self._parking = DeadLetterQueues(broker.work, broker.topology)
         self._parked = _NEVER_SCANNED
         self._named: set[str] = set()
         """Task queues that were requested by name and have a dead-letter queue."""
@@ -85,7 +85,7 @@ class AmqpAdmin:
     def depth(self, queues: Sequence[str] = ()) -> list[Depth]:
         """Return the counts of the named queues, or of all known queues, sorted by name."""
         names = sorted(set(queues)) if queues else self._known()
-        self._queues.sync_acks()
+        self._broker.sync_acks()
         counts = self._browser.counts(
             [*map(self._server_name, names), *(dead_queue(self._server_name(name)) for name in names), PARKED]
         )
@@ -94,8 +94,8 @@ class AmqpAdmin:
         parked: Counter[str] = Counter()
         if PARKED in counts and counts[PARKED].messages:
             self._browser.visit(PARKED, _make_counter(parked))
-        held = Counter(each.message.queue for each in self._queues.held())
-        paused = self._queues.state.paused(names)
+        held = Counter(each.message.queue for each in self._broker.held())
+        paused = self._broker.state.paused(names)
         found: list[Depth] = []
         for name in names:
             ready, dead = counts.get(self._server_name(name)), counts.get(dead_queue(self._server_name(name)))
@@ -118,11 +118,11 @@ class AmqpAdmin:
         """
         views: list[Waiting] = []
         if limit > 0 and state in {None, "ready"}:
-            self._queues.sync_acks()
+            self._broker.sync_acks()
             for message, marks, _, _ in self._browser.waiting(self._server_name(queue), limit):
                 views.append(Waiting(message, "ready", None, marks.attempts, marks.crashes))
         if limit > len(views) and state in {None, "claimed"}:
-            views += self._queues.held(queue)[: limit - len(views)]
+            views += self._broker.held(queue)[: limit - len(views)]
         return views
 
     def dead(self, queue: str | None, limit: int) -> list[DeadLetter]:
@@ -141,14 +141,14 @@ class AmqpAdmin:
 
     def notices(self) -> list[str]:
         """Return the notices to show when a worker starts."""
-        return self._queues.state.notices()
+        return self._broker.state.notices()
 
     # ---------------------------------------------------------------- changes
 
     def purge(self, queue: str) -> int:
         """Delete the ready messages of a queue and return their number."""
-        self._queues.sync_acks()
-        channel = self._queues.work.open_channel(_ignore_event)
+        self._broker.sync_acks()
+        channel = self._broker.work.open_channel(_ignore_event)
         try:
             ask = methods.queue_purge(channel.number, self._server_name(queue))
             purged = replies.read_method(_call_purge(channel, ask))
@@ -187,15 +187,15 @@ class AmqpAdmin:
 
     def pause(self, queue: str, paused: bool) -> None:
         """Pause or resume deliveries from a queue. Raises StoreRejected without a `state_backend`."""
-        self._queues.state.pause(queue, paused)
-        self._queues.wake_waiters()
+        self._broker.state.pause(queue, paused)
+        self._broker.wake_waiters()
 
     def cancel(self, ids: Sequence[str], keep_s: float = 86400.0) -> None:
         """Mark tasks as cancelled, and requeue their parked messages so that a worker finishes them.
 
         Does nothing without a `state_backend`; then only the nodes that receive the revoke remember it.
         """
-        state = self._queues.state
+        state = self._broker.state
         if not state.has_store or not ids:
             return
         state.cancel(ids, keep_s)
@@ -206,13 +206,13 @@ class AmqpAdmin:
 
     def _known(self) -> list[str]:
         """Return the app's queues and those used by this object, without internal queues such as hold queues."""
-        entities = self._queues.topology.entities
-        names = {self._server_name(name) for name in self._queues.known_queues() if name}
+        entities = self._broker.topology.entities
+        names = {self._server_name(name) for name in self._broker.known_queues() if name}
         return sorted(names.union(entities.names()))
 
     def _server_name(self, queue: str) -> str:
         """Resolve a queue alias to the name on the server."""
-        entities = self._queues.topology.entities
+        entities = self._broker.topology.entities
         return entities.queue(queue).name if entities.knows(queue) else queue
 
     def _dead_letter_queues(self, queues: Sequence[str] | None = None) -> list[str]:

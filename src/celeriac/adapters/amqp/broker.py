@@ -1,10 +1,8 @@
 """The RabbitMQ broker, using Celery's queue layout: ``amqp://``, ``amqps://`` and ``pyamqp://``.
 
-The RabbitMQ broker, assembled from its components.
-
-Messages are consumed in one of two ways. Occasional callers poll the queues (`celeriac.adapters.amqp.consumer.pull`). A worker
-node calls `listen` once; from then on the server pushes to it (`celeriac.adapters.amqp.consumer.push`) and a background thread
-maintains its unacknowledged deliveries (`celeriac.adapters.amqp.consumer.maintenance`).
+Messages are consumed in one of two ways. Occasional callers poll the queues (`celeriac.adapters.amqp.consumer.pull`).
+A worker node calls `listen` once; from then on the server pushes to it (`celeriac.adapters.amqp.consumer.push`) and a
+background thread maintains its unacknowledged deliveries (`celeriac.adapters.amqp.consumer.maintenance`).
 """
 
 from __future__ import annotations
@@ -40,7 +38,7 @@ from celeriac.adapters.base.errors import STORE_ERRORS, StoreMisconfigured, Stor
 from celeriac.adapters.base.state import AmqpState, StateStore
 from celeriac.model.entities import Entities, Exchange, Queue
 from celeriac.model.errors import BrokerUnavailable
-from celeriac.model.facts import BrokerFacts, Returns
+from celeriac.model.facts import BrokerFacts
 from celeriac.model.message import (
     Claim,
     DeadLetter,
@@ -69,20 +67,36 @@ killed.
 """
 _POLL_S = 1.0
 _DAY_S = 86400.0
+_NUMBERS_MAX = 9
+"""The highest numeric priority that every broker supports."""
 
 
-class AmqpQueues:
-    """The connections, consumers and unacknowledged deliveries of one broker object. Thread-safe."""
+class AmqpBroker:
+    """A broker on RabbitMQ, with its connections, consumers and unacknowledged deliveries. Thread-safe.
+
+    Implements `Broker`, `BrokerAdmin`, `Bus`, `Pollable`, `Running`, `Securing`, `Deduplicating`, `Fenced`, `Swept`,
+    `Noticed`, `Naming` and `Exchanges`.
+
+    Args:
+        url: The broker URL. Separate the nodes of a cluster with semicolons.
+        options: The connection options of `AmqpAddress`, and:
+
+            - ``amqp_relay_s``, ``amqp_relay_running_s``, ``amqp_hold_ttl_s``: the timing of hold queues, in seconds.
+            - ``queue_type`` ("classic" or "quorum"), ``queue_max_priority``: for queues that the app does not declare.
+            - ``entities``: the app's queues and exchanges.
+            - ``state``: a `KvAtomic` adapter for cancellations, pauses and deduplication.
+
+    Raises:
+        StoreMisconfigured: The URL or an option is invalid.
+    """
 
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
         self.address = address = AmqpAddress.parse(url, options)
-        self.options = options = AmqpAddress.merged_options(url, options)
-        self.kind = str(options.get("queue_type") or "classic")
-        """The queue type for queues that the app does not declare."""
-        self.max_priority = int(options.get("queue_max_priority") or 0)
-        entities = options.get("entities") or Entities(missing_kind=self.kind, max_priority=self.max_priority or None)
-        self.store_id = address.store_id
-        self.dead_keep_s = float(options.get("dead_expires_s") or 30 * _DAY_S)
+        self._options = merged = AmqpAddress.merged_options(url, options)
+        kind = str(merged.get("queue_type") or "classic")
+        max_priority = int(merged.get("queue_max_priority") or 0)
+        entities = merged.get("entities") or Entities(missing_kind=kind, max_priority=max_priority or None)
+        self.dead_keep_s = float(merged.get("dead_expires_s") or 30 * _DAY_S)
         self.work = SharedAmqpConnection(address, "celeriac")
         self.send = SharedAmqpConnection(address, "celeriac")
         # A producer needs only one connection, so it takes over the one that open() made.
@@ -90,7 +104,7 @@ class AmqpQueues:
         self.publisher = AmqpPublisher(self.send)
         self.topology = Topology(self.work, entities)
         self.sending = Topology(self.send, entities)
-        kv = options.get("state")
+        kv = merged.get("state")
         self._store = None if kv is None else StateStore(kv, self._cluster_id)
         self.state = AmqpState(self._store)
         self._dead = DeadLetterQueues(self.send, self.sending)
@@ -100,6 +114,26 @@ class AmqpQueues:
         self._is_open = False
         self._polled_at = 0.0
         self._reset_consumers()
+        self._bus = AmqpBus(self.work, self.send, options)
+        self._facts = BrokerFacts(
+            name="amqp",
+            lease="connection",
+            durability="process",
+            shared=True,
+            ordered=True,
+            priorities=min(max_priority, _NUMBERS_MAX) + 1,
+            delays=True,
+            batch_is_atomic=False,
+            atomic_commit=False,
+            claims_in_settle=False,
+            counts_crashes=True,
+            cancels=self.state.has_store,
+            store_id=address.store_id,
+            sees_inside=False,
+            pauses=self.state.has_store,
+            returns="last" if kind == "quorum" else "place",
+            returns_crashed="last",
+        )
 
     def _reset_consumers(self) -> None:
         """Build the consuming components with empty state."""
@@ -111,13 +145,13 @@ class AmqpQueues:
         self._settler = AmqpSettler(table, triage, copies)
         self._push = PushConsumer(self.work, table, triage, self.topology)
         self._pull = PullConsumer(self.work, table, triage, self.topology)
-        ttl_s = float(self.options.get("amqp_hold_ttl_s") or _HOLD_TTL_S)
+        ttl_s = float(self._options.get("amqp_hold_ttl_s") or _HOLD_TTL_S)
         fronts = FrontQueues(triage, self._push)
         holds = HoldQueues(self.work, triage, fronts, ttl_s)
         self._relay = HoldRelay(self.work, table, triage, copies, self._settler, deduplicator, holds)
         self._node = node = NodeConsumer(self.send, triage, self._push, fronts, self._relay, self._settler, self.state)
-        node.relay_s = float(self.options.get("amqp_relay_s") or _RELAY_S)
-        node.running_s = float(self.options.get("amqp_relay_running_s", _RUNNING_S))
+        node.relay_s = float(self._options.get("amqp_relay_s") or _RELAY_S)
+        node.running_s = float(self._options.get("amqp_relay_running_s", _RUNNING_S))
         self._pull.run_pending_work = self._run_pending_work
         self._settler.await_copies, self._settler.wake_maintenance = self._await_copies, node.wake_maintenance
         self._pid = os.getpid()
@@ -126,22 +160,30 @@ class AmqpQueues:
         self.work.open()
         return f"{self.work.server.get('cluster_name', '')}/{self.address.vhost}"
 
+    @property
+    def facts(self) -> BrokerFacts:
+        """The capabilities and guarantees of this broker."""
+        return self._facts
+
     # ---------------------------------------------------------------- lifecycle
 
     def open(self) -> None:
-        """Connect. Raises StoreUnavailable, StoreMisconfigured. Idempotent."""
-        if self._is_open:
-            return
-        self.work.open()
-        if self._pid != os.getpid():
-            self._reset_consumers()
-        self._is_open = True
+        """Connect. Idempotent. Raises `StoreUnavailable` or `StoreMisconfigured`."""
+        if not self._is_open:
+            self.work.open()
+            if self._pid != os.getpid():
+                self._reset_consumers()
+            self._is_open = True
+        self._bus.open()
+        publisher.offer(self.address, self.publisher)
 
     def close(self) -> None:
         """Requeue undelivered messages and close the connections; the server requeues the rest. Idempotent.
 
         Waits a bounded time for the server to process outstanding acknowledgements.
         """
+        publisher.withdraw(self.address, self.publisher)
+        self._bus.close()
         if not self._is_open:
             return
         self._is_open = False
@@ -177,10 +219,17 @@ class AmqpQueues:
 
     # ---------------------------------------------------------------- Broker
 
+    def publish(self, messages: Sequence[Message]) -> None:
+        """Publish `messages` and wait until the server has confirmed all of them."""
+        self._publish(messages, None)
+
+    def publish_follow_ups(self, receipt: Receipt, messages: Sequence[Message]) -> None:
+        """Publish the follow-ups of a delivery, marked so that duplicates are recognised."""
+        self._publish(messages, receipt)
+
     @shielded
-    def publish(self, messages: Sequence[Message], parent: Receipt | None = None) -> None:
-        """Return when the server has all of them. With `parent` they follow from that delivery, and are not published if it
-        is no longer held. Raises StoreUnavailable, BrokerRejected."""
+    def _publish(self, messages: Sequence[Message], parent: Receipt | None) -> None:
+        """Publish `messages`. Follow-ups of a `parent` delivery are skipped if that delivery is no longer held."""
         self._check_open()
         if not messages:
             return
@@ -201,7 +250,7 @@ class AmqpQueues:
                     self.work.notify()
 
     def take(self, queues: Sequence[str], limit: int, wait_s: float) -> Sequence[Delivery]:
-        """Return up to `limit` deliveries as soon as there is one, or none after about `wait_s` seconds."""
+        """Claim up to `limit` deliveries. Return as soon as there is one, or none after about `wait_s` seconds."""
         self._check_open()
         if not queues or limit <= 0:
             return ()
@@ -276,8 +325,8 @@ class AmqpQueues:
         finally:
             self.work.has_reader = has_reader
 
-    def settle(self, settlements: Sequence[Settlement]) -> Settled:
-        """Apply the verdicts of `settlements`."""
+    def settle(self, settlements: Sequence[Settlement], then_take: Claim | None = None) -> Settled:
+        """Apply the verdicts of `settlements`. `then_take` is ignored."""
         self._check_open()
         if not settlements:
             return Settled()
@@ -295,14 +344,49 @@ class AmqpQueues:
             if self._relay.holds.inbound is not None and not self._relay.holds.inbound.channel.is_open:
                 self._relay.holds.process_incoming()
 
-    def extend(self, receipts: Sequence[Receipt]) -> Sequence[Receipt]:
-        """Return the receipts that are no longer held. The open connection keeps the others alive."""
-        self._check_open()
-        self._process_closed_channels()
-        with self._table.lock:
-            return [receipt for receipt in receipts if self._table.find(receipt) is None]
+    def extend(self, receipts: Sequence[Receipt], lease_s: float) -> Sequence[Receipt]:
+        """Return the receipts that are no longer held. The others stay held while the connection is open."""
+        return self.stale(receipts)
 
-    stale = extend
+    # ---------------------------------------------------------------- BrokerAdmin
+
+    def depth(self, queues: Sequence[str] = ()) -> Sequence[Depth]:
+        """Return each queue's ready, dead and parked counts and this object's claims, sorted by name."""
+        return self.admin.depth(queues)
+
+    def peek(self, queue: str, limit: int, state: WaitingState | None = None) -> Sequence[Waiting]:
+        """Return the next messages in delivery order, optionally only those in `state`."""
+        return self.admin.peek(queue, limit, state)
+
+    def consumers(self, queue: str) -> int:
+        """Return the number of consumers of a queue."""
+        return self.admin.consumers(queue)
+
+    def purge(self, queue: str) -> int:
+        """Delete the ready messages of a queue and return their number."""
+        return self.admin.purge(queue)
+
+    def dead(self, queue: str | None, limit: int) -> Sequence[DeadLetter]:
+        """Return dead and parked messages, newest first."""
+        return self.admin.dead(queue, limit)
+
+    def revive(self, ids: Sequence[str] = (), *, parked_tasks: Sequence[str] = ()) -> int:
+        """Return dead letters to their queues with their crash counts reset, and return their number."""
+        return self.admin.revive(ids, parked_tasks=parked_tasks)
+
+    def drop(self, ids: Sequence[str]) -> int:
+        """Delete dead letters permanently and return their number."""
+        return self.admin.drop(ids)
+
+    def pause(self, queue: str, paused: bool) -> None:
+        """Pause or resume deliveries from a queue. Pausing requires a state store."""
+        self.admin.pause(queue, paused)
+
+    def cancel(self, ids: Sequence[str], keep_s: float = 86400.0) -> None:
+        """Mark tasks as cancelled and requeue their parked messages. Does nothing without a state store."""
+        self.admin.cancel(ids, keep_s)
+
+    # ---------------------------------------------------------------- used by AmqpAdmin
 
     def held(self, queue: str | None = None) -> Sequence[Waiting]:
         """Return the unsettled deliveries that this object has handed out, in the form that `peek` reports."""
@@ -328,190 +412,10 @@ class AmqpQueues:
             if not inbound.is_closed and inbound.channel.is_open:
                 inbound.sync(timeout_s)
 
-    # ---------------------------------------------------------------- Pollable, Running
-
-    def listen(self, queues: Sequence[str]) -> int | None:
-        """Start push delivery and return the descriptor to wait on. An empty `queues` suspends listening."""
-        self._check_open()
-        return self._node.listen(queues)
-
-    def heard(self) -> bool:
-        """Read pending input and return whether `take` should be called."""
-        return self._node.heard()
-
-    def note_running(self, keys: Sequence[int]) -> None:
-        """Record the keys of the deliveries that are running now."""
-        self._check_open()
-        self._node.note_running(keys)
-
-    def secure(self, receipts: Sequence[Receipt]) -> Sequence[Receipt]:
-        """Secure suspects that are about to run, and return the receipts that are no longer held."""
-        self._process_closed_channels()
-        with self._table.lock:
-            suspects = [held for held in map(self._table.find, receipts) if held is not None]
-        self._node.secure(suspects)
-        return self.stale(receipts)
-
-    def flush(self) -> None:
-        """As `settled`, on the node's thread and without raising."""
-        has_reader, self.work.has_reader = self.work.has_reader, False
-        try:
-            with suppress(*STORE_ERRORS):
-                self.sync_acks()
-        finally:
-            self.work.has_reader = has_reader
-        # Deliveries may have been read while waiting.
-        self.work.notify()
-
-    def changed(self) -> bool:
-        """Return whether `take` should be called even though the descriptor is not readable."""
-        if self._node.is_listening:
-            return self._push.is_waiting or self._push.needs_demand(self._node.queues)
-        now = time.monotonic()
-        if now - self._polled_at < _POLL_S:
-            return False
-        self._polled_at = now
-        return True
-
-    def next_due_at(self, queues: Sequence[str]) -> float | None:
-        """Return the Unix time at which the next delayed message known to this object is due."""
-        here, there = self._triage.next_due_at, self._due_times.earliest(queues)
-        if here is None or there is None:
-            return there if here is None else here
-        return min(here, there)
-
-    def ring(self, queue: str) -> None:
-        """Wake the threads that wait on this object. Raises BrokerUnavailable if it is closed."""
-        self._check_open()
-        self.wake_waiters()
-
     def wake_waiters(self) -> None:
         """Wake the waiting threads and the maintenance thread."""
         self.work.notify()
         self._node.wake_maintenance()
-
-
-_NUMBERS_MAX = 9
-"""The highest numeric priority that every broker supports."""
-
-
-class AmqpBroker:
-    """Broker, BrokerAdmin, Bus, Pollable, Running, Securing, Deduplicating, Fenced, Swept, Noticed, Naming and Exchanges
-    on RabbitMQ.
-
-    Implements Broker, BrokerAdmin, Bus, Pollable, Running, Securing, Fenced, Swept, Noticed, Naming and Exchanges.
-
-    Args:
-        url: The broker URL. Separate the nodes of a cluster with semicolons.
-        options: The connection options of `AmqpAddress`, and:
-
-            - ``amqp_relay_s``, ``amqp_relay_running_s``, ``amqp_hold_ttl_s``: the timing of hold queues, in seconds.
-            - ``queue_type`` ("classic" or "quorum"), ``queue_max_priority``: for queues that the app does not declare.
-            - ``entities``: the app's queues and exchanges.
-            - ``state``: a `KvAtomic` adapter for cancellations, pauses and deduplication.
-
-    Raises:
-        StoreMisconfigured: The URL or an option is invalid.
-    """
-
-    def __init__(self, url: str, options: Mapping[str, Any]) -> None:
-        self._queues = queues = AmqpQueues(url, options)
-        self._bus = AmqpBus(queues.work, queues.send, options)
-        returns: Returns = "last" if queues.kind == "quorum" else "place"
-        self._facts = BrokerFacts(
-            name="amqp",
-            lease="connection",
-            durability="process",
-            shared=True,
-            ordered=True,
-            priorities=min(queues.max_priority, _NUMBERS_MAX) + 1,
-            delays=True,
-            batch_is_atomic=False,
-            atomic_commit=False,
-            claims_in_settle=False,
-            counts_crashes=True,
-            cancels=queues.state.has_store,
-            store_id=queues.store_id,
-            sees_inside=False,
-            pauses=queues.state.has_store,
-            returns=returns,
-            returns_crashed="last",
-        )
-
-    @property
-    def facts(self) -> BrokerFacts:
-        """The capabilities and guarantees of this broker."""
-        return self._facts
-
-    def open(self) -> None:
-        """Connect. Idempotent."""
-        self._queues.open()
-        self._bus.open()
-        publisher.offer(self._queues.address, self._queues.publisher)
-
-    def close(self) -> None:
-        """Close all connections, which requeues unsettled deliveries. Idempotent."""
-        publisher.withdraw(self._queues.address, self._queues.publisher)
-        self._bus.close()
-        self._queues.close()
-
-    def publish(self, messages: Sequence[Message]) -> None:
-        """Publish `messages` and wait until the server has confirmed all of them."""
-        self._queues.publish(messages)
-
-    def publish_follow_ups(self, receipt: Receipt, messages: Sequence[Message]) -> None:
-        """Publish what follows from a delivery, marked so that duplicates are recognised."""
-        self._queues.publish(messages, receipt)
-
-    def take(self, queues: Sequence[str], limit: int, wait_s: float) -> Sequence[Delivery]:
-        """Claim up to `limit` deliveries. Return as soon as there is one, or none after about `wait_s` seconds."""
-        return self._queues.take(queues, limit, wait_s)
-
-    def settle(self, settlements: Sequence[Settlement], then_take: Claim | None = None) -> Settled:
-        """Apply the verdicts of `settlements`. `then_take` is ignored."""
-        return self._queues.settle(settlements)
-
-    def extend(self, receipts: Sequence[Receipt], lease_s: float) -> Sequence[Receipt]:
-        """Return the receipts that are no longer held. The others stay held while the connection is open."""
-        return self._queues.extend(receipts)
-
-    # ---------------------------------------------------------------- BrokerAdmin
-
-    def depth(self, queues: Sequence[str] = ()) -> Sequence[Depth]:
-        """Return each queue's ready, dead and parked counts and this object's claims, sorted by name."""
-        return self._queues.admin.depth(queues)
-
-    def peek(self, queue: str, limit: int, state: WaitingState | None = None) -> Sequence[Waiting]:
-        """Return the next messages in delivery order, optionally only those in `state`."""
-        return self._queues.admin.peek(queue, limit, state)
-
-    def consumers(self, queue: str) -> int:
-        """Return the number of consumers of a queue."""
-        return self._queues.admin.consumers(queue)
-
-    def purge(self, queue: str) -> int:
-        """Delete the ready messages of a queue and return their number."""
-        return self._queues.admin.purge(queue)
-
-    def dead(self, queue: str | None, limit: int) -> Sequence[DeadLetter]:
-        """Return dead and parked messages, newest first."""
-        return self._queues.admin.dead(queue, limit)
-
-    def revive(self, ids: Sequence[str] = (), *, parked_tasks: Sequence[str] = ()) -> int:
-        """Return dead letters to their queues with their crash counts reset, and return their number."""
-        return self._queues.admin.revive(ids, parked_tasks=parked_tasks)
-
-    def drop(self, ids: Sequence[str]) -> int:
-        """Delete dead letters permanently and return their number."""
-        return self._queues.admin.drop(ids)
-
-    def pause(self, queue: str, paused: bool) -> None:
-        """Pause or resume deliveries from a queue. Pausing requires a state store."""
-        self._queues.admin.pause(queue, paused)
-
-    def cancel(self, ids: Sequence[str], keep_s: float = 86400.0) -> None:
-        """Mark tasks as cancelled and requeue their parked messages. Does nothing without a state store."""
-        self._queues.admin.cancel(ids, keep_s)
 
     # ---------------------------------------------------------------- Bus
 
@@ -526,55 +430,59 @@ class AmqpBroker:
     # ---------------------------------------------------------------- Pollable
 
     def listen(self, queues: Sequence[str]) -> int | None:
-        """Return a descriptor that becomes readable when a message arrives. An empty `queues` stops listening."""
-        return self._queues.listen(queues)
+        """Start push delivery and return the descriptor to wait on. An empty `queues` suspends listening."""
+        self._check_open()
+        return self._node.listen(queues)
 
     def heard(self) -> bool:
         """Read pending input and return whether `take` should be called."""
-        return self._queues.heard()
+        return self._node.heard()
 
     def changed(self) -> bool:
         """Return whether `take` should be called even though the descriptor is not readable."""
-        return self._queues.changed()
+        if self._node.is_listening:
+            return self._push.is_waiting or self._push.needs_demand(self._node.queues)
+        now = time.monotonic()
+        if now - self._polled_at < _POLL_S:
+            return False
+        self._polled_at = now
+        return True
 
     def next_due_at(self, queues: Sequence[str]) -> float | None:
         """Return the Unix time at which the next delayed message known to this object is due, or None."""
-        return self._queues.next_due_at(queues)
+        here, there = self._triage.next_due_at, self._due_times.earliest(queues)
+        if here is None or there is None:
+            return there if here is None else here
+        return min(here, there)
 
     def ring(self, queue: str) -> None:
-        """Wake the threads that listen on this object."""
-        self._queues.ring(queue)
+        """Wake the threads that wait on this object. Raises BrokerUnavailable if it is closed."""
+        self._check_open()
+        self.wake_waiters()
 
     # ---------------------------------------------------------------- Naming, Exchanges
 
     def check_queue(self, queue: str) -> None:
         """Declare a queue and its bindings, so that published messages reach it. Raises BrokerRejected."""
         try:
-            self._queues.topology.ready_to_consume(queue)
+            self.topology.ready_to_consume(queue)
         except StoreMisconfigured as exc:
             raise StoreRejected(str(exc)) from exc
 
     def entity(self, queue: str) -> Queue:
         """Return the queue definition that is declared for this name."""
-        return self._queues.topology.entities.queue(queue)
+        return self.topology.entities.queue(queue)
 
     def bind_queue(self, queue: str, exchange: Exchange, routing_key: str) -> None:
         """Bind `queue` to `exchange` with `routing_key`."""
-        self._queues.topology.bind(queue, exchange, routing_key)
+        self.topology.bind(queue, exchange, routing_key)
 
     # ---------------------------------------------------------------- Running, Securing, Fenced, Swept, Noticed
 
-    def sweep(self) -> int:
-        """Return 0, because the server itself requeues the deliveries of dead workers."""
-        return 0
-
-    def notices(self) -> Sequence[str]:
-        """Return a notice about the features that are missing without a state store."""
-        return self._queues.admin.notices()
-
     def note_running(self, keys: Sequence[int]) -> None:
         """Record the running deliveries, so that each counts a crash if this process dies."""
-        self._queues.note_running(keys)
+        self._check_open()
+        self._node.note_running(keys)
 
     def secure(self, receipts: Sequence[Receipt]) -> Sequence[Receipt]:
         """Mark suspects as running before they start, so that each counts a crash if this process dies.
@@ -582,12 +490,34 @@ class AmqpBroker:
         Returns:
             The receipts that are no longer held.
         """
-        return self._queues.secure(receipts)
+        self._process_closed_channels()
+        with self._table.lock:
+            suspects = [held for held in map(self._table.find, receipts) if held is not None]
+        self._node.secure(suspects)
+        return self.stale(receipts)
 
     def flush(self) -> None:
         """Wait until the server has received every acknowledgement, or the connection is lost."""
-        self._queues.flush()
+        has_reader, self.work.has_reader = self.work.has_reader, False
+        try:
+            with suppress(*STORE_ERRORS):
+                self.sync_acks()
+        finally:
+            self.work.has_reader = has_reader
+        # Deliveries may have been read while waiting.
+        self.work.notify()
 
     def stale(self, receipts: Sequence[Receipt]) -> Sequence[Receipt]:
         """Return the receipts that are no longer held."""
-        return self._queues.stale(receipts)
+        self._check_open()
+        self._process_closed_channels()
+        with self._table.lock:
+            return [receipt for receipt in receipts if self._table.find(receipt) is None]
+
+    def sweep(self) -> int:
+        """Return 0, because the server itself requeues the deliveries of dead workers."""
+        return 0
+
+    def notices(self) -> Sequence[str]:
+        """Return a notice about the features that are missing without a state store."""
+        return self.admin.notices()

@@ -29,7 +29,11 @@ from celeriac.model.watch import Watch
 
 
 class RedisResultStore:
-    """The records, key-value store, chord store and mailbox of one backend. Obtain it from `result_store`."""
+    """The connections and components that all backends with the same layout share in a process.
+
+    It is separate from `RedisBackend` because each backend opens and closes independently, while the connections stay
+    open until the last one closes. Obtain it from `result_store`.
+    """
 
     def __init__(self, layout: RecordLayout) -> None:
         self.layout = layout
@@ -52,16 +56,6 @@ class RedisResultStore:
         if not self._users:
             self.mailbox.close()
             self.shared.close()
-
-    def wait(self, ids: Sequence[str], wait_s: float, final: bool) -> list[Record]:
-        """Return the records of `ids` as soon as there is one, or none after about `wait_s`.
-
-        With `final`, only records in a ready state count.
-        """
-        if wait_s > 0:
-            return self.mailbox.wait(ids, wait_s, final)
-        found = [record for record in self.results.read(ids) if record is not None]
-        return [record for record in found if record.state in READY_STATES] if final else found
 
 
 _stores: weakref.WeakValueDictionary[RecordLayout, RedisResultStore] = weakref.WeakValueDictionary()
@@ -153,7 +147,10 @@ class RedisBackend:
         With `final`, only records in a ready state count.
         """
         self._check_open()
-        return self._store.wait(ids, wait_s, final)
+        if wait_s > 0:
+            return self._store.mailbox.wait(ids, wait_s, final)
+        found = [record for record in self._store.results.read(ids) if record is not None]
+        return [record for record in found if record.state in READY_STATES] if final else found
 
     def watch(self) -> Watch:
         """Create a long-lived wait for many records."""

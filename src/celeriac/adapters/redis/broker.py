@@ -1,8 +1,7 @@
 """The Redis broker, compatible with Celery's key layout.
 
-It handles ``redis://``, ``rediss://``, ``redis+socket://``, ``sentinel://`` and related URLs.
-
-The Redis broker implementation, which ties together publishing, claims, leases, listening and maintenance.
+It handles ``redis://``, ``rediss://``, ``redis+socket://``, ``sentinel://`` and related URLs, and ties together
+publishing, claims, leases, listening and maintenance.
 """
 
 from __future__ import annotations
@@ -64,16 +63,27 @@ _SPARE_MAX = 4
 """The maximum number of idle listeners kept for later blocking calls of `take`."""
 
 
-class RedisQueues:
-    """One Redis broker with its connections, lease owner, publisher and listeners."""
+class RedisBroker:
+    """A broker on one Redis server.
+
+    Implements `Broker`, `BrokerAdmin`, `Bus`, `Pollable`, `Swept`, `Parks`, `Running`, `Noticed`, `Naming` and
+    `Exchanges`.
+
+    Args:
+        url: The broker URL.
+        options: Celery's transport options, plus ``lease_s``, ``connect_timeout_s``, ``timeout_s``,
+            ``publish_replicas``, ``dead_expires_s``, ``result_backend`` (a mapping with the result backend's ``url``
+            and ``options``) and ``entities`` (a function that returns the app's queues and exchanges).
+
+    Raises:
+        BrokerMisconfigured: The URL or an option is invalid.
+    """
 
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
         options = merge_url_options(url, options)
-        self.address = address = RedisAddress.parse(url, options)
-        self.keys = keys = build_keys(address, options)
+        address = RedisAddress.parse(url, options)
+        self._keys = keys = build_keys(address, options)
         layout = colocated_result_layout(url, address, options)
-        self.keeps_results = layout is not None or options.get("result_backend", 0) is None
-        self.store_id = address.store_id if layout is None else layout.store_id
         self._lease_s = float(options.get("lease_s", DEFAULT_LEASE_S))
         self._shared = shared = SharedRedisConnection(address, f"celeriac-{secrets.token_hex(6)}")
         # The thread that renews the lease also sweeps, so no reply may be awaited long enough for the lease to expire.
@@ -83,8 +93,8 @@ class RedisQueues:
         # Background traffic uses the maintenance connection, so that it never delays a step.
         self._bus = RedisBus(address, maintenance, keys, options)
         unnamed = Entities()
-        self.exchanges = RedisExchanges(maintenance, keys, self._bus, options.get("entities") or (lambda: unnamed))
-        self._publisher = RedisPublisher(shared, keys, self.exchanges, self._replicas)
+        self._exchanges = RedisExchanges(maintenance, keys, self._bus, options.get("entities") or (lambda: unnamed))
+        self._publisher = RedisPublisher(shared, keys, self._exchanges, self._replicas)
         scripts = LeaseScripts(keys, address.db, address.db if layout is None else layout.db)
         self._claims = claims = RedisClaims(shared, keys, scripts, self._publisher, layout)
         self._leases = RedisLeases(claims, maintenance, keys)
@@ -104,8 +114,31 @@ class RedisQueues:
         self._waiting: set[RedisQueueListener] = set()
         self._buffered: list[Delivery] = []
         self._demand = _INITIAL_DEMAND
+        self._turn = 0
         self._polled_at = 0.0
         self._is_open = False
+        self._facts = BrokerFacts(
+            name="redis",
+            lease="timed",
+            durability="process",
+            shared=True,
+            ordered=True,
+            priorities=len(keys.steps),
+            delays=True,
+            batch_is_atomic=True,
+            atomic_commit=layout is not None or options.get("result_backend", 0) is None,
+            atomic_follow_ups=True,
+            claims_in_settle=True,
+            counts_crashes=True,
+            cancels=True,
+            store_id=address.store_id if layout is None else layout.store_id,
+            returns="front",
+        )
+
+    @property
+    def facts(self) -> BrokerFacts:
+        """The capabilities of this broker."""
+        return self._facts
 
     # ---------------------------------------------------------------- lifecycle
 
@@ -118,11 +151,14 @@ class RedisQueues:
         self._is_open = True
 
     def close(self) -> None:
-        """Return buffered messages to their queues and close all connections. Idempotent."""
+        """Return buffered messages to their queues and close all connections. Idempotent.
+
+        Other claims remain until their lease expires.
+        """
         if not self._is_open:
             return
         self._is_open = False
-        self.wake_waiters()
+        self._wake_waiters()
         # If the server is unavailable, the remaining claims are returned when the lease expires.
         with suppress(*STORE_ERRORS):
             self._stop_listening()
@@ -143,18 +179,6 @@ class RedisQueues:
     def _check_open(self) -> None:
         if not self._is_open:
             raise BrokerUnavailable("the Redis broker is closed; call open() first")
-
-    @property
-    def admin(self) -> RedisAdmin:
-        """The queue administration operations. Raises `BrokerUnavailable` if the broker is closed."""
-        self._check_open()
-        return self._admin
-
-    @property
-    def bus(self) -> RedisBus:
-        """The broadcast bus. Raises `BrokerUnavailable` if the broker is closed."""
-        self._check_open()
-        return self._bus
 
     # ---------------------------------------------------------------- Broker
 
@@ -183,7 +207,7 @@ class RedisQueues:
         self._rearm(limit - len(got))
         return got
 
-    def settle(self, settlements: Sequence[Settlement], then_take: Claim | None) -> Settled:
+    def settle(self, settlements: Sequence[Settlement], then_take: Claim | None = None) -> Settled:
         """Commit verdicts, result records and follow-ups, and claim the next messages, in one atomic step."""
         if not self._is_open:
             self._check_open()
@@ -227,8 +251,6 @@ class RedisQueues:
         if self._claims.has_pending_work:
             with suppress(*STORE_ERRORS):
                 self._claims.step((), NO_DEMAND)
-
-    _turn = 0
 
     # ---------------------------------------------------------------- waiting in take
 
@@ -286,7 +308,7 @@ class RedisQueues:
     def _spare_listener(self, queues: tuple[str, ...]) -> RedisQueueListener:
         with self._lock:
             spare = self._spare.get(queues)
-            listener = spare.pop() if spare else RedisQueueListener(self._claims, self._shared, self.keys, queues)
+            listener = spare.pop() if spare else RedisQueueListener(self._claims, self._shared, self._keys, queues)
             self._waiting.add(listener)
             return listener
 
@@ -298,7 +320,7 @@ class RedisQueues:
                 return
         listener.close()
 
-    def wake_waiters(self) -> None:
+    def _wake_waiters(self) -> None:
         """Wake every waiter on this broker and make it poll."""
         with self._lock:
             waiting = list(self._waiting)
@@ -319,7 +341,7 @@ class RedisQueues:
             if listener is not None:
                 self._stop_listening()
                 listener.close()
-            listener = self._listener = RedisQueueListener(self._claims, self._shared, self.keys, queues)
+            listener = self._listener = RedisQueueListener(self._claims, self._shared, self._keys, queues)
         # If blocking fails now, the caller polls instead and gets the error then.
         with suppress(*STORE_ERRORS):
             listener.arm(self._demand)
@@ -349,7 +371,7 @@ class RedisQueues:
                 self._buffered += got
 
     def changed(self) -> bool:
-        """Return whether it is time to poll."""
+        """Return whether it is time to poll even though the descriptor is not readable."""
         if self._listener is not None and self._listener.is_on:
             return self._listener.needs_poll() or self._claims.has_pending_work
         now = time.monotonic()
@@ -359,7 +381,7 @@ class RedisQueues:
         return True
 
     def next_due_at(self, queues: Sequence[str]) -> float | None:
-        """Return the earliest known due time of a delayed message, or None."""
+        """Return the earliest known due time of a delayed message (wall clock), or None."""
         return self._publisher.next_due_at(queues)
 
     def ring(self, queue: str) -> None:
@@ -369,7 +391,7 @@ class RedisQueues:
             mine = [one for one in self._buffered if one.message.queue == queue]
             self._buffered = [one for one in self._buffered if one.message.queue != queue]
         self._claims.hand_back(mine)
-        self.wake_waiters()
+        self._wake_waiters()
 
     def _stop_listening(self) -> None:
         listener = self._listener
@@ -400,165 +422,62 @@ class RedisQueues:
                 # Deferred, so that the messages just taken are dispatched first.
                 listener.wake()
 
-    # ---------------------------------------------------------------- Swept, Running, Noticed
-
-    def sweep(self) -> int:
-        """Run maintenance unless another process is the janitor. Return the number of messages requeued."""
-        self._check_open()
-        self.exchanges.renew()
-        return self._janitor.sweep()
-
-    def may_have_parked(self) -> bool:
-        """Return False if the last sweep saw no parked messages."""
-        return self._janitor.saw_parked
-
-    def note_running(self, keys: Sequence[int]) -> None:
-        """Record on the server which claims are running."""
-        self._check_open()
-        self._leases.note_running(keys)
-
-    def notices(self) -> Sequence[str]:
-        """Return warnings about the server's configuration, to be logged at worker startup."""
-        self._check_open()
-        return fetch_notices(self._maintenance, self._replicas)
-
-
-_LEVELS = 4
-
-
-class RedisBroker:
-    """A broker on one Redis server.
-
-    Implements `Broker`, `BrokerAdmin`, `Bus`, `Pollable`, `Swept`, `Parks`, `Running`, `Noticed`, `Naming` and
-    `Exchanges`.
-
-    Args:
-        url: The broker URL.
-        options: Celery's transport options, plus ``lease_s``, ``connect_timeout_s``, ``timeout_s``,
-            ``publish_replicas``, ``dead_expires_s``, ``result_backend`` (a mapping with the result backend's ``url``
-            and ``options``) and ``entities`` (a function that returns the app's queues and exchanges).
-
-    Raises:
-        BrokerMisconfigured: The URL or an option is invalid.
-    """
-
-    def __init__(self, url: str, options: Mapping[str, Any]) -> None:
-        self._queues = queues = RedisQueues(url, options)
-        self._facts = BrokerFacts(
-            name="redis",
-            lease="timed",
-            durability="process",
-            shared=True,
-            ordered=True,
-            priorities=len(queues.keys.steps),
-            delays=True,
-            batch_is_atomic=True,
-            atomic_commit=queues.keeps_results,
-            atomic_follow_ups=True,
-            claims_in_settle=True,
-            counts_crashes=True,
-            cancels=True,
-            store_id=queues.store_id,
-            returns="front",
-        )
-
-    @property
-    def facts(self) -> BrokerFacts:
-        """The capabilities of this broker."""
-        return self._facts
-
-    def open(self) -> None:
-        """Connect. Idempotent."""
-        self._queues.open()
-
-    def close(self) -> None:
-        """Close all connections. Claims remain until their lease expires. Idempotent."""
-        self._queues.close()
-
-    def publish(self, messages: Sequence[Message]) -> None:
-        """Store all of `messages`, or raise and store none."""
-        self._queues.publish(messages)
-
-    def take(self, queues: Sequence[str], limit: int, wait_s: float) -> Sequence[Delivery]:
-        """Claim up to `limit` messages. Return as soon as there is one, or an empty sequence after about `wait_s`."""
-        return self._queues.take(queues, limit, wait_s)
-
-    def settle(self, settlements: Sequence[Settlement], then_take: Claim | None = None) -> Settled:
-        """Commit verdicts, result records and follow-ups, and claim the next messages, in one atomic step."""
-        return self._queues.settle(settlements, then_take)
-
-    def extend(self, receipts: Sequence[Receipt], lease_s: float) -> Sequence[Receipt]:
-        """Renew the lease on all claims and return the receipts that are no longer held."""
-        return self._queues.extend(receipts, lease_s)
-
     # ---------------------------------------------------------------- BrokerAdmin
 
     def depth(self, queues: Sequence[str] = ()) -> Sequence[Depth]:
         """Return the message counts per queue, sorted by name."""
-        return self._queues.admin.depth(queues)
+        self._check_open()
+        return self._admin.depth(queues)
 
     def peek(self, queue: str, limit: int, state: WaitingState | None = None) -> Sequence[Waiting]:
         """Return the next messages in delivery order, optionally only those in `state`."""
-        return self._queues.admin.peek(queue, limit, state)
+        self._check_open()
+        return self._admin.peek(queue, limit, state)
 
     def purge(self, queue: str) -> int:
         """Delete the ready and delayed messages of a queue and return their number."""
-        return self._queues.admin.purge(queue)
+        self._check_open()
+        return self._admin.purge(queue)
 
     def dead(self, queue: str | None, limit: int) -> Sequence[DeadLetter]:
         """Return dead and parked letters, newest first."""
-        return self._queues.admin.dead(queue, limit)
+        self._check_open()
+        return self._admin.dead(queue, limit)
 
     def revive(self, ids: Sequence[str] = (), *, parked_tasks: Sequence[str] = ()) -> int:
         """Requeue dead letters, clearing their crash counts and failure records. Return their number."""
-        return self._queues.admin.revive(ids, parked_tasks=parked_tasks)
+        self._check_open()
+        return self._admin.revive(ids, parked_tasks=parked_tasks)
 
     def drop(self, ids: Sequence[str]) -> int:
         """Delete dead letters permanently and return their number."""
-        return self._queues.admin.drop(ids)
+        self._check_open()
+        return self._admin.drop(ids)
 
     def pause(self, queue: str, paused: bool) -> None:
         """Pause or resume deliveries from a queue."""
-        self._queues.admin.pause(queue, paused)
-        self._queues.wake_waiters()
+        self._check_open()
+        self._admin.pause(queue, paused)
+        self._wake_waiters()
 
     def cancel(self, ids: Sequence[str], keep_s: float = _DAY_S) -> None:
         """Mark tasks as cancelled and requeue their parked letters."""
-        self._queues.admin.cancel(ids, keep_s)
+        self._check_open()
+        self._admin.cancel(ids, keep_s)
 
     # ---------------------------------------------------------------- Bus
 
     def publish_topic(self, topic: str, data: bytes) -> int | None:
         """Publish to the current subscribers. Return their number, or None on a cluster."""
-        return self._queues.bus.publish(topic, data)
+        self._check_open()
+        return self._bus.publish(topic, data)
 
     def subscribe(self, topics: Sequence[str]) -> Subscription:
         """Subscribe to the messages published to `topics` from now on."""
-        return self._queues.bus.subscribe(topics)
+        self._check_open()
+        return self._bus.subscribe(topics)
 
-    # ---------------------------------------------------------------- Pollable
-
-    def listen(self, queues: Sequence[str]) -> int | None:
-        """Return a descriptor that becomes readable when a message arrives in `queues`. With no queues, stop listening."""
-        return self._queues.listen(queues)
-
-    def heard(self) -> bool:
-        """Buffer the messages that have arrived, and return whether the caller should call `take`."""
-        return self._queues.heard()
-
-    def changed(self) -> bool:
-        """Return whether it is time to poll even though the descriptor is not readable."""
-        return self._queues.changed()
-
-    def next_due_at(self, queues: Sequence[str]) -> float | None:
-        """Return the earliest known due time of a delayed message (wall clock), or None."""
-        return self._queues.next_due_at(queues)
-
-    def ring(self, queue: str) -> None:
-        """Return this queue's buffered messages to the server and wake the local waiters."""
-        self._queues.ring(queue)
-
-    # ---------------------------------------------------------------- Swept, Running, Noticed
+    # ---------------------------------------------------------------- Swept, Parks, Running, Noticed
 
     def sweep(self) -> int:
         """Requeue the claims of dead workers and remove expired data, unless another process is the janitor.
@@ -566,19 +485,23 @@ class RedisBroker:
         Returns:
             The number of messages requeued.
         """
-        return self._queues.sweep()
+        self._check_open()
+        self._exchanges.renew()
+        return self._janitor.sweep()
 
     def may_have_parked(self) -> bool:
         """Return False if the last sweep saw no parked messages, so that the caller can skip querying them."""
-        return self._queues.may_have_parked()
+        return self._janitor.saw_parked
 
     def note_running(self, keys: Sequence[int]) -> None:
         """Record which claims are running. If this process dies, each of them counts one crash."""
-        self._queues.note_running(keys)
+        self._check_open()
+        self._leases.note_running(keys)
 
     def notices(self) -> Sequence[str]:
         """Return warnings about the server's durability and topology, to be logged at worker startup."""
-        return self._queues.notices()
+        self._check_open()
+        return fetch_notices(self._maintenance, self._replicas)
 
     # ---------------------------------------------------------------- Naming, Exchanges
 
@@ -588,18 +511,20 @@ class RedisBroker:
         Raises:
             BrokerRejected: The queue cannot be consumed from.
         """
+        self._check_open()
         try:
-            self._queues.admin.check_queue(queue)
-            self._queues.exchanges.serve(queue)
+            self._admin.check_queue(queue)
+            self._exchanges.serve(queue)
         except StoreMisconfigured as exc:
             # A permission error on this queue must not stop the worker from consuming the others.
             raise StoreRejected(str(exc)) from exc
 
     def entity(self, queue: str) -> Queue:
         """Return the declaration of a queue."""
-        return self._queues.exchanges.entity(queue)
+        return self._exchanges.entity(queue)
 
     def bind_queue(self, queue: str, exchange: Exchange, routing_key: str) -> None:
         """Bind a queue to an exchange with a routing key."""
-        self._queues.admin.check_queue(queue)
-        self._queues.exchanges.bind(queue, exchange, routing_key)
+        self._check_open()
+        self._admin.check_queue(queue)
+        self._exchanges.bind(queue, exchange, routing_key)

@@ -38,9 +38,9 @@ _NAME_BYTES_MAX = 255
 _CLUSTER_MIN = 3
 """The smallest cluster that keeps a majority when one server is down."""
 _REFUSED_S = 3.0
-"""So long a queue may refuse results before they are dropped: the results of all other callers wait behind them."""
+"""How long a queue may refuse results before they are dropped. The results of all other callers wait behind them."""
 _REFUSAL_RESET_S = 30.0
-"""A refusal so long after the last one is a first one."""
+"""A refusal that comes this long after the previous one counts as a first refusal."""
 _NOT_OF_ADDRESS = ("broker", "reply_queue_type", "result_formats")
 
 
@@ -52,14 +52,17 @@ class ReplyLayout(Struct, frozen=True):
     is_persistent: bool
     """Whether unfetched results survive a server restart."""
     is_replicated: bool = False
-    """Whether the queue is a quorum queue. A classic one lies on one server of a cluster, and while that is away its name can
-    be neither used nor declared anew."""
+    """Whether the queue is a quorum queue. A classic queue lives on one server of a cluster, and while that server is
+    down the queue can be neither used nor redeclared."""
     formats: ResultFormats = JSON_ONLY
 
     @staticmethod
     def of(url: str, options: Mapping[str, Any]) -> ReplyLayout:
-        """``rpc://`` stands for the broker, which ``options["broker"]`` describes (``url``, ``options``); with a host it is
-        an address itself. Raises StoreMisconfigured."""
+        """Build the layout from the URL if it has a host, otherwise from ``options["broker"]``.
+
+        Raises:
+            StoreMisconfigured: The URL or an option is invalid, or the broker is not RabbitMQ.
+        """
         address_options = {name: value for name, value in options.items() if name not in _NOT_OF_ADDRESS}
         broker = options.get("broker")
         if parse_url(url).host or broker is None:
@@ -83,7 +86,11 @@ class ReplyLayout(Struct, frozen=True):
 
 
 class ReplyStore:
-    """The results that this process receives and sends. Created by `reply_store`."""
+    """The result queue, cache and publisher that all backends with the same layout share in a process.
+
+    It is separate from `RpcBackend` because a result must be readable through any backend object of the process, while
+    each of them opens and closes independently. Obtain it from `reply_store`.
+    """
 
     def __init__(self, layout: ReplyLayout) -> None:
         self.layout = layout
@@ -92,11 +99,6 @@ class ReplyStore:
         self._users: set[int] = set()
         self._refusers: dict[str, tuple[float, float]] = {}
         """Queues that refuse results, with the monotonic times of their first and last refusal."""
-
-    @property
-    def address(self) -> str:
-        """The name of this process's queue."""
-        return self.mailbox.listener.queue
 
     def open(self, user: int) -> None:
         """Register a user of the store. Connections are made on demand."""
@@ -111,10 +113,6 @@ class ReplyStore:
             if self._own is not None:
                 self._own.close()
 
-    def reach(self) -> None:
-        """Make sure that this process's queue exists. Cheap if it does."""
-        self.mailbox.listener.reach()
-
     def write(self, records: Sequence[Record]) -> None:
         """Send each record to its `reply_to` queue. A missing `reply_to` or a deleted queue is not an error."""
         persistent = self.layout.is_persistent
@@ -123,8 +121,8 @@ class ReplyStore:
             reply_to = record.reply_to
             if not reply_to or len(reply_to.encode("utf-8", "replace")) > _NAME_BYTES_MAX:
                 continue
-            if reply_to == self.address:
-                self.reach()
+            if reply_to == self.mailbox.listener.queue:
+                self.mailbox.listener.reach()
             items.append(
                 Outgoing("", reply_to, *encode_reply(record, persistent, self.layout.formats), mandatory=False)
             )
@@ -187,15 +185,6 @@ class ReplyStore:
         timeout_s = self.layout.address.timeout_s
         if not self.mailbox.catch_up(timeout_s):
             raise StoreUnavailable(f"{self.mailbox.listener.connection.peer} did not answer within {timeout_s:g} s")
-
-    def wait(self, ids: Sequence[str], wait_s: float, final: bool) -> list[Record]:
-        """Return records of `ids` as soon as there is one, or none after about `wait_s`. With `final`, only ready
-        states count.
-        """
-        if wait_s > 0:
-            return self.mailbox.wait(ids, wait_s, final)
-        found = [record for record in self.read(ids) if record is not None]
-        return [record for record in found if record.state in READY_STATES] if final else found
 
 
 def _mailbox(layout: ReplyLayout) -> ResultMailbox[RpcResultListener]:
@@ -263,11 +252,11 @@ class RpcBackend:
     @property
     def address(self) -> str:
         """The name of the process's result queue, shared by its threads. A forked child gets a new one."""
-        return self._store.address
+        return self._store.mailbox.listener.queue
 
     def reach(self) -> None:
         """Make sure that the result queue exists before a message names it. Cheap if it does."""
-        self._store.reach()
+        self._store.mailbox.listener.reach()
 
     def open(self) -> None:
         """Open the backend. Connections are made on the first send or wait. Idempotent."""
@@ -308,7 +297,10 @@ class RpcBackend:
         seconds.
         """
         self._check_open()
-        return self._store.wait(ids, wait_s, final)
+        if wait_s > 0:
+            return self._store.mailbox.wait(ids, wait_s, final)
+        found = [record for record in self._store.read(ids) if record is not None]
+        return [record for record in found if record.state in READY_STATES] if final else found
 
     def watch(self) -> Watch:
         """Return a watch, which waits for many records over repeated calls."""
