@@ -1,14 +1,13 @@
 """Broadcast on RabbitMQ, compatible with Celery: remote control, its replies, and events.
 
+Topics map to the exchanges and routing keys that Celery uses. Control requests go to ``<name>.pidbox`` (fanout),
+replies to ``reply.<name>.pidbox`` (direct, keyed by the requester), and events to ``celeryev`` (topic, keyed by event
+type). Any other topic is a routing key on Celeriac's own exchange. The topic ``*`` matches all of those other topics
+and none of Celery's.
+
 Messages are published without confirms, and are refused at once while the server has a resource alarm. Each
 subscription has its own auto-delete queue on the consuming connection, so a program that only listens needs no second
 connection.
-
-Pure mapping from bus topics to the RabbitMQ exchanges and routing keys that Celery uses.
-
-Control requests go to ``<name>.pidbox`` (fanout), replies to ``reply.<name>.pidbox`` (direct, keyed by the requester),
-and events to ``celeryev`` (topic, keyed by event type). Any other topic is a routing key on Celeriac's own exchange.
-The topic ``*`` matches all of those other topics and none of Celery's.
 """
 
 from __future__ import annotations

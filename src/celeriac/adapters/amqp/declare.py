@@ -1,6 +1,6 @@
 """Declaration of queues and exchanges, and discovery of the arguments of those that already exist.
 
-AMQP declarations as plain values, which tests can compare and which encode themselves as frames.
+Each declaration is a plain value that tests can compare and that encodes itself as frames.
 """
 
 from __future__ import annotations

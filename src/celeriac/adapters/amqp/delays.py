@@ -4,7 +4,7 @@ A delay is a 28-bit number of seconds, encoded in the routing key as one segment
 consists of an exchange and a queue with a time to live of 2**n seconds. A message whose bit n is set goes through that
 queue; otherwise it passes straight to the next level. After level 0, a final exchange delivers it to the task queue.
 
-Due times of the delayed messages that this process published. The server does not report them.
+The server does not report when delayed messages are due, so `DueTimes` tracks those that this process published.
 """
 
 from __future__ import annotations

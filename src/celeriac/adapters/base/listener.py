@@ -1,9 +1,8 @@
 """Waiting for results over one connection that all threads of a process share.
 
 One of the waiting threads reads on behalf of all, through a backend-specific `BackendListener`. There is no background
-thread, so nothing is read while no thread waits.
-
-A long-lived wait for many result records, built on `ResultMailbox`.
+thread, so nothing is read while no thread waits. `ResultMailbox` serves single waits, and `MailboxWatch` builds on it
+for a long-lived wait for many records.
 """
 
 from __future__ import annotations

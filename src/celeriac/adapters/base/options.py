@@ -1,6 +1,6 @@
-"""Detection of misspelled transport options. Other unknown options usually belong to other libraries and are ignored.
+"""Validation of URL and transport options: durations and misspelled names.
 
-Parsing of durations in URL and transport options.
+An unknown option that is not a likely misspelling usually belongs to another library and is ignored.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """The Redis result backend, compatible with Celery's key layout.
 
-It handles ``redis://``, ``rediss://``, ``redis+socket://``, ``sentinel://`` and related URLs.
-
-The components of the Redis result backend, shared by all users of the same settings in a process.
+It handles ``redis://``, ``rediss://``, ``redis+socket://``, ``sentinel://`` and related URLs. Backends with the same
+settings share their connections within a process.
 """
 
 from __future__ import annotations

@@ -3,9 +3,8 @@
 Each connection sends two commands in one write: a BLMOVE from the list into an inbox, and a step that claims the inbox
 along with any other ready messages. The reply that wakes a node therefore already contains the claimed message.
 
-Pub/sub wakeups for lists beyond the limit on blocking connections.
-
-Celeriac producers publish a list's name when they push to it. Celery producers do not, so these lists are also polled.
+Lists beyond the limit on blocking connections use pub/sub wakeups instead. Celeriac producers publish a list's name
+when they push to it. Celery producers do not, so these lists are also polled.
 """
 
 from __future__ import annotations

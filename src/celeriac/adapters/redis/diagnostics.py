@@ -1,8 +1,7 @@
-"""Startup warnings about a Redis server's persistence, eviction and replication settings.
+"""Warnings about a Redis server for its operator.
 
-Warnings about unusable keys and failed maintenance, each logged at most once an hour.
-
-These problems lose no messages, so they raise no error, but an operator needs to know about them.
+The persistence, eviction and replication settings are checked at startup. Unusable keys and failed maintenance lose no
+messages, so they raise no error; each is logged at most once an hour.
 """
 
 from __future__ import annotations

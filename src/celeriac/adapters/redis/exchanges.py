@@ -1,11 +1,9 @@
 """Emulation of exchanges on Redis. As in Celery, the producer pushes a copy to every bound queue.
 
-Each exchange has a set of bindings. Celery sends broadcasts over a pub/sub channel, where its workers and clients can
-miss each other. Celeriac gives every worker its own broadcast queue, as on RabbitMQ. That queue is bound with the empty
-key, which distinguishes it from the queues of Celery workers, and with the default key, which Celery clients use. The
-janitor deletes it when its worker has stopped renewing it.
-
-Lookup of the exchange bindings that Celery and Celeriac store in Redis.
+Each exchange has a set of bindings in Redis, which both Celery and Celeriac use. Celery sends broadcasts over a pub/sub
+channel, where its workers and clients can miss each other. Celeriac gives every worker its own broadcast queue, as on
+RabbitMQ. That queue is bound with the empty key, which distinguishes it from the queues of Celery workers, and with the
+default key, which Celery clients use. The janitor deletes it when its worker has stopped renewing it.
 """
 
 from __future__ import annotations

@@ -1,13 +1,11 @@
 """Maintenance of a Redis store, performed by one process at a time: the janitor.
 
-The janitor promotes delayed messages that are due, requeues the claims of dead lease owners and the overdue claims of
-Celery workers, and removes expired data. The other processes periodically try to take over, less often the more of them
-there are.
+The janitor promotes delayed messages that are due, requeues the claims of dead lease owners, and removes expired data.
+The other processes periodically try to take over, less often the more of them there are.
 
-Restoring of messages that Celery workers have held for longer than the visibility timeout.
-
-This follows Celery's procedure: under its mutex, each message goes to the front of its list, marked as redelivered. A
-message that no queue is bound to receive becomes a dead letter, where Celery would drop it.
+It also restores messages that Celery workers have held for longer than the visibility timeout. This follows Celery's
+procedure: under its mutex, each message goes to the front of its list, marked as redelivered. A message that no queue
+is bound to receive becomes a dead letter, where Celery would drop it.
 """
 
 from __future__ import annotations

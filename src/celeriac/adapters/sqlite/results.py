@@ -1,11 +1,9 @@
 """Result records in a SQLite store. Each function runs inside the caller's read or write transaction.
 
-Removal of expired results from a SQLite store by an incremental table scan.
-
-An index on the expiry time would find them at once, but would cost every task an extra page to read and write. Removal
-is not urgent, because readers check the expiry anyway. Writers do record the earliest expiry time. Once that has
-passed,
-each sweep, in whichever process, advances the scan a little, in id order.
+Expired results are removed by an incremental table scan. An index on the expiry time would find them at once, but would
+cost every task an extra page to read and write. Removal is not urgent, because readers check the expiry anyway. Writers
+do record the earliest expiry time. Once that has passed, each sweep, in whichever process, advances the scan a little,
+in id order.
 """
 
 from __future__ import annotations

@@ -1,9 +1,8 @@
-"""The per-process SQLite store, shared by all brokers and backends that use the same file.
+"""The SQLite store, shared by all brokers and backends of a process that use the same file.
 
 The store owns two connections: the main one, and one for lease renewals, so that a renewal never waits for another
-transaction of this process. Threads that publish concurrently share one transaction (group commit).
-
-The registry of SQLite stores, one per file and process, and its fork hooks.
+transaction of this process. Threads that publish concurrently share one transaction (group commit). A registry keeps
+one store per file and handles forks.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """The low-level half of an AMQP connection: reading, dispatching events to channels, writing and teardown.
 
-A stable file descriptor for waiting on a connection whose socket changes or is read by other threads.
+The socket changes on reconnection and may be read by other threads, so callers wait on a separate, stable descriptor.
 """
 
 from __future__ import annotations

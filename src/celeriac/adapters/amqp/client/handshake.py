@@ -1,6 +1,6 @@
-"""The AMQP connection handshake: authentication, tuning and opening the virtual host.
+"""Establishment of an AMQP connection, with failover between the servers of a cluster.
 
-Connection establishment, with failover between the servers of a cluster.
+The handshake authenticates, tunes the connection and opens the virtual host.
 """
 
 from __future__ import annotations

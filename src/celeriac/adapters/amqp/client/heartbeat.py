@@ -1,13 +1,12 @@
-"""A background thread that sends heartbeats on otherwise idle connections, mainly those of producers.
+"""Liveness of AMQP connections: heartbeats on idle connections, and adaptive timeouts.
 
 The server closes a connection that is silent for two heartbeat intervals. A worker has its own thread for heartbeats. A
-program that only sends a task now and then does not, and would lose its connection between sends.
+program that only sends a task now and then does not, so a background thread sends them on its connections.
 
-Adaptive timeouts for a single reply and for total silence of the server.
-
-The two are separate. A server that sends nothing at all is dead or unreachable, and its connection is closed. A busy
-server may answer one request late and still be alive; closing that connection would requeue every held delivery and add
-to the load. A waiting thread therefore probes the server with another request (`SharedAmqpConnection.wait_for_reply`).
+The timeout for a single reply is separate from the one for total silence. A server that sends nothing at all is dead or
+unreachable, and its connection is closed. A busy server may answer one request late and still be alive; closing that
+connection would requeue every held delivery and add to the load. A waiting thread therefore probes the server with
+another request (`SharedAmqpConnection.wait_for_reply`).
 """
 
 from __future__ import annotations

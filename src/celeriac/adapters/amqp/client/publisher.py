@@ -1,9 +1,7 @@
 """Publishing with publisher confirms, so that the caller learns the outcome of each message.
 
-A process-wide registry of publishers, shared by all objects that use the same server.
-
-A broker offers its publisher, whose connection it keeps alive, so that the result backend needs no connection of its
-own for sending.
+Objects that use the same server share a publisher through a process-wide registry. A broker offers its publisher, whose
+connection it keeps alive, so that the result backend needs no connection of its own for sending.
 """
 
 from __future__ import annotations

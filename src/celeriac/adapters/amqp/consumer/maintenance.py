@@ -1,10 +1,8 @@
 """The worker node's side of the broker: listening, taking, marking running tasks, and periodic maintenance.
 
-A worker node's maintenance thread, for heartbeats, requeueing, relays and reconnecting.
-
-This thread blocks on the server so that the node's thread does not have to. They share only the table's lock, which
-neither holds while waiting. The node leaves work for it (`DeliveryTriage.pending_work`, surplus deliveries) and wakes
-it.
+A maintenance thread handles heartbeats, requeueing, relays and reconnecting. It blocks on the server so that the node's
+thread does not have to. The two threads share only the table's lock, which neither holds while waiting. The node leaves
+work for the maintenance thread (`DeliveryTriage.pending_work`, surplus deliveries) and wakes it.
 """
 
 from __future__ import annotations

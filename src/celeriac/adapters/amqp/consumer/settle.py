@@ -1,8 +1,9 @@
 """Settlement of deliveries: acknowledge, requeue, or republish and then acknowledge.
 
-What is handed back to a classic queue takes its old place by the server's own means. A quorum queue counts such returns,
-and RabbitMQ 4 drops a message after twenty of them, so there a copy goes to the end. A copy it is also wherever something
-must be written down: an interrupted run, a delay, a burial. The copy of what was interrupted passes a backlog (`amqp_fronts`).
+The server requeues a message of a classic queue at its old position. A quorum queue counts such returns, and RabbitMQ 4
+drops a message after twenty of them, so there a copy is published to the end instead. A copy is also used whenever
+something must be recorded: an interrupted run, a delay, or a dead letter. The copy of an interrupted task bypasses a
+backlog (`celeriac.adapters.amqp.consumer.front_queues`).
 """
 
 from __future__ import annotations

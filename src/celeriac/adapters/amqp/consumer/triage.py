@@ -1,15 +1,13 @@
 """Triage of incoming deliveries: each is recorded, classified and routed to the ready queue or elsewhere.
 
-Everything here runs under the table's lock and never blocks. Work that needs the server, such as publishing a copy or
-checking an owner, is left in `pending_work` for a thread that may block.
-
-Pure functions that decide what to do with a newly received delivery.
-
 Three cases need special handling: the message was already settled but the acknowledgement was lost with a connection;
 it is not due yet; or a process may have died while holding it. A death shows in one of two ways. A message that was
-relayed to a hold queue comes back with a marks that records whether it was running, which counts as a crash. Any
-other message comes back `redelivered` with no record of whether it ran. Such a message is a *suspect*: it is *secured*
+relayed to a hold queue comes back with marks that record whether it was running, which counts as a crash. Any other
+message comes back `redelivered` with no record of whether it ran. Such a message is a *suspect*: it is *secured*
 (copied to the hold queue, marked as running) before its task starts, so that another death is counted.
+
+The decisions are pure functions. `DeliveryTriage` applies them under the table's lock and never blocks. Work that needs
+the server, such as publishing a copy or checking an owner, is left in `pending_work` for a thread that may block.
 """
 
 from __future__ import annotations

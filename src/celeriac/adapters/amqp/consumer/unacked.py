@@ -1,9 +1,8 @@
 """Bookkeeping of unacknowledged deliveries, the channels they arrived on, and their receipts.
 
 A receipt is valid while its delivery is in the table. A delivery is removed when it is settled, or when its channel
-closes and the server requeues it.
-
-Tracking of a channel's delivery tags, to acknowledge deliveries in as few frames as possible.
+closes and the server requeues it. Each channel's delivery tags are tracked, so that deliveries are acknowledged in as
+few frames as possible.
 """
 
 from __future__ import annotations

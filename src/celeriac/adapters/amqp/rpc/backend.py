@@ -1,6 +1,6 @@
 """The ``rpc://`` result backend, which sends each result over RabbitMQ to the process that sent the task.
 
-The store behind the ``rpc://`` backend: one result queue per server address and process, shared by all its users.
+A process has one result queue per server address, shared by all its backend objects.
 """
 
 from __future__ import annotations

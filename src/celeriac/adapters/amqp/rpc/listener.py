@@ -1,13 +1,12 @@
 """The listener for ``rpc://`` results: one queue per process, consumed over one connection while a caller waits.
 
 Task messages name the queue, so it is declared before the first task is sent (`RpcResultListener.reach`). Results stay
-in it until a caller waits; from then on the server pushes them. The queue outlives the connection. Results in flight
-during a connection loss are unacknowledged and are redelivered, and duplicates are harmless.
+in it until a caller waits; from then on the server pushes them into a bounded cache, which holds their only copy. The
+queue outlives the connection. Results in flight during a connection loss are unacknowledged and are redelivered, and
+duplicates are harmless.
 
 To learn whether everything in the queue has arrived, the listener sends a *fence*: an empty message to its own queue,
 which arrives after all earlier ones. A fence also proves that the server and the queue still exist.
-
-A bounded cache of the ``rpc://`` results that this process has received. It holds their only copy.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 -- One step of a lease owner: settle messages, store result records, publish follow-ups and claim the next messages.
 --
--- What stands before this text: PREFIX, SEP, STEPS, UNACKED, INDEX, RESULT_DB, BROKER_DB (see redis_step.py).
+-- celeriac.adapters.redis.step prepends PREFIX, SEP, STEPS, UNACKED, INDEX, RESULT_DB and BROKER_DB.
 -- ARGV[1] is msgpack: {holder, joins (0: it holds something, 1: it holds nothing, 2: nobody knows it yet), lease, slot, number, tags, others, records, seen, queues, limit, inbox, base, watcher}
 --   tags        every receipt that is settled
 --   others      for each that is not merely acknowledged: {position in tags, verdict, step, queue, ...}, where
