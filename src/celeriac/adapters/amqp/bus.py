@@ -27,13 +27,13 @@ from msgspec import Struct
 
 from celeriac.adapters.amqp.client.channel import AmqpChannel, ChannelEnded, ChannelEvent, PendingReply
 from celeriac.adapters.amqp.client.errors import (
-    ACCESS_REFUSED,
     PRECONDITION_FAILED,
     RESOURCE_LOCKED,
     AmqpError,
     ChannelRefused,
     connection_error,
     copy_error,
+    is_access_refused,
 )
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
 from celeriac.adapters.amqp.codec import methods, replies
@@ -532,7 +532,7 @@ def _ignore_event(event: ChannelEvent) -> None:
 
 def _is_undeclarable(exc: BaseException) -> bool:
     """Return whether a declaration failed because of different properties or missing permission."""
-    return getattr(exc, "code", 0) == PRECONDITION_FAILED or f"{ACCESS_REFUSED} " in str(exc)
+    return getattr(exc, "code", 0) == PRECONDITION_FAILED or is_access_refused(exc)
 
 
 def _is_locked(exc: BaseException) -> bool:

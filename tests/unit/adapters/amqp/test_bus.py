@@ -4,7 +4,15 @@ from __future__ import annotations
 
 import pytest
 
-from celeriac.adapters.amqp.bus import TOPICS_EXCHANGE, BusExchange, BusOptions, SubscriptionPlan, destination_of
+from celeriac.adapters.amqp.bus import (
+    TOPICS_EXCHANGE,
+    BusExchange,
+    BusOptions,
+    SubscriptionPlan,
+    _is_undeclarable,
+    destination_of,
+)
+from celeriac.adapters.amqp.client.errors import copy_error, error_from_reply
 from celeriac.model.errors import BrokerRejected
 
 NAMES = BusOptions.of({})
@@ -90,3 +98,20 @@ def test_queues_have_the_names_and_lifetimes_that_celery_gives_them() -> None:
 def test_lifetimes_are_those_of_the_settings_and_none_is_for_ever() -> None:
     names = BusOptions.of({"event_queue_expires": 1.5, "event_queue_ttl": None})
     assert SubscriptionPlan(["celeryev/*"], names).arguments == {"x-expires": 1500}
+
+
+@pytest.mark.parametrize(
+    ("code", "reason", "peer", "expected"),
+    [
+        (403, "ACCESS_REFUSED - access to exchange 'e' refused", "RabbitMQ at host:5672", True),
+        (406, "PRECONDITION_FAILED - inequivalent arg 'durable'", "RabbitMQ at host:5672", True),
+        (404, "NOT_FOUND - no exchange 'e'", "RabbitMQ at host:35403", False),
+        (530, "NOT_ALLOWED - vhost not found", "RabbitMQ at host:403", False),
+        (405, "RESOURCE_LOCKED - queue 'room 403 a' is exclusive", "RabbitMQ at host:5672", False),
+    ],
+)
+def test_only_the_reply_code_makes_an_exchange_undeclarable(code: int, reason: str, peer: str, expected: bool) -> None:
+    error = error_from_reply(code, reason, peer)
+
+    assert _is_undeclarable(error) is expected
+    assert _is_undeclarable(copy_error(error)) is expected

@@ -95,6 +95,11 @@ def error_from_reply(code: int, reason: str, peer: str) -> AmqpError:
     return made
 
 
+def is_access_refused(exc: BaseException) -> bool:
+    """Return whether an exception reports the reply code 403. `StoreMisconfigured` has the code only in its text."""
+    return str(exc).partition("(server reply: ")[2].startswith(f"{ACCESS_REFUSED} ")
+
+
 def copy_error(known: AmqpError) -> AmqpError:
     """Return a copy of an exception for another thread to raise. A shared instance would collect all their tracebacks."""
     if isinstance(known, ChannelRefused):
