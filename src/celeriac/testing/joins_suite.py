@@ -14,11 +14,14 @@ The notes in `celeriac.testing.broker_suite` on facts, time scaling, assertions 
 from __future__ import annotations
 
 from celeriac.testing import requirements as _needed  # first, for it says what to install
+from celeriac.testing.joins.concurrency import JoinsConcurrencyTests
+from celeriac.testing.joins.costs import JoinsCostTests
 from celeriac.testing.joins.counting import JoinsCountingTests
+from celeriac.testing.joins.histories import JoinsModelTests
 
 
-class JoinsSuite(JoinsCountingTests):
-    """The chord store contract tests."""
+class JoinsSuite(JoinsCountingTests, JoinsConcurrencyTests, JoinsModelTests, JoinsCostTests):
+    """All chord store tests: contract, model, concurrency, crashes and costs."""
 
     pytest_version = _needed.PYTEST
     """The version of pytest that runs the suite."""
