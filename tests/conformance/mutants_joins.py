@@ -143,7 +143,8 @@ class KeepsTheFirstLifetimeOfAChord(Joins):
 @caught_by("test_each_part_renews_the_lifetime_of_its_chord_and_none_shortens_it")
 class TakesTheLifetimeOfTheLastPart(Joins):
     def join(self, part):
-        for chord in self.chords.values():
+        chord = self.chords.get(part.group_id)
+        if chord is not None and chord.until is not None and chord.until > time.monotonic():
             chord.until = None
         return super().join(part)
 

@@ -14,7 +14,7 @@ from celeriac.testing.joins.loops import part
 
 _SHORT_S = 1.0
 """Some stores count lifetimes in whole seconds."""
-_ODD = ("ü/é", "a:b", "%", "*", "[a]", "'", '"', "\\", "😀")
+_ODD = ("ü/é", "é/ü", "a:b", "%", "*", "[a]", "'", '"', "\\", "😀")
 """Ids that a store might misread as patterns or quotes, or encode incorrectly."""
 
 
