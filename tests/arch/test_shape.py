@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import re
+from collections import defaultdict
 from collections.abc import Mapping
 
 from arch import ratchet
@@ -22,6 +23,9 @@ CELERY_NAMED_MODULES = {"celeriac.utils", "celeriac.utils.graph", "celeriac.util
 
 CELERY_NAMED_PACKAGES = {"public", "app", "canvas", "result", "client", "settings", "contrib"}
 """Where signatures are Celery's."""
+
+SHARED_CLASS_NAMES = {"Task": {"celeriac.app.task", "celeriac.events.task_state"}}
+"""Class name -> the modules that may define it. Only for Celery's names, or one role in different technologies."""
 
 Functions = (ast.FunctionDef, ast.AsyncFunctionDef)
 
@@ -78,6 +82,14 @@ def test_no_module_has_a_name_that_says_nothing():
         if set(module.name.split(".")) & NO_MODULE_NAMES and module.name not in CELERY_NAMED_MODULES
     ]
     assert not wrong
+
+
+def test_no_two_public_classes_share_a_name():
+    defined_in = defaultdict(set)
+    for definition in all_definitions():
+        if isinstance(definition.node, ast.ClassDef) and "." not in definition.name and definition.name[0] != "_":
+            defined_in[definition.name].add(definition.module.name)
+    assert {name: found for name, found in defined_in.items() if len(found) > 1} == SHARED_CLASS_NAMES
 
 
 def test_every_module_has_a_docstring():
