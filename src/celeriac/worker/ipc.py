@@ -24,7 +24,7 @@ _DESCRIPTORS_MAX = 2
 _KIND = socket.SOCK_SEQPACKET if sys.platform == "linux" else socket.SOCK_DGRAM
 
 
-class SpawnChild(Struct, frozen=True, array_like=True, tag="spawn"):
+class SpawnRequest(Struct, frozen=True, array_like=True, tag="spawn"):
     """A request from the node to start a child of `pool`, whose slot table records begin at `record`."""
 
     child: int
@@ -71,7 +71,7 @@ class GotSignal(Struct, frozen=True, array_like=True, tag="got"):
     name: str
 
 
-FromNode = Union[SpawnChild, SignalChild, ShareSlotTable, Ready]
+FromNode = Union[SpawnRequest, SignalChild, ShareSlotTable, Ready]
 FromMain = Union[ChildSpawned, ChildExited, GotSignal]
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -175,7 +175,7 @@ class SupervisorSpawner:
 
     def spawn(self, child: int, pool: str, record: int) -> None:
         """Request a child of `pool`, whose slot table records begin at `record`."""
-        self._send(SpawnChild(child, pool, record))
+        self._send(SpawnRequest(child, pool, record))
 
     def kill(self, child: int, signum: int) -> None:
         """Request that a signal be sent to a child."""

@@ -39,7 +39,7 @@ from celeriac.worker.ipc import (
     GotSignal,
     ShareSlotTable,
     SignalChild,
-    SpawnChild,
+    SpawnRequest,
     SupervisorChannel,
     supervisor_socketpair,
 )
@@ -289,7 +289,7 @@ class _Solo:
         return None
 
     def _handle_request(self, request: FromNode, descriptors: list[int]) -> None:
-        if isinstance(request, SpawnChild):
+        if isinstance(request, SpawnRequest):
             self._spawn(request)
         elif isinstance(request, SignalChild):
             if request.child in self._children:
@@ -301,7 +301,7 @@ class _Solo:
             self._is_ready = True
             announce_ready(self._config)
 
-    def _spawn(self, request: SpawnChild) -> None:
+    def _spawn(self, request: SpawnRequest) -> None:
         assert self._slot_table is not None
         data, control = socket.socketpair(), socket.socketpair()
         with data[0], control[0]:

@@ -32,7 +32,7 @@ from celeriac.worker.ipc import (
     GotSignal,
     ShareSlotTable,
     SignalChild,
-    SpawnChild,
+    SpawnRequest,
     SupervisorChannel,
     exit_status,
     supervisor_socketpair,
@@ -180,7 +180,7 @@ class _Supervisor:
         self._selector.register(self._channel, selectors.EVENT_READ, "node")
         return True
 
-    def _start_child(self, message: SpawnChild) -> None:
+    def _start_child(self, message: SpawnRequest) -> None:
         """Fork a child. A failure is reported to the node as an exit, and the node retries with backoff."""
         if self._slot_table is None or self._channel is None:
             return
@@ -200,7 +200,7 @@ class _Supervisor:
 
     def _run_child(
         self,
-        message: SpawnChild,
+        message: SpawnRequest,
         data: Sequence[socket.socket],
         control: Sequence[socket.socket],
         slot_table: SlotTable,
@@ -269,7 +269,7 @@ class _Supervisor:
             self._handle_request(*message)
 
     def _handle_request(self, message: FromNode, descriptors: list[int]) -> None:
-        if isinstance(message, SpawnChild):
+        if isinstance(message, SpawnRequest):
             self._start_child(message)
         elif isinstance(message, SignalChild):
             pid = self._children.get(message.child)
