@@ -509,7 +509,7 @@ class RingsOn(Broker):
 
 class _RingsNobody(Broker):
     def quietly(self, verb, *arguments):
-        wakeups, self._store.wakeups = self._store.wakeups, set()
+        wakeups, self._store.wakeups = self._store.wakeups, {}
         try:
             return verb(*arguments)
         finally:

@@ -11,7 +11,6 @@ import os
 import platform
 import threading
 import time
-import weakref
 from collections.abc import Callable, Collection, Sequence
 from contextvars import ContextVar, Token
 from typing import TYPE_CHECKING, TypeVar
@@ -22,6 +21,7 @@ from celeriac.model.context import TASK_SCOPED
 from celeriac.model.message import Message
 from celeriac.model.ports import Broker
 from celeriac.model.shield import shield
+from celeriac.runtime.fork import after_fork, after_fork_each
 
 if TYPE_CHECKING:
     from celeriac.client.async_producer import AsyncProducer
@@ -371,15 +371,6 @@ class MessageProducer:
         raise error
 
 
-_instances: weakref.WeakSet[MessageProducer] = weakref.WeakSet()
-
-
-def _reset_after_fork() -> None:
-    """Drop the parent's brokers and locks in a forked child. A lock may be held by a thread that no longer exists."""
-    _batch.set(None)
-    for sender in list(_instances):
-        sender._reset()  # noqa: SLF001 - our own object
-
-
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_reset_after_fork)
+# A forked child drops the parent's batch, brokers and locks. A lock may be held by a thread that no longer exists.
+after_fork(lambda: _batch.set(None))
+_instances = after_fork_each(MessageProducer._reset)  # noqa: SLF001 - our own class

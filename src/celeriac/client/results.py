@@ -8,10 +8,8 @@ Result polling for backends that cannot push, at an interval that grows while no
 
 from __future__ import annotations
 
-import os
 import threading
 import time
-import weakref
 from collections.abc import Callable, Generator, Sequence
 from contextlib import closing
 from typing import Any, cast
@@ -26,6 +24,7 @@ from celeriac.model.plans import Plans
 from celeriac.model.ports import Backend, Clock, Kv, Reachable, Waiter
 from celeriac.model.states import READY_STATES
 from celeriac.model.watch import Watch
+from celeriac.runtime.fork import after_fork_each
 
 _PAUSE_S_MIN = 0.002
 _PAUSE_S_MAX = 0.1
@@ -338,14 +337,5 @@ class ResultConsumer:
             backend.close()
 
 
-_instances: weakref.WeakSet[ResultConsumer] = weakref.WeakSet()
-
-
-def _reset_after_fork() -> None:
-    """Drop the parent's backends in a forked child."""
-    for watcher in list(_instances):
-        watcher._reset()  # noqa: SLF001 - our own object
-
-
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_reset_after_fork)
+_instances = after_fork_each(ResultConsumer._reset)  # noqa: SLF001 - our own class
+"""A forked child drops the parent's backends."""

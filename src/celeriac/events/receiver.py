@@ -14,6 +14,7 @@ from celeriac.model.errors import CeleriacError, DecodeError
 from celeriac.model.ids import random_id
 from celeriac.model.logical_clock import LogicalClock
 from celeriac.model.ports import Bus, Subscription
+from celeriac.runtime.backoff import Backoff
 
 log = logging.getLogger("celeriac.events")
 
@@ -123,7 +124,7 @@ class Receiver:
         """Handle events like `capture`, and yield each one after its handler has run."""
         count = 0
         last_event_at = time.monotonic()
-        pause_s = _PAUSE_FIRST_S
+        backoff = Backoff(_PAUSE_FIRST_S, _PAUSE_MAX_S)
         asked = not wakeup
         try:
             while not self.should_stop and (limit is None or count < limit):
@@ -139,10 +140,9 @@ class Receiver:
                 except self.connection_errors as exc:
                     log.warning("cannot listen to events, trying again: %s", exc, extra={"action": "events_unheard"})
                     self.close()
-                    time.sleep(min(pause_s, max(0.0, left_s)))
-                    pause_s = min(pause_s * 2, _PAUSE_MAX_S)
+                    time.sleep(min(backoff.next_delay(), max(0.0, left_s)))
                     continue
-                pause_s = _PAUSE_FIRST_S
+                backoff.reset()
                 for event in self._events(messages):
                     last_event_at = time.monotonic()
                     count += 1

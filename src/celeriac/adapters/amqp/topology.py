@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import os
 import threading
 import time
 import warnings
-import weakref
 from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple
 
@@ -18,6 +16,7 @@ from celeriac.adapters.base.errors import StoreMisconfigured
 from celeriac.model.entities import Entities, Exchange
 from celeriac.model.errors import CeleriacWarning
 from celeriac.model.message import Message
+from celeriac.runtime.fork import after_fork_each
 
 __all__ = ["KnownQueue", "Route", "Topology"]
 
@@ -235,13 +234,5 @@ class Topology:
         )
 
 
-_topologies: weakref.WeakSet[Topology] = weakref.WeakSet()
-
-
-def _after_fork() -> None:
-    """Reset all topologies in a forked child, since a parent thread may have been declaring."""
-    for each in list(_topologies):
-        each._reset_state()  # noqa: SLF001  # pyright: ignore[reportPrivateUsage] - same module
-
-
-os.register_at_fork(after_in_child=_after_fork)
+_topologies = after_fork_each(Topology._reset_state)  # noqa: SLF001 - our own class
+"""A forked child forgets all declarations, since a parent thread may have been declaring."""

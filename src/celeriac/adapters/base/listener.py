@@ -7,7 +7,6 @@ for a long-lived wait for many records.
 
 from __future__ import annotations
 
-import os
 import select
 import threading
 import time
@@ -22,6 +21,8 @@ from celeriac.adapters.base.watch import WatchState
 from celeriac.model.message import Record
 from celeriac.model.shield import shield
 from celeriac.model.states import READY_STATES, SUCCESS
+from celeriac.runtime.fork import after_fork_each
+from celeriac.runtime.wakeup import Wakeup
 
 _NAP_S_MAX = 1.0
 """The longest single sleep of a waiter that is not the reader."""
@@ -107,7 +108,7 @@ class ResultMailbox(Generic[E]):
         # Acquire the lock directly. The condition's Python code could be interrupted while the lock is held.
         self.lock = threading.RLock()
         self._changed = threading.Condition(self.lock)
-        self._pipe: tuple[int, int] | None = None
+        self._pipe: Wakeup | None = None
         """A pipe that wakes the reading thread."""
         self._reading = False
         self._holds: dict[str, int] = {}
@@ -139,9 +140,9 @@ class ResultMailbox(Generic[E]):
         """Discard the parent's waiters, lock and pipe in a forked child."""
         pipe = self._pipe
         self._reset()  # connections close their own inherited sockets
-        for end in pipe or ():
+        if pipe is not None:
             with suppress(OSError):
-                os.close(end)
+                pipe.close()
 
     # ---------------------------------------------------------------- one-off waits
 
@@ -282,7 +283,8 @@ class ResultMailbox(Generic[E]):
             listener_fd = listener.fileno()
             wait_s = min(deadline, due_at) - time.monotonic()
             poll = select.poll()
-            wake_end = self._wake_end()
+            pipe = self._pipe = self._pipe or Wakeup()
+            wake_end = pipe.fileno()
             poll.register(wake_end, select.POLLIN)
             if listener_fd is not None:
                 poll.register(listener_fd, select.POLLIN)
@@ -298,31 +300,21 @@ class ResultMailbox(Generic[E]):
         ready = shield.mine.opened(lambda: poll.poll(max(0.0, wait_s) * 1000))
         with self.lock:
             if any(fd == wake_end for fd, _ in ready):
-                with suppress(BlockingIOError):
-                    os.read(wake_end, 4096)
+                pipe.drain()
             if listener.fileno() == listener_fd:
                 listener.read_available()
-
-    def _wake_end(self) -> int:
-        if self._pipe is None:
-            self._pipe = os.pipe()
-            for end in self._pipe:
-                os.set_blocking(end, False)
-        return self._pipe[0]
 
     def _close_pipe(self) -> None:
         """Close the pipe once the mailbox is closed. An active reader does it later. The caller holds the lock."""
         if self._pipe is not None and not self._reading and not self._is_open:
-            for end in self._pipe:
-                os.close(end)
+            self._pipe.close()
             self._pipe = None
 
     def _wake_waiters(self) -> None:
         """Wake all waiters, so that they check again. The caller holds the lock."""
         self._changed.notify_all()
         if self._pipe is not None and self._reading:
-            with suppress(BlockingIOError):  # a full pipe wakes the reader anyway
-                os.write(self._pipe[1], b"!")
+            self._pipe.notify()
 
     # ---------------------------------------------------------------- watches
 
@@ -369,16 +361,7 @@ class ResultMailbox(Generic[E]):
             self.end(*self._orphans.popleft())
 
 
-_mailboxes: weakref.WeakSet[ResultMailbox[Any]] = weakref.WeakSet()
-
-
-def _forget_in_child() -> None:
-    for mailbox in list(_mailboxes):
-        mailbox.reset_after_fork()
-
-
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_forget_in_child)
+_mailboxes = after_fork_each(ResultMailbox[Any].reset_after_fork)
 
 
 class MailboxWatch:

@@ -6,8 +6,8 @@ from collections import Counter
 from collections.abc import Sequence
 
 from celeriac.adapters.memory.store import BuriedMessage, CancelFlag, MemoryStore, StoredMessage
-from celeriac.adapters.memory.wakeup import MemoryWakeup
 from celeriac.model.message import DeadLetter, Depth, Waiting, WaitingState
+from celeriac.runtime.wakeup import Wakeup
 
 
 def depth(store: MemoryStore, queues: Sequence[str]) -> list[Depth]:
@@ -136,18 +136,18 @@ def cancel(store: MemoryStore, ids: Sequence[str], keep_s: float) -> None:
         _requeue_dead(store, [key for key, one in store.dead.items() if one.parked and one.held.message.id in by_id])
 
 
-def listen(store: MemoryStore, queues: Sequence[str]) -> MemoryWakeup:
+def listen(store: MemoryStore, queues: Sequence[str]) -> Wakeup:
     """Register and return a wakeup pipe for these queues."""
-    wakeup = MemoryWakeup(queues)
+    wakeup = Wakeup()
     with store.lock:
-        store.wakeups.add(wakeup)
+        store.wakeups[wakeup] = frozenset(queues)
     return wakeup
 
 
-def unlisten(store: MemoryStore, wakeup: MemoryWakeup) -> None:
+def unlisten(store: MemoryStore, wakeup: Wakeup) -> None:
     """Unregister and close a wakeup pipe."""
     with store.lock:
-        store.wakeups.discard(wakeup)
+        store.wakeups.pop(wakeup, None)
         wakeup.close()
 
 
@@ -155,8 +155,8 @@ def notify_queue(store: MemoryStore, queue: str) -> None:
     """Wake the consumers that wait for this queue."""
     with store.lock:
         store.woken.notify_all()
-        for wakeup in store.wakeups:
-            if queue in wakeup.queues:
+        for wakeup, queues in store.wakeups.items():
+            if queue in queues:
                 wakeup.notify()
 
 

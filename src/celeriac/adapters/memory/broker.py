@@ -7,7 +7,6 @@ from typing import Any
 
 from celeriac.adapters.memory import admin
 from celeriac.adapters.memory.store import MemoryLeaseOwner, get_memory_store
-from celeriac.adapters.memory.wakeup import MemoryWakeup
 from celeriac.model.facts import BrokerFacts
 from celeriac.model.message import (
     Claim,
@@ -23,6 +22,7 @@ from celeriac.model.message import (
 )
 from celeriac.model.ports import Subscription
 from celeriac.model.urls import parse_url
+from celeriac.runtime.wakeup import Wakeup
 
 DEFAULT_LEASE_S = 6.0
 
@@ -39,7 +39,7 @@ class MemoryBroker:
         name = parse_url(url).host or ""
         self._store = get_memory_store(name, options.get("clock"))
         self.owner = MemoryLeaseOwner(float(options.get("lease_s", DEFAULT_LEASE_S)))
-        self._wakeup: MemoryWakeup | None = None
+        self._wakeup: Wakeup | None = None
         self._seen_version = -1
         self._facts = BrokerFacts(
             name="memory",

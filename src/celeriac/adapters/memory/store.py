@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import heapq
 import itertools
-import os
 import threading
 import time
 from collections.abc import Callable, Iterable, Sequence
@@ -19,12 +18,13 @@ from celeriac.adapters.memory.bus import MemoryTopics
 from celeriac.adapters.memory.chords import MemoryChordStore
 from celeriac.adapters.memory.kv import MemoryKv
 from celeriac.adapters.memory.results import MemoryResults
-from celeriac.adapters.memory.wakeup import MemoryWakeup
 from celeriac.model.clock import SystemClock
 from celeriac.model.errors import BrokerUnavailable
 from celeriac.model.history import Cause, after
 from celeriac.model.message import Ack, Bury, Claim, Delivery, Message, Receipt, Release, Settled, Settlement
 from celeriac.model.ports import Clock
+from celeriac.runtime.fork import after_fork
+from celeriac.runtime.wakeup import Wakeup
 
 # A blocked consumer checks again after this long without a wakeup, because tests may move the clock.
 _POLL_INTERVAL_S = 0.25
@@ -109,7 +109,8 @@ class MemoryStore:
         """Optional hook that is called, under the lock, with every batch of incoming messages."""
         for wakeup in getattr(self, "wakeups", ()):
             wakeup.close()
-        self.wakeups: set[MemoryWakeup] = set()
+        self.wakeups: dict[Wakeup, frozenset[str]] = {}
+        """The pipe of each listener, and the queues that it listens to."""
         self._leases: dict[int, float] = {}
         self.last_key = 0
         self._rotation = 0
@@ -361,5 +362,4 @@ def _empty_in_child() -> None:
         store._reset()  # noqa: SLF001 - our own object
 
 
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_empty_in_child)
+after_fork(_empty_in_child)

@@ -16,7 +16,6 @@ from contextlib import suppress
 from typing import Any
 
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreUnavailable
-from celeriac.adapters.memory.wakeup import MemoryWakeup
 from celeriac.adapters.redis.claims import RedisClaims, UnconfirmedClaim
 from celeriac.adapters.redis.client.connection import NOTHING, RedisConnection
 from celeriac.adapters.redis.client.errors import ServerError
@@ -25,6 +24,7 @@ from celeriac.adapters.redis.client.url import RedisAddress
 from celeriac.adapters.redis.keys import RedisKeys
 from celeriac.adapters.redis.step import EMPTY, LOST, ClaimDemand, Inbox, RedisLeaseOwner, parse_step_reply
 from celeriac.model.message import Delivery
+from celeriac.runtime.wakeup import Wakeup
 
 _LISTED_S = 30
 """Seconds for which producers keep sending wakeups after the last registration."""
@@ -122,7 +122,7 @@ class RedisQueueListener:
         beyond = [keys.list_of(queue, step) for step, queue in lists[LISTS_MAX:]]
         self._wakeup = RedisWakeupSubscriber(shared, keys, beyond) if beyond else None
         self._poll = select.epoll()
-        self._pipe = MemoryWakeup(())
+        self._pipe = Wakeup()
         self._wake_fd = self._pipe.fileno()
         self._poll.register(self._wake_fd, select.EPOLLIN)
         self._by_fd: dict[int, _ListWaiter] = {}

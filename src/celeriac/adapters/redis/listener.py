@@ -21,6 +21,7 @@ from celeriac.adapters.redis.client.errors import ServerError
 from celeriac.adapters.redis.results import RecordLayout
 from celeriac.model.message import Record
 from celeriac.model.states import READY_STATES
+from celeriac.runtime.backoff import Backoff
 
 _RECHECK_FIRST_S = 0.5
 """Delay from the start of a wait to the first recheck. It doubles after each one."""
@@ -78,10 +79,11 @@ class RedisResultListener:
         self._lookups: deque[_Lookup] = deque()
         self._round: list[str] = []
         """The ids that the current recheck round has yet to look up."""
-        self._pause_s = _RECHECK_FIRST_S
+        self._recheck_backoff = Backoff(2 * _RECHECK_FIRST_S, _RECHECK_LAST_S)
+        """The delays that follow the first recheck."""
         self._recheck_at = 0.0
         self._down_since: float | None = None
-        self._down_pause_s = _CONNECT_FIRST_S
+        self._connect_backoff = Backoff(_CONNECT_FIRST_S, _CONNECT_LAST_S)
         self._connect_at = 0.0
 
     # ---------------------------------------------------------------- subscriptions
@@ -93,7 +95,7 @@ class RedisResultListener:
         if len(ids) >= len(self._wanted):  # there are no other waiters
             self._recheck_at = recheck_at
         self._recheck_at = min(self._recheck_at, recheck_at)
-        self._pause_s = _RECHECK_FIRST_S
+        self._recheck_backoff.reset()
         if self.conn is not None:  # otherwise `attach` subscribes to all wanted ids
             self._enqueue(ids, self._asked)
             self._pump()
@@ -125,8 +127,7 @@ class RedisResultListener:
                 self._round = list(self._wanted)
             self._enqueue(self._round[-_RECHECK_MAX:], 0)
             del self._round[-_RECHECK_MAX:]
-        self._pause_s = min(self._pause_s * 2, _RECHECK_LAST_S)
-        self._recheck_at = now + self._pause_s
+        self._recheck_at = now + self._recheck_backoff.next_delay()
         self._pump()
 
     def _enqueue(self, ids: Sequence[str], number: int) -> None:
@@ -197,7 +198,8 @@ class RedisResultListener:
                 self._on_record(record_of(task_id, value, self._layout.formats))
         self.answered = max(self.answered, lookup.number)
         # Only an answer ends an outage: a server that loads its data takes connections.
-        self._down_since, self._down_pause_s = None, _CONNECT_FIRST_S
+        self._down_since = None
+        self._connect_backoff.reset()
         self._pump()
 
     # ---------------------------------------------------------------- the connection
@@ -254,7 +256,8 @@ class RedisResultListener:
         seen, self._seen = self._seen, []
         for record in seen:
             self._on_record(record)
-        self._pause_s, self._recheck_at = _RECHECK_FIRST_S, time.monotonic() + _RECHECK_FIRST_S
+        self._recheck_backoff.reset()
+        self._recheck_at = time.monotonic() + _RECHECK_FIRST_S
         over = {record.id for record in seen if record.state in READY_STATES and record.id in self._wanted}
         if over:  # these need no second lookup, but may still change
             self._subscribed |= over
@@ -279,11 +282,11 @@ class RedisResultListener:
     def close(self) -> None:
         """Drop the connection and reset the outage state, so that the next waiter starts afresh."""
         self.disconnect()
-        self._down_since, self._down_pause_s, self._connect_at = None, _CONNECT_FIRST_S, 0.0
+        self._down_since, self._connect_at = None, 0.0
+        self._connect_backoff.reset()
 
     def _record_outage(self) -> None:
         now = time.monotonic()
         if self._down_since is None:
             self._down_since = now
-        self._connect_at = now + self._down_pause_s
-        self._down_pause_s = min(2 * self._down_pause_s, _CONNECT_LAST_S)
+        self._connect_at = now + self._connect_backoff.next_delay()

@@ -20,6 +20,7 @@ from celeriac.adapters.base.watch import WatchState
 from celeriac.model.message import Record
 from celeriac.model.shield import shield
 from celeriac.model.states import READY_STATES, SUCCESS
+from celeriac.runtime.backoff import Backoff
 
 # A datagram must fit the sender's socket buffer. The waiter reads larger results from the database.
 _DATAGRAM_BYTES_MAX = 32 * 1024
@@ -164,7 +165,7 @@ class SqliteResultListener:
                     self._wanted[task_id] = self._wanted.get(task_id, 0) + 1
                 is_wanted = True
             # Read only after registering, so that no result stored in between is missed.
-            poll_s = POLL_FIRST_S
+            backoff = Backoff(POLL_FIRST_S, POLL_MAX_S)
             while True:
                 found = [record for record in self.read(ids) if record is not None]
                 if final and found:
@@ -172,10 +173,9 @@ class SqliteResultListener:
                 left_s = deadline - time.monotonic()
                 if found or left_s <= 0:
                     return found
-                found = self.wait_until(lambda: self._collect(ids, final), min(left_s, poll_s))
+                found = self.wait_until(lambda: self._collect(ids, final), min(left_s, backoff.next_delay()))
                 if found:
                     return found
-                poll_s = min(poll_s * 2, POLL_MAX_S)
         finally:
             if is_wanted:
                 self._unsubscribe(ids)
@@ -324,7 +324,8 @@ class SqliteWatch:
     def __init__(self, result_listener: SqliteResultListener) -> None:
         self._result_listener = result_listener
         self._wanted = WatchState()
-        self._pause_s = POLL_FIRST_S
+        self._backoff = Backoff(2 * POLL_FIRST_S, POLL_MAX_S)
+        """The delays that follow the first poll."""
         self._next_poll_at = time.monotonic() + POLL_FIRST_S
         """When to poll the database next for results whose datagram did not arrive."""
         result_listener.add_watch(self._wanted)
@@ -365,12 +366,11 @@ class SqliteWatch:
                     wanted.woken = False
                     if found:
                         # Under heavy traffic the small socket buffer may drop datagrams, so poll sooner.
-                        self._pause_s = POLL_FIRST_S
+                        self._backoff.reset()
                     return found
                 if now >= self._next_poll_at:
                     wanted.schedule_recheck()
-                    self._pause_s = min(self._pause_s * 2, POLL_MAX_S)
-                    self._next_poll_at = now + self._pause_s
+                    self._next_poll_at = now + self._backoff.next_delay()
 
     def _poll(self, unseen: Sequence[str]) -> None:
         began_at = time.monotonic()

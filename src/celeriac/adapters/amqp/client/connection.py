@@ -5,7 +5,6 @@ The socket changes on reconnection and may be read by other threads, so callers 
 
 from __future__ import annotations
 
-import os
 import select
 import threading
 import time
@@ -25,6 +24,7 @@ from celeriac.adapters.amqp.codec import methods, replies
 from celeriac.adapters.amqp.codec.errors import ProtocolError
 from celeriac.adapters.amqp.codec.frames import Event, FrameParser, HeartbeatFrame, Method
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreUnavailable
+from celeriac.runtime.wakeup import Wakeup
 
 
 class ConnectionWakeup:
@@ -36,11 +36,9 @@ class ConnectionWakeup:
             raise connection_error(
                 "cannot wait for the RabbitMQ connection: select.epoll is not available", maybe_done=False
             )
-        self._read_fd, self._write_fd = os.pipe()
-        os.set_blocking(self._read_fd, False)
-        os.set_blocking(self._write_fd, False)
+        self._pipe = Wakeup()
         self._epoll = select.epoll()
-        self._epoll.register(self._read_fd, select.EPOLLIN)
+        self._epoll.register(self._pipe.fileno(), select.EPOLLIN)
         self._is_set = False
 
     def __del__(self) -> None:
@@ -64,15 +62,12 @@ class ConnectionWakeup:
         """Make the descriptor readable."""
         if not self._is_set:
             self._is_set = True
-            # A full pipe is already readable, and a closed one has no reader.
-            with suppress(OSError):
-                os.write(self._write_fd, b"!")
+            self._pipe.notify()
 
     def clear(self) -> None:
         """Reset the notification. Check for new events after this call, not before."""
         if self._is_set:
-            with suppress(OSError):
-                os.read(self._read_fd, 64)
+            self._pipe.drain()
             # Reset the flag last: a concurrent notify is then skipped, but the caller still sees its events.
             self._is_set = False
 
@@ -81,8 +76,7 @@ class ConnectionWakeup:
         epoll = getattr(self, "_epoll", None)
         if epoll is not None and not epoll.closed:
             epoll.close()
-            os.close(self._read_fd)
-            os.close(self._write_fd)
+            self._pipe.close()
 
 
 CLOSE_S = 1.0

@@ -11,12 +11,13 @@ another request (`SharedAmqpConnection.wait_for_reply`).
 
 from __future__ import annotations
 
-import os
 import threading
 import time
 import weakref
 from contextlib import suppress
 from typing import Protocol
+
+from celeriac.runtime.fork import after_fork
 
 _EXTERNAL_BEAT_S = 1.5
 """A connection whose `beat` was called this recently is skipped: its owner calls it about once a second."""
@@ -90,8 +91,7 @@ class HeartbeatSender:
 heartbeat_sender = HeartbeatSender()
 """The process-wide instance."""
 
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=heartbeat_sender.forget_parent)
+after_fork(heartbeat_sender.forget_parent)
 
 
 _FACTOR_MAX = 8

@@ -6,10 +6,8 @@ connection it keeps alive, so that the result backend needs no connection of its
 
 from __future__ import annotations
 
-import os
 import threading
 import time
-import weakref
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from itertools import takewhile
@@ -25,6 +23,7 @@ from celeriac.adapters.amqp.codec.frames import BasicReturn, PublisherConfirm
 from celeriac.adapters.amqp.codec.publishing import publish_frames
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreUnavailable
 from celeriac.model.shield import shielded
+from celeriac.runtime.fork import after_fork, after_fork_each
 
 # Unconfirmed messages per call: enough to keep the broker busy, few enough to limit the doubt after a connection loss.
 _WINDOW = 1024
@@ -405,16 +404,7 @@ def _nacked_error(peer: str, batch: _Batch) -> StoreUnavailable:
     return made
 
 
-_publishers: weakref.WeakSet[AmqpPublisher] = weakref.WeakSet()
-
-
-def _forget_in_child() -> None:
-    for publisher in list(_publishers):
-        publisher._reset_state()  # noqa: SLF001
-
-
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_forget_in_child)
+_publishers = after_fork_each(AmqpPublisher._reset_state)  # noqa: SLF001 - our own class
 
 
 _offered: dict[str, list[AmqpPublisher]] = {}
@@ -459,5 +449,4 @@ def _forget_shared_in_child() -> None:
     _offered.clear()
 
 
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_forget_shared_in_child)
+after_fork(_forget_shared_in_child)

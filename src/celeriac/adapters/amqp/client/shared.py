@@ -6,10 +6,8 @@ channels (the leader/follower pattern). No reader thread is needed, and a reply 
 
 from __future__ import annotations
 
-import os
 import threading
 import time
-import weakref
 from collections.abc import Sequence
 from contextlib import suppress
 
@@ -30,6 +28,7 @@ from celeriac.adapters.amqp.codec import methods, replies
 from celeriac.adapters.amqp.codec.frames import Method
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreUnavailable
 from celeriac.model.shield import shielded
+from celeriac.runtime.fork import after_fork_each
 
 # A server that is silent for this many heartbeat intervals is considered dead.
 _SILENT_BEATS = 2.0
@@ -360,13 +359,4 @@ def _ignore(_: ChannelEvent) -> None:
     """Ignore events on a probe channel, which is closed as soon as it opens."""
 
 
-_connections: weakref.WeakSet[SharedAmqpConnection] = weakref.WeakSet()
-
-
-def _forget_in_child() -> None:
-    for connection in list(_connections):
-        connection.forget_parent()
-
-
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_forget_in_child)
+_connections = after_fork_each(SharedAmqpConnection.forget_parent)

@@ -24,6 +24,7 @@ from celeriac.adapters.amqp.consumer.unacked import UnackedDelivery
 from celeriac.adapters.base.errors import STORE_ERRORS
 from celeriac.adapters.base.state import AmqpState
 from celeriac.model.errors import BrokerUnavailable, ImproperlyConfigured, OperationalError
+from celeriac.runtime.backoff import Backoff
 
 log = logging.getLogger("celeriac.amqp")
 
@@ -62,20 +63,19 @@ class MaintenanceThread(threading.Thread):
 
     def run(self) -> None:
         """Run rounds until stopped, backing off after errors."""
-        backoff_s = _BACKOFF_FIRST_S
+        backoff = Backoff(_BACKOFF_FIRST_S, _INTERVAL_S)
         while not self._stopping:
             self._called.clear()
             try:
                 pause_s = self._run_round()
             except STORE_ERRORS as exc:
                 self._log_error(exc)
-                pause_s = backoff_s
-                backoff_s = min(2 * backoff_s, _INTERVAL_S)
+                pause_s = backoff.next_delay()
             except Exception as exc:  # noqa: BLE001 - without this thread the node would hold its work forever
                 self._log_error(exc, exc_info=True)
                 pause_s = _INTERVAL_S
             else:
-                backoff_s = _BACKOFF_FIRST_S
+                backoff.reset()
                 self._last_error = ""
             began = time.monotonic()
             self._called.wait(pause_s)

@@ -34,6 +34,7 @@ from celeriac.model.ids import random_id
 from celeriac.model.message import Record
 from celeriac.model.shield import shielded
 from celeriac.model.states import SUCCESS
+from celeriac.runtime.backoff import Backoff
 from celeriac.wire.records import RecordHead, encode_failure
 from celeriac.wire.result_formats import JSON_ONLY, ResultFormats
 
@@ -223,7 +224,7 @@ class RpcResultListener:
         """The fences in flight, as (number, monotonic deadline)."""
         self._received_at = 0.0
         self._down_since: float | None = None
-        self._down_pause_s = _CONNECT_FIRST_S
+        self._connect_backoff = Backoff(_CONNECT_FIRST_S, _CONNECT_LAST_S)
         self._dial_at = 0.0
 
     # ---------------------------------------------------------------- the queue
@@ -448,7 +449,8 @@ class RpcResultListener:
         self._consumes = True
         self._tag = self._unacked = 0
         self._received_at = time.monotonic()
-        self._down_since, self._down_pause_s = None, _CONNECT_FIRST_S
+        self._down_since = None
+        self._connect_backoff.reset()
         self._process_events()
         if self.answered < self._asked:
             self._send_fence()
@@ -476,11 +478,11 @@ class RpcResultListener:
         self._events.clear()
         self.cache.clear()
         self.answered = self._asked
-        self._down_since, self._down_pause_s, self._dial_at = None, _CONNECT_FIRST_S, 0.0
+        self._down_since, self._dial_at = None, 0.0
+        self._connect_backoff.reset()
 
     def _schedule_reconnect(self) -> None:
         now = time.monotonic()
         if self._down_since is None:
             self._down_since = now
-        self._dial_at = now + self._down_pause_s
-        self._down_pause_s = min(2 * self._down_pause_s, _CONNECT_LAST_S)
+        self._dial_at = now + self._connect_backoff.next_delay()

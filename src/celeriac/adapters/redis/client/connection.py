@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import os
 import ssl
 import time
-import weakref
 from collections.abc import Sequence
 from typing import Any, Literal
 
@@ -25,6 +23,7 @@ from celeriac.adapters.redis.client.transport import (
     ssl_context_for,
 )
 from celeriac.adapters.redis.client.url import RedisAddress
+from celeriac.runtime.fork import after_fork_each
 
 __all__ = ["NOTHING", "Argument", "Command", "RedisConnection", "pack"]
 
@@ -273,14 +272,5 @@ def _remaining(deadline: float, where: str) -> float:
     return remaining_s
 
 
-_connections: weakref.WeakSet[RedisConnection] = weakref.WeakSet()
-
-
-def _forget_in_child() -> None:
-    """Close the inherited descriptors in a forked child, without sending anything on the parent's connections."""
-    for conn in list(_connections):
-        conn.disconnect()
-
-
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_forget_in_child)
+_connections = after_fork_each(RedisConnection.disconnect)
+"""A forked child closes the inherited descriptors, without sending anything on the parent's connections."""

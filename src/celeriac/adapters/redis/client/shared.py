@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import os
 import re
 import threading
 import time
-import weakref
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any
@@ -18,6 +16,7 @@ from celeriac.adapters.redis.client.errors import ServerError, connection_error,
 from celeriac.adapters.redis.client.scripts import Script, script_by_sha
 from celeriac.adapters.redis.client.url import RedisAddress
 from celeriac.model.shield import shield
+from celeriac.runtime.fork import after_fork_each
 
 # A connection used this recently is assumed alive, because checking costs as much as a small command.
 _TRUST_S = 0.02
@@ -264,13 +263,4 @@ def _as_eval(command: Command) -> Command:
     return ("EVAL", script.text, *command[2:]) if script else ()
 
 
-_shared_connections: weakref.WeakSet[SharedRedisConnection] = weakref.WeakSet()
-
-
-def _forget_in_child() -> None:
-    for shared in list(_shared_connections):
-        shared.reset_after_fork()
-
-
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_forget_in_child)
+_shared_connections = after_fork_each(SharedRedisConnection.reset_after_fork)
