@@ -28,6 +28,7 @@ from celeriac.pools.coroutine_interrupts import InterruptibleCoroutine
 from celeriac.pools.executor import WAKE_INTERVAL_S, JobRunner, ThreadExecutor, error_of, pack_done, remove_jobs
 from celeriac.pools.prefork import SOFT_SIGNAL, ChildLimits, Sockets
 from celeriac.pools.slots import SlotRange, SlotRegistry
+from celeriac.runtime.fork import after_fork
 from celeriac.wire.ipc import HelloFrame, InterruptFrame, JobFrame, RecordFrame, ReturnedFrame
 
 
@@ -128,7 +129,7 @@ class AsyncioHost:
         sys.setswitchinterval(_SWITCH_S)
         loop.set_exception_handler(_log_loop_error)
         signal.signal(SOFT_SIGNAL, self._on_signal)
-        os.register_at_fork(after_in_child=self._forked)
+        after_fork(self._forked)
         channel.listen(self, self._registry.fail)
         channel.send_frame(HelloFrame(os.getpid()))
         loop.add_reader(channel.data.fileno(), self._readable)

@@ -23,6 +23,7 @@ from typing import NoReturn
 from celeriac.model.run import Runnable
 from celeriac.pools.prefork import Sockets
 from celeriac.pools.slot_table import SlotTable
+from celeriac.runtime.backoff import Backoff
 from celeriac.worker.child.main import ChildPosition, ChildSpec, exec_child, map_slot_table, run_child
 from celeriac.worker.config import WorkerApp, WorkerConfig, with_pools_of
 from celeriac.worker.ipc import (
@@ -116,7 +117,7 @@ class _Supervisor:
         """The exit code after a stop signal, if no node supplies one."""
         self._is_cold_stop = False
         self._node_ready = False
-        self._pause_s = _RESPAWN_FIRST_S
+        self._backoff = Backoff(_RESPAWN_FIRST_S, _RESPAWN_MAX_S)
         self._announced = False
 
     def run(self) -> int:
@@ -340,12 +341,11 @@ class _Supervisor:
     def _pause(self, lived_s: float, wakeup: socket.socket) -> bool:
         """Wait out the restart backoff. Return False as soon as a stop signal arrives."""
         if lived_s > _RESPAWN_CALM_S:
-            self._pause_s = _RESPAWN_FIRST_S
-        ends_at = time.monotonic() + self._pause_s
+            self._backoff.reset()
+        ends_at = time.monotonic() + self._backoff.next_delay()
         while not self._stops and (left_s := ends_at - time.monotonic()) > 0:
             if self._selector.select(left_s):
                 self._on_signals(wakeup)
-        self._pause_s = min(self._pause_s * 2, _RESPAWN_MAX_S)
         return not self._stops
 
     # Signals.

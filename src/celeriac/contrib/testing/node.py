@@ -32,7 +32,7 @@ from celeriac.worker.child.main import make_env
 from celeriac.worker.config import WorkerConfig
 from celeriac.worker.control.revoked import RevokedTasks, StampsRevoked
 from celeriac.worker.embedded import LivePolicies
-from celeriac.worker.log.throttle import log_server_error
+from celeriac.worker.log.errors import log_server_error
 from celeriac.worker.node.consumer import Committer
 
 CRASHED = "CRASHED"

@@ -20,6 +20,7 @@ from celeriac.pools.coroutine_interrupts import (
     InterruptibleCoroutine,
     unwrap_interrupt,
 )
+from celeriac.runtime.fork import after_fork
 from celeriac.worker.process import exit_forked_task
 
 if TYPE_CHECKING:
@@ -179,7 +180,7 @@ def _end_copy() -> None:
 
 
 if sys.version_info >= (3, 12):
-    os.register_at_fork(after_in_child=_end_copy)
+    after_fork(_end_copy)
 
 
 def _is_in_loop() -> bool:

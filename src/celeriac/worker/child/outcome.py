@@ -24,6 +24,7 @@ from celeriac.model.message import Ack, Bury, Message, Record, Release, Verdict
 from celeriac.model.policy import TaskPolicy
 from celeriac.model.result_handle import ResultHandle, tuple_if_handle
 from celeriac.model.run import JobResult, Outcome, OutcomeSummary
+from celeriac.runtime.fork import after_fork
 from celeriac.wire.exceptions import format_exception
 from celeriac.wire.protocol2 import encode_call
 from celeriac.wire.records import ExtendedFields, RecordHead, encode_state, encode_success
@@ -376,5 +377,4 @@ def _forked() -> None:
         run = run.parent
 
 
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_forked)
+after_fork(_forked)

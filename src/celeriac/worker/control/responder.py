@@ -18,6 +18,7 @@ from celeriac.control.commands import BadArguments, checked_arguments, find_comm
 from celeriac.control.messages import Reply, Request, encode_reply
 from celeriac.core.engine.events import TasksCancelled
 from celeriac.model.errors import CeleriacError
+from celeriac.runtime.throttle import LogThrottle
 from celeriac.worker.control.handlers import CommandHandlers
 from celeriac.worker.control.revoked import StampsRevoked
 from celeriac.worker.control.snapshot import NodeSnapshot
@@ -45,36 +46,6 @@ class ControlRequest(Struct, frozen=True):
     """The revocation to pass to the engine along with the request."""
     refused: str = ""
     """If set, the reason why the request is answered with an error instead of being run."""
-
-
-class LogThrottle:
-    """A rate limit for log lines. It allows the first `limit` in each window and counts the rest."""
-
-    def __init__(self, limit: int, window_s: float) -> None:
-        self._limit = limit
-        self._window_s = window_s
-        self._window_start = -window_s
-        self._count = self._suppressed = 0
-
-    def allow(self, now: float) -> bool:
-        """Count one event and return whether to log it."""
-        if self._close_expired_window(now):
-            self._window_start = now
-        self._count += 1
-        return self._count <= self._limit
-
-    def pop_suppressed(self, now: float) -> int:
-        """Return and reset the number of events suppressed in windows that have ended."""
-        self._close_expired_window(now)
-        count, self._suppressed = self._suppressed, 0
-        return count
-
-    def _close_expired_window(self, now: float) -> bool:
-        if now - self._window_start < self._window_s:
-            return False
-        self._suppressed += max(0, self._count - self._limit)
-        self._count = 0
-        return True
 
 
 class ControlResponder(threading.Thread):

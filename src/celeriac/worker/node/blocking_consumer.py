@@ -7,8 +7,6 @@ after demand has ended is buffered briefly and then released without penalty.
 
 from __future__ import annotations
 
-import contextlib
-import os
 import selectors
 import threading
 import time
@@ -16,6 +14,7 @@ from collections.abc import Sequence
 
 from celeriac.model.message import Delivery, Release, Settlement
 from celeriac.model.ports import Broker, Clock
+from celeriac.runtime.wakeup import Wakeup
 from celeriac.worker.node.consumer import UNAVAILABLE_ERRORS, BrokerConsumer, Committer, ConsumerEvent, ErrorReporter
 
 _TAKE_S = 1.0
@@ -39,7 +38,7 @@ class PollableAdapter:
         self._buffer: list[Delivery] = []
         self._thread: threading.Thread | None = None
         self._closed = False
-        self._read, self._write = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
+        self._wakeup = Wakeup()
 
     def set_demand(self, limit: int) -> None:
         """Set how many messages the node wants."""
@@ -72,14 +71,11 @@ class PollableAdapter:
                 self._thread = threading.Thread(target=self._run, name="taker", daemon=True)
                 self._thread.start()
             self._state.notify_all()
-        return self._read if queues else None
+        return self._wakeup.fileno() if queues else None
 
     def heard(self) -> bool:
         """Drain the descriptor and return whether a notification was pending."""
-        try:
-            return bool(os.read(self._read, 4096))
-        except BlockingIOError:
-            return False
+        return self._wakeup.drain()
 
     def changed(self) -> bool:
         """Return whether a message is buffered."""
@@ -115,13 +111,13 @@ class PollableAdapter:
             try:
                 got = self._broker.take(queues, 1, _TAKE_S)
             except Exception:  # noqa: BLE001 - if this thread died, nothing would be consumed
-                self._notify()  # the node polls, gets the same error and logs it
+                self._wakeup.notify()  # the node polls, gets the same error and logs it
                 time.sleep(_RETRY_S)
                 continue
             if got:
                 with self._state:
                     self._buffer += got
-                self._notify()
+                self._wakeup.notify()
 
     def _wanted(self) -> tuple[str, ...]:
         """Block until there is demand and the buffer is empty, then return the queues to claim from.
@@ -154,10 +150,6 @@ class PollableAdapter:
             time.sleep(_RETRY_S)
             with self._state:
                 self._buffer = unwanted + self._buffer
-
-    def _notify(self) -> None:
-        with contextlib.suppress(BlockingIOError):
-            os.write(self._write, b"!")
 
 
 class BlockingConsumer(BrokerConsumer):

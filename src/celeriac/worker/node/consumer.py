@@ -18,6 +18,7 @@ from celeriac.model.errors import BackendRejected, BrokerRejected, ImproperlyCon
 from celeriac.model.message import Ack, Bury, Claim, Delivery, Receipt, Settled, Settlement
 from celeriac.model.ports import Backend, Broker, Clock, Kv
 from celeriac.model.server import Deduplicating, Fenced, Securing
+from celeriac.runtime.backoff import Backoff
 from celeriac.worker.log import tasks
 
 
@@ -250,7 +251,7 @@ class BrokerConsumer:
         self._drained = False
         """True if the last take returned less than requested, so that only a wakeup or a change justifies another."""
         self._poll_at = 0.0
-        self._retry_s = 0.0
+        self._backoff = Backoff(_RETRY_FIRST_S, _RETRY_MAX_S)
         self._retry_at = 0.0
         self._logged_error = self._logged_rejection = ""
         self._wakeup_fd: int | None = None
@@ -381,7 +382,8 @@ class BrokerConsumer:
                 return news
         if self._retry_at:
             self._report("broker_back", "the broker answers again")
-            self._retry_at = self._retry_s = 0.0
+            self._retry_at = 0.0
+            self._backoff.reset()
             self._logged_error = ""
         if claims and len(deliveries) < limit:
             # The queues are empty, so wait for a wakeup. Poll once more for messages published before `listen`.
@@ -458,8 +460,7 @@ class BrokerConsumer:
         if text != self._logged_error:
             self._logged_error = text
             self._report("broker_away", f"the broker does not answer, trying again: {text}")
-        self._retry_s = min(max(self._retry_s * 2, _RETRY_FIRST_S), _RETRY_MAX_S)
-        self.due_at = self._retry_at = now + self._retry_s
+        self.due_at = self._retry_at = now + self._backoff.next_delay()
 
     def close(self) -> None:
         """Stop listening."""

@@ -45,8 +45,8 @@ from celeriac.worker.control.service import ControlService
 from celeriac.worker.events.emitter import EventEmitter
 from celeriac.worker.events.tasks import TaskEventPublisher
 from celeriac.worker.log import tasks as log_tasks
+from celeriac.worker.log.errors import log_server_error
 from celeriac.worker.log.pools import log_engine_message
-from celeriac.worker.log.throttle import log_server_error
 from celeriac.worker.node.blocking_consumer import BlockingConsumer
 from celeriac.worker.node.consumer import UNAVAILABLE_ERRORS, Arrived, BrokerConsumer, Committer
 from celeriac.worker.node.startup import revive_known

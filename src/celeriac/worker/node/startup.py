@@ -10,6 +10,7 @@ from typing import Any, TypeVar
 from celeriac.model.errors import BrokerRejected, OperationalError
 from celeriac.model.ports import Backend, Broker, BrokerAdmin, Naming, Nodes, Noticed
 from celeriac.model.server import Parks
+from celeriac.runtime.backoff import Backoff
 
 T = TypeVar("T")
 
@@ -24,7 +25,7 @@ def retry_until_available(act: Callable[[], T]) -> T:
 
     There is no timeout, because a shutdown kills the waiting process.
     """
-    pause_s, logged = _RETRY_FIRST_S, ""
+    backoff, logged = Backoff(_RETRY_FIRST_S, _RETRY_MAX_S), ""
     while True:
         try:
             return act()
@@ -32,8 +33,7 @@ def retry_until_available(act: Callable[[], T]) -> T:
             if str(exc) != logged:
                 logged = str(exc)
                 log.warning("cannot start yet, trying again: %s", logged, extra={"action": "broker_away"})
-        time.sleep(pause_s)
-        pause_s = min(pause_s * 2, _RETRY_MAX_S)
+        time.sleep(backoff.next_delay())
 
 
 def open_stores(broker: Broker, backend: Backend | None) -> None:

@@ -20,9 +20,11 @@ from celeriac.core.engine.events import LeaseLost, TasksCancelled
 from celeriac.model.message import Receipt
 from celeriac.model.ports import Clock, Nodes, Running, Subscription, Swept
 from celeriac.model.process_signals import signal_number
+from celeriac.runtime.backoff import Backoff
+from celeriac.runtime.throttle import LogOnce
+from celeriac.runtime.wakeup import Wakeup
 from celeriac.worker.control.responder import ControlRequest
 from celeriac.worker.control.revoked import StampsRevoked
-from celeriac.worker.log.throttle import LogOnce
 from celeriac.worker.node.consumer import UNAVAILABLE_ERRORS
 
 log = logging.getLogger("celeriac.worker")
@@ -48,29 +50,22 @@ class Mailbox:
     """A queue of events from other threads, with a descriptor that is readable while it is not empty."""
 
     def __init__(self) -> None:
-        self._read, self._write = os.pipe()
-        os.set_blocking(self._read, False)
-        os.set_blocking(self._write, False)
+        self._wakeup = Wakeup()
         self._events: deque[Any] = deque()
 
     def fileno(self) -> int:
         """Return the descriptor to poll."""
-        return self._read
+        return self._wakeup.fileno()
 
     def post(self, event: Any) -> None:
         """Add an event. This may be called from any thread."""
         self._events.append(event)
-        try:
-            os.write(self._write, b"!")
-        except OSError:
-            # A full pipe is already readable.
-            return
+        self._wakeup.notify()
 
     def collect(self) -> list[Any]:
         """Remove and return all events in order. Call this only from the consuming thread."""
-        with contextlib.suppress(OSError):
-            while os.read(self._read, 4096):
-                continue
+        while self._wakeup.drain():
+            continue
         events: list[Any] = []
         while self._events:
             events.append(self._events.popleft())
@@ -78,9 +73,7 @@ class Mailbox:
 
     def close(self) -> None:
         """Close the pipe. A later `post` does not write to a reused descriptor."""
-        read, write, self._read, self._write = self._read, self._write, -1, -1
-        os.close(read)
-        os.close(write)
+        self._wakeup.close()
 
 
 class LeaseRenewer(threading.Thread):
@@ -115,7 +108,7 @@ class LeaseRenewer(threading.Thread):
         self._reports_running = isinstance(broker, Running)
         self._reported: tuple[int, ...] = ()
         self._sweep_at = self._unpark_at = 0.0
-        self._unpark_s = _SWEEP_S
+        self._unpark_backoff = Backoff(2 * _SWEEP_S, _UNPARK_MAX_S)
         self.running: Callable[[], Sequence[int]] = lambda: ()
         """Returns the keys of the messages whose tasks have been running for a moment."""
         self.unpark: Callable[[], object] = lambda: None
@@ -192,8 +185,7 @@ class LeaseRenewer(threading.Thread):
                 self.unpark()
                 if not self._is_node:
                     # A new worker checks at once. Older ones back off to spare a remote server.
-                    self._unpark_s = min(2 * self._unpark_s, _UNPARK_MAX_S)
-                    self._unpark_at = now + self._unpark_s
+                    self._unpark_at = now + self._unpark_backoff.next_delay()
         except Exception as exc:  # noqa: BLE001 - data left by a dead node must not kill this one
             self._report("sweep_failed", f"could not recover the tasks of dead workers, trying again: {exc}")
         else:

@@ -22,7 +22,7 @@ from celeriac.core.engine.events import Now, TasksCancelled, TimeLimitsChanged
 from celeriac.core.engine.state import EngineState
 from celeriac.model.clock import SystemClock
 from celeriac.worker.control.handlers import CommandHandlers
-from celeriac.worker.control.responder import ControlRequest, ControlResponder, LogThrottle
+from celeriac.worker.control.responder import ControlRequest, ControlResponder
 from celeriac.worker.control.revoked import SetQueues, StampsRevoked
 from celeriac.worker.control.snapshot import take_snapshot
 from celeriac.worker.node.threads import ControlListener, Mailbox, cancelled_by
@@ -162,17 +162,6 @@ def test_long_names_and_many_failures_do_not_fill_the_log(office: Office, caplog
     assert lines[1] == "the remote command 'no_such_0' failed: there is no such command"
     assert 2 <= len(lines) <= 25
     assert max(map(len, lines)) < 400
-
-
-def test_what_is_not_told_one_by_one_is_counted():
-    sparing = LogThrottle(2, 10.0)
-    assert [sparing.allow(1.0 + number) for number in range(5)] == [True, True, False, False, False]
-    assert sparing.pop_suppressed(10.9) == 0
-    assert sparing.pop_suppressed(11.0) == 3
-    assert sparing.pop_suppressed(11.0) == 0
-    assert [sparing.allow(12.0) for _ in range(3)] == [True, True, False]
-    assert sparing.allow(30.0)
-    assert sparing.pop_suppressed(30.0) == 1
 
 
 def test_a_command_that_fails_is_answered_with_an_error_and_the_next_one_with_its_answer(
