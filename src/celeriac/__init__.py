@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from celeriac._state import current_app, current_task
+from typing import Any
+
+from celeriac import _state
 from celeriac.app import Celeriac, Celery
 from celeriac.app.decorators import shared_task
 from celeriac.app.report import bugreport
@@ -13,6 +15,12 @@ from celeriac.model.ids import new_id as uuid
 from celeriac.result import AsyncResult, EagerResult, GroupResult, ResultSet
 
 __version__ = "0.1.0"
+
+current_app: Celeriac = _state.current_app
+"""A proxy for the current app."""
+
+current_task: Task[Any, Any] = _state.current_task
+"""A proxy for the running task. It is false outside a task."""
 
 __all__ = [
     "AsyncResult",

@@ -1,10 +1,8 @@
-"""The current app, the current task, and the list of shared tasks.
+"""The current app, the current task, and the callbacks that add shared tasks to every app.
 
-`current_app` and `current_task` are proxies that are resolved on each use.
+`current_app` and `current_task` are proxies that are resolved on each use. Apps and tasks are typed as `Any` here,
+because their classes import this module; `celeriac` exports both proxies with their real types.
 """
-
-# The import cycle is for type annotations only; runtime imports go one way.
-# pyright: reportImportCycles=false
 
 from __future__ import annotations
 
@@ -12,118 +10,109 @@ import weakref
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from celeriac.model.context import get_current_run, get_worker_run
 
-if TYPE_CHECKING:
-    from celeriac.app.base import Celeriac
-    from celeriac.app.task import Task
-
-_context_app: ContextVar[Celeriac | None] = ContextVar("celeriac_app", default=None)
-_default: Celeriac | None = None
-_make_default: Callable[[], Celeriac] | None = None
-_apps: weakref.WeakSet[Celeriac] = weakref.WeakSet()
-_shared: list[Callable[[Celeriac], object]] = []
+_context_app: ContextVar[Any] = ContextVar("celeriac_app", default=None)
+_default_app: Any = None
+_default_app_factory: Callable[[], Any] | None = None
+_apps: weakref.WeakSet[Any] = weakref.WeakSet()
+_app_callbacks: list[Callable[[Any], object]] = []
 
 
-def set_default_app_factory(make: Callable[[], Celeriac]) -> None:
+def set_default_app_factory(factory: Callable[[], Any]) -> None:
     """Set the function that creates the fallback app for programs that create none."""
-    global _make_default
-    _make_default = make
+    global _default_app_factory
+    _default_app_factory = factory
 
 
-def get_current_app() -> Celeriac:
+def get_current_app() -> Any:
     """Return the current app of this context, else the process's default app, creating one if necessary."""
-    global _default
-    app = _context_app.get() or _default
+    global _default_app
+    app = _context_app.get() or _default_app
     if app is None:
-        assert _make_default is not None
-        app = _default = _make_default()
+        assert _default_app_factory is not None
+        app = _default_app = _default_app_factory()
     return app
 
 
 def has_current_app() -> bool:
     """Return whether there is a current or default app, without creating one."""
-    return (_context_app.get() or _default) is not None
+    return (_context_app.get() or _default_app) is not None
 
 
-def set_current(app: Celeriac) -> None:
+def set_current(app: Any) -> None:
     """Make `app` current in this context, and the default for contexts without a current app."""
-    global _default
+    global _default_app
     _context_app.set(app)
-    _default = app
+    _default_app = app
 
 
-def set_default(app: Celeriac) -> None:
+def set_default(app: Any) -> None:
     """Make `app` the default for contexts without a current app."""
-    global _default
-    _default = app
+    global _default_app
+    _default_app = app
 
 
 @contextmanager
 def use_as_current(app: Any) -> Iterator[None]:
     """Make `app` the current and default app for the duration of the block."""
-    global _default
-    before = _context_app.get(), _default
+    global _default_app
+    before = _context_app.get(), _default_app
     set_current(app)
     try:
         yield
     finally:
         _context_app.set(before[0])
-        _default = before[1]
+        _default_app = before[1]
 
 
-def unset_current(app: Celeriac) -> None:
+def unset_current(app: Any) -> None:
     """Stop using `app` as this context's current app and as the default app."""
-    global _default
+    global _default_app
     if _context_app.get() is app:
         _context_app.set(None)
-    if _default is app:
-        _default = None
+    if _default_app is app:
+        _default_app = None
 
 
-def register_app(app: Celeriac) -> None:
+def register_app(app: Any) -> None:
     """Register a new app so that it receives all present and future shared tasks."""
     _apps.add(app)
-    for make in tuple(_shared):
-        make(app)
+    for callback in tuple(_app_callbacks):
+        callback(app)
 
 
-def register_app_callback(make: Callable[[Celeriac], object]) -> None:
-    """Call `make` with every present and future app, for example to create a shared task in it."""
-    _shared.append(make)
+def register_app_callback(callback: Callable[[Any], object]) -> None:
+    """Call `callback` with every present and future app, for example to create a shared task in it."""
+    _app_callbacks.append(callback)
     for app in list(_apps):
-        make(app)
+        callback(app)
 
 
-def get_current_task() -> Task[Any, Any] | None:
+def get_current_task() -> Any:
     """Return the innermost running task, including one called directly as a function, or None outside a task."""
     run = get_current_run()
-    return None if run is None else _as_task(run.task)
+    return None if run is None else run.task
 
 
-def get_current_worker_task() -> Task[Any, Any] | None:
+def get_current_worker_task() -> Any:
     """Return the task that the worker is running, or None outside a task."""
     run = get_worker_run()
-    return None if run is None else _as_task(run.task)
-
-
-def _as_task(task: Any) -> Task[Any, Any]:
-    found: Task[Any, Any] = task
-    return found
+    return None if run is None else run.task
 
 
 class Proxy:
-    """A proxy for the object that `find` returns on each use."""
+    """A proxy for the object that `resolve` returns on each use."""
 
-    __slots__ = ("__weakref__", "_find")
+    __slots__ = ("__weakref__", "_resolve")
 
-    def __init__(self, find: Callable[[], Any]) -> None:
-        object.__setattr__(self, "_find", find)
+    def __init__(self, resolve: Callable[[], Any]) -> None:
+        object.__setattr__(self, "_resolve", resolve)
 
     def _get_current_object(self) -> Any:
-        return object.__getattribute__(self, "_find")()
+        return object.__getattribute__(self, "_resolve")()
 
     @property
     def __class__(self) -> type:
@@ -179,14 +168,10 @@ class Proxy:
         return dir(self._get_current_object())
 
 
-def _proxy(find: Callable[[], Any]) -> Any:
-    return Proxy(find)
+current_app: Any = Proxy(get_current_app)
+current_task: Any = Proxy(get_current_task)
 
 
-current_app: Celeriac = _proxy(get_current_app)
-current_task: Task[Any, Any] = _proxy(get_current_task)
-
-
-def task_named(name: str) -> Task[Any, Any]:
+def task_named(name: str) -> Any:
     """Return the current app's task with that name. Pickled tasks refer to this function."""
     return get_current_app().tasks[name]

@@ -15,7 +15,7 @@ LAYERS = (
     {"adapters", "pools", "control", "events"},
     {"worker"},
     {"utils", "settings"},
-    {"_state"},
+    {"_state", "security"},
     {"client"},
     {"result"},
     {"canvas"},

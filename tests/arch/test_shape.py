@@ -11,6 +11,9 @@ from arch import ratchet
 from arch.source import PACKAGE, ROOT, Definition, all_definitions, modules, parameters
 
 MODULE_LINES_MAX = 600
+MAIN_CLASS_MODULES = {"celeriac.app.base", "celeriac.app.task", "celeriac.result.async_result"}
+"""Each holds one class of the public API, which is easier to read in one piece."""
+MAIN_CLASS_LINES_MAX = 1000
 ROOT_MODULES_MAX = 12
 FUNCTION_LINES_MAX = 60
 PARAMETERS_MAX = 7
@@ -21,7 +24,7 @@ NO_MODULE_NAMES = {"utils", "util", "helpers", "helper", "manager", "managers", 
 CELERY_NAMED_MODULES = {"celeriac.utils", "celeriac.utils.graph", "celeriac.utils.log"}
 """Public modules that bear Celery's names because user code imports them."""
 
-CELERY_NAMED_PACKAGES = {"public", "app", "canvas", "result", "client", "settings", "contrib"}
+CELERY_NAMED_PACKAGES = {"public", "app", "canvas", "result", "client", "settings", "security", "contrib"}
 """Where signatures are Celery's."""
 
 SHARED_CLASS_NAMES = {"Task": {"celeriac.app.task", "celeriac.events.task_state"}}
@@ -51,7 +54,14 @@ def test_the_ratchet_refuses_growth_and_stale_entries():
 
 
 def test_a_module_has_at_most_600_lines():
-    assert not _over({module.name: module.lines for module in modules()}, MODULE_LINES_MAX, ratchet.MODULE_LINES)
+    measured = {module.name: module.lines for module in modules() if module.name not in MAIN_CLASS_MODULES}
+    assert not _over(measured, MODULE_LINES_MAX, ratchet.MODULE_LINES)
+
+
+def test_the_modules_of_the_app_the_task_and_the_result_have_at_most_1000_lines():
+    measured = {module.name: module.lines for module in modules() if module.name in MAIN_CLASS_MODULES}
+    assert measured.keys() == MAIN_CLASS_MODULES
+    assert not _over(measured, MAIN_CLASS_LINES_MAX, {})
 
 
 def test_a_function_has_at_most_60_lines():

@@ -6,13 +6,20 @@ Configuration is optional: by default, messages and results are stored in ``cele
 # The import cycle is for type annotations only; runtime imports go one way.
 # pyright: reportImportCycles=false
 
+# The overloads overlap because a coroutine function is also a function; the narrower one comes first.
+# pyright: reportOverlappingOverload=false
+
 from __future__ import annotations
 
 import importlib
 import os
-from collections.abc import Callable, Iterable, Mapping, Sequence
+import sys
+import warnings
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from datetime import datetime, timezone, tzinfo
-from typing import TYPE_CHECKING, Any
+from functools import partial
+from typing import TYPE_CHECKING, Any, ClassVar, Literal, ParamSpec, TypeVar, cast, overload
 from uuid import UUID
 
 from celeriac._state import (
@@ -24,37 +31,43 @@ from celeriac._state import (
     set_default_app_factory,
     unset_current,
 )
-from celeriac.app.absent import LacksSome
-from celeriac.app.connection import Connects
-from celeriac.app.decorating import MakesTasks
+from celeriac.app.connection import Connection, ConnectionPool
+from celeriac.app.decorators import BoundTaskDecorator, TaskDecorator, check_task_options, task_class, warn_if_duplicate
 from celeriac.app.loader import TaskDiscovery, make_router, read_default_module, resolve_timezone
 from celeriac.app.registry import TaskRegistry
 from celeriac.app.report import bugreport
-from celeriac.app.sending import send_by_name
-from celeriac.app.starting import Starts
+from celeriac.app.task import CoroutineTask, TaskBase
 from celeriac.app.task import Task as BaseTask
-from celeriac.canvas.factories import SignsByName
+from celeriac.app.worker import AppWorker
+from celeriac.canvas.factories import signature
+from celeriac.canvas.signature import Signature
 from celeriac.client.blobs import make_blobs, make_body_offloader
-from celeriac.client.blocking import LoopAwareBatchBlock
+from celeriac.client.blocking import LoopAwareBatchBlock, blocking_detector
+from celeriac.client.calls import make_call, record_child
+from celeriac.client.options import resolve_options_by_name
 from celeriac.client.producer import MessageProducer
 from celeriac.client.results import ResultConsumer
 from celeriac.core.route import Router
 from celeriac.model.blobs import BLOB
 from celeriac.model.clock import AppClock, SystemClock
-from celeriac.model.errors import ImproperlyConfigured
+from celeriac.model.errors import AlwaysEagerIgnored, ImproperlyConfigured
+from celeriac.model.ids import as_text
 from celeriac.model.logical_clock import LogicalClock
 from celeriac.model.message import Record
 from celeriac.model.ports import Backend, Broker
 from celeriac.model.run import Runnable
+from celeriac.model.unsupported import MissingAttributeHints
+from celeriac.model.urls import mask_url
 from celeriac.result import AsyncResult as Result
 from celeriac.result import ResultBase
 from celeriac.result import ResultSet as Results
 from celeriac.result.backend import DisabledBackend, ResultStore
 from celeriac.result.groups import BoundGroupResult
-from celeriac.security import SignsMessages
+from celeriac.security import enable_signing
 from celeriac.settings import Settings
-from celeriac.settings.adapters import make_backend, make_broker, result_formats
+from celeriac.settings.adapters import broker_url, make_backend, make_broker, result_formats
 from celeriac.settings.sources import read_source, resolve
+from celeriac.wire.arguments import with_pydantic_validation
 from celeriac.wire.records import ResultMeta, decode_record
 
 if TYPE_CHECKING:
@@ -62,11 +75,36 @@ if TYPE_CHECKING:
     from celeriac.app.events import Events
     from celeriac.worker.config import WorkerConfig
 
+P = ParamSpec("P")
+R = TypeVar("R")
+T = TypeVar("T", bound="TaskBase[Any, Any, Any]")
+
 _UNSUPPORTED_ARGUMENTS = frozenset({"amqp", "events", "log", "control", "loader", "fixups", "tasks"})
 """Arguments of Celery's app that replace components which Celeriac does not have."""
 
+_PLANNED = {
+    "Beat": "schedules",
+    "add_periodic_task": "schedules",
+    "on_after_configure": "signals",
+    "on_after_finalize": "signals",
+    "on_after_fork": "signals",
+    "on_configure": "signals",
+    "steps": "bootsteps",
+    "user_options": "bootsteps",
+}
+"""Attributes of Celery's app that are still missing, with the planned feature that will provide each."""
 
-class Celeriac(MakesTasks, SignsByName, SignsMessages, Starts, Connects, LacksSome):
+_ALTERNATIVES = {
+    "amqp": "use the settings task_queues and task_routes",
+    "loader": "use config_from_object() to read settings, and the setting include with load_tasks() to import tasks",
+    "log": "use celeriac.utils.log, and the settings worker_log_format and worker_task_log_format",
+    "select_queues": "choose the queues when you start a worker, with -Q or worker_config(queues=...)",
+    "subclass_with_self": "subclass the class directly, for example celeriac.AsyncResult, and pass app= to it",
+}
+"""Attributes of Celery's app that `Celeriac` does not have, with what to use instead."""
+
+
+class Celeriac(MissingAttributeHints):
     """A Celeriac application: the entry point for defining tasks, sending them and reading their results.
 
     Args:
@@ -87,6 +125,11 @@ class Celeriac(MakesTasks, SignsByName, SignsMessages, Starts, Connects, LacksSo
     Raises:
         ImproperlyConfigured: A setting is misspelled or has an invalid value.
     """
+
+    instead: ClassVar[Mapping[str, str]] = {
+        **{name: f"support for {part} is planned for a later version" for name, part in _PLANNED.items()},
+        **_ALTERNATIVES,
+    }
 
     def __init__(
         self,
@@ -132,7 +175,7 @@ class Celeriac(MakesTasks, SignsByName, SignsMessages, Starts, Connects, LacksSo
             self.set_current()
         register_app(self)
 
-    # configuration
+    # Configuration
 
     def config_from_object(
         self, obj: Any, silent: bool = False, force: bool = False, namespace: str | None = None
@@ -215,7 +258,138 @@ class Celeriac(MakesTasks, SignsByName, SignsMessages, Starts, Connects, LacksSo
         """Return whether the app's time zone is UTC."""
         return self.timezone is timezone.utc
 
-    # tasks
+    def setup_security(
+        self,
+        allowed_serializers: Iterable[str] | None = None,
+        key: str | None = None,
+        key_password: str | bytes | None = None,
+        cert: str | None = None,
+        store: str | None = None,
+        digest: str | None = None,
+        serializer: str = "json",
+    ) -> None:
+        """Sign outgoing messages and reject messages that are not signed by a trusted certificate.
+
+        Call this where the app is created, with the settings ``task_serializer="auth"`` and
+        ``accept_content=["auth"]``. It affects the whole process.
+
+        Args:
+            allowed_serializers: Which of pickle, yaml and msgpack stay enabled. The others are disabled.
+            key: The path of the private key. Defaults to `security_key`.
+            key_password: The key's password. Defaults to `security_key_password`.
+            cert: The path of the key's certificate. Defaults to `security_certificate`.
+            store: A directory or glob pattern of trusted certificates. Defaults to `security_cert_store`.
+            digest: The hash algorithm. Defaults to `security_digest`.
+            serializer: The serializer of the signed body.
+
+        Raises:
+            ImproperlyConfigured: A required setting, a file or the cryptography package is missing.
+            SecurityError: The key or a certificate cannot be used.
+        """
+        enable_signing(self.conf, allowed_serializers, key, key_password, cert, store, digest, serializer)
+
+    def bugreport(self) -> str:
+        """Return versions and settings as text for a bug report, with secrets masked."""
+        return bugreport(self)
+
+    # Defining tasks
+
+    @property
+    def Task(self) -> type[BaseTask[Any, Any]]:  # noqa: N802 - Celery's public name
+        """The base class of the app's tasks."""
+        cls = self._task_cls
+        if cls is None:
+            return BaseTask
+        if isinstance(cls, str):
+            cls = self._task_cls = resolve(cls)
+        assert isinstance(cls, type)
+        return cls
+
+    @overload
+    def task(self, fun: Callable[P, Coroutine[Any, Any, R]], /) -> CoroutineTask[P, R]: ...  # type: ignore[overload-overlap]
+    @overload
+    def task(self, fun: Callable[P, R], /) -> BaseTask[P, R]: ...
+    @overload
+    def task(
+        self, *, bind: Literal[True], name: str | None = None, base: Any = None, **options: Any
+    ) -> BoundTaskDecorator: ...
+    @overload
+    def task(
+        self, *, bind: Literal[False] = False, name: str | None = None, base: Any = None, **options: Any
+    ) -> TaskDecorator: ...
+    def task(self, *args: Any, **options: Any) -> Any:
+        """Turn a function into a task: ``@app.task`` or ``@app.task(option=...)``.
+
+        Args:
+            *args: The function, when the decorator is used without parentheses.
+            **options: ``name`` (by default the module and function name), ``bind`` (pass the task as the first
+                argument), ``base`` (the task's base class), and any option of `Task`. Other names become attributes of
+                the task.
+
+        Returns:
+            The registered task, or a decorator that returns it.
+
+        Raises:
+            UnknownOption: An option name is misspelled.
+            TypeError: An option has the wrong type or is passed positionally.
+            ValueError: An option has an invalid value.
+        """
+        if len(args) > 1 or (args and not callable(args[0])):
+            raise TypeError("@app.task takes keyword arguments only, as in @app.task(name='add')")
+        check_task_options(options)
+        if args:
+            return self._task_from_function(args[0], **options)
+        return lambda function: self._task_from_function(function, **options)
+
+    def _task_from_function(
+        self,
+        function: Callable[..., Any],
+        name: str | None = None,
+        base: type[BaseTask[Any, Any]] | None = None,
+        bind: bool = False,
+        **options: Any,
+    ) -> BaseTask[Any, Any]:
+        name = name or self.gen_task_name(getattr(function, "__name__", "task"), function.__module__)
+        if name in self._tasks:
+            warn_if_duplicate(self._tasks[name], function)
+            return self._tasks[name]
+        if options.get("pydantic"):
+            function = with_pydantic_validation(function, name, self, options)
+        return self._register(task_class(function, name, base or self.Task, bind, options)())
+
+    def register_task(self, task: T | type[T], **options: Any) -> T:
+        """Register a class-based task.
+
+        Args:
+            task: The task class or an instance of it.
+            **options: Task options to set on the instance.
+
+        Returns:
+            The registered instance.
+
+        Raises:
+            UnknownOption: An option name is misspelled.
+        """
+        instance = task() if isinstance(task, type) else task
+        check_task_options(options)
+        for option, value in options.items():
+            setattr(instance, option, value)
+        if not getattr(instance, "name", None):
+            cls = type(instance)
+            instance.name = self.gen_task_name(cls.__name__, cls.__module__)
+        self._register(instance)
+        return instance
+
+    def _register(self, task: T) -> T:
+        task.bind(self)
+        self._tasks.register(cast("BaseTask[Any, Any]", task))
+        return task
+
+    def gen_task_name(self, name: str, module: str) -> str:
+        """Return the default task name ``<module>.<name>``, with the app's `main` replacing ``__main__``."""
+        return f"{self.main if module == '__main__' and self.main else module}.{name}"
+
+    # Finding tasks
 
     @property
     def tasks(self) -> TaskRegistry:
@@ -265,7 +439,15 @@ class Celeriac(MakesTasks, SignsByName, SignsMessages, Starts, Connects, LacksSo
         else:
             self._discoveries.append(discovery)
 
-    # calling
+    def load_tasks(self) -> Mapping[str, Runnable]:
+        """Import the modules from `imports`, `include` and autodiscovery, and return all tasks by name."""
+        for module in (*self.conf["imports"], *self.conf["include"]):
+            importlib.import_module(module)
+        for discovery in self._discoveries:
+            discovery.load()
+        return self.tasks
+
+    # Sending tasks
 
     def send_task(
         self,
@@ -288,7 +470,7 @@ class Celeriac(MakesTasks, SignsByName, SignsMessages, Starts, Connects, LacksSo
         Raises:
             BrokerUnavailable: The broker cannot be reached. See `Task.apply_async` for the other errors.
         """
-        return send_by_name(self, name, args, kwargs, options)
+        return self._send_by_name(name, args, kwargs, options)
 
     async def asend_task(
         self,
@@ -298,7 +480,40 @@ class Celeriac(MakesTasks, SignsByName, SignsMessages, Starts, Connects, LacksSo
         **options: Any,
     ) -> Result[Any]:
         """Send a task by name without blocking the event loop. See `send_task`."""
-        return await self.sender.sending(lambda: send_by_name(self, name, args, kwargs, options))
+        return await self.sender.sending(lambda: self._send_by_name(name, args, kwargs, options))
+
+    def _send_by_name(
+        self, name: str, args: Sequence[Any] | None, kwargs: Mapping[str, Any] | None, options: dict[str, Any]
+    ) -> Result[Any]:
+        """Send the task `name`. If it is registered in this app, its options are used as defaults."""
+        if self.conf["task_always_eager"]:
+            warnings.warn(
+                "task_always_eager has no effect on send_task; the task is sent to the broker",
+                AlwaysEagerIgnored,
+                stacklevel=3,
+            )
+        if args is not None and not isinstance(args, (tuple, list)):
+            raise TypeError(f"args of {name} must be a list or tuple, not {args!r}")
+        if kwargs is not None and not isinstance(kwargs, Mapping):
+            raise TypeError(f"kwargs of {name} must be a mapping, not {kwargs!r}")
+        if blocking_detector.is_on:
+            blocking_detector.warn("calls of send_task()", "await asend_task()")
+        if "task_id" in options:
+            options["task_id"] = as_text(options["task_id"])
+        resolved = resolve_options_by_name(self, name)
+        message, retries, ignored = make_call(self, resolved, args or (), kwargs or {}, options, self.tasks.get(name))
+        result: Result[Any] = Result(message.id, None, message.task, self, None, ignored, sent=True)
+        if not message.exchange:  # otherwise the queue is only a label
+            result.destination = (message.queue, message.eta_at)
+        self.sender.send(message, retries)
+        record_child(result, resolved, options)
+        return result
+
+    def signature(self, *args: Any, **kwargs: Any) -> Signature[Any]:
+        """Create a signature that is bound to this app. The arguments are those of `celeriac.signature`."""
+        return signature(*args, **{"app": self, **kwargs})
+
+    subtask = signature
 
     def batch(self) -> LoopAwareBatchBlock:
         """Return a context manager that publishes all tasks sent inside it as one batch when it exits.
@@ -315,7 +530,7 @@ class Celeriac(MakesTasks, SignsByName, SignsMessages, Starts, Connects, LacksSo
             cached = self._router = (version, make_router(self.conf))
         return cached[1]
 
-    # results
+    # Results
 
     def AsyncResult(self, id: str | UUID, **kwargs: Any) -> Result[Any]:  # noqa: A002, N802 - Celery's public names
         """Return the `AsyncResult` for a task id, bound to this app."""
@@ -347,6 +562,12 @@ class Celeriac(MakesTasks, SignsByName, SignsMessages, Starts, Connects, LacksSo
             accept = result_formats(self.conf).accepted
             self._accepted = (self.conf.version, accept)
         return decode_record(record, accept)
+
+    def make_backend(self) -> Backend | None:
+        """Return a new, unopened result backend for the current settings, or None if results are disabled."""
+        return make_backend(self.conf)
+
+    # Remote control and events
 
     def revoke(self, task_id: str | Sequence[str], terminate: bool = False, signal: str | None = None) -> None:
         """Revoke tasks so that they do not run. Waiting tasks become REVOKED.
@@ -380,19 +601,7 @@ class Celeriac(MakesTasks, SignsByName, SignsMessages, Starts, Connects, LacksSo
 
         return Events(self)
 
-    def bugreport(self) -> str:
-        """Return versions and settings as text for a bug report, with secrets masked."""
-        return bugreport(self)
-
-    # used by the worker
-
-    def load_tasks(self) -> Mapping[str, Runnable]:
-        """Import the modules from `imports`, `include` and autodiscovery, and return all tasks by name."""
-        for module in (*self.conf["imports"], *self.conf["include"]):
-            importlib.import_module(module)
-        for discovery in self._discoveries:
-            discovery.load()
-        return self.tasks
+    # Broker connections
 
     def make_broker(self) -> Broker:
         """Return a new, unopened broker for the current settings."""
@@ -408,9 +617,68 @@ class Celeriac(MakesTasks, SignsByName, SignsMessages, Starts, Connects, LacksSo
             self.sender.on_sent = make_sent_event_publisher(self)
         return make_broker(self.conf, for_writing=True)
 
-    def make_backend(self) -> Backend | None:
-        """Return a new, unopened result backend for the current settings, or None if results are disabled."""
-        return make_backend(self.conf)
+    @property
+    def pool(self) -> ConnectionPool:
+        """The connection pool, as in ``with app.pool.acquire(block=True) as connection:``."""
+        return ConnectionPool(self.connection_for_write)
+
+    producer_pool = pool
+
+    def connection_for_read(self, url: str | None = None, heartbeat: float | None = None) -> Connection:
+        """Return an unopened connection to the broker that workers consume from.
+
+        Args:
+            url: A broker URL to use instead of the configured one.
+            heartbeat: Ignored; use the setting `broker_heartbeat`.
+        """
+        return self._connection(url, for_writing=False)
+
+    def connection_for_write(self, url: str | None = None, heartbeat: float | None = None) -> Connection:
+        """Return an unopened connection to the broker that tasks are published to.
+
+        Args:
+            url: A broker URL to use instead of the configured one.
+            heartbeat: Ignored; use the setting `broker_heartbeat`.
+        """
+        return self._connection(url, for_writing=True)
+
+    connection = connection_for_write
+    broker_connection = connection_for_write
+
+    @contextmanager
+    def connection_or_acquire(self, connection: Any = None, pool: bool = True) -> Iterator[Any]:
+        """Yield the given connection, or a new one that is closed when the block exits."""
+        if connection is not None:
+            yield connection
+        else:
+            with self.connection_for_write() as made:
+                yield made
+
+    @contextmanager
+    def producer_or_acquire(self, producer: Any = None) -> Iterator[Any]:
+        """Yield an object to pass as ``apply_async(producer=...)``, for compatibility with Celery.
+
+        No producer is needed, because all sends of a process share a connection. To send many tasks at once, use
+        `Celeriac.batch`.
+        """
+        yield self.sender if producer is None else producer
+
+    default_connection = connection_or_acquire
+    default_producer = producer_or_acquire
+
+    def _connection(self, url: str | None, *, for_writing: bool) -> Connection:
+        conf = self.conf
+        shown = broker_url(conf, for_writing) if url is None else url
+        return Connection(make_broker(conf, for_writing, url), mask_url(shown))
+
+    # Running a worker or the command line
+
+    @property
+    def Worker(self) -> Callable[..., AppWorker]:  # noqa: N802 - Celery's public name
+        """The factory for this app's workers: ``app.Worker(concurrency=2).start()``."""
+        return partial(AppWorker, self)
+
+    WorkController = Worker
 
     def worker_config(self, **options: Any) -> WorkerConfig:
         """Return the configuration of one worker.
@@ -422,7 +690,39 @@ class Celeriac(MakesTasks, SignsByName, SignsMessages, Starts, Connects, LacksSo
 
         return worker_config(self.conf, self.router(), **options)
 
-    # the current app
+    def start(self, argv: Sequence[str] | None = None) -> int:
+        """Run the command line for this app, as ``celeriac -A`` does.
+
+        Args:
+            argv: The arguments, without the program name. Defaults to those of the process.
+
+        Returns:
+            The exit code.
+        """
+        # The CLI depends on the app; this dynamic import is the only dependency in the other direction.
+        main = importlib.import_module("celeriac.cli").main
+        return int(main(argv, app=self))
+
+    def worker_main(self, argv: Sequence[str] | None = None) -> int:
+        """Run the ``worker`` command for this app.
+
+        Args:
+            argv: The arguments, such as ``["worker", "--loglevel=info"]``. Defaults to those of the process.
+
+        Returns:
+            The exit code.
+
+        Raises:
+            ValueError: The arguments do not contain ``"worker"``.
+        """
+        args = list(sys.argv[1:] if argv is None else argv)
+        if "worker" not in args:
+            raise ValueError(
+                f"worker_main({args!r}): the argument 'worker' is missing, as in ['worker', '--loglevel=info']"
+            )
+        return self.start(args)
+
+    # The current app and task
 
     def set_current(self) -> None:
         """Make this app the current app, which is used where no app is specified."""
@@ -435,12 +735,16 @@ class Celeriac(MakesTasks, SignsByName, SignsMessages, Starts, Connects, LacksSo
     @property
     def current_task(self) -> BaseTask[Any, Any] | None:
         """The innermost running task, including one called directly as a function, or None."""
-        return get_current_task()
+        task: BaseTask[Any, Any] | None = get_current_task()
+        return task
 
     @property
     def current_worker_task(self) -> BaseTask[Any, Any] | None:
         """The task that the worker is running, ignoring tasks that it calls directly, or None."""
-        return get_current_worker_task()
+        task: BaseTask[Any, Any] | None = get_current_worker_task()
+        return task
+
+    # Closing
 
     def close(self) -> None:
         """Close this process's broker and backend connections. They are reopened on the next use."""

@@ -16,7 +16,7 @@ from celeriac.model.entities import Exchange, Queue
 from celeriac.model.message import Priority
 
 if TYPE_CHECKING:
-    from celeriac.client.calls import Calls
+    from celeriac.app.task import TaskBase
     from celeriac.result import AsyncResult
 
 R = TypeVar("R")
@@ -35,7 +35,7 @@ def typed_as(signature: Callable[S, T]) -> Callable[[Callable[..., T]], Callable
 
 
 def apply_async_signature(
-    self: Calls[Any, R],
+    self: TaskBase[Any, Any, R],
     args: Sequence[Any] | None = None,
     kwargs: Mapping[str, Any] | None = None,
     task_id: str | UUID | None = None,
@@ -75,7 +75,7 @@ def apply_async_signature(
 
 
 def aapply_async_signature(
-    self: Calls[Any, R],
+    self: TaskBase[Any, Any, R],
     args: Sequence[Any] | None = None,
     kwargs: Mapping[str, Any] | None = None,
     task_id: str | UUID | None = None,

@@ -5,23 +5,16 @@ for health checks (``with app.connection_for_read() as connection: connection.en
 for existing code that acquires a connection or producer before sending.
 """
 
-# The import cycle is for type annotations only; runtime imports go one way.
-# pyright: reportImportCycles=false
-
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, ClassVar, cast
+from collections.abc import Callable, Mapping
+from typing import TYPE_CHECKING, ClassVar
 
 from celeriac.model.errors import BrokerUnavailable
 from celeriac.model.unsupported import MissingAttributeHints
-from celeriac.model.urls import mask_url
-from celeriac.settings.adapters import broker_url, make_broker
 
 if TYPE_CHECKING:
-    from celeriac.app.base import Celeriac
     from celeriac.model.ports import Broker
 
 _RETRIES_MAX = 100
@@ -73,7 +66,7 @@ class Connection(MissingAttributeHints):
 
         Args:
             errback: Called before each retry with the error and the delay in seconds.
-            max_retries: The maximum number of retries. None or 0 means 100.
+            max_retries: The maximum number of retries. 0 means a single attempt; None means 100 retries.
             interval_start: Seconds to wait before the first retry.
             interval_step: Seconds added to the delay after each retry.
             interval_max: The longest delay in seconds.
@@ -85,7 +78,7 @@ class Connection(MissingAttributeHints):
             BrokerUnavailable: The retries or the timeout ran out.
         """
         pause_s, end = interval_start, None if timeout is None else time.monotonic() + timeout
-        for left in range(max_retries or _RETRIES_MAX, -1, -1):
+        for left in range(_RETRIES_MAX if max_retries is None else max_retries, -1, -1):
             try:
                 return self.connect()
             except BrokerUnavailable as exc:
@@ -137,61 +130,3 @@ class ConnectionPool:
     def release(self, connection: Connection) -> None:
         """Close a connection returned by `acquire`."""
         connection.release()
-
-
-class Connects:
-    """Mixin with the app's connection methods."""
-
-    @property
-    def pool(self) -> ConnectionPool:
-        """The connection pool, as in ``with app.pool.acquire(block=True) as connection:``."""
-        return ConnectionPool(self.connection_for_write)
-
-    producer_pool = pool
-
-    def connection_for_read(self, url: str | None = None, heartbeat: float | None = None) -> Connection:
-        """Return an unopened connection to the broker that workers consume from.
-
-        Args:
-            url: A broker URL to use instead of the configured one.
-            heartbeat: Ignored; use the setting `broker_heartbeat`.
-        """
-        return self._connection(url, for_writing=False)
-
-    def connection_for_write(self, url: str | None = None, heartbeat: float | None = None) -> Connection:
-        """Return an unopened connection to the broker that tasks are published to.
-
-        Args:
-            url: A broker URL to use instead of the configured one.
-            heartbeat: Ignored; use the setting `broker_heartbeat`.
-        """
-        return self._connection(url, for_writing=True)
-
-    connection = connection_for_write
-    broker_connection = connection_for_write
-
-    @contextmanager
-    def connection_or_acquire(self, connection: Any = None, pool: bool = True) -> Iterator[Any]:
-        """Yield the given connection, or a new one that is closed when the block exits."""
-        if connection is not None:
-            yield connection
-        else:
-            with self.connection_for_write() as made:
-                yield made
-
-    @contextmanager
-    def producer_or_acquire(self, producer: Any = None) -> Iterator[Any]:
-        """Yield an object to pass as ``apply_async(producer=...)``, for compatibility with Celery.
-
-        No producer is needed, because all sends of a process share a connection. To send many tasks at once, use
-        `Celeriac.batch`.
-        """
-        yield cast("Celeriac", self).sender if producer is None else producer
-
-    default_connection = connection_or_acquire
-    default_producer = producer_or_acquire
-
-    def _connection(self, url: str | None, *, for_writing: bool) -> Connection:
-        conf = cast("Celeriac", self).conf
-        address = broker_url(conf, for_writing) if url is None else url
-        return Connection(make_broker(conf, for_writing, url), mask_url(address))

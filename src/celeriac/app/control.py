@@ -1,6 +1,7 @@
 """Remote control and inspection of workers (`app.control`). Names and return values match Celery's.
 
-Client-side revocation: store the cancellation, notify all nodes, and write REVOKED for tasks that no node holds.
+Revoking a task takes more than a broadcast: the client stores the cancellation, notifies all nodes, and writes REVOKED
+for the tasks that no node holds.
 """
 
 from __future__ import annotations
@@ -10,8 +11,9 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
+from celeriac.client.control import make_control_channel
 from celeriac.control.client import NO_REPLY_TTL_S, ControlChannel, ControlReplies, request_replies, send_request
-from celeriac.control.messages import CONTROL_NAME, Reply, Request
+from celeriac.control.messages import Reply, Request
 from celeriac.model import states
 from celeriac.model.errors import TaskRevokedError
 from celeriac.model.ids import one_or_many
@@ -26,12 +28,6 @@ if TYPE_CHECKING:
 
 _IDS_PER_REQUEST = 5000
 """The most ids in one control request. Broadcast messages are limited in size, and an id may be about 200 long."""
-
-
-def make_control_channel(app: Celeriac, bus: Bus) -> ControlChannel:
-    """Return the channel through which the app sends control commands over `bus`."""
-    name = app.conf["control_exchange"] or CONTROL_NAME
-    return ControlChannel(bus, app.clock, str(name), frozenset(app.conf["accept_content"]))
 
 
 def revoke_tasks(app: Celeriac, task_id: str | Sequence[str], terminate: bool, signal: str | None) -> None:

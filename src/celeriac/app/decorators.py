@@ -1,27 +1,52 @@
-"""Creation of a task class from a function.
+"""Turning functions into tasks: the `shared_task` decorator, and the types and helpers behind ``@app.task``."""
 
-The `shared_task` decorator, for libraries that define tasks without an app.
-"""
+# The overloads overlap because a coroutine function is also a function; the narrower one comes first.
+# pyright: reportOverlappingOverload=false
 
 from __future__ import annotations
 
 import inspect
 import warnings
 from collections.abc import Callable, Coroutine, Iterable, Mapping
-from typing import TYPE_CHECKING, Any, Literal, ParamSpec, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, Protocol, TypeVar, overload
 
 from celeriac._state import Proxy, get_current_app, register_app_callback
-from celeriac.app.task import Task
+from celeriac.app.task import CoroutineTask, Task
 from celeriac.core.options import TASK_OPTIONS, check_name
 from celeriac.model.errors import DuplicateTaskNameWarning, NoEffectWarning
 
 if TYPE_CHECKING:
     from celeriac.app.base import Celeriac
-    from celeriac.app.decorating import BoundTaskDecorator, TaskDecorator
-    from celeriac.app.task import CoroutineTask, Task
+
+P = ParamSpec("P")
+R = TypeVar("R")
 
 _WITHOUT_EFFECT = frozenset({"app", "backend", "filter", "lazy", "shared"})
 """Ignored options of Celery's decorator: those that control its internals, and `backend`, which causes a warning."""
+
+
+class TaskDecorator(Protocol):
+    """A decorator that turns a function into a task."""
+
+    @overload
+    def __call__(self, fun: Callable[P, Coroutine[Any, Any, R]], /) -> CoroutineTask[P, R]: ...  # type: ignore[overload-overlap]
+    @overload
+    def __call__(self, fun: Callable[P, R], /) -> Task[P, R]: ...
+    def __call__(self, fun: Any, /) -> Any:
+        """Return the task whose body is `fun`."""
+        ...
+
+
+class BoundTaskDecorator(Protocol):
+    """A decorator that turns a function into a bound task, which receives the task as its first argument."""
+
+    @overload
+    def __call__(self, fun: Callable[Concatenate[Any, P], Coroutine[Any, Any, R]], /) -> CoroutineTask[P, R]: ...  # type: ignore[overload-overlap]
+    @overload
+    def __call__(self, fun: Callable[Concatenate[Any, P], R], /) -> Task[P, R]: ...
+    def __call__(self, fun: Any, /) -> Any:
+        """Return the task whose body is `fun`."""
+        ...
 
 
 def check_task_options(names: Iterable[str]) -> None:
@@ -71,10 +96,6 @@ def task_class(
         **{option: value for option, value in options.items() if option not in _WITHOUT_EFFECT},
     }
     return type(short_name, (base,), attributes)
-
-
-P = ParamSpec("P")
-R = TypeVar("R")
 
 
 @overload

@@ -15,12 +15,12 @@ from celeriac.wire.saferepr import saferepr
 from celeriac.wire.serialization.serializers import by_content_type
 
 if TYPE_CHECKING:
-    from celeriac.app.task import Task
+    from celeriac.app.task import TaskBase
     from celeriac.model.call import RequestFields
 
 
 def collect_retry(
-    task: Task[Any, Any],
+    task: TaskBase[Any, Any, Any],
     args: Sequence[Any] | None,
     kwargs: Mapping[str, Any] | None,
     options: Mapping[str, Any],

@@ -8,42 +8,94 @@ See `celeriac.worker.child.execute` for how each outcome of a run settles the ta
 
 from __future__ import annotations
 
-from collections.abc import Coroutine
+import sys
+from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
+from contextvars import Token
+from datetime import datetime
+from types import CoroutineType
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar
+from uuid import UUID
 
-from celeriac.app.task_running import RunningTask
-from celeriac.canvas.factories import Signs
-from celeriac.client.calls import Calls
-from celeriac.model.context import Context, Run, enter_run, get_current_run, leave_run
-from celeriac.result import AsyncResult
+from celeriac._state import task_named
+from celeriac.app.call_options import aapply_async_signature, apply_async_signature, typed_as
+from celeriac.app.retry import collect_retry, raise_original
+from celeriac.canvas.errbacks import takes_errors
+from celeriac.canvas.signature import Signature
+from celeriac.canvas.workflow_form import make_binder
+from celeriac.client.blobs import make_blobs
+from celeriac.client.blocking import blocking_detector, run_in_thread, warn_if_send_blocks
+from celeriac.client.calls import make_call, make_follow_ups, record_child
+from celeriac.client.options import (
+    FROM_SETTINGS,
+    HOOKS,
+    TaskOptions,
+    check_task,
+    error_classes,
+    make_task_policy,
+    missing_attribute_message,
+    resolve_options,
+)
+from celeriac.client.resolved import ResolvedOptions
+from celeriac.core.options import TASK_OPTIONS
+from celeriac.core.prepare import ArgumentCheck
+from celeriac.core.retry import Attempt, Backoff, GiveUp, automatic_delay_s, decide_retry, retries_automatically
+from celeriac.model.blobs import LargeBodies
+from celeriac.model.canvas import Leaf
+from celeriac.model.chords import Header, Part, Whole
+from celeriac.model.context import Context, Run, context_for, enter_run, get_current_run, leave_run
+from celeriac.model.errors import Retry
+from celeriac.model.ids import as_text
+from celeriac.model.message import Message
+from celeriac.model.plans import PlanBuilder, Plans
+from celeriac.model.policy import TaskPolicy
+from celeriac.result import AsyncResult as Result
+from celeriac.result import EagerResult
+from celeriac.wire.arguments import TaskModels, may_name_models
 
 if TYPE_CHECKING:
     from celeriac.app.base import Celeriac
+    from celeriac.canvas.maps import chunks, xmap, xstarmap
 
 P = ParamSpec("P")
 R = TypeVar("R")
 C = TypeVar("C")
 
 
-class TaskBase(Calls[P, R], RunningTask, Signs[P, R], Generic[P, C, R]):
+class TaskBase(TaskOptions, Generic[P, C, R]):
     """The base of all tasks, generic in the body's parameters `P`, its return type `C` and the task's result `R`.
 
     There is one instance per app and task name, so attributes set on `self` persist between runs in a process.
+    The options, such as `max_retries`, and the hooks, such as `on_failure`, are declared in `TaskOptions`.
     """
+
+    app: Celeriac
+    name: str
+    own_hooks: frozenset[str] = frozenset()
+    """The names of the hooks that this task or its class overrides.
+
+    They are detected when the task is bound and when a hook is set on the instance. A hook added to the class later is
+    not called, unless it replaces another override.
+    """
+    _resolved: ResolvedOptions | None
+    _policy: tuple[int, TaskPolicy] | None
+    _annotations: Any = None
+    """The `task_annotations` value that `annotate` last applied."""
+    _calls_itself: bool
+    """Whether the task's class overrides `__call__`."""
+    _body: Callable[..., Any]
+    _check_arguments: ArgumentCheck
+    _checks_arguments: bool
+    _models: TaskModels | None
+    _read_models: Callable[[], TaskModels] | None
+    """Reads the models from the annotations on first use; None afterwards."""
+    _autoretry_for: tuple[type[BaseException], ...]
+    _dont_autoretry_for: tuple[type[BaseException], ...]
+
+    # The body
 
     def run(self, *args: P.args, **kwargs: P.kwargs) -> C:
         """Run the task's body. Class-based tasks must override this method."""
         raise NotImplementedError(f"task {self.name} defines no run()")
-
-    def bind(self, app: Celeriac) -> TaskBase[P, C, R]:
-        """Bind the task to `app` and return it. The app calls this when it registers the task.
-
-        Raises:
-            TypeError: A task option has the wrong type.
-            ValueError: A task option has an invalid value.
-        """
-        self._bind(app, self.run, None if type(self).__call__ is TaskBase.__call__ else self.__call__)
-        return self
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> C:
         """Run the task's body directly in this process, like a plain function."""
@@ -59,9 +111,634 @@ class TaskBase(Calls[P, R], RunningTask, Signs[P, R], Generic[P, C, R]):
         finally:
             leave_run(token)
 
-    def AsyncResult(self, task_id: str, **kwargs: Any) -> AsyncResult[R]:  # noqa: N802 - Celery's public name
+    # Sending
+
+    def delay(self, *args: P.args, **kwargs: P.kwargs) -> Result[R]:
+        """Send the task with these arguments and return its `AsyncResult`.
+
+        A shortcut for `apply_async` without options. On an event loop, use `adelay`.
+        """
+        return self.apply_async(args, kwargs)
+
+    async def adelay(self, *args: P.args, **kwargs: P.kwargs) -> Result[R]:
+        """Send the task without blocking the event loop and return its `AsyncResult`.
+
+        Concurrent sends are published as one batch. To pass options, use `aapply_async`.
+        """
+        return await self.aapply_async(args, kwargs)
+
+    @typed_as(apply_async_signature)
+    def apply_async(
+        self,
+        args: Sequence[Any] | None = None,
+        kwargs: Mapping[str, Any] | None = None,
+        task_id: str | UUID | None = None,
+        producer: Any = None,
+        link: Any = None,
+        link_error: Any = None,
+        shadow: str | None = None,
+        **options: Any,
+    ) -> Result[R]:
+        """Send the task to the broker.
+
+        Args:
+            args: Positional arguments for the task, as a list or tuple.
+            kwargs: Keyword arguments for the task.
+            task_id: The task's id. Generated by default.
+            producer: Ignored; accepted for compatibility with Celery.
+            link: A signature, or a list of them, to call with the result if the task succeeds.
+            link_error: A signature, or a list of them, to call if the task fails.
+            shadow: A name to show for the task in logs and monitors.
+            **options: Any of the following. Other names become properties of the message.
+
+                - Timing: ``countdown`` (seconds), ``eta`` (datetime), ``expires`` (seconds or datetime), ``time_limit``
+                  and ``soft_time_limit`` (seconds).
+                - Routing: ``queue``, ``exchange``, ``routing_key``, ``priority`` (a number, ``"low"``, ``"normal"`` or
+                  ``"high"``).
+                - Message: ``serializer``, ``compression``, ``headers``, ``argsrepr``, ``kwargsrepr``.
+                - Publishing: ``retry``, ``retry_policy``.
+                - Result: ``ignore_result``, ``reply_to``, ``root_id``, ``parent_id``, ``group_id``, ``add_to_parent``.
+
+        Returns:
+            The task's `AsyncResult`, once the broker has accepted the message.
+
+        Raises:
+            TypeError: The arguments do not fit the task's signature, or an option has the wrong type.
+            ValueError: An option has an invalid value.
+            UnknownOption: An option name is misspelled.
+            EncodeError: The arguments cannot be serialized or are too large.
+            BrokerUnavailable: The broker cannot be reached.
+            BrokerRejected: The broker refused the message.
+        """
+        if args is None:
+            args = ()
+        elif not isinstance(args, (tuple, list)):
+            raise TypeError(f"args of {self.name} must be a list or tuple, not {args!r}")
+        if kwargs is None:
+            kwargs = {}
+        elif not isinstance(kwargs, Mapping):
+            raise TypeError(f"kwargs of {self.name} must be a mapping, not {kwargs!r}")
+        if self._checks_arguments:
+            self._check_arguments(args, kwargs)
+        app, resolved = self.app, self._resolved
+        if resolved is None or resolved.version != app.conf.version + app.sender.generation:
+            resolved = self.resolved()
+        if task_id is not None or link or link_error or shadow:
+            options.update(task_id=as_text(task_id), link=link, link_error=link_error, shadow=shadow)
+        if resolved.names_shadow and not shadow:
+            options["shadow"] = self.shadow_name(args, kwargs, options)
+        if blocking_detector.is_on:
+            warn_if_send_blocks()
+        if resolved.always_eager:
+            return self.apply(args, kwargs, **options)
+        if resolved.own_send_task:
+            if resolved.models is not None:
+                resolved.models.plain(args, kwargs, options.get("serializer") or resolved.serializer.name)  # raises
+            return app.send_task(self.name, args, kwargs, **options)
+        message, retries, ignored = make_call(app, resolved, args, kwargs, options, self)
+        result: Result[R] = Result(message.id, None, message.task, app, None, ignored, sent=True)
+        if not message.exchange:  # otherwise the queue is only a label
+            result.destination = (message.queue, message.eta_at)
+        app.sender.send(message, retries)
+        if get_current_run() is not None:
+            record_child(result, resolved, options)
+        return result
+
+    @typed_as(aapply_async_signature)
+    async def aapply_async(
+        self,
+        args: Sequence[Any] | None = None,
+        kwargs: Mapping[str, Any] | None = None,
+        *more: Any,
+        **options: Any,
+    ) -> Result[R]:
+        """Send the task without blocking the event loop. Arguments, result and errors are those of `apply_async`.
+
+        Concurrent sends are published as one batch. This method calls `apply_async`, so an override of that method
+        applies here too. If the coroutine is cancelled, the message is sent at most once.
+        """
+        if self.resolved().always_eager:
+            return await run_in_thread(lambda: self.apply_async(args, kwargs, *more, **options))
+        return await self.app.sender.sending(lambda: self.apply_async(args, kwargs, *more, **options))
+
+    def apply(
+        self,
+        args: Sequence[Any] | None = None,
+        kwargs: Mapping[str, Any] | None = None,
+        link: Any = None,
+        link_error: Any = None,
+        task_id: str | None = None,
+        retries: int | None = None,
+        throw: bool | None = None,
+        **options: Any,
+    ) -> EagerResult[R]:
+        """Run the task in this process, as a worker would.
+
+        Arguments and result pass through the serializer, and retries run immediately.
+
+        Args:
+            args: Positional arguments for the task.
+            kwargs: Keyword arguments for the task.
+            link: A signature, or a list of them, to call if the task succeeds.
+            link_error: A signature, or a list of them, to call if the task fails.
+            task_id: The task's id. Generated by default.
+            retries: The number of retries to count as already made.
+            throw: Whether to raise the task's exception. Defaults to the setting `task_eager_propagates`.
+            **options: The options of `apply_async`.
+
+        Returns:
+            An `EagerResult` with the task's outcome.
+        """
+        from celeriac.canvas.eager import run_eagerly
+
+        options.update(task_id=task_id, link=link, link_error=link_error)
+        return run_eagerly(self, tuple(args or ()), dict(kwargs or {}), options, retries or 0, throw)
+
+    # Signatures
+
+    def s(self, *args: Any, **kwargs: Any) -> Signature[R]:
+        """Create a signature: a call of this task that has not been sent yet.
+
+        In a chain or as a callback, the signature receives the previous result before these arguments.
+        """
+        return Signature.wrap_node(Leaf(self.name, args, kwargs), self.app)
+
+    def si(self, *args: P.args, **kwargs: P.kwargs) -> Signature[R]:
+        """Create an immutable signature, which ignores the previous result and any arguments given later."""
+        return Signature.wrap_node(Leaf(self.name, args, kwargs, immutable=True), self.app)
+
+    def signature(
+        self,
+        args: Sequence[Any] | None = None,
+        kwargs: Mapping[str, Any] | None = None,
+        options: Mapping[str, Any] | None = None,
+        **more: Any,
+    ) -> Signature[R]:
+        """Create a signature with call options, such as ``add.signature((2, 2), countdown=10)``.
+
+        Args:
+            args: Positional arguments for the task.
+            kwargs: Keyword arguments for the task.
+            options: Call options, as for `apply_async`.
+            **more: More call options, or ``immutable=True``.
+
+        Returns:
+            The new signature.
+        """
+        return Signature(self, args, kwargs, options, **more)
+
+    subtask = signature
+
+    def map(self, it: Iterable[Any]) -> xmap[R]:
+        """Create a signature that calls this task with each item of `it` in turn, in a single message."""
+        from celeriac.canvas.maps import xmap
+
+        return xmap(self, it)
+
+    def starmap(self, it: Iterable[Iterable[Any]]) -> xstarmap[R]:
+        """Create a signature like `map`, but unpack each item into positional arguments."""
+        from celeriac.canvas.maps import xstarmap
+
+        return xstarmap(self, it)
+
+    def chunks(self, it: Iterable[Iterable[Any]], n: int) -> chunks[R]:
+        """Create a group of `starmap` signatures, each with up to `n` items of `it`."""
+        from celeriac.canvas.maps import chunks
+
+        return chunks(self, it, n)
+
+    # Results
+
+    def AsyncResult(self, task_id: str, **kwargs: Any) -> Result[R]:  # noqa: N802 - Celery's public name
         """Return the `AsyncResult` for a call of this task with the given id."""
-        return AsyncResult(task_id, app=self.app, task_name=self.name, **kwargs)
+        return Result(task_id, app=self.app, task_name=self.name, **kwargs)
+
+    @property
+    def backend(self) -> Any:
+        """The app's result store."""
+        return self.app.backend
+
+    # Inside a running task
+
+    @property
+    def request(self) -> Context:
+        """The context of the current run: id, args, retries and so on. Outside a run, that of a direct call."""
+        return context_for(self)
+
+    def retry(
+        self,
+        args: Sequence[Any] | None = None,
+        kwargs: Mapping[str, Any] | None = None,
+        exc: BaseException | None = None,
+        throw: bool = True,
+        eta: datetime | None = None,
+        countdown: float | None = None,
+        max_retries: int | None = None,
+        **options: Any,
+    ) -> Retry:
+        """Run this task again later with the same id.
+
+        The retry is committed together with the outcome of this run. If the task was called directly as a function, it
+        is not retried and the original exception is raised.
+
+        Args:
+            args: Positional arguments for the retry. Defaults to the current ones.
+            kwargs: Keyword arguments for the retry. Defaults to the current ones.
+            exc: The cause. It is stored with the RETRY state, and raised when no retries are left.
+            throw: Whether to raise Retry. If False, Retry is returned and this run ends with its own outcome.
+            eta: The time of the retry. Takes precedence over `countdown`.
+            countdown: Seconds until the retry. Defaults to `default_retry_delay`.
+            max_retries: Overrides the task's `max_retries`.
+            **options: The options of `apply_async`.
+
+        Returns:
+            The Retry exception, if `throw` is False.
+
+        Raises:
+            Retry: To end this run, if `throw` is True.
+            MaxRetriesExceededError: No retries are left and `exc` was not given.
+            Reject: The options or arguments are invalid.
+        """
+        request = self.request
+        current = sys.exc_info()[1]
+        if request.called_directly:
+            raise_original(exc, current)
+        if max_retries is not None:
+            request.update(_max_retries=max_retries)
+        decision = decide_retry(
+            Attempt(
+                self.name,
+                request.id,
+                request.retries,
+                self.max_retries if max_retries is None else max_retries,
+                request.args,
+                request.kwargs,
+                current,
+            ),
+            exc,
+            countdown_s=countdown,
+            eta=eta,
+            default_delay_s=self.default_retry_delay,
+        )
+        if isinstance(decision, GiveUp):
+            raise decision.error from decision.cause
+        when = {"eta": decision.eta} if decision.eta is not None else {"countdown": decision.delay_s}
+        collect_retry(self, args, kwargs, {**options, **when}, exc or current)
+        again = Retry(exc=exc if exc is not None else current, when=decision.when, is_eager=request.is_eager)
+        if throw:
+            raise again
+        return again
+
+    def update_state(
+        self, task_id: str | None = None, state: str | None = None, meta: Any = None, **kwargs: Any
+    ) -> None:
+        """Store a custom state, such as progress, for clients that watch the result.
+
+        The state is overwritten when the task ends. Nothing is stored if results are disabled.
+
+        Args:
+            task_id: The task to update. Defaults to the running task.
+            state: The state's name, by convention in uppercase. Defaults to ``"PROGRESS"``.
+            meta: Serializable data to store with the state.
+            **kwargs: ``traceback`` is stored with the state; other names are ignored.
+
+        Raises:
+            BackendUnavailable: The result backend cannot be reached.
+            EncodeError: `meta` cannot be serialized.
+            RuntimeError: No `task_id` was given outside a running task.
+        """
+        request = self.request
+        target = task_id or request.id
+        if target is None:
+            raise RuntimeError(f"{self.name}: update_state() needs a task_id outside of a run")
+        self.app.backend.store_result(
+            target, meta, state or "PROGRESS", kwargs.get("traceback"), request if target == request.id else None
+        )
+
+    def send_event(self, type_: str, retry: bool = True, retry_policy: Any = None, **fields: Any) -> None:
+        """Send a custom monitoring event for this run. If the broker cannot take it, it is logged and dropped.
+
+        Args:
+            type_: The event type, such as ``task-progress``.
+            retry: Ignored; accepted for compatibility with Celery.
+            retry_policy: Ignored; accepted for compatibility with Celery.
+            **fields: The event's fields.
+
+        Raises:
+            EncodeError: A field cannot be serialized.
+        """
+        from celeriac.app.events import send_from_task  # imported lazily: rarely needed
+
+        request = self.request
+        send_from_task(self.app, type_, request.hostname, {"uuid": request.id, **fields})
+
+    def replace(self, sig: Mapping[str, Any]) -> Any:
+        """End the current task and run `sig` in its place.
+
+        The replacement inherits the task's id, the steps that follow it and its position in a chord. Callers that wait
+        for the task get the result of `sig`, which is a list if `sig` ends in a group.
+
+        Always write ``return self.replace(...)``. Code after the call does not run. If `sig` cannot be sent, this
+        raises the same errors as `apply_async`.
+
+        Args:
+            sig: The signature or workflow that replaces the task.
+
+        Returns:
+            The result of running `sig` in this process, if the task was called as a plain function. Otherwise the
+                method does not return.
+
+        Raises:
+            Replaced: Ends the task. It is a subclass of `Ignore`; do not catch it.
+            ValueError: `sig` is an empty workflow.
+            ImproperlyConfigured: `sig` already belongs to a chord.
+        """
+        return self.on_replace(sig)
+
+    def on_replace(self, sig: Mapping[str, Any]) -> Any:
+        """Perform the replacement for `replace`.
+
+        Override this method to inspect or change `sig`, and return ``super().on_replace(sig)``.
+        """
+        from celeriac.canvas.replace import replace_task
+
+        return replace_task(self, sig)
+
+    def add_to_chord(self, sig: Mapping[str, Any], lazy: bool = False) -> Any:
+        """Add a task to the header of the chord that the current task belongs to.
+
+        Args:
+            sig: The signature to add.
+            lazy: Return the signature instead of sending it. Send it later with ``.delay()``, because the chord's body
+                waits for it in any case.
+
+        Returns:
+            The result of the added task, or its signature if `lazy` is true.
+
+        Raises:
+            ValueError: The current task is not in the header of a chord.
+        """
+        from celeriac.canvas.replace import add_to_chord
+
+        return add_to_chord(self, sig, lazy)
+
+    def add_trail(self, result: Any) -> Any:
+        """Record a result as a child of this run if `trail` is on, and return it."""
+        if self.trail:
+            self.request.children.append(result)
+        return result
+
+    def push_request(self, *args: Any, **kwargs: Any) -> None:
+        """Make a request with the given fields current, for tests. Undo it with `pop_request`."""
+        kwargs.setdefault("called_directly", True)
+        token = enter_run(Run(self, Context(*args, **kwargs)))
+        self.__dict__.setdefault("_pushed", []).append(token)
+
+    def pop_request(self) -> None:
+        """Undo the last `push_request`."""
+        token: Token[Run | None] = self.__dict__["_pushed"].pop()
+        leave_run(token)
+
+    # Called by the worker: running the body
+
+    @property
+    def policy(self) -> TaskPolicy:
+        """The worker's policy for this task.
+
+        It does not resolve the sending options, so a child process that only runs tasks loads neither broker nor
+        backend.
+        """
+        known, version = self._policy, self.app.conf.version
+        if known is None or known[0] != version:
+            self.annotate()
+            known = (version, make_task_policy(self, self.app))
+            object.__setattr__(self, "_policy", known)
+        return known[1]
+
+    def large_bodies(self) -> LargeBodies:
+        """Return the app's blob storage, with which the worker offloads and restores large bodies."""
+        return self.app.conf.derived(make_blobs)
+
+    def perform(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+        """Run the body with automatic retries applied. A coroutine function's coroutine is returned unawaited."""
+        if not self._autoretry_for:
+            return self._body(*args, **kwargs)
+        try:
+            value = self._body(*args, **kwargs)
+        except self._autoretry_for as exc:
+            again = self._retry_automatically(exc)
+            if again is exc:
+                raise
+            raise again from exc
+        return self._awaited(value) if type(value) is CoroutineType else value
+
+    async def _awaited(self, coroutine: CoroutineType[Any, Any, Any]) -> Any:
+        try:
+            return await coroutine
+        except self._autoretry_for as exc:
+            again = self._retry_automatically(exc)
+            if again is exc:
+                raise
+            raise again from exc
+
+    def _retry_automatically(self, error: BaseException) -> BaseException:
+        """Return the Retry to raise for `error`, or `error` itself. Raises like `retry` when no retries are left."""
+        if not retries_automatically(error, self._autoretry_for, self._dont_autoretry_for):
+            return error
+        import random  # imported lazily: rarely needed
+
+        options = dict(self.retry_kwargs or {})
+        factor = 1.0 if self.retry_backoff is True else float(self.retry_backoff) or None
+        backoff = Backoff(
+            factor,
+            self.retry_backoff_max,
+            self.retry_jitter,
+            options.get("countdown"),
+            self.default_retry_delay,
+        )
+        request = self.request
+        if "eta" not in options:
+            options["countdown"] = automatic_delay_s(backoff, request.retries, random.random())
+        asked = request.get("_max_retries")
+        if asked is not None:
+            options["max_retries"] = asked
+        return self.retry(exc=error, throw=False, **options)
+
+    # Called by the worker: workflows
+
+    def takes_errors(self, errback: Leaf) -> bool:
+        """Return True if this task, as an error callback, is called directly instead of being sent.
+
+        A direct call passes the request, the exception and the traceback before the stored arguments. A callback that
+        is sent as a task receives the id of the failed task instead.
+        """
+        return takes_errors(self.run, errback)
+
+    def can_join(self) -> bool:
+        """Return True if the app's result backend supports chords."""
+        return self.app.watcher.can_join()
+
+    def expect(self, headers: Sequence[Header]) -> None:
+        """Record the header size of each chord, before its tasks are sent."""
+        self.app.watcher.expect(headers)
+
+    def join(self, part: Part) -> Whole | None:
+        """Record one finished header task. Return all header results if it completed the chord, else None."""
+        return self.app.watcher.join(part)
+
+    def plans(self) -> Plans:
+        """Return the store of workflow plans in the app's result backend."""
+        return self.app.watcher.plans
+
+    def binder(self, new_id: Callable[[], str]) -> PlanBuilder | None:
+        """Return the builder of stored workflow plans, or None if workflows are embedded in messages."""
+        return make_binder(self.app, new_id)
+
+    def follow_ups(
+        self, name: str, args: Sequence[Any], kwargs: Mapping[str, Any], options: dict[str, Any]
+    ) -> Sequence[Message]:
+        """Build the messages for a call that follows from the current task. Raises the same errors as sending it."""
+        return make_follow_ups(self.app, name, args, kwargs, options)
+
+    # Binding to an app
+
+    def bind(self, app: Celeriac) -> TaskBase[P, C, R]:
+        """Bind the task to `app` and return it. The app calls this when it registers the task.
+
+        Raises:
+            TypeError: A task option has the wrong type.
+            ValueError: A task option has an invalid value.
+        """
+        self._bind(app, self.run, None if type(self).__call__ is TaskBase.__call__ else self.__call__)
+        return self
+
+    @classmethod
+    def on_bound(cls, app: Celeriac) -> None:
+        """Called once when the task is bound to `app`. Does nothing unless overridden."""
+
+    def _bind(self, app: Celeriac, body: Callable[..., Any], call: Callable[..., Any] | None) -> None:
+        """Bind the task to `app`. `call` is the class's own `__call__`, if it overrides it.
+
+        Raises TypeError or ValueError for an invalid option.
+        """
+        self.app = app
+        self._calls_itself = call is not None
+        self._body = call or body
+        function = getattr(body, "__func__", body)
+        # A method's first parameter is the task, not an argument of the call.
+        self._check_arguments = ArgumentCheck(function, self.name, skip_first=function is not body)
+        self._models = None
+        self._read_models = None
+        if not getattr(self, "pydantic", False) and may_name_models(function):
+            self._read_models = lambda: TaskModels(function, self.name, skip_first=function is not body)
+            self._body = self._first_body(self._body)
+        self._read_options()
+        self.on_bound(app)
+
+    def _read_options(self) -> None:
+        self._resolved = None
+        self._policy = None
+        check_task(self)
+        checks = self.app.strict_typing if self.typing is None else self.typing
+        self._checks_arguments = checks and not self._calls_itself
+        self._autoretry_for = error_classes(self, "autoretry_for")
+        self._dont_autoretry_for = error_classes(self, "dont_autoretry_for")
+        self.throws = error_classes(self, "throws")
+        self._find_hooks()
+
+    def _find_hooks(self) -> None:
+        own = {name for name in HOOKS if getattr(getattr(self, name), "__func__", None) is not vars(TaskOptions)[name]}
+        object.__setattr__(self, "own_hooks", frozenset(own))
+
+    def annotate(self) -> None:
+        """Apply the setting `task_annotations` to this task, unless it is already applied.
+
+        Raises:
+            ImproperlyConfigured: The setting is malformed. An invalid option raises as in `Celeriac.task`.
+        """
+        given = self.app.conf["task_annotations"]
+        if given is self._annotations:
+            return
+        object.__setattr__(self, "_annotations", given)
+        if given:
+            from celeriac.app.annotations import annotate  # imported lazily: rarely needed
+
+            annotate(self, given)
+            self._read_options()
+
+    def models(self) -> TaskModels | None:
+        """Return the converters for the models in the task's annotations, or None if there are none."""
+        read = self._read_models
+        if read is not None:
+            found = read()
+            self._models = found if found.has_parameters or found.result is not None else None
+            self._read_models = None
+        return self._models
+
+    def _first_body(self, body: Callable[..., Any]) -> Callable[..., Any]:
+        """Return a wrapper for the first run, which checks for model annotations and then installs the final body."""
+
+        def run(*args: Any, **kwargs: Any) -> Any:
+            models = self.models()
+            self._body = body if models is None else models.wrap(body)
+            return self._body(*args, **kwargs)
+
+        return run
+
+    # Options: defaults from the settings, and cache invalidation
+
+    def resolved(self) -> ResolvedOptions:
+        """Return the task's effective options. Raises TypeError or ValueError for an invalid option."""
+        resolved, app = self._resolved, self.app
+        if resolved is None or resolved.version != app.conf.version + app.sender.generation:
+            self.annotate()
+            resolved = resolve_options(self, app)
+            object.__setattr__(self, "_resolved", resolved)
+        return resolved
+
+    if not TYPE_CHECKING:  # hidden so that type checkers still report unknown attributes
+
+        def __getattr__(self, name: str) -> Any:
+            return self._from_settings(name)
+
+    def _from_settings(self, name: str) -> Any:
+        if name not in FROM_SETTINGS:
+            if isinstance(getattr(type(self), name, None), property):
+                return object.__getattribute__(self, name)  # the property failed; raise its own error
+            raise AttributeError(missing_attribute_message(self, name))
+        resolved, app = self._resolved, self.app
+        if resolved is None or resolved.version != app.conf.version + app.sender.generation:
+            resolved = self.resolved()
+            if name in self.__dict__:  # task_annotations has just set it on this task
+                return self.__dict__[name]
+        return resolved.from_settings[name]
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        object.__setattr__(self, name, value)
+        self._changed(name)
+
+    def __delattr__(self, name: str) -> None:
+        object.__delattr__(self, name)  # this is how a mock undoes its patch
+        self._changed(name)
+
+    def _changed(self, name: str) -> None:
+        """Invalidate the cached values that depend on this attribute."""
+        if name == "run" and self.__dict__.get("_calls_itself") is False:
+            has_models = self._read_models is not None or self._models is not None
+            self._body = self._first_body(self.run) if has_models else self.run
+        elif name in TASK_OPTIONS:
+            object.__setattr__(self, "_resolved", None)
+            object.__setattr__(self, "_policy", None)
+        elif name in HOOKS:
+            self._find_hooks()
+
+    # Pickling and display
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return (task_named, (self.name,))
+
+    def __repr__(self) -> str:
+        return f"<@task: {self.name} of {self.app.main or 'celeriac'}>"
 
 
 class Task(TaskBase[P, R, R]):

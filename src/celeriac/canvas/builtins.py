@@ -4,18 +4,16 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from celeriac.canvas.chord_signature import chord
 from celeriac.canvas.factories import signature
 from celeriac.canvas.maps import chunks
+from celeriac.client.protocols import AppLike
 from celeriac.result import result_from_tuple
 
-if TYPE_CHECKING:
-    from celeriac.app.base import Celeriac
 
-
-def add_built_in_tasks(app: Celeriac) -> None:
+def add_built_in_tasks(app: Any) -> None:
     """Register the built-in tasks with an app."""
     for name, body in _BODIES.items():
         app.task(name=f"celery.{name}", bind=True, typing=False)(body)
@@ -34,7 +32,7 @@ def _starmap(self: Any, task: Mapping[str, Any], it: Iterable[Iterable[Any]]) ->
     return _each(self.app, task, it)
 
 
-def _each(app: Celeriac, mapping: Mapping[str, Any], it: Iterable[Iterable[Any]]) -> Any:
+def _each(app: AppLike, mapping: Mapping[str, Any], it: Iterable[Iterable[Any]]) -> Any:
     """Call a task with each item in turn and return the results. For an async task, return a coroutine that does so."""
     sig = signature(mapping, app=app)
     task = sig.type

@@ -1,7 +1,5 @@
 """The `chord` primitive: parallel tasks followed by one task that receives all their results."""
 
-# pyright: reportImportCycles=false
-
 from __future__ import annotations
 
 import itertools
@@ -15,12 +13,9 @@ from celeriac.canvas.primitives import collect_parts, find_app, group
 from celeriac.canvas.signature import Signature
 from celeriac.canvas.streaming import HeaderSource, stream_chord
 from celeriac.client.producer import current_batch
+from celeriac.client.protocols import AppLike, TaskLike
 from celeriac.model.canvas import NODES, Chain, Chord, Group, Node, apply_partial, is_empty
 from celeriac.result import AsyncResult
-
-if TYPE_CHECKING:
-    from celeriac.app.base import Celeriac
-    from celeriac.app.task import Task
 
 R = TypeVar("R")
 R2 = TypeVar("R2")
@@ -54,13 +49,13 @@ class chord(Signature[R], node=Chord):  # noqa: N801 - Celery's public name
     def __init__(self: chord[R2], header: Any, body: Signature[R2], **options: Any) -> None: ...
     @overload
     def __init__(
-        self: chord[Any], header: Any, body: Mapping[str, Any] | Task[Any, Any] | None = None, **options: Any
+        self: chord[Any], header: Any, body: Mapping[str, Any] | TaskLike | None = None, **options: Any
     ) -> None: ...
     def __init__(self: Any, header: Any, body: Any = None, **options: Any) -> None:
         is_lazy = isinstance(header, Iterator)
         parts, body = collect_parts((itertools.islice(header, 1) if is_lazy else header,)), signature_if_task(body)
         own = body if isinstance(body, Signature) else None
-        self._app: Celeriac | None = options.pop("app", None) or find_app((*parts, own))
+        self._app: AppLike | None = options.pop("app", None) or find_app((*parts, own))
         node = apply_partial(
             Chord(build_header_group(parts), Chain() if body is None else as_node(body)), options=options
         )
@@ -102,7 +97,7 @@ class chord(Signature[R], node=Chord):  # noqa: N801 - Celery's public name
     @overload
     def __call__(self, body: Signature[R2], **options: Any) -> AsyncResult[R2]: ...
     @overload
-    def __call__(self, body: Mapping[str, Any] | Task[Any, Any] | None = None, **options: Any) -> AsyncResult[R]: ...
+    def __call__(self, body: Mapping[str, Any] | TaskLike | None = None, **options: Any) -> AsyncResult[R]: ...
     def __call__(self, body: Any = None, **options: Any) -> AsyncResult[Any]:
         """Send the chord, using `body` if it is given. See `apply_async` for the options, result and errors."""
         if body is None:

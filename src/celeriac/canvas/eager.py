@@ -4,9 +4,6 @@ Arguments and results pass through the serializer, options and routes are valida
 and expiry are ignored, and retries run immediately.
 """
 
-# An app and its tasks know each other's types; at run time the imports go one way.
-# pyright: reportImportCycles=false
-
 from __future__ import annotations
 
 import time
@@ -14,12 +11,13 @@ from collections import deque
 from collections.abc import Coroutine, Mapping, Sequence
 from contextvars import ContextVar
 from datetime import datetime, timezone
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from msgspec import structs
 
 from celeriac.client.embedded_calls import with_models
-from celeriac.client.options import ResolvedOptions
+from celeriac.client.protocols import AppLike, TaskLike
+from celeriac.client.resolved import ResolvedOptions
 from celeriac.core.execute import execute, raised_outcome
 from celeriac.core.prepare import prepare
 from celeriac.model import states
@@ -39,17 +37,13 @@ from celeriac.wire.serialization.serializers import serializer_named
 from celeriac.worker.child.coroutines import CoroutineRunner
 from celeriac.worker.child.workflow import Workflow, read_workflow
 
-if TYPE_CHECKING:
-    from celeriac.app.base import Celeriac
-    from celeriac.app.task import Task
-
 _CLOCK = SystemClock()
 _ENDS_CALLER = (MemoryError, SystemExit, KeyboardInterrupt)
 """An eager task runs in its caller's process, so these reach the caller, as they would from a function."""
 
 
 def run_eagerly(
-    task: Task[Any, Any],
+    task: TaskLike,
     args: Sequence[Any],
     kwargs: Mapping[str, Any],
     options: dict[str, Any],
@@ -85,7 +79,7 @@ def run_eagerly(
 
 
 def run_all_eagerly(
-    app: Celeriac, messages: Sequence[Message], headers: Sequence[Header], throw: bool | None
+    app: AppLike, messages: Sequence[Message], headers: Sequence[Header], throw: bool | None
 ) -> Mapping[str, ResultMeta]:
     """Run the tasks in `messages` and all later steps in order, and return the outcome of each task by id.
 
@@ -143,7 +137,7 @@ def enlarge_eager_chord(group_id: str) -> None:
 class _EagerSession:
     """The state of one eager workflow run, including the outcome of each task."""
 
-    def __init__(self, app: Celeriac) -> None:
+    def __init__(self, app: AppLike) -> None:
         self.app = app
         self.metas: dict[str, ResultMeta] = {}
         self.error: BaseException | None = None
@@ -176,7 +170,7 @@ class _EagerSession:
         if raises and self.error is not None:
             raise self.error
 
-    def _run_task(self, task: Task[Any, Any], fields: RequestFields) -> Sequence[Message]:
+    def _run_task(self, task: TaskLike, fields: RequestFields) -> Sequence[Message]:
         """Run one task with its retries, and return the messages that follow it."""
         resolved = task.resolved()
         while True:
@@ -198,7 +192,7 @@ class _EagerSession:
         return workflow.messages
 
     def _run_once(
-        self, task: Task[Any, Any], resolved: ResolvedOptions, fields: RequestFields
+        self, task: TaskLike, resolved: ResolvedOptions, fields: RequestFields
     ) -> tuple[Run, Outcome, Workflow | None]:
         context = context_of(fields, resolved.policy, self.environment)
         context.update(is_eager=True)
@@ -246,7 +240,7 @@ def _run_coroutine(coroutine: Coroutine[Any, Any, Any]) -> Any:
         runner.close()
 
 
-def _store(task: Task[Any, Any], resolved: ResolvedOptions, fields: RequestFields, outcome: Outcome) -> None:
+def _store(task: TaskLike, resolved: ResolvedOptions, fields: RequestFields, outcome: Outcome) -> None:
     """Write the result to the backend if the task has `store_eager_result` set."""
     ignored = resolved.policy.ignore_result if fields.ignore_result is None else fields.ignore_result
     if not task.store_eager_result or ignored or not task.app.watcher.keeps_results():
@@ -265,7 +259,7 @@ def _store(task: Task[Any, Any], resolved: ResolvedOptions, fields: RequestField
         task.app.watcher.backend().write([encode_failure(head, outcome.error, outcome.traceback, time.time())])
 
 
-def _meta(task: Task[Any, Any], fields: RequestFields, run: Run, outcome: Outcome) -> ResultMeta:
+def _meta(task: TaskLike, fields: RequestFields, run: Run, outcome: Outcome) -> ResultMeta:
     return ResultMeta(
         task_id=fields.id,
         status=outcome.state,

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, ClassVar, NoReturn, TypeVar, cast
 
-from celeriac.app.task_base import BoundTask
 from celeriac.canvas.options import ObservedDict
+from celeriac.client.options import TaskOptions
 from celeriac.model.canvas import Node, parts_of, with_part
 from celeriac.model.errors import DecodeError
 from celeriac.wire.signatures import KEYS, mapping_of, node_of
@@ -224,6 +224,6 @@ def as_node(signature: Any) -> Node:
 
 def signature_if_task(part: Any) -> Any:
     """Return ``part.s()`` for a task, or a proxy of one, and anything else unchanged."""
-    if isinstance(part, dict) or not isinstance(part, BoundTask):
+    if isinstance(part, dict) or not isinstance(part, TaskOptions):
         return part
     return cast("Any", part).s()

@@ -1,21 +1,16 @@
 """The `xmap`, `xstarmap` and `chunks` primitives, which apply one task to many items using few messages."""
 
-# pyright: reportImportCycles=false
-
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 from celeriac.canvas.mapping import as_node
 from celeriac.canvas.primitives import group
-from celeriac.canvas.signature import Signature
+from celeriac.canvas.signature import Signature, TypedTask
+from celeriac.client.protocols import AppLike
 from celeriac.result import GroupResult
 from celeriac.wire.signatures import chunked, mapped
-
-if TYPE_CHECKING:
-    from celeriac.app.base import Celeriac
-    from celeriac.app.task import Task
 
 R = TypeVar("R")
 
@@ -28,9 +23,9 @@ class _Mapped(Signature[list[R]]):
     _starred = False
 
     def __init__(
-        self, task: Task[..., R] | Signature[R] | Mapping[str, Any], it: Iterable[Any], **options: Any
+        self, task: TypedTask[R] | Signature[R] | Mapping[str, Any], it: Iterable[Any], **options: Any
     ) -> None:
-        self._app: Celeriac | None = options.pop("app", None) or _app_of(task)
+        self._app: AppLike | None = options.pop("app", None) or _app_of(task)
         self.node = mapped(_node_of(task), it, starred=self._starred, options=options)
 
     def __repr__(self) -> str:
@@ -79,11 +74,11 @@ class chunks(group[list[R]]):  # noqa: N801 - Celery's public name
     __slots__ = ()
 
     def __init__(
-        self, task: Task[..., R] | Signature[R] | Mapping[str, Any], it: Iterable[Any], n: int, **options: Any
+        self, task: TypedTask[R] | Signature[R] | Mapping[str, Any], it: Iterable[Any], n: int, **options: Any
     ) -> None:
         if n < 1:
             raise ValueError(f"chunks needs a chunk size of 1 or more, got n={n}")
-        self._app: Celeriac | None = options.pop("app", None) or _app_of(task)
+        self._app: AppLike | None = options.pop("app", None) or _app_of(task)
         self.node = chunked(_node_of(task), it, n, options)
 
     def group(self) -> group[list[R]]:
@@ -93,7 +88,7 @@ class chunks(group[list[R]]):  # noqa: N801 - Celery's public name
         return made
 
     @classmethod
-    def apply_chunks(cls, task: Any, it: Iterable[Any], n: int, app: Celeriac | None = None) -> GroupResult[Any]:
+    def apply_chunks(cls, task: Any, it: Iterable[Any], n: int, app: AppLike | None = None) -> GroupResult[Any]:
         """Split `it` into chunks of `n` items, send them, and return the group's result."""
         return cls(task, it, n, app=app)()
 
@@ -102,6 +97,6 @@ def _node_of(task: Any) -> Any:
     return as_node(task if isinstance(task, Mapping) else task.s())
 
 
-def _app_of(task: Any) -> Celeriac | None:
-    app: Celeriac | None = getattr(task, "_app", None) if isinstance(task, Mapping) else task.app
+def _app_of(task: Any) -> AppLike | None:
+    app: AppLike | None = getattr(task, "_app", None) if isinstance(task, Mapping) else task.app
     return app

@@ -1,5 +1,6 @@
 """The `chain` and `group` primitives, which are composed of other signatures."""
 
+# A signature creates chains and stamps itself, so these modules import each other, lazily or for types only.
 # pyright: reportImportCycles=false
 
 from __future__ import annotations
@@ -7,20 +8,17 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import count
 from math import inf
-from typing import TYPE_CHECKING, Any, TypeVar, overload
+from typing import Any, TypeVar, overload
 
 from msgspec.structs import replace
 
 from celeriac.canvas.mapping import as_node, signature_if_task
 from celeriac.canvas.sending import aapply_node, apply_node, send_node
 from celeriac.canvas.signature import Signature
+from celeriac.client.protocols import AppLike, TaskLike
 from celeriac.core.workflow.build import new_chain
 from celeriac.model.canvas import Chain, Group, Node, apply_partial
 from celeriac.result import AsyncResult, GroupResult
-
-if TYPE_CHECKING:
-    from celeriac.app.base import Celeriac
-    from celeriac.app.task import Task
 
 R = TypeVar("R")
 R2 = TypeVar("R2")
@@ -65,7 +63,7 @@ class chain(Signature[R], node=Chain):  # noqa: N801 - Celery's public name
     def __init__(self: chain[Any], *tasks: Any, **options: Any) -> None: ...
     def __init__(self: Any, *tasks: Any, **options: Any) -> None:  # type: ignore[misc] # covers every self type
         parts = collect_parts(tasks)
-        self._app: Celeriac | None = options.pop("app", None) or find_app(parts)
+        self._app: AppLike | None = options.pop("app", None) or find_app(parts)
         self.node = apply_partial(new_chain([as_node(part) for part in parts]), options=options)
 
     @property
@@ -116,12 +114,12 @@ class group(Signature[list[R]], node=Group):  # noqa: N801 - Celery's public nam
     @overload
     def __init__(self: group[R2], *tasks: Signature[R2], **options: Any) -> None: ...
     @overload
-    def __init__(self: group[Any], *tasks: Mapping[str, Any] | Task[Any, Any], **options: Any) -> None: ...
+    def __init__(self: group[Any], *tasks: Mapping[str, Any] | TaskLike, **options: Any) -> None: ...
     @overload
-    def __init__(self: group[Any], tasks: Iterable[Mapping[str, Any] | Task[Any, Any]], /, **options: Any) -> None: ...
+    def __init__(self: group[Any], tasks: Iterable[Mapping[str, Any] | TaskLike], /, **options: Any) -> None: ...
     def __init__(self: Any, *tasks: Any, **options: Any) -> None:  # type: ignore[misc] # covers every self type
         parts = collect_parts(tasks)
-        self._app: Celeriac | None = options.pop("app", None) or find_app(parts)
+        self._app: AppLike | None = options.pop("app", None) or find_app(parts)
         self.node = apply_partial(Group(tuple(as_node(part) for part in parts)), options=options)
 
     @property
@@ -229,6 +227,6 @@ def collect_parts(tasks: tuple[Any, ...]) -> tuple[Any, ...]:
     return parts
 
 
-def find_app(parts: Iterable[Any]) -> Celeriac | None:
+def find_app(parts: Iterable[Any]) -> AppLike | None:
     """Return the app of the first part that is bound to one, or None."""
     return next((app for app in (getattr(part, "_app", None) for part in parts) if app is not None), None)

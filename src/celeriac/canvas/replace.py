@@ -1,17 +1,16 @@
 """Changes that a running task makes to its workflow: replacing itself, and adding a task to its chord."""
 
-# pyright: reportImportCycles=false
-
 from __future__ import annotations
 
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from celeriac.canvas.mapping import as_node
 from celeriac.canvas.sending import split_start_actions
 from celeriac.canvas.signature import Signature
 from celeriac.canvas.workflow_form import make_binder
 from celeriac.client.embedded_calls import check_workflow
+from celeriac.client.protocols import TaskLike
 from celeriac.core.workflow.replace import ReplacedTask, replacement
 from celeriac.core.workflow.start import as_part, freeze, options_of, part_ids
 from celeriac.model.call import RequestFields
@@ -21,11 +20,8 @@ from celeriac.model.errors import ImproperlyConfigured, Replaced
 from celeriac.wire.signatures import node_of
 from celeriac.worker.child.chords import chord_life_s, retry_backend_call
 
-if TYPE_CHECKING:
-    from celeriac.app.task import Task
 
-
-def replace_task(task: Task[Any, Any], sig: Any) -> Any:
+def replace_task(task: TaskLike, sig: Any) -> Any:
     """Implement `Task.replace`. If the task was called as a plain function, run `sig` eagerly and return its result."""
     node = as_node(sig)
     if "chord" in node.options:
@@ -68,7 +64,7 @@ def _describe_replaced_task(fields: RequestFields) -> ReplacedTask:
     )
 
 
-def add_to_chord(task: Task[Any, Any], sig: Any, lazy: bool) -> Any:
+def add_to_chord(task: TaskLike, sig: Any, lazy: bool) -> Any:
     """Implement `Task.add_to_chord`."""
     fields = task.request.fields
     if fields is None or not fields.chord or not fields.group:

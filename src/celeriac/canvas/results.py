@@ -3,18 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from celeriac.client.protocols import AppLike
 from celeriac.core.workflow.start import Handle
 from celeriac.model import states
 from celeriac.result import AsyncResult, EagerResult, GroupResult
 from celeriac.wire.records import ResultMeta
 
-if TYPE_CHECKING:
-    from celeriac.app.base import Celeriac
 
-
-def build_result(handle: Handle | None, app: Celeriac, known: Mapping[str, ResultMeta] | None = None) -> Any:
+def build_result(handle: Handle | None, app: AppLike, known: Mapping[str, ResultMeta] | None = None) -> Any:
     """Return the AsyncResult or GroupResult of a workflow, with its parents, or None for an empty chain.
 
     For a workflow that ran eagerly, `known` holds the outcome of each task by id.
@@ -39,7 +37,7 @@ def build_result(handle: Handle | None, app: Celeriac, known: Mapping[str, Resul
     return result
 
 
-def _is_ignored(name: str | None, app: Celeriac) -> bool:
+def _is_ignored(name: str | None, app: AppLike) -> bool:
     """Return True if the task stores no result, so that callers must not wait for one."""
     task = app.tasks.get(name) if name else None
     return task is not None and task.policy.ignore_result

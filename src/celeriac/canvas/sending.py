@@ -1,14 +1,11 @@
 """Sending of workflows: assign all task ids, then publish the first tasks in one batch."""
 
-# An app and its tasks know each other's types; at run time the imports go one way.
-# pyright: reportImportCycles=false
-
 from __future__ import annotations
 
 import time
 import warnings
 from collections.abc import Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -18,6 +15,7 @@ from celeriac.canvas.workflow_form import make_binder, require_store, stores_pla
 from celeriac.client.blocking import blocking_detector, count_internal_frames, run_in_thread, warn_if_send_blocks
 from celeriac.client.calls import make_message
 from celeriac.client.embedded_calls import check_workflow
+from celeriac.client.protocols import AppLike
 from celeriac.core.prepare import check_deferred_options
 from celeriac.core.workflow.start import BeginChord, SendCall, StartAction, freeze, handle_of, options_of, starts
 from celeriac.model.canvas import (
@@ -46,9 +44,6 @@ from celeriac.wire.serialization.serializers import serializer_named
 from celeriac.wire.signatures import node_of
 from celeriac.worker.child.chords import header_of
 
-if TYPE_CHECKING:
-    from celeriac.app.base import Celeriac
-
 _LONG_CHAIN_STEPS = 200
 """Longer chains trigger a warning, because their cost grows with the square of their length."""
 
@@ -57,7 +52,7 @@ WORKFLOW_OPTIONS = frozenset({"task_id", "link", "link_error", "add_to_parent"})
 
 
 def send_node(
-    node: Node, app: Celeriac, args: Sequence[Any], kwargs: Mapping[str, Any], options: Mapping[str, Any]
+    node: Node, app: AppLike, args: Sequence[Any], kwargs: Mapping[str, Any], options: Mapping[str, Any]
 ) -> Any:
     """Send the first tasks of a workflow and return its result, or None for an empty chain.
 
@@ -87,14 +82,14 @@ class _PreparedWorkflow(Struct, frozen=True):
     headers: Sequence[Header]
     is_chain: bool
 
-    def write_metadata(self, app: Celeriac) -> None:
+    def write_metadata(self, app: AppLike) -> None:
         """Write the plans and chord sizes that must be stored before the first message is sent."""
         if self.pages:  # before any message that refers to them
             app.watcher.plans.write(self.pages)
         if self.headers:  # a worker needs the header size to count a finished task
             app.watcher.expect(self.headers)
 
-    def send(self, app: Celeriac, options: Mapping[str, Any]) -> Any:
+    def send(self, app: AppLike, options: Mapping[str, Any]) -> Any:
         """Send the first calls in one batch and return the workflow's result."""
         with app.batch():
             sent = send_all(app, self.sends)
@@ -103,13 +98,13 @@ class _PreparedWorkflow(Struct, frozen=True):
         return self.result
 
 
-def send_all(app: Celeriac, sends: Iterable[SendCall]) -> list[Any]:
+def send_all(app: AppLike, sends: Iterable[SendCall]) -> list[Any]:
     """Send the first calls of a workflow and return their results."""
     return [_send(app, send.leaf, {**options_of(send), "add_to_parent": False}) for send in sends]
 
 
 def _prepare_workflow(
-    node: Node, app: Celeriac, args: Sequence[Any], kwargs: Mapping[str, Any], options: Mapping[str, Any]
+    node: Node, app: AppLike, args: Sequence[Any], kwargs: Mapping[str, Any], options: Mapping[str, Any]
 ) -> _PreparedWorkflow | None:
     """Prepare a workflow without sending or writing anything. Return None for an empty chain."""
     require_store(app)
@@ -126,7 +121,7 @@ def _prepare_workflow(
     return _PreparedWorkflow(build_result(handle, app), sends, pages, headers, isinstance(node, Chain))
 
 
-def split_start_actions(app: Celeriac, actions: Iterable[StartAction]) -> tuple[list[SendCall], list[Header]]:
+def split_start_actions(app: AppLike, actions: Iterable[StartAction]) -> tuple[list[SendCall], list[Header]]:
     """Split start actions into the calls to send and the chord headers to record in the result backend."""
     sends: list[SendCall] = []
     joins: list[BeginChord] = []
@@ -142,7 +137,7 @@ def split_start_actions(app: Celeriac, actions: Iterable[StartAction]) -> tuple[
 
 
 async def aapply_node(
-    node: Node, app: Celeriac, args: Sequence[Any], kwargs: Mapping[str, Any], options: Mapping[str, Any]
+    node: Node, app: AppLike, args: Sequence[Any], kwargs: Mapping[str, Any], options: Mapping[str, Any]
 ) -> Any:
     """Send a workflow like `send_node`, without blocking the event loop. Concurrent sends are published together."""
     if app.conf["task_always_eager"]:
@@ -158,7 +153,7 @@ async def aapply_node(
 
 
 def apply_node(
-    node: Node, app: Celeriac, args: Sequence[Any], kwargs: Mapping[str, Any], options: Mapping[str, Any]
+    node: Node, app: AppLike, args: Sequence[Any], kwargs: Mapping[str, Any], options: Mapping[str, Any]
 ) -> Any:
     """Run a whole workflow in this process and return its result, or None for an empty chain.
 
@@ -185,7 +180,7 @@ def apply_node(
     return build_result(handle, app, run_all_eagerly(app, messages, headers, throw))
 
 
-def validate_and_freeze(node: Node, app: Celeriac, options: Mapping[str, Any]) -> tuple[Node, bool]:
+def validate_and_freeze(node: Node, app: AppLike, options: Mapping[str, Any]) -> tuple[Node, bool]:
     """Validate a workflow, add the callbacks in `options`, and assign its task ids.
 
     An invalid option anywhere in the workflow raises UnknownOption, TypeError, ValueError or EncodeError here, instead
@@ -267,7 +262,7 @@ def check_node_options(node: Node, priority_max: int, *, warn_long_chains: bool)
 
 
 def send_leaf(
-    app: Celeriac, send: SendCall, args: Sequence[Any], kwargs: Mapping[str, Any], options: Mapping[str, Any]
+    app: AppLike, send: SendCall, args: Sequence[Any], kwargs: Mapping[str, Any], options: Mapping[str, Any]
 ) -> Any:
     """Merge arguments and options into a single call and send it, through its task object if that is registered."""
     leaf, chosen = send.leaf, merge_node_options(options_of(send), options)
@@ -278,7 +273,7 @@ def send_leaf(
     return _send(app, replace(leaf, args=args, kwargs=kwargs), chosen)
 
 
-def _send(app: Celeriac, leaf: Leaf, options: Mapping[str, Any]) -> Any:
+def _send(app: AppLike, leaf: Leaf, options: Mapping[str, Any]) -> Any:
     """Send the call with exactly these options, without merging those of the leaf."""
     task = app.tasks.get(leaf.task)
     if task is None:

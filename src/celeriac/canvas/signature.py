@@ -1,15 +1,16 @@
 """The `Signature` class: a task call, possibly with partial arguments, that can be passed around and combined."""
 
-# An app and its tasks know each other's types; at run time the imports go one way.
-# pyright: reportImportCycles=false
 # ruff: noqa: PYI019 - typing has Self from 3.11 only
+
+# A signature creates chains and stamps itself, so these modules import each other, lazily or for types only.
+# pyright: reportImportCycles=false
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from copy import deepcopy
 from functools import partial
-from typing import TYPE_CHECKING, Any, ClassVar, Generic, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, ClassVar, Generic, Protocol, TypeVar, cast, overload
 
 from msgspec.structs import replace
 
@@ -17,6 +18,7 @@ from celeriac._state import get_current_app
 from celeriac.canvas.mapping import NodeMapping, as_node, signature_if_task
 from celeriac.canvas.results import build_result
 from celeriac.canvas.sending import aapply_node, apply_node, send_node
+from celeriac.client.protocols import AppLike, TaskLike
 from celeriac.core.workflow.build import concatenate
 from celeriac.core.workflow.start import NewId, freeze, handle_of
 from celeriac.model.canvas import (
@@ -35,8 +37,6 @@ from celeriac.result import AsyncResult
 from celeriac.wire.signatures import KEYS
 
 if TYPE_CHECKING:
-    from celeriac.app.base import Celeriac
-    from celeriac.app.task import Task
     from celeriac.canvas.primitives import chain
     from celeriac.canvas.stamping import StampingVisitor
     from celeriac.utils.graph import Drawing
@@ -45,6 +45,14 @@ R_co = TypeVar("R_co", covariant=True)
 R2 = TypeVar("R2")
 S = TypeVar("S", bound="Signature[Any]")
 C = TypeVar("C", bound="Signature[Any] | Mapping[str, Any]")
+
+
+class TypedTask(TaskLike, Protocol[R_co]):
+    """A task whose result has the type `R_co`."""
+
+    def s(self, *args: Any, **kwargs: Any) -> Signature[R_co]:
+        """Create a signature of the task."""
+        ...
 
 
 class Signature(NodeMapping, Generic[R_co]):
@@ -78,14 +86,14 @@ class Signature(NodeMapping, Generic[R_co]):
 
     def __init__(
         self,
-        task: str | Task[Any, Any] | Mapping[str, Any],
+        task: str | TaskLike | Mapping[str, Any],
         args: Sequence[Any] | None = None,
         kwargs: Mapping[str, Any] | None = None,
         options: Mapping[str, Any] | None = None,
         type: Any = None,  # noqa: A002 - Celery's public name
         subtask_type: str | None = None,
         immutable: bool = False,
-        app: Celeriac | None = None,
+        app: AppLike | None = None,
         **more: Any,
     ) -> None:
         if isinstance(task, Mapping):
@@ -107,7 +115,7 @@ class Signature(NodeMapping, Generic[R_co]):
             Signature._class_of[node] = cls
 
     @classmethod
-    def of(cls, node: Node, app: Celeriac | None = None) -> Signature[Any]:
+    def of(cls, node: Node, app: AppLike | None = None) -> Signature[Any]:
         """Return a signature for `node`, of the class that matches the node's kind."""
         kind = node.task if isinstance(node, Leaf) else type(node)
         return Signature._class_of.get(kind, Signature).wrap_node(node, app)
@@ -131,7 +139,7 @@ class Signature(NodeMapping, Generic[R_co]):
         return register
 
     @classmethod
-    def from_dict(cls: type[S], d: Mapping[str, Any], app: Celeriac | None = None) -> S:
+    def from_dict(cls: type[S], d: Mapping[str, Any], app: AppLike | None = None) -> S:
         """Create a signature from its dictionary form.
 
         Args:
@@ -151,7 +159,7 @@ class Signature(NodeMapping, Generic[R_co]):
         return cast("S", found.wrap_node(as_node({**d, "subtask_type": found.base_kind()}), app))
 
     @classmethod
-    def wrap_node(cls, node: Node, app: Celeriac | None) -> Signature[Any]:
+    def wrap_node(cls, node: Node, app: AppLike | None) -> Signature[Any]:
         """Return an instance of exactly this class for `node`, without calling `__init__`."""
         made: Signature[Any] = cls.__new__(cls)
         made.node = node
@@ -168,7 +176,7 @@ class Signature(NodeMapping, Generic[R_co]):
     # attributes
 
     @property
-    def app(self) -> Celeriac:
+    def app(self) -> Any:
         """The app that sends the signature: the one it is bound to, or else the current app."""
         return self._app if self._app is not None else get_current_app()
 
@@ -298,7 +306,7 @@ class Signature(NodeMapping, Generic[R_co]):
     @overload  # type: ignore[override]
     def __or__(self, other: Signature[R2]) -> chain[R2]: ...
     @overload
-    def __or__(self, other: Task[Any, R2]) -> chain[R2]: ...
+    def __or__(self, other: TypedTask[R2]) -> chain[R2]: ...
     @overload
     def __or__(self, other: Mapping[str, Any]) -> chain[Any]: ...
     def __or__(self, other: Any) -> Any:

@@ -1,13 +1,11 @@
 """Sending of a chord while its header is still being generated."""
 
-# pyright: reportImportCycles=false
-
 from __future__ import annotations
 
 import threading
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -26,6 +24,7 @@ from celeriac.canvas.workflow_form import make_binder, require_store, stores_pla
 from celeriac.client.blocking import blocking_detector, warn_if_send_blocks
 from celeriac.client.embedded_calls import check_workflow
 from celeriac.client.producer import NO_RETRIES
+from celeriac.client.protocols import AppLike
 from celeriac.core.workflow.build import flat_members, split_chord
 from celeriac.core.workflow.start import StartAction, freeze_members, handle_of, streamed_starts
 from celeriac.model.canvas import Chord, Node, apply_partial
@@ -34,9 +33,6 @@ from celeriac.model.derived_ids import DerivedIds
 from celeriac.model.ids import new_id
 from celeriac.model.message import Message
 from celeriac.model.plans import PlanBuilder, PlanPage
-
-if TYPE_CHECKING:
-    from celeriac.app.base import Celeriac
 
 _FLUSH_S = 0.05
 """Members that are generated within this time are published as one batch."""
@@ -76,7 +72,7 @@ class _Outbox:
     in-process broker has no round trip, so there each member is published at once.
     """
 
-    def __init__(self, app: Celeriac, binder: PlanBuilder | None) -> None:
+    def __init__(self, app: AppLike, binder: PlanBuilder | None) -> None:
         self._app = app
         self._binder = binder
         self._lock = threading.Lock()
@@ -140,7 +136,7 @@ class _Outbox:
 def stream_chord(
     chord: Chord,
     source: HeaderSource,
-    app: Celeriac,
+    app: AppLike,
     args: Sequence[Any],
     kwargs: Mapping[str, Any],
     options: Mapping[str, Any],

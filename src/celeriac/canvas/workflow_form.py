@@ -1,13 +1,11 @@
 """The `workflow_form` setting: whether the remaining steps of a workflow are stored or embedded in each message."""
 
-# pyright: reportImportCycles=false
-
 from __future__ import annotations
 
 import time
-from typing import TYPE_CHECKING
 
 from celeriac.client.options import resolve_options_by_name
+from celeriac.client.protocols import AppLike
 from celeriac.core.workflow.start import NewId
 from celeriac.model.canvas import Leaf, Node, parts_of
 from celeriac.model.plans import PlanBuilder
@@ -16,9 +14,6 @@ from celeriac.settings import Settings
 from celeriac.settings.adapters import broker_url
 from celeriac.wire.plans import PlanBinder
 from celeriac.wire.serialization.serializers import serializer_named
-
-if TYPE_CHECKING:
-    from celeriac.app.base import Celeriac
 
 _CELERIAC_ONLY_SCHEMES = frozenset({"memory", "sqlite"})
 """URL schemes of the brokers that no Celery worker can consume from."""
@@ -33,12 +28,12 @@ def resolve_workflow_form(conf: Settings) -> str:
     return str(form)
 
 
-def stores_plans(app: Celeriac) -> bool:
+def stores_plans(app: AppLike) -> bool:
     """Return True if the settings select stored workflows and the result backend supports them."""
     return app.conf.derived(resolve_workflow_form) == "stored" and app.watcher.keeps_keys()
 
 
-def make_binder(app: Celeriac, new_id: NewId) -> PlanBuilder | None:
+def make_binder(app: AppLike, new_id: NewId) -> PlanBuilder | None:
     """Return the builder of stored workflow plans, or None if workflows are embedded in messages."""
     if not stores_plans(app):
         return None
@@ -53,7 +48,7 @@ def make_binder(app: Celeriac, new_id: NewId) -> PlanBuilder | None:
     return PlanBinder(new_id, serializer_of, time.time(), app.conf["workflow_stored_steps_min"])
 
 
-def require_store(app: Celeriac) -> None:
+def require_store(app: AppLike) -> None:
     """Raise NotImplementedError if `workflow_form` is ``stored`` and the result backend cannot store workflows."""
     if app.conf["workflow_form"] == "stored" and not app.watcher.keeps_keys():
         raise NotImplementedError(

@@ -73,7 +73,7 @@ def _read_settings(app: Celeriac, config: str = "") -> None:
 def _default_app(invocation: Invocation) -> Celeriac:
     from celeriac._state import get_current_app
 
-    app = get_current_app()
+    app: Celeriac = get_current_app()
     app.conf.pin_directory()
     _read_settings(app)
     if not invocation.quiet and not os.environ.get("CELERY_BROKER_URL"):

@@ -1,9 +1,8 @@
-"""Offloading of large bodies to a blob store. Messages and records carry a reference based on the content's hash.
+"""Offloading of large message and result bodies to the blob store that the settings name.
 
-There are no reference counts that a killed process could leave wrong. Instead, each blob has a lifetime that restarts
-whenever it is sent, and whenever it is read after half of the lifetime has passed.
-
-Construction of the blob store for large message and result bodies from the settings.
+Messages and records carry a reference based on the content's hash. There are no reference counts that a killed process
+could leave wrong. Instead, each blob has a lifetime that restarts whenever it is sent, and whenever it is read after
+half of the lifetime has passed.
 """
 
 from __future__ import annotations

@@ -3,16 +3,13 @@
 A worker receives them as plain data and cannot know their original types, so the producer has to check them.
 """
 
-# The import cycle is for type annotations only; runtime imports go one way.
-# pyright: reportImportCycles=false
-
 from __future__ import annotations
-
-from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from celeriac.client.options import MAP_TASKS, ResolvedOptions, resolve_options_by_name
+from celeriac.client.options import MAP_TASKS, resolve_options_by_name
+from celeriac.client.protocols import AppLike
+from celeriac.client.resolved import ResolvedOptions
 from celeriac.model.call import Call
 from celeriac.model.canvas import NODES, Chain, Chord, Leaf, Node, parts_of
 from celeriac.model.errors import EncodeError
@@ -20,11 +17,8 @@ from celeriac.wire.serialization.models import holds_model
 from celeriac.wire.serialization.serializers import is_pickle, serializer_named
 from celeriac.wire.signatures import node_of
 
-if TYPE_CHECKING:
-    from celeriac.app.base import Celeriac
 
-
-def check_workflow(app: Celeriac, workflow: Node) -> None:
+def check_workflow(app: AppLike, workflow: Node) -> None:
     """Raise EncodeError if a model among the arguments of a later step would not arrive equal."""
     first = workflow
     while not isinstance(first, Leaf):
@@ -36,7 +30,7 @@ def check_workflow(app: Celeriac, workflow: Node) -> None:
     _check_steps(app, [(workflow, False)], carrier)
 
 
-def with_models(app: Celeriac, resolved: ResolvedOptions, call: Call) -> Call:
+def with_models(app: AppLike, resolved: ResolvedOptions, call: Call) -> Call:
     """Check the models in a call and return the call in the form that is sent. Raises like `TaskModels.plain`."""
     _check_embedded(app, call)
     if resolved.models is None:
@@ -48,7 +42,7 @@ def with_models(app: Celeriac, resolved: ResolvedOptions, call: Call) -> Call:
     return replace(call, args=args, kwargs=kwargs)
 
 
-def _check_embedded(app: Celeriac, call: Call) -> None:
+def _check_embedded(app: AppLike, call: Call) -> None:
     """Check the callbacks of a call, and its items if it is a map."""
     links = (getattr(link, "node", link) for link in call.callbacks or ())
     _check_steps(app, [(link, True) for link in links if isinstance(link, NODES)], call.serializer)
@@ -60,7 +54,7 @@ def _check_embedded(app: Celeriac, call: Call) -> None:
                 models.check((*args, *leaf.args), leaf.kwargs, call.serializer)
 
 
-def _check_steps(app: Celeriac, pending: list[tuple[Node, bool]], carrier: str) -> None:
+def _check_steps(app: AppLike, pending: list[tuple[Node, bool]], carrier: str) -> None:
     """Check workflow nodes, each paired with whether it is sent later with a result prepended to its arguments."""
     while pending:
         node, follows = pending.pop()
@@ -77,7 +71,7 @@ def _check_steps(app: Celeriac, pending: list[tuple[Node, bool]], carrier: str) 
             pending += [(member, follows) for member in node.members]
 
 
-def _check_leaf(app: Celeriac, leaf: Leaf, carrier: str) -> None:
+def _check_leaf(app: AppLike, leaf: Leaf, carrier: str) -> None:
     task = app.tasks.get(leaf.task)
     models = None if task is None else task.models()
     if models is None or not holds_model((leaf.args, dict(leaf.kwargs))):
@@ -91,5 +85,5 @@ def _check_leaf(app: Celeriac, leaf: Leaf, carrier: str) -> None:
     models.check(leaf.args if leaf.immutable else (None, *leaf.args), leaf.kwargs, own)
 
 
-def _serializer_of(app: Celeriac, leaf: Leaf) -> str:
+def _serializer_of(app: AppLike, leaf: Leaf) -> str:
     return str(leaf.options.get("serializer") or resolve_options_by_name(app, leaf.task).serializer.name)

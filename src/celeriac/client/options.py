@@ -1,6 +1,6 @@
-"""The options and hooks of a task, with Celery's names.
+"""The options and hooks of a task, and their resolution against the app's settings.
 
-Resolution of a task's options against the app's settings. The result is cached until either changes.
+`TaskOptions` declares them with Celery's names. The resolved options are cached until the task or a setting changes.
 """
 
 from __future__ import annotations
@@ -8,24 +8,20 @@ from __future__ import annotations
 import inspect
 import warnings
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import Any, ClassVar
 
-from msgspec import Struct, structs
+from msgspec import structs
 
 from celeriac.client.producer import NO_RETRIES, PublishRetries, publish_retries
+from celeriac.client.protocols import AppLike, TaskLike
+from celeriac.client.resolved import ResolvedOptions
 from celeriac.core.options import check_options, drop_conflicting
 from celeriac.core.prepare import SendDefaults, prepare
 from celeriac.model.errors import EncodeError, MaxRetriesExceededError, NoEffectWarning, OperationalError
 from celeriac.model.policy import TaskPolicy
-from celeriac.model.ports import Serializer
 from celeriac.settings.pools import check_task_pool
-from celeriac.wire.arguments import TaskModels
 from celeriac.wire.serialization.serializers import serializer_named
 from celeriac.wire.template import MessageTemplate, make_template
-
-if TYPE_CHECKING:
-    from celeriac.app.base import Celeriac
-    from celeriac.app.task import Task
 
 HOOKS = ("before_start", "on_success", "on_failure", "on_retry", "after_return")
 """The methods that the worker calls before and after a task's body."""
@@ -200,36 +196,6 @@ FROM_SETTINGS: Mapping[str, str] = {
 """Task attribute to the setting that supplies its value when the attribute is unset."""
 
 
-class ResolvedOptions(Struct, frozen=True):
-    """The effective options for sending and running one task."""
-
-    version: int
-    send: SendDefaults
-    policy: TaskPolicy
-    retries: PublishRetries
-    serializer: Serializer
-    """The serializer of a call without options."""
-    plain: MessageTemplate | None = None
-    """The template for calls without options, if their messages differ only in the arguments."""
-    models: TaskModels | None = None
-    """Converts arguments to plain data, if the task's annotations name models."""
-    by_name: bool = False
-    """Whether the task is sent by name, in which case only the worker checks plain data against the annotations."""
-    always_eager: bool = False
-    names_shadow: bool = False
-    """Whether the task's class overrides `shadow_name`."""
-    own_apply_async: bool = False
-    own_send_task: bool = False
-    """Whether the app's class overrides `send_task`. Such overrides, like those of `apply_async`, add headers or take
-    locks, so no call may bypass them.
-    """
-    trail: bool = True
-    protocol: int = 2
-    """The message protocol version."""
-    from_settings: Mapping[str, Any] = {}
-    """The values of the task attributes that are not set explicitly."""
-
-
 _WITHOUT_EFFECT: Mapping[str, str] = {
     "rate_limit": "in this version yet",
     "Strategy": "(the worker's engine cannot be replaced with a class)",
@@ -238,7 +204,7 @@ _WITHOUT_EFFECT: Mapping[str, str] = {
 """Celery task options that are accepted but have no effect, with the reason."""
 
 
-def check_task(task: Task[Any, Any]) -> None:
+def check_task(task: TaskLike) -> None:
     """Validate the call options set as attributes of a task. Raises TypeError or ValueError naming the task."""
     try:
         check_options({name: explicit_option(task, name) for name in _TASK_CALL_OPTIONS})
@@ -251,7 +217,7 @@ def check_task(task: Task[Any, Any]) -> None:
             warnings.warn(f"task {task.name}: option {name} has no effect {why}", NoEffectWarning, stacklevel=5)
 
 
-def error_classes(task: Task[Any, Any], name: str) -> tuple[type[BaseException], ...]:
+def error_classes(task: TaskLike, name: str) -> tuple[type[BaseException], ...]:
     """Return the exception classes in a task option as a tuple. Raises TypeError if it contains anything else."""
     value = explicit_option(task, name)
     classes = tuple(value) if isinstance(value, (list, tuple, set, frozenset)) else (value,)
@@ -261,7 +227,7 @@ def error_classes(task: Task[Any, Any], name: str) -> tuple[type[BaseException],
     return classes
 
 
-def missing_attribute_message(task: Task[Any, Any], name: str) -> str:
+def missing_attribute_message(task: TaskLike, name: str) -> str:
     """Return the error message for an attribute that the task does not have."""
     message = f"task {task.__dict__.get('name') or type(task).__name__} has no attribute {name!r}"
     if "app" in task.__dict__:
@@ -269,7 +235,7 @@ def missing_attribute_message(task: Task[Any, Any], name: str) -> str:
     return f"{message}: it is not bound to an app; use the task that app.register_task({type(task).__name__}()) returns"
 
 
-def explicit_option(task: Task[Any, Any], name: str) -> Any:
+def explicit_option(task: TaskLike, name: str) -> Any:
     """Return an option set on the task or its classes, or None, without falling back to the settings."""
     try:
         return object.__getattribute__(task, name)
@@ -277,12 +243,12 @@ def explicit_option(task: Task[Any, Any], name: str) -> Any:
         return None
 
 
-def resolve_options(task: Task[Any, Any], app: Celeriac) -> ResolvedOptions:
+def resolve_options(task: TaskLike, app: AppLike) -> ResolvedOptions:
     """Resolve the options of a task. Raises TypeError or ValueError naming an invalid option."""
     return _resolve_options(app, task.name, task)
 
 
-def resolve_options_by_name(app: Celeriac, name: str) -> ResolvedOptions:
+def resolve_options_by_name(app: AppLike, name: str) -> ResolvedOptions:
     """Resolve the options for sending a task by name, using the task's own options if it is registered."""
     task = app.tasks.get(name)
     if task is not None:
@@ -297,11 +263,12 @@ def resolve_options_by_name(app: Celeriac, name: str) -> ResolvedOptions:
     return resolved
 
 
-def _resolve_options(app: Celeriac, name: str, task: Task[Any, Any] | None) -> ResolvedOptions:
+def _resolve_options(app: AppLike, name: str, task: TaskLike | None) -> ResolvedOptions:
     send, protocol = _resolve_send_defaults(app, name, task), int(app.conf["task_protocol"])
     models = None if task is None else task.models()
     if models is not None and not models.has_parameters:
         models = None
+    task_class: Any = type(task)
     return ResolvedOptions(
         version=app.version(),
         send=send,
@@ -311,7 +278,7 @@ def _resolve_options(app: Celeriac, name: str, task: Task[Any, Any] | None) -> R
         plain=_message_template(send) if protocol == 2 and models is None and name not in MAP_TASKS else None,
         models=models,
         always_eager=task is not None and bool(app.conf["task_always_eager"]),
-        names_shadow=task is not None and type(task).shadow_name is not TaskOptions.shadow_name,
+        names_shadow=task is not None and task_class.shadow_name is not TaskOptions.shadow_name,
         own_apply_async=_is_overridden(task, "apply_async"),
         own_send_task=_is_overridden(app, "send_task"),
         trail=task is None or task.trail,
@@ -333,7 +300,7 @@ def _message_template(send: SendDefaults) -> MessageTemplate | None:
         return None  # each call then hits the same error and reports it
 
 
-def _resolve_send_defaults(app: Celeriac, name: str, task: Task[Any, Any] | None) -> SendDefaults:
+def _resolve_send_defaults(app: AppLike, name: str, task: TaskLike | None) -> SendDefaults:
     """Return the defaults for every call of the task `name`. `task` is None if it is not registered here."""
     conf = app.conf
     own = {key: explicit_option(task, key) for key in _TASK_CALL_OPTIONS} if task is not None else {}
@@ -366,7 +333,7 @@ def _resolve_send_defaults(app: Celeriac, name: str, task: Task[Any, Any] | None
     )
 
 
-def _resolve_publish_retries(app: Celeriac) -> PublishRetries:
+def _resolve_publish_retries(app: AppLike) -> PublishRetries:
     """Return the policy for retrying a publish while the broker is unavailable."""
     conf = app.conf
     if not conf["task_publish_retry"]:
@@ -382,7 +349,7 @@ def publish_retries_for_call(options: Mapping[str, Any], resolved: PublishRetrie
     return resolved if policy is None else publish_retries(policy, resolved.timeout_s)
 
 
-def make_task_policy(task: Task[Any, Any], app: Celeriac) -> TaskPolicy:
+def make_task_policy(task: TaskLike, app: AppLike) -> TaskPolicy:
     """Return the worker's policy for a task, from its options and the settings."""
     conf = app.conf
 

@@ -1,9 +1,8 @@
 """The result consumer of a process, which reads records and waits for them.
 
-The result backend is opened on first use. The consumer is thread-safe. Blocking callers wait in their own thread;
-coroutines and callbacks share the thread of `celeriac.client.listener`. A forked child shares nothing with its parent.
-
-Result polling for backends that cannot push, at an interval that grows while nothing changes.
+The result backend is opened on first use. A backend that cannot push results is polled, at an interval that grows while
+nothing changes. The consumer is thread-safe. Blocking callers wait in their own thread; coroutines and callbacks share
+the thread of `celeriac.client.listener`. A forked child shares nothing with its parent.
 """
 
 from __future__ import annotations

@@ -14,9 +14,6 @@ This needs a result backend that stores results. To stop a task that does not co
 ``terminate=True``.
 """
 
-# The app and its tasks refer to each other's types; at run time the imports go one way.
-# pyright: reportImportCycles=false
-
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence

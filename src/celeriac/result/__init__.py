@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from celeriac.client.protocols import AppLike
 from celeriac.result.async_result import AsyncResult
 from celeriac.result.base import ResultBase, register_rebuilder
 from celeriac.result.eager import EagerResult
 from celeriac.result.groups import GroupResult
 from celeriac.result.in_tasks import E_WOULD_BLOCK, allow_join_result, assert_will_not_block, denied_join_result
 from celeriac.result.sets import ResultSet
-
-if TYPE_CHECKING:
-    from celeriac.app.base import Celeriac
 
 __all__ = [
     "E_WOULD_BLOCK",
@@ -32,7 +30,7 @@ for _class in (ResultBase, AsyncResult, EagerResult, ResultSet, GroupResult):
     _class.__module__ = __name__
 
 
-def result_from_tuple(value: Any, app: Celeriac | None = None) -> Any:
+def result_from_tuple(value: Any, app: AppLike | None = None) -> Any:
     """Rebuild a result from the value that `as_tuple` returned.
 
     Args:

@@ -1,20 +1,16 @@
-"""The `AsyncResult` class: a handle to the result of one task.
-
-The attributes of `AsyncResult` that report the current state of a task.
-
-Traversal of a result and its descendants.
-"""
+"""The `AsyncResult` class: a handle for waiting for one task and reading its state, result and descendants."""
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Generator, Iterable, Iterator, Mapping
+from collections.abc import AsyncIterator, Callable, Generator, Iterator, Mapping
 from datetime import datetime, timezone
-from typing import TYPE_CHECKING, Any, Generic, TextIO, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, TypeVar
 from uuid import UUID
 
 from celeriac._state import get_current_app
 from celeriac.client.producer import current_batch
+from celeriac.client.protocols import AppLike
 from celeriac.core.options import require_text
 from celeriac.model import states
 from celeriac.model.context import get_current_run
@@ -23,262 +19,24 @@ from celeriac.result.base import ResultBase, rebuild_result
 from celeriac.result.callbacks import ResultCallbacks, call_when_ended
 from celeriac.result.chord_errors import watch_header
 from celeriac.result.diagnosis import Diagnosis
+from celeriac.result.graph import ResultGraph
 from celeriac.result.in_tasks import assert_will_not_block
 from celeriac.result.outcomes import as_dict, throw
 from celeriac.result.sync_wait import wait_for_end
-from celeriac.utils.graph import Arrow, Drawing
 from celeriac.wire.arguments import as_annotated
 from celeriac.wire.headers import parse_header_datetime
 from celeriac.wire.records import ResultMeta
 
 if TYPE_CHECKING:
-    from celeriac.app.base import Celeriac
     from celeriac.result.async_wait import StateChange
 
-
-class ResultTree(ResultBase):
-    """The methods of a result that traverse its descendants: the tasks it sent and the later steps of its chain."""
-
-    __slots__ = ()
-
-    def iterdeps(self, intermediate: bool = False) -> Iterator[tuple[ResultBase | None, ResultBase]]:
-        """Iterate over this result and its descendants, breadth first. Each result is expanded once, even in a cycle.
-
-        Args:
-            intermediate: Skip the descendants of an unfinished result instead of raising.
-
-        Yields:
-            ``(parent, result)`` pairs. The parent of this result is None.
-
-        Raises:
-            IncompleteStream: A result has not finished and `intermediate` is false.
-        """
-        queue: deque[tuple[ResultBase | None, ResultBase]] = deque([(None, self)])
-        known: set[ResultBase] = set()
-        while queue:
-            parent, result = queue.popleft()
-            yield parent, result
-            if result in known:
-                continue
-            known.add(result)
-            if result.ready():
-                queue.extend((result, child) for child in result.children or ())
-            elif not intermediate:
-                raise IncompleteStream(
-                    f"{result} has not finished, so its children are not known yet; wait for it first"
-                )
-
-    def collect(self, intermediate: bool = False, **kwargs: Any) -> Iterator[tuple[ResultBase, Any]]:
-        """Wait for this result and each of its descendants in turn.
-
-        Args:
-            intermediate: Skip the descendants of an unfinished result instead of raising.
-            **kwargs: Passed to `get`.
-
-        Yields:
-            ``(result, value)`` pairs, breadth first.
-
-        Raises:
-            IncompleteStream: A result has not finished and `intermediate` is false.
-        """
-        for _, result in self.iterdeps(intermediate=intermediate):
-            yield result, result.get(**kwargs)
-
-    def get_leaf(self) -> Any:
-        """Wait for this result and all its descendants, and return the value of the last one."""
-        value: Any = None
-        for _, result in self.iterdeps():
-            value = result.get()
-        return value
-
-    def build_graph(self, intermediate: bool = False, formatter: Callable[[Any], str] | None = None) -> ResultGraph:
-        """Return the graph of this result and its descendants.
-
-        Args:
-            intermediate: Skip the descendants of an unfinished result instead of raising.
-            formatter: Returns the label of a result. Defaults to its id.
-
-        Raises:
-            IncompleteStream: A result has not finished and `intermediate` is false.
-        """
-        return ResultGraph(self.iterdeps(intermediate=intermediate), formatter)
-
-    @property
-    def graph(self) -> ResultGraph:
-        """The graph of this result and its descendants. Raises IncompleteStream if one of them has not finished."""
-        return self.build_graph()
-
-
-class ResultGraph:
-    """A graph of results, with an edge from each result to its children.
-
-    Args:
-        steps: ``(parent, result)`` pairs.
-        formatter: Returns the label of a result. Defaults to its id.
-    """
-
-    def __init__(
-        self, steps: Iterable[tuple[ResultBase | None, ResultBase]], formatter: Callable[[Any], str] | None = None
-    ) -> None:
-        self._name = formatter or str
-        self.adjacent: dict[ResultBase, list[ResultBase]] = {}
-        """The children of each result."""
-        for parent, result in steps:
-            self.adjacent.setdefault(result, [])
-            if parent is not None:
-                self.adjacent.setdefault(parent, []).append(result)
-
-    def edges(self) -> Iterator[tuple[ResultBase, ResultBase]]:
-        """Return an iterator over the ``(parent, result)`` edges."""
-        return ((parent, result) for parent, followers in self.adjacent.items() for result in followers)
-
-    def drawing(self, formatter: Callable[[Any], str] | None = None) -> Drawing:
-        """Return a drawing of the graph: ``print(result.graph.drawing().mermaid())``."""
-        name = formatter or self._name
-        numbers = {result: number for number, result in enumerate(self.adjacent)}
-        arrows = [Arrow(numbers[parent], numbers[result]) for parent, result in self.edges()]
-        return Drawing([name(result) for result in self.adjacent], arrows)
-
-    def to_dot(self, fh: TextIO, formatter: Callable[[Any], str] | None = None) -> None:
-        """Write the graph to the file `fh` in the Graphviz DOT language."""
-        fh.write(self.drawing(formatter).dot() + "\n")
-
-    def __iter__(self) -> Iterator[ResultBase]:
-        return iter(self.adjacent)
-
-    def __contains__(self, result: object) -> bool:
-        return result in self.adjacent
-
-    def __len__(self) -> int:
-        return len(self.adjacent)
-
-    def __str__(self) -> str:
-        return self.drawing().dot()
-
+R_co = TypeVar("R_co", covariant=True)
 
 ENCODED_MODEL_TYPES = (dict, list)
 """The types that a model, or a collection of models, has in a decoded record."""
 
 
-class ResultLooks(ResultTree):
-    """The attributes of a result that report the current state of its task."""
-
-    __slots__ = ()
-
-    id: str
-    _app: Celeriac | None
-    _name: str | None
-
-    def _meta(self) -> ResultMeta:
-        """Return the current record of the task."""
-        raise NotImplementedError
-
-    @property
-    def app(self) -> Celeriac:
-        """The app whose result backend is queried."""
-        return self._app if self._app is not None else get_current_app()
-
-    @property
-    def backend(self) -> Any:
-        """The result backend of the app, `app.backend`."""
-        return self.app.backend
-
-    @property
-    def task_id(self) -> str:
-        """The id of the task. This is an alias of `id`."""
-        return self.id
-
-    @property
-    def state(self) -> str:
-        """The current state of the task, such as STARTED or SUCCESS. An unknown task is PENDING."""
-        return self._meta().status
-
-    status = state
-
-    @property
-    def result(self) -> Any:
-        """The return value or exception of the task, or the metadata of its current state. Does not wait."""
-        return self.value_of(self._meta())
-
-    info = result
-
-    def value_of(self, meta: ResultMeta) -> Any:
-        """Return the value in a record, as a model if the task is known and its return annotation names one."""
-        value = meta.result
-        if type(value) in ENCODED_MODEL_TYPES and self._name is not None and meta.status == states.SUCCESS:
-            return as_annotated(self.app, self._name, value)
-        return value
-
-    @property
-    def traceback(self) -> str | None:
-        """The worker's traceback as text, or None if the task has not raised."""
-        return self._meta().traceback
-
-    def ready(self) -> bool:
-        """Return True if the task has finished, that is, its state is SUCCESS, FAILURE or REVOKED."""
-        return self.state in states.READY_STATES
-
-    def successful(self) -> bool:
-        """Return True if the state of the task is SUCCESS."""
-        return self.state == states.SUCCESS
-
-    def failed(self) -> bool:
-        """Return True if the state of the task is FAILURE."""
-        return self.state == states.FAILURE
-
-    def exists(self) -> bool:
-        """Return True if the result backend has a record for this id."""
-        return self.app.watcher.read(self.id) is not None
-
-    @property
-    def children(self) -> list[ResultBase] | None:
-        """The results of the tasks and groups that this task sent. Available once the task has finished."""
-        children = self._meta().children
-        return None if children is None else [rebuild_result(child, self._app) for child in children]
-
-    @property
-    def name(self) -> str | None:
-        """The name of the task. Requires `result_extended`, unless this process sent the task."""
-        return self._meta().name or self._name
-
-    task_name = name
-
-    @property
-    def args(self) -> Any:
-        """The positional arguments of the task. Requires `result_extended`."""
-        return self._meta().args
-
-    @property
-    def kwargs(self) -> Any:
-        """The keyword arguments of the task. Requires `result_extended`."""
-        return self._meta().kwargs
-
-    @property
-    def worker(self) -> str | None:
-        """The name of the worker that ran the task. Requires `result_extended`."""
-        return self._meta().worker
-
-    @property
-    def retries(self) -> int | None:
-        """The number of times the task was retried. Requires `result_extended`."""
-        return self._meta().retries
-
-    @property
-    def queue(self) -> str | None:
-        """The queue that the task was delivered from. Requires `result_extended`."""
-        return self._meta().queue
-
-    @property
-    def date_done(self) -> datetime | None:
-        """The time at which the task finished, in UTC, or None."""
-        moment = parse_header_datetime(self._meta().date_done, "date_done")
-        return None if moment is None else moment.astimezone(timezone.utc)
-
-
-R_co = TypeVar("R_co", covariant=True)
-
-
-class AsyncResult(ResultLooks, Generic[R_co]):
+class AsyncResult(ResultBase, Generic[R_co]):
     """A handle to the state and result of a task. Two handles with the same id are equal.
 
     An unknown task has the state PENDING.
@@ -303,7 +61,7 @@ class AsyncResult(ResultLooks, Generic[R_co]):
         id: str | UUID,  # noqa: A002 - Celery's public name
         backend: Any = None,
         task_name: str | None = None,
-        app: Celeriac | None = None,
+        app: AppLike | None = None,
         parent: ResultBase | None = None,
         ignored: bool = False,
         sent: bool = False,
@@ -326,6 +84,21 @@ class AsyncResult(ResultLooks, Generic[R_co]):
         """The queue and the ETA that this process sent the task with, if it did."""
 
     @property
+    def app(self) -> Any:
+        """The app whose result backend is queried."""
+        return self._app if self._app is not None else get_current_app()
+
+    @property
+    def backend(self) -> Any:
+        """The result backend of the app, `app.backend`."""
+        return self.app.backend
+
+    @property
+    def task_id(self) -> str:
+        """The id of the task. This is an alias of `id`."""
+        return self.id
+
+    @property
     def ignored(self) -> bool:
         """Whether the task stores no result. If so, `get` returns None without waiting."""
         return self._ignored
@@ -334,7 +107,7 @@ class AsyncResult(ResultLooks, Generic[R_co]):
     def ignored(self, ignored: bool) -> None:
         self._ignored = ignored
 
-    # waiting
+    # Waiting
 
     def get(
         self,
@@ -543,6 +316,49 @@ class AsyncResult(ResultLooks, Generic[R_co]):
         diagnosis = Diagnosis(self.app, (self.id,), before, self.destination)
         return TimeoutError(f"no result of {shown} after {timeout_s} s; its state is {state}", diagnosis=diagnosis)
 
+    # The current state, without waiting
+
+    @property
+    def state(self) -> str:
+        """The current state of the task, such as STARTED or SUCCESS. An unknown task is PENDING."""
+        return self._meta().status
+
+    status = state
+
+    @property
+    def result(self) -> Any:
+        """The return value or exception of the task, or the metadata of its current state. Does not wait."""
+        return self.value_of(self._meta())
+
+    info = result
+
+    @property
+    def traceback(self) -> str | None:
+        """The worker's traceback as text, or None if the task has not raised."""
+        return self._meta().traceback
+
+    def ready(self) -> bool:
+        """Return True if the task has finished, that is, its state is SUCCESS, FAILURE or REVOKED."""
+        return self.state in states.READY_STATES
+
+    def successful(self) -> bool:
+        """Return True if the state of the task is SUCCESS."""
+        return self.state == states.SUCCESS
+
+    def failed(self) -> bool:
+        """Return True if the state of the task is FAILURE."""
+        return self.state == states.FAILURE
+
+    def exists(self) -> bool:
+        """Return True if the result backend has a record for this id."""
+        return self.app.watcher.read(self.id) is not None
+
+    @property
+    def date_done(self) -> datetime | None:
+        """The time at which the task finished, in UTC, or None."""
+        moment = parse_header_datetime(self._meta().date_done, "date_done")
+        return None if moment is None else moment.astimezone(timezone.utc)
+
     def maybe_throw(self, propagate: bool = True, callback: Callable[[str, Any], object] | None = None) -> Any:
         """Return the current result without waiting, or raise the task's exception if it has failed.
 
@@ -566,7 +382,41 @@ class AsyncResult(ResultLooks, Generic[R_co]):
             raise exc
         self.maybe_throw()
 
-    # forgetting and revoking
+    # Details of the call
+
+    @property
+    def name(self) -> str | None:
+        """The name of the task. Requires `result_extended`, unless this process sent the task."""
+        return self._meta().name or self._name
+
+    task_name = name
+
+    @property
+    def args(self) -> Any:
+        """The positional arguments of the task. Requires `result_extended`."""
+        return self._meta().args
+
+    @property
+    def kwargs(self) -> Any:
+        """The keyword arguments of the task. Requires `result_extended`."""
+        return self._meta().kwargs
+
+    @property
+    def worker(self) -> str | None:
+        """The name of the worker that ran the task. Requires `result_extended`."""
+        return self._meta().worker
+
+    @property
+    def retries(self) -> int | None:
+        """The number of times the task was retried. Requires `result_extended`."""
+        return self._meta().retries
+
+    @property
+    def queue(self) -> str | None:
+        """The queue that the task was delivered from. Requires `result_extended`."""
+        return self._meta().queue
+
+    # Forgetting and revoking
 
     def forget(self) -> None:
         """Delete the stored results of this task and its parents. Their state becomes PENDING again."""
@@ -620,6 +470,8 @@ class AsyncResult(ResultLooks, Generic[R_co]):
         given: dict[str, Any] = {"reply": wait} if timeout is None else {"reply": wait, "timeout": timeout}
         self.app.control.revoke_by_stamped_headers(headers, terminate=terminate, signal=signal or "SIGTERM", **given)
 
+    # Parents: the earlier steps of the workflow
+
     def tuple_with_parent(self, before: tuple[Any, Any] | None) -> tuple[Any, Any]:
         """Return ``((id, parent), None)``."""
         return (self.id, before), None
@@ -642,6 +494,83 @@ class AsyncResult(ResultLooks, Generic[R_co]):
         """Return a list that contains only this result."""
         return [self]
 
+    # Descendants: the tasks that this one sent, and the later steps of its chain
+
+    @property
+    def children(self) -> list[ResultBase] | None:
+        """The results of the tasks and groups that this task sent. Available once the task has finished."""
+        children = self._meta().children
+        return None if children is None else [rebuild_result(child, self._app) for child in children]
+
+    def iterdeps(self, intermediate: bool = False) -> Iterator[tuple[ResultBase | None, ResultBase]]:
+        """Iterate over this result and its descendants, breadth first. Each result is expanded once, even in a cycle.
+
+        Args:
+            intermediate: Skip the descendants of an unfinished result instead of raising.
+
+        Yields:
+            ``(parent, result)`` pairs. The parent of this result is None.
+
+        Raises:
+            IncompleteStream: A result has not finished and `intermediate` is false.
+        """
+        queue: deque[tuple[ResultBase | None, ResultBase]] = deque([(None, self)])
+        known: set[ResultBase] = set()
+        while queue:
+            parent, result = queue.popleft()
+            yield parent, result
+            if result in known:
+                continue
+            known.add(result)
+            if result.ready():
+                queue.extend((result, child) for child in result.children or ())
+            elif not intermediate:
+                raise IncompleteStream(
+                    f"{result} has not finished, so its children are not known yet; wait for it first"
+                )
+
+    def collect(self, intermediate: bool = False, **kwargs: Any) -> Iterator[tuple[ResultBase, Any]]:
+        """Wait for this result and each of its descendants in turn.
+
+        Args:
+            intermediate: Skip the descendants of an unfinished result instead of raising.
+            **kwargs: Passed to `get`.
+
+        Yields:
+            ``(result, value)`` pairs, breadth first.
+
+        Raises:
+            IncompleteStream: A result has not finished and `intermediate` is false.
+        """
+        for _, result in self.iterdeps(intermediate=intermediate):
+            yield result, result.get(**kwargs)
+
+    def get_leaf(self) -> Any:
+        """Wait for this result and all its descendants, and return the value of the last one."""
+        value: Any = None
+        for _, result in self.iterdeps():
+            value = result.get()
+        return value
+
+    def build_graph(self, intermediate: bool = False, formatter: Callable[[Any], str] | None = None) -> ResultGraph:
+        """Return the graph of this result and its descendants.
+
+        Args:
+            intermediate: Skip the descendants of an unfinished result instead of raising.
+            formatter: Returns the label of a result. Defaults to its id.
+
+        Raises:
+            IncompleteStream: A result has not finished and `intermediate` is false.
+        """
+        return ResultGraph(self.iterdeps(intermediate=intermediate), formatter)
+
+    @property
+    def graph(self) -> ResultGraph:
+        """The graph of this result and its descendants. Raises IncompleteStream if one of them has not finished."""
+        return self.build_graph()
+
+    # Reading and caching the record
+
     def known(self) -> ResultMeta | None:
         """Return the outcome if it is known without querying the result backend, else None."""
         return ResultMeta(task_id=self.id, status=states.SUCCESS) if self._ignored else self._final
@@ -655,6 +584,13 @@ class AsyncResult(ResultLooks, Generic[R_co]):
         """Cache any outcome, even a failure, because this result is being handed to user code as finished."""
         self._final = meta
 
+    def value_of(self, meta: ResultMeta) -> Any:
+        """Return the value in a record, as a model if the task is known and its return annotation names one."""
+        value = meta.result
+        if type(value) in ENCODED_MODEL_TYPES and self._name is not None and meta.status == states.SUCCESS:
+            return as_annotated(self.app, self._name, value)
+        return value
+
     def _meta(self) -> ResultMeta:
         if self._final is not None:
             return self._final
@@ -666,6 +602,8 @@ class AsyncResult(ResultLooks, Generic[R_co]):
     def _get_task_meta(self) -> dict[str, Any]:
         """Return the current record in Celery's dictionary format. Private in Celery too, but progress bars use it."""
         return as_dict(self._meta())
+
+    # Comparison, display and pickling
 
     def __eq__(self, other: object) -> bool:
         if isinstance(other, AsyncResult):

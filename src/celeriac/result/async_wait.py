@@ -8,6 +8,7 @@ from contextlib import aclosing, nullcontext
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from celeriac.client.async_results import RecordStream, wait_for_record
+from celeriac.client.protocols import AppLike
 from celeriac.model import states
 from celeriac.model.context import get_worker_run
 from celeriac.model.message import Record
@@ -22,7 +23,6 @@ from celeriac.result.sync_wait import (
 )
 
 if TYPE_CHECKING:
-    from celeriac.app.base import Celeriac
     from celeriac.wire.records import ResultMeta
 
 _QUICK_WAIT_S = 0.005
@@ -38,7 +38,7 @@ class StateChange(NamedTuple):
 
 
 async def await_end(
-    app: Celeriac, task_id: str, followed: Sequence[str], timeout_s: float | None, on_message: OnMessage | None
+    app: AppLike, task_id: str, followed: Sequence[str], timeout_s: float | None, on_message: OnMessage | None
 ) -> tuple[Record | None, str]:
     """Wait for a task and return its final record and last seen state. The record is None after `timeout_s`.
 
@@ -61,7 +61,7 @@ async def await_end(
 
 
 async def _await_end_following(
-    app: Celeriac, task_id: str, followed: Sequence[str], timeout_s: float | None, on_message: OnMessage | None
+    app: AppLike, task_id: str, followed: Sequence[str], timeout_s: float | None, on_message: OnMessage | None
 ) -> tuple[Record | None, str]:
     """Implement `await_end` for waits that also follow parent tasks or report intermediate states."""
     notify = make_record_callback(app, on_message, (task_id,))
@@ -80,7 +80,7 @@ async def _await_end_following(
 
 
 async def _stream_records(
-    app: Celeriac, ids: Iterable[str], timeout_s: float | None, *, follows: bool, single_wait: bool = False
+    app: AppLike, ids: Iterable[str], timeout_s: float | None, *, follows: bool, single_wait: bool = False
 ) -> AsyncGenerator[list[Record], None]:
     """Yield batches of records as they arrive, until all tasks have finished or `timeout_s` has passed.
 
@@ -115,7 +115,7 @@ def _finished_ids(records: Iterable[Record]) -> list[str]:
 
 
 async def await_ends(
-    app: Celeriac, waited: PendingResults, timeout_s: float | None, on_message: OnMessage | None
+    app: AppLike, waited: PendingResults, timeout_s: float | None, on_message: OnMessage | None
 ) -> AsyncGenerator[tuple[str, ResultMeta], None]:
     """Yield the id and outcome of each task as it finishes. Raises TimeoutError after `timeout_s` in total."""
     if not waited.ids:
@@ -140,7 +140,7 @@ async def await_ends(
 
 
 async def await_states(
-    app: Celeriac, task_id: str, timeout_s: float | None, timeout_error: Callable[[float | None, str], Exception]
+    app: AppLike, task_id: str, timeout_s: float | None, timeout_error: Callable[[float | None, str], Exception]
 ) -> AsyncGenerator[StateChange, None]:
     """Yield each state of a task, including the final one. Raises TimeoutError after `timeout_s`."""
     seen = states.PENDING

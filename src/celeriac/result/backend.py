@@ -1,9 +1,7 @@
-"""The object behind `app.backend`: access to results by task id, with Celery's method names.
+"""The object behind `app.backend`: reading and writing results by task id, with Celery's method names.
 
 Backend adapters only write, read and delete records (`celeriac.model.ports.Backend`). The rest of Celery's backend API
-is implemented here, once for all of them.
-
-Writing of task states that user code sets, through `Task.update_state` or `app.backend`.
+is implemented here, once for all of them. `Task.update_state` stores its states through this module too.
 """
 
 from __future__ import annotations
@@ -11,8 +9,9 @@ from __future__ import annotations
 import time
 import warnings
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import Any, ClassVar
 
+from celeriac.client.protocols import AppLike
 from celeriac.model import states
 from celeriac.model.context import Context, get_current_run
 from celeriac.model.errors import NoEffectWarning, TaskRevokedError
@@ -21,14 +20,13 @@ from celeriac.model.ports import Backend
 from celeriac.model.shield import shielded
 from celeriac.model.unsupported import MissingAttributeHints
 from celeriac.model.urls import mask_url
+from celeriac.result.async_result import AsyncResult
 from celeriac.result.groups import GroupResult
 from celeriac.result.outcomes import as_dict
+from celeriac.result.sets import ResultSet
 from celeriac.settings.adapters import backend_url
 from celeriac.wire.records import ExtendedFields, RecordHead, ResultMeta, encode_failure, encode_state
 from celeriac.wire.serialization.serializers import serializer_named
-
-if TYPE_CHECKING:
-    from celeriac.app.base import Celeriac
 
 _START_WAIT_S = 1.0
 """How long a task waits for its STARTED record. The node writes it at once, so a longer delay means a fault."""
@@ -36,7 +34,7 @@ _START_POLL_S = 0.002
 
 
 def write_state(
-    app: Celeriac, task_id: str, state: str, meta: Any, request: Context | None, traceback: str | None = None
+    app: AppLike, task_id: str, state: str, meta: Any, request: Context | None, traceback: str | None = None
 ) -> None:
     """Write one state record, unless results are disabled.
 
@@ -83,7 +81,7 @@ def _is_written(backend: Backend, started: Record) -> bool:
     return False
 
 
-def make_record_head(app: Celeriac, task_id: str, request: Context | None) -> RecordHead:
+def make_record_head(app: AppLike, task_id: str, request: Context | None) -> RecordHead:
     """Return the metadata for a record that is written outside a worker's normal handling of a task's outcome."""
     conf = app.conf
     extended = None
@@ -119,7 +117,7 @@ class ResultStore(MissingAttributeHints):
         **dict.fromkeys(("client", "get", "set", "delete"), "create your own client to read and write your own keys"),
     }
 
-    def __init__(self, app: Celeriac) -> None:
+    def __init__(self, app: Any) -> None:
         self.app = app
 
     def as_uri(self, include_password: bool = False) -> str:
@@ -181,14 +179,16 @@ class ResultStore(MissingAttributeHints):
         Raises:
             TimeoutError: `timeout` passed during iteration.
         """
-        return self.app.ResultSet(map(self.app.AsyncResult, task_ids)).iter_native(timeout, **options)
+        results: ResultSet[Any] = self.app.ResultSet(map(self.app.AsyncResult, task_ids))
+        return results.iter_native(timeout, **options)
 
     def wait_for(self, task_id: str, timeout: float | None = None, **options: Any) -> dict[str, Any]:
         """Wait for one task and return its record, even if it failed. Arguments and errors are as for `get_many`."""
         return dict(self.get_many([task_id], timeout, **options))[task_id]
 
     def _meta(self, task_id: str) -> ResultMeta:
-        return self.app.AsyncResult(task_id)._meta()  # noqa: SLF001 - the one way from an id to its record
+        result: AsyncResult[Any] = self.app.AsyncResult(task_id)
+        return result._meta()  # noqa: SLF001 - the one way from an id to its record
 
     # writing
 
@@ -306,7 +306,8 @@ class ResultStore(MissingAttributeHints):
 
     def restore_group(self, group_id: str, cache: bool = True) -> GroupResult[Any] | None:
         """Return the group that was saved under this id, or None. `cache` is ignored."""
-        return self.app.GroupResult.restore(group_id)
+        restored: GroupResult[Any] | None = self.app.GroupResult.restore(group_id)
+        return restored
 
     def delete_group(self, group_id: str) -> None:
         """Delete a saved group, but not the results of its members."""

@@ -4,14 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from itertools import islice
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from celeriac.client.producer import current_batch
+from celeriac.client.protocols import AppLike
 from celeriac.model.errors import TimeoutError  # noqa: A004 - Celery's public name
 from celeriac.model.result_handle import ResultHandle
-
-if TYPE_CHECKING:
-    from celeriac.app.base import Celeriac
 
 _SERIALIZED_PARENTS_MAX = 200
 """The most parents that `as_tuple` includes. The tuples nest, and serializers fail at about twice this depth."""
@@ -28,7 +26,7 @@ class ResultBase(ResultHandle):
     """The result of the previous step of the workflow, or None."""
 
     @property
-    def app(self) -> Celeriac:
+    def app(self) -> Any:
         """The app whose result backend is queried."""
         raise NotImplementedError
 
@@ -147,7 +145,7 @@ class ResultBase(ResultHandle):
         raise NotImplementedError
 
 
-Rebuild = Callable[[Any, "Celeriac | None"], ResultBase]
+Rebuild = Callable[[Any, "AppLike | None"], ResultBase]
 
 _rebuild: Rebuild | None = None
 
@@ -158,7 +156,7 @@ def register_rebuilder(rebuild: Rebuild) -> None:
     _rebuild = rebuild
 
 
-def rebuild_result(value: Any, app: Celeriac | None) -> ResultBase:
+def rebuild_result(value: Any, app: AppLike | None) -> ResultBase:
     """Return the result that an `as_tuple` value describes."""
     assert _rebuild is not None, "celeriac.result must be imported before a result is rebuilt"
     return _rebuild(value, app)

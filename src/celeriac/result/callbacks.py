@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from celeriac.client.listener import ResultSubscription
 from celeriac.client.loops import dispatch_calls
+from celeriac.client.protocols import AppLike
 from celeriac.model.errors import CeleriacError
 from celeriac.model.states import PROPAGATE_STATES
 from celeriac.result.outcomes import rebuild_error
@@ -17,7 +18,6 @@ from celeriac.result.outcomes import rebuild_error
 if TYPE_CHECKING:
     from asyncio import AbstractEventLoop
 
-    from celeriac.app.base import Celeriac
     from celeriac.model.message import Record
     from celeriac.wire.records import ResultMeta
 
@@ -77,7 +77,7 @@ def _weak_callback(function: Callable[[Any], object]) -> Callable[[Any], object]
     return call
 
 
-def call_when_ended(app: Celeriac, leaves: Sequence[SingleResult], callbacks: ResultCallbacks) -> None:
+def call_when_ended(app: AppLike, leaves: Sequence[SingleResult], callbacks: ResultCallbacks) -> None:
     """Run the callbacks when all tasks have finished: on the running event loop if any, else on the listener thread."""
     loop = _running_loop()
     metas = {leaf.id: meta for leaf in leaves if (meta := leaf.known()) is not None}

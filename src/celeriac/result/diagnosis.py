@@ -4,9 +4,6 @@ The broker is queried only when the message is first read, so a loop that catche
 runs in a thread with its own connection, which bounds the wait for it whatever the broker does.
 """
 
-# An app and its results know each other's types; at run time the imports go one way.
-# pyright: reportImportCycles=false
-
 from __future__ import annotations
 
 import threading
@@ -14,15 +11,12 @@ import time
 from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import closing, suppress
 from datetime import datetime, timezone
-from typing import TYPE_CHECKING
 from weakref import WeakKeyDictionary
 
+from celeriac.client.protocols import AppLike
 from celeriac.model.message import Depth, Waiting, WaitingState
 from celeriac.model.ports import Broker, BrokerAdmin, Bus, CountsConsumers
 from celeriac.model.urls import mask_url
-
-if TYPE_CHECKING:
-    from celeriac.app.base import Celeriac
 
 WAIT_S = 1.0
 """Longest time that reading the message of an error waits for the lookup."""
@@ -58,7 +52,7 @@ class _RateLimit:
         return thread
 
 
-_limits: WeakKeyDictionary[Celeriac, _RateLimit] = WeakKeyDictionary()
+_limits: WeakKeyDictionary[AppLike, _RateLimit] = WeakKeyDictionary()
 
 
 class Diagnosis:
@@ -73,7 +67,7 @@ class Diagnosis:
 
     def __init__(
         self,
-        app: Celeriac,
+        app: AppLike,
         ids: Collection[str],
         before: Collection[str] = (),
         destination: tuple[str | None, float | None] = (None, None),
@@ -159,7 +153,7 @@ class Diagnosis:
 
     def _unconsumed(self, broker: Broker, queues: Iterable[str]) -> list[str]:
         """Return the queues that no worker consumes; none if that cannot be known."""
-        from celeriac.app.control import make_control_channel
+        from celeriac.client.control import make_control_channel
         from celeriac.control.client import request_replies  # few programs use remote control
         from celeriac.control.messages import Request
 

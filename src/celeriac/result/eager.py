@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from celeriac.client.protocols import AppLike
 from celeriac.model import states
 from celeriac.model.ids import new_id
 from celeriac.result.async_result import AsyncResult, R_co
 from celeriac.result.base import ResultBase
 from celeriac.result.groups import GroupResult
 from celeriac.wire.records import ResultMeta
-
-if TYPE_CHECKING:
-    from celeriac.app.base import Celeriac
 
 
 class EagerResult(AsyncResult[R_co]):
@@ -48,7 +46,7 @@ class EagerResult(AsyncResult[R_co]):
         cls,
         meta: ResultMeta,
         name: str | None = None,
-        app: Celeriac | None = None,
+        app: AppLike | None = None,
         metas: Mapping[str, ResultMeta] | None = None,
     ) -> EagerResult[R_co]:
         """Create a result from a decoded record.

@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
 from celeriac._state import get_current_app
+from celeriac.client.protocols import AppLike
 from celeriac.result.async_result import R_co
 from celeriac.result.base import ResultBase, rebuild_result
 from celeriac.result.sets import ResultSet
 from celeriac.wire.records import SAVED_GROUP, RecordHead, encode_group
 from celeriac.wire.serialization.serializers import serializer_named
-
-if TYPE_CHECKING:
-    from celeriac.app.base import Celeriac
 
 
 class GroupResult(ResultSet[R_co]):
@@ -33,7 +31,7 @@ class GroupResult(ResultSet[R_co]):
         id: str | None = None,  # noqa: A002 - Celery's public name
         results: Iterable[ResultBase] | None = None,
         parent: ResultBase | None = None,
-        app: Celeriac | None = None,
+        app: AppLike | None = None,
         **_options: Any,
     ) -> None:
         super().__init__(results or (), app)
@@ -74,7 +72,7 @@ class GroupResult(ResultSet[R_co]):
         cls,
         id: str,  # noqa: A002 - Celery's public name
         backend: Any = None,
-        app: Celeriac | None = None,
+        app: AppLike | None = None,
     ) -> GroupResult[Any] | None:
         """Load a group that was stored with `save`.
 
@@ -89,7 +87,7 @@ class GroupResult(ResultSet[R_co]):
         Raises:
             NotImplementedError: The backend does not store results, as with ``rpc://``.
         """
-        app = app or (get_current_app() if backend is None else cast("Celeriac", backend.app))
+        app = app or cast("AppLike", get_current_app() if backend is None else backend.app)
         (record,) = _get_storing_backend(app, backend).read([f"{SAVED_GROUP}{id}"])
         if record is None:
             return None
@@ -123,7 +121,7 @@ class GroupResult(ResultSet[R_co]):
         return (type(self), (self.id, self.results, self.parent))
 
 
-def _get_storing_backend(app: Celeriac, backend: Any) -> Any:
+def _get_storing_backend(app: AppLike, backend: Any) -> Any:
     """Return the backend adapter. Raises NotImplementedError if it only delivers results and does not store them."""
     backend = (app if backend is None else backend.app).watcher.backend()
     if backend.facts.addressed:
@@ -137,7 +135,7 @@ def _get_storing_backend(app: Celeriac, backend: Any) -> Any:
 class BoundGroupResult:
     """`GroupResult` bound to one app: ``app.GroupResult(id, results)`` and ``app.GroupResult.restore(id)``."""
 
-    def __init__(self, app: Celeriac) -> None:
+    def __init__(self, app: AppLike) -> None:
         self._app = app
 
     def __call__(

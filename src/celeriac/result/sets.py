@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import aclosing, closing
-from typing import TYPE_CHECKING, Any, Generic, cast
+from typing import Any, Generic, cast
 
 from celeriac._state import get_current_app
+from celeriac.client.protocols import AppLike
 from celeriac.model import states
 from celeriac.model.context import get_current_run
 from celeriac.model.errors import ChordError, TimeoutError  # noqa: A004 - Celery's public name
@@ -19,9 +20,6 @@ from celeriac.result.in_tasks import assert_will_not_block
 from celeriac.result.outcomes import as_dict, throw
 from celeriac.result.sync_wait import PendingResults, wait_for_ends
 from celeriac.wire.records import ResultMeta
-
-if TYPE_CHECKING:
-    from celeriac.app.base import Celeriac
 
 
 class ResultSet(ResultBase, Generic[R_co]):
@@ -38,7 +36,7 @@ class ResultSet(ResultBase, Generic[R_co]):
     def __init__(
         self: ResultSet[Any],
         results: Iterable[ResultBase],
-        app: Celeriac | None = None,
+        app: AppLike | None = None,
         ready_barrier: Any = None,
         **_options: Any,
     ) -> None:
@@ -105,7 +103,7 @@ class ResultSet(ResultBase, Generic[R_co]):
     # current state
 
     @property
-    def app(self) -> Celeriac:
+    def app(self) -> Any:
         """The app whose result backend is queried."""
         if self._app is not None:
             return self._app

@@ -6,6 +6,7 @@ from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import closing, nullcontext
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from celeriac.client.protocols import AppLike
 from celeriac.model import states
 from celeriac.model.context import get_current_run
 from celeriac.model.errors import TimeoutError  # noqa: A004 - Celery's public name
@@ -15,7 +16,6 @@ from celeriac.result.in_tasks import waiting
 from celeriac.result.outcomes import as_dict, throw
 
 if TYPE_CHECKING:
-    from celeriac.app.base import Celeriac
     from celeriac.wire.records import ResultMeta
 
 OnMessage = Callable[[Any], object]
@@ -23,7 +23,7 @@ OnInterval = Callable[[], object]
 
 
 def make_record_callback(
-    app: Celeriac, on_message: OnMessage | None, ids: Iterable[str]
+    app: AppLike, on_message: OnMessage | None, ids: Iterable[str]
 ) -> Callable[[Record], object] | None:
     """Return a function that decodes the records of `ids` and passes them to `on_message`, or None without one."""
     if on_message is None:
@@ -33,7 +33,7 @@ def make_record_callback(
 
 
 def wait_for_end(
-    app: Celeriac,
+    app: AppLike,
     task_id: str,
     followed: Sequence[str],
     timeout_s: float | None,
@@ -60,7 +60,7 @@ def wait_for_end(
         return None
 
 
-def pick_record(app: Celeriac, task_id: str, records: Sequence[Record]) -> Record | None:
+def pick_record(app: AppLike, task_id: str, records: Sequence[Record]) -> Record | None:
     """Return the task's record from a batch of final records. If it is absent, raise any other task's exception."""
     for record in records:
         if record.id == task_id:
@@ -82,7 +82,7 @@ class PendingResults(NamedTuple):
 
 
 def wait_for_ends(
-    app: Celeriac,
+    app: AppLike,
     waited: PendingResults,
     timeout_s: float | None,
     on_message: OnMessage | None,
@@ -114,7 +114,7 @@ def wait_for_ends(
             yield from pick_results(app, missing, records)
 
 
-def pick_results(app: Celeriac, missing: set[str], records: Sequence[Record]) -> Iterator[tuple[str, ResultMeta]]:
+def pick_results(app: AppLike, missing: set[str], records: Sequence[Record]) -> Iterator[tuple[str, ResultMeta]]:
     """Yield the id and outcome of each task in `missing` that has a final record, and remove it from `missing`.
 
     If tasks are still missing afterwards, raise the exception of any other failed task in `records`.
@@ -132,7 +132,7 @@ def pick_results(app: Celeriac, missing: set[str], records: Sequence[Record]) ->
 
 
 def make_timeout_error(
-    app: Celeriac, missing: set[str], waited: PendingResults, timeout_s: float | None
+    app: AppLike, missing: set[str], waited: PendingResults, timeout_s: float | None
 ) -> TimeoutError:
     """Return the error for a wait that ended before all results came."""
     return TimeoutError(

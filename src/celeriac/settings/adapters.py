@@ -1,7 +1,4 @@
-"""Construction of the broker and the result backend from the settings.
-
-Construction of the queue and exchange declarations from the settings.
-"""
+"""Construction of the broker, its queue and exchange declarations, and the result backend from the settings."""
 
 from __future__ import annotations
 

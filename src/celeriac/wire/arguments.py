@@ -5,9 +5,6 @@ would not arrive equal. With pickle nothing is checked or converted. A task whos
 overhead, either when it is called or when it runs.
 """
 
-# The import cycle is for type annotations only; runtime imports go one way.
-# pyright: reportImportCycles=false
-
 from __future__ import annotations
 
 import inspect
@@ -15,7 +12,7 @@ import re
 import typing
 from collections.abc import Callable, Mapping, Sequence
 from functools import wraps
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from celeriac.model.context import get_current_run
 from celeriac.model.errors import EncodeError
@@ -24,9 +21,6 @@ from celeriac.model.ports import Serializer
 from celeriac.wire.converters import Converter, import_pydantic, make_converter, models_in
 from celeriac.wire.serialization.models import difference, holds_model, plain_value
 from celeriac.wire.serialization.serializers import JSON, PickleSerializer, is_built_in, is_pickle, serializer_named
-
-if TYPE_CHECKING:
-    from celeriac.app.base import Celeriac
 
 _PLAIN = frozenset(
     {"Any", "None", "bool", "bytes", "dict", "float", "frozenset", "int", "list", "object", "set", "str", "tuple"}
@@ -205,7 +199,7 @@ def _or_none(make: Converter) -> Converter:
     return lambda value: None if value is None else make(value)
 
 
-def as_annotated(app: Celeriac, name: str, value: Any) -> Any:
+def as_annotated(app: Any, name: str, value: Any) -> Any:
     """Convert a task's result to its annotated return type.
 
     The value is returned unchanged if the task is not registered in this process or the value does not fit.
@@ -221,7 +215,7 @@ def as_annotated(app: Celeriac, name: str, value: Any) -> Any:
 
 
 def with_pydantic_validation(
-    function: Callable[..., Any], name: str, app: Celeriac, options: Mapping[str, Any]
+    function: Callable[..., Any], name: str, app: Any, options: Mapping[str, Any]
 ) -> Callable[..., Any]:
     """Wrap a task function to implement Celery's ``pydantic=True`` option.
 

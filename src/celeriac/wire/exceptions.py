@@ -1,11 +1,8 @@
 """Conversion of exceptions to and from their form in result records.
 
-Celeriac's exceptions are written under Celery's names, and those names are read back as Celeriac's classes.
-
-The mapping between Celeriac's exceptions and the Celery, kombu and billiard names used on the wire.
-
-A class without a counterpart is written under its own name in data formats. A pickle must name an importable class, so
-it uses the nearest base class that has a counterpart.
+Celeriac's exceptions are written under the names of their counterparts in Celery, kombu and billiard, and those names
+are read back as Celeriac's classes. A class without a counterpart is written under its own name in data formats. A
+pickle must name an importable class, so it uses the nearest base class that has a counterpart.
 """
 
 from __future__ import annotations

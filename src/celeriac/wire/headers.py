@@ -1,10 +1,8 @@
-"""Typed protocol 2 headers, with a fast strict decoder and a lenient fallback.
+"""Typed protocol 2 headers and their timestamps, with a fast strict decoder and a lenient fallback.
 
 Messages from Celeriac and current Celery pass the strict decoder. Other libraries and older releases omit headers, send
 null, or send numbers as strings. The lenient decoder accepts any unambiguous value and otherwise names the invalid
 header.
-
-Parsing of timestamps in message headers.
 """
 
 from __future__ import annotations

@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from celeriac import Celeriac, _state, current_app
-from celeriac.app.starting import AppWorker
+from celeriac.app.worker import AppWorker
 from celeriac.exceptions import BackendMisconfigured, BrokerUnavailable
 
 
@@ -45,6 +45,12 @@ def test_a_broker_that_is_away_is_tried_again_and_then_told(app):
     with pytest.raises(BrokerUnavailable):
         connection.ensure_connection(lambda exc, pause_s: told.append(pause_s), 2, interval_start=0, interval_step=0.01)
     assert told == [0, 0.01]
+
+
+def test_a_connection_with_max_retries_0_is_tried_only_once(app):
+    connection = app.connection_for_write("redis://127.0.0.1:1/0")
+    with pytest.raises(BrokerUnavailable):
+        connection.ensure_connection(lambda exc, pause_s: pytest.fail("retried"), max_retries=0)
 
 
 def test_a_producer_by_hand_is_taken_and_sends_over_the_shared_connection(app, peek):

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 from celeriac._state import use_as_current
 from celeriac.adapters.memory.broker import MemoryBroker
 from celeriac.adapters.memory.store import discard_memory_store, get_memory_store
-from celeriac.app.control import make_control_channel
+from celeriac.client.control import make_control_channel
 from celeriac.client.producer import MessageProducer
 from celeriac.client.results import ResultConsumer
 from celeriac.contrib.testing.clock import Duration, SandboxClock, seconds_of

@@ -1,0 +1,14 @@
+"""The channel through which a client sends remote control commands."""
+
+from __future__ import annotations
+
+from celeriac.client.protocols import AppLike
+from celeriac.control.client import ControlChannel
+from celeriac.control.messages import CONTROL_NAME
+from celeriac.model.ports import Bus
+
+
+def make_control_channel(app: AppLike, bus: Bus) -> ControlChannel:
+    """Return the channel through which the app sends control commands over `bus`."""
+    name = app.conf["control_exchange"] or CONTROL_NAME
+    return ControlChannel(bus, app.clock, str(name), frozenset(app.conf["accept_content"]))

@@ -1,0 +1,113 @@
+"""What the packages below `celeriac.app` need from an app and a task, so that they import neither class."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from datetime import tzinfo
+from typing import Any, Protocol
+
+from celeriac.client.blocking import LoopAwareBatchBlock
+from celeriac.client.producer import MessageProducer
+from celeriac.client.resolved import ResolvedOptions
+from celeriac.client.results import ResultConsumer
+from celeriac.core.route import Router
+from celeriac.model.clock import AppClock
+from celeriac.model.context import Context
+from celeriac.model.logical_clock import LogicalClock
+from celeriac.model.message import Record
+from celeriac.model.ports import Broker
+from celeriac.model.run import Runnable
+from celeriac.settings import Settings
+from celeriac.wire.arguments import TaskModels
+from celeriac.wire.records import ResultMeta
+
+
+class TaskLike(Runnable, Protocol):
+    """The members of `celeriac.Task` that clients, results and workflows use."""
+
+    pool: str | None
+    trail: bool
+    send_events: bool
+    store_eager_result: bool
+
+    @property
+    def app(self) -> AppLike:
+        """The app that the task is bound to."""
+        ...
+
+    @property
+    def request(self) -> Context:
+        """The context of the current run."""
+        ...
+
+    @property
+    def run(self) -> Callable[..., Any]:
+        """The task's body."""
+        ...
+
+    @property
+    def apply_async(self) -> Callable[..., Any]:
+        """The method that sends the task."""
+        ...
+
+    @property
+    def apply(self) -> Callable[..., Any]:
+        """The method that runs the task in this process."""
+        ...
+
+    def shadow_name(self, args: Sequence[Any], kwargs: Mapping[str, Any], options: Mapping[str, Any]) -> str | None:
+        """Return the name to show for a call, or None to use the task's name."""
+        ...
+
+    def models(self) -> TaskModels | None:
+        """Return the converters for the models in the task's annotations, or None if there are none."""
+        ...
+
+    def resolved(self) -> ResolvedOptions:
+        """Return the task's effective options."""
+        ...
+
+
+class AppLike(Protocol):
+    """The members of `celeriac.Celeriac` that clients, results and workflows use."""
+
+    conf: Settings
+    clock: LogicalClock
+    times: AppClock
+    sender: MessageProducer
+    watcher: ResultConsumer
+    options_by_name: dict[str, Any]
+
+    @property
+    def tasks(self) -> Mapping[str, TaskLike]:
+        """The registered tasks by name."""
+        ...
+
+    @property
+    def timezone(self) -> tzinfo | None:
+        """The time zone of naive datetimes, or None for the system's local time zone."""
+        ...
+
+    def version(self) -> int:
+        """Return a counter that grows when a setting changes or the process forks."""
+        ...
+
+    def router(self) -> Router:
+        """Return the router for the current settings."""
+        ...
+
+    def send_task(self, name: str, args: Sequence[Any], kwargs: Mapping[str, Any], **options: Any) -> Any:
+        """Send a task by name and return its `AsyncResult`."""
+        ...
+
+    def batch(self) -> LoopAwareBatchBlock:
+        """Return a context manager that publishes all tasks sent inside it as one batch."""
+        ...
+
+    def decode_result(self, record: Record) -> ResultMeta:
+        """Decode a stored result record."""
+        ...
+
+    def make_broker(self) -> Broker:
+        """Return a new, unopened broker."""
+        ...

@@ -1,0 +1,45 @@
+"""The effective options of a task, which `celeriac.client.options` computes from the task and the settings."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from msgspec import Struct
+
+from celeriac.client.producer import PublishRetries
+from celeriac.core.prepare import SendDefaults
+from celeriac.model.policy import TaskPolicy
+from celeriac.model.ports import Serializer
+from celeriac.wire.arguments import TaskModels
+from celeriac.wire.template import MessageTemplate
+
+
+class ResolvedOptions(Struct, frozen=True):
+    """The effective options for sending and running one task."""
+
+    version: int
+    send: SendDefaults
+    policy: TaskPolicy
+    retries: PublishRetries
+    serializer: Serializer
+    """The serializer of a call without options."""
+    plain: MessageTemplate | None = None
+    """The template for calls without options, if their messages differ only in the arguments."""
+    models: TaskModels | None = None
+    """Converts arguments to plain data, if the task's annotations name models."""
+    by_name: bool = False
+    """Whether the task is sent by name, in which case only the worker checks plain data against the annotations."""
+    always_eager: bool = False
+    names_shadow: bool = False
+    """Whether the task's class overrides `shadow_name`."""
+    own_apply_async: bool = False
+    own_send_task: bool = False
+    """Whether the app's class overrides `send_task`. Such overrides, like those of `apply_async`, add headers or take
+    locks, so no call may bypass them.
+    """
+    trail: bool = True
+    protocol: int = 2
+    """The message protocol version."""
+    from_settings: Mapping[str, Any] = {}
+    """The values of the task attributes that are not set explicitly."""
