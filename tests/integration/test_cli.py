@@ -194,7 +194,7 @@ from proj import add, app, die
 from celeriac.model.message import Bury, Settlement
 
 result = (die.si() | add.si(1, 1)).delay()
-broker = app.sender.broker()
+broker = app.producer.broker()
 (delivery,) = broker.take(["celery"], 1, 0)
 broker.settle([Settlement(delivery.receipt, Bury("it died"))])
 for step in (result, result.parent):

@@ -78,7 +78,7 @@ def test_without_configuration_messages_are_in_a_file_of_the_working_directory(t
     assert done.returncode == 0, done.stderr
     assert (tmp_path / "celeriac.db").exists()
     app = Celeriac("hello", broker=f"sqlite:///{tmp_path}/celeriac.db", set_as_current=False)
-    broker = app.sender.broker()
+    broker = app.producer.broker()
     assert [waiting.message.task for waiting in broker.peek("celery", 5)] == ["hello.add"]
     app.close()
 
@@ -93,7 +93,7 @@ def test_a_process_that_exits_at_once_after_delay_loses_nothing(app, tmp_path):
         os._exit(0)
     """
     assert run_program(program, tmp_path).returncode == 0
-    assert app.sender.broker().depth(["celery"])[0].ready == 20
+    assert app.producer.broker().depth(["celery"])[0].ready == 20
 
 
 def test_many_threads_send_and_wait(app):
@@ -136,7 +136,7 @@ def test_a_used_client_survives_four_forks_that_all_send_and_wait(tmp_path):
 
         print(double.delay(0).id)
         app.AsyncResult("nobody").state  # the backend is open, too
-        origin, address = app.sender.origin, app.watcher.address()
+        origin, address = app.producer.origin, app.result_consumer.address()
         children = []
         for child in range(4):
             reader, writer = os.pipe()
@@ -146,9 +146,9 @@ def test_a_used_client_survives_four_forks_that_all_send_and_wait(tmp_path):
                     os.close(reader)
                     inherited = [name for name in descriptors() if "client.db" in name]
                     assert inherited == [], inherited
-                    assert app.sender.origin != origin
+                    assert app.producer.origin != origin
                     results = [double.delay(child * 10 + n) for n in range(5)]
-                    assert app.watcher.address() != address
+                    assert app.result_consumer.address() != address
                     values = [result.get(timeout=30) for result in results]
                     assert values == [2 * (child * 10 + n) for n in range(5)], values
                     os.write(writer, "\\n".join(result.id for result in results).encode())
@@ -196,7 +196,7 @@ def test_a_locked_store_is_an_error_within_the_callers_time(app, tmp_path):
         other.execute("ROLLBACK")
         other.close()
     double.delay(3)
-    assert app.sender.broker().depth(["celery"])[0].ready == 2
+    assert app.producer.broker().depth(["celery"])[0].ready == 2
 
 
 def test_a_store_in_a_missing_directory_says_so(tmp_path):
@@ -226,7 +226,7 @@ def test_a_failing_batch_leaves_the_store_as_it_was(app):
     with pytest.raises(ZeroDivisionError), app.batch():
         double.delay(1)
         _ = 1 / 0
-    assert app.sender.broker().depth(["celery"])[0].ready == 1
+    assert app.producer.broker().depth(["celery"])[0].ready == 1
 
 
 def test_a_batch_belongs_to_its_thread(app):
@@ -236,8 +236,8 @@ def test_a_batch_belongs_to_its_thread(app):
         other = threading.Thread(target=double.delay, args=(2,))
         other.start()
         other.join(timeout=10)
-        assert app.sender.broker().depth(["celery"])[0].ready == 1
-    assert app.sender.broker().depth(["celery"])[0].ready == 2
+        assert app.producer.broker().depth(["celery"])[0].ready == 1
+    assert app.producer.broker().depth(["celery"])[0].ready == 2
 
 
 def test_a_waiting_message_that_is_revoked_is_delivered_as_cancelled(app):

@@ -168,8 +168,8 @@ class Celeriac(MissingAttributeHints):
         self.clock = LogicalClock()
         self.times: AppClock = SystemClock()
         """The clock that timestamps and schedules this app's calls."""
-        self.sender = MessageProducer(self._make_open_broker)
-        self.watcher = ResultConsumer(self.make_backend)
+        self.producer = MessageProducer(self._make_open_broker)
+        self.result_consumer = ResultConsumer(self.make_backend)
         self._backend = ResultStore(self)
         if set_as_current:
             self.set_current()
@@ -242,7 +242,7 @@ class Celeriac(MissingAttributeHints):
 
     def version(self) -> int:
         """Return a counter that grows when a setting changes or the process forks, invalidating cached options."""
-        return int(self.conf.version) + self.sender.generation
+        return int(self.conf.version) + self.producer.generation
 
     @property
     def timezone(self) -> tzinfo | None:
@@ -480,7 +480,7 @@ class Celeriac(MissingAttributeHints):
         **options: Any,
     ) -> Result[Any]:
         """Send a task by name without blocking the event loop. See `send_task`."""
-        return await self.sender.sending(lambda: self._send_by_name(name, args, kwargs, options))
+        return await self.producer.sending(lambda: self._send_by_name(name, args, kwargs, options))
 
     def _send_by_name(
         self, name: str, args: Sequence[Any] | None, kwargs: Mapping[str, Any] | None, options: dict[str, Any]
@@ -505,7 +505,7 @@ class Celeriac(MissingAttributeHints):
         result: Result[Any] = Result(message.id, None, message.task, self, None, ignored, sent=True)
         if not message.exchange:  # otherwise the queue is only a label
             result.destination = (message.queue, message.eta_at)
-        self.sender.send(message, retries)
+        self.producer.send(message, retries)
         record_child(result, resolved, options)
         return result
 
@@ -520,7 +520,7 @@ class Celeriac(MissingAttributeHints):
 
         Nothing is sent if the block raises. On an event loop, use ``async with app.batch():``, which does not block.
         """
-        return LoopAwareBatchBlock(self.sender)
+        return LoopAwareBatchBlock(self.producer)
 
     def router(self) -> Router:
         """Return the router for the current settings."""
@@ -548,7 +548,7 @@ class Celeriac(MissingAttributeHints):
     @property
     def backend(self) -> ResultStore:
         """The result store, for reading and writing results directly by task id."""
-        kind = ResultStore if self.watcher.keeps_results() else DisabledBackend
+        kind = ResultStore if self.result_consumer.keeps_results() else DisabledBackend
         if type(self._backend) is not kind:
             self._backend = kind(self)
         return self._backend
@@ -608,13 +608,13 @@ class Celeriac(MissingAttributeHints):
         return make_broker(self.conf)
 
     def _make_open_broker(self) -> Broker:
-        self.sender.on_sent = None
-        self.sender.offload_bodies = make_body_offloader(self.conf)
-        self.sender.on_sending = self.watcher.before_sends()
+        self.producer.on_sent = None
+        self.producer.offload_bodies = make_body_offloader(self.conf)
+        self.producer.on_sending = self.result_consumer.before_sends()
         if self.conf["task_send_sent_event"]:
             from celeriac.app.events import make_sent_event_publisher  # imported lazily: rarely needed
 
-            self.sender.on_sent = make_sent_event_publisher(self)
+            self.producer.on_sent = make_sent_event_publisher(self)
         return make_broker(self.conf, for_writing=True)
 
     @property
@@ -661,7 +661,7 @@ class Celeriac(MissingAttributeHints):
         No producer is needed, because all sends of a process share a connection. To send many tasks at once, use
         `Celeriac.batch`.
         """
-        yield self.sender if producer is None else producer
+        yield self.producer if producer is None else producer
 
     default_connection = connection_or_acquire
     default_producer = producer_or_acquire
@@ -748,8 +748,8 @@ class Celeriac(MissingAttributeHints):
 
     def close(self) -> None:
         """Close this process's broker and backend connections. They are reopened on the next use."""
-        self.sender.close()
-        self.watcher.close()
+        self.producer.close()
+        self.result_consumer.close()
         unset_current(self)
 
     def __enter__(self) -> Celeriac:  # noqa: PYI034 - typing has Self from 3.11 only

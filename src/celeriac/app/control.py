@@ -32,7 +32,7 @@ _IDS_PER_REQUEST = 5000
 
 def revoke_tasks(app: Celeriac, task_id: str | Sequence[str], terminate: bool, signal: str | None) -> None:
     """Revoke tasks and notify all nodes. See `revoke_and_notify` for details and errors."""
-    broker: object = app.sender.broker()
+    broker: object = app.producer.broker()
     ids = one_or_many(task_id)
 
     def notify_workers() -> None:
@@ -60,7 +60,7 @@ def revoke_and_notify(
         return
     if signal is not None:
         signal_number(signal)
-    broker: Broker = app.sender.broker()
+    broker: Broker = app.producer.broker()
     if not isinstance(broker, BrokerAdmin):
         raise NotImplementedError(f"the {broker.facts.name} broker cannot store cancellations")
     if not (broker.facts.cancels or isinstance(broker, Bus)):
@@ -73,16 +73,16 @@ def revoke_and_notify(
 
 def revoke_requests(app: Celeriac, ids: Sequence[str], terminate: bool, signal: str | None) -> Iterator[Request]:
     """Yield the revoke requests for the nodes. The cancellations must already be stored, if the broker stores them."""
-    stored = app.sender.broker().facts.cancels
+    stored = app.producer.broker().facts.cancels
     for start in range(0, len(ids), _IDS_PER_REQUEST):
         arguments = {"task_id": list(ids[start : start + _IDS_PER_REQUEST]), "terminate": terminate, "stored": stored}
         yield Request("revoke", arguments if signal is None else {**arguments, "signal": str(signal)})
 
 
 def _write_revoked(app: Celeriac, broker: BrokerAdmin, ids: Sequence[str]) -> None:
-    if not app.watcher.keeps_results():
+    if not app.result_consumer.keeps_results():
         return
-    backend = app.watcher.backend()
+    backend = app.result_consumer.backend()
     if backend.facts.addressed:
         return  # the worker that discards the task sends the reply
     error = TaskRevokedError("revoked")
@@ -379,7 +379,7 @@ class Control:
         Raises:
             NotImplementedError: The broker does not support purging.
         """
-        broker: object = self.app.sender.broker()
+        broker: object = self.app.producer.broker()
         if not isinstance(broker, BrokerAdmin):
             raise NotImplementedError("this broker does not support purging")
         return sum(broker.purge(queue) for queue in self.app.worker_config().queues)
@@ -387,7 +387,7 @@ class Control:
     discard_all = purge
 
     def _channel(self) -> ControlChannel:
-        broker: object = self.app.sender.broker()
+        broker: object = self.app.producer.broker()
         if not isinstance(broker, Bus):
             raise NotImplementedError("this broker does not support broadcast, so remote control is unavailable")
         return make_control_channel(self.app, broker)

@@ -49,7 +49,7 @@ class Events:
             BrokerUnavailable: The broker cannot be reached.
             NotImplementedError: The broker does not support broadcast.
         """
-        broker: object = self._app.sender.broker()
+        broker: object = self._app.producer.broker()
         if not isinstance(broker, Bus):
             raise NotImplementedError("this broker does not support broadcast, so events are unavailable")
         return broker
@@ -72,7 +72,7 @@ class Events:
     @property
     def origin(self) -> str:
         """The name that identifies this process as the source of events."""
-        return self._app.sender.origin
+        return self._app.producer.origin
 
     def ask_for_heartbeats(self) -> None:
         """Ask all workers to send a heartbeat now. Raises BrokerUnavailable."""

@@ -181,7 +181,7 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         if self._checks_arguments:
             self._check_arguments(args, kwargs)
         app, resolved = self.app, self._resolved
-        if resolved is None or resolved.version != app.conf.version + app.sender.generation:
+        if resolved is None or resolved.version != app.conf.version + app.producer.generation:
             resolved = self.resolved()
         if task_id is not None or link or link_error or shadow:
             options.update(task_id=as_text(task_id), link=link, link_error=link_error, shadow=shadow)
@@ -199,7 +199,7 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         result: Result[R] = Result(message.id, None, message.task, app, None, ignored, sent=True)
         if not message.exchange:  # otherwise the queue is only a label
             result.destination = (message.queue, message.eta_at)
-        app.sender.send(message, retries)
+        app.producer.send(message, retries)
         if get_current_run() is not None:
             record_child(result, resolved, options)
         return result
@@ -219,7 +219,7 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         """
         if self.resolved().always_eager:
             return await run_in_thread(lambda: self.apply_async(args, kwargs, *more, **options))
-        return await self.app.sender.sending(lambda: self.apply_async(args, kwargs, *more, **options))
+        return await self.app.producer.sending(lambda: self.apply_async(args, kwargs, *more, **options))
 
     def apply(
         self,
@@ -576,19 +576,19 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
 
     def can_join(self) -> bool:
         """Return True if the app's result backend supports chords."""
-        return self.app.watcher.can_join()
+        return self.app.result_consumer.can_join()
 
     def expect(self, headers: Sequence[Header]) -> None:
         """Record the header size of each chord, before its tasks are sent."""
-        self.app.watcher.expect(headers)
+        self.app.result_consumer.expect(headers)
 
     def join(self, part: Part) -> Whole | None:
         """Record one finished header task. Return all header results if it completed the chord, else None."""
-        return self.app.watcher.join(part)
+        return self.app.result_consumer.join(part)
 
     def plans(self) -> Plans:
         """Return the store of workflow plans in the app's result backend."""
-        return self.app.watcher.plans
+        return self.app.result_consumer.plans
 
     def binder(self, new_id: Callable[[], str]) -> PlanBuilder | None:
         """Return the builder of stored workflow plans, or None if workflows are embedded in messages."""
@@ -690,7 +690,7 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
     def resolved(self) -> ResolvedOptions:
         """Return the task's effective options. Raises TypeError or ValueError for an invalid option."""
         resolved, app = self._resolved, self.app
-        if resolved is None or resolved.version != app.conf.version + app.sender.generation:
+        if resolved is None or resolved.version != app.conf.version + app.producer.generation:
             self.annotate()
             resolved = resolve_options(self, app)
             object.__setattr__(self, "_resolved", resolved)
@@ -707,7 +707,7 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
                 return object.__getattribute__(self, name)  # the property failed; raise its own error
             raise AttributeError(missing_attribute_message(self, name))
         resolved, app = self._resolved, self.app
-        if resolved is None or resolved.version != app.conf.version + app.sender.generation:
+        if resolved is None or resolved.version != app.conf.version + app.producer.generation:
             resolved = self.resolved()
             if name in self.__dict__:  # task_annotations has just set it on this task
                 return self.__dict__[name]

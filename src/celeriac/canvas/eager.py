@@ -146,7 +146,7 @@ class _EagerSession:
         self.tasks = app.tasks
         self.clock = _CLOCK
         self.counter = _counter.get() or _ChordCounter()
-        self.environment = RunEnvironment(hostname=app.sender.origin)
+        self.environment = RunEnvironment(hostname=app.producer.origin)
         self.accept = frozenset(conf["accept_content"])
         self.serializer = serializer_named(conf["result_serializer"])
         self.results = ResultPolicy(
@@ -243,7 +243,7 @@ def _run_coroutine(coroutine: Coroutine[Any, Any, Any]) -> Any:
 def _store(task: TaskLike, resolved: ResolvedOptions, fields: RequestFields, outcome: Outcome) -> None:
     """Write the result to the backend if the task has `store_eager_result` set."""
     ignored = resolved.policy.ignore_result if fields.ignore_result is None else fields.ignore_result
-    if not task.store_eager_result or ignored or not task.app.watcher.keeps_results():
+    if not task.store_eager_result or ignored or not task.app.result_consumer.keeps_results():
         return
     conf = task.app.conf
     head = RecordHead(
@@ -254,9 +254,9 @@ def _store(task: TaskLike, resolved: ResolvedOptions, fields: RequestFields, out
         compression=conf["result_compression"],
     )
     if outcome.state == states.SUCCESS:
-        task.app.watcher.backend().write([encode_success(head, outcome.value, time.time())])
+        task.app.result_consumer.backend().write([encode_success(head, outcome.value, time.time())])
     elif outcome.state == states.FAILURE and outcome.error is not None:
-        task.app.watcher.backend().write([encode_failure(head, outcome.error, outcome.traceback, time.time())])
+        task.app.result_consumer.backend().write([encode_failure(head, outcome.error, outcome.traceback, time.time())])
 
 
 def _meta(task: TaskLike, fields: RequestFields, run: Run, outcome: Outcome) -> ResultMeta:

@@ -38,8 +38,8 @@ def replace_task(task: TaskLike, sig: Any) -> Any:
     sends, headers = split_start_actions(
         task.app, replacement(node, _describe_replaced_task(amend_fields(fields, request)), ids, binder)
     )
-    if headers and not request.is_eager and not task.app.watcher.can_join():
-        task.app.watcher.joins()  # raises an error that names the missing setting
+    if headers and not request.is_eager and not task.app.result_consumer.can_join():
+        task.app.result_consumer.joins()  # raises an error that names the missing setting
     messages = [
         message
         for send in sends
@@ -82,5 +82,5 @@ def add_to_chord(task: TaskLike, sig: Any, lazy: bool) -> Any:
             enlarge_eager_chord(fields.group)
         return made if lazy else made.apply(throw=False)
     for task_id in part_ids(node):
-        task.app.watcher.enlarge(fields.group, task_id, chord_life_s(task.app.conf.seconds("result_expires")))
+        task.app.result_consumer.enlarge(fields.group, task_id, chord_life_s(task.app.conf.seconds("result_expires")))
     return made if lazy else made.delay()

@@ -85,9 +85,9 @@ class _PreparedWorkflow(Struct, frozen=True):
     def write_metadata(self, app: AppLike) -> None:
         """Write the plans and chord sizes that must be stored before the first message is sent."""
         if self.pages:  # before any message that refers to them
-            app.watcher.plans.write(self.pages)
+            app.result_consumer.plans.write(self.pages)
         if self.headers:  # a worker needs the header size to count a finished task
-            app.watcher.expect(self.headers)
+            app.result_consumer.expect(self.headers)
 
     def send(self, app: AppLike, options: Mapping[str, Any]) -> Any:
         """Send the first calls in one batch and return the workflow's result."""
@@ -112,8 +112,8 @@ def _prepare_workflow(
     handle = handle_of(frozen)
     if handle is None:
         return None
-    if has_chords and not app.watcher.can_join():
-        app.watcher.joins()  # raises an error that names the missing setting
+    if has_chords and not app.result_consumer.can_join():
+        app.result_consumer.joins()  # raises an error that names the missing setting
     binder = make_binder(app, new_id)
     actions = starts(frozen, tuple(args), kwargs, without(options, *WORKFLOW_OPTIONS), binder=binder)
     sends, headers = split_start_actions(app, actions)
@@ -143,13 +143,13 @@ async def aapply_node(
     if app.conf["task_always_eager"]:
         return await run_in_thread(lambda: send_node(node, app, args, kwargs, options))
     if isinstance(node, Leaf):
-        return await app.sender.sending(lambda: send_node(node, app, args, kwargs, options))
+        return await app.producer.sending(lambda: send_node(node, app, args, kwargs, options))
     ready = _prepare_workflow(node, app, args, kwargs, options)
     if ready is None:
         return None
     if ready.pages or ready.headers:
         await run_in_thread(lambda: ready.write_metadata(app))
-    return await app.sender.sending(lambda: ready.send(app, options))
+    return await app.producer.sending(lambda: ready.send(app, options))
 
 
 def apply_node(
@@ -196,7 +196,7 @@ def validate_and_freeze(node: Node, app: AppLike, options: Mapping[str, Any]) ->
         linked = with_links(node, options)
         has_chords = check_node_options(linked, app.router().priority_max, warn_long_chains=not stores_plans(app))
         check_workflow(app, linked)
-        return freeze(linked, ids, options.get("task_id"), app.watcher.address()), has_chords
+        return freeze(linked, ids, options.get("task_id"), app.result_consumer.address()), has_chords
     except RecursionError:
         raise EncodeError(E_NESTED) from None
 

@@ -85,7 +85,7 @@ class _Outbox:
 
     def send(self, batches: Iterable[Sequence[StartAction]]) -> None:
         """Send everything. If this raises, what was not yet published is dropped."""
-        if not self._app.sender.broker().facts.shared:
+        if not self._app.producer.broker().facts.shared:
             for actions in batches:
                 self._add(actions)
                 self._flush()
@@ -106,7 +106,7 @@ class _Outbox:
 
     def _add(self, actions: Sequence[StartAction]) -> None:
         sends, headers = split_start_actions(self._app, actions)
-        messages, retries = self._app.sender.collect(partial(send_all, self._app, sends))
+        messages, retries = self._app.producer.collect(partial(send_all, self._app, sends))
         with self._lock:
             if self._binder is not None:
                 self._pages.update(self._binder.pages)
@@ -127,10 +127,10 @@ class _Outbox:
             pages, headers, messages, retries = self._pages, self._headers, self._messages, self._retries
             self._pages, self._headers, self._messages = {}, {}, []
         if pages:
-            self._app.watcher.plans.write(pages)
+            self._app.result_consumer.plans.write(pages)
         if headers:
-            self._app.watcher.expect(list(headers.values()))
-        self._app.sender.send_many(messages, retries)
+            self._app.result_consumer.expect(list(headers.values()))
+        self._app.producer.send_many(messages, retries)
 
 
 def stream_chord(
@@ -149,8 +149,8 @@ def stream_chord(
         warn_if_send_blocks()
     require_store(app)
     frozen, _ = validate_and_freeze(chord, app, options)
-    if not app.watcher.can_join():
-        app.watcher.joins()  # raises an error that names the missing setting
+    if not app.result_consumer.can_join():
+        app.result_consumer.joins()  # raises an error that names the missing setting
     header, _ = split_chord(chord)
     priority_max, warns = app.router().priority_max, not stores_plans(app)
     members: list[Node] = []
@@ -162,7 +162,7 @@ def stream_chord(
             yield from flat_members(replace(header, members=(part,)))
 
     def ready() -> Iterator[Node]:
-        for member in freeze_members(checked(), DerivedIds(new_id(), "SENT"), app.watcher.address()):
+        for member in freeze_members(checked(), DerivedIds(new_id(), "SENT"), app.result_consumer.address()):
             members.append(member)
             yield apply_partial(member, args, kwargs)
 

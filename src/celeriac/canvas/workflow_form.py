@@ -30,7 +30,7 @@ def resolve_workflow_form(conf: Settings) -> str:
 
 def stores_plans(app: AppLike) -> bool:
     """Return True if the settings select stored workflows and the result backend supports them."""
-    return app.conf.derived(resolve_workflow_form) == "stored" and app.watcher.keeps_keys()
+    return app.conf.derived(resolve_workflow_form) == "stored" and app.result_consumer.keeps_keys()
 
 
 def make_binder(app: AppLike, new_id: NewId) -> PlanBuilder | None:
@@ -50,7 +50,7 @@ def make_binder(app: AppLike, new_id: NewId) -> PlanBuilder | None:
 
 def require_store(app: AppLike) -> None:
     """Raise NotImplementedError if `workflow_form` is ``stored`` and the result backend cannot store workflows."""
-    if app.conf["workflow_form"] == "stored" and not app.watcher.keeps_keys():
+    if app.conf["workflow_form"] == "stored" and not app.result_consumer.keeps_keys():
         raise NotImplementedError(
             "workflow_form='stored' needs a result backend with key-value storage: set result_backend to one that has it, "
             "such as redis://, or set workflow_form to 'embedded'"

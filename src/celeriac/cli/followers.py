@@ -34,9 +34,9 @@ def forget_failures(app: Celeriac, dead_letters: Sequence[DeadLetter]) -> None:
     ]
     if not behind:
         return
-    if not app.watcher.keeps_results():
+    if not app.result_consumer.keeps_results():
         return
-    backend = app.watcher.backend()
+    backend = app.result_consumer.backend()
     for ids in batches(behind):
         records = backend.read(ids)
         failed = [record.id for record in records if record is not None and record.state == FAILURE]

@@ -57,7 +57,7 @@ def result(invocation: Invocation, /, **params: Any) -> int:
 
 def _require_stored_results(app: Any) -> None:
     """Raise `CommandError` if the backend delivers results only to the sending process."""
-    facts = app.watcher.facts()
+    facts = app.result_consumer.facts()
     if facts is not None and facts.addressed:
         raise CommandError(
             f"With result_backend={facts.name}:// a result is delivered only to the process that sent the task.",

@@ -124,7 +124,7 @@ def make_follow_ups(
         return (make_message(app, name, args, kwargs, options),)
     send = partial(app.send_task, name) if task is None else task.apply_async
     options["add_to_parent"] = False
-    return app.sender.collect_messages(lambda: send(args, dict(kwargs), **options))
+    return app.producer.collect_messages(lambda: send(args, dict(kwargs), **options))
 
 
 def make_message(

@@ -327,8 +327,8 @@ def _resolve_send_defaults(app: AppLike, name: str, task: TaskLike | None) -> Se
         own=own,
         zone=app.timezone,
         inherit_priority=bool(conf["task_inherit_parent_priority"]),
-        origin=app.sender.origin,
-        reply_to=app.watcher.address(),
+        origin=app.producer.origin,
+        reply_to=app.result_consumer.address(),
         body_bytes_max=conf["task_body_bytes_max"],
     )
 

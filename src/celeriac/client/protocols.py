@@ -74,8 +74,8 @@ class AppLike(Protocol):
     conf: Settings
     clock: LogicalClock
     times: AppClock
-    sender: MessageProducer
-    watcher: ResultConsumer
+    producer: MessageProducer
+    result_consumer: ResultConsumer
     options_by_name: dict[str, Any]
 
     @property

@@ -102,7 +102,7 @@ class AbortableTask(Task[P, R], Generic[P, R]):
 
 def require_stored_results(app: Celeriac) -> None:
     """Raise NotImplementedError if the app's workers cannot read results from its backend."""
-    if app.watcher.backend().facts.addressed:
+    if app.result_consumer.backend().facts.addressed:
         raise NotImplementedError(
             "abortable tasks need a result backend that stores results: with rpc:// a worker cannot read them; set "
             "result_backend, for instance to redis://"

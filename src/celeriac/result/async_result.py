@@ -286,9 +286,9 @@ class AsyncResult(ResultBase, Generic[R_co]):
             self.check_sent()
         followed = () if self.parent is None or not follows else self.unfinished_before()
         if self._sent and not followed and on_message is None and get_current_run() is None:
-            record = app.watcher.wait(self.id, timeout_s, None, on_interval, interval_s)
+            record = app.result_consumer.wait(self.id, timeout_s, None, on_interval, interval_s)
         else:
-            record = None if followed else app.watcher.read(self.id)
+            record = None if followed else app.result_consumer.read(self.id)
             if record is None or record.state not in states.READY_STATES:
                 record = wait_for_end(app, self.id, followed, timeout_s, on_message, on_interval, interval_s)
             elif on_message is not None:
@@ -351,7 +351,7 @@ class AsyncResult(ResultBase, Generic[R_co]):
 
     def exists(self) -> bool:
         """Return True if the result backend has a record for this id."""
-        return self.app.watcher.read(self.id) is not None
+        return self.app.result_consumer.read(self.id) is not None
 
     @property
     def date_done(self) -> datetime | None:
@@ -423,7 +423,7 @@ class AsyncResult(ResultBase, Generic[R_co]):
         lineage, before = self._lineage()
         for result in lineage:
             result._final = None  # noqa: SLF001 - same class
-        self.app.watcher.backend().forget([result.id for result in lineage])
+        self.app.result_consumer.backend().forget([result.id for result in lineage])
         if before is not None:
             before.forget()
 
@@ -594,7 +594,7 @@ class AsyncResult(ResultBase, Generic[R_co]):
     def _meta(self) -> ResultMeta:
         if self._final is not None:
             return self._final
-        record = self.app.watcher.read(self.id)
+        record = self.app.result_consumer.read(self.id)
         meta = ResultMeta(task_id=self.id, status=states.PENDING) if record is None else self.app.decode_result(record)
         self.cache_if_successful(meta)
         return meta

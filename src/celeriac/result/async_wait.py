@@ -44,9 +44,9 @@ async def await_end(
 
     If a task in `followed` fails first, its exception is raised.
     """
-    listener = app.watcher.listener
+    listener = app.result_consumer.listener
     if timeout_s is not None and timeout_s <= 0:
-        record = await asyncio.to_thread(app.watcher.read, task_id)
+        record = await asyncio.to_thread(app.result_consumer.read, task_id)
         state = states.PENDING if record is None else record.state
         return (record if state in states.READY_STATES else None), state
     if followed or on_message is not None:
@@ -90,7 +90,7 @@ async def _stream_records(
     loop = asyncio.get_running_loop()
     deadline = None if timeout_s is None else loop.time() + timeout_s
     left = set(ids)
-    arrivals = RecordStream(app.watcher.listener, left, follows)
+    arrivals = RecordStream(app.result_consumer.listener, left, follows)
     try:
         if get_worker_run() is not None:
             records = await arrivals.next(_QUICK_WAIT_S)

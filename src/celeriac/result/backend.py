@@ -41,7 +41,7 @@ def write_state(
     An exception in `meta` is stored in Celery's format. In an exception state, other data is wrapped in an Exception,
     because readers cannot decode anything else there.
     """
-    if not app.watcher.keeps_results():
+    if not app.result_consumer.keeps_results():
         return
     run = get_current_run()
     if run is not None and run.context.id != task_id:
@@ -53,7 +53,7 @@ def write_state(
         record = encode_failure(head, meta, traceback, time.time(), state)
     else:
         record = encode_state(head, state, meta, time.time(), traceback)
-    backend = app.watcher.backend()
+    backend = app.result_consumer.backend()
     if run is not None and run.started is not None:
         if run.started.is_followed or not _is_written(backend, run.started.record):
             # Use the same channel as STARTED, which preserves the order. A time limit must not interrupt the write.
@@ -122,12 +122,12 @@ class ResultStore(MissingAttributeHints):
 
     def as_uri(self, include_password: bool = False) -> str:
         """Return the URL of the backend, with the password masked unless `include_password` is true."""
-        address = str(backend_url(self.app.conf)) if self.app.watcher.keeps_results() else "disabled://"
+        address = str(backend_url(self.app.conf)) if self.app.result_consumer.keeps_results() else "disabled://"
         return address if include_password else mask_url(address)
 
     def ensure_chords_allowed(self) -> None:
         """Raise NotImplementedError, naming the setting to change, if the backend does not support chords."""
-        self.app.watcher.joins()
+        self.app.result_consumer.joins()
 
     # reading
 

@@ -106,7 +106,7 @@ def call_when_ended(app: AppLike, leaves: Sequence[SingleResult], callbacks: Res
         callbacks.ended([metas[leaf.id] for leaf in leaves])
 
     if missing:
-        app.watcher.listener.add([ResultSubscription(task_id, loop, arrived) for task_id in missing])
+        app.result_consumer.listener.add([ResultSubscription(task_id, loop, arrived) for task_id in missing])
     else:
         dispatch_calls([(loop, (end, ()))])
 

@@ -74,7 +74,7 @@ class HeaderWatch:
         _raise_own(failures)
         if missing:
             wait_s = _COMMIT_WAIT_S if timeout_s is None else min(timeout_s, _COMMIT_WAIT_S)
-            with closing(self._app.watcher.wait_many(missing, wait_s)) as arriving:
+            with closing(self._app.result_consumer.wait_many(missing, wait_s)) as arriving:
                 for records in arriving:
                     _raise_own(self._app.decode_result(one) for one in records if one.state in states.PROPAGATE_STATES)
 
@@ -98,7 +98,7 @@ class HeaderWatch:
         unknown = [task_id for task_id, meta in known.items() if meta is None]
         records: dict[str, Record | None] = {}
         if unknown:
-            records.update(zip(unknown, self._app.watcher.backend().read(unknown), strict=True))
+            records.update(zip(unknown, self._app.result_consumer.backend().read(unknown), strict=True))
         failures: list[ResultMeta] = []
         missing: list[str] = []
         for task_id, meta in known.items():

@@ -123,7 +123,7 @@ class GroupResult(ResultSet[R_co]):
 
 def _get_storing_backend(app: AppLike, backend: Any) -> Any:
     """Return the backend adapter. Raises NotImplementedError if it only delivers results and does not store them."""
-    backend = (app if backend is None else backend.app).watcher.backend()
+    backend = (app if backend is None else backend.app).result_consumer.backend()
     if backend.facts.addressed:
         raise NotImplementedError(
             f"groups cannot be saved with result_backend={backend.facts.name}://: it sends results to the process that sent "

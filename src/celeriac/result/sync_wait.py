@@ -47,13 +47,13 @@ def wait_for_end(
     """
     notify = make_record_callback(app, on_message, (task_id,))
     if get_current_run() is not None:
-        record = app.watcher.read(task_id)
+        record = app.result_consumer.read(task_id)
         if record is not None and record.state in states.READY_STATES:
             return record
     with waiting():
         if not followed:
-            return app.watcher.wait(task_id, timeout_s, notify, on_interval, interval_s)
-        for records in app.watcher.wait_many((task_id, *followed), timeout_s, notify, on_interval, interval_s):
+            return app.result_consumer.wait(task_id, timeout_s, notify, on_interval, interval_s)
+        for records in app.result_consumer.wait_many((task_id, *followed), timeout_s, notify, on_interval, interval_s):
             record = pick_record(app, task_id, records)
             if record is not None:
                 return record
@@ -95,14 +95,14 @@ def wait_for_ends(
     if in_task:
         ended = [
             one
-            for one in app.watcher.backend().read(waited.ids)
+            for one in app.result_consumer.backend().read(waited.ids)
             if one is not None and one.state in states.READY_STATES
         ]
         yield from pick_results(app, missing, ended)
     if not missing:
         return
     wanted = (*missing, *waited.followed)
-    arriving = app.watcher.wait_many(
+    arriving = app.result_consumer.wait_many(
         wanted, timeout_s, make_record_callback(app, on_message, waited.ids), on_interval, interval_s
     )
     with closing(arriving), waiting() if single_wait else nullcontext():

@@ -134,7 +134,7 @@ def test_under_an_alarm_what_is_there_is_worked_off_and_senders_are_told_in_time
     waiting = [jobs.trace.delay(0.2).id for _ in range(15)]
     eventually(stage.runs, 10)
     # Who sends from now on is impatient, and connected before there is an alarm.
-    jobs.app.sender.close()
+    jobs.app.producer.close()
     jobs.app.conf.update(broker_connection_timeout=1)
     waiting.append(eventually(lambda: _sent(stage), 20).id)
     with ALARMS[alarm](ledger.server):

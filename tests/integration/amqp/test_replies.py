@@ -302,7 +302,7 @@ def test_states_of_a_tasks_own_never_overtake_its_start(rabbit_url: str) -> None
             raise Ignore
 
         result = own.delay()
-        (delivery,) = app.sender.broker().take(["celery"], 1, WAIT_S)
+        (delivery,) = app.producer.broker().take(["celery"], 1, WAIT_S)
         with_the_node: list[Record] = []
         seat = ExecutionSlot(
             ProcessEnv(RunEnvironment("celery@test"), app.worker_config().results, on_started=with_the_node.append)
@@ -310,7 +310,7 @@ def test_states_of_a_tasks_own_never_overtake_its_start(rabbit_url: str) -> None
         perform(app.load_tasks(), delivery.message, seat)
         seat.close()
         assert [record.state for record in with_the_node] == ["STARTED", "FAILURE"]
-        app.watcher.backend().write(with_the_node)
+        app.result_consumer.backend().write(with_the_node)
         with pytest.raises(KeyError, match="by hand"):
             result.get(timeout=WAIT_S)
 
@@ -340,7 +340,7 @@ def test_persistent_results_are_a_matter_of_the_setting(rabbit_vhost: Vhost) -> 
             "t", broker=rabbit_vhost.url(), backend="rpc://", result_persistent=persistent, set_as_current=False
         )
         with app:
-            app.watcher.backend().write([success("a", "somebody")])
+            app.result_consumer.backend().write([success("a", "somebody")])
         (message,) = rabbit_vhost.take("somebody")
         assert message.properties["delivery_mode"] == (2 if persistent else 1)
         assert (message.properties["correlation_id"], message.properties.get("headers")) == ("a", {})

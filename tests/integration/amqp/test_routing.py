@@ -154,7 +154,7 @@ def test_a_queue_that_may_not_be_had_is_named_in_the_log_and_the_others_are_take
 
 @pytest.fixture
 def commands(app: Celeriac) -> CommandHandlers:
-    return CommandHandlers(app.worker_config(hostname="w1@h"), app, app.load_tasks(), app.sender.broker(), None)
+    return CommandHandlers(app.worker_config(hostname="w1@h"), app, app.load_tasks(), app.producer.broker(), None)
 
 
 def ask(commands: CommandHandlers, name: str, **arguments):

@@ -375,7 +375,7 @@ def test_a_part_that_cannot_be_counted_goes_back_to_its_queue_for_a_while_and_le
         raise BackendUnavailable("away")
 
     with monkeypatch.context() as patch:
-        patch.setattr(app.watcher, "join", away)
+        patch.setattr(app.result_consumer, "join", away)
         (ended,) = perform_next()
     assert isinstance(ended.verdict, Release)
     assert ended.verdict.after_s > 0

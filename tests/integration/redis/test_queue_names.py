@@ -49,7 +49,7 @@ def broker(redis_url):
 def commands(redis_url):
     app = Celeriac("names", broker=redis_url, set_as_current=False)
     config = app.worker_config(hostname="w1@h")
-    made = CommandHandlers(config, app, app.load_tasks(), app.sender.broker(), None)
+    made = CommandHandlers(config, app, app.load_tasks(), app.producer.broker(), None)
     yield made
     app.close()
 

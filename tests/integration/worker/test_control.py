@@ -226,7 +226,7 @@ def test_the_steps_behind_a_revoked_step_of_unknown_name_are_revoked(jobs: Modul
     missing = signature("jobs.missing", app=jobs.app)
     result = (jobs.add.s(1, 1) | missing | jobs.add.s(1) | group(jobs.add.s(1), jobs.add.s(2))).delay()
     parked, last = result.parent.parent, result.results[1]
-    broker = jobs.app.sender.broker()
+    broker = jobs.app.producer.broker()
     eventually(lambda: [letter.message.id for letter in broker.dead(None, 10)] == [parked.id])
     parked.revoke()
     with pytest.raises(TaskRevokedError):
@@ -336,7 +336,7 @@ def test_nodes_of_another_control_exchange_or_without_remote_control_are_not_ask
 
 def test_nonsense_on_the_topic_is_told_and_harms_nobody(jobs: ModuleType, start: Start, control: Control) -> None:
     worker = start("-c", "1", "-n", "w1@h")
-    bus = jobs.app.sender.broker()
+    bus = jobs.app.producer.broker()
     for word in (
         b"",
         b"\xff\xfe",

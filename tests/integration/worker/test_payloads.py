@@ -55,7 +55,7 @@ class Site:
 
     def reasons(self, count: int) -> dict[str, str]:
         """Why each dead letter is one, by task id, when there are so many."""
-        broker: Any = self.app.sender.broker()
+        broker: Any = self.app.producer.broker()
         letters = eventually(lambda: [*broker.dead(None, 100)] if len(broker.dead(None, 100)) >= count else [], 30)
         return {letter.message.id: letter.reason for letter in letters}
 
@@ -140,7 +140,7 @@ def test_hostile_messages_are_dead_letters_with_their_reason_and_others_are_run(
     wrong = hostile()
     if addresses["broker"].startswith("amqp"):
         del wrong["large-headers"]  # the server's frames are smaller
-    broker = site.app.sender.broker()
+    broker = site.app.producer.broker()
     results = []
     for name, (changes, _) in wrong.items():
         broker.publish([told(name, **changes)])
@@ -188,7 +188,7 @@ def test_what_a_stranger_signs_is_a_dead_letter(make_site: Callable[..., Site], 
         assert site.app.send_task("t.same", ["signed"]).get(timeout=10) == "signed"
         message = encode_call(Call(id="changed", task="t.again", queue="celery", args=(1,), serializer="auth"))
         renamed = replace(message, headers=message.headers.replace(b"t.again", b"t.same"))
-        site.app.sender.broker().publish([renamed])
+        site.app.producer.broker().publish([renamed])
         stranger.trusts(stranger)
         site.app.conf.update(stranger.settings())
         site.app.setup_security()

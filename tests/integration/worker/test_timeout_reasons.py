@@ -69,7 +69,7 @@ def test_each_reason_is_named(settings, tmp_path, monkeypatch):
     is_rabbitmq = settings["broker"].startswith("amqp")
     (tmp_path / "blocking.py").write_text(PROGRAM.format(settings=settings))
     with Celeriac(set_as_current=False, **settings) as app:
-        broker: Any = app.sender.broker()
+        broker: Any = app.producer.broker()
         unconsumed = app.send_task("block", queue="mail")
         no_worker = f"no worker consumes queue 'mail' in {broker.facts.store_id}"
         assert no_worker in str(timeout_of(unconsumed))
@@ -137,7 +137,7 @@ def test_a_task_behind_more_messages_than_are_read_gets_the_reason_of_its_queue(
 
 def test_a_task_whose_worker_is_gone_is_not_called_running(app):
     result = app.send_task("any")
-    assert app.sender.broker().take(["celery"], 1, 0)
+    assert app.producer.broker().take(["celery"], 1, 0)
     assert "it was taken by a worker, but no worker consumes queue 'celery' now" in str(timeout_of(result))
 
 
@@ -158,7 +158,7 @@ def test_only_reading_the_message_asks_the_broker_and_that_is_rate_limited(app, 
     monkeypatch.setattr(diagnosis, "LOOKUP_INTERVAL_S", 1e9)
     result = app.send_task("any")
     errors = [timeout_of(result) for _ in range(diagnosis.LOOKUPS_BURST + 2)]
-    app.sender.broker().pause("celery", True)
+    app.producer.broker().pause("celery", True)
     assert ["is paused" in str(error) for error in errors] == [True] * diagnosis.LOOKUPS_BURST + [False] * 2
     assert "is paused" in str(errors[0])
     assert str(pickle.loads(pickle.dumps(errors[0]))) == errors[0].args[0]

@@ -56,7 +56,7 @@ def test_results_are_compressed_and_read_whatever_the_reader_has_set(app, drain)
     app.conf.result_compression = "zlib"
     result = long.delay()
     drain(app)
-    (record,) = app.watcher.backend().read([result.id])
+    (record,) = app.result_consumer.backend().read([result.id])
     assert len(record.payload) < 1000
     app.conf.result_compression = None
     assert result.get(timeout=1) == "a" * 10_000

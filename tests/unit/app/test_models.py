@@ -72,7 +72,7 @@ def app():
 
 def sent(app):
     """What lies in the queue, decoded."""
-    taken = app.sender.broker().take(["celery"], 10, 0)
+    taken = app.producer.broker().take(["celery"], 10, 0)
     return [decode_request(one.message) for one in taken]
 
 

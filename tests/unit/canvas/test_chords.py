@@ -30,10 +30,10 @@ def run_next(app):
     seat = ExecutionSlot(ProcessEnv(RunEnvironment("n"), app.worker_config().results))
 
     def run_next(times=1, final=None):
-        (delivery,) = app.sender.broker().take(("celery",), 1, 0)
+        (delivery,) = app.producer.broker().take(("celery",), 1, 0)
         ended = [perform(app.tasks, delivery.message, seat, conclude=final) for _ in range(times)]
         last = ended[-1]
-        app.sender.broker().settle([Settlement(delivery.receipt, last.verdict, last.records, last.follow_ups)])
+        app.producer.broker().settle([Settlement(delivery.receipt, last.verdict, last.records, last.follow_ups)])
         return ended
 
     yield run_next
@@ -193,7 +193,7 @@ def test_callbacks_that_are_chords_are_counted_too(app, t, drain):
 def test_a_chord_that_nobody_could_count_is_refused_at_the_call_and_names_the_setting(app, t, settings):
     # Nobody is there: it would be heard of if anything were sent.
     app.conf.update(settings, broker_url="amqp://127.0.0.1:1")
-    app.watcher.close()
+    app.result_consumer.close()
     works = [chord(pair(t), t.total.s()), chain(t.add.s(1, 1), group(t.add.s(1), t.add.s(2)), t.total.s())]
     for work in works:
         with pytest.raises(NotImplementedError, match="result_backend"):
@@ -216,7 +216,7 @@ def test_the_end_of_a_part_that_cannot_be_counted_now_is_not_told_in_part(app, t
     result = chord([t.add.s(1, 1)])(t.total.s())
     monkeypatch.setattr(chords, "_UNAVAILABLE_S_MAX", 0.0)
     with monkeypatch.context() as patch:
-        patch.setattr(app.watcher, "join", away)
+        patch.setattr(app.result_consumer, "join", away)
         (ended,) = run_next(final=FinalState("REVOKED", "TaskRevokedError", ("expired",)))
     assert (ended.records, ended.follow_ups) == ((), ())
     assert isinstance(ended.verdict, Release)

@@ -160,7 +160,7 @@ def test_arguments_of_a_chain_are_for_its_first_task(tasks, drain):
 
 def test_a_group_is_one_publish_in_order_with_places(tasks, peek):
     published = []
-    broker = tasks.app.sender.broker()
+    broker = tasks.app.producer.broker()
     publish = broker.publish
     broker.publish = lambda messages: published.append(len(messages)) or publish(messages)
     result = group(tasks.add.s(i, i) for i in range(4)).apply_async(task_id="g", queue="q")
@@ -326,7 +326,7 @@ def test_tilde_sends_and_waits(tasks, app):
 def test_what_is_noted_of_a_chord_is_not_written_on_the_event_loop(app, tasks, drain, monkeypatch):
     app.conf["workflow_stored_steps_min"] = 1
     threads = []
-    for store, name in ((app.watcher, "expect"), (app.watcher.plans, "write")):
+    for store, name in ((app.result_consumer, "expect"), (app.result_consumer.plans, "write")):
         write = getattr(store, name)
         monkeypatch.setattr(
             store, name, lambda noted, write=write: (threads.append(threading.get_ident()), write(noted))

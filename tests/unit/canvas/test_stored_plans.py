@@ -28,14 +28,14 @@ def all_is_stored(app):
 @pytest.fixture
 def pages(app):
     """The keys of the plans that are kept now."""
-    return lambda: sorted(app.watcher.backend().scan(PREFIX))
+    return lambda: sorted(app.result_consumer.backend().scan(PREFIX))
 
 
 @pytest.fixture
 def work(app):
     """Run what waits, committed as a node does it. With `lose` each run is done twice, the first one being lost."""
-    broker = app.sender.broker()
-    committer = Committer(broker, app.watcher.backend(), lambda action, text, **_: pytest.fail(text))
+    broker = app.producer.broker()
+    committer = Committer(broker, app.result_consumer.backend(), lambda action, text, **_: pytest.fail(text))
 
     def run(lose=False, conclude=None):
         done = []
@@ -73,7 +73,7 @@ def size(message):
 def test_a_chain_of_ten_thousand_steps_moves_no_message_over_4_kb_and_linear_bytes(tasks, work, pages, many):
     def moved(steps):
         result = chain(tasks.keep.s(0), *(tasks.keep.s(index) for index in range(1, steps))).delay()
-        kept = sum(len(value) for value in tasks.app.watcher.backend().get_many(pages()))
+        kept = sum(len(value) for value in tasks.app.result_consumer.backend().get_many(pages()))
         done = work()
         assert len(done) == steps
         assert max(size(message) for message, _ in done) < 4096
@@ -143,7 +143,7 @@ def test_what_is_a_dead_letter_keeps_its_plan_and_goes_on_when_it_is_revived(tas
     result = chain(flaky.s(), *(tasks.add.s(1) for _ in range(40))).delay()
     work()
     assert result.state == "FAILURE"
-    broker = tasks.app.sender.broker()
+    broker = tasks.app.producer.broker()
     broker.revive([broker.dead("celery", 10)[0].message.id])
     work()
     assert result.get() == 41
@@ -152,7 +152,7 @@ def test_what_is_a_dead_letter_keeps_its_plan_and_goes_on_when_it_is_revived(tas
 
 def test_a_page_that_is_gone_is_told_to_every_task_behind_it(tasks, work, pages):
     result = chain(tasks.add.s(0, 1), *(tasks.add.s(1) for _ in range(98)), tasks.add.s(1)).apply_async(task_id="last")
-    tasks.app.watcher.backend().delete_many([page for page in pages() if page.endswith("-1")])
+    tasks.app.result_consumer.backend().delete_many([page for page in pages() if page.endswith("-1")])
     done = work()
     handles = [result, *result.parents()][::-1]
     ran = len(done)
@@ -164,7 +164,7 @@ def test_a_page_that_is_gone_is_told_to_every_task_behind_it(tasks, work, pages)
 def test_a_chord_whose_part_has_lost_its_plan_fails_and_is_not_waited_for(tasks, same, work, pages):
     long = chain(tasks.add.s(0, 1), *(tasks.add.s(1) for _ in range(50)))
     result = chord([long, tasks.add.s(1, 1)])(same.s())
-    tasks.app.watcher.backend().delete_many([page for page in pages() if page.endswith("-1")])
+    tasks.app.result_consumer.backend().delete_many([page for page in pages() if page.endswith("-1")])
     work()
     with pytest.raises(ChordError, match="cannot be found"):
         result.get(timeout=1, follow_parents=False)
@@ -172,7 +172,7 @@ def test_a_chord_whose_part_has_lost_its_plan_fails_and_is_not_waited_for(tasks,
 
 def test_a_chord_whose_own_plan_is_gone_fails_by_name(tasks, same, work, pages):
     result = (group(tasks.add.s(1, n) for n in range(3)) | same.s() | same.s()).delay()
-    tasks.app.watcher.backend().delete_many(pages())
+    tasks.app.result_consumer.backend().delete_many(pages())
     work()
     for handle in (result, result.parent):
         with pytest.raises(ChordError, match="cannot be found in the result store"):
@@ -229,7 +229,7 @@ def test_a_page_lives_on_while_its_workflow_passes(tasks, work, pages, monkeypat
 def test_asking_for_what_the_result_store_cannot_do_raises_at_the_call_and_names_the_setting(tasks, backend):
     # Nobody is there: it would be heard of if anything were sent.
     tasks.app.conf.update(broker_url="amqp://127.0.0.1:1", result_backend=backend, workflow_form="stored")
-    tasks.app.watcher.close()
+    tasks.app.result_consumer.close()
     with pytest.raises(NotImplementedError, match=r"workflow_form='stored' needs .* result_backend"):
         chain(tasks.add.s(0, 1), tasks.add.s(1), tasks.add.s(1)).delay()
 
@@ -280,7 +280,7 @@ def test_a_task_whose_workflow_the_store_refuses_to_give_is_a_dead_letter(app, t
         raise BackendRejected("that key is a list")
 
     result = chain(tasks.add.s(1, step) for step in range(4)).delay()
-    monkeypatch.setattr(app.watcher.plans, "turn", refuse)
+    monkeypatch.setattr(app.result_consumer.plans, "turn", refuse)
     ((_, ended),) = work()
     assert isinstance(ended.verdict, Bury)
     with pytest.raises(CeleriacError, match="a list"):

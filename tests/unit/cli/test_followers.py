@@ -46,7 +46,7 @@ def tasks(app):
 
 def revive(app):
     """What the command does."""
-    broker = app.sender.broker()
+    broker = app.producer.broker()
     letters = broker.dead(None, DEAD_LETTERS_MAX)
     forget_failures(app, letters)
     return broker.revive([letter.message.id for letter in letters])
@@ -79,7 +79,7 @@ def test_what_did_not_fail_with_the_letter_is_kept(app, tasks, drain):
 def test_letters_that_are_parked_unreadable_or_alone_are_revived_as_ever(app, tasks, drain):
     (signature("no.such", app=app) | tasks.add.s(1)).delay()
     tasks.fragile.delay(1)
-    broker = app.sender.broker()
+    broker = app.producer.broker()
     odd = encode_call(Call(id="odd", task=tasks.add.name, queue="celery", args=(1, 1), chain=[{"x": 1}]))
     bad = encode_call(Call(id="bad", task=tasks.add.name, queue="celery", args=(1,), serializer="pickle"))
     broker.publish([odd, bad])

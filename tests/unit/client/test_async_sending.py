@@ -53,7 +53,7 @@ class Whimsical(MemoryBroker):
 def whim(app):
     """An app on a whimsical broker, and that broker."""
     broker = Whimsical()
-    app.sender = MessageProducer(lambda: broker)
+    app.producer = MessageProducer(lambda: broker)
     return broker
 
 
@@ -192,7 +192,7 @@ def test_a_refusal_and_an_absence_in_one_batch_reach_their_own(app, whim, add):
             super().publish(messages)
 
     broker = LeavesAfterFirst()
-    app.sender = MessageProducer(lambda: broker)
+    app.producer = MessageProducer(lambda: broker)
 
     async def main():
         sends = [add.aapply_async((1, 1), retry=False) for _ in range(5)]
@@ -223,7 +223,7 @@ def test_with_much_on_its_way_senders_wait_until_there_is_room(whim, add, monkey
         return sum(not isinstance(outcome, asyncio.CancelledError) for outcome in outcomes)
 
     def whim_gates(app):
-        return list(app.sender._async_producer._buffers.values())
+        return list(app.producer._async_producer._buffers.values())
 
     arrived = asyncio.run(main())
     assert most == 10
@@ -323,7 +323,7 @@ def test_closing_is_heard_together_with_what_was_sent_just_before(whim, add):
         whim.open_door.clear()
         first = asyncio.ensure_future(add.adelay(1, 1))
         await until(lambda: "celeriac-door" in threads())
-        arriving = add.app.sender._async_producer._arriving
+        arriving = add.app.producer._async_producer._arriving
         await until(arriving.empty)
         second = asyncio.ensure_future(add.adelay(2, 2))
         closing = asyncio.ensure_future(asyncio.to_thread(add.app.close))
@@ -429,7 +429,7 @@ def test_a_shared_task_and_one_in_a_batch_of_another_app_are_sent(app, add):
         app.set_current()
         async with other.batch():
             result = await shared.adelay()
-            assert result.id in queued(app.sender.broker())
+            assert result.id in queued(app.producer.broker())
 
     asyncio.run(main())
     other.close()
@@ -462,7 +462,7 @@ async def main():
         add.delay(1, 1)
         with app.batch():
             (add.s(1, 1) | add.s(1)).delay()
-    assert len(app.sender.broker().peek("celery", 10)) == 5
+    assert len(app.producer.broker().peek("celery", 10)) == 5
     CALL  # HERE
     CALL
     add.apply_async((1, 1))
@@ -497,12 +497,12 @@ def test_a_sender_sends_many_as_one_and_coroutines_one_by_one(whim, app, add):
         add.delay(1, 1)
         add.delay(2, 2)
     messages = [waiting.message for waiting in whim.peek("celery", 5)]
-    app.sender.send_many(messages, NO_RETRIES)
-    app.sender.send_many([], NO_RETRIES)
-    asyncio.run(app.sender.asend(messages[0], PublishRetries()))
+    app.producer.send_many(messages, NO_RETRIES)
+    app.producer.send_many([], NO_RETRIES)
+    asyncio.run(app.producer.asend(messages[0], PublishRetries()))
     assert [len(batch) for batch in whim.batches] == [2, 2, 1]
     with app.batch():
-        app.sender.send_many(messages, NO_RETRIES)
+        app.producer.send_many(messages, NO_RETRIES)
         assert len(whim.batches) == 3
     assert [len(batch) for batch in whim.batches] == [2, 2, 1, 2]
 

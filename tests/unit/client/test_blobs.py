@@ -219,7 +219,7 @@ def test_large_arguments_leave_the_client_as_references(tmp_path):
         with app.batch():
             app.send_task("t", ["y" * 2000])
             app.send_task("t", ["small"])
-        taken = app.sender.broker().take(["celery"], 10, 0)
+        taken = app.producer.broker().take(["celery"], 10, 0)
         assert [one.message.content_type for one in taken] == [BLOB, BLOB, "application/json"]
         assert len(names(Path(tmp_path))) == 2
 

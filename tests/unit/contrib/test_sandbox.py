@@ -423,7 +423,7 @@ def test_a_message_that_was_not_sent_is_told_with_what_was_sent_instead(app, san
 def test_afterwards_the_app_is_as_it_was():
     app = Celeriac("outside", broker="memory://outside", set_as_current=False)
     app.conf.task_always_eager = True
-    before = app.sender, app.watcher, app.times
+    before = app.producer, app.result_consumer, app.times
 
     @app.task
     def add(x, y):
@@ -432,7 +432,7 @@ def test_afterwards_the_app_is_as_it_was():
     with Sandbox(app) as sandbox:
         assert add.delay(1, 2).state == "PENDING"
         assert sandbox.drain()
-    assert (app.sender, app.watcher, app.times) == before
+    assert (app.producer, app.result_consumer, app.times) == before
     assert add.delay(1, 2).get() == 3
     with pytest.raises(RuntimeError, match="not open"):
         sandbox.drain()

@@ -73,7 +73,7 @@ def test_who_tells_is_named_after_its_process_if_nothing_else_is_said(app: Celer
     heard = hear()
     with app.events.default_dispatcher() as dispatcher:
         dispatcher.send("shop-opened")
-    assert heard.wait(1)[0]["hostname"] == app.sender.origin
+    assert heard.wait(1)[0]["hostname"] == app.producer.origin
 
 
 def test_a_receiver_hears_what_its_routing_key_says(app: Celeriac, hear: Callable[..., Heard]):

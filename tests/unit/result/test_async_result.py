@@ -202,7 +202,7 @@ def test_a_revoked_task_does_not_run_and_its_result_says_so(app, drain):
     ran = []
     app.task(name="never")(lambda: ran.append(1))
     result = app.tasks["never"].delay()
-    ear = app.sender.broker().subscribe([CONTROL_TOPIC])
+    ear = app.producer.broker().subscribe([CONTROL_TOPIC])
     result.revoke(terminate=True, signal="SIGKILL")
     assert result.state == "REVOKED"
     with pytest.raises(TaskRevokedError, match="revoked"):
@@ -213,7 +213,7 @@ def test_a_revoked_task_does_not_run_and_its_result_says_so(app, drain):
     said = decode_request(heard[0][1])
     expected = {"task_id": [result.id], "terminate": True, "signal": "SIGKILL", "stored": True}
     assert (said.command, dict(said.arguments)) == ("revoke", expected)
-    assert app.sender.broker().take(["celery"], 1, 0)[0].cancelled
+    assert app.producer.broker().take(["celery"], 1, 0)[0].cancelled
 
 
 def test_a_revoke_does_not_undo_a_success_and_works_for_ids_no_one_knows(app, div, drain):
@@ -349,13 +349,13 @@ def test_a_state_of_the_tasks_own_is_not_replaced_by_a_start_that_the_node_repor
     reports = []
 
     def report_later(record):
-        reports.append(threading.Timer(0.05, app.watcher.backend().write, ([record],)))
+        reports.append(threading.Timer(0.05, app.result_consumer.backend().write, ([record],)))
         reports[-1].start()
 
     seat = ExecutionSlot(
         ProcessEnv(RunEnvironment("celery@test"), app.worker_config().results, on_started=report_later)
     )
-    (waiting,) = app.sender.broker().peek("celery", 1)
+    (waiting,) = app.producer.broker().peek("celery", 1)
     perform(app.load_tasks(), waiting.message, seat)
     reports[0].join()
     assert result.state == "HALTED"
@@ -368,7 +368,7 @@ def test_states_of_the_tasks_own_queue_up_behind_a_start_that_the_node_is_slow_t
     @app.task(bind=True, track_started=True)
     def own(self):
         self.update_state(state="FIRST")
-        app.watcher.backend().write([with_the_node.pop(0)])
+        app.result_consumer.backend().write([with_the_node.pop(0)])
         self.update_state(state="LAST")
         raise Ignore
 
@@ -377,11 +377,11 @@ def test_states_of_the_tasks_own_queue_up_behind_a_start_that_the_node_is_slow_t
     seat = ExecutionSlot(
         ProcessEnv(RunEnvironment("celery@test"), app.worker_config().results, on_started=with_the_node.append)
     )
-    (waiting,) = app.sender.broker().peek("celery", 1)
+    (waiting,) = app.producer.broker().peek("celery", 1)
     perform(app.load_tasks(), waiting.message, seat)
     seat.close()
     assert [record.state for record in with_the_node] == ["FIRST", "LAST"]
-    app.watcher.backend().write(with_the_node)
+    app.result_consumer.backend().write(with_the_node)
     assert result.state == "LAST"
 
 
@@ -420,7 +420,7 @@ def test_errors_of_a_task_whose_result_is_ignored_are_kept_if_it_says_so(app, dr
 
 
 def test_tasks_are_revoked_by_their_stamps_from_a_handle(app):
-    ear = app.sender.broker().subscribe([CONTROL_TOPIC])
+    ear = app.producer.broker().subscribe([CONTROL_TOPIC])
     handle = app.AsyncResult("an-id")
     handle.revoke_by_stamped_headers({"customer": ["acme"]}, terminate=True)
     said = decode_request(ear.receive(5)[0][1])

@@ -99,7 +99,7 @@ def test_an_awaited_result_times_out_with_the_state_it_is_in(app, div):
         with pytest.raises(TimeoutError, match="PROGRESS"):
             await result.aget(timeout=0.05)
         stays.cancel()
-        await until(lambda: len(app.watcher.listener) == 0)
+        await until(lambda: len(app.result_consumer.listener) == 0)
 
     asyncio.run(main())
 
@@ -108,13 +108,13 @@ def test_who_no_longer_waits_leaves_nothing_behind(app, div, drain):
     async def main():
         results = [div.delay(n, 1) for n in range(20)]
         waiting = [asyncio.ensure_future(result.aget()) for result in results]
-        await until(lambda: len(app.watcher.listener) == 20)
+        await until(lambda: len(app.result_consumer.listener) == 20)
         for each in waiting[:10]:
             each.cancel()
-        await until(lambda: len(app.watcher.listener) == 10)
+        await until(lambda: len(app.result_consumer.listener) == 10)
         await drained(app, drain)
         assert await asyncio.gather(*waiting[10:]) == list(range(10, 20))
-        assert len(app.watcher.listener) == 0
+        assert len(app.result_consumer.listener) == 0
         assert await results[0].aget(timeout=5) == 0
 
     asyncio.run(main())
@@ -130,7 +130,7 @@ def test_thousands_who_wait_cost_one_thread(app, drain):
             results = [same.delay(n) for n in range(2000)]
         before = threads()
         waiting = [asyncio.ensure_future(result.aget(timeout=30)) for result in results]
-        await until(lambda: len(app.watcher.listener) == 2000)
+        await until(lambda: len(app.result_consumer.listener) == 2000)
         assert set(threads()) - set(before) <= {"celeriac-results"}
         assert threads().count("celeriac-results") == 1
         await drained(app, drain)
@@ -177,8 +177,8 @@ def test_states_are_told_as_they_change(app, drain):
 
     async def run():
         main_task = asyncio.ensure_future(main())
-        await until(lambda: len(app.watcher.listener) == 1)
-        waiting = app.sender.broker().peek("celery", 5)
+        await until(lambda: len(app.result_consumer.listener) == 1)
+        waiting = app.producer.broker().peek("celery", 5)
         app.backend.store_result(waiting[0].message.id, {"done": 1}, "PROGRESS")
         return await main_task
 
@@ -374,7 +374,7 @@ def test_an_id_that_no_store_can_hold_is_refused_and_disturbs_nobody(tmp_path):
 def test_closing_the_app_tells_those_who_wait(app, div):
     async def main():
         waiting = asyncio.ensure_future(div.delay(1, 1).aget(timeout=30))
-        await until(lambda: len(app.watcher.listener) == 1)
+        await until(lambda: len(app.result_consumer.listener) == 1)
         app.close()
         with pytest.raises(BackendUnavailable, match="closed"):
             await waiting
@@ -453,7 +453,7 @@ def test_the_thread_that_waits_ends_when_nobody_waits_and_comes_back(app, div, d
 
 def test_a_result_that_follows_from_itself_ends_a_walk(app):
     record = {"status": "SUCCESS", "result": 7, "children": [[["round", None], None]], "date_done": "2026-01-02T03:04Z"}
-    app.watcher.backend().write([Record("round", "SUCCESS", json.dumps(record).encode())])
+    app.result_consumer.backend().write([Record("round", "SUCCESS", json.dumps(record).encode())])
     result = app.AsyncResult("round")
     assert list(result.iterdeps()) == [(None, result), (result, result)]
     assert result.get_leaf() == 7

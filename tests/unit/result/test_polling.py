@@ -43,7 +43,7 @@ class Plain:
 def plain(app: Celeriac) -> Plain:
     plain = Plain()
     assert not isinstance(plain, Waiter)
-    app.watcher = ResultConsumer(lambda: plain)
+    app.result_consumer = ResultConsumer(lambda: plain)
     return plain
 
 
@@ -66,7 +66,7 @@ def later(plain: Plain) -> Iterator[Callable[..., None]]:
 
 
 def test_it_is_polled_until_the_end_comes(app, plain, later):
-    assert app.watcher.address() == ""
+    assert app.result_consumer.address() == ""
     later(Record("a", "STARTED", b'{"status":"STARTED"}'), when=lambda: plain.looks)
     later(Record("a", "SUCCESS", b'{"status":"SUCCESS","result":1}'), when=lambda: plain.looks > 2)
     assert app.AsyncResult("a").get(timeout=20) == 1

@@ -102,14 +102,14 @@ def test_a_first_send_that_is_broken_into_at_any_line_keeps_nobody_from_sending(
     line = 1
     while broken_at(line, noop.delay):
         assert on_another_thread(noop.delay).id
-        app.sender.close()
+        app.producer.close()
         line += 7
     assert 20 < line < LINES_MAX
 
 
 def test_sends_beside_others_that_are_broken_into_keep_nobody_from_sending(app):
     noop = app.tasks["noop"]
-    store = app.sender.broker()._store
+    store = app.producer.broker()._store
     line = 1
 
     def beside() -> None:
@@ -124,10 +124,10 @@ def test_sends_beside_others_that_are_broken_into_keep_nobody_from_sending(app):
 
 def test_a_wait_that_is_broken_into_at_any_line_leaves_nothing_behind(app):
     result = app.tasks["noop"].delay()
-    result_listener = app.watcher.backend()._store.result_listener
+    result_listener = app.result_consumer.backend()._store.result_listener
     line = 1
     while broken_at(line, lambda: result.get(timeout=0.001)):
-        assert on_another_thread(lambda: app.watcher.wait("other", 0.0) is None)
+        assert on_another_thread(lambda: app.result_consumer.wait("other", 0.0) is None)
         assert (result_listener._wanted, result_listener._reading) == ({}, False)
         line += 1
     assert 40 < line < LINES_MAX
@@ -137,13 +137,13 @@ def test_a_wait_for_many_that_is_broken_into_at_any_line_leaves_nothing_behind(a
     results = [app.tasks["noop"].delay() for _ in range(2)]
     line = 1
     while broken_at(line, lambda: celeriac.ResultSet(results).get(timeout=0.001)):
-        assert on_another_thread(lambda: app.watcher.wait("other", 0.0) is None)
+        assert on_another_thread(lambda: app.result_consumer.wait("other", 0.0) is None)
         line += 1
     assert 40 < line < LINES_MAX
 
 
 def test_asking_to_be_told_is_broken_into_at_any_line_and_others_are_told_all_the_same(app):
-    backend, listener = app.watcher.backend(), app.watcher.listener
+    backend, listener = app.result_consumer.backend(), app.result_consumer.listener
 
     def ask() -> None:
         tickets = [ResultSubscription("one", None, lambda *_: None), ResultSubscription("two", None, lambda *_: None)]

@@ -51,8 +51,8 @@ _names = itertools.count(1)
 class _SavedAppState(NamedTuple):
     """The app state that the sandbox replaces and restores on exit."""
 
-    sender: MessageProducer
-    watcher: ResultConsumer
+    producer: MessageProducer
+    result_consumer: ResultConsumer
     times: AppClock
     always_eager: Any
     current: AbstractContextManager[None]
@@ -111,10 +111,10 @@ class Sandbox:
         current = use_as_current(app)
         current.__enter__()
         self._before = _SavedAppState(
-            app.sender, app.watcher, app.times, app.conf.changes.get("task_always_eager"), current
+            app.producer, app.result_consumer, app.times, app.conf.changes.get("task_always_eager"), current
         )
-        app.sender = MessageProducer(lambda: _SandboxBroker(self._url, self._on_control))
-        app.watcher = SandboxResultConsumer(lambda: SandboxBackend(self._url, self), self.clock)
+        app.producer = MessageProducer(lambda: _SandboxBroker(self._url, self._on_control))
+        app.result_consumer = SandboxResultConsumer(lambda: SandboxBackend(self._url, self), self.clock)
         app.times = self.clock
         # Changing a setting also clears the resolved options that were cached for the previous producer.
         app.conf["task_always_eager"] = False
@@ -130,10 +130,10 @@ class Sandbox:
             return
         unreached = self._crashes.unreached()
         app = self.app
-        app.sender.close()
-        app.watcher.close()
+        app.producer.close()
+        app.result_consumer.close()
         before, self._before = self._before, None
-        app.sender, app.watcher, app.times = before.sender, before.watcher, before.times
+        app.producer, app.result_consumer, app.times = before.producer, before.result_consumer, before.times
         del app.conf["task_always_eager"]
         if before.always_eager is not None:
             app.conf["task_always_eager"] = before.always_eager
@@ -385,7 +385,7 @@ class Sandbox:
             revive_known(broker, tasks)
             resources = SandboxResources(
                 broker,
-                app.watcher.backend(),
+                app.result_consumer.backend(),
                 self.clock,
                 lambda: tuple(self._store.queues_by_name) if queues is None else queues,
             )

@@ -39,10 +39,10 @@ class Office:
         self.app = Celeriac("desk", broker=f"memory://desk-{next(_numbers)}", set_as_current=False)
         self.app.task(name="proj.add", max_retries=7)(lambda x: x)
         config = self.app.worker_config(hostname="w1@h")
-        self.broker: Any = self.app.sender.broker()
+        self.broker: Any = self.app.producer.broker()
         assert isinstance(self.broker, MemoryBroker)
         self.commands = CommandHandlers(
-            config, self.app, self.app.load_tasks(), self.broker, self.app.watcher.backend()
+            config, self.app, self.app.load_tasks(), self.broker, self.app.result_consumer.backend()
         )
         self.posted: list[Any] = []
         self.commands.post = self.posted.append
