@@ -117,7 +117,7 @@ def test_what_goes_wrong_inside_an_attribute_is_not_taken_for_its_absence():
 @pytest.fixture
 def nobody(monkeypatch):
     """No app is current, and none has been."""
-    monkeypatch.setattr(_state, "_default", None)
+    monkeypatch.setattr(_state, "_default_app", None)
     token = _state._context_app.set(None)
     yield
     _state._context_app.reset(token)
