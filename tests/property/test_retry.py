@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from celeriac.core.retry import (
     Attempt,
-    Backoff,
+    BackoffPolicy,
     GiveUp,
     RetryLater,
     automatic_delay_s,
@@ -61,15 +61,15 @@ def test_later_retries_never_wait_less(factor, retries, delay_max_s):
 
 @given(counts, chances, st.none() | st.floats(0, 1e6))
 def test_without_back_off_the_countdown_holds_and_else_the_default(retries, chance, countdown_s):
-    backoff = Backoff(countdown_s=countdown_s, default_delay_s=180)
+    backoff = BackoffPolicy(countdown_s=countdown_s, default_delay_s=180)
     assert automatic_delay_s(backoff, retries, chance) == (180 if countdown_s is None else countdown_s)
 
 
 @given(counts, chances)
 def test_back_off_wins_over_a_countdown(retries, chance):
-    backoff = Backoff(factor=2, countdown_s=7, jitter=False)
+    backoff = BackoffPolicy(factor=2, countdown_s=7, jitter=False)
     assert automatic_delay_s(backoff, retries, chance) == backoff_s(2, retries)
-    jittered = Backoff(factor=2, countdown_s=7)
+    jittered = BackoffPolicy(factor=2, countdown_s=7)
     assert automatic_delay_s(jittered, retries, chance) == backoff_s(2, retries, 600, chance)
 
 

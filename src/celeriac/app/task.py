@@ -38,7 +38,7 @@ from celeriac.client.options import (
 from celeriac.client.resolved import ResolvedOptions
 from celeriac.core.options import TASK_OPTIONS
 from celeriac.core.prepare import ArgumentCheck
-from celeriac.core.retry import Attempt, Backoff, GiveUp, automatic_delay_s, decide_retry, retries_automatically
+from celeriac.core.retry import Attempt, BackoffPolicy, GiveUp, automatic_delay_s, decide_retry, retries_automatically
 from celeriac.model.blobs import LargeBodies
 from celeriac.model.canvas import Leaf
 from celeriac.model.chords import Header, Part, Whole
@@ -549,7 +549,7 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
 
         options = dict(self.retry_kwargs or {})
         factor = 1.0 if self.retry_backoff is True else float(self.retry_backoff) or None
-        backoff = Backoff(
+        backoff = BackoffPolicy(
             factor,
             self.retry_backoff_max,
             self.retry_jitter,

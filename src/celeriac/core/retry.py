@@ -13,7 +13,7 @@ _DOUBLINGS_MAX = 64
 """More doublings would exceed any sensible delay and create huge integers."""
 
 
-class Backoff(Struct, frozen=True, gc=False):
+class BackoffPolicy(Struct, frozen=True, gc=False):
     """The delay settings of automatic retries, from Celery's ``retry_*`` options.
 
     If `factor` is None there is no backoff, and the delay is `countdown_s` or else `default_delay_s`.
@@ -62,7 +62,7 @@ def backoff_s(factor: float, retries: int, delay_max_s: float = 600, chance: flo
     return min(delay_s, int(chance * (delay_s + 1)))
 
 
-def automatic_delay_s(backoff: Backoff, retries: int, chance: float) -> float:
+def automatic_delay_s(backoff: BackoffPolicy, retries: int, chance: float) -> float:
     """Return the delay in seconds before an automatic retry. `chance` is a random number in [0, 1)."""
     if backoff.factor is not None:
         return backoff_s(backoff.factor, retries, backoff.delay_max_s, chance if backoff.jitter else None)

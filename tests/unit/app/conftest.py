@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import itertools
+import uuid
 from collections.abc import Callable, Iterator
 
 import pytest
@@ -12,8 +12,6 @@ from celeriac.model.context import RunEnvironment
 from celeriac.model.message import Ack, Settlement
 from celeriac.worker.child.env import ExecutionSlot, ProcessEnv
 from celeriac.worker.child.execute import JobResult, perform
-
-_numbers = itertools.count()
 
 Drain = Callable[..., list[JobResult]]
 
@@ -27,7 +25,7 @@ def plain_environment(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def app() -> Iterator[Celeriac]:
-    app = Celeriac("front", broker=f"memory://front-{next(_numbers)}")
+    app = Celeriac("front", broker=f"memory://front-{uuid.uuid4().hex}")
     yield app
     app.close()
 
