@@ -143,7 +143,7 @@ def _log(config: WorkerConfig) -> str:
 
 
 def database_file(address: str, base_dir: str = "") -> str | None:
-    """Where the file of a SQLite address is, as an absolute path; None for other addresses."""
+    """Return the absolute path of the file in a SQLite URL, or None for other URLs."""
     url = parse_url(address)
     if url.scheme != "sqlite" or not url.path:
         return None

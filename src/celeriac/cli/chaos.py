@@ -164,8 +164,8 @@ def _selected_broker_url(ctx: click.Context, invocation: Invocation) -> str:
         url = broker_url(load_app(invocation).conf)
         if url.partition(":")[0] not in SUPPORTED_SCHEMES:
             raise CommandError(
-                f"chaos cannot see in {parse_url(url).scheme} whether a completion was recorded twice.",
-                "Give the address of a SQLite file, of Redis or of RabbitMQ with -b, or leave out -A: then it makes a file.",
+                f"chaos cannot detect duplicate completions on {parse_url(url).scheme}.",
+                "Pass a SQLite, Redis or RabbitMQ URL with -b, or leave out -A to use a temporary SQLite file.",
                 EXIT_USAGE,
             )
     for name in [name for name in os.environ if name.startswith("CELERY_")]:

@@ -57,7 +57,7 @@ def read_settings(arguments: Iterable[str], group: str = "worker") -> dict[str, 
         key, equals, value = argument.partition("=")
         if not equals or not key.strip(".") or "://" in key:
             raise click.UsageError(
-                f"{mask_url(argument)!r} is no setting. After `--` write settings as name=value: "
+                f"{mask_url(argument)!r} is not a setting. After `--` write settings as name=value: "
                 "-- worker.prefetch_multiplier=8"
             )
         name = key.strip().lower().replace(".", "_")

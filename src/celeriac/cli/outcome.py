@@ -64,7 +64,7 @@ def reason_for_delay(result: AsyncResult[Any]) -> str:
 
 
 def print_result(answer: ResultSnapshot, with_traceback: bool) -> None:
-    """Print it for people: a value to standard output, everything else to standard error."""
+    """Print the result as text: a value to standard output, everything else to standard error."""
     if answer.state == SUCCESS:
         click.echo(answer.value if isinstance(answer.value, str) else repr(answer.value))
         return

@@ -184,7 +184,7 @@ def _exit_during_startup(_signum: int, _frame: FrameType | None) -> None:
 def _check_celery_options(invocation: Invocation, params: dict[str, Any]) -> None:
     for param, (option, hint) in _UNSUPPORTED_OPTIONS.items():
         if params[param]:
-            raise CommandError(f"{option} is not there yet.", hint, 2)
+            raise CommandError(f"{option} is not supported yet.", hint, 2)
     for param, (option, why) in _IGNORED_OPTIONS.items():
         if params[param]:
             notice(invocation, f"{option} has no effect: {why}.")
@@ -205,8 +205,8 @@ def ineffective_options(
 
 
 def _run(invocation: Invocation, app: Celeriac, params: dict[str, Any]) -> int:
-    # For the worker's whole life, not only while the app is looked for: modules that are named in settings, and
-    # imports inside tasks, are found as with `python -m celeriac`.
+    # Keep the directory on the path for the worker's lifetime, so that modules named in settings and imports inside
+    # tasks are found as with `python -m celeriac`.
     with cwd_in_path():
         config = _config(invocation, app, params)
         for option, why in ineffective_options(config, params["concurrency"] or None, params["async_slots"] or None):
@@ -227,7 +227,7 @@ def _banner(invocation: Invocation, app: Celeriac, config: WorkerConfig, purge: 
     """Probe the broker, purge the queues in `purge`, and return the banner text."""
     address = broker_url(app.conf)
     database = database_file(address, app.conf.resolve_path())
-    # Looked at before the probe, which makes it.
+    # Check before the probe, which creates the file.
     is_new = database is not None and not Path(database).exists()
     probe = Probe(app, purge)
     try:
@@ -265,7 +265,7 @@ def _config(invocation: Invocation, app: Celeriac, params: dict[str, Any]) -> Wo
             "hostname": hostname,
             "loglevel": params["loglevel"],
             "logfile": params["logfile"],
-            # As in Celery, 0 leaves it to the setting; there, 0 means no limit.
+            # As in Celery, 0 defers to the setting, in which 0 means no limit.
             "prefetch_multiplier": params["prefetch_multiplier"] or None,
             **{name: params[name] for name in _FORWARDED_OPTIONS},
         }

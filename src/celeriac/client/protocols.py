@@ -1,4 +1,4 @@
-"""What the packages below `celeriac.app` need from an app and a task, so that they import neither class."""
+"""Protocols for an app and a task, so that the packages below `celeriac.app` import neither class."""
 
 from __future__ import annotations
 

@@ -73,10 +73,10 @@ def request_replies(
     on_reply: Callable[[Reply], object] | None = None,
     life_s: float = 0.0,
 ) -> ControlReplies:
-    """Say a request and gather replies: all that can come, at most `limit`, for `timeout_s` at the longest.
+    """Send a request and collect up to `limit` replies, waiting at most `timeout_s` seconds.
 
-    It returns early when every node that listens, or everyone named in `destination`, has answered. Nodes obey the
-    request for `timeout_s` or `life_s`, whichever is longer. Raises what `send_request` raises.
+    Returns early when every listening node, or every node in `destination`, has replied. The request is valid for
+    `timeout_s` or `life_s`, whichever is longer. Raises the same errors as `send_request`.
     """
     bus, ticket, topic = channel.bus, str(uuid.uuid4()), control_topic(channel.name)
     reply_to = reply_topic(str(uuid.uuid4()), channel.name)

@@ -185,7 +185,7 @@ def call_hooks(
         if "on_failure" in own:
             _call(run, "on_failure", hook_failed, task.on_failure, error, task_id, args, kwargs, outcome.einfo)
         if "after_return" in own:
-            # No einfo here, also for failures: what Celery's tasks are used to.
+            # As in Celery, no einfo is passed here, even for failures.
             _call(run, "after_return", hook_failed, task.after_return, state, error, task_id, args, kwargs, None)
     elif state == states.RETRY and "on_retry" in own:
         _call(run, "on_retry", hook_failed, task.on_retry, error, task_id, args, kwargs, outcome.einfo)

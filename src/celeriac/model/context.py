@@ -199,7 +199,7 @@ class _Source(Struct, frozen=True):
 def context_of(
     fields: RequestFields, policy: TaskPolicy, place: RunEnvironment, redelivered: bool = False, attempt: int = 1
 ) -> Context:
-    """The context of a run that a message asked for."""
+    """Return the context for a run of a received message."""
     context = Context.__new__(Context)
     own = context.__dict__
     own["_source"] = _Source(fields, policy, place, redelivered, attempt)
@@ -324,10 +324,12 @@ class Run(Struct, eq=False):
     guard: Guard | None = None
     """The thread's guard, if another thread may interrupt the run."""
     waiting: Callable[[], AbstractContextManager[None]] | None = None
-    """To be entered around a wait for the result of another task: the slot is free for others meanwhile. It may be
-    entered again inside, and in several coroutines or threads of one run at once. None outside of a worker."""
+    """A context manager to enter while waiting for another task's result, which frees the slot meanwhile.
+
+    It is reentrant, and several coroutines or threads of one run may enter it at once. None outside a worker.
+    """
     started: DeferredStart | None = None
-    """None once it is known to be written."""
+    """The pending write of the STARTED record; None once it is known to be written."""
     check_result: Callable[[Any, Any], None] | None = None
     """Called with the result and its serializer before it is stored, if the return annotation names models."""
     propagates: tuple[type[BaseException], ...] = ()
@@ -337,8 +339,11 @@ class Run(Struct, eq=False):
 _current: ContextVar[Run | None] = ContextVar("celeriac_run", default=None)
 
 TASK_SCOPED: list[ContextVar[Any]] = []
-"""Our context variables that a ``with`` block sets. A worker resets them after each task: a time limit can interrupt the
-block before it has done so itself, and the next task must not find, say, a batch that nobody will send."""
+"""Celeriac's context variables that a ``with`` block sets.
+
+A worker resets them after each task: a time limit can interrupt the block before it resets them, and the next task must
+not inherit stale state, such as a batch that will never be sent.
+"""
 
 get_current_run: Callable[[], Run | None] = _current.get
 """Return the innermost run of the calling code, or None."""

@@ -73,7 +73,7 @@ class BrokerFacts(Struct, frozen=True):
     because the broker cannot know whether the message still exists.
     """
     pauses: bool = True
-    """False if no place is known where a pause could be kept: then `pause` raises BrokerRejected."""
+    """False if there is no store for queue pauses; `pause` then raises BrokerRejected."""
     atomic_follow_ups: bool = False
     """True if `settle` commits verdicts and follow-ups as one transaction even without `atomic_commit`."""
 

@@ -94,10 +94,12 @@ class Delivery(Struct, frozen=True, gc=False):
     cancelled: bool = False
     """Whether the task was cancelled and must not run."""
     unsecured: bool = False
-    """True if somebody may have died of it and the broker would not see it happen again: it is to be secured
-    (`Securing.secure`) when it has a slot, before its body."""
+    """Whether the message may have crashed a worker, and the broker would not notice another crash.
+
+    If so, it must be secured (`Securing.secure`) once it has a slot, before its body runs.
+    """
     history: int | None = None
-    """Earlier starts of the task (see `model.history`). None if the broker keeps no history: then every earlier delivery
+    """Earlier starts of the task (see `celeriac.model.history`). None if the broker keeps no history: then every earlier delivery
     counts as a possible start."""
 
 
@@ -174,8 +176,10 @@ class Settlement(Struct, frozen=True, gc=False):
     records: tuple[Record, ...] = ()
     follow_ups: tuple[Message, ...] = ()
     passed: tuple[str, ...] = ()
-    """Keys in the result store that nobody needs once this is committed as an Ack: what is a dead letter may go on. Who has
-    it committed deletes them then; a broker has nothing to do with them."""
+    """Keys in the result store that are obsolete once this is committed as an Ack; a dead letter still needs them.
+
+    The caller deletes them after the commit. Brokers ignore them.
+    """
     head: Head | None = None
     """The task whose outcome this is, for the log. Brokers ignore it."""
 

@@ -121,10 +121,17 @@ class Broker(Protocol):
     def settle(self, settlements: Sequence[Settlement], then_take: Claim | None = None) -> Settled:
         """Commit verdicts together with their records and follow-up messages.
 
-        One transaction where `facts.atomic_commit` (then records go to the backend with the same
-        `store_id`); other brokers refuse settlements with records, and with follow-ups unless
-        `facts.atomic_follow_ups` (BrokerRejected): the caller publishes, writes and acks in that order. Prompt, even while another thread is blocked
-        in `take`. `then_take` is honoured if `facts.claims_in_settle`, else ignored.
+        With `facts.atomic_commit` this is one transaction, and records go to the backend with the same `store_id`. With
+        other brokers the caller publishes, writes and acknowledges in that order. The call returns promptly, even while
+        another thread is blocked in `take`.
+
+        Args:
+            settlements: The verdicts, with their records and follow-ups.
+            then_take: Messages to claim in the same call. Ignored unless `facts.claims_in_settle`.
+
+        Raises:
+            BrokerRejected: The broker lacks `facts.atomic_commit`, and a settlement has records, or has follow-ups
+                without `facts.atomic_follow_ups`.
         """
         ...
 
@@ -573,11 +580,11 @@ class Clock(Protocol):
 
 
 class StoreOptions(Protocol):
-    """What the catalogue hands to an adapter's constructor: ``Adapter(url, options)``.
+    """The options passed to an adapter's constructor: ``Adapter(url, options)``.
 
     `options` is `broker_transport_options` or `result_backend_transport_options`, with ``lease_s``,
-    ``connect_timeout_s`` and ``durability`` filled in from the settings. Relative paths are to be resolved against
-    ``base_dir``, the directory in which the app was created.
+    ``connect_timeout_s`` and ``durability`` filled in from the settings. Resolve relative paths against ``base_dir``,
+    the directory in which the app was created.
     """
 
     def __call__(self, url: str, options: Mapping[str, Any]) -> Any:

@@ -1,4 +1,4 @@
-"""The base class by which the worker tells result handles from the user's own values."""
+"""The base class by which the worker distinguishes result handles from other return values."""
 
 from __future__ import annotations
 

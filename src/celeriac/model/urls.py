@@ -75,11 +75,11 @@ def parse_urls(text: str) -> list[Url]:
     entries = _entries(text)
     scheme = entries[0]["scheme"] if entries else None
     if scheme is None:
-        raise ImproperlyConfigured(f"{mask_url(text)!r} is no address; write scheme://host/path")
+        raise ImproperlyConfigured(f"{mask_url(text)!r} is not a URL; write scheme://host/path")
     urls = _parsed(entries, scheme)
     if urls is None:
         raise ImproperlyConfigured(
-            f"{mask_url(text)!r} is no valid address (the rest is hidden because it may contain a password); write "
+            f"{mask_url(text)!r} is not a valid URL (the rest is hidden because it may contain a password); write "
             f"{scheme}://user:password@host:port/path with a numeric port, {_ESCAPING}"
         )
     return urls

@@ -261,8 +261,8 @@ class AsyncioHost:
         A task takes its job only in its first step, so the job can be recalled while another one blocks the loop.
         """
         registry = self._registry
-        room = min(len(self._waiting), registry.slots - registry.busy) - self._starting
-        while room > 0 and not registry.is_leaving:
+        free_slots = min(len(self._waiting), registry.slots - registry.busy) - self._starting
+        while free_slots > 0 and not registry.is_leaving:
             if self._free:
                 loop_slot = self._free.pop()
             elif registry.free:
@@ -275,7 +275,7 @@ class AsyncioHost:
             # Bypass any task factory set by user code, which might start the task eagerly.
             loop_slot.task = body.task = asyncio.Task(body, loop=self._loop)
             self._starting += 1
-            room -= 1
+            free_slots -= 1
 
     def _new_slot(self, record: int) -> LoopSlot:
         loop_slot = LoopSlot(record)

@@ -13,7 +13,7 @@ The notes in `celeriac.testing.broker_suite` on facts, time scaling, assertions 
 
 from __future__ import annotations
 
-from celeriac.testing import requirements as _needed  # first, for it says what to install
+from celeriac.testing import requirements as _needed  # first: its error names what to install
 from celeriac.testing.backend.costs import BackendCostTests
 from celeriac.testing.backend.histories import BackendModelTests
 from celeriac.testing.backend.storage import BackendStorageTests

@@ -23,7 +23,7 @@ probe that counts round trips (`celeriac.testing.costs.CostProbe`)::
 
 from __future__ import annotations
 
-from celeriac.testing import requirements as _needed  # first, for it says what to install
+from celeriac.testing import requirements as _needed  # first: its error names what to install
 from celeriac.testing.broker.admin import BrokerAdminTests
 from celeriac.testing.broker.concurrency import BrokerConcurrencyTests
 from celeriac.testing.broker.costs import BrokerCostTests

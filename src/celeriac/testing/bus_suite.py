@@ -14,7 +14,7 @@ The notes in `celeriac.testing.broker_suite` on time scaling, assertions and lev
 
 from __future__ import annotations
 
-from celeriac.testing import requirements as _needed  # first, for it says what to install
+from celeriac.testing import requirements as _needed  # first: its error names what to install
 from celeriac.testing.bus.costs import BusCostTests
 from celeriac.testing.bus.delivery import BusDeliveryTests
 

@@ -13,7 +13,7 @@ The notes in `celeriac.testing.broker_suite` on facts, time scaling, assertions 
 
 from __future__ import annotations
 
-from celeriac.testing import requirements as _needed  # first, for it says what to install
+from celeriac.testing import requirements as _needed  # first: its error names what to install
 from celeriac.testing.joins.concurrency import JoinsConcurrencyTests
 from celeriac.testing.joins.costs import JoinsCostTests
 from celeriac.testing.joins.counting import JoinsCountingTests

@@ -14,7 +14,7 @@ atomic operations are skipped for a backend that implements only `Kv`.
 
 from __future__ import annotations
 
-from celeriac.testing import requirements as _needed  # first, for it says what to install
+from celeriac.testing import requirements as _needed  # first: its error names what to install
 from celeriac.testing.kv.atomic import KvAtomicTests, KvConcurrencyTests
 from celeriac.testing.kv.costs import KvCostTests
 from celeriac.testing.kv.histories import KvModelTests

@@ -1,1 +1,1 @@
-"""Public modules that bear Celery's names; nothing of ours is kept here."""
+"""Public utility modules under Celery's names. Internal helpers do not belong here."""

@@ -28,7 +28,7 @@ def encode_part(task_id: str, state: str, value: Any, serializer: Serializer) ->
 
 
 def decode_part(data: bytes, formats: ResultFormats) -> tuple[str, str, Any]:
-    """Id, state, and result or exception. Raises DecodeError, ContentDisallowed, SecurityError."""
+    """Return the id, state, and result or exception. Raises DecodeError, ContentDisallowed, SecurityError."""
     _, task_id, state, value = _deserialize(data, formats, _require_part)
     if state in EXCEPTION_STATES and value is not None:
         value = exception_from(value)
@@ -41,7 +41,7 @@ def encode_saved_group(form: Any, serializer: Serializer) -> bytes:
 
 
 def decode_saved_group(data: bytes, formats: ResultFormats) -> Any:
-    """The tuple of a header's result, from the record of its group. Raises as `decode_part`."""
+    """Return the result tuple of a header from its saved group record. Raises as `decode_part`."""
     return _deserialize(data, formats, _require_saved)["result"]
 
 

@@ -62,7 +62,7 @@ class Envelope(NamedTuple):
     """The number of previous deliveries."""
     crashes: int
     history: int
-    """Earlier starts of the task (see `model.history`)."""
+    """Earlier starts of the task (see `celeriac.model.history`)."""
     exchange: str
     routing_key: str
 

@@ -32,7 +32,7 @@ class JobFrame(Struct, frozen=True, gc=False, array_like=True):
     message: Message
     attempt: int
     history: int
-    """Earlier starts of the task (see `model.history`)."""
+    """Earlier starts of the task (see `celeriac.model.history`)."""
     redelivered: bool
     conclude: tuple[str, str, tuple[Any, ...]] | None = None
     tells: bool = False

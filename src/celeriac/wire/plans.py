@@ -99,7 +99,7 @@ def advance_bookmark(bookmark: Bookmark, step: Any, page: int, line: int) -> Boo
 
 
 class PlanBinder:
-    """A `Binder` that encodes the rest of a workflow as pages.
+    """A `PlanBuilder` that encodes the rest of a workflow as pages.
 
     Args:
         new_id: A function that generates plan ids.

@@ -67,14 +67,14 @@ class _Thread:
     def __init__(self, data: socket.socket) -> None:
         self.data = data
         self.guard: ThreadGuard | None = None
-        self.seat: JobSlot | None = None
+        self.job_slot: JobSlot | None = None
         self.is_abandoned = False
 
     def strike(self, error: BaseException) -> None:
         """Raise `error` in the running task, if there is one."""
-        guard, seat = self.guard, self.seat
-        if guard is not None and seat is not None and guard.strike(error, lambda: seat.accept_interrupt(error)):
-            seat.wake_coroutine()
+        guard, job_slot = self.guard, self.job_slot
+        if guard is not None and job_slot is not None and guard.strike(error, lambda: job_slot.accept_interrupt(error)):
+            job_slot.wake_coroutine()
 
 
 class _ThreadSpawner:
@@ -142,14 +142,14 @@ class _ThreadSpawner:
         status = "left"
         thread.guard = shield.mine = ThreadGuard()
         env = make_env(self._config, self._tasks)
-        thread.seat = seat = JobSlot(self._tasks, env, thread.guard)
+        thread.job_slot = job_slot = JobSlot(self._tasks, env, thread.guard)
         config = self._config
         allowance = ChildLimits(config.tasks_per_child_max, config.memory_per_child_max_kib)
-        host = PreforkHost(sockets, SlotRef(self._slot_table, record), seat.perform, seat.break_in, allowance)
-        env.on_started, seat.waiting = host.keep, host.waiting
+        host = PreforkHost(sockets, SlotRef(self._slot_table, record), job_slot.perform, job_slot.break_in, allowance)
+        env.on_started, job_slot.waiting = host.keep, host.waiting
         try:
             host.serve(soft_signal=False)
-            seat.close()
+            job_slot.close()
         except OSError:
             pass  # the node is gone
         except BaseException as exc:  # noqa: BLE001 - this would end a child process

@@ -157,7 +157,7 @@ class _Child:
         self.error: BaseException | None = None
         """The exception to raise in the task, or None once the signal handler has taken it."""
         self.abandoned_at = inf
-        """When the node stopped waiting for it, on the monotonic clock."""
+        """The monotonic time at which the node stopped waiting for this child."""
 
 
 class _Solo:
@@ -173,7 +173,7 @@ class _Solo:
         self._config = config
         self._channel = channel
         self._node = node
-        self._seat = JobSlot(tasks, make_env(config, tasks), waiting=_no_waiting)
+        self._job_slot = JobSlot(tasks, make_env(config, tasks), waiting=_no_waiting)
         self._main_thread = threading.get_ident()
         self._started_at = time.monotonic()
         self._to_main: SimpleQueue[_Child | int] = SimpleQueue()
@@ -207,15 +207,15 @@ class _Solo:
             self._is_stopping = True
 
     def _host(self, child: _Child) -> None:
-        config, seat = self._config, self._seat
+        config, job_slot = self._config, self._job_slot
         allowance = ChildLimits(config.tasks_per_child_max, config.memory_per_child_max_kib)
-        host = PreforkHost(child.sockets, child.mark, seat.perform, seat.break_in, allowance)
-        seat.env.on_started = host.keep
+        host = PreforkHost(child.sockets, child.mark, job_slot.perform, job_slot.break_in, allowance)
+        job_slot.env.on_started = host.keep
 
         def on_signal(_signum: int, _frame: FrameType | None) -> None:
             error, child.error = child.error, None
             if error is not None and (host.is_asked_to_stop() or child.abandoned_at < inf):
-                seat.break_in(error)
+                job_slot.break_in(error)
 
         signal.signal(SOFT_SIGNAL, on_signal)
         self._current = child
@@ -229,7 +229,7 @@ class _Solo:
                 log.critical("the task loop failed: %s", status, exc_info=True, extra={"action": "process_failed"})
         finally:
             signal.signal(SOFT_SIGNAL, signal.SIG_IGN)
-            self._current = seat.early = None
+            self._current = job_slot.early = None
             self._from_main.post((child, status))
 
     # On the supervisor thread.

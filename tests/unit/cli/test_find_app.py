@@ -121,7 +121,7 @@ def test_a_missing_attribute_lists_what_the_module_has(project: Project):
         assert "'ap'" in error.message
         assert "Celeriac, host, queue" in error.message
         assert error.hint == "Use -A p14:queue"
-    assert "no sub-module 'b'" in refusal("p15.b").message
+    assert "no attribute or submodule 'b'" in refusal("p15.b").message
 
 
 def test_a_long_listing_is_cut(project: Project):

@@ -72,7 +72,7 @@ def test_a_large_body_comes_back_and_a_small_one_stays(blobs):
 
 def test_what_is_put_away_once_is_not_put_away_again(blobs):
     sent = blobs.away([replace(message(200), body=bytes(range(200)))])
-    again = BlobOffloader(blobs._open_shelf, 1, DAY_S, blobs._clock).away(sent)
+    again = BlobOffloader(blobs._open_store, 1, DAY_S, blobs._clock).away(sent)
     assert list(again) == list(sent)
 
 

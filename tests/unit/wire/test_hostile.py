@@ -18,13 +18,6 @@ ALL = frozenset({"json", "msgpack", "yaml"})
 DEEP = 200_000
 
 
-def references(levels: int) -> bytes:
-    """Ten to the power of `levels` parts in a few lines."""
-    lines = ["a0: &a0 [x]"]
-    lines += [f"a{level}: &a{level} [{', '.join([f'*a{level - 1}'] * 10)}]" for level in range(1, levels + 1)]
-    return "\n".join(lines).encode()
-
-
 @pytest.mark.parametrize(
     ("data", "content_type", "why"),
     [
@@ -37,8 +30,6 @@ def references(levels: int) -> bytes:
         (b"\xdd\xff\xff\xff\xff", "application/x-msgpack", "not valid msgpack"),
         (b'"\xff"', "application/json", "not valid JSON"),
         (b"\xff\xfe", "application/x-yaml", "not valid YAML"),
-        (references(6), "application/x-yaml", "stand for more than 1000000 parts"),
-        (b"&a [*a]", "application/x-yaml", "stand for more than 1000000 parts"),
         (b"!!python/object/apply:builtins.len [[]]", "application/x-yaml", "not valid YAML"),
     ],
     ids=[
@@ -51,8 +42,6 @@ def references(levels: int) -> bytes:
         "length",
         "text",
         "yaml text",
-        "references",
-        "itself",
         "code",
     ],
 )
@@ -61,6 +50,14 @@ def test_a_hostile_body_is_refused_with_its_reason(data, content_type, why):
         pytest.importorskip("yaml")
     with pytest.raises(DecodeError, match=why):
         load_body(data, content_type, accept=ALL)
+
+
+@pytest.mark.parametrize("data", [b"[&a [1, 2, 3], *a, *a]", b"&a [*a]"], ids=["repeated", "circular"])
+def test_yaml_aliases_count_towards_the_limit_on_elements(data, monkeypatch):
+    pytest.importorskip("yaml")
+    monkeypatch.setattr("celeriac.wire.serialization.serializers._YAML_PARTS_MAX", 10)
+    with pytest.raises(DecodeError, match="expand to more than 10 elements"):
+        load_body(data, "application/x-yaml", accept=ALL)
 
 
 def test_yaml_that_repeats_a_value_by_reference_is_read():

@@ -58,7 +58,7 @@ class AmqpAuditLog:
         self._damage = ""
 
     def open(self) -> None:
-        """Start recording. Raises StoreFault."""
+        """Start recording. Raises a store error."""
         self._channel = channel = self._connection.open_channel(self._on_event)
         declared = methods.queue_declare(channel.number, self.reply_to, arguments={"x-expires": _EXPIRES_MS})
         consumed = methods.basic_consume(channel.number, self.reply_to, "book", no_ack=True)

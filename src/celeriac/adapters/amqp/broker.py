@@ -402,7 +402,7 @@ class AmqpBroker:
         return [*self._known, *(name for name in self._node.queues if name not in self._known)]
 
     def sync_acks(self, timeout_s: float | None = None) -> None:
-        """Block until the server has processed every acknowledgement. Raises StoreFault."""
+        """Block until the server has processed every acknowledgement. Raises a store error."""
         inbound_channels = [
             *self._push.inbound_channels,
             *self._pull.inbound_channels,

@@ -249,7 +249,7 @@ class AmqpBus:
 
     @shielded
     def publish(self, topic: str, data: bytes) -> int | None:
-        """Publish to all current subscribers. Returns None, as their number is unknown. Raises StoreFault."""
+        """Publish to all current subscribers. Returns None, as their number is unknown. Raises a store error."""
         self._check_open()
         destination = destination_of(topic, self._names)
         properties, body = encode_broadcast(data)
@@ -317,7 +317,7 @@ class AmqpBus:
 
     @shielded
     def subscribe(self, topics: Sequence[str]) -> Subscription:
-        """Subscribe to messages published from now on. Raises StoreFault."""
+        """Subscribe to messages published from now on. Raises a store error."""
         self._check_open()
         self._sync()
         made = _BusSubscription(self._work, SubscriptionPlan(topics, self._names))
@@ -392,7 +392,7 @@ class _BusSubscription:
         self._receiving = threading.Lock()
 
     def begin(self, undeclarable: set[str]) -> None:
-        """Start consuming, and add exchanges that cannot be declared to `undeclarable`. Raises StoreFault."""
+        """Start consuming, and add exchanges that cannot be declared to `undeclarable`. Raises a store error."""
         is_taken = False
         for attempt in range(_TRIES):
             # A refusal closes the channel. The attempt number keeps its late events apart from the next channel's.
@@ -461,7 +461,7 @@ class _BusSubscription:
             wakeup.resolve()
 
     def receive(self, wait_s: float) -> Sequence[tuple[str, bytes]]:
-        """Return (topic, data) pairs in order, or none after about `wait_s` or once closed. Raises StoreFault."""
+        """Return (topic, data) pairs in order, or none after about `wait_s` or once closed. Raises a store error."""
         deadline = time.monotonic() + wait_s
         connection = self._connection
         with self._receiving:

@@ -241,7 +241,7 @@ class Declarer:
         return False
 
     def counts(self, names: Sequence[str]) -> list[replies.DeclareOk]:
-        """Return the message and consumer counts of each queue. Raises StoreFault, also for a missing queue."""
+        """Return the message and consumer counts of each queue. Raises a store error, also for a missing queue."""
         if not names:
             return []
         channel = self._opened()
@@ -250,7 +250,7 @@ class Declarer:
         return [each for each in found if isinstance(each, replies.DeclareOk)]
 
     def has_leader(self, name: str, within_s: float) -> bool:
-        """Return whether a quorum queue accepts a consumer within `within_s` seconds. Raises StoreFault.
+        """Return whether a quorum queue accepts a consumer within `within_s` seconds. Raises a store error.
 
         Uses a separate channel, because a leaderless queue may stall it for a long time.
         """

@@ -244,7 +244,7 @@ def _key(store: StateStore, message: Message, copy: CopyId) -> str:
         names = _decode_run_headers(message.headers or b"{}")
     except msgspec.MsgspecError:
         names = _RunHeaders()
-    # Another sender's names no root: then its content tells it from another one with the same id.
+    # Other clients' messages have no root, so a hash of the content distinguishes messages with the same id.
     root = copy.root or sha256(normalize_header_order(message.headers) + message.body).hexdigest()[:_NONCE_CHARS]
     run = f"{message.id}:{names.retries or 0}:{names.replaced_task_nesting or 0}"
     return store.key("copies", f"{message.queue}:{run}:{root}")

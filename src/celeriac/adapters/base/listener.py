@@ -54,7 +54,7 @@ class BackendListener(Protocol):
         ...
 
     def run_timers(self) -> float:
-        """Do any periodic work that is due. Raises `StoreFault`.
+        """Do any periodic work that is due. Raises a store error.
 
         Returns:
             The monotonic time at which to call this again even if nothing arrives. While disconnected, the time at

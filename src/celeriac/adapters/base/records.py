@@ -1,8 +1,8 @@
-r"""Result records as bytes of Celery's, from which state and serializer are read back.
+r"""Conversion between result records and Celery's stored bytes, from which the state and serializer are inferred.
 
-Celery keeps nothing but the encoded record under a task's key, and sends nothing else as a reply, so that what a `Record` says beside its payload must be
-found in the payload. Where that cannot be, because it is no record of Celery's or its serializer is not the app's own,
-it is kept in front of the payload: ``\0celeriac\0<state>\0<content type>\0<payload>``.
+Celery stores only the encoded payload under a task's key, and sends only that as a reply, so the other fields of a
+`Record` must be read from the payload. If the payload is not in Celery's format, or its serializer is not the app's,
+they are stored in a prefix: ``\0celeriac\0<state>\0<content type>\0<payload>``.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ _decode_msgpack = msgspec.msgpack.Decoder(_Status).decode
 
 
 def value_of(record: Record, formats: ResultFormats = JSON_ONLY) -> bytes:
-    """What is stored for a record: its payload, if that says all the record does."""
+    """Return the bytes to store for a record: its payload, with a prefix if the other fields cannot be inferred."""
     payload = record.payload
     if record.content_type == _JSON and payload.startswith(b'%b%b"' % (_JSON_HEAD, record.state.encode())):
         return payload
@@ -62,8 +62,10 @@ def value_of(record: Record, formats: ResultFormats = JSON_ONLY) -> bytes:
 
 
 def record_of(task_id: str, value: bytes, formats: ResultFormats = JSON_ONLY) -> Record:
-    """The record that a value is. One that cannot be understood is a FAILURE, whose decoding says so: who waits for it
-    must not wait for ever."""
+    """Return the record for a stored value.
+
+    An unreadable value becomes a FAILURE record that reports the problem when decoded, so that callers stop waiting.
+    """
     if formats.written == "json" and value.startswith(_JSON_HEAD):
         end = value.find(b'"', 12, 80)
         if end > 0 and b"\\" not in value[12:end]:
@@ -134,11 +136,11 @@ def _of_json(payload: bytes) -> str | None:
         return _decode_json(payload).status
     except (msgspec.MsgspecError, UnicodeDecodeError):
         pass
-    try:  # with the numbers that are none, which Python writes
-        told: Any = json.loads(payload)
+    try:  # accepts NaN and Infinity, which Python writes
+        decoded: Any = json.loads(payload)
     except (ValueError, RecursionError):
         return None
-    status = told.get("status") if isinstance(told, dict) else None
+    status = decoded.get("status") if isinstance(decoded, dict) else None
     return status if isinstance(status, str) else None
 
 

@@ -19,14 +19,14 @@ from celeriac.model.ports import KvAtomic
 CANCEL_KEEP_S = 366 * 86400.0
 """How long a cancellation is kept. A message may be delayed that long, and the server cannot be asked about it."""
 _SEEN_KEEP_S = 86400.0
-"""So long at least after a delivery: it may come back, as long as who had it dies of it."""
+"""The minimum time to keep a cancellation after a delivery, since the message returns whenever its consumer crashes."""
 _PAUSE_CACHE_S = 1.0
-"""For so long an answer about pauses is good."""
+"""Seconds for which the set of paused queues is cached."""
 _NO_STORE_NOTICE = (
-    "there is no state_backend: revoked tasks are known to those workers alone that hear of it while they live, as with "
-    "Celery; queues cannot be paused; a task may run twice if its worker dies while its message is being copied, and "
-    "the rest of a workflow if it dies between publishing the next step and the acknowledgement. A Redis "
-    "as state_backend, or as result_backend, keeps all of that"
+    "no state_backend is set: as with Celery, a revocation reaches only running workers and is lost when they exit; "
+    "queues cannot be paused; a task may run twice if its worker dies while its message is being copied, and "
+    "the rest of a workflow if it dies between publishing the next step and the acknowledgement. To avoid this, "
+    "set state_backend or result_backend to a Redis URL"
 )
 
 

@@ -68,7 +68,7 @@ class RedisBus:
         self._open: weakref.WeakSet[_Subscription] = weakref.WeakSet()
 
     def publish(self, topic: str, data: bytes) -> int | None:
-        """Publish to the current subscribers. Return their number, or None on a cluster. Raises `StoreFault`."""
+        """Publish to the current subscribers. Return their number, or None on a cluster. Raises a store error."""
         found = _REPLIES.fullmatch(topic)
         if found is None:
             return self.publish_channel(self.channel_of(topic), data)
@@ -88,7 +88,7 @@ class RedisBus:
         return None if self._shared.conn.mode == "cluster" else int(count)
 
     def subscribe(self, topics: Sequence[str]) -> Subscription:
-        """Subscribe to messages published from now on. Raises `StoreFault`."""
+        """Subscribe to messages published from now on. Raises a store error."""
         made: _Subscription
         replies = [topic for topic in topics if _REPLIES.fullmatch(topic)]
         if not replies:
@@ -139,7 +139,7 @@ class _Subscription(ABC):
         self._pid = os.getpid()
 
     def receive(self, wait_s: float) -> Sequence[tuple[str, bytes]]:
-        """Return the received messages in order, or none after about `wait_s` or once closed. Raises `StoreFault`."""
+        """Return the received messages in order, or none after about `wait_s` or once closed. Raises a store error."""
         with self._reading:
             if self._closed.is_set():
                 return ()

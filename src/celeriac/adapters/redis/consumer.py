@@ -42,8 +42,9 @@ class RedisWakeupSubscriber:
         self.conn = RedisConnection(shared.address, "celeriac-bell")
 
     def subscribe(self) -> bool:
-        """Register the lists for wakeups and subscribe. Return True if a new connection was opened. Raises
-        `StoreFault`.
+        """Register the lists for wakeups and subscribe. Return True if a new connection was opened.
+
+        Raises a store error.
         """
         now = time.monotonic()
         if not self._listed_at or now - self._listed_at > _LIST_EACH_S:
@@ -162,7 +163,7 @@ class RedisQueueListener:
         )
 
     def arm(self, limit: int) -> None:
-        """Block on every list, each claiming at most `limit` messages. Raises `StoreFault`."""
+        """Block on every list, each claiming at most `limit` messages. Raises a store error."""
         self.is_on = True
         self._limit = max(1, limit)
         claims = self._claims

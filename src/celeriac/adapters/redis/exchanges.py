@@ -180,7 +180,7 @@ class RedisExchanges:
     def serve(self, name: str) -> None:
         """Bind a queue to its exchanges, so that it receives their messages.
 
-        Raises `StoreFault`. If the server only refuses the bindings of a named (non-broadcast) queue, that is logged
+        Raises a store error. If the server only refuses the bindings of a named (non-broadcast) queue, that is logged
         instead.
         """
         queue = self.entity(name)
@@ -196,12 +196,12 @@ class RedisExchanges:
         return self._entities().queue(name)
 
     def bind(self, name: str, exchange: Exchange, key: str) -> None:
-        """Add a binding to a queue. Raises `StoreFault`."""
+        """Add a binding to a queue. Raises a store error."""
         self._entities().bind(name, exchange, key)
         self.serve(name)
 
     def renew(self) -> None:
-        """Renew this worker's broadcast queues if the interval has passed. Raises `StoreFault`."""
+        """Renew this worker's broadcast queues if the interval has passed. Raises a store error."""
         if self._own and time.monotonic() >= self._renew_at:
             self._renew_at = time.monotonic() + _RENEW_EACH_S
             for queue in list(self._own.values()):

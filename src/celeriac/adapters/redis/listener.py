@@ -197,7 +197,7 @@ class RedisResultListener:
             if value is not None:
                 self._on_record(record_of(task_id, value, self._layout.formats))
         self.answered = max(self.answered, lookup.number)
-        # Only an answer ends an outage: a server that loads its data takes connections.
+        # Only a reply ends an outage: a server accepts connections while it is still loading its data.
         self._down_since = None
         self._connect_backoff.reset()
         self._pump()

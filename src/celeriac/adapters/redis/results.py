@@ -76,7 +76,7 @@ class RecordLayout(Struct, frozen=True):
         return f"{self.prefix}{SAVED_GROUP}{group_id}"
 
     def args(self, record: Record) -> tuple[bytes, bytes, int]:
-        """What ``store_record`` of ``records.lua`` is given: key, value and lifetime in milliseconds, 0 for ever."""
+        """Return the arguments of ``store_record`` in ``records.lua``: key, value and lifetime in ms (0: no expiry)."""
         return self.key(record.id), value_of(record, self.formats), milliseconds(record.expires_s)
 
     def store_over_compressed(self, shared: SharedRedisConnection, records: Sequence[Record]) -> None:

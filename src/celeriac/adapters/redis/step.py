@@ -68,17 +68,16 @@ class StepBatch:
     def __init__(self, inspected: dict[bytes, list[str]] | None = None) -> None:
         self.inspected: dict[bytes, list[str]] = {} if inspected is None else inspected
         """By key, the SHA-1 of each value there that may be replaced; empty if the key holds a SUCCESS."""
-        """By key the SHA-1 of a compressed record that gives way; nothing for a SUCCESS, which stays."""
         self.tags: list[str] = []
         self.others: list[tuple[Any, ...]] = []
         self.records: list[Any] = []
         self.follow_ups: list[Any] = []
         self.queues: set[str] = set()
-        """Of what follows."""
+        """The queues of the follow-ups."""
         self.broadcasts: list[tuple[str, bytes]] = []
-        """To be said when all is done: see `Exchanges`."""
+        """Broadcasts to send after the step has completed; see `RedisExchanges`."""
         self.seen: dict[str, int] = {}
-        """The same digests for the script, as a set."""
+        """The digests in `inspected`, as a set for the script."""
         self.unwanted: Sequence[int | str] = ()
         self.parked: Sequence[str] = ()
         """The keys of the unprocessed claims that this step returns, and the tags of those that it parks."""

@@ -50,7 +50,7 @@ class PackedMessage(NamedTuple):
     data: bytes
 
 
-# (key, rank, attempt before, crashes, data, history): a claimed row, not yet decoded. Plain, for there are many.
+# A claimed row, not yet decoded: (key, rank, previous attempt, crashes, data, history). A plain tuple, for speed.
 TakenRow = tuple[int, int, int, int, bytes, int]
 
 

@@ -1,9 +1,10 @@
 """The schema of a SQLite store and its migrations.
 
-A message's key is the microsecond at which it was accepted, or one more than the largest key there is,
-whichever is larger: keys grow in the order of publishing, tell the time, and cost no counter.
-A message's bytes are written once; what changes about it lies in a small row in exactly one of
-``ready``, ``due``, ``claimed`` and ``dead``. Only its run history, which rarely changes, is stored with the bytes.
+A message's key is the microsecond at which it was accepted, or the largest existing key plus one if that is larger.
+Keys therefore grow in publishing order and serve as timestamps, without a counter.
+
+A message's bytes are written once. Its mutable state is a small row in exactly one of ``ready``, ``due``, ``claimed``
+and ``dead``. Only its run history, which rarely changes, is stored with the bytes.
 """
 
 from __future__ import annotations
@@ -100,7 +101,7 @@ def _add_history(conn: sqlite3.Connection) -> None:
 
 
 MIGRATIONS: tuple[Migration, ...] = (_create, _add_kv, _drop_result_expiry_index, _add_chords, _add_history)
-"""Step n makes version n + 1 of version n. Never change a step that was released: add one."""
+"""Entry n migrates version n to n + 1. Never change a released migration; add a new one."""
 
 
 def version_of(conn: sqlite3.Connection) -> int:

@@ -174,10 +174,10 @@ class SqliteSweeper:
 
 
 def _return_claims(conn: sqlite3.Connection, node: int, running: set[int]) -> int:
-    """Put a dead holder's messages back; those that were running have one crash more."""
+    """Requeue the messages of a dead lease owner, and count a crash for those that were running."""
     keys = conn.execute("select key from claimed where node=?", (node,)).fetchall()
     for (key,) in keys:
-        # One that is not marked as running may have finished without being committed.
+        # A message that is not marked as running may have finished without being committed.
         messages_sql.count_start(conn, key, Cause.WORKER_LOST if key in running else Cause.HELD_BY_LOST_WORKER)
     for key in running:
         row = conn.execute(

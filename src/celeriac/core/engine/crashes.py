@@ -63,7 +63,7 @@ def on_died(state: EngineState, event: ChildDied, now: Now, out: StepOutput) -> 
 
 
 def _sort_out(child: ChildState, event: ChildDied, out: StepOutput) -> tuple[list[InFlightJob], list[InFlightJob]]:
-    """Return the jobs of a dead child that crashed and those that had not started, and deal with the others."""
+    """Return the crashed and the unstarted jobs of a dead child. Other jobs are dropped or released here."""
     running = set(event.running)
     unbegun: list[InFlightJob] = []
     crashed: list[InFlightJob] = []
@@ -71,9 +71,9 @@ def _sort_out(child: ChildState, event: ChildDied, out: StepOutput) -> tuple[lis
         if job.lost and job.seq in running:
             out.effects.append(Dropped(job.head))
         if job.confirming or job.lost:
-            continue  # the former waits for its confirmation alone, the latter is no longer ours
-        # What was seen to begin but is not in its body any more was about to report: that is no crash. But it cannot
-        # be run again if it promised to run once, nor if it was being ended.
+            continue  # a confirming job only awaits its confirmation; a lost job belongs to another node
+        # A job that started but is no longer in its body was about to report, which is not a crash. It still cannot be
+        # run again if it is at-most-once or was being stopped.
         begun = job.started_at is not None and (job.acked or job.final is not None)
         if begun or job.seq in running or (event.garbled and job.acked):
             crashed.append(job)
@@ -85,7 +85,7 @@ def _sort_out(child: ChildState, event: ChildDied, out: StepOutput) -> tuple[lis
 
 
 def _died_of_interrupt(child: ChildState, now: Now) -> bool:
-    """True if a child died of being told to break off a job.
+    """Return whether a child died because one of its jobs was interrupted.
 
     A process signal can arrive after the job has finished and hit the next one. An interrupt that names the job by its
     number can affect only that job.

@@ -65,8 +65,8 @@ def _empty_backlogs(state: EngineState, out: StepOutput, *, all_of_it: bool) -> 
     for pool in state.pools.values():
         for queue, children in ((pool.backlog, pool.hosts), (pool.suspects, pool.alone)):
             if queue:
-                nobody = not any(child.up and not child.killed for child in children)
-                kept = _hand_back_unstarted(queue, out, all_of_it=all_of_it or nobody)
+                no_child_up = not any(child.up and not child.killed for child in children)
+                kept = _hand_back_unstarted(queue, out, all_of_it=all_of_it or no_child_up)
                 queue.clear()
                 queue.extend(kept)
 

@@ -135,7 +135,7 @@ class Dropped(Struct, frozen=True, gc=False):
 
 
 class ExitNode(Struct, frozen=True, gc=False):
-    """All is settled and every child is gone: end the node with this code."""
+    """End the node with this exit code. All messages are settled and all children have exited."""
 
     code: int
 

@@ -88,9 +88,9 @@ class ChildDied(Struct, frozen=True, gc=False):
     child: int
     running: tuple[int, ...]
     reason: str
-    """For people: "signal 9 (SIGKILL)", "exit code 3", "could not import proj.tasks: ..."."""
+    """A readable cause: "signal 9 (SIGKILL)", "exit code 3", "could not import proj.tasks: ..."."""
     garbled: bool = False
-    """What the child sent was corrupt: any of its jobs may have finished unseen."""
+    """Whether the child's output was corrupt, so that any of its jobs may have finished unnoticed."""
 
 
 class Confirmed(Struct, frozen=True, gc=False):

@@ -68,7 +68,7 @@ def on_finished(state: EngineState, event: JobFinished, now: Now, out: StepOutpu
         elif job.broken and job.final is not None and not job.concluding and event.state in _CUT_SHORT:
             finish_interrupted(state, out, now, job, job.final)
         elif isinstance(event.verdict, Release) and job.concluding:
-            settle_without_child(out, job, event.verdict.after_s)  # who depends on its failure path cannot be told now
+            settle_without_child(out, job, event.verdict.after_s)  # its failure handling cannot run now
         else:
             verdict = job.verdict or event.verdict
             receipt = None if job.acked else job.arrival.delivery.receipt

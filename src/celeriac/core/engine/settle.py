@@ -127,7 +127,7 @@ def settle_without_child(out: StepOutput, job: InFlightJob, after_s: float = 0.0
 
 
 def finish_interrupted(state: EngineState, out: StepOutput, now: Now, job: InFlightJob, final: FinalState) -> None:
-    """End a run that was ended from here, by a limit or by request."""
+    """Finish a run that this node interrupted, because of a time limit or a request."""
     again = final.error == "TimeLimitExceeded" and job.task.acks_on_timeout is False
     if again and not job.acked:
         out.items.append(SettleItem(job.receipt, Release(cause=Cause.TIME_LIMIT)))

@@ -91,9 +91,9 @@ class InFlightJob(Struct, gc=False):
     waiting: bool = False
     """Whether the job is waiting for another task's result, which frees its slot."""
     tries: int = 0
-    """Concluding: how many children have died over it."""
+    """For a concluding job: the number of children that died while handling it."""
     ran: bool = False
-    """Concluding: the body was started in this delivery."""
+    """For a concluding job: whether the body was started in this delivery."""
 
     @property
     def concluding(self) -> bool:

@@ -85,8 +85,8 @@ def concatenate(left: Node, right: Node) -> Node:
     A group on the left is a chord header even if it has one member. A group of one on the right is replaced by its
     member, unless it is the body of that chord.
 
-    What follows a group that has turned out to have no members gets the empty list. So a chain made here keeps such a
-    group at its end, in case that more will follow; to all others it is as if it were not there.
+    The successor of an empty group receives an empty list. A chain built here therefore keeps a trailing empty group,
+    in case more steps are appended; all other code ignores it.
     """
     if isinstance(left, Chain) and isinstance(right, Leaf) and not left.options and not left.immutable:
         steps = left.steps

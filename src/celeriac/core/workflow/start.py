@@ -75,7 +75,7 @@ def freeze(node: Node, new_id: NewId, task_id: str | None = None, reply_to: str 
         assert isinstance(frozen, Group)
         return Chord(frozen, freeze(body, new_id, chosen, reply_to), immutable=node.immutable)
     members = tuple(freeze_members(flat_members(node), new_id, reply_to))
-    # Members have been told what was said of the group.
+    # The group's options have already been applied to its members.
     return Group(members, {"task_id": chosen or new_id(), "root_id": None, "parent_id": None})
 
 
@@ -244,7 +244,7 @@ def _header_place(
 
 
 def _behind_header(body: Node, rest: Following | None, first: Node, size: int, binder: PlanBuilder | None) -> Any:
-    """What the parts of a header carry: the body, which knows what follows it, or a bookmark for both."""
+    """Return the chord reference for header tasks: the body with its successors, or a bookmark for both."""
     head, *later = chain_of((body,)).steps if isinstance(body, (Chain, Chord)) else (body,)
     behind = (*(rest or ()), *reversed(later))
     if binder is not None and max(size, len(behind) + 1) >= binder.steps_min:

@@ -4,13 +4,13 @@
 SIGKILL and restarts dead workers. Then `celeriac.testing.chaos.verdict` compares the results that a client reads, the
 store's audit log and the tasks' own run logs.
 
-- *Lost*: a task that was accepted and of which a client reads no final state when nothing goes on any more; and one
-  that was given up without having been killed three times.
-- *Completed twice*: a task of which more than one final record was committed. The store keeps only one, so a book
-  counts them as they are written: triggers in the transactions of a file, or what a server says that it does.
-- *Silently repeated*: a task that was started again more often than the workers' logs say.
-- *Recovery*: from the kill of a process until every task that it held or was running is at work or done again, as
-  `chaos_judge.recoveries` has it.
+- *Lost*: an accepted task that has no final state once all activity has stopped, or that was given up without having
+  been killed three times.
+- *Completed twice*: a task for which more than one final record was committed. The store keeps only one, so the audit
+  log counts them as they are written, using SQLite triggers or the server's own reports.
+- *Silently repeated*: a task that was restarted more often than the workers logged.
+- *Recovery*: the time from the kill of a process until every task that it held is running again or done; see
+  `celeriac.testing.chaos.verdict.recoveries`.
 """
 
 from __future__ import annotations

@@ -74,8 +74,7 @@ class Evidence(Struct, frozen=True):
     problems: tuple[str, ...] = ()
     """Problems unrelated to individual tasks, such as leftover processes or a damaged database."""
     may_repeat: bool = False
-    """Completions are not recorded in one step with the acknowledgement: who dies in between leaves a task that is
-    completed again, and rightly so."""
+    """Whether repeated completions are allowed, because results are not committed with the acknowledgement."""
     warned: Mapping[str, int] | None = None
     """How often the workers' logs name each task as repeated, or possibly repeated. None if they were not read."""
 

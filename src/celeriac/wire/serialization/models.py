@@ -48,12 +48,12 @@ def plain_model(value: Any) -> Any:
     """Return the plain data for a model and the models in it.
 
     Raises:
-        TypeError: The value is no model, or holds something that has no plain form.
+        TypeError: The value is not a model, or holds something that has no plain form.
         ValueError: A pydantic model cannot be rebuilt from its dump, for example because it masks or excludes a field.
     """
     cls = type(value)
     if not is_model(cls):
-        raise TypeError(f"object of type {cls.__name__} is no plain data")
+        raise TypeError(f"object of type {cls.__name__} is not plain data")
     if not is_pydantic(cls):
         return msgspec.to_builtins(value, builtin_types=_KEPT, enc_hook=plain_model)
     options: dict[str, Any] = {"mode": "json", "by_alias": False, "round_trip": True, "warnings": False}

@@ -145,7 +145,7 @@ def find_serializer(name: str) -> Serializer | None:
 
 
 def serializer_named(name: str) -> Serializer:
-    """The serializer of that name or content type. Raises EncodeError naming those that exist."""
+    """Return the serializer with this name or content type. Raises EncodeError, listing the available ones."""
     found = SERIALIZERS.get(name) or find_serializer(name)
     if found is None:
         raise EncodeError(

@@ -77,9 +77,14 @@ class PickleSerializer:
 
 
 def _contains_json_hook(value: Any) -> bool:
-    """True if there are dictionaries in it that say what they are by ``__json__``, as signatures do: the library looks into
-    their memory instead. Raises TypeError for what msgpack does not carry as it is, RecursionError for what contains
-    itself."""
+    """Return whether `value` contains dict subclasses with ``__json__``, such as signatures.
+
+    The msgpack library would bypass that hook and read their underlying storage.
+
+    Raises:
+        TypeError: msgpack cannot represent a value unchanged.
+        RecursionError: The value contains itself.
+    """
     if value is None or isinstance(value, (str, bytes, int, float)):
         return False
     if isinstance(value, dict):

@@ -30,7 +30,7 @@ def failure_record(
 ) -> Record:
     """Encode the record of an exception, falling back to a shortened one if it is too large or not serializable."""
     if isinstance(error, (SystemExit, KeyboardInterrupt)):
-        # A client that raises what it reads, as Celery's does, would exit.
+        # A client that raises the stored exception, as Celery's does, would exit.
         error = TaskError(f"the task ended with {format_exception(error)}")
     try:
         record = encode_failure(head, error, traceback, done_at, state)

@@ -175,7 +175,7 @@ def test_login_methods_are_written_in_any_case(value, name):
         ("amqp://box", {"failover_strategy": "random"}, "broker_failover_strategy"),
         ("amqp://box", {"port": "x"}, "port"),
         ("amqp://box", {"connect_timeout": "soon"}, "connect_timeout"),
-        ("amqp://box:port", {}, "address"),
+        ("amqp://box:port", {}, "not a valid URL"),
     ],
 )
 def test_what_cannot_be_meant_is_refused_by_name_and_shows_no_password(url, options, named):

@@ -210,7 +210,7 @@ class AmqpPublisher:
             self._release_order()
 
     def _retire(self) -> None:
-        """Discard the channel once no confirms are pending on it. Raises StoreFault.
+        """Discard the channel once no confirms are pending on it. Raises a store error.
 
         On RabbitMQ 3.10, a channel that first used a quorum queue during a leader election nacks all later messages for
         it.

@@ -161,12 +161,10 @@ def _merge_options(urls: Sequence[Url], options: Mapping[str, Any]) -> dict[str,
 
 
 def _split_urls(url: str | Sequence[str]) -> list[Url]:
-    """The addresses of a list, or between semicolons. A later one may leave its scheme out, and takes the first one's."""
+    """Split a list or a semicolon-separated string into URLs. A later URL without a scheme takes that of the first."""
     text = url if isinstance(url, str) else ";".join(url)
     if not text.strip("; "):
-        raise StoreMisconfigured(
-            "the address of the RabbitMQ server is empty; write amqp://user:password@host:5672/vhost"
-        )
+        raise StoreMisconfigured("the URL of the RabbitMQ server is empty; write amqp://user:password@host:5672/vhost")
     try:
         found = parse_urls(text)
     except ImproperlyConfigured as exc:

@@ -133,7 +133,7 @@ class HoldQueues:
         return inbound
 
     def _make(self, feed: QueueFeed) -> None:
-        """Make sure that the hold queue exists and accepts messages. Raises StoreFault.
+        """Make sure that the hold queue exists and accepts messages. Raises a store error.
 
         A server that dies while creating a quorum queue can leave it without a leader. The queue then exists, but
         consuming from it or publishing to it blocks forever. Since it is empty, it is replaced under a new name.
@@ -166,7 +166,7 @@ class HoldQueues:
             self._declarer.flush()
 
     def _has_leader(self, name: str) -> bool:
-        """Return whether the queue accepts a consumer. Raises StoreFault."""
+        """Return whether the queue accepts a consumer. Raises a store error."""
         if name in self._stored and name not in self._doubtful:
             return True
         if not self._declarer.has_leader(name, self._leader_s):
@@ -193,7 +193,7 @@ class HoldQueues:
         )
 
     def resume(self) -> None:
-        """Consume the hold queues again after a connection loss, to recover their messages. Raises StoreFault."""
+        """Consume the hold queues again after a connection loss, to recover their messages. Raises a store error."""
         if not self._feeds:
             return
         inbound = self._open_channel()
@@ -212,7 +212,7 @@ class HoldQueues:
                 self.inbound = None
 
     def leave(self) -> None:
-        """Delete the empty hold queues at shutdown, when nothing is held. The others expire later. Raises StoreFault."""
+        """Delete the empty hold queues at shutdown, when nothing is held. The others expire later. Raises a store error."""
         feeds, self._feeds = self._feeds, {}
         self._delete_leaderless()
         # If a queue briefly had no consumer, messages may be leaving it by dead-lettering, which no count shows.

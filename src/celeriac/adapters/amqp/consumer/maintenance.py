@@ -194,7 +194,7 @@ class NodeConsumer:
     def take(
         self, queues: Sequence[str], limit: int, deadline: float, is_closed: Callable[[], bool]
     ) -> list[UnackedDelivery]:
-        """Return up to `limit` deliveries, waiting until the monotonic `deadline`. Raises StoreFault."""
+        """Return up to `limit` deliveries, waiting until the monotonic `deadline`. Raises a store error."""
         if not self._work.is_open:
             # The maintenance thread reconnects, so that the node does not block on it.
             self.wake_maintenance()
@@ -245,7 +245,7 @@ class NodeConsumer:
     # ---------------------------------------------------------------- the lease renewer's thread
 
     def note_running(self, keys: Sequence[int]) -> None:
-        """Record that exactly these deliveries are running. Raises StoreFault.
+        """Record that exactly these deliveries are running. Raises a store error.
 
         Those in a hold queue or older than `running_s` are marked as running on the server, and stopped ones are
         unmarked.

@@ -62,7 +62,7 @@ class PullConsumer:
         return [*self._used, *([self._inbound] if self._inbound is not None else [])]
 
     def poll(self, queues: Sequence[str], limit: int) -> list[UnackedDelivery]:
-        """Return up to `limit` available deliveries without waiting. Raises StoreFault."""
+        """Return up to `limit` available deliveries without waiting. Raises a store error."""
         with self._lock:
             inbound = self._inbound
             if inbound is None or inbound.is_closed or not inbound.channel.is_open:

@@ -75,7 +75,7 @@ class PushConsumer:
     # ---------------------------------------------------------------- taking
 
     def take(self, queues: Sequence[str], demand: int, subscribe_for: int = 0) -> list[UnackedDelivery]:
-        """Return up to `demand` received deliveries. Raises StoreFault.
+        """Return up to `demand` received deliveries. Raises a store error.
 
         Also starts or widens consumers for the shortfall, or for `subscribe_for` messages if that is more.
         """
@@ -225,7 +225,7 @@ class PushConsumer:
             raise error
 
     def _ensure_declared(self, feed: QueueFeed) -> None:
-        """Make sure that the feed's queue was declared on this connection. Raises StoreFault."""
+        """Make sure that the feed's queue was declared on this connection. Raises a store error."""
         if feed.was_cancelled:
             self._discard_channel(feed)
             self._topology.forget((feed.queue,))
@@ -253,7 +253,7 @@ class PushConsumer:
         self.connection.drop(inbound.channel)
 
     def _start_consumer(self, feed: QueueFeed, window: int) -> None:
-        """Replace a feed's consumer with one that has the given window. Raises StoreFault."""
+        """Replace a feed's consumer with one that has the given window. Raises a store error."""
         inbound = feed.inbound
         if inbound is None:
             inbound = feed.inbound = InboundChannel(self.connection)
@@ -293,7 +293,7 @@ class PushConsumer:
         feed.retry_at, feed.refusal = 0.0, ""
 
     def take_surplus(self, queues: Sequence[str] | None = None, keep_recent: bool = False) -> list[UnackedDelivery]:
-        """Cancel consumers and return their untaken deliveries, which the caller must release. Raises StoreFault.
+        """Cancel consumers and return their untaken deliveries, which the caller must release. Raises a store error.
 
         Deliveries already in flight still arrive afterwards.
 

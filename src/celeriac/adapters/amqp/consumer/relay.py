@@ -74,7 +74,7 @@ class HoldRelay:
     def work(self) -> None:
         """Run the pending operations: delay early messages, claim possible duplicates and check previous owners.
 
-        After a failure, items are retried singly to isolate the one that fails the batch. Raises StoreFault; unfinished
+        After a failure, items are retried singly to isolate the one that fails the batch. Raises a store error; unfinished
         items stay pending.
         """
         pending_work = self._triage.pending_work
@@ -109,7 +109,7 @@ class HoldRelay:
                 pending_work.extendleft(reversed(left))
 
     def _work(self, batch: list[tuple[Disposition, UnackedDelivery]]) -> None:
-        """What is done is taken out of the batch."""
+        """Process a batch, removing each item from it once it is done."""
         needs_claim = [(disposition, held) for disposition, held in batch if held.needs_claim]
         if needs_claim:
             answers = self._deduplicator.claim([held.identity for _, held in needs_claim])
@@ -164,7 +164,7 @@ class HoldRelay:
 
     def secure(self, suspects: Sequence[UnackedDelivery]) -> None:
         """Copy suspects to the hold queue, marked as running, and wait for the copies where possible. Raises
-        StoreFault.
+        a store error.
 
         A suspect is dropped if another process has claimed a different copy of it meanwhile.
         """
@@ -193,7 +193,7 @@ class HoldRelay:
                     self._triage.drop(one)
 
     def relay_exposed(self) -> list[UnackedDelivery]:
-        """Relay and return the deliveries in `DeliveryTriage.exposed`. After a StoreFault they are relayed when old."""
+        """Relay and return the deliveries in `DeliveryTriage.exposed`. After a store error they are relayed when old."""
         triage = self._triage
         with self._working:
             with self._table.lock:
@@ -210,7 +210,7 @@ class HoldRelay:
     def move(self, held: Sequence[UnackedDelivery], is_running: bool) -> None:
         """Send copies to the hold queue. The originals stay held until their copies arrive.
 
-        Raises StoreFault. A delivery whose copy is refused on its own is marked as stuck and stays in place.
+        Raises a store error. A delivery whose copy is refused on its own is marked as stuck and stays in place.
         """
         with self._working:
             try:
@@ -328,7 +328,7 @@ class HoldRelay:
     # ---------------------------------------------------------------- hold queues
 
     def resume(self) -> None:
-        """Consume the hold queues again after a connection loss, to recover their messages. Raises StoreFault."""
+        """Consume the hold queues again after a connection loss, to recover their messages. Raises a store error."""
         with self._working:
             self.holds.resume()
 

@@ -28,9 +28,9 @@ from celeriac.model.history import Cause, after, attempt_of, cause_of
 from celeriac.model.message import Message
 
 _PRIORITY_MAX = 9
-"""Of numbers, where a queue has no larger maximum of its own."""
+"""The highest numeric priority, unless the queue declares a larger maximum."""
 _UNSETTLED = frozenset({Cause.WORKER_LOST, Cause.REDELIVERED, Cause.SENT_TWICE})
-"""After any other cause the worker lived, and is known to have published nothing."""
+"""Causes after which follow-ups may have been published. After any other, the worker survived and published none."""
 
 
 class CopyRequest(Struct, frozen=True):
@@ -44,7 +44,7 @@ class CopyRequest(Struct, frozen=True):
     to: str = ""
     """The destination queue, if it is not the message's task queue."""
     by_front: bool = False
-    """It goes to its own by way of the front queue, if it is due within a second."""
+    """Whether to route the copy through the front queue, if it is due within a second."""
     cause: Cause = Cause.NONE
     """Why a run that was started ended without an outcome."""
 
@@ -67,7 +67,12 @@ class Republisher:
         self._dead_keep_s = dead_keep_s
 
     def publish(self, messages: Sequence[Message], marks: Sequence[DeliveryMarks] | None = None) -> None:
-        """New messages, each with its `marks` if given. Raises StoreUnavailable, BrokerRejected: then those before it in the batch may be stored."""
+        """Publish new messages, each with its `marks` if given.
+
+        Raises:
+            StoreUnavailable: The server cannot be reached.
+            BrokerRejected: A message was refused. Earlier messages of the batch may have been stored.
+        """
         if not messages:
             return
         for message in messages:
@@ -80,10 +85,11 @@ class Republisher:
         self._send(items, messages, now)
 
     def follow_up_marks(self, parent: UnackedDelivery, messages: Sequence[Message]) -> list[DeliveryMarks] | None:
-        """Return the marks of the messages that follow from a delivery; None if they need none.
+        """Return the marks of a delivery's follow-up messages, or None if they need none.
 
-        With a state store, every run of the parent gives them the same names, and only one message of each name is run.
-        Without one, those that may have been published before say so. Raises StoreUnavailable.
+        With a state store, every run of the parent gives them the same copy ids, and only one message per id is run.
+        Without one, messages that may have been published before are marked as possible repeats. Raises
+        StoreUnavailable.
         """
         is_repeat = parent.lineage is not None or _may_have_published(parent.history)
         if parent.lineage is None:
@@ -126,7 +132,7 @@ class Republisher:
         return names
 
     def names(self, moves: Sequence[CopyRequest]) -> list[str | None]:
-        """What these copies are to say of themselves; None for one that may not be made. Raises StoreUnavailable."""
+        """Return the id of each copy, or None for a copy that must not be made. Raises StoreUnavailable."""
         pairs = [move.held.identity for move in moves]
         return self._deduplicator.copies(pairs)
 
@@ -185,7 +191,7 @@ def _may_have_published(history: int) -> bool:
 
 
 def _fit_copy(copy: Outgoing, move: CopyRequest, now: float) -> Outgoing:
-    """One that is only early keeps its headers: if they do not fit it can wait in the worker."""
+    """Trim a copy's headers to fit one frame. A message that is not yet due keeps them: it can wait in the worker."""
     is_early = (move.held.message.eta_at or 0.0) > now and move.death_info is None
     return copy if is_early else fit_headers(copy, move.held.inbound.channel.connection.frame_max)
 

@@ -187,7 +187,7 @@ _LATER = Release()
 
 
 def _is_plain_release(verdict: Verdict) -> bool:
-    """Whether it may be delivered again at once, with no crash counted."""
+    """Return whether the verdict allows immediate redelivery without counting a crash."""
     return isinstance(verdict, Release) and not verdict.crashed and verdict.after_s <= 0
 
 
@@ -198,8 +198,11 @@ def _count_start(held: UnackedDelivery, verdict: Verdict) -> None:
 
 
 def _requeue_locally(back: list[UnackedDelivery]) -> None:
-    """What a node hands back is the first that it gets when it wants more; if it does not, the minder gives it back to
-    the server, which would only push it here again while the consumers stand."""
+    """Put released deliveries back in the local ready queues, so that the node takes them first.
+
+    If the node does not take them, the maintenance thread returns them to the server. Doing that at once would only
+    make the server push them here again while the consumers are active.
+    """
     for held in back:
         held.attempt += 1
         held.redelivered = True

@@ -276,17 +276,17 @@ class UnackedDelivery(Struct, gc=False, eq=False):
     is_suspect: bool = False
     """Whether it may have been interrupted. A suspect is secured before it runs, and its copies bypass a backlog."""
     is_fetched: bool = False
-    """It came from a front queue."""
+    """Whether the delivery came from a front queue."""
     history: int = 0
-    """Earlier starts of its task (see `model.history`)."""
+    """Earlier starts of its task (see `celeriac.model.history`)."""
     needs_copy: bool = False
-    """Its task was started here without an outcome; only a copy can carry that back to the server."""
+    """Whether the task was started here without an outcome. Only a copy can carry that back to the server."""
     lineage: str | None = None
-    """What the names of its follow-ups derive from; None until they are first published."""
+    """The token from which the copy ids of follow-ups derive; None until they are first published."""
 
     @property
     def identity(self) -> tuple[Message, str]:
-        """What duplicates are recognised by. The queue counts, since an exchange may give one message to several."""
+        """The key for detecting duplicates. It includes the queue, as an exchange may route a message to several."""
         return replace(self.message, queue=self.consumer.feed.task_queue), self.marks.copy
 
     @property

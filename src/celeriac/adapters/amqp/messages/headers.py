@@ -98,7 +98,7 @@ def _unwrap_typed(value: Mapping[str, Any]) -> Any:
 
 
 def normalize_header_order(headers: bytes) -> bytes:
-    """The same for all headers that differ in their order alone: a server sorts those of a message that it moves."""
+    """Return the headers in a canonical order, because the server sorts the headers of a message that it moves."""
     return b",".join(sorted(headers[1:-1].split(b",")))
 
 

@@ -39,9 +39,9 @@ class DeliveryMarks(Struct, frozen=True, gc=False):
     follows: bool = False
     """Whether the message was published as a follow-up of another message."""
     suspect: bool = False
-    """It came back from somebody who may have died of it, and has not run to its end since."""
+    """Whether the message may have crashed a previous consumer and has not run to completion since."""
     history: int = 0
-    """Earlier starts of its task (see `model.history`)."""
+    """Earlier starts of its task (see `celeriac.model.history`)."""
 
 
 NO_MARKS = DeliveryMarks()

@@ -172,11 +172,13 @@ _CLOSE_S = 1.0
 class RpcResultListener:
     """The result listener for reply queues. All methods but `connect` and `reach` run under its owner's lock.
 
-    :param expires_s: how long results matter; None: for ever
-    :param wanted: the ids that are wanted, as long as they are
-    :param tell: takes each record that is heard of
-    :param is_replicated: whether the queue is a quorum queue
-    :param formats: the serializers that replies may be written in
+    Args:
+        address: The server to connect to.
+        expires_s: Seconds to keep results, or None for no expiry.
+        wanted: A live mapping whose keys are the task ids that callers wait for.
+        on_record: Called with each received record.
+        is_replicated: Whether the queue is a quorum queue.
+        formats: The serializers that replies may be written in.
     """
 
     kind = "rpc"

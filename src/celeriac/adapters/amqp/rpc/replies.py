@@ -24,7 +24,7 @@ _PLACEHOLDER = "x"
 
 
 def encode_reply(record: Record, persistent: bool, formats: ResultFormats = JSON_ONLY) -> tuple[bytes, bytes]:
-    """Properties and body of the message that tells of a record. Raises StoreRejected if its id is too long."""
+    """Return the properties and body of the reply for a record. Raises StoreRejected if its id is too long."""
     body, compression = value_of(record, formats), ""
     if body.startswith(COMPRESSED_MARK):
         # In a reply, a header names the compression instead of a prefix in the body.
@@ -59,8 +59,10 @@ def fence(number: int) -> bytes:
 
 
 def decode_reply(header: bytes, body: bytes, formats: ResultFormats = JSON_ONLY) -> Record | int | None:
-    """The record that a message tells of, or the number of a fence; None for what is neither. One that cannot be
-    understood is a FAILURE, whose decoding says so: who waits for it must not wait for ever."""
+    """Return the record in a reply, the number of a fence, or None for any other message.
+
+    An unreadable reply becomes a FAILURE record that reports the problem when decoded, so that callers stop waiting.
+    """
     try:
         _, properties = decode_properties(header)
         if properties.type == _FENCE and properties.message_id.isdecimal():

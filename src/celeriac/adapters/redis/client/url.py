@@ -160,7 +160,9 @@ def _parse(url: str, options: Mapping[str, Any]) -> RedisAddress:
         # Both redis+socket:///path and unix://path name a path. A parsed host is the path's first segment.
         path = f"{first.host or ''}/{first.path}" if first.path else (first.host or "")
         if not path.strip("/"):
-            raise StoreMisconfigured(f"{mask_url(url)!r} names no socket; write {first.scheme}:///path/of/the/socket")
+            raise StoreMisconfigured(
+                f"{mask_url(url)!r} has no socket path; write {first.scheme}:///path/of/the/socket"
+            )
         path = os.path.join(merged.get("base_dir", ""), path)  # noqa: PTH118 - the path stays text
         return replace(address, unix_path=path, db=_db(query, merged, "", url))
     path_db = next((each.path for each in reversed(urls) if each.path), "")
@@ -183,9 +185,9 @@ def _parse(url: str, options: Mapping[str, Any]) -> RedisAddress:
 
 
 def _split_urls(url: str) -> list[Url]:
-    """The addresses between semicolons. A later one may leave its scheme out, and takes the first one's."""
+    """Split a semicolon-separated string into URLs. A later URL without a scheme takes that of the first."""
     if not url.strip("; "):
-        raise StoreMisconfigured("the address of the Redis server is empty; write redis://host:6379/0")
+        raise StoreMisconfigured("the URL of the Redis server is empty; write redis://host:6379/0")
     try:
         found = parse_urls(url)
     except ImproperlyConfigured as exc:

@@ -6,7 +6,7 @@ local FRESH = '{"celeriac": [1, null, 0, 0, 0], '
 -- Counts are capped at this value, so that they fit the fields that they are written to.
 local COUNT_MAX = 2147483647
 
--- What the marker says: the moment it is due or false, deliveries, crashes, history. Of a foreign one: false, 0, 0, 0.
+-- Return the marker's due time (or false), deliveries, crashes and history. Without a marker: false, 0, 0, 0.
 local function read_marker(raw)
   if string.sub(raw, 1, 33) == FRESH then
     return false, 0, 0, 0
@@ -22,7 +22,7 @@ local function read_marker(raw)
   return at, math.min(tonumber(deliveries), COUNT_MAX), math.min(tonumber(crashes), COUNT_MAX), math.min(tonumber(history), COUNT_MAX)
 end
 
--- The same envelope with these counts. What is no JSON object cannot carry any and stays as it is.
+-- Return the envelope with these counts in its marker. A value that is not a JSON object is returned unchanged.
 local function with_marker(raw, eta, deliveries, crashes, history)
   local told = eta and string.format('%.6f', eta) or 'null'
   deliveries, crashes, history = math.min(deliveries, COUNT_MAX), math.min(crashes, COUNT_MAX), math.min(history, COUNT_MAX)

@@ -1,22 +1,24 @@
 -- One step of a lease owner: settle messages, store result records, publish follow-ups and claim the next messages.
 --
 -- celeriac.adapters.redis.step prepends PREFIX, SEP, STEPS, UNACKED, INDEX, RESULT_DB and BROKER_DB.
--- ARGV[1] is msgpack: {holder, joins (0: it holds something, 1: it holds nothing, 2: nobody knows it yet), lease, slot, number, tags, others, records, seen, queues, limit, inbox, base, watcher}
---   tags        every receipt that is settled
---   others      for each that is not merely acknowledged: {position in tags, verdict, step, queue, ...}, where
---               'R', after, deliveries, crashes, history; 'P', moment it is due;
+-- ARGV[1] is msgpack: {holder, joins, lease, slot, number, tags, others, records, seen, queues, limit, inbox, base, watcher}
+--   holder      the id of the lease owner
+--   joins       0: the owner holds claims, 1: it holds none, 2: it is not registered yet
+--   tags        the tags of all receipts to settle
+--   others      for each verdict other than an ack: {position in tags, verdict, step, queue, ...}, with
+--               'R', after, deliveries, crashes, history; 'P', due time;
 --               'B', id, task, reason, parked 0 or 1, deliveries, crashes
---   records     how many of the other arguments are records: position in tags or 0, key, value, milliseconds, and again;
---               behind them what follows: position in tags or 0, list, envelope, and again
---   seen        SHA-1 -> 1, for stored records that are known to be no SUCCESS; or 0
---   inbox       {step, queue} of the waiting connection that asks, or nil
---   base        the last key that this holder knows of: a server may have lost its last moments
+--   records     how many of the other arguments are records, each as: position in tags or 0, key, value, milliseconds;
+--               the follow-ups come after them, each as: position in tags or 0, list, envelope
+--   seen        SHA-1 -> 1, for stored records that are known not to be a SUCCESS; or 0
+--   inbox       {step, queue} of the waiting connection that makes the request, or nil
+--   base        the last key known to this owner, because a server may have lost its latest writes
 --   watcher     the name of this process as janitor
--- The answer: 'lost', or
+-- Returns 'lost', or
 --   {first key, stale positions, runs, envelopes, cancelled positions, unsure records, due, now, strange keys}
---   runs        {step, position in queues, count, ...} flat: whose the envelopes are
---   unsure      {place of a record, what stands there, ...} flat: if there are any, nothing was settled or claimed
---   due         {position in queues, moment as text, ...} flat
+--   runs        {step, position in queues, count, ...} flat: the lists that the envelopes came from
+--   unsure      {position of a record, stored value, ...} flat: if there are any, nothing was settled or claimed
+--   due         {position in queues, time as text, ...} flat
 
 --@include envelopes
 --@include letters
@@ -133,8 +135,8 @@ end
 -- An integer, because a small sorted set stores scores as text and parses fractions slowly.
 local lead = string.format('%d', now + math.max(300, lease * 3))
 
--- Records come before the rest. If the script cannot tell whether the stored one is a SUCCESS, which nothing
--- replaces, then nothing is settled, and who asks looks into it and asks again.
+-- Records come first. A stored SUCCESS is never replaced, so if the script cannot read a stored record's state, nothing
+-- is settled: the caller decodes that record and repeats the step.
 local unsure = {}
 if last_record > 1 then
   if RESULT_DB ~= BROKER_DB then
