@@ -22,6 +22,7 @@ from pathlib import Path
 from typing import NoReturn
 
 from celeriac.model.errors import ImproperlyConfigured
+from celeriac.runtime.fork import after_fork
 
 log = logging.getLogger("celeriac.worker")
 
@@ -155,6 +156,20 @@ def ignore_stop_signals() -> None:
     """
     for signum in STOP_SIGNALS:
         signal.signal(signum, signal.SIG_IGN)
+
+
+def let_forks_be_terminated() -> None:
+    """Give SIGTERM its default action in processes that tasks fork. Call it after installing the worker's handler.
+
+    They would inherit that handler and survive `multiprocessing.Process.terminate`, which `Pool.__exit__` waits for.
+    """
+    ours = signal.getsignal(signal.SIGTERM)
+
+    def reset() -> None:
+        if signal.getsignal(signal.SIGTERM) is ours:  # a task may have installed its own
+            signal.signal(signal.SIGTERM, signal.SIG_DFL)
+
+    after_fork(reset)
 
 
 def raise_descriptor_limit() -> None:

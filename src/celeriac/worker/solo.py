@@ -51,6 +51,7 @@ from celeriac.worker.process import (
     describe_error,
     fork,
     ignore_stop_signals,
+    let_forks_be_terminated,
     raise_descriptor_limit,
     run_and_exit,
 )
@@ -194,6 +195,7 @@ class _Solo:
         signal.signal(SOFT_SIGNAL, signal.SIG_IGN)
         for signum in STOP_SIGNALS:
             signal.signal(signum, lambda number, _frame: self._from_main.post(GotSignal(signal.Signals(number).name)))
+        let_forks_be_terminated()
         threading.Thread(target=self._supervise, name="supervisor", daemon=True).start()
         try:
             while True:

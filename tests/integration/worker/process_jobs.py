@@ -5,6 +5,7 @@ import builtins
 import contextvars
 import ctypes
 import os
+import signal
 import sys
 import threading
 import time
@@ -119,6 +120,15 @@ def exit_code_of_fork():
     pid = os.fork()
     if pid == 0:
         sys.exit(7)
+    return os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
+
+
+@app.task
+def exit_code_of_terminated_fork():
+    pid = os.fork()
+    if pid == 0:
+        signal.raise_signal(signal.SIGTERM)
+        os._exit(0)
     return os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
 
 

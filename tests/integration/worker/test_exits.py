@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 import uuid
 from collections.abc import Iterator
 from typing import Any
@@ -81,3 +82,8 @@ def test_an_error_in_logging_does_not_change_the_outcome(client: Client) -> None
 
 def test_a_process_that_a_body_forked_keeps_its_exit_code(client: Client) -> None:
     assert client.app.send_task("process_jobs.exit_code_of_fork").get(timeout=20 * SCALE) == 7
+
+
+def test_a_process_that_a_task_forks_can_be_terminated(client: Client) -> None:
+    result = client.app.send_task("process_jobs.exit_code_of_terminated_fork")
+    assert result.get(timeout=20 * SCALE) == -signal.SIGTERM

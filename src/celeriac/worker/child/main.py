@@ -35,7 +35,7 @@ from celeriac.worker.child.env import ProcessEnv
 from celeriac.worker.child.execute import JobSlot
 from celeriac.worker.config import WorkerApp, WorkerConfig
 from celeriac.worker.log.configure import name_in_log, setup_logging
-from celeriac.worker.process import die_with_parent, name_process, prefer_for_oom
+from celeriac.worker.process import die_with_parent, let_forks_be_terminated, name_process, prefer_for_oom
 
 _STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGQUIT, signal.SIGHUP)
 
@@ -90,6 +90,7 @@ def run_child(
     # whole process group are handled by the main process.
     for signum in (*_STOP_SIGNALS, SOFT_SIGNAL):
         signal.signal(signum, _ignore_signal)
+    let_forks_be_terminated()
     slot_range = SlotRange(slot_table, post.record, records_of(facts), facts.slots_per_child)
     if post.pool == "asyncio":
         from celeriac.pools.asyncio import AsyncioHost, RunnerFactory
@@ -120,6 +121,7 @@ def _serve_prefork(
 
     for signum in _STOP_SIGNALS:
         signal.signal(signum, on_end)
+    let_forks_be_terminated()
     host.serve()
 
 
