@@ -69,8 +69,7 @@ format: $(STAMP) ## put the source into its canonical form
 lint: $(STAMP) ## format, lint and types
 	$(VENV)/bin/ruff format --check --quiet . || { echo "run: make format"; exit 1; }
 	$(VENV)/bin/ruff check --quiet .
-	$(VENV)/bin/mypy
-	$(VENV)/bin/basedpyright
+	$(VENV)/bin/mypy & $(VENV)/bin/basedpyright || { wait; exit 1; }; wait $$!
 
 .PHONY: servers
 servers: ## install the servers that tests use, where that is possible; say what is left out without them

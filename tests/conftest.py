@@ -51,7 +51,7 @@ pytest.register_assert_rewrite("celeriac.testing")
 # Deadlines of single examples measure the machine, not the code. The default draws the same examples each time, so
 # that who changes something else is not told of an old fault; the full form searches on.
 _COMMON = {"deadline": None, "suppress_health_check": [HealthCheck.too_slow]}
-settings.register_profile("default", max_examples=50, derandomize=True, **_COMMON)
+settings.register_profile("default", max_examples=25, derandomize=True, **_COMMON)
 settings.register_profile("proof", max_examples=2000, **_COMMON)
 settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "default"))
 

@@ -15,5 +15,9 @@ class TestClassicQueues(OnRabbit, BrokerSuite):
     histories = 12  # Tools look at all queues of the server after each step, which is 30 ms of it.
     options = {"amqp_relay_running_s": 0.0, "amqp_hold_ttl_s": 1.0}  # noqa: RUF012 - read alone
 
+    @pytest.mark.proof
+    def test_random_histories_agree_with_the_reference(self):
+        super().test_random_histories_agree_with_the_reference()
+
     def cost_probe(self, adapter):
         return AmqpBrokerProbe(adapter)

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 import redis
 
-from interop.stage import OURS, THEIRS, Client, Stage, celery_python
+from interop.stage import OURS, REDIS, THEIRS, Client, Stage, celery_python
 from interop.worlds import ALONE, SHARED, WORLDS, World, is_in_full_only, is_run_in
 from servers.rabbit import Rabbit, is_installed
 from servers.redis import RedisServer
@@ -39,6 +39,11 @@ def _is_of_one_side(item: pytest.Item) -> bool:
     return sides.count(OURS) == 2 or sides.count(THEIRS) == 2
 
 
+def _repeats_with_own_workers(item: pytest.Item, world: str | None) -> bool:
+    """Whether a test that starts workers of its own, which takes seconds, also runs on Redis. `make test` runs that one."""
+    return world not in (None, REDIS) and "make_stage" in item.fixturenames and is_run_in(item, REDIS)
+
+
 def pytest_configure(config: pytest.Config) -> None:
     """Make our mark known."""
     config.addinivalue_line("markers", "worlds(*names): the servers that a test of interop is run on")
@@ -54,7 +59,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             world = getattr(item, "callspec", None) and item.callspec.params.get("world")  # type: ignore[attr-defined]
             if world is not None and (world not in wanted or not is_run_in(item, world)):
                 continue
-            if _is_of_one_side(item) or is_in_full_only(item, world):
+            if _is_of_one_side(item) or is_in_full_only(item, world) or _repeats_with_own_workers(item, world):
                 item.add_marker(pytest.mark.proof)
             reason = _missing(item)
             if reason and os.environ.get("CELERIAC_REQUIRE_SERVERS") != "1":

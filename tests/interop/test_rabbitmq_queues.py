@@ -58,6 +58,7 @@ def test_a_queue_that_exists_with_other_arguments_is_used_as_it_is(make_stage: C
     )
 
 
+@pytest.mark.proof
 @pytest.mark.parametrize(("before", "after"), [({"task_queue_max_priority": 10}, {}), ({}, QUORUM)], ids=str)
 def test_a_queue_that_celery_declared_otherwise_is_shared(
     make_stage: Callable[..., Stage], before: dict[str, Any], after: dict[str, Any]
@@ -150,6 +151,7 @@ def test_a_date_of_a_quorum_queue_is_kept_by_the_server(quorum: tuple[Stage, Cli
     assert client.call("about", countdown=1.2)["retries"] == 0
 
 
+@pytest.mark.proof
 def test_dates_of_a_classic_queue_outlive_the_worker_of_ours_that_saw_them_and_are_kept_by_celery(
     make_stage: Callable[..., Stage],
 ) -> None:
@@ -225,6 +227,7 @@ def test_routing_by_topic_headers_and_key_brings_a_task_where_it_belongs(
     eventually(lambda: stage.notes("headers") == ["rose"])
 
 
+@pytest.mark.proof
 @pytest.mark.parametrize("sender", [OURS, THEIRS])
 def test_a_broadcast_is_run_by_every_worker_of_both(make_stage: Callable[..., Stage], sender: str) -> None:
     stage = make_stage(queues=[{"name": "everyone"}, {"name": "plain", "exchange": ["plain", "direct"]}])

@@ -74,6 +74,7 @@ def test_a_question_that_stays_open_does_not_end_the_connection_of_a_server_that
     link.close()
 
 
+@pytest.mark.proof
 def test_a_hold_queue_that_nobody_leads_is_replaced(
     rabbit_of_stages: RabbitServer, vhost: Vhost, opened: Callable[..., AmqpBroker], eventually: Eventually
 ) -> None:

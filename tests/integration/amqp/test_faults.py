@@ -83,6 +83,7 @@ def test_channels_that_the_server_closes_are_opened_again_and_consumption_goes_o
             resumed(stage)
 
 
+@pytest.mark.proof
 @on_rabbitmq_with_rpc
 def test_connections_that_an_administrator_closes_are_made_again_and_work_goes_on(stage: Stage):
     ledger = rabbit(stage)
@@ -159,6 +160,7 @@ def _sent(stage: Stage) -> Any:
         return None
 
 
+@pytest.mark.proof
 @on_rabbitmq_with_rpc
 def test_an_alarm_that_comes_and_goes_loses_nothing(stage: Stage):
     ledger = rabbit(stage)
@@ -180,6 +182,7 @@ def test_under_an_alarm_suspects_are_worked_off_too(stage: Stage):
         eventually(lambda: set(stage.runs()) == set(waiting), 30)
 
 
+@pytest.mark.proof
 @on_rabbitmq_with_redis
 def test_a_worker_that_starts_before_its_server_takes_up_work_when_it_is_there(stage: Stage):
     ledger = rabbit(stage)

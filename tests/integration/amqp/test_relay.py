@@ -132,6 +132,7 @@ def test_what_was_reserved_behind_a_long_task_outlasts_the_server_s_patience_and
     assert len(stage.runs()) == 6
 
 
+@pytest.mark.proof
 def test_a_node_that_dies_with_a_long_task_again_and_again_buries_it_and_spares_what_waited(stage: Stage) -> None:
     poison = stage.jobs.trace.delay(120.0, "long")
     spared = [stage.jobs.trace.delay(0.0) for _ in range(4)]

@@ -165,6 +165,7 @@ def test_many_letters_are_listed_newest_first_and_revived_in_bulk(opened: Open):
 # ---------------------------------------------------------------- looks
 
 
+@pytest.mark.proof
 @pytest.mark.parametrize("kind", ["classic", "quorum"])
 def test_looking_again_and_again_loses_nothing_and_brings_nothing_near_its_end(
     opened: Open, rabbit_vhost: Vhost, kind: str

@@ -21,11 +21,10 @@ __all__ = ["folder"]
 SECRET = "S3cr3t-of-nobody"
 PLACES = [
     "password",
-    "tls",
     # Each place starts some twenty processes.
     *(
         pytest.param(place, marks=pytest.mark.proof)
-        for place in ("user", "socket", "sentinel", "cluster", "two servers")
+        for place in ("user", "socket", "tls", "sentinel", "cluster", "two servers")
     ),
 ]
 

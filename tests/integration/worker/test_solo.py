@@ -13,8 +13,8 @@ from celeriac.exceptions import TimeLimitExceeded
 
 from .conftest import SCALE, eventually, is_alive, lines, running
 
-LEASE_S = 2.0
-HEARTBEAT_S = 1
+LEASE_S = 2.0 * SCALE
+HEARTBEAT_S = max(1, round(SCALE))
 
 
 @pytest.fixture
