@@ -30,6 +30,7 @@ START_S = 60.0 * SCALE
 PATIENT = {"timeout_s": 5.0 * SCALE, "connect_timeout": 4.0 * SCALE}
 """Options of clients whose bounds are not on trial: those that they have anyway, where nothing else takes the time."""
 _HTTP_S = 20.0 * SCALE
+_CLOSE_S = 2.0 * SCALE
 _CTL_S = 60.0 * SCALE
 _PROGRAMS = os.environ.get("CELERIAC_TEST_RABBITMQ_PATH") or "/usr/lib/rabbitmq/bin"
 """Folders in which its programs and Erlang's are looked for first. By default where Debian and Ubuntu keep the programs
@@ -242,9 +243,17 @@ class Vhost:
         return closed
 
     def disconnect(self) -> None:
-        """Close all connections until there is none."""
+        """Close all connections until there is none.
+
+        After a restart the server may list connections that no longer exist, so one that was closed is waited for only
+        briefly.
+        """
         ends_at = time.monotonic() + _HTTP_S
-        while self.close_connections() and time.monotonic() < ends_at:
+        seen_at: dict[str, float] = {}
+        while (now := time.monotonic()) < ends_at:
+            if all(now - seen_at.setdefault(each["name"], now) > _CLOSE_S for each in self.connections()):
+                return
+            self.close_connections()
             time.sleep(0.05)
 
     def _get(self, queue: str, limit: int, mode: str) -> list[Message]:
