@@ -135,8 +135,8 @@ def test_a_task_is_called_run_and_answered(celeriac: Program, worker: Any, folde
 def test_the_worker_loads_neither_rich_nor_a_driver_in_its_main_process(folder: Path):
     program = (
         "import sys\n"
-        "from celeriac.worker import main\n"
-        "main.run_worker = lambda home, config: 40 + len({'rich', 'sqlite3'} & set(sys.modules))\n"
+        "from celeriac.worker import supervisor\n"
+        "supervisor.run_worker = lambda home, config: 40 + len({'rich', 'sqlite3'} & set(sys.modules))\n"
         "from celeriac.cli import main\n"
         "sys.exit(main(['-A', 'proj', 'worker']))\n"
     )
@@ -176,7 +176,9 @@ def test_crashed_tasks_are_listed_searched_revived_and_dropped(
     shown = celeriac("-A", "proj", "queues", "dead", "--search", "PROJ.DIE").stdout
     assert all(task_id in shown for task_id in sent)
     assert "proj.die" in shown
-    assert celeriac("-A", "proj", "queues", "dead", "--search", "nothing like it").stdout.startswith("No dead letters")
+    assert celeriac("-A", "proj", "queues", "dead", "--search", "nothing like it").stdout.startswith(
+        "No matching dead letters"
+    )
 
     celeriac("-A", "proj", "queues", "pause", "celery")
     assert celeriac("-A", "proj", "queues", "revive", sent[0]).stdout == "Revived 1 dead letter.\n"

@@ -353,7 +353,7 @@ def test_a_channel_that_holds_a_message_too_long_ends_as_a_fault_that_passes(
     while not heard:
         link.poll_events(30.0)
 
-    fault = getattr(heard[0], "fault", None)
+    fault = getattr(heard[0], "error", None)
     assert isinstance(fault, StoreUnavailable)
     assert "consumer_timeout" in str(fault)
     assert not isinstance(fault, ChannelRefused)
