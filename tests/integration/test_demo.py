@@ -7,16 +7,10 @@ import subprocess
 import sys
 from pathlib import Path
 
-import pytest
-
-import celeriac
-
 ROOT = Path(__file__).resolve().parents[2]
 DEMO = ROOT / "examples" / "demo.py"
 SCALE = float(os.environ.get("CELERIAC_TEST_SCALE", "1"))
 RUN_S = 50 * SCALE
-
-pytestmark = pytest.mark.skipif(not hasattr(celeriac, "Celeriac"), reason="the front is not there yet")
 
 
 def _demo(*arguments: str) -> subprocess.CompletedProcess[str]:

@@ -21,8 +21,6 @@ from pathlib import Path
 
 import pytest
 
-import celeriac
-
 ROOT = Path(__file__).resolve().parents[2]
 PAGES = sorted([ROOT / "README.md", *(ROOT / "docs").glob("*.md"), *(ROOT / "docs" / "guides").glob("*.md")])
 SCALE = float(os.environ.get("CELERIAC_TEST_SCALE", "1"))
@@ -37,8 +35,6 @@ _HEADING = re.compile(r"^#+ (.+)$", re.MULTILINE)
 
 _SERVERS = {"redis://localhost:6379/0": "redis_url", "amqp://guest:guest@localhost:5672//": "rabbit_url"}
 """Addresses on pages, and the fixtures that stand for them."""
-
-pytestmark = pytest.mark.skipif(not hasattr(celeriac, "Celeriac"), reason="the front is not there yet")
 
 
 @dataclass
