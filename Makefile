@@ -19,7 +19,7 @@ PY := $(VENV)/bin/python
 STAMP := $(VENV)/.installed
 # Test processes. Unit tests are bound by the processor; integration tests mostly wait for servers and workers.
 JOBS ?= 2
-INTEGRATION_JOBS ?= $(shell expr 2 + $(JOBS))
+INTEGRATION_JOBS ?= $(shell expr 3 + $(JOBS))
 PYTEST := $(PY) -m pytest -q
 # Stretches the leases, delays and time limits that tests use, which leaves room for a busy machine.
 export CELERIAC_TEST_SCALE ?= 2
@@ -27,9 +27,10 @@ ON_MEMORY := tests/conformance/test_memory.py
 UNIT := tests/arch tests/unit tests/property tests/golden tests/typing $(ON_MEMORY)
 # The slowest come first, so that all processes finish at about the same time. No folder may contain another one
 # of them: pytest would collect that one in the outer folder's order.
-FIRST := tests/integration/amqp/ tests/interop/ tests/conformance/ tests/integration/worker/ tests/integration/redis/
-INTEGRATION := $(FIRST) $(wildcard tests/integration/test_*.py) \
-	$(filter-out $(FIRST),$(wildcard tests/integration/[a-z]*/)) tests/simulation/ tests/shim/ --ignore $(ON_MEMORY)
+FIRST := tests/integration/amqp/ tests/interop/ tests/conformance/ tests/shim/ $(wildcard tests/integration/test_*.py) \
+	tests/integration/worker/
+INTEGRATION := $(FIRST) $(filter-out $(FIRST),$(wildcard tests/integration/[a-z]*/)) tests/simulation/ \
+	--ignore $(ON_MEMORY)
 RUN_UNIT := $(PYTEST) -n $(JOBS) --dist loadfile -m 'not proof' $(UNIT)
 RUN_INTEGRATION := $(PYTEST) -n $(INTEGRATION_JOBS) --dist loadgroup --no-loadscope-reorder -m 'not proof' $(INTEGRATION)
 
@@ -88,8 +89,10 @@ check: lint ## lint, types and unit tests; needs no server
 integration: servers peers ## deterministic tests with real workers and servers
 	$(RUN_INTEGRATION)
 
+# Side by side: check uses the processor while the integration tests install, start and wait for servers.
 .PHONY: test
-test: check integration ## check and integration: what CI runs
+test: $(STAMP) ## check and integration: what CI runs
+	@$(MAKE) --no-print-directory -j2 check integration
 
 .PHONY: interpreters
 interpreters: $(STAMP) ## unit tests and a real worker under every other Python from 3.10 on
