@@ -211,6 +211,7 @@ async def wait_async(number: int) -> int:
     async def one_wait() -> None:
         assert run.waiting is not None
         with run.waiting():
+            await asyncio.sleep(0)  # so that the other wait begins before this one can end
             while not is_over(until):  # noqa: ASYNC110 - the test is another process
                 await asyncio.sleep(0.001)
 
