@@ -22,6 +22,7 @@ def test_a_task_that_hits_a_memory_limit_is_buried_alone(stage: Stage) -> None:
     faults.who_hits_a_memory_limit_is_buried(stage, room_mb=100)
 
 
+@pytest.mark.proof
 def test_jumps_of_the_wall_clock_do_no_harm(stage: Stage) -> None:
     faults.clock_jumps_do_no_harm(stage, jumps=[7200, -7200, 43200], lease_s=1)
 
