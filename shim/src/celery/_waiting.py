@@ -8,7 +8,6 @@ from importlib.machinery import ModuleSpec
 from types import ModuleType
 
 WAITING: dict[str, str] = {
-    "celery.signals": "signals are",
     "celery.bootsteps": "bootsteps are",
     "celery.schedules": "schedules and beat are",
     "celery.beat": "schedules and beat are",
@@ -33,7 +32,7 @@ WAITING: dict[str, str] = {
 }
 """Unsupported modules and names, each with the start of the sentence that explains its import error."""
 
-TO_COME = {f"celeriac.{name}": f"celery.{name}" for name in ("signals", "bootsteps", "schedules", "beat")}
+TO_COME = {f"celeriac.{name}": f"celery.{name}" for name in ("bootsteps", "schedules", "beat")}
 """Planned Celeriac modules and their aliases here. An alias starts working as soon as its module exists."""
 
 INSIDE: dict[str, tuple[str, str]] = {
@@ -52,7 +51,7 @@ INSIDE: dict[str, tuple[str, str]] = {
     "celery.fixups": ("django", "settings are read by config_from_object()"),
     "celery.security": ("certificate key serialization utils", "use app.setup_security()"),
     "celery.utils": (
-        "abstract annotations debug deprecated dispatch graph quorum_queues static sysinfo term threads timer2",
+        "abstract annotations debug deprecated graph quorum_queues static sysinfo term threads timer2",
         "use the standard library or a third-party package",
     ),
 }

@@ -1,0 +1,204 @@
+"""The `Signal` class. The signals themselves are in `celeriac.runtime.signals`."""
+
+from __future__ import annotations
+
+import contextlib
+import inspect
+import logging
+import time
+import weakref
+from collections.abc import Callable, Hashable, Iterable
+from typing import Any, NamedTuple, TypeVar, overload
+
+from celeriac.runtime.backoff import Backoff
+
+_F = TypeVar("_F", bound=Callable[..., Any])
+
+_RETRY_FIRST_S = 2.0
+_RETRY_MAX_S = 30.0
+
+logger = logging.getLogger("celeriac.signals")
+
+
+class _Subscription(NamedTuple):
+    key: Hashable
+    """The `dispatch_uid`, or else the identity of the receiver."""
+    sender: Any
+    resolve: Callable[[], Callable[..., Any] | None]
+    """Returns the receiver, or None if it was held weakly and has been collected."""
+    retry: bool
+
+
+class Signal:
+    """A list of functions, called receivers, that are called when something happens.
+
+    A signal takes no lock, so it can be used from any thread, in a signal handler and after a fork.
+
+    Args:
+        providing_args: The names of the keyword arguments that receivers get. For documentation only.
+        use_caching: Ignored.
+        name: The name used in log lines.
+
+    Attributes:
+        receivers: One opaque entry per connected receiver. Code that sends often tests this list first, so that
+            it builds no arguments for a signal without receivers.
+    """
+
+    def __init__(
+        self, providing_args: Iterable[str] | None = None, use_caching: bool = False, name: str | None = None
+    ) -> None:
+        self.name = name
+        self.providing_args = set(providing_args or ())
+        self.use_caching = use_caching
+        self.receivers: list[_Subscription] = []
+
+    @overload
+    def connect(
+        self, receiver: _F, sender: Any = None, weak: bool = True, dispatch_uid: Hashable = None, retry: bool = False
+    ) -> _F: ...
+    @overload
+    def connect(
+        self, *, sender: Any = None, weak: bool = True, dispatch_uid: Hashable = None, retry: bool = False
+    ) -> Callable[[_F], _F]: ...
+    def connect(
+        self,
+        receiver: Any = None,
+        sender: Any = None,
+        weak: bool = True,
+        dispatch_uid: Hashable = None,
+        retry: bool = False,
+    ) -> Any:
+        """Connect a receiver. Works as a decorator, with or without arguments. Connecting twice has no effect.
+
+        Args:
+            receiver: A function that accepts ``**kwargs``. It is called with keyword arguments only.
+            sender: Call the receiver only for this sender, such as a task. For the publish signals it is a task name.
+            weak: Hold the receiver by a weak reference. Pass False for a lambda or a nested function.
+            dispatch_uid: Identifies the receiver in place of the function, for code that may run twice.
+            retry: If the receiver raises, call it again until it returns, after waits that grow from 2 to 30 seconds.
+                The receiver is then held strongly.
+
+        Returns:
+            The receiver, or a decorator if none was given.
+
+        Raises:
+            ValueError: The receiver does not accept ``**kwargs``, or is a coroutine function.
+        """
+        if not callable(receiver):
+            only = sender if receiver is None else receiver  # connect("shop.pay") names a sender
+            return lambda function: self.connect(function, only, weak, dispatch_uid, retry)
+        _check_receiver(receiver, self)
+        key = _key(receiver, dispatch_uid)
+        self._drop_collected()
+        if self._find(key, sender) is None:
+            self.receivers.append(_Subscription(key, sender, _reference(receiver, weak and not retry), retry))
+        return receiver
+
+    def disconnect(
+        self, receiver: Any = None, sender: Any = None, weak: bool | None = None, dispatch_uid: Hashable = None
+    ) -> bool:
+        """Disconnect the receiver that was connected with the same arguments, and return whether there was one."""
+        self._drop_collected()
+        found = self._find(_key(receiver, dispatch_uid), sender)
+        if found is not None:
+            self._remove(found)
+        return found is not None
+
+    def has_listeners(self, sender: Any = None) -> bool:
+        """Return whether `send` would call a receiver for this sender."""
+        return any(
+            (each.sender is None or each.sender == sender) and each.resolve() is not None
+            for each in tuple(self.receivers)
+        )
+
+    def send(self, sender: Any, **named: Any) -> list[tuple[Callable[..., Any], Any]]:
+        """Call the receivers in this thread, in the order in which they were connected.
+
+        Each gets `signal`, `sender` and `named` as keyword arguments. An `Exception` from a receiver is logged, and
+        the remaining receivers are still called.
+
+        Returns:
+            A pair for each receiver that was called: the receiver, and what it returned or raised.
+        """
+        responses: list[tuple[Callable[..., Any], Any]] = []
+        for subscription in tuple(self.receivers):
+            _, only, resolve, retry = subscription
+            receiver = resolve()
+            if receiver is None:
+                self._remove(subscription)
+                continue
+            try:
+                if only is not None and only != sender:
+                    continue
+                if retry:
+                    response = self._call_until_it_returns(receiver, sender, named)
+                else:
+                    response = receiver(signal=self, sender=sender, **named)
+            except Exception as exc:
+                logger.exception("Receiver %s of signal %s raised %r", _name_of(receiver), self.name, exc)  # noqa: TRY401
+                response = exc
+            responses.append((receiver, response))
+        return responses
+
+    send_robust = send
+
+    def _call_until_it_returns(self, receiver: Callable[..., Any], sender: Any, named: dict[str, Any]) -> Any:
+        backoff = Backoff(_RETRY_FIRST_S, _RETRY_MAX_S)
+        while True:
+            try:
+                return receiver(signal=self, sender=sender, **named)
+            except Exception:
+                delay_s = backoff.next_delay()
+                logger.exception(
+                    "Receiver %s of signal %s failed; retrying in %g s", _name_of(receiver), self.name, delay_s
+                )
+            time.sleep(delay_s)
+
+    def _find(self, key: Hashable, sender: Any) -> _Subscription | None:
+        return next((each for each in tuple(self.receivers) if each.key == key and each.sender == sender), None)
+
+    def _drop_collected(self) -> None:
+        """Forget collected receivers, because a new function may have the id of one of them."""
+        for subscription in tuple(self.receivers):
+            if subscription.resolve() is None:
+                self._remove(subscription)
+
+    def _remove(self, subscription: _Subscription) -> None:
+        with contextlib.suppress(ValueError):  # another thread has removed it
+            self.receivers.remove(subscription)
+
+    def __repr__(self) -> str:
+        return f"<Signal: {self.name} providing_args={sorted(self.providing_args)}>"
+
+
+def _key(receiver: Any, dispatch_uid: Hashable) -> Hashable:
+    if dispatch_uid is not None:
+        return ("uid", dispatch_uid)
+    if inspect.ismethod(receiver):  # each attribute access creates a new method object
+        return (id(receiver.__self__), id(receiver.__func__))
+    return id(receiver)
+
+
+def _reference(receiver: Callable[..., Any], weak: bool) -> Callable[[], Callable[..., Any] | None]:
+    if weak:
+        with contextlib.suppress(TypeError):  # an object without weak references is held strongly
+            return weakref.WeakMethod(receiver) if inspect.ismethod(receiver) else weakref.ref(receiver)
+    return lambda: receiver
+
+
+def _check_receiver(receiver: Callable[..., Any], signal: Signal) -> None:
+    if inspect.iscoroutinefunction(receiver):
+        raise ValueError(f"receiver {_name_of(receiver)} of signal {signal.name} would never be awaited; use def")
+    try:
+        parameters = inspect.signature(receiver, follow_wrapped=False).parameters.values()
+    except (TypeError, ValueError):  # some built-in functions have no signature
+        return
+    if not any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters):
+        raise ValueError(
+            f"receiver {_name_of(receiver)} of signal {signal.name} must accept keyword arguments; add **kwargs"
+        )
+
+
+def _name_of(receiver: Callable[..., Any]) -> str:
+    name = getattr(receiver, "__qualname__", None)
+    return repr(receiver) if name is None else f"{getattr(receiver, '__module__', '')}.{name}"
