@@ -165,11 +165,13 @@ time_t time(time_t *out) {
 """
 
 
-def clock_jumps_do_no_harm(stage: Stage, *, jumps: list[int], lease_s: float) -> None:
-    """The wall clock of all workers jumps, hours forth and back, while they work: each task runs once, leases hold,
-    what is due comes at the (new) time, and nobody hangs."""
+def clock_jumps_do_no_harm(stage: Stage, *, jumps: list[int], lease_s: float, task_s: float) -> None:
+    """The wall clock of all workers jumps by hours in both directions while tasks of `task_s` seconds run.
+
+    Each task runs once, leases hold, and a delayed task runs at the new time.
+    """
     library = _clock_library(stage.folder)
-    # Who stands still for longer than a lease loses it, rightly.
+    # A worker that stalls for longer than its lease rightly loses it.
     lease = lease_s * SCALE
     offset = stage.folder / "offset"
     offset.write_text("0")
@@ -183,7 +185,7 @@ def clock_jumps_do_no_harm(stage: Stage, *, jumps: list[int], lease_s: float) ->
     ids: list[str] = []
     for number, jump in enumerate(jumps):
         with jobs.app.batch():
-            mine = [jobs.trace.delay(lease * 1.5) for _ in range(3)]
+            mine = [jobs.trace.delay(task_s) for _ in range(3)]
             mine += [jobs.trace.delay(0.01) for _ in range(20)]
         eventually(lambda count=number: len(stage.runs()) > 23 * count)
         offset.write_text(str(jump))

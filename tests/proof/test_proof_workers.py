@@ -7,6 +7,8 @@ import random
 
 import pytest
 
+from waiting import SCALE
+
 from . import clients, faults, kills, leases, letters, promptness, stops, weights
 from .stage import Stage, on_all_stores
 
@@ -112,7 +114,7 @@ def test_nobody_waits_beside_a_free_slot_for_minutes(stage: Stage) -> None:
 def test_a_hundred_jumps_of_the_wall_clock(stage: Stage) -> None:
     chance = random.Random(50)
     jumps = [chance.randint(-40_000, 40_000) for _ in range(sized(100, 3))]
-    faults.clock_jumps_do_no_harm(stage, jumps=jumps, lease_s=1)
+    faults.clock_jumps_do_no_harm(stage, jumps=jumps, lease_s=1, task_s=1.5 * SCALE)
 
 
 def test_a_disk_that_is_full_for_long(stage: Stage) -> None:

@@ -6,6 +6,7 @@ import pytest
 
 from proof import faults
 from proof.stage import Stage, empty_stage, ledger
+from waiting import SCALE
 
 __all__ = ["empty_stage", "ledger"]
 
@@ -22,9 +23,14 @@ def test_a_task_that_hits_a_memory_limit_is_buried_alone(stage: Stage) -> None:
     faults.who_hits_a_memory_limit_is_buried(stage, room_mb=100)
 
 
+def test_jumps_of_the_wall_clock_do_not_end_a_lease(stage: Stage) -> None:
+    # No stall outlasts this lease. On the wall clock it would end at the jump, and two sweeps fit into a task.
+    faults.clock_jumps_do_no_harm(stage, jumps=[7200, -7200], lease_s=60, task_s=3)
+
+
 @pytest.mark.proof
-def test_jumps_of_the_wall_clock_do_no_harm(stage: Stage) -> None:
-    faults.clock_jumps_do_no_harm(stage, jumps=[7200, -7200, 43200], lease_s=1)
+def test_leases_are_renewed_across_jumps_of_the_wall_clock(stage: Stage) -> None:
+    faults.clock_jumps_do_no_harm(stage, jumps=[7200, -7200, 43200], lease_s=1, task_s=1.5 * SCALE)
 
 
 @pytest.mark.parametrize("loaded", [False, True], ids=["idle", "loaded"])
