@@ -14,11 +14,9 @@ import signal
 import socket
 import threading
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from functools import partial
-from typing import Any
 
-from celeriac.model.clock import SystemClock
 from celeriac.model.errors import SoftTimeLimitExceeded, Terminated, TimeLimitExceeded
 from celeriac.model.facts import PoolFacts
 from celeriac.model.policy import TaskPolicy
@@ -32,9 +30,7 @@ from celeriac.pools.thread_interrupts import ThreadGuard
 from celeriac.worker.child.execute import JobSlot
 from celeriac.worker.child.main import make_env
 from celeriac.worker.config import WorkerApp, WorkerConfig
-from celeriac.worker.control.service import make_control_service
-from celeriac.worker.node.loop import Node
-from celeriac.worker.node.startup import open_stores, revive_known
+from celeriac.worker.node.build import NodeHost, build_node
 from celeriac.worker.node.threads import Mailbox
 
 log = logging.getLogger("celeriac.worker")
@@ -171,21 +167,22 @@ class EmbeddedWorker:
 
     def __init__(self, app: WorkerApp, config: WorkerConfig, tasks: Mapping[str, Runnable]) -> None:
         self.config = config
-        self._broker: Any = app.make_broker()
-        self._backend = app.make_backend()
         pool = config.policy.pools[0]
         records = pool.children * _ENTRIES_PER_CHILD + config.policy.extra_max
         slot_table = SlotTable(mmap.mmap(-1, records * RECORD_BYTES), records)
         self._spawner = _ThreadSpawner(config, tasks, slot_table)
         kinds = {pool.name: PoolFacts(pool.name, 1, kills=False)}
-        children = HostedPool(self._spawner, slot_table, selectors.DefaultSelector(), kinds)
-        open_stores(self._broker, self._backend)
-        revive_known(self._broker, tasks)
-        clock = SystemClock()
-        end = partial(self._spawner.signalled, "SIGTERM")
-        control = make_control_service(config, app, tasks, self._broker, self._backend, clock, end)
-        self._node = Node(config, self._broker, self._backend, LivePolicies(tasks), children, clock, control)
-        self._node.set_give_up(lambda: log.critical("the embedded worker has given up"))
+        host = NodeHost(
+            make_pool=lambda _broker: HostedPool(self._spawner, slot_table, selectors.DefaultSelector(), kinds),
+            policies=LivePolicies(tasks),
+            end_worker=partial(self._spawner.signalled, "SIGTERM"),
+            give_up=lambda: log.critical("the embedded worker has given up"),
+            waits_for_broker=False,
+        )
+        with ExitStack() as resources:
+            resources.callback(self._spawner.close)
+            self._node = resources.enter_context(build_node(app, config, tasks, host))
+            self._resources = resources.pop_all()
         self._thread = threading.Thread(target=self._run, name="node", daemon=True)
         self.error: BaseException | None = None
         """The exception that ended the node, if any."""
@@ -209,7 +206,4 @@ class EmbeddedWorker:
         except BaseException as exc:  # noqa: BLE001 - the caller of stop() reads it from `error`
             self.error = exc
         finally:
-            self._broker.close()
-            if self._backend is not None:
-                self._backend.close()
-            self._spawner.close()
+            self._resources.close()

@@ -19,7 +19,7 @@ from celeriac.worker.embedded import EmbeddedWorker
 _GRACE_PART = 0.8
 """Fraction of the shutdown timeout during which running tasks may finish."""
 
-_WITHOUT = ("without_heartbeat", "without_mingle", "without_gossip")
+_WITHOUT = ("without_mingle", "without_gossip")
 """Celery worker options that are ignored, because this worker does not use the features they disable."""
 
 
@@ -56,6 +56,7 @@ def start_worker(
     for name in _WITHOUT:
         worker.pop(name, None)
     worker.setdefault("grace_s", shutdown_timeout * _GRACE_PART)
+    worker.setdefault("without_heartbeat", True)
     worker.setdefault("hostname", "celery@test")
     with use_as_current(app), _logging(app, loglevel):
         tasks = app.load_tasks()

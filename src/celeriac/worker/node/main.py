@@ -9,29 +9,21 @@ import selectors
 import signal
 import socket
 from collections.abc import Callable, Mapping
+from contextlib import ExitStack
 from functools import partial
 from typing import Any
 
-from celeriac.model.clock import SystemClock
 from celeriac.model.errors import ImproperlyConfigured
 from celeriac.model.policy import EnginePolicy, PoolPolicy
 from celeriac.model.run import Runnable
 from celeriac.pools.pool import HostedPool, facts_of, records_of
 from celeriac.pools.slot_table import RECORD_BYTES, SlotTable
 from celeriac.worker.child.main import map_slot_table
-from celeriac.worker.config import UNREACHABLE, UNREACHABLE_HINT, WorkerApp, WorkerConfig
-from celeriac.worker.control.service import make_control_service
-from celeriac.worker.events.gossip import make_emitter
+from celeriac.worker.config import WorkerApp, WorkerConfig
 from celeriac.worker.ipc import SupervisorSpawner
 from celeriac.worker.log.configure import setup_logging
-from celeriac.worker.node.loop import Node
-from celeriac.worker.node.startup import (
-    log_broker_notices,
-    open_stores,
-    retry_until_available,
-    revive_known,
-    slot_table_descriptor,
-)
+from celeriac.worker.node.build import NodeHost, build_node
+from celeriac.worker.node.startup import slot_table_descriptor
 from celeriac.worker.process import anonymous_file, die_with_parent, name_process, raise_descriptor_limit
 
 log = logging.getLogger("celeriac.worker")
@@ -75,34 +67,22 @@ def run_node(
 ) -> int:
     """Connect, then run a node whose requests the main process answers on `sock`; return its exit code."""
     spawner = SupervisorSpawner(sock)
-    clock = SystemClock()
-    try:
-        broker: Any = app.make_broker()
-        backend = app.make_backend()
-        if not (broker.facts.shared or config.is_solo):
-            raise ImproperlyConfigured(f"{UNREACHABLE}. {UNREACHABLE_HINT}")
-        retry_until_available(lambda: open_stores(broker, backend))
-    except ImproperlyConfigured as exc:
-        log.critical("%s", exc, extra={"action": "misconfigured"})
-        return EXIT_FATAL
-    try:
-        kinds = {pool.name: facts_of(pool) for pool in config.policy.pools}
-        slot_table = retry_until_available(lambda: _share_slot_table(broker, spawner, records_needed(config.policy)))
-        retry_until_available(lambda: log_broker_notices(broker, config.queues))
-        retry_until_available(lambda: revive_known(broker, tasks))
-        pool = HostedPool(spawner, slot_table, selectors.DefaultSelector(), kinds)
-        policies = {name: task.policy for name, task in tasks.items()}
-        control = make_control_service(config, app, tasks, broker, backend, clock, partial(_end_worker, main_pid))
-        node = Node(config, broker, backend, policies, pool, clock, control)
-        node.set_emitter(make_emitter(config, app, broker, clock, control))
-        if give_up is not None:
-            node.set_give_up(give_up)
+    policies = {name: task.policy for name, task in tasks.items()}
+    host = NodeHost(partial(_make_pool, config, spawner), policies, partial(_end_worker, main_pid), give_up)
+    with ExitStack() as stack:
+        try:
+            node = stack.enter_context(build_node(app, config, tasks, host))
+        except ImproperlyConfigured as exc:
+            log.critical("%s", exc, extra={"action": "misconfigured"})
+            return EXIT_FATAL
         spawner.ready()
         return node.run()
-    finally:
-        broker.close()
-        if backend is not None:
-            backend.close()
+
+
+def _make_pool(config: WorkerConfig, spawner: SupervisorSpawner, broker: Any) -> HostedPool:
+    kinds = {pool.name: facts_of(pool) for pool in config.policy.pools}
+    slot_table = _share_slot_table(broker, spawner, records_needed(config.policy))
+    return HostedPool(spawner, slot_table, selectors.DefaultSelector(), kinds)
 
 
 def _end_worker(main_pid: int) -> None:
