@@ -6,7 +6,6 @@
 from __future__ import annotations
 
 import os
-import signal
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any
 
@@ -39,4 +38,6 @@ class AppWorker:
 
     def stop(self) -> None:
         """Start a warm shutdown, as SIGTERM does. Running tasks get a grace period; reserved tasks are requeued."""
-        os.kill(os.getpid(), signal.SIGTERM)
+        from celeriac.worker.main_signals import request_warm_stop
+
+        request_warm_stop(os.getpid())

@@ -18,7 +18,7 @@ from celeriac.cli.command import DeferredRun, GlobalOptionHint, check_command
 from celeriac.cli.failure import EXIT_FAILED, EXIT_INTERRUPTED, EXIT_USAGE, CommandError, to_command_error
 from celeriac.cli.invocation import Invocation
 from celeriac.model.errors import CeleriacError, CeleriacWarning, NoEffectWarning
-from celeriac.worker.config import RESTARTED
+from celeriac.runtime.restart import remember_launch
 
 COMMANDS: dict[str, str] = {
     "worker": "Start a worker that runs tasks from the queues.",
@@ -168,9 +168,10 @@ def program(ctx: click.Context, /, **params: Any) -> None:
 
     Use -A to select the app: a Python module that contains `app = Celeriac("name")`.
     """
+    if ctx.obj is None or params["workdir"]:
+        remember_launch()
     if params["workdir"]:
-        # A worker that has restarted itself is already in that directory.
-        _change_to("." if os.environ.get(RESTARTED) else params["workdir"])
+        _change_to(params["workdir"])
     _export(params)
     # NO_COLOR counts when it is set to anything at all (no-color.org).
     color = False if os.environ.get("NO_COLOR") else None

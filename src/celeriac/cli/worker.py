@@ -27,8 +27,9 @@ from celeriac.cli.node_name import node_name
 from celeriac.cli.probe import Probe
 from celeriac.cli.worker_child import apply_extras
 from celeriac.model.errors import CeleriacError
+from celeriac.runtime.restart import remember_launch, was_restarted
 from celeriac.settings.adapters import backend_url, broker_url
-from celeriac.worker.config import RESTARTED, UNREACHABLE, UNREACHABLE_HINT, WorkerConfig, with_pools_of
+from celeriac.worker.config import UNREACHABLE, UNREACHABLE_HINT, WorkerConfig, with_pools_of
 
 if TYPE_CHECKING:
     from celeriac.app.base import Celeriac
@@ -44,7 +45,7 @@ Examples:
   celeriac -A proj worker -- worker.prefetch_multiplier=1 task_crash_limit=5
 
 On SIGTERM or Ctrl-C, the worker lets running tasks finish (see --grace) and requeues the
-rest. Repeat the signal to stop sooner. No task is lost, even after kill -9.
+rest. Repeat the signal to stop sooner. SIGHUP restarts it. No task is lost, even after kill -9.
 """
 
 _IGNORED_OPTIONS = {
@@ -167,6 +168,7 @@ def worker(invocation: Invocation, /, **params: Any) -> DeferredRun:
     # This handler applies until the worker installs its own.
     signal.signal(signal.SIGTERM, _exit_during_startup)
     _check_celery_options(invocation, params)
+    signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGHUP])  # until the worker can restart
     extra = read_settings(params["settings"])
     app = load_app(invocation)
     apply_extras(app, extra, params["include"] or ())
@@ -212,8 +214,8 @@ def _run(invocation: Invocation, app: Celeriac, params: dict[str, Any]) -> int:
         for option, why in ineffective_options(config, params["concurrency"] or None, params["async_slots"] or None):
             notice(invocation, f"{option} has no effect: {why}.")
         # --purge applies only to the first start, not when the worker restarts itself.
-        restarted = os.environ.pop(RESTARTED, "")
-        purge = config.queues if params["purge"] and not restarted else None
+        remember_launch(config.workdir)
+        purge = config.queues if params["purge"] and not was_restarted() else None
         if invocation.quiet and purge is None:
             _tasks(app)
         else:

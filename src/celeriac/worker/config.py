@@ -13,11 +13,6 @@ from celeriac.model.policy import EnginePolicy, PoolPolicy, TaskPolicy
 from celeriac.model.ports import Backend, Broker
 from celeriac.model.run import ResultPolicy, Runnable
 
-RESTARTED = "CELERIAC_RESTARTED"
-"""Environment variable set in a worker process that has re-executed itself. The process sees its original options
-again, so it must not change directory or purge a second time.
-"""
-
 UNREACHABLE = "the broker exists only inside one process, so a worker with several processes would never see a task"
 UNREACHABLE_HINT = "Use a broker URL that processes can share, such as sqlite:///celeriac.db, or use -P solo."
 

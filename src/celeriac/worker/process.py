@@ -149,15 +149,6 @@ def require_descriptors(children: int) -> None:
         )
 
 
-def ignore_stop_signals() -> None:
-    """Ignore shutdown signals for the rest of the process's life.
-
-    Python removes its handlers during interpreter shutdown, so a late signal would otherwise change the exit code.
-    """
-    for signum in STOP_SIGNALS:
-        signal.signal(signum, signal.SIG_IGN)
-
-
 def let_forks_be_terminated() -> None:
     """Give SIGTERM its default action in processes that tasks fork. Call it after installing the worker's handler.
 

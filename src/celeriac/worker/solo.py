@@ -12,7 +12,6 @@ import os
 import selectors
 import signal
 import socket
-import sys
 import threading
 import time
 from collections.abc import Callable, Mapping
@@ -29,9 +28,10 @@ from celeriac.model.run import Runnable
 from celeriac.pools.prefork import SOFT_SIGNAL, ChildLimits, PreforkHost, SlotRef, Sockets
 from celeriac.pools.slot_table import SlotTable
 from celeriac.pools.spawner import ABANDON
+from celeriac.runtime.restart import restart_process
 from celeriac.worker.child.execute import JobSlot
 from celeriac.worker.child.main import make_env, map_slot_table
-from celeriac.worker.config import RESTARTED, WorkerApp, WorkerConfig
+from celeriac.worker.config import WorkerApp, WorkerConfig
 from celeriac.worker.ipc import (
     ChildExited,
     ChildSpawned,
@@ -44,13 +44,12 @@ from celeriac.worker.ipc import (
     supervisor_socketpair,
 )
 from celeriac.worker.log.configure import announce_ready
+from celeriac.worker.main_signals import MainSignals
 from celeriac.worker.node.main import node_main, run_node
 from celeriac.worker.node.threads import EXIT_GIVEN_UP, Mailbox
 from celeriac.worker.process import (
-    STOP_SIGNALS,
     describe_error,
     fork,
-    ignore_stop_signals,
     let_forks_be_terminated,
     raise_descriptor_limit,
     run_and_exit,
@@ -68,7 +67,7 @@ _STUCK_S = 7.0
 """Seconds that an abandoned task may run before the process restarts. The node stores its failure meanwhile."""
 
 
-def run_solo(app: WorkerApp, config: WorkerConfig, tasks: Mapping[str, Runnable]) -> int:
+def run_solo(app: WorkerApp, config: WorkerConfig, tasks: Mapping[str, Runnable], signals: MainSignals) -> int:
     """Run tasks on this thread until told to stop, and return the exit code."""
     raise_descriptor_limit()
     ours, theirs = supervisor_socketpair()
@@ -80,25 +79,13 @@ def run_solo(app: WorkerApp, config: WorkerConfig, tasks: Mapping[str, Runnable]
         node: _NodeProcess | _NodeThread = _NodeProcess(partial(node_main, app, config, tasks, theirs, pid))
         theirs.close()
     else:
-        restart = partial(restart_process, config.workdir)
-        node = _NodeThread(partial(run_node, app, config, tasks, theirs, pid, restart), theirs)
+        node = _NodeThread(partial(run_node, app, config, tasks, theirs, pid, restart_process), theirs)
     try:
-        return _Solo(config, tasks, SupervisorChannel(ours), node).run()
+        return _Solo(config, tasks, SupervisorChannel(ours), node, signals).run()
     finally:
-        ignore_stop_signals()
+        signals.release()
         node.kill()
         ours.close()
-
-
-def restart_process(workdir: str) -> NoReturn:
-    """Re-execute this process with the same arguments. If that fails, exit so that a process manager restarts it."""
-    argv = [sys.executable, *sys.orig_argv[1:]]
-    try:
-        os.chdir(workdir or ".")  # a task may have changed the directory
-        os.execve(sys.executable, argv, {**os.environ, RESTARTED: "1"})  # noqa: S606 - our own command line
-    except OSError:
-        log.critical("this process cannot restart and is exiting", exc_info=True, extra={"action": "restart_failed"})
-        os._exit(EXIT_GIVEN_UP)
 
 
 class _NodeProcess:
@@ -170,7 +157,9 @@ class _Solo:
         tasks: Mapping[str, Runnable],
         channel: SupervisorChannel,
         node: _NodeProcess | _NodeThread,
+        signals: MainSignals,
     ) -> None:
+        self._signals = signals
         self._config = config
         self._channel = channel
         self._node = node
@@ -193,8 +182,9 @@ class _Solo:
     def run(self) -> int:
         """Run host loops until the node has ended, and return the exit code."""
         signal.signal(SOFT_SIGNAL, signal.SIG_IGN)
-        for signum in STOP_SIGNALS:
-            signal.signal(signum, lambda number, _frame: self._from_main.post(GotSignal(signal.Signals(number).name)))
+        for signum in self._signals.handled:
+            signal.signal(signum, self._on_signal)
+        self._signals.unblock()
         let_forks_be_terminated()
         threading.Thread(target=self._supervise, name="supervisor", daemon=True).start()
         try:
@@ -207,6 +197,10 @@ class _Solo:
                     self._host(item)
         finally:
             self._is_stopping = True
+
+    def _on_signal(self, signum: int, _frame: FrameType | None) -> None:
+        if name := self._signals.translate(signum):
+            self._from_main.post(GotSignal(name))
 
     def _host(self, child: _Child) -> None:
         config, job_slot = self._config, self._job_slot
@@ -248,13 +242,16 @@ class _Solo:
             log.warning("the worker restarts", extra={"action": "solo_restarts"})
             self._node.kill()
             time.sleep(max(0.0, self._started_at + _RESTART_INTERVAL_S - time.monotonic()))
-            restart_process(self._config.workdir)
+            restart_process()
         code = 1 if code is None else code
         self._to_main.put(code)
         time.sleep(_LEAVE_S)
         child = self._current
         if child is not None and (child.abandoned_at < inf or child.mark.slot_table.running(child.mark.record)[0]):
-            os._exit(code)  # its task goes to another worker, and must not go on here
+            # Its task goes to another worker, and must not go on here.
+            if self._signals.restarts:
+                restart_process()
+            os._exit(code)
 
     def _serve_node(self) -> int | None:
         """Answer the node until the worker ends; return the exit code, or None if the process must restart."""

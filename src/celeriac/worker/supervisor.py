@@ -24,6 +24,7 @@ from celeriac.model.run import Runnable
 from celeriac.pools.prefork import Sockets
 from celeriac.pools.slot_table import SlotTable
 from celeriac.runtime.backoff import Backoff
+from celeriac.runtime.restart import remember_launch, restart_process
 from celeriac.worker.child.main import ChildPosition, ChildSpec, exec_child, map_slot_table, run_child
 from celeriac.worker.config import WorkerApp, WorkerConfig, with_pools_of
 from celeriac.worker.ipc import (
@@ -40,13 +41,12 @@ from celeriac.worker.ipc import (
 )
 from celeriac.worker.log.configure import announce_ready, name_in_log, setup_logging
 from celeriac.worker.log.pools import log_pool_warnings
+from celeriac.worker.main_signals import MainSignals
 from celeriac.worker.node.main import EXIT_FATAL, node_main
 from celeriac.worker.node.threads import EXIT_GIVEN_UP
 from celeriac.worker.process import (
-    STOP_SIGNALS,
     describe_error,
     fork,
-    ignore_stop_signals,
     name_process,
     require_descriptors,
     run_and_exit,
@@ -78,11 +78,14 @@ keeps restarting its node until an operator fixes the problem.
 def run_worker(app: WorkerApp, config: WorkerConfig) -> int:
     """Run a worker until it is told to stop, and return its exit code. Call this on the main thread.
 
-    Exceptions raised while importing the app's tasks propagate.
+    After SIGHUP this does not return: the process runs its command line again. Exceptions raised while importing the
+    app's tasks propagate.
 
     Raises:
         ImproperlyConfigured: The limit on open files is too low.
     """
+    remember_launch(config.workdir)
+    signals = MainSignals()
     require_descriptors(sum(pool.children for pool in config.policy.pools))
     setup_logging(config, "MainProcess")
     name_process("celeriac-main")
@@ -90,15 +93,19 @@ def run_worker(app: WorkerApp, config: WorkerConfig) -> int:
     policies = [task.policy for task in tasks.values()]
     config = with_pools_of(config, policies)
     log_pool_warnings(config.policy, policies)
-    if config.is_solo:
-        return run_solo(app, config, tasks)
-    return _Supervisor(app, config, tasks).run()
+    code = run_solo(app, config, tasks, signals) if config.is_solo else _Supervisor(app, config, tasks, signals).run()
+    if signals.restarts:
+        restart_process(runs_exit_handlers=True)
+    return code
 
 
 class _Supervisor:
     """The owner of a worker's node and child processes."""
 
-    def __init__(self, app: WorkerApp, config: WorkerConfig, tasks: Mapping[str, Runnable]) -> None:
+    def __init__(
+        self, app: WorkerApp, config: WorkerConfig, tasks: Mapping[str, Runnable], signals: MainSignals
+    ) -> None:
+        self._signals = signals
         self._app = app
         self._config = config
         self._tasks = tasks
@@ -143,8 +150,9 @@ class _Supervisor:
         finally:
             self._kill_children()
             self._selector.close()
+            self._on_signals(wakeup)  # a shutdown signal still cancels a restart
+            self._signals.release()
             signal.set_wakeup_fd(-1)
-            ignore_stop_signals()
 
     # Processes.
 
@@ -225,7 +233,7 @@ class _Supervisor:
 
         def run() -> int:
             signal.set_wakeup_fd(-1)
-            for signum in (*STOP_SIGNALS, signal.SIGCHLD):
+            for signum in (*self._signals.handled, signal.SIGCHLD):
                 signal.signal(signum, signal.SIG_IGN if keep is not None else signal.SIG_DFL)
             self._selector.close()
             if self._channel is not None:
@@ -356,16 +364,17 @@ class _Supervisor:
             sock.setblocking(False)
         signal.set_wakeup_fd(write.fileno(), warn_on_full_buffer=False)
         self._wakeup_write = write
-        for signum in (*STOP_SIGNALS, signal.SIGCHLD):
+        for signum in (*self._signals.handled, signal.SIGCHLD):
             signal.signal(signum, _noop_handler)
+        self._signals.unblock()
         self._selector.register(read, selectors.EVENT_READ, "wakeup")
         return read
 
     def _on_signals(self, wakeup: socket.socket) -> None:
         with contextlib.suppress(BlockingIOError):
             for number in wakeup.recv(4096):
-                if number in STOP_SIGNALS:
-                    self._forward(signal.Signals(number).name)
+                if number in self._signals.handled and (name := self._signals.translate(number)):
+                    self._forward(name)
 
     def _forward(self, name: str) -> None:
         self._stops += 1

@@ -172,5 +172,13 @@ def hold_the_gil(name, then_sleep_s=0):
     return "done"
 
 
+@app.task
+def wait_for_file(name):
+    note(name)
+    while not Path(f"{name}.go").exists():
+        time.sleep(0.01)
+    return "done"
+
+
 if "SEND_AT_IMPORT" in os.environ:
     hooks_raise.delay(os.environ["SEND_AT_IMPORT"], "ValueError", False)

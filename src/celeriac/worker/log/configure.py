@@ -51,4 +51,4 @@ def announce_ready(config: WorkerConfig) -> None:
         with suppress(OSError, ValueError):
             sys.__stderr__.write(config.banner.rstrip("\n") + "\n")
             sys.__stderr__.flush()
-    log.info("%s ready", config.hostname, extra={"action": "ready"})
+    log.info("%s ready.", config.hostname, extra={"action": "ready"})

@@ -22,8 +22,11 @@ from celeriac.worker.child.main import map_slot_table
 from celeriac.worker.config import WorkerApp, WorkerConfig
 from celeriac.worker.ipc import SupervisorSpawner
 from celeriac.worker.log.configure import setup_logging
+from celeriac.worker.main_signals import request_warm_stop
 from celeriac.worker.node.build import NodeHost, build_node
-from celeriac.worker.node.startup import slot_table_descriptor
+from celeriac.worker.node.startup import (
+    slot_table_descriptor,
+)
 from celeriac.worker.process import anonymous_file, die_with_parent, name_process, raise_descriptor_limit
 
 log = logging.getLogger("celeriac.worker")
@@ -88,7 +91,7 @@ def _make_pool(config: WorkerConfig, spawner: SupervisorSpawner, broker: Any) ->
 def _end_worker(main_pid: int) -> None:
     """Begin a warm shutdown by signalling the main process, so that it does not start another node."""
     if main_pid in (os.getppid(), os.getpid()):
-        os.kill(main_pid, signal.SIGTERM)
+        request_warm_stop(main_pid)
 
 
 def records_needed(policy: EnginePolicy) -> int:

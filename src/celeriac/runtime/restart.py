@@ -1,0 +1,90 @@
+"""Restart of a program by executing its command line again, which keeps its process id and loads its code anew."""
+
+from __future__ import annotations
+
+import atexit
+import logging
+import os
+import signal
+import sys
+from contextlib import suppress
+from pathlib import Path
+from typing import NoReturn
+
+log = logging.getLogger("celeriac.worker")
+
+_RESTARTED = "CELERIAC_RESTARTED"
+_EXIT_FAILED = 71
+"""EX_OSERR in sysexits.h."""
+
+
+class _Launch:
+    """How this program was started."""
+
+    environment: dict[str, str] | None = None
+    directory = ""
+    was_restarted = False
+    is_restarting = False
+
+
+def remember_launch(directory: str = "") -> None:
+    """Record the environment and the working directory, before the app changes them. Only the first call counts.
+
+    Args:
+        directory: The directory in which the program was started. Defaults to the current one.
+    """
+    if _Launch.environment is None:
+        _Launch.was_restarted = bool(os.environ.pop(_RESTARTED, ""))
+        _Launch.environment = dict(os.environ)
+        with suppress(FileNotFoundError):  # the directory was deleted
+            _Launch.directory = directory or str(Path.cwd())
+
+
+def was_restarted() -> bool:
+    """Return whether `restart_process` started this program. One-time options such as ``--purge`` then do not apply."""
+    return _Launch.was_restarted
+
+
+def is_restarting() -> bool:
+    """Return whether the exit handlers are running because of a restart, so that this process id stays in use."""
+    return _Launch.is_restarting
+
+
+def request_restart(main_pid: int) -> None:
+    """Ask a worker to restart gracefully. Any of its processes and threads may call this; it returns at once.
+
+    The worker shuts down warmly and then executes its command line again. A request during a shutdown is ignored, and
+    a shutdown signal cancels a restart that is under way.
+
+    Args:
+        main_pid: The id of the worker's main process.
+    """
+    os.kill(main_pid, signal.SIGHUP)
+
+
+def restart_process(*, runs_exit_handlers: bool = False) -> NoReturn:
+    """Replace this process with a new run of its command line, in its first directory and environment.
+
+    SIGHUP stays blocked until the new program has installed its handler. If the program cannot be executed, the process
+    exits, so that a service manager restarts it.
+
+    Args:
+        runs_exit_handlers: Call the `atexit` handlers first, as a normal exit does.
+    """
+    remember_launch()
+    _Launch.is_restarting = True
+    signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGHUP])
+    if runs_exit_handlers:
+        atexit._run_exitfuncs()  # noqa: SLF001 - there is no public equivalent
+    for stream in (sys.stdout, sys.stderr, sys.__stdout__):
+        with suppress(OSError, ValueError):
+            if stream is not None:
+                stream.flush()
+    with suppress(OSError):  # after --uid, the directory may be out of reach
+        os.chdir(_Launch.directory)
+    environment = {**(_Launch.environment or {}), _RESTARTED: "1"}
+    try:
+        os.execve(sys.executable, [sys.executable, *sys.orig_argv[1:]], environment)  # noqa: S606 - our own command
+    except OSError:
+        log.critical("this process cannot restart and is exiting", exc_info=True, extra={"action": "restart_failed"})
+        os._exit(_EXIT_FAILED)

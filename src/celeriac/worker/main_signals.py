@@ -1,0 +1,90 @@
+"""The meaning of the operating system signals that a worker's main process receives."""
+
+from __future__ import annotations
+
+import logging
+import os
+import signal
+
+from celeriac.model.errors import ImproperlyConfigured
+from celeriac.worker.process import STOP_SIGNALS
+
+log = logging.getLogger("celeriac.worker")
+
+_WARM_STOP = signal.SIGVTALRM
+"""What the worker sends itself for a warm shutdown when ``REMAP_SIGTERM`` has changed the meaning of SIGTERM."""
+
+
+def _is_term_remapped() -> bool:
+    return os.environ.get("REMAP_SIGTERM") == "SIGQUIT"
+
+
+def request_warm_stop(main_pid: int) -> None:
+    """Ask the worker with this main process to finish its running tasks and exit with code 0."""
+    os.kill(main_pid, _WARM_STOP if _is_term_remapped() else signal.SIGTERM)
+
+
+def _has_terminal() -> bool:
+    """Return whether a standard stream is a terminal, and this process has not lost its controlling terminal."""
+    try:
+        os.close(os.open("/dev/tty", os.O_RDONLY | os.O_NONBLOCK))
+    except OSError:
+        return False
+    return any(os.isatty(descriptor) for descriptor in (0, 1, 2))
+
+
+class MainSignals:
+    """The translator of signals into shutdowns and restarts.
+
+    Raises:
+        ImproperlyConfigured: The environment variable ``REMAP_SIGTERM`` has an unknown value.
+    """
+
+    def __init__(self) -> None:
+        remap = os.environ.get("REMAP_SIGTERM")
+        if remap not in (None, "", "SIGTERM", "SIGQUIT"):
+            raise ImproperlyConfigured(f"REMAP_SIGTERM is {remap!r}; set it to SIGQUIT, or unset it")
+        self._is_remapped = _is_term_remapped()
+        self.handled = (*STOP_SIGNALS, signal.SIGHUP, *([_WARM_STOP] if self._is_remapped else []))
+        """The signals to pass to `translate`."""
+        self._had_terminal = _has_terminal()
+        self._is_stopping = False
+        self._wants_restart = False
+
+    @property
+    def restarts(self) -> bool:
+        """Whether the worker starts again after its shutdown. A closed terminal also sends SIGHUP; that ends it."""
+        return self._wants_restart and (not self._had_terminal or _has_terminal())
+
+    def translate(self, signum: int) -> str | None:
+        """Return the name of the shutdown signal to report to the node, or None if there is nothing to report."""
+        if signum == signal.SIGHUP:
+            if self._is_stopping:
+                return None
+            self._is_stopping = self._wants_restart = True
+            if self.restarts:
+                log.warning("the worker restarts when its running tasks have finished", extra={"action": "restart"})
+            return "SIGTERM"
+        name = signal.Signals(signum).name
+        if signum == _WARM_STOP:
+            name = "SIGTERM"
+        elif signum == signal.SIGTERM and self._is_remapped:
+            name = "SIGQUIT"
+        was_restarting, self._wants_restart, self._is_stopping = self._wants_restart, False, True
+        # The warm shutdown is already under way, and the node would take a second signal for a cold one.
+        return None if was_restarting and name != "SIGQUIT" else name
+
+    def unblock(self) -> None:
+        """Let a SIGHUP through that arrived during startup. Call this after installing the handlers."""
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGHUP])
+
+    def release(self) -> None:
+        """Remove the handlers after the shutdown.
+
+        Before an exit, a late signal must not change the exit code. Before a restart, it must still end the process.
+        """
+        if self._wants_restart:
+            signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGHUP])
+        for signum in self.handled:
+            is_fatal = self._wants_restart and signum != signal.SIGHUP
+            signal.signal(signum, signal.SIG_DFL if is_fatal else signal.SIG_IGN)
