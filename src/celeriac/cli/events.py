@@ -3,17 +3,21 @@
 from __future__ import annotations
 
 import importlib
+import signal
 import sys
 from typing import TYPE_CHECKING, Any
 
 import click
 
 from celeriac.cli.command import CliCommand, DeferredRun
+from celeriac.cli.daemon import daemon_options, daemonize
 from celeriac.cli.failure import EXIT_USAGE, CommandError
 from celeriac.cli.find_app import cwd_in_path
-from celeriac.cli.invocation import Invocation, load_app
+from celeriac.cli.invocation import Invocation
+from celeriac.cli.params import LEVEL
 from celeriac.events.messages import Event
 from celeriac.wire.serialization.serializers import JSON
+from celeriac.worker.log.setup import LogOptions, setup_logs
 
 if TYPE_CHECKING:
     from celeriac.app.base import Celeriac
@@ -49,16 +53,24 @@ Workers always send worker events. They send task events when started with -E, o
     help="Interval between snapshots or table updates. [default: 1]",
 )
 @click.option("-r", "--maxrate", metavar="RATE", help="Maximum snapshot rate, such as 10/m.")
-@click.option("-l", "--loglevel", hidden=True)
+@click.option("-l", "--loglevel", type=LEVEL, default="WARNING", metavar="LEVEL", help="Log level, with --logfile.")
+@click.option("-f", "--logfile", metavar="FILE", help="Log file for a camera's output.")
+@daemon_options
 @click.pass_obj
 def events(invocation: Invocation, /, **params: Any) -> DeferredRun:
     """Monitor worker and task events."""
-    app = load_app(invocation)
+    if params["detach"] and not params["camera"]:
+        raise CommandError("--detach would discard the events.", "Add --camera, or redirect --dump.", EXIT_USAGE)
+    app = daemonize("events", invocation, params)
+    if params["logfile"]:
+        setup_logs(LogOptions(params["loglevel"], params["logfile"], redirect_stdouts=bool(params["camera"])))
     return DeferredRun(lambda: _watch(invocation, app, params))
 
 
 def _watch(invocation: Invocation, app: Celeriac, params: dict[str, Any]) -> int:
     app.events.bus()  # report a misconfigured broker now instead of retrying
+    if params["pidfile"] or params["detach"]:
+        signal.signal(signal.SIGTERM, signal.default_int_handler)  # exit normally, which removes the pid file
     try:
         if params["camera"]:
             _run_camera(app, params)

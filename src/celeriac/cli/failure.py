@@ -30,8 +30,11 @@ EXIT_DATA = 65
 EXIT_UNAVAILABLE = 69
 EXIT_SOFTWARE = 70
 """The app's own code raised an exception on import."""
+EXIT_CANNOT_CREATE = 73
+"""A pid file or log file cannot be created."""
 EXIT_NOT_YET = 75
 """The result is not ready; the same command may succeed later."""
+EXIT_NO_PERMISSION = 77
 EXIT_CONFIG = 78
 EXIT_INTERRUPTED = 130
 

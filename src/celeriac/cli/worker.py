@@ -19,11 +19,13 @@ from celeriac import __version__
 from celeriac.cli import params as cli_params
 from celeriac.cli.banner import BannerFacts, BannerStyle, database_file, format_banner
 from celeriac.cli.command import CliCommand, DeferredRun, without_none
+from celeriac.cli.daemon import daemon_options, daemonize, release_terminal
 from celeriac.cli.extra_settings import read_settings
 from celeriac.cli.failure import EXIT_CONFIG, EXIT_SOFTWARE, CommandError
 from celeriac.cli.find_app import cwd_in_path, user_traceback
-from celeriac.cli.invocation import Invocation, load_app, notice
+from celeriac.cli.invocation import Invocation, notice
 from celeriac.cli.node_name import node_name
+from celeriac.cli.pidfile import remove_pidfiles
 from celeriac.cli.probe import Probe
 from celeriac.cli.worker_child import apply_extras
 from celeriac.model.errors import CeleriacError
@@ -58,16 +60,10 @@ _IGNORED_OPTIONS = {
 """Celery options that are accepted but have no effect, with the reason shown to the user."""
 
 _UNSUPPORTED_OPTIONS = {
-    "detach": ("-D", "Run the worker under systemd, supervisord or nohup instead of using --detach."),
     "beat": ("-B", "Start the worker without it; periodic tasks come in a later version."),
     "autoscale": ("--autoscale", "Pass the maximum with -c; idle processes use few resources."),
-    "pidfile": ("--pidfile", "Use a service manager, which tracks the process itself."),
-    "uid": ("--uid", "Start the worker as that user."),
-    "gid": ("--gid", "Start the worker with that group."),
-    "umask": ("--umask", "Set the umask before starting the worker."),
     "schedule_filename": ("-s", "Periodic tasks come in a later version."),
     "scheduler": ("--scheduler", "Periodic tasks come in a later version."),
-    "executable": ("--executable", "Start the worker with that Python."),
 }
 """Celery options that are rejected because ignoring them would be harmful, with an alternative."""
 
@@ -84,16 +80,10 @@ def _celery_options(command: Any) -> Any:
         (("-O", "--optimization"), False),
         (("-S", "--statedb"), False),
         (("--disable-prefetch",), True),
-        (("-D", "--detach"), True),
         (("-B", "--beat"), True),
         (("--autoscale",), False),
-        (("--pidfile",), False),
-        (("--uid",), False),
-        (("--gid",), False),
-        (("--umask",), False),
         (("-s", "--schedule-filename", "--schedule"), False),
         (("--scheduler",), False),
-        (("--executable",), False),
     ):
         command = click.option(*names, is_flag=is_flag, hidden=True, default=None)(command)
     return command
@@ -160,6 +150,7 @@ def _celery_options(command: Any) -> Any:
 @click.option("--gossip", is_flag=True, default=None, help="Subscribe to events from other workers.")
 @click.option("--mingle", is_flag=True, default=None, help="Fetch revoked tasks from other workers at startup.")
 @click.option("--purge", "--discard", is_flag=True, help="Delete all waiting messages before starting.")
+@daemon_options
 @_celery_options
 @click.argument("settings", nargs=-1, type=click.UNPROCESSED, metavar="[-- SETTING=VALUE ...]")
 @click.pass_obj
@@ -170,7 +161,7 @@ def worker(invocation: Invocation, /, **params: Any) -> DeferredRun:
     _check_celery_options(invocation, params)
     signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGHUP])  # until the worker can restart
     extra = read_settings(params["settings"])
-    app = load_app(invocation)
+    app = daemonize("worker", invocation, params, keeps_terminal=True)
     apply_extras(app, extra, params["include"] or ())
     return DeferredRun(lambda: _run(invocation, app, params))
 
@@ -180,6 +171,7 @@ def _exit_during_startup(_signum: int, _frame: FrameType | None) -> None:
 
     This raises no exception, because the user's modules might catch it.
     """
+    remove_pidfiles()
     os._exit(0)
 
 
@@ -222,6 +214,7 @@ def _run(invocation: Invocation, app: Celeriac, params: dict[str, Any]) -> int:
             config = structs.replace(config, banner=_banner(invocation, app, config, purge))
         from celeriac.worker.supervisor import run_worker
 
+        release_terminal()
         return run_worker(app, config)
 
 

@@ -180,5 +180,10 @@ def wait_for_file(name):
     return "done"
 
 
+@app.task
+def identity():
+    return os.getresuid(), os.getresgid(), os.getgroups()
+
+
 if "SEND_AT_IMPORT" in os.environ:
     hooks_raise.delay(os.environ["SEND_AT_IMPORT"], "ValueError", False)

@@ -83,11 +83,12 @@ def test_a_global_option_after_the_verb_is_explained(option: str, capsys: pytest
 @pytest.mark.parametrize(
     ("words", "said"),
     [
-        (["worker", "-D"], "--detach"),
+        (["events", "-D"], "--camera"),
         (["worker", "--autoscale", "10,3"], "-c"),
         (["worker", "-P", "gevent"], "not supported yet"),
         (["worker", "-c", "-1"], "x>=0"),
-        (["worker", "--pidfile=worker.pid"], "--pidfile"),
+        (["worker", "--umask=099"], "--umask"),
+        (["worker", "--uid=no-such-user"], "--uid"),
         (["worker", "nonsense"], "name=value"),
         (["call", "x", "--eta", "2030-01-01", "--countdown", "3"], "--countdown"),
         (["call", "x", "--eta", "2030-01-02", "--expires", "2030-01-01"], "before its start time"),

@@ -81,16 +81,17 @@ def level_of(level: str | int) -> int:
 def file_name_of(pattern: str, hostname: str, index: int) -> str:
     """Expand the placeholders in a log file name.
 
-    ``%i`` is the process index, and ``%I`` the index with a leading dash (empty for 0). ``%h`` is the node name, ``%n``
-    its part before the @ and ``%d`` its part after it. ``%%`` is a percent sign.
+    ``%i`` is the process index, and ``%I`` the index with a leading dash (empty for 0). ``%p`` is the node name, ``%n``
+    its part before the @, ``%h`` the host after it and ``%d`` the host's domain. ``%%`` is a percent sign.
     """
-    name, _, domain = hostname.partition("@")
+    name, _, host = hostname.partition("@")
     values = {
         "i": str(index),
         "I": f"-{index}" if index else "",
-        "h": hostname,
+        "p": hostname,
+        "h": host,
         "n": name,
-        "d": domain,
+        "d": host.partition(".")[2],
         "%": "%",
     }
     parts: list[str] = []

@@ -66,7 +66,7 @@ def test_an_unknown_level_names_the_known_ones():
         ("w-%i.log", 0, "w-0.log"),
         ("w%I.log", 0, "w.log"),
         ("w%I.log", 3, "w-3.log"),
-        ("%n@%d %h 100%%.log", 0, "celery@host.org celery@host.org 100%.log"),
+        ("%n@%h %p %d 100%%.log", 0, "celery@host.org celery@host.org org 100%.log"),
         ("odd%x%", 0, "odd%x%"),
     ],
 )

@@ -1,0 +1,213 @@
+"""The options with which ``worker``, ``beat`` and ``events`` run as a service: pid file, user, umask and detaching."""
+
+from __future__ import annotations
+
+import grp
+import os
+import pwd
+import shutil
+import sys
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, TypeVar
+
+import click
+
+from celeriac.cli.failure import EXIT_CANNOT_CREATE, EXIT_FAILED, EXIT_NO_PERMISSION, EXIT_USAGE, CommandError
+from celeriac.cli.invocation import Invocation, load_app, notice
+from celeriac.cli.node_name import node_name
+from celeriac.cli.pidfile import create_pidfile
+from celeriac.runtime.restart import was_restarted
+from celeriac.worker.log.setup import file_name_of
+
+if TYPE_CHECKING:
+    from celeriac.app.base import Celeriac
+
+_Command = TypeVar("_Command", bound=Callable[..., Any])
+
+_FROM_SETTINGS = ("logfile", "pidfile", "uid", "gid", "umask")
+_EXECUTED = "CELERIAC_EXECUTABLE"
+_UMASK_MAX = 0o777
+
+
+def daemon_options(command: _Command) -> _Command:
+    """Add the options that `daemonize` reads to a click command. The command declares ``--logfile`` itself."""
+    for option in (
+        click.option("--executable", metavar="PYTHON", help="With --detach: run under this interpreter."),
+        click.option("--umask", metavar="MASK", help="File creation mask; octal if it begins with 0, as in 027."),
+        click.option("--gid", metavar="GROUP", help="Run with this group, given by name or number."),
+        click.option("--uid", metavar="USER", help="Run as this user, given by name or number."),
+        click.option("--pidfile", metavar="FILE", help="Write the process id here, and refuse to start twice."),
+        click.option("-D", "--detach", is_flag=True, help="Continue in the background; use it with --logfile."),
+    ):
+        command = option(command)
+    return command
+
+
+class _Detaching:
+    """The state between the fork and `release_terminal`."""
+
+    started_fd = -1
+    """The pipe on which the foreground process waits."""
+    stderr_fd = -1
+    """The file that becomes standard error."""
+
+
+def daemonize(
+    program: str,
+    invocation: Invocation,
+    params: dict[str, Any],
+    *,
+    load: Callable[[Invocation], Celeriac] = load_app,
+    keeps_terminal: bool = False,
+) -> Celeriac:
+    """Apply the options of `daemon_options`, and load the app. Call it in place of `load_app`.
+
+    The process detaches first, because threads that the app starts would not survive the fork. It then imports the app,
+    changes its user and writes the pid file, which is removed at exit.
+
+    Args:
+        program: ``worker``, ``beat`` or ``events``. Settings such as ``beat_pidfile`` supply missing options.
+        invocation: The global options.
+        params: The command's options. Those that come from settings, including ``logfile``, are added to it.
+        load: Loads the app.
+        keeps_terminal: The caller has more checks to make, and calls `release_terminal` after them. Until then, errors
+            reach the terminal and decide the exit code of the foreground process.
+
+    Raises:
+        CommandError: An option cannot be applied.
+    """
+    if params["detach"] and not was_restarted():
+        _switch_interpreter(params["executable"])
+        if not os.environ.get("C_FAKEFORK"):
+            _detach()
+    app = load(invocation)
+    for name in _FROM_SETTINGS:
+        if params.get(name) in (None, ""):
+            params[name] = app.conf[f"{program}_{name}"]
+    if params["umask"] not in (None, ""):
+        os.umask(_umask_of(params["umask"]))
+    _change_user(params["uid"], params["gid"])
+    node = node_name(params.get("hostname"), os.uname().nodename)
+    if params["pidfile"]:
+        create_pidfile(app.conf.resolve_path(file_name_of(str(params["pidfile"]), node, 0)))
+    if _Detaching.started_fd >= 0:
+        if params["logfile"]:
+            path = app.conf.resolve_path(file_name_of(str(params["logfile"]), node, 0))
+        else:
+            path = os.devnull
+            notice(invocation, "--detach without --logfile discards the log.")
+        _Detaching.stderr_fd = _open_log(path)
+    if not keeps_terminal:
+        release_terminal()
+    return app
+
+
+def release_terminal() -> None:
+    """Redirect the standard streams and let the foreground process exit with 0. Does nothing unless detaching."""
+    if _Detaching.started_fd < 0:
+        return
+    sys.stdout.flush()
+    sys.stderr.flush()
+    null = os.open(os.devnull, os.O_RDWR)
+    for target, source in enumerate((null, null, _Detaching.stderr_fd)):
+        os.dup2(source, target)
+    try:
+        os.write(_Detaching.started_fd, b"!")
+    except BrokenPipeError:
+        pass  # the foreground process was interrupted
+    finally:
+        for descriptor in (null, _Detaching.stderr_fd, _Detaching.started_fd):
+            os.close(descriptor)
+        _Detaching.started_fd = -1
+
+
+def _switch_interpreter(executable: str | None) -> None:
+    if not executable or os.environ.pop(_EXECUTED, ""):
+        return
+    path = shutil.which(executable)
+    if path is None:
+        raise CommandError(f"--executable {executable}: no such program.", "Name a Python interpreter.", EXIT_USAGE)
+    os.execve(path, [path, *sys.orig_argv[1:]], {**os.environ, _EXECUTED: "1"})  # noqa: S606 - the user's choice
+
+
+def _detach() -> None:
+    """Continue in a new session. The original process exits once the new one has started or failed."""
+    sys.stdout.flush()
+    sys.stderr.flush()
+    reader, writer = os.pipe()
+    pid = os.fork()
+    if pid == 0:
+        os.close(reader)
+        os.setsid()
+        _Detaching.started_fd = writer
+        return
+    os.close(writer)
+    if os.read(reader, 1):
+        os._exit(0)
+    code = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
+    os._exit(code if code > 0 else EXIT_FAILED)
+
+
+def _open_log(path: str) -> int:
+    try:
+        return os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_NOCTTY, 0o666)
+    except OSError as exc:
+        hint = "Choose a file in a directory that exists and that this user may write to."
+        raise CommandError(f"--logfile {path}: {exc.strerror}.", hint, EXIT_CANNOT_CREATE) from exc
+
+
+def _umask_of(value: str | int) -> int:
+    text = str(value)
+    try:
+        mask = int(text, 8 if text.startswith("0") else 10)
+    except ValueError:
+        mask = -1
+    if not 0 <= mask <= _UMASK_MAX:
+        raise CommandError(f"--umask {text}: not a mask.", "Give an octal number with a leading 0: 027.", EXIT_USAGE)
+    return mask
+
+
+def user_and_group(user: str | int | None, group: str | int | None) -> tuple[int, int]:
+    """Return the ids for ``--uid`` and ``--gid``, or -1 to keep the current one. The group defaults to the user's.
+
+    Raises:
+        CommandError: A name is unknown, or a user without an account was given no group.
+    """
+    uid = _id_of("--uid", user, lambda name: pwd.getpwnam(name).pw_uid)
+    gid = _id_of("--gid", group, lambda name: grp.getgrnam(name).gr_gid)
+    if uid >= 0 and gid < 0:
+        try:
+            gid = pwd.getpwuid(uid).pw_gid
+        except KeyError:
+            if uid != os.geteuid():
+                message = f"--uid {uid}: this user has no account, and so no group."
+                raise CommandError(message, "Also pass --gid.", EXIT_USAGE) from None
+    return uid, gid
+
+
+def _id_of(option: str, value: str | int | None, look_up: Callable[[str], int]) -> int:
+    if value is None or value == "":
+        return -1
+    try:
+        return int(value) if str(value).isdecimal() else look_up(str(value))
+    except KeyError:
+        raise CommandError(f"{option} {value}: no such name.", "Create it, or give a number.", EXIT_USAGE) from None
+
+
+def _change_user(user: str | int | None, group: str | int | None) -> None:
+    """Change the real, effective and saved ids, and replace root's supplementary groups with the user's."""
+    uid, gid = user_and_group(user, group)
+    if uid in (-1, os.geteuid()) and gid in (-1, os.getegid()):
+        return
+    try:
+        if uid >= 0 and os.geteuid() == 0:
+            try:
+                os.initgroups(pwd.getpwuid(uid).pw_name, gid)
+            except KeyError:
+                os.setgroups([gid])
+        os.setgid(gid)
+        if uid >= 0:
+            os.setuid(uid)
+    except (OSError, OverflowError) as exc:
+        message = f"--uid and --gid: cannot change to user {uid} and group {gid}: {exc}."
+        raise CommandError(message, "Start as root, or as that user.", EXIT_NO_PERMISSION) from exc

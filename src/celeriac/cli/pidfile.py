@@ -1,0 +1,79 @@
+"""Pid files, which hold the id of a running program and keep it from being started twice."""
+
+from __future__ import annotations
+
+import atexit
+import fcntl
+import os
+from contextlib import suppress
+from pathlib import Path
+
+import click
+
+from celeriac.cli.failure import EXIT_CANNOT_CREATE, CommandError
+from celeriac.runtime.restart import is_restarting
+from celeriac.runtime.system import is_running
+
+_PID_DIGITS_MAX = 9
+
+_created: dict[Path, int] = {}
+"""The pid files that this process, or one that it was forked from, has created."""
+
+
+def _pid_in(text: str) -> int:
+    text = text.strip()
+    return int(text) if text.isdecimal() and len(text) <= _PID_DIGITS_MAX else 0
+
+
+def running_pid(path: str) -> int:
+    """Return the process id in a pid file, or 0 if there is no such file or that process has ended.
+
+    Raises:
+        CommandError: The file cannot be read.
+    """
+    try:
+        pid = _pid_in(Path(path).read_text(encoding="ascii", errors="replace"))
+    except FileNotFoundError:
+        return 0
+    except OSError as exc:
+        raise CommandError(f"--pidfile {path}: {exc.strerror}.", "Run this as the user of the worker.") from exc
+    return pid if pid and is_running(pid) else 0
+
+
+def create_pidfile(name: str) -> None:
+    """Write this process's id to a file that is removed at exit. A file whose process has ended is replaced.
+
+    Raises:
+        CommandError: Another process holds the file, or it cannot be written.
+    """
+    path = Path(name).absolute()
+    try:
+        with os.fdopen(os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o644), "r+", errors="replace") as file:
+            fcntl.flock(file, fcntl.LOCK_EX)  # of two programs that start at once, the second sees the first one's id
+            text = file.read()
+            pid = _pid_in(text)
+            if text.strip() and not pid:
+                message = f"--pidfile {name}: the file exists and holds no process id."
+                raise CommandError(message, "Remove the file, or choose another path.", EXIT_CANNOT_CREATE)
+            # The file holds this process's own id after SIGHUP, and in a container that was restarted.
+            if pid not in (0, os.getpid()):
+                if is_running(pid):
+                    message = f"--pidfile {name}: process {pid} is already running."
+                    raise CommandError(message, "Stop that process, or choose another path.", EXIT_CANNOT_CREATE)
+                click.echo(f"Replacing the stale pid file {name}.", err=True)
+            file.seek(0)
+            file.write(f"{os.getpid()}\n")
+            file.truncate()
+    except OSError as exc:
+        hint = "Choose a file in a directory that exists and that this user may write to."
+        raise CommandError(f"--pidfile {name}: {exc.strerror}.", hint, EXIT_CANNOT_CREATE) from exc
+    _created[path] = os.getpid()
+    atexit.register(remove_pidfiles)
+
+
+def remove_pidfiles() -> None:
+    """Remove the pid files of this process, unless it is restarting. Call it before `os._exit`."""
+    for path, pid in _created.items():
+        with suppress(OSError):  # already removed
+            if pid == os.getpid() == _pid_in(path.read_text(errors="replace")) and not is_restarting():
+                path.unlink()
