@@ -136,7 +136,7 @@ def test_the_worker_loads_neither_rich_nor_a_driver_in_its_main_process(folder: 
     program = (
         "import sys\n"
         "from celeriac.worker import supervisor\n"
-        "supervisor.run_worker = lambda home, config: 40 + len({'rich', 'sqlite3'} & set(sys.modules))\n"
+        "supervisor.run_worker = lambda *_: 40 + len({'rich', 'sqlite3'} & set(sys.modules))\n"
         "from celeriac.cli import main\n"
         "sys.exit(main(['-A', 'proj', 'worker']))\n"
     )

@@ -21,6 +21,7 @@ from datetime import datetime, timezone, tzinfo
 from functools import partial
 from typing import TYPE_CHECKING, Any, ClassVar, Literal, ParamSpec, TypeVar, cast, overload
 from uuid import UUID
+from weakref import WeakSet
 
 from celeriac._state import (
     get_current_task,
@@ -34,6 +35,7 @@ from celeriac._state import (
 from celeriac.app.connection import Connection, ConnectionPool
 from celeriac.app.decorators import BoundTaskDecorator, TaskDecorator, check_task_options, task_class, warn_if_duplicate
 from celeriac.app.loader import TaskDiscovery, make_router, read_default_module, resolve_timezone
+from celeriac.app.queue_selection import QueueSelection
 from celeriac.app.registry import TaskRegistry
 from celeriac.app.report import bugreport
 from celeriac.app.task import CoroutineTask, TaskBase
@@ -63,6 +65,9 @@ from celeriac.result import ResultBase
 from celeriac.result import ResultSet as Results
 from celeriac.result.backend import DisabledBackend, ResultStore
 from celeriac.result.groups import BoundGroupResult
+from celeriac.runtime.dispatch import Signal
+from celeriac.runtime.fork import after_fork_each
+from celeriac.runtime.signals import import_modules
 from celeriac.security import enable_signing
 from celeriac.settings import Settings
 from celeriac.settings.adapters import broker_url, make_backend, make_broker, result_formats
@@ -73,6 +78,7 @@ from celeriac.wire.records import ResultMeta, decode_record
 if TYPE_CHECKING:
     from celeriac.app.control import Control
     from celeriac.app.events import Events
+    from celeriac.app.log import Logging
     from celeriac.worker.config import WorkerConfig
 
 P = ParamSpec("P")
@@ -85,10 +91,6 @@ _UNSUPPORTED_ARGUMENTS = frozenset({"amqp", "events", "log", "control", "loader"
 _PLANNED = {
     "Beat": "schedules",
     "add_periodic_task": "schedules",
-    "on_after_configure": "signals",
-    "on_after_finalize": "signals",
-    "on_after_fork": "signals",
-    "on_configure": "signals",
     "steps": "bootsteps",
     "user_options": "bootsteps",
 }
@@ -97,8 +99,6 @@ _PLANNED = {
 _ALTERNATIVES = {
     "amqp": "use the settings task_queues and task_routes",
     "loader": "use config_from_object() to read settings, and the setting include with load_tasks() to import tasks",
-    "log": "use celeriac.utils.log, and the settings worker_log_format and worker_task_log_format",
-    "select_queues": "choose the queues when you start a worker, with -Q or worker_config(queues=...)",
     "subclass_with_self": "subclass the class directly, for example celeriac.AsyncResult, and pass app= to it",
 }
 """Attributes of Celery's app that `Celeriac` does not have, with what to use instead."""
@@ -121,6 +121,12 @@ class Celeriac(MissingAttributeHints):
         changes: Settings that override the configuration source.
         autofinalize: If False, `finalize` must be called before `tasks` is used.
         **settings: Further settings by name, such as ``task_serializer="json"``.
+
+    Attributes:
+        on_configure: The signal that is sent before the configuration is read. The sender of all four is the app.
+        on_after_configure: The signal that is sent after the configuration is read, with the settings as `source`.
+        on_after_finalize: The signal that is sent by `finalize`: in a worker, after the task modules are imported.
+        on_after_fork: The signal that is sent in each forked process.
 
     Raises:
         ImproperlyConfigured: A setting is misspelled or has an invalid value.
@@ -158,7 +164,14 @@ class Celeriac(MissingAttributeHints):
         self._config_source = config_source
         given = {"broker_url": broker, "result_backend": backend, "include": include}
         given = {name: value for name, value in given.items() if value is not None}
-        self.conf = Settings({**(changes or {}), **settings, **given}, self._load_configuration)
+        if not hasattr(type(self), "on_configure"):  # a subclass may define a method instead
+            self.on_configure = Signal(name="app.on_configure")
+        self.on_after_configure = Signal(name="app.on_after_configure", providing_args=["source"])
+        self.on_after_finalize = Signal(name="app.on_after_finalize")
+        self.on_after_fork = Signal(name="app.on_after_fork")
+        self.conf = Settings({**(changes or {}), **settings, **given}, self._load_configuration, self._after_configure)
+        self.queue_selection = QueueSelection()
+        self._has_sent_import_modules = False
         self._task_cls = task_cls
         self._tasks = TaskRegistry()
         self._discoveries: list[TaskDiscovery] = []
@@ -174,6 +187,7 @@ class Celeriac(MissingAttributeHints):
         if set_as_current:
             self.set_current()
         register_app(self)
+        _apps.add(self)
 
     # Configuration
 
@@ -230,6 +244,11 @@ class Celeriac(MissingAttributeHints):
         self.conf.add_defaults(defaults)
 
     def _load_configuration(self, silent: bool = False) -> Mapping[str, Any]:
+        on_configure: Any = self.on_configure
+        if isinstance(on_configure, Signal):
+            on_configure.send(self)
+        else:
+            on_configure()
         if self._config_source is None:
             return {}
         try:
@@ -239,6 +258,9 @@ class Celeriac(MissingAttributeHints):
                 return {}
             raise
         return read_source(source, self.namespace)
+
+    def _after_configure(self) -> None:
+        self.on_after_configure.send(self, source=self.conf)
 
     def version(self) -> int:
         """Return a counter that grows when a setting changes or the process forks, invalidating cached options."""
@@ -418,6 +440,7 @@ class Celeriac(MissingAttributeHints):
 
             self.finalized = True
             add_built_in_tasks(self)
+            self.on_after_finalize.send(self)
 
     def autodiscover_tasks(
         self,
@@ -440,7 +463,14 @@ class Celeriac(MissingAttributeHints):
             self._discoveries.append(discovery)
 
     def load_tasks(self) -> Mapping[str, Runnable]:
-        """Import the modules from `imports`, `include` and autodiscovery, and return all tasks by name."""
+        """Import the modules from `imports`, `include` and autodiscovery, and return all tasks by name.
+
+        The first call sends the signal `import_modules`, and raises what a receiver raises.
+        """
+        if not self._has_sent_import_modules:
+            self._has_sent_import_modules = True
+            len(self.conf)  # reads the configuration
+            import_modules.send_or_raise(self)
         for module in (*self.conf["imports"], *self.conf["include"]):
             importlib.import_module(module)
         for discovery in self._discoveries:
@@ -501,11 +531,13 @@ class Celeriac(MissingAttributeHints):
         if "task_id" in options:
             options["task_id"] = as_text(options["task_id"])
         resolved = resolve_options_by_name(self, name)
-        message, retries, ignored = make_call(self, resolved, args or (), kwargs or {}, options, self.tasks.get(name))
+        message, retries, ignored, on_published = make_call(
+            self, resolved, args or (), kwargs or {}, options, self.tasks.get(name)
+        )
         result: Result[Any] = Result(message.id, None, message.task, self, None, ignored, sent=True)
         if not message.exchange:  # otherwise the queue is only a label
             result.destination = (message.queue, message.eta_at)
-        self.producer.send(message, retries)
+        self.producer.send(message, retries, on_published)
         record_child(result, resolved, options)
         return result
 
@@ -674,6 +706,17 @@ class Celeriac(MissingAttributeHints):
     # Running a worker or the command line
 
     @property
+    def log(self) -> Logging:
+        """The logging setup, as in ``app.log.setup(loglevel="INFO")``."""
+        from celeriac.app.log import Logging  # imported lazily: rarely needed
+
+        return Logging(self.conf)
+
+    def select_queues(self, queues: str | Iterable[str] | None = None) -> None:
+        """Make a worker of this app consume only from these queues. See `queue_selection` for other changes."""
+        self.queue_selection.select(queues)
+
+    @property
     def Worker(self) -> Callable[..., AppWorker]:  # noqa: N802 - Celery's public name
         """The factory for this app's workers: ``app.Worker(concurrency=2).start()``."""
         return partial(AppWorker, self)
@@ -772,6 +815,7 @@ def _default_app() -> Celeriac:
 
 
 set_default_app_factory(_default_app)
+_apps: WeakSet[Celeriac] = after_fork_each(lambda app: app.on_after_fork.send(app))
 
 Celery = Celeriac
 """Alias of `Celeriac`, for compatibility with Celery."""

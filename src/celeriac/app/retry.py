@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NoReturn
 
+from celeriac.client.signals import before_publish, has_publish_receivers
 from celeriac.core.prepare import prepare_retry
 from celeriac.model.context import amend_fields, get_current_run
 from celeriac.model.errors import EncodeError, Reject, Retry
@@ -51,6 +52,9 @@ def collect_retry(
         )
         if (models := task.models()) is not None:
             models.check(call.args, call.kwargs, call.serializer)
+        if has_publish_receivers() and not request.is_eager:
+            call, on_published = before_publish(task.app, call, fields.protocol, options.get("retry_policy"))
+            on_published()  # now, while the run is current; the message is committed with its outcome
     except (TypeError, ValueError, EncodeError, LookupError) as exc:
         raise Reject(exc, requeue=False) from cause
     run.retry_calls.append(call)

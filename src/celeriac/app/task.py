@@ -195,11 +195,11 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
             if resolved.models is not None:
                 resolved.models.plain(args, kwargs, options.get("serializer") or resolved.serializer.name)  # raises
             return app.send_task(self.name, args, kwargs, **options)
-        message, retries, ignored = make_call(app, resolved, args, kwargs, options, self)
+        message, retries, ignored, on_published = make_call(app, resolved, args, kwargs, options, self)
         result: Result[R] = Result(message.id, None, message.task, app, None, ignored, sent=True)
         if not message.exchange:  # otherwise the queue is only a label
             result.destination = (message.queue, message.eta_at)
-        app.producer.send(message, retries)
+        app.producer.send(message, retries, on_published)
         if get_current_run() is not None:
             record_child(result, resolved, options)
         return result

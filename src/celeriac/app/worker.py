@@ -6,15 +6,28 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable
+import socket
+from collections.abc import Callable, Iterable
+from functools import partial
 from typing import TYPE_CHECKING, Any
+
+from msgspec.structs import replace
+
+from celeriac.model.errors import ImproperlyConfigured
+from celeriac.runtime.signals import celeryd_after_setup, celeryd_init, worker_init
 
 if TYPE_CHECKING:
     from celeriac.app.base import Celeriac
+    from celeriac.worker.config import WorkerConfig
+
+_USUAL_OPTIONS = ("concurrency", "pool", "queues", "exclude_queues", "loglevel", "logfile", "prefetch_multiplier")
+"""Keys that the `options` of `celeryd_init` always has."""
 
 
 class AppWorker:
     """A worker that runs in this process and its child processes, created by ``app.Worker(...)``.
+
+    Creating it imports the task modules and sends `celeryd_init` and `worker_init`.
 
     Args:
         app: The app whose tasks it runs.
@@ -26,15 +39,40 @@ class AppWorker:
         if include:
             app.conf["include"] = (*app.conf["include"], *include)
         self.app = app
-        self.config = app.worker_config(**options)
+        self.hostname: str = options.get("hostname") or f"celery@{socket.gethostname()}"
+        self.options: dict[str, Any] = {**dict.fromkeys(_USUAL_OPTIONS), **options, "hostname": self.hostname}
         self.exitcode: int | None = None
         """The worker's exit code, or None until it has stopped."""
+        app.load_tasks()  # task modules connect receivers too
+        celeryd_init.send(self.hostname, instance=self, conf=app.conf, options=self.options)
+        self.config = app.worker_config(**options)
+        worker_init.send(self)
 
-    def start(self) -> None:
-        """Run tasks until stopped by a signal or by `stop`. Call it on the main thread, because it handles signals."""
+    @property
+    def concurrency(self) -> int:
+        """The number of tasks that the default pool runs at once."""
+        pool = self.config.policy.pools[0]
+        return pool.children * pool.slots
+
+    def start(self, banner: Callable[[WorkerConfig], str] | None = None) -> None:
+        """Run tasks until stopped by a signal or by `stop`. Call it on the main thread, because it handles signals.
+
+        Args:
+            banner: Returns the text to print once the worker is ready, given its final configuration.
+        """
         from celeriac.worker.supervisor import run_worker  # imported lazily: producers do not need it
 
-        self.exitcode = run_worker(self.app, self.config)
+        self.exitcode = run_worker(self.app, self.config, partial(self._after_logging_setup, banner))
+
+    def _after_logging_setup(self, banner: Callable[[WorkerConfig], str] | None) -> WorkerConfig:
+        celeryd_after_setup.send(self.hostname, instance=self, conf=self.app.conf)
+        queues = self.app.queue_selection.apply(self.config.queues)
+        if not queues:
+            raise ImproperlyConfigured("app.queue_selection leaves the worker no queue to consume from")
+        self.config = replace(self.config, queues=queues)
+        if banner is not None:
+            self.config = replace(self.config, banner=banner(self.config))
+        return self.config
 
     def stop(self) -> None:
         """Start a warm shutdown, as SIGTERM does. Running tasks get a grace period; reserved tasks are requeued."""

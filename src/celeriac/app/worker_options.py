@@ -116,6 +116,9 @@ def _log_fields(conf: Settings, as_json: bool | None) -> dict[str, Any]:
     return {
         "log_format": conf["worker_log_format"],
         "task_log_format": conf["worker_task_log_format"],
+        "log_date_format": conf["worker_log_datefmt"],
+        "task_log_date_format": conf["worker_task_log_datefmt"],
+        "hijack_root_logger": bool(conf["worker_hijack_root_logger"]),
         "redirect_stdouts": bool(conf["worker_redirect_stdouts"]),
         "redirect_stdouts_level": str(conf["worker_redirect_stdouts_level"]),
         "log_color": conf["worker_log_color"],

@@ -35,6 +35,7 @@ from celeriac.wire.protocol2 import decode_request, encode_call
 from celeriac.wire.records import RecordHead, ResultMeta, decode_record, encode_failure, encode_success
 from celeriac.wire.serialization.serializers import serializer_named
 from celeriac.worker.child.coroutines import CoroutineRunner
+from celeriac.worker.child.signals import RunSignals
 from celeriac.worker.child.workflow import Workflow, read_workflow
 
 _CLOCK = SystemClock()
@@ -212,11 +213,17 @@ class _EagerSession:
                     sealed = raised_outcome(error, outcome.runtime_s)
             return sealed
 
-        outcome = execute(run, fields.args, fields.kwargs, _CLOCK, seal=seal, run_coroutine=_run_coroutine)
-        if workflow is not None and outcome.state != states.SUCCESS:
-            workflow.end(outcome)  # after the hooks, because a hook that retries keeps the workflow going
-        if workflow is not None and not isinstance(outcome.raised, Replaced):
-            workflow.join(outcome)
+        signals = RunSignals(run, fields)
+        signals.prerun()
+        outcome = None
+        try:
+            outcome = execute(run, fields.args, fields.kwargs, _CLOCK, seal=seal, run_coroutine=_run_coroutine)
+            if workflow is not None and outcome.state != states.SUCCESS:
+                workflow.end(outcome)  # after the hooks, because a hook that retries keeps the workflow going
+            if workflow is not None and not isinstance(outcome.raised, Replaced):
+                workflow.join(outcome)
+        finally:
+            signals.postrun(outcome)
         return run, outcome, workflow
 
     def _sealed(self, run: Run, outcome: Outcome) -> Outcome:

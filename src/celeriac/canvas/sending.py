@@ -176,7 +176,10 @@ def apply_node(
     if handle is None:
         return None
     sends, headers = split_start_actions(app, starts(frozen, tuple(args), kwargs, without(options, *WORKFLOW_OPTIONS)))
-    messages = [make_message(app, send.leaf.task, send.leaf.args, send.leaf.kwargs, options_of(send)) for send in sends]
+    messages = [
+        make_message(app, send.leaf.task, send.leaf.args, send.leaf.kwargs, options_of(send), is_sent=False)
+        for send in sends
+    ]
     return build_result(handle, app, run_all_eagerly(app, messages, headers, throw))
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any
 
@@ -79,6 +79,7 @@ class _Outbox:
         self._pages: dict[str, PlanPage] = {}
         self._headers: dict[str, Header] = {}
         self._messages: list[Message] = []
+        self._on_published: list[Callable[[], None]] = []
         self._retries = NO_RETRIES
         self._error: Exception | None = None
         self._done = threading.Event()
@@ -106,14 +107,15 @@ class _Outbox:
 
     def _add(self, actions: Sequence[StartAction]) -> None:
         sends, headers = split_start_actions(self._app, actions)
-        messages, retries = self._app.producer.collect(partial(send_all, self._app, sends))
+        batch = self._app.producer.collect(partial(send_all, self._app, sends))
         with self._lock:
             if self._binder is not None:
                 self._pages.update(self._binder.pages)
                 self._binder.pages.clear()
             self._headers.update((header.group_id, header) for header in headers)
-            self._messages += messages
-            self._retries = retries
+            self._messages += batch.end()
+            self._on_published += batch.on_published
+            self._retries = batch.retries
 
     def _keep_flushing(self) -> None:
         try:
@@ -126,11 +128,12 @@ class _Outbox:
         with self._lock:
             pages, headers, messages, retries = self._pages, self._headers, self._messages, self._retries
             self._pages, self._headers, self._messages = {}, {}, []
+            on_published, self._on_published = self._on_published, []
         if pages:
             self._app.result_consumer.plans.write(pages)
         if headers:
             self._app.result_consumer.expect(list(headers.values()))
-        self._app.producer.send_many(messages, retries)
+        self._app.producer.send_many(messages, retries, on_published)
 
 
 def stream_chord(

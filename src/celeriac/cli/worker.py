@@ -7,7 +7,7 @@ import os
 import signal
 import socket
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from types import FrameType
 from typing import TYPE_CHECKING, Any
@@ -35,6 +35,7 @@ from celeriac.worker.config import UNREACHABLE, UNREACHABLE_HINT, WorkerConfig, 
 
 if TYPE_CHECKING:
     from celeriac.app.base import Celeriac
+    from celeriac.app.worker import AppWorker
 
 _EPILOG = """
 \b
@@ -202,24 +203,24 @@ def _run(invocation: Invocation, app: Celeriac, params: dict[str, Any]) -> int:
     # Keep the directory on the path for the worker's lifetime, so that modules named in settings and imports inside
     # tasks are found as with `python -m celeriac`.
     with cwd_in_path():
-        config = _config(invocation, app, params)
+        _tasks(app)  # first, to report an import error with a hint
+        instance = _make_worker(invocation, app, params)
+        config = instance.config
         for option, why in ineffective_options(config, params["concurrency"] or None, params["async_slots"] or None):
             notice(invocation, f"{option} has no effect: {why}.")
         # --purge applies only to the first start, not when the worker restarts itself.
         remember_launch(config.workdir)
         purge = config.queues if params["purge"] and not was_restarted() else None
-        if invocation.quiet and purge is None:
-            _tasks(app)
-        else:
-            config = structs.replace(config, banner=_banner(invocation, app, config, purge))
-        from celeriac.worker.supervisor import run_worker
-
+        banner = None if invocation.quiet and purge is None else _banner(invocation, app, config, purge)
         release_terminal()
-        return run_worker(app, config)
+        instance.start(banner)
+        return instance.exitcode or 0
 
 
-def _banner(invocation: Invocation, app: Celeriac, config: WorkerConfig, purge: Sequence[str] | None) -> str:
-    """Probe the broker, purge the queues in `purge`, and return the banner text."""
+def _banner(
+    invocation: Invocation, app: Celeriac, config: WorkerConfig, purge: Sequence[str] | None
+) -> Callable[[WorkerConfig], str]:
+    """Probe the broker, purge the queues in `purge`, and return the function that formats the banner."""
     address = broker_url(app.conf)
     database = database_file(address, app.conf.resolve_path())
     # Check before the probe, which creates the file.
@@ -249,11 +250,11 @@ def _banner(invocation: Invocation, app: Celeriac, config: WorkerConfig, purge: 
         database_is_new=is_new,
         purged=answer.purged,
     )
-    config = with_pools_of(config, (task.policy for task in app.tasks.values()))
-    return format_banner(config, facts, BannerStyle(_is_colored(invocation)))
+    style = BannerStyle(_is_colored(invocation))
+    return lambda final: format_banner(with_pools_of(final, (task.policy for task in app.tasks.values())), facts, style)
 
 
-def _config(invocation: Invocation, app: Celeriac, params: dict[str, Any]) -> WorkerConfig:
+def _make_worker(invocation: Invocation, app: Celeriac, params: dict[str, Any]) -> AppWorker:
     hostname = node_name(params["hostname"], socket.gethostname())
     options = without_none(
         {
@@ -269,14 +270,16 @@ def _config(invocation: Invocation, app: Celeriac, params: dict[str, Any]) -> Wo
     if invocation.app is not None:
         # A child started with exec could not import an app that was passed in as an object.
         own["start"] = "fork"
-    config = app.worker_config(**options)
-    return structs.replace(
+    instance = app.Worker(**options)
+    config = instance.config
+    instance.config = structs.replace(
         config,
         app_path=invocation.app_path,
         workdir=invocation.workdir or config.workdir,
         quiet=invocation.quiet,
         **own,
     )
+    return instance
 
 
 _FORWARDED_OPTIONS = (

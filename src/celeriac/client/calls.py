@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
@@ -11,6 +11,7 @@ from celeriac.client.options import MAP_TASKS, publish_retries_for_call, resolve
 from celeriac.client.producer import PublishRetries
 from celeriac.client.protocols import AppLike, TaskLike
 from celeriac.client.resolved import ResolvedOptions
+from celeriac.client.signals import before_publish
 from celeriac.core.prepare import prepare
 from celeriac.model.call import Call
 from celeriac.model.context import get_current_run, get_worker_run
@@ -18,6 +19,7 @@ from celeriac.model.errors import EncodeError
 from celeriac.model.ids import new_id
 from celeriac.model.message import Message
 from celeriac.model.shield import shield
+from celeriac.runtime.signals import after_task_publish, before_task_publish, task_sent
 from celeriac.wire.protocol2 import encode_call
 from celeriac.wire.template import MessageTemplate
 
@@ -31,25 +33,30 @@ def make_call(
     kwargs: Mapping[str, Any],
     options: Mapping[str, Any],
     task: TaskLike | None,
-) -> tuple[Message, PublishRetries, bool]:
+    is_sent: bool = True,
+) -> tuple[Message, PublishRetries, bool, Callable[[], None] | None]:
     """Prepare and encode one call without sending it.
 
     The caller publishes the message with `MessageProducer.send`, then calls `record_child`. `task` is None if the
-    task is known only by name.
+    task is known only by name. `is_sent` is False for a message that runs eagerly, which causes no publish signals.
 
     Returns:
-        The message, its publish retry policy and whether its result is ignored.
+        The message, its publish retry policy, whether its result is ignored, and the `on_published` argument of
+        `MessageProducer.send`.
     """
     defaults, plain = resolved.send, resolved.plain
     message: Message | None = None
     ignore_result: bool | None = None
-    if plain is not None and type(args) in _LISTS and type(kwargs) is dict:
+    on_published = None
+    # `has_publish_receivers` is inlined here because every message takes this path.
+    has_signals = is_sent and bool(before_task_publish.receivers or after_task_publish.receivers or task_sent.receivers)
+    if plain is not None and not has_signals and type(args) in _LISTS and type(kwargs) is dict:
         if get_current_run() is not None:
             message = None if defaults.inherit_priority else _from_template_in_task(plain, args, kwargs, options)
         else:
             message = plain.placed(args, kwargs, options) if options else plain(new_id(), args, kwargs)
     if message is None:
-        call, message = _prepare_and_encode(resolved, args, kwargs, options, task, app)
+        call, message, on_published = _prepare_and_encode(resolved, args, kwargs, options, task, app, has_signals)
         ignore_result = call.ignore_result
     retries, bytes_max = resolved.retries, defaults.body_bytes_max
     if bytes_max is not None and len(message.body) > bytes_max:
@@ -59,7 +66,7 @@ def make_call(
         )
     if options and ("retry" in options or "retry_policy" in options):
         retries = publish_retries_for_call(options, retries)
-    return message, retries, resolved.policy.ignore_result if ignore_result is None else ignore_result
+    return message, retries, resolved.policy.ignore_result if ignore_result is None else ignore_result, on_published
 
 
 def _from_template_in_task(
@@ -82,7 +89,8 @@ def _prepare_and_encode(
     options: Mapping[str, Any],
     task: TaskLike | None,
     app: AppLike,
-) -> tuple[Call, Message]:
+    has_signals: bool,
+) -> tuple[Call, Message, Callable[[], None] | None]:
     """Prepare and encode any call, including one sent from within a task, without using a template."""
     defaults, parent, serializer = resolved.send, None, resolved.serializer
     in_task = get_current_run() is not None
@@ -96,7 +104,11 @@ def _prepare_and_encode(
         call = prepare(defaults, args, kwargs, app.times.placed(options), parent, app.times.wall(), new_id)
         if resolved.models is not None or call.callbacks or call.task in MAP_TASKS:
             call = with_models(app, resolved, call)
-        return call, encode_call(call, serializer if call.serializer == serializer.name else None, resolved.protocol)
+        on_published = None
+        if has_signals:
+            call, on_published = before_publish(app, call, resolved.protocol, options.get("retry_policy"))
+        message = encode_call(call, serializer if call.serializer == serializer.name else None, resolved.protocol)
+        return call, message, on_published
     finally:
         if in_task:
             shield.mine.leave()
@@ -120,18 +132,25 @@ def make_follow_ups(
     task, run = app.tasks.get(name), get_current_run()
     resolved = resolve_options_by_name(app, name) if task is None else task.resolved()
     is_own = resolved.own_apply_async or resolved.own_send_task
-    if not is_own or resolved.always_eager or (run is not None and run.context.is_eager):
-        return (make_message(app, name, args, kwargs, options),)
+    is_eager = run is not None and run.context.is_eager
+    if not is_own or resolved.always_eager or is_eager:
+        return (make_message(app, name, args, kwargs, options, is_sent=not is_eager),)
     send = partial(app.send_task, name) if task is None else task.apply_async
     options["add_to_parent"] = False
     return app.producer.collect_messages(lambda: send(args, dict(kwargs), **options))
 
 
 def make_message(
-    app: AppLike, name: str, args: Sequence[Any], kwargs: Mapping[str, Any], options: dict[str, Any]
+    app: AppLike, name: str, args: Sequence[Any], kwargs: Mapping[str, Any], options: dict[str, Any], *, is_sent: bool
 ) -> Message:
-    """Build the message for a call by name without sending it. Raises only the errors of `Task.apply_async`."""
+    """Build the message for a call by name without sending it. Raises only the errors of `Task.apply_async`.
+
+    If `is_sent`, a worker commits the message later. All publish signals are sent now, while its run is current.
+    """
     resolved, task = resolve_options_by_name(app, name), app.tasks.get(name)
     if task is not None and resolved.names_shadow and not options.get("shadow"):
         options["shadow"] = task.shadow_name(args, kwargs, options)
-    return make_call(app, resolved, args, kwargs, options, task)[0]
+    message, _, _, on_published = make_call(app, resolved, args, kwargs, options, task, is_sent)
+    if on_published is not None:
+        on_published()
+    return message

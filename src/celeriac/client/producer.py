@@ -44,23 +44,30 @@ class Batch:
         self.sender = sender
         self.outer = outer
         self.retries = NO_RETRIES
+        self.on_published: list[Callable[[], None]] = []
+        """The functions to call once the broker has accepted the messages."""
         self._lock = threading.Lock()
         self._messages: list[Message] = []
         self._is_open = True
 
-    def add(self, message: Message, retries: PublishRetries) -> bool:
+    def add(self, message: Message, retries: PublishRetries, on_published: Callable[[], None] | None = None) -> bool:
         """Add a message. Return False, without adding it, if the batch has ended."""
         with self._lock:
             if self._is_open:
                 self._messages.append(message)
+                if on_published is not None:
+                    self.on_published.append(on_published)
                 self.retries = retries
             return self._is_open
 
-    def add_all(self, messages: Sequence[Message], retries: PublishRetries) -> bool:
+    def add_all(
+        self, messages: Sequence[Message], retries: PublishRetries, on_published: Sequence[Callable[[], None]] = ()
+    ) -> bool:
         """Add several messages. Return False, without adding them, if the batch has ended."""
         with self._lock:
             if self._is_open:
                 self._messages.extend(messages)
+                self.on_published += on_published
                 self.retries = retries
             return self._is_open
 
@@ -183,8 +190,8 @@ class MessageProducer:
                     self._broker = broker
         return broker
 
-    def send(self, message: Message, retries: PublishRetries) -> None:
-        """Publish a message, or add it to the caller's open batch.
+    def send(self, message: Message, retries: PublishRetries, on_published: Callable[[], None] | None = None) -> None:
+        """Publish a message, or add it to the caller's open batch. Call `on_published` once the broker has it.
 
         Raises:
             BrokerUnavailable: The broker was still unavailable after all retries.
@@ -195,7 +202,7 @@ class MessageProducer:
         if batch is not None:
             if batch.sender is not self:
                 batch = self._own_batch()
-            if batch is not None and batch.add(message, retries):
+            if batch is not None and batch.add(message, retries, on_published):
                 return
         began_at = time.monotonic()
         # `_attempt` is inlined here because every message takes this path.
@@ -218,16 +225,21 @@ class MessageProducer:
         else:
             if self.on_sent is not None:
                 self.on_sent((message,))
+        if on_published is not None:
+            on_published()
 
-    def send_many(self, messages: Sequence[Message], retries: PublishRetries) -> None:
+    def send_many(
+        self, messages: Sequence[Message], retries: PublishRetries, on_published: Sequence[Callable[[], None]] = ()
+    ) -> None:
         """Publish messages in one request, or add them to the caller's open batch. Raises as `send` does."""
         if not messages:
             return
         if current_batch() is not None:
             batch = self._own_batch()
-            if batch is not None and batch.add_all(messages, retries):
+            if batch is not None and batch.add_all(messages, retries, on_published):
                 return
         self._publish(list(messages), retries)
+        _call_all(on_published)
 
     async def asend(self, message: Message, retries: PublishRetries) -> None:
         """Send a message without blocking the event loop. Concurrent sends are published together."""
@@ -258,19 +270,21 @@ class MessageProducer:
         return made
 
     def collect_messages(self, call: Callable[[], object]) -> list[Message]:
-        """Run `call` and return the messages that it sends, without publishing them."""
-        return self.collect(call)[0]
+        """Run `call` and return the messages that it sends, without publishing them. They count as published."""
+        batch = self.collect(call)
+        _call_all(batch.on_published)
+        return batch.end()
 
-    def collect(self, call: Callable[[], object]) -> tuple[list[Message], PublishRetries]:
-        """Return the messages that `call` sends, unpublished, and the retry policy to publish them with."""
+    def collect(self, call: Callable[[], object]) -> Batch:
+        """Return the messages that `call` sends, as a batch that has ended and is not published."""
         batch = Batch(self, _batch.get())
         token = _batch.set(batch)
         try:
             call()
         finally:
             _batch.reset(token)
-            messages = batch.end()
-        return messages, batch.retries
+            batch.end()
+        return batch
 
     def _make_async_producer(self) -> AsyncProducer:
         from celeriac.client.async_producer import AsyncProducer  # deferred: it imports asyncio
@@ -298,12 +312,14 @@ class MessageProducer:
         messages = batch.end()
         if messages:
             self._publish(messages, batch.retries)
+            _call_all(batch.on_published)
 
     async def asend_batch(self, batch: Batch) -> None:
         """Close a batch and publish its messages without blocking the event loop."""
         messages = batch.end()
         if messages:
             await (self._async_producer or self._make_async_producer()).send(messages, batch.retries)
+            _call_all(batch.on_published)
 
     def close(self) -> None:
         """Wait for pending asynchronous sends, then close the broker. The next send opens a new one."""
@@ -369,6 +385,11 @@ class MessageProducer:
             else:
                 return
         raise error
+
+
+def _call_all(functions: Sequence[Callable[[], None]]) -> None:
+    for function in functions:
+        function()
 
 
 # A forked child drops the parent's batch, brokers and locks. A lock may be held by a thread that no longer exists.

@@ -17,6 +17,7 @@ from celeriac.client.listener import ResultListener
 from celeriac.client.plans import StoredPlans
 from celeriac.model.chords import Header, Joins, Part, Whole
 from celeriac.model.clock import SystemClock
+from celeriac.model.context import get_current_run, uncommitted_record
 from celeriac.model.facts import BackendFacts
 from celeriac.model.message import Record
 from celeriac.model.plans import Plans
@@ -257,8 +258,17 @@ class ResultConsumer:
 
     def read(self, task_id: str) -> Record | None:
         """Return a task's current record, or None if it is unknown or has expired."""
+        if get_current_run() is not None and (own := uncommitted_record(task_id)) is not None:
+            return own
         backend = self._backend if self._is_open and self._backend is not None else self.backend()
         return backend.read((task_id,))[0]
+
+    def read_many(self, ids: Sequence[str]) -> Sequence[Record | None]:
+        """Return the current record of each task, as `read` does, with one request."""
+        records = self.backend().read(ids)
+        if get_current_run() is None:
+            return records
+        return [uncommitted_record(task_id) or record for task_id, record in zip(ids, records, strict=True)]
 
     def watch(self) -> Watch:
         """Return a watch on the backend, which polls if the backend cannot push. The caller must close it."""

@@ -1,7 +1,7 @@
 """Execution of one task's body and hooks, in the same order in a worker child and in eager mode.
 
 The order is `before_start`, the body, `seal` (the caller encodes the result and may turn a success into a failure),
-then `on_success`, `on_failure` or `on_retry`, and finally `after_return` for SUCCESS and FAILURE.
+then `on_success`, `on_failure` or `on_retry`, `Run.on_outcome`, and finally `after_return` for SUCCESS and FAILURE.
 
 Every exception of a body is an outcome, SystemExit and MemoryError included: the body has run, and must not run again
 because of how it ended. Only the classes in `Run.propagates` leave `execute`.
@@ -90,7 +90,7 @@ def execute(
             outcome = Outcome(states.SUCCESS, value, runtime_s=clock.monotonic() - started)
         if seal is not None:
             outcome = seal(outcome)
-        if hooks:
+        if hooks or run.on_outcome is not None:
             call_hooks(run, outcome, args, kwargs, hook_failed)
         return outcome
     finally:
@@ -136,7 +136,7 @@ async def execute_async(
     else:
         outcome = Outcome(states.SUCCESS, value, runtime_s=clock.monotonic() - started)
     outcome = seal(outcome)
-    if hooks:
+    if hooks or run.on_outcome is not None:
         call_hooks(run, outcome, args, kwargs, hook_failed)
     return outcome
 
@@ -174,21 +174,20 @@ def call_hooks(
     task, state, error = run.task, outcome.state, outcome.error
     task_id = run.context.id or ""
     own = task.own_hooks
-    if state == states.SUCCESS:
-        if "on_success" in own:
-            _call(run, "on_success", hook_failed, task.on_success, outcome.value, task_id, args, kwargs)
-        if "after_return" in own:
-            _call(
-                run, "after_return", hook_failed, task.after_return, state, outcome.value, task_id, args, kwargs, None
-            )
-    elif state == states.FAILURE:
-        if "on_failure" in own:
-            _call(run, "on_failure", hook_failed, task.on_failure, error, task_id, args, kwargs, outcome.einfo)
-        if "after_return" in own:
-            # As in Celery, no einfo is passed here, even for failures.
-            _call(run, "after_return", hook_failed, task.after_return, state, error, task_id, args, kwargs, None)
+    if state == states.SUCCESS and "on_success" in own:
+        _call(run, "on_success", hook_failed, task.on_success, outcome.value, task_id, args, kwargs)
+    elif state == states.FAILURE and "on_failure" in own:
+        _call(run, "on_failure", hook_failed, task.on_failure, error, task_id, args, kwargs, outcome.einfo)
     elif state == states.RETRY and "on_retry" in own:
         _call(run, "on_retry", hook_failed, task.on_retry, error, task_id, args, kwargs, outcome.einfo)
+    # It refers to the run, so dropping it here lets the run be freed without a garbage collection.
+    on_outcome, run.on_outcome = run.on_outcome, None
+    if on_outcome is not None:
+        on_outcome(outcome)
+    if "after_return" in own and state in (states.SUCCESS, states.FAILURE):
+        value = outcome.value if state == states.SUCCESS else error
+        # As in Celery, no einfo is passed here, even for failures.
+        _call(run, "after_return", hook_failed, task.after_return, state, value, task_id, args, kwargs, None)
 
 
 def _call(run: Run, name: str, hook_failed: HookFailed | None, hook: Callable[..., None], *values: Any) -> None:

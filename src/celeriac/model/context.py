@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from celeriac.model.call import Call, RequestFields, Signature
 from celeriac.model.message import Record
 from celeriac.model.policy import TaskPolicy
-from celeriac.model.run import Runnable
+from celeriac.model.run import Outcome, Runnable
 from celeriac.model.shield import Guard
 
 
@@ -334,6 +334,10 @@ class Run(Struct, eq=False):
     """Called with the result and its serializer before it is stored, if the return annotation names models."""
     propagates: tuple[type[BaseException], ...] = ()
     """Exceptions that go from the body or a hook straight to the caller. In a worker there are none."""
+    on_outcome: Callable[[Outcome], None] | None = None
+    """Called once, between the hook for the outcome and `after_return`. It sends the signal for the outcome."""
+    record: Record | None = None
+    """The encoded outcome. Hooks and signal receivers read it from here, because it is committed after them."""
 
 
 _current: ContextVar[Run | None] = ContextVar("celeriac_run", default=None)
@@ -369,6 +373,16 @@ def get_worker_run() -> Run | None:
     while run is not None and run.context.called_directly:
         run = run.parent
     return run
+
+
+def uncommitted_record(task_id: str) -> Record | None:
+    """Return the outcome of `task_id` if the caller is a hook or signal receiver of that task, else None."""
+    run = _current.get()
+    while run is not None:
+        if run.record is not None and run.record.id == task_id:
+            return run.record
+        run = run.parent
+    return None
 
 
 def context_for(task: object) -> Context:

@@ -129,7 +129,7 @@ class ResultSet(ResultBase, Generic[R_co]):
         found: list[ResultMeta | Record | None] = [leaf.known() for leaf in leaves]
         missing = [index for index, meta in enumerate(found) if meta is None]
         if missing:
-            records = self.app.result_consumer.backend().read([leaves[index].id for index in missing])
+            records = self.app.result_consumer.read_many([leaves[index].id for index in missing])
             for index, record in zip(missing, records, strict=True):
                 found[index] = record
         return leaves, found

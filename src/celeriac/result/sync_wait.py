@@ -95,7 +95,7 @@ def wait_for_ends(
     if in_task:
         ended = [
             one
-            for one in app.result_consumer.backend().read(waited.ids)
+            for one in app.result_consumer.read_many(waited.ids)
             if one is not None and one.state in states.READY_STATES
         ]
         yield from pick_results(app, missing, ended)

@@ -142,6 +142,14 @@ class Signal:
 
     send_robust = send
 
+    def send_or_raise(self, sender: Any, **named: Any) -> bool:
+        """Send the signal, then raise the first exception of a receiver. Return whether a receiver was called."""
+        responses = self.send(sender, **named)
+        for _, response in responses:
+            if isinstance(response, Exception):
+                raise response
+        return bool(responses)
+
     def _call_until_it_returns(self, receiver: Callable[..., Any], sender: Any, named: dict[str, Any]) -> Any:
         backoff = Backoff(_RETRY_FIRST_S, _RETRY_MAX_S)
         while True:

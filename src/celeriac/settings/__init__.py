@@ -39,12 +39,19 @@ class Settings(MutableMapping[str, Any]):
     Args:
         changes: Settings that override the configuration.
         load: Called once, on the first read. Returns the configured settings by their lowercase names.
+        on_loaded: Called each time that the configuration has been loaded.
     """
 
     _load: Callable[[], Mapping[str, Any]]
 
-    def __init__(self, changes: Mapping[str, Any], load: Callable[[], Mapping[str, Any]]) -> None:
+    def __init__(
+        self,
+        changes: Mapping[str, Any],
+        load: Callable[[], Mapping[str, Any]],
+        on_loaded: Callable[[], object] | None = None,
+    ) -> None:
         own = self.__dict__
+        own["_on_loaded"] = on_loaded
         own["_load"] = load
         own["_source"] = None
         own["_pending"] = {}
@@ -253,6 +260,8 @@ class Settings(MutableMapping[str, Any]):
                 own["_source"] = source
                 self._touch()
                 self._report(self.without_defaults())
+                if own["_on_loaded"] is not None:
+                    own["_on_loaded"]()
         finally:
             own["_lock"].release()
         assert source is not None

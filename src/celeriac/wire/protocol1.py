@@ -12,6 +12,7 @@ from celeriac.model.iso import parse_iso
 from celeriac.model.message import Head, Message
 from celeriac.model.ports import Serializer
 from celeriac.wire.headers import (
+    NOT_CUSTOM_HEADERS,
     HeaderFields,
     aware,
     check_links,
@@ -30,6 +31,7 @@ from celeriac.wire.serialization.serializers import (
     load_body,
     serializer_named,
 )
+from celeriac.wire.serialization.signing import SIGNED
 from celeriac.wire.signatures import plain, plain_list
 
 _NOT_HEADERS = frozenset({"task", "id", "compression"})
@@ -42,25 +44,7 @@ def encode_call(call: Call, serializer: Serializer | None = None) -> Message:
     """
     if serializer is None:
         serializer = serializer_named(call.serializer)
-    body = serializer.dumps(
-        {
-            "task": call.task,
-            "id": call.id,
-            "args": list(call.args),
-            "kwargs": dict(call.kwargs),
-            "group": call.group,
-            "group_index": call.group_index,
-            "retries": call.retries,
-            "eta": None if call.eta is None else call.eta.isoformat(),
-            "expires": None if call.expires is None else call.expires.isoformat(),
-            "utc": True,
-            "callbacks": _callbacks(call),
-            "errbacks": plain_list(call.errbacks),
-            "timelimit": [call.time_limit_s, call.soft_time_limit_s],
-            "taskset": call.group,
-            "chord": None if call.chord is None else plain(call.chord),
-        }
-    )
+    body = serializer.dumps(body_of(call))
     # A header "task" would make it a message of protocol 2.
     headers = {name: value for name, value in call.headers.items() if name not in _NOT_HEADERS}
     if call.compression:
@@ -80,6 +64,27 @@ def encode_call(call: Call, serializer: Serializer | None = None) -> Message:
         exchange=call.exchange,
         routing_key=call.routing_key,
     )
+
+
+def body_of(call: Call) -> dict[str, Any]:
+    """Return the body of a call before it is serialized. May raise `EncodeError`."""
+    return {
+        "task": call.task,
+        "id": call.id,
+        "args": list(call.args),
+        "kwargs": dict(call.kwargs),
+        "group": call.group,
+        "group_index": call.group_index,
+        "retries": call.retries,
+        "eta": None if call.eta is None else call.eta.isoformat(),
+        "expires": None if call.expires is None else call.expires.isoformat(),
+        "utc": True,
+        "callbacks": _callbacks(call),
+        "errbacks": plain_list(call.errbacks),
+        "timelimit": [call.time_limit_s, call.soft_time_limit_s],
+        "taskset": call.group,
+        "chord": None if call.chord is None else plain(call.chord),
+    }
 
 
 def _callbacks(call: Call) -> list[Mapping[str, Any]] | None:
@@ -136,6 +141,8 @@ def decode_request(message: Message, accept: Collection[str] = ACCEPT_DEFAULT) -
     if kwargs is not None and not isinstance(kwargs, dict):
         raise DecodeError(f"kwargs are a {type(kwargs).__name__}, not a mapping")
     check_links(body)
+    # A signature does not cover headers.
+    headers = {} if message.content_type == SIGNED else decode_mapping("headers", message.headers)
     return RequestFields(
         id=fields.id or message.id,
         task=fields.task or "",
@@ -157,6 +164,7 @@ def decode_request(message: Message, accept: Collection[str] = ACCEPT_DEFAULT) -
         group_index=fields.group_index,
         shadow=fields.shadow,
         ignore_result=fields.ignore_result,
+        headers={name: value for name, value in headers.items() if name not in NOT_CUSTOM_HEADERS},
         reply_to=message.reply_to,
         callbacks=body.get("callbacks"),
         errbacks=body.get("errbacks"),

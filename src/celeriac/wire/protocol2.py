@@ -92,10 +92,9 @@ def encode_call(call: Call, serializer: Serializer | None = None, protocol: int 
     )
 
 
-def _encode_headers(call: Call, compression: str | None) -> bytes:
-    """Encode all headers as JSON, in Celery's order."""
+def _header_fields(call: Call, compression: str | None) -> HeaderFields:
     eta, expires, argsrepr, kwargsrepr = call.eta, call.expires, call.argsrepr, call.kwargsrepr
-    fields = HeaderFields(
+    return HeaderFields(
         "py",
         call.task,
         call.id,
@@ -117,16 +116,37 @@ def _encode_headers(call: Call, compression: str | None) -> bytes:
         call.stamps,
         UNSET if compression is None else compression,
     )
+
+
+def headers_of(call: Call, compression: str | None = None) -> dict[str, Any]:
+    """Return the standard and custom headers of a call, in Celery's order."""
+    headers = msgspec.structs.asdict(_header_fields(call, compression))
+    headers["timelimit"] = list(headers["timelimit"])
+    if compression is None:
+        del headers["compression"]
+    headers.update((name, value) for name, value in call.headers.items() if name not in _RESERVED_HEADERS)
+    return headers
+
+
+def links_of(call: Call) -> dict[str, Any]:
+    """Return the third part of a call's body: its callbacks, error callbacks, chain and chord in their wire form."""
+    return {
+        "callbacks": plain_list(call.callbacks),
+        "errbacks": plain_list(call.errbacks),
+        "chain": plain_list(call.chain),
+        "chord": None if call.chord is None else plain(call.chord),
+    }
+
+
+def _encode_headers(call: Call, compression: str | None) -> bytes:
+    """Encode all headers as JSON."""
     if not call.headers and not call.stamps:
+        fields = _header_fields(call, compression)
         try:
             return _check_header_size(_encode_fields(fields))
         except (ValueError, TypeError):
             pass  # lone surrogates, which JSON escapes can carry, or an invalid value, reported below
-    headers = msgspec.structs.asdict(fields)
-    if compression is None:
-        del headers["compression"]
-    headers.update((name, value) for name, value in call.headers.items() if name not in _RESERVED_HEADERS)
-    return _check_header_size(encode_mapping("headers", headers))
+    return _check_header_size(encode_mapping("headers", headers_of(call, compression)))
 
 
 def _check_header_size(data: bytes) -> bytes:
@@ -143,12 +163,7 @@ def _encode_body(call: Call, serializer: Serializer) -> bytes:
     args = call.args if isinstance(call.args, (list, tuple)) else tuple(call.args)
     kwargs = call.kwargs if isinstance(call.kwargs, dict) else dict(call.kwargs)
     try:
-        links: dict[str, Any] = {
-            "callbacks": plain_list(call.callbacks),
-            "errbacks": plain_list(call.errbacks),
-            "chain": plain_list(call.chain),
-            "chord": None if call.chord is None else plain(call.chord),
-        }
+        links = links_of(call)
         if isinstance(serializer, SignedSerializer):
             links[SEAL] = seal_of(call)
         return serializer.dumps((args, kwargs, links))

@@ -166,6 +166,8 @@ class EmbeddedWorker:
     """
 
     def __init__(self, app: WorkerApp, config: WorkerConfig, tasks: Mapping[str, Runnable]) -> None:
+        self.app = app
+        self.hostname = config.hostname
         self.config = config
         pool = config.policy.pools[0]
         records = pool.children * _ENTRIES_PER_CHILD + config.policy.extra_max

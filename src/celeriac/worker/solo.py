@@ -29,6 +29,7 @@ from celeriac.pools.prefork import SOFT_SIGNAL, ChildLimits, PreforkHost, SlotRe
 from celeriac.pools.slot_table import SlotTable
 from celeriac.pools.spawner import ABANDON
 from celeriac.runtime.restart import restart_process
+from celeriac.runtime.signals import worker_process_init
 from celeriac.worker.child.execute import JobSlot
 from celeriac.worker.child.main import make_env, map_slot_table
 from celeriac.worker.config import WorkerApp, WorkerConfig
@@ -81,6 +82,7 @@ def run_solo(app: WorkerApp, config: WorkerConfig, tasks: Mapping[str, Runnable]
     else:
         node = _NodeThread(partial(run_node, app, config, tasks, theirs, pid, restart_process), theirs)
     try:
+        worker_process_init.send(config.hostname)  # after the fork, because receivers start threads and connect
         return _Solo(config, tasks, SupervisorChannel(ours), node, signals).run()
     finally:
         signals.release()

@@ -25,6 +25,7 @@ from celeriac.pools.prefork import Sockets
 from celeriac.pools.slot_table import SlotTable
 from celeriac.runtime.backoff import Backoff
 from celeriac.runtime.restart import remember_launch, restart_process
+from celeriac.runtime.signals import worker_before_create_process
 from celeriac.worker.child.main import ChildPosition, ChildSpec, exec_child, map_slot_table, run_child
 from celeriac.worker.config import WorkerApp, WorkerConfig, with_pools_of
 from celeriac.worker.ipc import (
@@ -75,11 +76,11 @@ keeps restarting its node until an operator fixes the problem.
 """
 
 
-def run_worker(app: WorkerApp, config: WorkerConfig) -> int:
+def run_worker(app: WorkerApp, config: WorkerConfig, after_logging: Callable[[], WorkerConfig] | None = None) -> int:
     """Run a worker until it is told to stop, and return its exit code. Call this on the main thread.
 
-    After SIGHUP this does not return: the process runs its command line again. Exceptions raised while importing the
-    app's tasks propagate.
+    After SIGHUP this does not return: the process runs its command line again. `after_logging` is called once logging
+    is set up, and returns the final configuration. Exceptions raised while importing the app's tasks propagate.
 
     Raises:
         ImproperlyConfigured: The limit on open files is too low.
@@ -88,6 +89,8 @@ def run_worker(app: WorkerApp, config: WorkerConfig) -> int:
     signals = MainSignals()
     require_descriptors(sum(pool.children for pool in config.policy.pools))
     setup_logging(config, "MainProcess")
+    if after_logging is not None:
+        config = after_logging()
     name_process("celeriac-main")
     tasks = app.load_tasks()
     policies = [task.policy for task in tasks.values()]
@@ -194,6 +197,7 @@ class _Supervisor:
         if self._slot_table is None or self._channel is None:
             return
         child = message.child
+        worker_before_create_process.send(message.pool)
         try:
             with contextlib.ExitStack() as sockets:
                 data = [sockets.enter_context(sock) for sock in socket.socketpair()]

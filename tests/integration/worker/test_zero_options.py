@@ -11,7 +11,7 @@ import pytest
 
 from celeriac import Celeriac
 from celeriac.cli.invocation import Invocation
-from celeriac.cli.worker import _config, worker
+from celeriac.cli.worker import _make_worker, worker
 from celeriac.worker.config import WorkerConfig
 
 from .conftest import Worker
@@ -46,7 +46,7 @@ app.task(name="limited", bind=True, time_limit=600, soft_time_limit=500)(limits)
 def config(*words: str, **settings: Any) -> WorkerConfig:
     with Celeriac(broker="memory://", set_as_current=False) as app:
         app.config_from_object(settings)
-        return _config(Invocation(), app, worker.make_context("worker", [*words]).params)
+        return _make_worker(Invocation(), app, worker.make_context("worker", [*words]).params).config
 
 
 @pytest.mark.parametrize(("option", "setting"), [*LIMITS.items(), *COUNTS.items()])

@@ -11,7 +11,7 @@ import pytest
 from celeriac import Celeriac, Exchange, Queue, __version__
 from celeriac.cli import main
 from celeriac.cli.invocation import Invocation
-from celeriac.cli.worker import _config, worker
+from celeriac.cli.worker import _make_worker, worker
 from celeriac.worker.config import WorkerConfig
 
 
@@ -32,7 +32,7 @@ def app() -> Iterator[Celeriac]:
 def config(app: Celeriac, *words: str, invocation: Invocation | None = None) -> WorkerConfig:
     """The worker that these words would start."""
     params = worker.make_context("worker", list(words)).params
-    return _config(invocation or Invocation(), app, params)
+    return _make_worker(invocation or Invocation(), app, params).config
 
 
 def test_help_teaches_every_verb_and_shows_examples(capsys: pytest.CaptureFixture[str]):

@@ -14,7 +14,16 @@ from celeriac._state import use_as_current
 from celeriac.app.base import Celeriac
 from celeriac.model.policy import PoolPolicy
 from celeriac.result.in_tasks import allow_join_result
+from celeriac.runtime.dispatch import Signal
+from celeriac.runtime.signals import worker_init, worker_process_init
 from celeriac.worker.embedded import EmbeddedWorker
+
+test_worker_starting = Signal(name="test_worker_starting")
+"""A test worker is about to be created. The sender of all three signals is the app."""
+test_worker_started = Signal(name="test_worker_started", providing_args=["worker", "consumer"])
+"""A test worker has started. Both arguments are that worker."""
+test_worker_stopped = Signal(name="test_worker_stopped", providing_args=["worker"])
+"""A test worker has stopped."""
 
 _GRACE_PART = 0.8
 """Fraction of the shutdown timeout during which running tasks may finish."""
@@ -59,18 +68,23 @@ def start_worker(
     worker.setdefault("without_heartbeat", True)
     worker.setdefault("hostname", "celery@test")
     with use_as_current(app), _logging(app, loglevel):
+        test_worker_starting.send(app)
         tasks = app.load_tasks()
         config = app.worker_config(pool="solo", logfile=logfile, **worker)
         threads = PoolPolicy("solo", children=concurrency, kills=False)
         config = replace(config, policy=replace(config.policy, pools=(threads,)))
         embedded = EmbeddedWorker(app, config, tasks)
+        worker_init.send(embedded)
+        worker_process_init.send(config.hostname)
         embedded.start()
         try:
             if perform_ping_check:
                 _check(app, config.queues[0], ping_task_timeout)
+            test_worker_started.send(app, worker=embedded, consumer=embedded)
             yield embedded
         finally:
             ended = embedded.stop(shutdown_timeout)
+            test_worker_stopped.send(app, worker=embedded)
         if embedded.error is not None:
             raise RuntimeError("the test worker failed") from embedded.error
         if not ended:

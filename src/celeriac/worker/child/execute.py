@@ -57,6 +57,7 @@ from celeriac.worker.child.coroutines import run_in_thread
 from celeriac.worker.child.env import ExecutionSlot, ProcessEnv
 from celeriac.worker.child.failures import exception_of, failure_record
 from celeriac.worker.child.outcome import ACK, OutcomeBuilder, reason_of
+from celeriac.worker.child.signals import RUN_SIGNALS, RunSignals, get_receivers
 from celeriac.worker.child.workflow import fallback_workflow, read_workflow
 from celeriac.worker.log import tasks as log_tasks
 
@@ -86,6 +87,8 @@ def perform(
     if slot.early is not None:
         run.broken_by, slot.early = slot.early, None
     try:
+        if builder.signals is not None:
+            builder.signals.prerun()
         outcome = execute(
             run,
             fields.args,
@@ -97,13 +100,17 @@ def perform(
         )
         if builder.workflow is not None or run.retry_calls or outcome.state == states.IGNORED:
             outcome = builder.end_workflow(outcome)
-        return builder.performed(outcome)
+        result = builder.performed(outcome)
     except run.propagates:
         raise
     except BaseException as error:  # noqa: BLE001 - to let it end the process would repeat the body
-        return _fail_after_body(tasks, message, slot, builder, error)
+        result = _fail_after_body(tasks, message, slot, builder, error)
+        outcome = raised_outcome(error)
     finally:
         slot.run = None
+    if builder.signals is not None:
+        builder.send_postrun(outcome)
+    return result
 
 
 async def perform_async(
@@ -120,6 +127,8 @@ async def perform_async(
         return builder
     slot.run = builder.run
     try:
+        if builder.signals is not None:
+            builder.signals.prerun()
         outcome = await execute_async(
             builder.run,
             builder.fields.args,
@@ -133,7 +142,7 @@ async def perform_async(
             outcome = await run_in_thread(builder.end_workflow, outcome)
         elif builder.workflow is not None or builder.run.retry_calls or outcome.state == states.IGNORED:
             outcome = builder.end_workflow(outcome)
-        return (
+        result = (
             await run_in_thread(builder.performed, outcome)
             if builder.has_large_payloads()
             else builder.performed(outcome)
@@ -141,9 +150,13 @@ async def perform_async(
     except builder.run.propagates:
         raise
     except BaseException as error:  # noqa: BLE001 - to let it end the process would repeat the body
-        return await run_in_thread(partial(_fail_after_body, tasks, message, slot, builder), error)
+        result = await run_in_thread(partial(_fail_after_body, tasks, message, slot, builder), error)
+        outcome = raised_outcome(error)
     finally:
         slot.run = None
+    if builder.signals is not None:  # on the loop, in the context in which `task_prerun` was sent
+        builder.send_postrun(outcome)
+    return result
 
 
 class JobSlot(ExecutionSlot):
@@ -215,6 +228,8 @@ def _begin(
     run.propagates = env.propagates
     ignored = policy.ignore_result if fields.ignore_result is None else fields.ignore_result
     builder = OutcomeBuilder(env, run, policy, fields, ignored, slot.tells)
+    if any(map(get_receivers, RUN_SIGNALS)):
+        builder.signals = RunSignals(run, fields)
     if fields.is_linked:
         try:
             retries_backend = conclude is not None or policy.acks_late is False
@@ -249,6 +264,8 @@ def _fail_after_body(
         final = FinalState(states.FAILURE, type(error).__name__, error.args)
     else:
         log_tasks.outcome_failed(builder.fields, error)
+        if builder.signals is not None:
+            builder.signals.internal_error(error)
         final = FinalState(
             states.FAILURE,
             "CeleriacError",

@@ -33,6 +33,7 @@ from celeriac.pools.threads import ThreadsHost
 from celeriac.wire.ipc import JobFrame
 from celeriac.worker.child.env import ProcessEnv
 from celeriac.worker.child.execute import JobSlot
+from celeriac.worker.child.signals import process_signals
 from celeriac.worker.config import WorkerApp, WorkerConfig
 from celeriac.worker.log.configure import name_in_log, setup_logging
 from celeriac.worker.process import die_with_parent, let_forks_be_terminated, name_process, prefer_for_oom
@@ -100,7 +101,8 @@ def run_child(
     else:
         host = ThreadsHost(sockets, slot_range, partial(JobSlot, tasks, env), limits)
     env.on_started = host.keep
-    host.serve()
+    with process_signals(config.hostname):
+        host.serve()
 
 
 def _serve_prefork(
@@ -122,7 +124,8 @@ def _serve_prefork(
     for signum in _STOP_SIGNALS:
         signal.signal(signum, on_end)
     let_forks_be_terminated()
-    host.serve()
+    with process_signals(env.run_environment.hostname):
+        host.serve()
 
 
 def _ignore_signal(_signum: int, _frame: FrameType | None) -> None:
@@ -184,8 +187,8 @@ def run_exec_child(home: WorkerApp) -> int:
     orders = msgspec.json.decode(text, type=_ExecPayload)
     spec, config = orders.spec, orders.config
     post = spec.post
+    tasks = home.load_tasks()  # first, because task modules may connect to the logging signals
     setup_logging(config, name_in_log(post.pool, post.place), post.place + 1)
-    tasks = home.load_tasks()
     slot_table = map_slot_table(spec.marks_fd, spec.marks_offset, spec.marks_bytes)
     os.close(spec.marks_fd)
     sockets = Sockets(socket.socket(fileno=spec.data_fd), socket.socket(fileno=spec.control_fd))

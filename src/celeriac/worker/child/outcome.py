@@ -32,6 +32,7 @@ from celeriac.wire.saferepr import saferepr
 from celeriac.worker.child.chords import retry_backend_call
 from celeriac.worker.child.env import ProcessEnv
 from celeriac.worker.child.failures import failure_record, require_fit
+from celeriac.worker.child.signals import RunSignals
 from celeriac.worker.child.workflow import Workflow, read_workflow
 from celeriac.worker.log import tasks as log_tasks
 from celeriac.worker.process import exit_forked_task
@@ -57,7 +58,8 @@ class OutcomeBuilder(Struct, eq=False):
     """Whether the outcome also needs a text summary, for task events."""
     workflow: Workflow | None = None
     """None if nothing follows this task."""
-    record: Record | None = None
+    signals: RunSignals | None = None
+    """None if no signal of a run has a receiver."""
     follow_ups: list[Message] = field(default_factory=list[Message])
     unsendable: BaseException | None = None
     requeue_after_s: float = 0.0
@@ -98,7 +100,7 @@ class OutcomeBuilder(Struct, eq=False):
                         workflow.discard_success()
                     self.store_error(outcome, states.FAILURE)
                 else:
-                    self.record = record
+                    self.run.record = record
         elif state == states.REJECTED and self._is_final_reject(outcome):
             self.store_error(outcome, states.FAILURE)
         elif state in (states.FAILURE, states.RETRY):
@@ -175,7 +177,7 @@ class OutcomeBuilder(Struct, eq=False):
             # A permanent error would recur, and requeueing would rerun the body forever.
             if self.policy.acks_late is not False and isinstance(error, BackendUnavailable):
                 workflow.discard_success()
-                self.record = None
+                self.run.record = None
                 self.requeue_after_s = _UNCOUNTED_S
                 return raised_outcome(Reject(f"its chord could not be updated: {error}", requeue=True))
         return outcome
@@ -213,7 +215,7 @@ class OutcomeBuilder(Struct, eq=False):
             return
         bytes_max = self.env.results.body_bytes_max
         now = self.env.clock.wall()
-        self.record = failure_record(self._head(), error, outcome.traceback, now, state, bytes_max)
+        self.run.record = failure_record(self._head(), error, outcome.traceback, now, state, bytes_max)
 
     def _head(self) -> RecordHead:
         fields, env = self.fields, self.env
@@ -243,7 +245,10 @@ class OutcomeBuilder(Struct, eq=False):
         log_tasks.hook_failed(self.fields, hook, error)
 
     def performed(self, outcome: Outcome) -> JobResult:
-        """Build the job result and release the frames held by the exception. Call it after `end_workflow`."""
+        """Build the job result and, unless `send_postrun` follows, release the exception's frames.
+
+        Call it after `end_workflow`.
+        """
         state = outcome.state
         verdict = ACK if state == states.SUCCESS else self._verdict(outcome)
         summary = None
@@ -258,15 +263,23 @@ class OutcomeBuilder(Struct, eq=False):
             log_tasks.outcome_failed(self.fields, error)
         if state == states.REJECTED and self._is_final_reject(outcome):
             state = states.FAILURE
-        if outcome.raised is not None:
+        if outcome.raised is not None and self.signals is None:
             release(outcome.raised)
-        records = (() if self.record is None else (self.record,)) if self.workflow is None else self.records()
+        records = (() if self.run.record is None else (self.run.record,)) if self.workflow is None else self.records()
         messages = tuple(self.follow_ups) if self.workflow is None else self.messages()
         if self.env.results.blob_bytes_min is not None:
             records, messages = self._offload_blobs(records, messages)
         # A retry starts from the same plan pages, so keep them.
         passed = () if self.workflow is None or self.run.retry_calls else self.workflow.passed
         return JobResult(state, verdict, outcome.runtime_s, records, messages, summary, passed)
+
+    def send_postrun(self, outcome: Outcome) -> None:
+        """Send the last signals of the run, then release the frames held by its exception."""
+        assert self.signals is not None
+        self.signals.postrun(outcome)
+        if outcome.state == states.REJECTED and outcome.error is not None and self._is_final_reject(outcome):
+            self.signals.failure(outcome.error)
+        release(outcome.raised)
 
     def has_large_payloads(self) -> bool:
         """Return whether `performed` may block by writing to the blob store."""
@@ -298,7 +311,7 @@ class OutcomeBuilder(Struct, eq=False):
 
     def records(self) -> tuple[Record, ...]:
         """Return all records that are committed with the outcome."""
-        own = () if self.record is None else (self.record,)
+        own = () if self.run.record is None else (self.run.record,)
         return own if self.workflow is None else (*own, *self.workflow.records)
 
     def messages(self) -> tuple[Message, ...]:

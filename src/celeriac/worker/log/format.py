@@ -19,6 +19,9 @@ TASK_FORMAT = "[%(asctime)s: %(levelname)s/%(processName)s] %(task_name)s[%(task
 NO_TASK = "???"
 """The task name and id in a line logged outside a task."""
 
+_RECORD_ATTRIBUTES = frozenset({*vars(logging.makeLogRecord({})), "asctime", "message", "task_name", "task_id"})
+"""The attributes that `logging` and the text formatters give a record."""
+
 _RESET = "\x1b[0m"
 _COLORS: Mapping[int, str] = {
     logging.DEBUG: "\x1b[34m",
@@ -39,10 +42,11 @@ class ColorFormatter(logging.Formatter):
     Args:
         fmt: A `logging` format string.
         use_color: Whether to add colour. Pass False for files and pipes.
+        datefmt: A `time.strftime` format for ``%(asctime)s``.
     """
 
-    def __init__(self, fmt: str | None = None, use_color: bool = True) -> None:
-        super().__init__(fmt)
+    def __init__(self, fmt: str | None = None, use_color: bool = True, datefmt: str | None = None) -> None:
+        super().__init__(fmt, datefmt)
         self.use_color = use_color
 
     def format(self, record: logging.LogRecord) -> str:
@@ -68,7 +72,7 @@ class JsonFormatter(logging.Formatter):
     """A formatter that writes one JSON object per line.
 
     The keys are time, level, logger, process, pid and message, plus hostname, task, task_id, action, data, exception
-    and stack where they apply.
+    and stack where they apply. Fields passed as ``extra=`` are added under their own names.
     """
 
     def __init__(self, hostname: str = "") -> None:
@@ -91,9 +95,9 @@ class JsonFormatter(logging.Formatter):
         name, task_id = current_task_names()
         if task_id != NO_TASK:
             line["task"], line["task_id"] = name, task_id
-        for extra in ("action", "data"):
-            if extra in record.__dict__:
-                line[extra] = record.__dict__[extra]
+        for name, value in record.__dict__.items():
+            if name not in _RECORD_ATTRIBUTES:
+                line.setdefault(name, value)
         if record.exc_info:
             line["exception"] = self.formatException(record.exc_info)
         if record.stack_info:

@@ -1,6 +1,6 @@
 """Logging setup for worker processes: handlers, formats and the redirection of task output.
 
-`setup_logs` is called once per process, and again in each child. Logging never fails a task: if the output is closed or
+`setup_logs` is called in the main process, and again in each forked one. Logging never fails a task: if the output is closed or
 broken, only the line is lost.
 """
 
@@ -10,14 +10,16 @@ import io
 import logging
 import os
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from logging.handlers import WatchedFileHandler
 from typing import TYPE_CHECKING, Any, TextIO
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from celeriac.model.errors import ImproperlyConfigured
+from celeriac.runtime.signals import after_setup_logger, after_setup_task_logger, setup_logging
 from celeriac.worker.log.format import FORMAT, TASK_FORMAT, ColorFormatter, JsonFormatter, TaskFormatter
 from celeriac.worker.log.redirect import RedirectedStream, original_stream
 
@@ -51,6 +53,8 @@ class LogOptions(Struct, frozen=True):
     file: str | None = None
     format: str = ""
     task_format: str = ""
+    date_format: str | None = None
+    task_date_format: str | None = None
     color: bool | None = None
     json: bool = False
     redirect_stdouts: bool = True
@@ -121,18 +125,6 @@ def wants_color(option: bool | None, stream: TextIO | None, environ: Mapping[str
         return False
 
 
-class _NamedProcess(logging.Filter):
-    """A filter that sets `processName` to the worker's name for the process, which Python does not know."""
-
-    def __init__(self, process: str) -> None:
-        super().__init__()
-        self._process = process
-
-    def filter(self, record: logging.LogRecord) -> bool:
-        record.processName = self._process
-        return True
-
-
 def _handle_error(stream: TextIO | None) -> None:
     """Report a logging error on `stream`, if possible. Avoids `sys.stderr`, which may be redirected to the log."""
     error = sys.exc_info()[1]
@@ -168,6 +160,14 @@ class _Terminal(_Stream):
 class _LogFile(WatchedFileHandler):
     """A file handler that reopens its file after rotation."""
 
+    def switch_to(self, path: str) -> None:
+        """Write to another file from now on. The handler itself stays, with its formatter and filters."""
+        if os.path.abspath(path) != self.baseFilename:  # noqa: PTH100 - as `logging` does
+            other = _open_file(path)
+            self.stream, other.stream = other.stream, self.stream
+            self.baseFilename, self.dev, self.ino = other.baseFilename, other.dev, other.ino
+            other.close()
+
     def handleError(self, record: logging.LogRecord) -> None:  # noqa: N802 - logging's name
         _handle_error(self.stream)
 
@@ -187,15 +187,19 @@ def _own_stderr() -> TextIO:
 
 
 class _Installed:
-    """The undo actions for the logging changes made in this process."""
+    """The logging setup of this process, and the actions that undo it."""
 
     def __init__(self) -> None:
+        self.options: LogOptions | None = None
+        self.pid = 0
+        self.files: list[_LogFile] = []
         self._undo: list[Callable[[], None]] = []
 
     def add(self, undo: Callable[[], None]) -> None:
         self._undo.append(undo)
 
     def undo(self) -> None:
+        self.options, self.files = None, []
         while self._undo:
             self._undo.pop()()
 
@@ -203,50 +207,118 @@ class _Installed:
 _installed = _Installed()
 
 
+def is_set_up() -> bool:
+    """Return whether `setup_logs` was called in this process or in the one that it was forked from."""
+    return _installed.options is not None
+
+
 def setup_logs(options: LogOptions) -> Callable[[], None]:
-    """Configure logging and the redirection of task output in this process, replacing any earlier setup.
+    """Configure logging and the redirection of task output in this process, and send the logging signals.
+
+    This replaces an earlier setup. A forked process with the same options keeps that of its parent instead, including
+    what signal receivers have changed, and only takes its own name and log file.
 
     Returns:
         A function that undoes the setup.
 
     Raises:
         ImproperlyConfigured: A level is unknown or the log file cannot be opened.
+        Exception: What a receiver of `setup_logging` raised.
     """
     level = level_of(options.level)
     redirect_level = level_of(options.redirect_stdouts_level)
-    handlers = _handlers(options)
+    before = _installed.options
+    is_forked = _installed.pid != os.getpid()
+    if is_forked and before is not None and replace(before, process=options.process, index=options.index) == options:
+        _installed.options, _installed.pid = options, os.getpid()
+        for handler in _installed.files:
+            handler.switch_to(_file_of(options) or "")
+        return _installed.undo
     _installed.undo()
-    root = logging.getLogger()
-    if options.hijack_root or not root.handlers:
-        _replace_handlers(root, [handlers[0]], level)
-    task_logger = logging.getLogger(TASK_LOGGER)
-    _replace_handlers(task_logger, [handlers[1]], level)
-    _set(task_logger, "propagate", False)
-    for handler in handlers:
-        _installed.add(handler.close)
-    if options.redirect_stdouts:
-        _redirect(redirect_level)
+    _installed.options, _installed.pid = options, os.getpid()
+    try:
+        _name_process_in_records()
+        if not setup_logging.send_or_raise(None, **_signal_arguments(options, options.format or FORMAT)):
+            _setup_root_logger(options, level)
+            setup_task_logger(options)
+            if options.redirect_stdouts:
+                redirect_streams(logging.getLogger(REDIRECT_LOGGER), redirect_level)
+    except BaseException:
+        _installed.undo()
+        raise
     return _installed.undo
 
 
-def _handlers(options: LogOptions) -> tuple[logging.Handler, logging.Handler]:
-    """Create the root handler and the handler for task loggers."""
-    made: list[logging.Handler] = []
-    stream = _own_stderr() if options.file is None else None
-    color = wants_color(options.color, stream, os.environ)
-    for is_task in (False, True):
-        handler: logging.Handler
-        if stream is not None:
-            handler = _Terminal(stream)
-        else:
-            handler = _open_file(file_name_of(options.file or "", options.hostname, options.index))
-        handler.addFilter(_NamedProcess(options.process))
-        handler.setFormatter(_formatter(options, is_task=is_task, color=color))
-        made.append(handler)
-    return made[0], made[1]
+def _name_process_in_records() -> None:
+    """Set `processName` in every record to the worker's name for the process, which Python does not know."""
+    make = logging.getLogRecordFactory()
+
+    def make_named(*args: Any, **kwargs: Any) -> logging.LogRecord:
+        record = make(*args, **kwargs)
+        if _installed.options is not None:
+            record.processName = _installed.options.process
+        return record
+
+    logging.setLogRecordFactory(make_named)
+    _installed.add(lambda: logging.setLogRecordFactory(make))
 
 
-def _open_file(path: str) -> logging.Handler:
+def _setup_root_logger(options: LogOptions, level: int) -> None:
+    root = logging.getLogger()
+    is_kept = not options.hijack_root and _has_handler(root)
+    _replace_handlers(root, root.handlers[:] if is_kept else [make_handler(options, is_task=False)], level)
+    if options.hijack_root:  # or each of the worker's lines would be written twice
+        for logger in _lineage(logging.getLogger(PACKAGE_LOGGER)):
+            _replace_handlers(logger, [], logger.level)
+    after_setup_logger.send(None, logger=root, **_signal_arguments(options, options.format or FORMAT))
+
+
+def setup_task_logger(options: LogOptions) -> None:
+    """Give the parent of the task loggers its handler and level, and send `after_setup_task_logger`."""
+    logger, level = logging.getLogger(TASK_LOGGER), level_of(options.level)
+    if options.hijack_root or not any(map(_has_handler, _lineage(logger))):
+        _replace_handlers(logger, [make_handler(options, is_task=True)], level)
+        _set(logger, "propagate", False)
+    after_setup_task_logger.send(None, logger=logger, **_signal_arguments(options, options.task_format or TASK_FORMAT))
+
+
+def _lineage(logger: logging.Logger) -> Iterator[logging.Logger]:
+    """Yield a logger and its ancestors, without the root logger."""
+    while logger.parent is not None:
+        yield logger
+        logger = logger.parent
+
+
+def _has_handler(logger: logging.Logger) -> bool:
+    return any(not isinstance(handler, logging.NullHandler) for handler in logger.handlers)
+
+
+def _signal_arguments(options: LogOptions, line_format: str) -> dict[str, Any]:
+    file = _file_of(options)
+    colorize = wants_color(options.color, original_stream(sys.stderr) if file is None else None, os.environ)
+    return {"loglevel": level_of(options.level), "logfile": file, "format": line_format, "colorize": colorize}
+
+
+def _file_of(options: LogOptions) -> str | None:
+    return None if options.file is None else file_name_of(options.file, options.hostname, options.index)
+
+
+def make_handler(options: LogOptions, *, is_task: bool) -> logging.Handler:
+    """Create a handler for the log file or standard error, with the format for task loggers or for all others."""
+    file = _file_of(options)
+    handler: logging.Handler
+    if file is None:
+        handler = _Terminal(stream := _own_stderr())
+        color = wants_color(options.color, stream, os.environ)
+    else:
+        handler, color = _open_file(file), False
+        _installed.files.append(handler)
+    handler.setFormatter(_formatter(options, is_task=is_task, color=color))
+    _installed.add(handler.close)
+    return handler
+
+
+def _open_file(path: str) -> _LogFile:
     try:
         return _LogFile(path, encoding="utf-8", errors="backslashreplace")
     except OSError as error:
@@ -257,8 +329,8 @@ def _formatter(options: LogOptions, *, is_task: bool, color: bool) -> logging.Fo
     if options.json:
         return JsonFormatter(options.hostname)
     if is_task:
-        return TaskFormatter(options.task_format or TASK_FORMAT, use_color=color)
-    return ColorFormatter(options.format or FORMAT, use_color=color)
+        return TaskFormatter(options.task_format or TASK_FORMAT, color, options.task_date_format)
+    return ColorFormatter(options.format or FORMAT, color, options.date_format)
 
 
 def _replace_handlers(logger: logging.Logger, handlers: list[logging.Handler], level: int) -> None:
@@ -279,7 +351,7 @@ def _set(target: Any, name: str, value: object) -> None:
     _installed.add(lambda: setattr(target, name, before))
 
 
-def _redirect(level: int) -> None:
-    logger = logging.getLogger(REDIRECT_LOGGER)
-    for name in ("stdout", "stderr"):
+def redirect_streams(logger: logging.Logger, level: int, names: Sequence[str] = ("stdout", "stderr")) -> None:
+    """Log each line that is written to these streams of `sys`."""
+    for name in names:
         _set(sys, name, RedirectedStream(logger, level, original_stream(getattr(sys, name))))

@@ -4,14 +4,17 @@ import io
 import json
 import logging
 import os
+import re
 import subprocess
 import sys
 
 import pytest
 
+from celeriac import Celeriac, signals
 from celeriac.model.context import Context, Run, enter_run, leave_run
 from celeriac.model.errors import ImproperlyConfigured
 from celeriac.utils.log import TaskFormatter, get_logger, get_task_logger
+from celeriac.worker.log.configure import setup_logging
 from celeriac.worker.log.format import ColorFormatter, JsonFormatter
 from celeriac.worker.log.redirect import RedirectedStream, original_stream
 from celeriac.worker.log.setup import LogOptions, file_name_of, level_of, setup_logs, wants_color
@@ -202,6 +205,51 @@ def test_handlers_of_the_app_are_left_alone_on_request(logs, tmp_path):
     before = root.handlers[:]
     logs(file=str(tmp_path / "w.log"), hijack_root=False)
     assert root.handlers == before
+
+
+def test_the_settings_reach_the_log_of_a_worker(logs, tmp_path):
+    app = Celeriac(set_as_current=False, worker_hijack_root_logger=False, worker_task_log_datefmt="at %Y")
+    before = logging.getLogger().handlers[:]
+    logs(hijack_root=False)  # for its cleanup
+    setup_logging(app.worker_config(logfile=str(tmp_path / "w.log")), "Main")
+    get_task_logger("jobs").warning("one")
+    assert logging.getLogger().handlers == before
+    assert re.match(r"\[at \d{4}: WARNING/Main\] ", (tmp_path / "w.log").read_text())
+
+
+def test_a_receiver_of_setup_logging_replaces_the_whole_setup(logs):
+    root, calls = logging.getLogger(), []
+    before = (root.handlers[:], root.level, sys.stdout)
+
+    def own_setup(**named):
+        calls.append((named["loglevel"], named["logfile"], named["colorize"]))
+        if len(calls) == 2:
+            raise KeyError("handlers")
+
+    signals.setup_logging.connect(own_setup)
+    try:
+        logs(level="debug", file="%n.log", hostname="w@h", redirect_stdouts=True)
+        assert (root.handlers, root.level, sys.stdout) == before
+        with pytest.raises(KeyError):
+            logs()
+    finally:
+        signals.setup_logging.disconnect(own_setup)
+    assert calls[0] == (logging.DEBUG, "w.log", False)
+
+
+def test_app_log_sets_logging_up_once_for_any_program(tmp_path):
+    program = """
+import celeriac
+app = celeriac.Celeriac(worker_log_json=True)
+app.log.setup("INFO", "a.log", redirect_stdouts=True)
+app.log.setup("INFO", "b.log")
+app.log.get_default_logger().info("paid", extra={"order": 7})
+print("printed")
+"""
+    subprocess.run([sys.executable, "-c", program], cwd=tmp_path, check=True)
+    paid, printed = map(json.loads, (tmp_path / "a.log").read_text().splitlines())
+    assert (paid["order"], printed["message"], printed["level"]) == (7, "printed", "WARNING")
+    assert not (tmp_path / "b.log").exists()
 
 
 @pytest.mark.parametrize("name", ["celery", "celery.task", "celeriac", "celeriac.task"])

@@ -1,0 +1,132 @@
+"""The publish signals: `before_task_publish`, `after_task_publish` and `task_sent`.
+
+Receivers get the message as dictionaries in the layout of the wire protocol. What they change in
+`before_task_publish` is read back into the call before it is encoded.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from contextvars import copy_context
+from typing import Any
+
+from msgspec.structs import replace
+
+from celeriac.client.protocols import AppLike
+from celeriac.core.options import check_priority
+from celeriac.model.call import Call
+from celeriac.model.entities import Queue
+from celeriac.model.errors import DecodeError, EncodeError
+from celeriac.model.shield import shielded
+from celeriac.runtime.signals import after_task_publish, before_task_publish, task_sent
+from celeriac.settings.adapters import make_entities
+from celeriac.wire import protocol1, protocol2
+from celeriac.wire.headers import STANDARD_HEADERS, parse_header_datetime, parse_headers_lenient
+
+_OWN_PROPERTIES = frozenset({"correlation_id", "reply_to", "priority"})
+"""Message properties that are fields of a call."""
+
+
+def has_publish_receivers() -> bool:
+    """Return whether any publish signal has a receiver."""
+    return bool(before_task_publish.receivers or after_task_publish.receivers or task_sent.receivers)
+
+
+@shielded  # a time limit raised in a receiver would be logged as its error, and the task would run on
+def before_publish(
+    app: AppLike, call: Call, protocol: int, retry_policy: Mapping[str, Any] | None = None
+) -> tuple[Call, Callable[[], None]]:
+    """Send `before_task_publish`.
+
+    Returns:
+        The call with the receivers' changes, and a function that sends the signals that follow its publication.
+
+    Raises:
+        EncodeError: A receiver gave a standard header or the priority an invalid value.
+    """
+    args, kwargs = list(call.args) if isinstance(call.args, list) else tuple(call.args), dict(call.kwargs)
+    call = replace(call, args=args, kwargs=kwargs, stamps=dict(call.stamps))  # the caller's objects stay as they are
+    body: Any
+    if protocol == 1:
+        body, headers = protocol1.body_of(call), dict(call.headers)
+    else:
+        body, headers = (args, kwargs, protocol2.links_of(call)), protocol2.headers_of(call)
+    properties = {"correlation_id": call.id, "reply_to": call.reply_to, **call.properties}
+    if call.priority is not None:
+        properties["priority"] = call.priority
+    given = {name: value[:] if isinstance(value, list) else value for name, value in headers.items()}
+    route = {"exchange": call.exchange, "routing_key": call.routing_key if call.exchange else call.queue}
+    # The messages of a batch are all prepared before any is published. In a context of its own, a span that one
+    # signal opens and the other closes cannot become the parent of the next message's span.
+    context = copy_context()
+    if before_task_publish.receivers:
+        entities = app.conf.derived(make_entities)
+        context.run(
+            before_task_publish.send,
+            call.task,
+            body=body,
+            headers=headers,
+            properties=properties,
+            declare=[entities.queue(call.queue) if entities.knows(call.queue) else Queue(call.queue)],
+            retry_policy={**(app.conf["task_publish_retry_policy"] or {}), **(retry_policy or {})},
+            **route,
+        )
+        try:
+            call = _with_properties(call, properties, app.router().priority_max)
+            if protocol == 1:
+                call = replace(call, args=body["args"], kwargs=body["kwargs"], headers=headers)
+            else:
+                links = {name: body[2].get(name) for name in ("callbacks", "errbacks", "chain", "chord")}
+                call = _with_headers(replace(call, **links), given, headers)
+        except (DecodeError, TypeError, ValueError) as error:
+            raise EncodeError(f"a receiver of before_task_publish changed {call.task} wrongly: {error}") from error
+    sent = call
+
+    def after() -> None:
+        after_task_publish.send(sent.task, body=body, headers=headers, **route)
+        eta = None if sent.eta is None else sent.eta.isoformat()
+        task_sent.send(
+            sent.task, task_id=sent.id, task=sent.task, args=sent.args, kwargs=sent.kwargs, eta=eta, taskset=sent.group
+        )
+
+    return call, lambda: context.run(shielded(after))
+
+
+def _with_properties(call: Call, properties: Mapping[str, Any], priority_max: int) -> Call:
+    priority = properties.get("priority")
+    if priority is not None and priority != call.priority:
+        check_priority("priority", priority, priority_max)
+    others = {
+        name: value for name, value in properties.items() if name not in _OWN_PROPERTIES or name in call.properties
+    }
+    return replace(call, priority=priority, reply_to=str(properties.get("reply_to") or ""), properties=others)
+
+
+def _with_headers(call: Call, given: Mapping[str, Any], headers: Mapping[str, Any]) -> Call:
+    """Return the call with `headers`. Standard headers become fields, because the broker and a signature use those."""
+    custom = {name: value for name, value in headers.items() if name not in STANDARD_HEADERS or name in call.headers}
+    if all(headers.get(name) == given.get(name) for name in STANDARD_HEADERS):
+        return replace(call, headers=custom, argsrepr=given["argsrepr"], kwargsrepr=given["kwargsrepr"])
+    fields = parse_headers_lenient(headers)
+    time_limit_s, soft_time_limit_s = fields.timelimit or (None, None)
+    return replace(
+        call,
+        headers=custom,
+        shadow=fields.shadow,
+        eta=parse_header_datetime(fields.eta, "eta"),
+        expires=parse_header_datetime(fields.expires, "expires"),
+        group=fields.group,
+        group_index=fields.group_index,
+        retries=fields.retries or 0,
+        time_limit_s=time_limit_s,
+        soft_time_limit_s=soft_time_limit_s,
+        root_id=fields.root_id,
+        parent_id=fields.parent_id,
+        argsrepr=fields.argsrepr or "",
+        kwargsrepr=fields.kwargsrepr or "",
+        origin=fields.origin or "",
+        ignore_result=fields.ignore_result,
+        replaced_task_nesting=fields.replaced_task_nesting or 0,
+        stamped_headers=fields.stamped_headers,
+        stamps=fields.stamps or {},
+    )

@@ -1,0 +1,136 @@
+"""The signals of a child process, and those of one run in a child or in eager mode.
+
+`task_prerun` and `task_postrun` enclose everything that belongs to the run: hooks, follow-up messages and the log line.
+Tracers and log filters that are set up in the first therefore see all of it.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+from operator import attrgetter
+from typing import Any
+
+from celeriac.core.execute import traceback_text
+from celeriac.model import states
+from celeriac.model.call import RequestFields
+from celeriac.model.context import Run, get_current_run, leave_run, set_current_run
+from celeriac.model.run import ExceptionInfo, Outcome
+from celeriac.runtime.dispatch import Signal
+from celeriac.runtime.signals import (
+    task_failure,
+    task_internal_error,
+    task_postrun,
+    task_prerun,
+    task_retry,
+    task_success,
+    worker_process_init,
+    worker_process_shutdown,
+)
+from celeriac.worker.log import tasks as log_tasks
+
+RUN_SIGNALS = (task_prerun, task_postrun, task_success, task_failure, task_retry, task_internal_error)
+get_receivers = attrgetter("receivers")
+"""``any(map(get_receivers, RUN_SIGNALS))`` tells whether a run needs `RunSignals`, and calls no Python function."""
+
+
+@contextmanager
+def process_signals(hostname: str) -> Iterator[None]:
+    """Send `worker_process_init` before the block, in which a child serves jobs, and `worker_process_shutdown` after."""
+    worker_process_init.send(hostname)
+    exitcode = 1
+    try:
+        yield
+        exitcode = 0
+    finally:
+        worker_process_shutdown.send(hostname, pid=os.getpid(), exitcode=exitcode)
+
+
+class RunSignals:
+    """The sender of one run's signals. Receivers see the run as the current task and cannot change its outcome."""
+
+    __slots__ = ("_fields", "_run")
+
+    def __init__(self, run: Run, fields: RequestFields) -> None:
+        self._run = run
+        self._fields = fields
+        run.on_outcome = self.outcome
+
+    def prerun(self) -> None:
+        """Send `task_prerun`."""
+        if task_prerun.receivers:
+            fields = self._fields
+            self._send(task_prerun, task_id=fields.id, task=self._run.task, args=fields.args, kwargs=fields.kwargs)
+
+    def outcome(self, outcome: Outcome) -> None:
+        """Send `task_success`, `task_failure` or `task_retry`, if the outcome is one of these."""
+        state = outcome.state
+        if state == states.SUCCESS:
+            if task_success.receivers:
+                self._send(task_success, result=outcome.value, runtime=outcome.runtime_s)
+        elif self._run.ended_by is not None:
+            pass  # the node decides the final state, which is signalled when another run records it
+        elif state == states.FAILURE and outcome.error is not None:
+            self.failure(outcome.error, outcome.einfo)
+        elif state == states.RETRY:
+            self._send(task_retry, request=self._run.context, reason=outcome.raised, einfo=outcome.einfo)
+
+    def failure(self, error: BaseException, einfo: ExceptionInfo | None = None) -> None:
+        """Send `task_failure`."""
+        self._send_error(task_failure, error, einfo)
+
+    def internal_error(self, error: BaseException) -> None:
+        """Send `task_internal_error`."""
+        context = self._run.context
+        names = ("id", "task", "args", "kwargs", "retries", "root_id", "parent_id", "group", "hostname", "headers")
+        self._send_error(task_internal_error, error, None, request={name: context.get(name) for name in names})
+
+    def postrun(self, outcome: Outcome | None) -> None:
+        """Send `task_postrun`. The state and value are None if the run was interrupted or has no outcome."""
+        if not task_postrun.receivers:
+            return
+        run, fields = self._run, self._fields
+        state, value = None, None
+        if outcome is not None and outcome.state == states.SUCCESS:
+            state, value = outcome.state, outcome.value
+        elif outcome is not None and run.ended_by is None:
+            state, value = outcome.state, outcome.raised
+        self._send(
+            task_postrun,
+            task_id=fields.id,
+            task=run.task,
+            args=fields.args,
+            kwargs=fields.kwargs,
+            retval=value,
+            state=state,
+        )
+
+    def _send_error(self, signal: Signal, error: BaseException, einfo: ExceptionInfo | None, **more: Any) -> None:
+        if signal.receivers:
+            fields = self._fields
+            einfo = einfo or ExceptionInfo(error, traceback_text(error), internal=signal is task_internal_error)
+            self._send(
+                signal,
+                task_id=fields.id,
+                exception=error,
+                args=fields.args,
+                kwargs=fields.kwargs,
+                traceback=einfo.tb or einfo.traceback,  # text if the process that had the frames is gone
+                einfo=einfo,
+                **more,
+            )
+
+    def _send(self, signal: Signal, **named: Any) -> None:
+        run, current = self._run, get_current_run()
+        if current is not run:
+            run.parent = current
+        token = set_current_run(run)
+        try:
+            signal.send(run.task, **named)
+        except run.propagates:
+            raise
+        except BaseException as error:  # noqa: BLE001 - SystemExit, for example, must not end the child
+            log_tasks.hook_failed(self._fields, str(signal.name), error)
+        finally:
+            leave_run(token)
