@@ -96,7 +96,9 @@ IMPURE_CALLS = {"open", "print", "input", "now", "utcnow", "today"}
 def _adapter_of(name: str) -> str | None:
     """Return the technology that a module belongs to, or None if it is not part of an adapter."""
     parts = name.split(".")
-    is_adapter = parts[:2] == ["celeriac", "adapters"] and len(parts) > 2 and parts[2] not in {"base", "registry"}
+    is_adapter = (
+        parts[:2] == ["celeriac", "adapters"] and len(parts) > 2 and parts[2] not in {"base", "registry", "table"}
+    )
     return parts[2] if is_adapter else None
 
 
@@ -142,7 +144,7 @@ def test_only_the_registry_and_test_support_load_adapters():
         for module in modules()
         if module.package not in {"adapters", "testing", "contrib"} and not module.name.startswith("celeriac.backends.")
         for found in imports(module)
-        if package_of(found.target) == "adapters" and found.target != REGISTRY
+        if package_of(found.target) == "adapters" and found.target not in {REGISTRY, "celeriac.adapters.table"}
     ]
     assert not wrong
 

@@ -190,17 +190,13 @@ def test_an_unknown_scheme_names_what_there_is_also_of_others_and_where_more_may
 
 
 def test_a_scheme_whose_driver_is_an_extra_names_the_extra(tmp_path: Path):
-    info = tmp_path / "with-extra" / "celeriac-9.9.dist-info"
-    info.mkdir(parents=True)
-    (info / "METADATA").write_text("Metadata-Version: 2.1\nName: celeriac\nVersion: 9.9\nProvides-Extra: mongodb\n")
-    source = Path(celeriac.__file__).parents[1]
     found = run(
-        f"import sys; sys.path.insert(0, {str(info.parent)!r}); sys.path.insert(1, {str(source)!r})\n"
+        "import sys; sys.modules['hiredis'] = None\n"
         "from celeriac.adapters.registry import open_broker_class\n"
-        "try:\n    open_broker_class('mongodb://x', {})\nexcept Exception as exc:\n    print(exc)\n",
+        "try:\n    open_broker_class('redis://x', {})\nexcept Exception as exc:\n    print(exc)\n",
         tmp_path,
     )
-    assert "pip install 'celeriac[mongodb]'" in found.stdout, found.stderr
+    assert "pip install 'celeriac[redis]'" in found.stdout, found.stderr
 
 
 def test_an_adapter_that_cannot_be_loaded_names_its_distribution(site: Path, tmp_path: Path):

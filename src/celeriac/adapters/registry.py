@@ -8,41 +8,11 @@ import threading
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
+from celeriac.adapters.table import AMQP_SCHEMES, BACKENDS, BROKERS, Adapter, broker_row, find_row
 from celeriac.model.blobs import Shelf
 from celeriac.model.errors import BackendMisconfigured, BrokerMisconfigured, ImproperlyConfigured
 from celeriac.model.ports import Backend, Broker, Clock
 from celeriac.model.urls import mask_url, parse_url
-
-REDIS_SCHEMES = ("redis", "rediss", "valkey", "valkeys", "redis+socket", "socket", "unix", "sentinel")
-"""URL schemes of Redis and compatible servers."""
-
-AMQP_SCHEMES = ("amqp", "amqps", "pyamqp")
-"""URL schemes of RabbitMQ and other AMQP 0-9-1 servers."""
-
-BROKERS: Mapping[str, str] = {
-    "memory": "celeriac.adapters.memory.broker:MemoryBroker",
-    "sqlite": "celeriac.adapters.sqlite.broker:SqliteBroker",
-    **dict.fromkeys(REDIS_SCHEMES, "celeriac.adapters.redis.broker:RedisBroker"),
-    **dict.fromkeys(AMQP_SCHEMES, "celeriac.adapters.amqp.broker:AmqpBroker"),
-}
-"""URL scheme to class path of the built-in brokers."""
-
-BACKENDS: Mapping[str, str] = {
-    **dict.fromkeys(("memory", "cache+memory"), "celeriac.adapters.memory.backend:MemoryBackend"),
-    "sqlite": "celeriac.adapters.sqlite.backend:SqliteBackend",
-    **dict.fromkeys(REDIS_SCHEMES, "celeriac.adapters.redis.backend:RedisBackend"),
-    "rpc": "celeriac.adapters.amqp.rpc.backend:RpcBackend",
-}
-"""URL scheme to class path of the built-in result backends."""
-
-EXTRAS: Mapping[str, str] = {
-    **dict.fromkeys(REDIS_SCHEMES, "redis"),
-    **dict.fromkeys(AMQP_SCHEMES, "amqp"),
-    **dict.fromkeys(("postgresql", "mysql", "mariadb", "db+postgresql", "db+mysql", "sqla"), "sqlalchemy"),
-    "sqs": "sqs",
-    "mongodb": "mongodb",
-}
-"""URL scheme to the package extra that installs its driver, in releases that provide the extra."""
 
 BROKER_GROUP = "celeriac.brokers"
 BACKEND_GROUP = "celeriac.backends"
@@ -94,30 +64,11 @@ def open_blob_folder(path: str, clock: Clock) -> Shelf:
     return BlobFolder(path, clock)
 
 
-def is_redis(url: Any) -> bool:
-    """Return whether the URL names a Redis server or its sentinels."""
-    return isinstance(url, str) and url.partition(":")[0].lower() in REDIS_SCHEMES
-
-
-def is_amqp(url: Any) -> bool:
-    """Return whether the URL names an AMQP 0-9-1 server."""
-    return isinstance(url, str) and url.partition(":")[0].lower() in AMQP_SCHEMES
-
-
-def has_exchanges(url: Any) -> bool:
-    """Return whether the broker supports exchanges, whether the server or the producer routes them."""
-    return is_amqp(url) or is_redis(url)
-
-
-def is_rpc(url: Any) -> bool:
-    """Return whether the URL names the RPC backend, which sends results as reply messages."""
-    return isinstance(url, str) and url.partition(":")[0].lower() == "rpc"
-
-
 def can_keep_results(url: str) -> bool:
     """Return whether a broker's URL can also serve as the result backend."""
     _scheme(url, BrokerMisconfigured)  # a malformed URL is reported as the broker's
-    return _find(BACKENDS, BACKEND_GROUP, url, BackendMisconfigured) is not None
+    row = broker_row(url)
+    return row.keeps_results if row.name else _find(BACKENDS, BACKEND_GROUP, url, BackendMisconfigured) is not None
 
 
 _importing = threading.RLock()
@@ -159,11 +110,12 @@ def _scheme(url: str, error: _Misconfigured) -> str:
         raise error(str(exc)) from None
 
 
-def _find(known: Mapping[str, str], group: str, url: str, error: _Misconfigured) -> str | _EntryPoint | None:
+def _find(known: tuple[Adapter, ...], group: str, url: str, error: _Misconfigured) -> Adapter | _EntryPoint | None:
     """Locate the adapter class for a URL. Built-in schemes cannot be overridden; others must be registered only once."""
     scheme = _scheme(url, error)
-    if scheme in known:
-        return known[scheme]
+    row = find_row(known, scheme)
+    if row.name:
+        return row
     found = [each for each in _entry_points(group) if each.scheme == scheme]
     if len({each.path for each in found}) > 1:
         several = " and ".join(sorted(f"{each.distribution} ({each.path})" for each in found))
@@ -172,10 +124,12 @@ def _find(known: Mapping[str, str], group: str, url: str, error: _Misconfigured)
 
 
 def _load(target: Any, url: str, error: _Misconfigured) -> Any:
-    """Import an adapter class from a path or entry point, or return a given class. Raises `error` with a fix."""
-    path, distribution = (
-        (target.path, f" of {target.distribution}") if isinstance(target, _EntryPoint) else (target, "")
-    )
+    """Import an adapter class from a row, entry point or path, or return a given class. Raises `error` with a fix."""
+    path, distribution, extra = target, "", ""
+    if isinstance(target, Adapter):
+        path, extra = f"celeriac.adapters.{target.path}", target.extra
+    elif isinstance(target, _EntryPoint):
+        path, distribution = target.path, f" of {target.distribution}"
     if not isinstance(path, str):
         return path
     module, _, name = path.rpartition(":" if ":" in path else ".")
@@ -183,32 +137,20 @@ def _load(target: Any, url: str, error: _Misconfigured) -> Any:
         with _importing:
             return getattr(importlib.import_module(module), name)
     except (ImportError, AttributeError) as exc:
-        advice = _install_hint(url.partition("://")[0]) if isinstance(exc, ImportError) and not distribution else ""
-        raise error(f"cannot load {path}{distribution} for {mask_url(url)}: {exc}{advice and '; ' + advice}") from exc
+        advice = f"; pip install 'celeriac[{extra}]'" if extra and isinstance(exc, ImportError) else ""
+        raise error(f"cannot load {path}{distribution} for {mask_url(url)}: {exc}{advice}") from exc
 
 
-def _unknown_scheme_message(field: str, url: str, known: Mapping[str, str], group: str) -> str:
+def _unknown_scheme_message(field: str, url: str, known: tuple[Adapter, ...], group: str) -> str:
     scheme = parse_url(url).scheme
-    available = [f"{name}://" for name in sorted(known)] + [
+    available = [f"{name}://" for name in sorted(name for row in known for name in row.schemes)] + [
         f"{each.scheme}:// ({each.distribution})" for each in _entry_points(group)
     ]
     if scheme in AMQP_SCHEMES:
         advice = "use rpc:// to send results over RabbitMQ"
     else:
-        advice = _install_hint(scheme) or f"another distribution may add it (entry point {group})"
+        advice = f"another distribution may add it (entry point {group})"
     return (
         f"{field}: no installed adapter supports {scheme}:// ({mask_url(url)}); "
         f"available: {', '.join(available)}; {advice}"
     )
-
-
-def _install_hint(scheme: str) -> str:
-    """Return the pip command for a scheme, or an empty string if this release has no extra for it."""
-    from importlib.metadata import PackageNotFoundError, metadata
-
-    extra = EXTRAS.get(scheme)
-    try:
-        provided = metadata("celeriac").get_all("Provides-Extra") or []
-    except PackageNotFoundError:  # run from a checkout
-        provided = []
-    return f"pip install 'celeriac[{extra}]'" if extra in provided else ""

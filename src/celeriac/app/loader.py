@@ -10,10 +10,9 @@ from collections.abc import Callable, Iterable, Mapping
 from datetime import timezone, tzinfo
 from typing import Any
 
-from celeriac.adapters.registry import has_exchanges, is_amqp
+from celeriac.adapters.table import broker_row
 from celeriac.core.route import Router
 from celeriac.model.errors import ImproperlyConfigured
-from celeriac.model.message import PRIORITY_MAX
 from celeriac.settings import Settings
 from celeriac.settings.adapters import broker_url, make_entities
 from celeriac.settings.sources import read_source, resolve
@@ -102,18 +101,17 @@ def _router(name: str) -> Any:
 
 def make_router(conf: Settings) -> Router:
     """Build the router for these settings. Raises ImproperlyConfigured."""
-    url = broker_url(conf, for_writing=True)
+    broker = broker_row(broker_url(conf, for_writing=True))
     router = Router(
         resolved_routes(conf["task_routes"]),
         conf["task_queues"],
         conf["task_default_queue"],
         bool(conf["task_create_missing_queues"]),
         conf.derived(make_entities),
-        has_exchanges(url),
+        broker.exchanges,
         conf["task_default_delivery_mode"],
     )
-    if is_amqp(url):
-        router.priority_max = PRIORITY_MAX
+    router.priority_max = broker.priority_max
     return router
 
 

@@ -135,7 +135,7 @@ def _is_ambiguous(entries: list[re.Match[str]], scheme: str) -> bool:
 
 def _family(scheme: str) -> str:
     """Map schemes that can share a failover list, such as amqp, amqps and pyamqp, to one name."""
-    return scheme.lower().removeprefix("py").rstrip("s")
+    return scheme.lower().replace("librabbitmq", "amqp").removeprefix("py").rstrip("s")
 
 
 def _url(entry: re.Match[str], first_scheme: str) -> Url:

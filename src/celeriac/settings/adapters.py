@@ -2,18 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
-from celeriac.adapters.registry import (
-    can_keep_results,
-    has_exchanges,
-    is_amqp,
-    is_redis,
-    is_rpc,
-    open_backend_class,
-    open_broker_class,
-)
+from celeriac.adapters.registry import can_keep_results, open_backend_class, open_broker_class
+from celeriac.adapters.table import Adapter, backend_row, broker_row
 from celeriac.model.entities import Entities, Exchange, Queue, queue_of
 from celeriac.model.errors import BackendMisconfigured, BrokerMisconfigured
 from celeriac.model.ports import Backend, Broker, KvAtomic
@@ -60,7 +53,7 @@ def broker_url(conf: Settings, for_writing: bool = False) -> str:
     url = conf["broker_write_url" if for_writing else "broker_read_url"] or conf["broker_url"] or DEFAULT_URL
     if isinstance(url, (list, tuple)) or ";" in url:
         urls = list(url) if isinstance(url, (list, tuple)) else url.split(";")
-        if is_redis(urls[0]) or is_amqp(urls[0]):
+        if broker_row(urls[0]).several_urls:
             # Sentinels or cluster nodes: several URLs of one broker.
             return ";".join(urls)
         if len(urls) != 1:
@@ -81,16 +74,15 @@ def backend_url(conf: Settings) -> Any:
 def make_broker(conf: Settings, for_writing: bool = False, url: str | None = None) -> Broker:
     """Return a new, unopened broker for `url` or the configured URL. Raises BrokerMisconfigured."""
     url = broker_url(conf, for_writing) if url is None else url
-    options = {**_options(conf), **_tls(conf["broker_use_ssl"]), **conf["broker_transport_options"]}
+    row = broker_row(url)
+    options = _broker_options(conf, row)
     results = backend_url(conf)
-    if is_redis(url) and is_redis(results):
-        # On the same server, broker and backend share transactions.
+    if row.name and row.name == backend_row(results).name:
+        # On the same server, broker and backend may share transactions.
         options["result_backend"] = {"url": results, "options": _backend_options(conf)}
-    if has_exchanges(url):
+    if row.exchanges:
         options["entities"] = lambda: conf.derived(make_entities)
-    if is_amqp(url):
-        options = {**_amqp_options(conf), **options}
-        options |= {name: conf[name] for name in _BUS_SETTINGS if conf[name] is not None}
+    if row.needs_state:
         options["state"] = make_state(conf)
     return open_broker_class(url, options)
 
@@ -101,7 +93,7 @@ def make_backend(conf: Settings) -> Backend | None:
 
 
 def make_state(conf: Settings) -> Backend | None:
-    """Return a new, unopened `KvAtomic` store for the state that an AMQP broker cannot keep, or None.
+    """Return a new, unopened `KvAtomic` store for the state that a broker cannot keep, or None.
 
     Without `state_backend`, the result backend is used if it is suitable.
 
@@ -110,11 +102,11 @@ def make_state(conf: Settings) -> Backend | None:
     """
     named = conf["state_backend"]
     if named is None:
-        url = backend_url(conf)
-        made = None if is_rpc(url) else open_backend_class(url, _backend_options(conf), conf["override_backends"] or {})
+        made = None if backend_row(backend_url(conf)).name == "rpc" else make_backend(conf)
         return made if _keeps_state(made) else None
     try:
-        state = open_backend_class(named, _options(conf), conf["override_backends"] or {})
+        options = {**_options(conf), **_row_settings(conf, backend_row(named))}
+        state = open_backend_class(named, options, conf["override_backends"] or {})
     except BackendMisconfigured as exc:
         raise BrokerMisconfigured(f"state_backend: {exc}") from exc
     if state is None or _keeps_state(state):
@@ -158,36 +150,43 @@ def result_formats(conf: Settings) -> ResultFormats:
     return ResultFormats(written, accepted)
 
 
+def _row_settings(conf: Settings, row: Adapter) -> dict[str, Any]:
+    return {name: conf[name] for name in row.settings if conf.get(name) is not None}
+
+
+def _broker_options(conf: Settings, row: Adapter) -> dict[str, Any]:
+    derived = _BROKER_OPTIONS[row.name](conf) if row.name in _BROKER_OPTIONS else {}
+    options = {**_options(conf), **_tls(conf["broker_use_ssl"]), **derived, **_row_settings(conf, row)}
+    return {**options, **conf["broker_transport_options"]}
+
+
 def _backend_options(conf: Settings) -> dict[str, Any]:
-    options = _options(conf)
-    if is_redis(backend_url(conf)) or is_rpc(backend_url(conf)):
-        options["result_formats"] = result_formats(conf)
-    if is_redis(backend_url(conf)):
-        if conf["result_backend"] is None:
-            # The backend is on the broker's server, so it inherits the broker's connection options.
-            broker = conf["broker_transport_options"]
-            inherited = {
-                name: value for name, value in broker.items() if name in _CONNECTION_OPTIONS or name.startswith("ssl")
-            }
-            options |= {**_tls(conf["broker_use_ssl"]), **inherited}
-            if broker.get("cluster") and "global_keyprefix" in broker:
-                # The prefix's hash tag selects the cluster node; result keys must be on the same node.
-                options["global_keyprefix"] = broker["global_keyprefix"]
-        options |= {name: conf[setting] for setting, name in _REDIS_SETTINGS.items() if conf[setting] is not None}
-        options |= _tls(conf["redis_backend_use_ssl"])
-    if is_rpc(backend_url(conf)):
-        options["result_persistent"] = bool(conf["result_persistent"])
-        # Results are sent through the broker.
-        broker = {**_options(conf), **_tls(conf["broker_use_ssl"]), **conf["broker_transport_options"]}
-        options["broker"] = {"url": broker_url(conf), "options": {**_amqp_options(conf), **broker}}
+    row = backend_row(backend_url(conf))
+    derived = _BACKEND_OPTIONS[row.name](conf) if row.name in _BACKEND_OPTIONS else {}
+    options = {**_options(conf), "result_formats": result_formats(conf), **derived, **_row_settings(conf, row)}
     return {**options, **conf["result_backend_transport_options"]}
 
 
-_BUS_SETTINGS = (
-    "event_exchange", "event_queue_prefix", "event_queue_expires", "event_queue_ttl", "control_queue_expires",
-    "control_queue_ttl",
-)  # fmt: skip
-"""Settings for broadcast queues on RabbitMQ, passed on as options with the same names."""
+def _redis_backend_options(conf: Settings) -> dict[str, Any]:
+    options: dict[str, Any] = {}
+    if conf["result_backend"] is None:
+        # The backend is on the broker's server, so it inherits the broker's connection options.
+        broker = conf["broker_transport_options"]
+        inherited = {
+            name: value for name, value in broker.items() if name in _CONNECTION_OPTIONS or name.startswith("ssl")
+        }
+        options |= {**_tls(conf["broker_use_ssl"]), **inherited}
+        if broker.get("cluster") and "global_keyprefix" in broker:
+            # The prefix's hash tag selects the cluster node; result keys must be on the same node.
+            options["global_keyprefix"] = broker["global_keyprefix"]
+    options |= {name: conf[setting] for setting, name in _REDIS_SETTINGS.items() if conf[setting] is not None}
+    return options | _tls(conf["redis_backend_use_ssl"])
+
+
+def _rpc_options(conf: Settings) -> dict[str, Any]:
+    """Return the options of a backend that sends results through the broker."""
+    broker = {"url": broker_url(conf), "options": _broker_options(conf, broker_row("amqp"))}
+    return {"result_persistent": bool(conf["result_persistent"]), "broker": broker}
 
 
 def _amqp_options(conf: Settings) -> dict[str, Any]:
@@ -197,6 +196,14 @@ def _amqp_options(conf: Settings) -> dict[str, Any]:
         "login_method": conf["broker_login_method"],
         "failover_strategy": conf["broker_failover_strategy"],
     }
+
+
+_BROKER_OPTIONS: Mapping[str, Callable[[Settings], dict[str, Any]]] = {"amqp": _amqp_options}
+_BACKEND_OPTIONS: Mapping[str, Callable[[Settings], dict[str, Any]]] = {
+    "redis": _redis_backend_options,
+    "rpc": _rpc_options,
+}
+"""By adapter name, options that are computed from the settings. `Adapter.settings` covers those that are copied."""
 
 
 def _tls(wanted: bool | Mapping[str, Any] | None) -> dict[str, Any]:

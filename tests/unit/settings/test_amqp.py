@@ -10,7 +10,7 @@ import pytest
 
 from celeriac import Celeriac
 from celeriac.adapters.amqp.client.url import SCHEMES
-from celeriac.adapters.registry import AMQP_SCHEMES, BROKERS, EXTRAS, is_amqp
+from celeriac.adapters.table import AMQP_SCHEMES, broker_row
 from celeriac.exceptions import BrokerMisconfigured
 from celeriac.settings.adapters import broker_url, make_broker
 
@@ -32,9 +32,9 @@ def address_of(settings):
 def test_the_catalogue_and_the_store_know_the_same_addresses():
     assert set(AMQP_SCHEMES) < SCHEMES
     for scheme in AMQP_SCHEMES:
-        assert (BROKERS[scheme], EXTRAS[scheme]) == ("celeriac.adapters.amqp.broker:AmqpBroker", "amqp")
-        assert is_amqp(f"{scheme}://box//")
-    assert not is_amqp("redis://box")
+        assert make_broker(conf(f"{scheme}://box//")).facts.name == "amqp"
+        assert broker_row(f"{scheme}://box//").extra == "amqp"
+    assert broker_row("redis://box").name != "amqp"
 
 
 def test_a_broker_is_found_by_its_address_and_shows_no_secret():

@@ -10,7 +10,7 @@ import pytest
 
 from celeriac import Celeriac
 from celeriac.adapters.redis.client.url import SCHEMES
-from celeriac.adapters.registry import BACKENDS, BROKERS, EXTRAS, REDIS_SCHEMES, is_redis
+from celeriac.adapters.table import REDIS_SCHEMES, backend_row, broker_row
 from celeriac.exceptions import BrokerMisconfigured
 from celeriac.model.errors import NoEffectWarning
 from celeriac.settings.adapters import _backend_options, broker_url, make_broker
@@ -28,13 +28,10 @@ def conf(broker=SERVER, **settings):
 def test_the_catalogue_and_the_store_know_the_same_addresses():
     assert set(REDIS_SCHEMES) == SCHEMES
     for scheme in REDIS_SCHEMES:
-        assert {BROKERS[scheme], BACKENDS[scheme], EXTRAS[scheme]} == {
-            "celeriac.adapters.redis.broker:RedisBroker",
-            "celeriac.adapters.redis.backend:RedisBackend",
-            "redis",
-        }
-        assert is_redis(f"{scheme}://box/0")
-    assert not is_redis("sqlite:///a.db")
+        broker, backend = broker_row(f"{scheme}://box/0"), backend_row(f"{scheme}://box/0")
+        assert (broker.path, backend.path) == ("redis.broker:RedisBroker", "redis.backend:RedisBackend")
+        assert broker.extra == backend.extra == "redis"
+    assert broker_row("sqlite:///a.db").name != "redis"
 
 
 def test_results_are_kept_where_the_messages_are_unless_it_is_said_otherwise():

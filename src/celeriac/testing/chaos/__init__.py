@@ -30,9 +30,9 @@ from typing import Any
 from msgspec import Struct
 
 from celeriac.adapters.base.audit import AuditLog, RecordEntry
-from celeriac.adapters.registry import AMQP_SCHEMES, is_amqp
 from celeriac.adapters.sqlite.audit import SqliteAuditLog
 from celeriac.adapters.sqlite.connection import database_path
+from celeriac.adapters.table import AMQP_SCHEMES, broker_row
 from celeriac.app.base import Celeriac
 from celeriac.model.errors import CeleriacError
 from celeriac.model.message import Record
@@ -177,7 +177,11 @@ class _ChaosRun:
             problems: list[str] = []
             if down := cluster.await_up():
                 problems.append(f"{down} workers did not restart")
-            held_s = cluster.kills[-1].at + _HELD_S - time.monotonic() if cluster.kills and is_amqp(config.url) else 0.0
+            held_s = (
+                cluster.kills[-1].at + _HELD_S - time.monotonic()
+                if cluster.kills and broker_row(config.url).name == "amqp"
+                else 0.0
+            )
             _sleep(max(_LINGER_S, held_s))
             if left_behind := cluster.stop():
                 problems.append(f"{left_behind} worker processes were left behind")

@@ -15,7 +15,7 @@ from typing import Any
 
 from msgspec import Struct
 
-from celeriac.adapters.registry import is_amqp
+from celeriac.adapters.table import broker_row
 from celeriac.app.base import Celeriac
 from celeriac.app.task import Task
 
@@ -110,7 +110,7 @@ def make_app(url: str, queue: str, folder: str, settings: Mapping[str, Any]) -> 
         settings: Additional app settings.
     """
     run_log = RunLog(folder)
-    app = Celeriac("chaos", broker=url, backend="rpc://" if is_amqp(url) else url)
+    app = Celeriac("chaos", broker=url, backend="rpc://" if broker_row(url).name == "amqp" else url)
     app.conf.update({"task_default_queue": queue, "result_expires": _KEEP_S, **settings})
 
     @app.task(name=BLOCKING, bind=True)

@@ -30,7 +30,7 @@ DEFAULT_CONNECT_TIMEOUT_S = 4.0
 DEFAULT_TIMEOUT_S = 5.0
 
 _TLS_SCHEMES = frozenset({"amqps"})
-SCHEMES = frozenset({"amqp", "pyamqp", "rpc"}) | _TLS_SCHEMES
+SCHEMES = frozenset({"amqp", "pyamqp", "librabbitmq", "rpc"}) | _TLS_SCHEMES
 """The accepted URL schemes."""
 
 MECHANISMS = ("PLAIN", "AMQPLAIN", "EXTERNAL")

@@ -1,0 +1,95 @@
+"""The table of built-in brokers and result backends. A new adapter is one module and one row here."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+
+class Adapter(NamedTuple):
+    """A built-in broker or result backend, described without importing it."""
+
+    name: str
+    """The technology. A broker and a backend of the same technology have the same name."""
+    schemes: tuple[str, ...]
+    """The URL schemes. ``db+*`` matches every scheme that starts with ``db+``."""
+    path: str
+    """The class, as ``module:Class`` below `celeriac.adapters`. It is called with the URL and the options."""
+    extra: str = ""
+    """The package extra that installs the driver."""
+    settings: tuple[str, ...] = ()
+    """Settings that are passed as options of the same name, unless they are None."""
+    keeps_results: bool = False
+    """Whether the broker's URL is also the default result backend."""
+    several_urls: bool = False
+    """Whether the broker accepts several URLs, which it receives joined by semicolons."""
+    exchanges: bool = False
+    """Whether the broker routes by exchanges. The option ``entities`` then returns the declarations."""
+    needs_state: bool = False
+    """Whether the broker receives the option ``state``: the unopened store of ``state_backend``, or None."""
+    priority_max: int = 9
+    """The highest priority number that the broker accepts."""
+
+
+REDIS_SCHEMES = ("redis", "rediss", "valkey", "valkeys", "redis+socket", "socket", "unix", "sentinel")
+AMQP_SCHEMES = ("amqp", "amqps", "pyamqp", "librabbitmq")
+
+_AMQP_SETTINGS = (
+    "event_exchange", "event_queue_prefix", "event_queue_expires", "event_queue_ttl", "control_queue_expires",
+    "control_queue_ttl",
+)  # fmt: skip
+
+BROKERS: tuple[Adapter, ...] = (
+    Adapter(
+        "amqp",
+        AMQP_SCHEMES,
+        "amqp.broker:AmqpBroker",
+        "amqp",
+        _AMQP_SETTINGS,
+        several_urls=True,
+        exchanges=True,
+        needs_state=True,
+        priority_max=255,
+    ),
+    Adapter("memory", ("memory",), "memory.broker:MemoryBroker", keeps_results=True),
+    Adapter(
+        "redis",
+        REDIS_SCHEMES,
+        "redis.broker:RedisBroker",
+        "redis",
+        keeps_results=True,
+        several_urls=True,
+        exchanges=True,
+    ),
+    Adapter("sqlite", ("sqlite",), "sqlite.broker:SqliteBroker", keeps_results=True),
+)
+"""The built-in brokers, sorted by name."""
+
+BACKENDS: tuple[Adapter, ...] = (
+    Adapter("memory", ("memory", "cache+memory"), "memory.backend:MemoryBackend"),
+    Adapter("redis", REDIS_SCHEMES, "redis.backend:RedisBackend", "redis"),
+    Adapter("rpc", ("rpc",), "amqp.rpc.backend:RpcBackend"),
+    Adapter("sqlite", ("sqlite",), "sqlite.backend:SqliteBackend"),
+)
+"""The built-in result backends, sorted by name."""
+
+_NOT_BUILT_IN = Adapter("", (), "")
+
+
+def broker_row(url: object) -> Adapter:
+    """Return the row for a broker URL, or a row with an empty name and the defaults if it is not built in."""
+    return find_row(BROKERS, url)
+
+
+def backend_row(url: object) -> Adapter:
+    """Return the row for a result backend URL, or a row with an empty name and the defaults if it is not built in."""
+    return find_row(BACKENDS, url)
+
+
+def find_row(rows: tuple[Adapter, ...], url: object) -> Adapter:
+    """Return the row that has the scheme of `url`. An exact match takes precedence over a pattern."""
+    scheme = url.partition(":")[0].lower() if isinstance(url, str) else ""
+    for wanted in (scheme, scheme.partition("+")[0] + "+*" if "+" in scheme else None):
+        for row in rows:
+            if wanted in row.schemes:
+                return row
+    return _NOT_BUILT_IN
