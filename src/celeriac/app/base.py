@@ -44,11 +44,12 @@ from celeriac.app.worker import AppWorker
 from celeriac.canvas.factories import signature
 from celeriac.canvas.signature import Signature
 from celeriac.client.blobs import make_blobs, make_body_offloader
-from celeriac.client.blocking import LoopAwareBatchBlock, blocking_detector
-from celeriac.client.calls import make_call, record_child
+from celeriac.client.blocking import LoopAwareBatchBlock, blocking_detector, run_in_thread
+from celeriac.client.calls import make_call, record_child, send_unique
 from celeriac.client.options import resolve_options_by_name
 from celeriac.client.producer import MessageProducer
 from celeriac.client.results import ResultConsumer
+from celeriac.client.unique import UniqueSender
 from celeriac.core.route import Router
 from celeriac.model.blobs import BLOB
 from celeriac.model.clock import AppClock, SystemClock
@@ -70,7 +71,7 @@ from celeriac.runtime.fork import after_fork_each
 from celeriac.runtime.signals import import_modules
 from celeriac.security import enable_signing
 from celeriac.settings import Settings
-from celeriac.settings.adapters import broker_url, make_backend, make_broker, result_formats
+from celeriac.settings.adapters import broker_url, make_backend, make_broker, make_state_store, result_formats
 from celeriac.settings.sources import read_source, resolve
 from celeriac.wire.arguments import with_pydantic_validation
 from celeriac.wire.records import ResultMeta, decode_record
@@ -183,6 +184,7 @@ class Celeriac(MissingAttributeHints):
         """The clock that timestamps and schedules this app's calls."""
         self.producer = MessageProducer(self._make_open_broker)
         self.result_consumer = ResultConsumer(self.make_backend)
+        self.unique_sender = UniqueSender(self.make_state_store)
         self._backend = ResultStore(self)
         if set_as_current:
             self.set_current()
@@ -510,6 +512,8 @@ class Celeriac(MissingAttributeHints):
         **options: Any,
     ) -> Result[Any]:
         """Send a task by name without blocking the event loop. See `send_task`."""
+        if resolve_options_by_name(self, name).policy.unique is not None:
+            return await run_in_thread(lambda: self._send_by_name(name, args, kwargs, options))
         return await self.producer.sending(lambda: self._send_by_name(name, args, kwargs, options))
 
     def _send_by_name(
@@ -537,7 +541,12 @@ class Celeriac(MissingAttributeHints):
         result: Result[Any] = Result(message.id, None, message.task, self, None, ignored, sent=True)
         if not message.exchange:  # otherwise the queue is only a label
             result.destination = (message.queue, message.eta_at)
-        self.producer.send(message, retries, on_published)
+        if resolved.policy.unique is None:
+            self.producer.send(message, retries, on_published)
+        else:
+            task_id = send_unique(self.tasks[name], message, retries, on_published, args or (), kwargs or {}, options)
+            if task_id != message.id:
+                result = Result(task_id, None, message.task, self, None, ignored, sent=True)
         record_child(result, resolved, options)
         return result
 
@@ -598,6 +607,17 @@ class Celeriac(MissingAttributeHints):
     def make_backend(self) -> Backend | None:
         """Return a new, unopened result backend for the current settings, or None if results are disabled."""
         return make_backend(self.conf)
+
+    def make_state_store(self, needed_by: str) -> Backend:
+        """Return a new, unopened store for state that all processes share. It is also a `KvAtomic`.
+
+        Args:
+            needed_by: The feature that needs the store, for the error message.
+
+        Raises:
+            ImproperlyConfigured: The settings name no suitable store.
+        """
+        return make_state_store(self.conf, needed_by)
 
     # Remote control and events
 
@@ -793,6 +813,7 @@ class Celeriac(MissingAttributeHints):
         """Close this process's broker and backend connections. They are reopened on the next use."""
         self.producer.close()
         self.result_consumer.close()
+        self.unique_sender.close()
         unset_current(self)
 
     def __enter__(self) -> Celeriac:  # noqa: PYI034 - typing has Self from 3.11 only

@@ -299,12 +299,13 @@ class Control:
     def rate_limit(
         self,
         task_name: str,
-        rate_limit: str | float,
+        rate_limit: str | float | None,
         destination: str | Sequence[str] | None = None,
         **options: Any,
     ) -> list[dict[str, Any]] | None:
-        """Change the rate limit of a task. Celeriac workers reply that they do not support this."""
-        return self.broadcast("rate_limit", {"task_name": task_name, "rate_limit": rate_limit}, destination, **options)
+        """Change the rate limit of a task, such as ``"10/m"``, until the workers restart. 0 or None removes it."""
+        arguments = {"task_name": task_name, "rate_limit": rate_limit or 0}
+        return self.broadcast("rate_limit", arguments, destination, **options)
 
     def add_consumer(
         self,

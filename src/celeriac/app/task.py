@@ -24,7 +24,7 @@ from celeriac.canvas.signature import Signature
 from celeriac.canvas.workflow_form import make_binder
 from celeriac.client.blobs import make_blobs
 from celeriac.client.blocking import blocking_detector, run_in_thread, warn_if_send_blocks
-from celeriac.client.calls import make_call, make_follow_ups, record_child
+from celeriac.client.calls import make_call, make_follow_ups, record_child, send_unique
 from celeriac.client.options import (
     FROM_SETTINGS,
     HOOKS,
@@ -199,7 +199,10 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         result: Result[R] = Result(message.id, None, message.task, app, None, ignored, sent=True)
         if not message.exchange:  # otherwise the queue is only a label
             result.destination = (message.queue, message.eta_at)
-        app.producer.send(message, retries, on_published)
+        if resolved.policy.unique is None:
+            app.producer.send(message, retries, on_published)
+        elif (task_id := send_unique(self, message, retries, on_published, args, kwargs, options)) != message.id:
+            result = Result(task_id, None, message.task, app, None, ignored, sent=True)
         if get_current_run() is not None:
             record_child(result, resolved, options)
         return result
@@ -217,7 +220,8 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         Concurrent sends are published as one batch. This method calls `apply_async`, so an override of that method
         applies here too. If the coroutine is cancelled, the message is sent at most once.
         """
-        if self.resolved().always_eager:
+        resolved = self.resolved()
+        if resolved.always_eager or resolved.policy.unique is not None:
             return await run_in_thread(lambda: self.apply_async(args, kwargs, *more, **options))
         return await self.app.producer.sending(lambda: self.apply_async(args, kwargs, *more, **options))
 

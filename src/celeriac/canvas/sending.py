@@ -15,6 +15,7 @@ from celeriac.canvas.workflow_form import make_binder, require_store, stores_pla
 from celeriac.client.blocking import blocking_detector, count_internal_frames, run_in_thread, warn_if_send_blocks
 from celeriac.client.calls import make_message
 from celeriac.client.embedded_calls import check_workflow
+from celeriac.client.options import resolve_options_by_name
 from celeriac.client.protocols import AppLike
 from celeriac.core.prepare import check_deferred_options
 from celeriac.core.workflow.start import BeginChord, SendCall, StartAction, freeze, handle_of, options_of, starts
@@ -143,6 +144,8 @@ async def aapply_node(
     if app.conf["task_always_eager"]:
         return await run_in_thread(lambda: send_node(node, app, args, kwargs, options))
     if isinstance(node, Leaf):
+        if resolve_options_by_name(app, node.task).policy.unique is not None:
+            return await run_in_thread(lambda: send_node(node, app, args, kwargs, options))
         return await app.producer.sending(lambda: send_node(node, app, args, kwargs, options))
     ready = _prepare_workflow(node, app, args, kwargs, options)
     if ready is None:

@@ -12,6 +12,8 @@ from celeriac.client.producer import PublishRetries
 from celeriac.client.protocols import AppLike, TaskLike
 from celeriac.client.resolved import ResolvedOptions
 from celeriac.client.signals import before_publish
+from celeriac.client.unique import unique_key
+from celeriac.core.limits import LIMIT_KEY_HEADER, argument_key
 from celeriac.core.prepare import prepare
 from celeriac.model.call import Call
 from celeriac.model.context import get_current_run, get_worker_run
@@ -101,6 +103,10 @@ def _prepare_and_encode(
         shield.mine.enter()
     try:
         options = defaults.routed(args, kwargs, options, task)
+        limits = resolved.policy.limits
+        if limits is not None and limits.by:
+            key = argument_key(limits.by, args, kwargs)
+            options = {**options, "headers": {**(options.get("headers") or {}), LIMIT_KEY_HEADER: key}}
         call = prepare(defaults, args, kwargs, app.times.placed(options), parent, app.times.wall(), new_id)
         if resolved.models is not None or call.callbacks or call.task in MAP_TASKS:
             call = with_models(app, resolved, call)
@@ -112,6 +118,30 @@ def _prepare_and_encode(
     finally:
         if in_task:
             shield.mine.leave()
+
+
+def send_unique(
+    task: TaskLike,
+    message: Message,
+    retries: PublishRetries,
+    on_published: Callable[[], None] | None,
+    args: Sequence[Any],
+    kwargs: Mapping[str, Any],
+    options: Mapping[str, Any],
+) -> str:
+    """Publish the message of a task with `unique_for`, unless an equal call was sent. Return the id of the one task."""
+    app, uniqueness = task.app, task.policy.unique
+    key = None if uniqueness is None else unique_key(uniqueness, task, args, kwargs, options)
+    if uniqueness is None or key is None:
+        app.producer.send(message, retries, on_published)
+        return message.id
+    # Not in the caller's batch, because equal calls of other senders wait until this one is published.
+    task_id = app.unique_sender.send(
+        key, uniqueness.for_s, message.id, partial(app.producer.send_now, message, retries)
+    )
+    if on_published is not None and task_id == message.id:
+        on_published()
+    return task_id
 
 
 def record_child(result: object, resolved: ResolvedOptions, options: Mapping[str, Any]) -> None:

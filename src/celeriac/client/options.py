@@ -8,10 +8,13 @@ from __future__ import annotations
 import inspect
 import warnings
 from collections.abc import Mapping, Sequence
-from typing import Any, ClassVar
+from datetime import timedelta
+from functools import partial
+from typing import Any, ClassVar, Literal
 
 from msgspec import structs
 
+from celeriac.client.limits import make_limits, make_uniqueness
 from celeriac.client.producer import NO_RETRIES, PublishRetries, publish_retries
 from celeriac.client.protocols import AppLike, TaskLike
 from celeriac.client.resolved import ResolvedOptions
@@ -69,10 +72,21 @@ class TaskOptions:
     None selects asyncio for a coroutine function and the worker's default pool otherwise. A worker that lacks the pool
     uses its default pool.
     """
+    rate_scope: Literal["worker", "global"] = "worker"
+    """Whether `rate_limit` holds for each worker, or for all workers together."""
+    max_concurrency: int | None = None
+    """The maximum number of runs at once, on all workers together."""
+    limit_by: str | Sequence[str] | None = None
+    """Parameters of the task. `rate_limit` and `max_concurrency` apply separately to each value of them."""
+    unique_for: float | timedelta | None = None
+    """Seconds after a call in which an equal call sends nothing and returns the result of the first."""
+    unique_by: str | Sequence[str] | None = None
+    """The parameters that `unique_for` compares. None compares all arguments."""
 
     serializer: str
     compression: str | None
     rate_limit: str | float | None
+    """The maximum rate of starts: a number per second, or text such as ``"10/m"``. 0 means no limit."""
     priority: int | str | None
     ignore_result: bool
     track_started: bool | None
@@ -197,7 +211,6 @@ FROM_SETTINGS: Mapping[str, str] = {
 
 
 _WITHOUT_EFFECT: Mapping[str, str] = {
-    "rate_limit": "in this version yet",
     "Strategy": "(the worker's engine cannot be replaced with a class)",
     "Request": "(the worker's engine cannot be replaced with a class)",
 }
@@ -210,6 +223,8 @@ def check_task(task: TaskLike) -> None:
         check_options({name: explicit_option(task, name) for name in _TASK_CALL_OPTIONS})
         if task.pool is not None:
             check_task_pool(task.pool)
+        make_limits(partial(explicit_option, task), task.run)
+        make_uniqueness(partial(explicit_option, task), task.run)
     except (TypeError, ValueError) as exc:
         raise type(exc)(f"task {task.name}: {exc}") from None
     for name, why in _WITHOUT_EFFECT.items():
@@ -269,13 +284,16 @@ def _resolve_options(app: AppLike, name: str, task: TaskLike | None) -> Resolved
     if models is not None and not models.has_parameters:
         models = None
     task_class: Any = type(task)
+    policy = TaskPolicy(name) if task is None else task.policy
+    is_keyed = policy.limits is not None and bool(policy.limits.by)
+    has_template = protocol == 2 and models is None and name not in MAP_TASKS and not is_keyed
     return ResolvedOptions(
         version=app.version(),
         send=send,
-        policy=TaskPolicy(name) if task is None else task.policy,
+        policy=policy,
         retries=_resolve_publish_retries(app),
         serializer=serializer_named(send.options["serializer"]),
-        plain=_message_template(send) if protocol == 2 and models is None and name not in MAP_TASKS else None,
+        plain=_message_template(send) if has_template else None,
         models=models,
         always_eager=task is not None and bool(app.conf["task_always_eager"]),
         names_shadow=task is not None and task_class.shadow_name is not TaskOptions.shadow_name,
@@ -376,4 +394,6 @@ def make_task_policy(task: TaskLike, app: AppLike) -> TaskPolicy:
         expires_s=float(expires) if isinstance(expires, (int, float)) else None,
         pool=task.pool or ("asyncio" if inspect.iscoroutinefunction(task.run) else None),
         send_events=bool(task.send_events),
+        limits=make_limits(partial(explicit_option, task), task.run, conf),
+        unique=make_uniqueness(partial(explicit_option, task), task.run),
     )

@@ -241,6 +241,10 @@ class MessageProducer:
         self._publish(list(messages), retries)
         _call_all(on_published)
 
+    def send_now(self, message: Message, retries: PublishRetries) -> None:
+        """Publish a message at once, even inside a batch. Raises as `send` does."""
+        self._publish([message], retries)
+
     async def asend(self, message: Message, retries: PublishRetries) -> None:
         """Send a message without blocking the event loop. Concurrent sends are published together."""
         if current_batch() is not None:

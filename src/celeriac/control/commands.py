@@ -175,7 +175,7 @@ _DECLARED = (
     Command(
         "rate_limit",
         "control",
-        "Change the rate limit of a task; Celery workers only.",
+        "Change the rate limit of a task.",
         (_TASK_NAME, Argument("rate_limit", "text", "Such as 10/m; 0 for none.", is_required=True)),
     ),
     Command(
@@ -298,7 +298,7 @@ def check_argument(command: Command, argument: Argument, value: Any) -> Any:
             raise BadArguments(f"{wrong} not a number of 0 or more")
         return int(number) if number.is_integer() else number
     if argument.kind == "text":
-        if isinstance(value, (str, int)) and not isinstance(value, bool):
+        if isinstance(value, (str, int, float)) and not isinstance(value, bool):
             return str(value)
         raise BadArguments(f"{wrong} not text")
     if argument.kind == "pairs":

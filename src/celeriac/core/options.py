@@ -87,7 +87,9 @@ TASK_OPTIONS: frozenset[str] = frozenset(
         "ignore_result",
         "immediate",
         "lazy",
+        "limit_by",
         "mandatory",
+        "max_concurrency",
         "max_retries",
         "name",
         "pool",
@@ -98,6 +100,7 @@ TASK_OPTIONS: frozenset[str] = frozenset(
         "pydantic_strict",
         "queue",
         "rate_limit",
+        "rate_scope",
         "reject_on_worker_lost",
         "resultrepr_maxsize",
         "retry_backoff",
@@ -116,6 +119,8 @@ TASK_OPTIONS: frozenset[str] = frozenset(
         "track_started",
         "trail",
         "typing",
+        "unique_by",
+        "unique_for",
     }
 )
 """The options of the task decorator. Any other name becomes an attribute of the task."""

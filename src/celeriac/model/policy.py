@@ -2,7 +2,45 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 from msgspec import Struct
+
+
+class KeyArgument(Struct, frozen=True):
+    """A parameter of a task whose value is part of a key."""
+
+    name: str
+    position: int | None = None
+    """Its index among the positional arguments, or None if it can only be passed by name."""
+    default: Any = None
+
+
+class TaskLimits(Struct, frozen=True):
+    """How often a task may start, and how many of its runs may overlap."""
+
+    interval_s: float = 0.0
+    """The minimum time between two starts, or 0 for no rate limit."""
+    is_global: bool = False
+    """Whether the rate limit holds for all workers together instead of each worker."""
+    concurrency_max: int = 0
+    """The maximum number of simultaneous runs on all workers, or 0 for no limit."""
+    by: tuple[KeyArgument, ...] = ()
+    """The limits apply separately to each combination of values of these arguments."""
+
+    @property
+    def needs_store(self) -> bool:
+        """Whether each start needs a permit from the state store."""
+        return self.concurrency_max > 0 or (self.is_global and self.interval_s > 0)
+
+
+class Uniqueness(Struct, frozen=True):
+    """Which calls of a task are duplicates of an earlier call."""
+
+    for_s: float
+    """The time after a call in which equal calls send no message."""
+    by: tuple[KeyArgument, ...] | None = None
+    """The arguments that are compared, or None for all."""
 
 
 class TaskPolicy(Struct, frozen=True, gc=False):
@@ -28,6 +66,8 @@ class TaskPolicy(Struct, frozen=True, gc=False):
     """The requested pool. The default pool is used if this is None or the worker has no such pool."""
     send_events: bool = True
     """Whether events are sent for this task, if the worker sends task events."""
+    limits: TaskLimits | None = None
+    unique: Uniqueness | None = None
 
 
 class PoolPolicy(Struct, frozen=True, gc=False):

@@ -8,7 +8,7 @@ from typing import Any
 from celeriac.adapters.registry import can_keep_results, open_backend_class, open_broker_class
 from celeriac.adapters.table import Adapter, backend_row, broker_row
 from celeriac.model.entities import Entities, Exchange, Queue, queue_of
-from celeriac.model.errors import BackendMisconfigured, BrokerMisconfigured
+from celeriac.model.errors import BackendMisconfigured, BrokerMisconfigured, ImproperlyConfigured
 from celeriac.model.ports import Backend, Broker, KvAtomic
 from celeriac.settings import Settings
 from celeriac.wire.result_formats import ResultFormats
@@ -115,6 +115,31 @@ def make_state(conf: Settings) -> Backend | None:
         f"state_backend: {state.facts.name} is not a key-value store shared by all processes; use a Redis URL or "
         '"disabled"'
     )
+
+
+def make_state_store(conf: Settings, needed_by: str) -> Backend:
+    """Return a new, unopened `KvAtomic` store: `state_backend`, else the result backend, else the broker's own store.
+
+    Raises:
+        ImproperlyConfigured: None of them is suitable. The message starts with `needed_by`.
+    """
+    store, url = make_state(conf), broker_url(conf)
+    if store is None and conf["state_backend"] is None and can_keep_results(url):
+        store = make_backend(conf) if backend_url(conf) == url else open_backend_class(url, _own_options(conf), {})
+    kv: object = store
+    if store is None or not isinstance(kv, KvAtomic):
+        raise ImproperlyConfigured(
+            f"{needed_by} needs a store that all workers share, and none is configured; "
+            "set state_backend or result_backend to a Redis or SQLite URL"
+        )
+    return store
+
+
+def _own_options(conf: Settings) -> dict[str, Any]:
+    """Return the options of a store on the broker's server."""
+    given = conf["broker_transport_options"]
+    names = [name for name in given if name in (*_CONNECTION_OPTIONS, "global_keyprefix") or name.startswith("ssl")]
+    return {**_options(conf), **_tls(conf["broker_use_ssl"]), **{name: given[name] for name in names}}
 
 
 def _keeps_state(backend: Any) -> bool:

@@ -8,6 +8,7 @@ from collections.abc import Callable, Mapping
 from datetime import timedelta
 from typing import Any
 
+from celeriac.core.limits import rate_interval_s
 from celeriac.core.options import nearest
 from celeriac.model.errors import ImproperlyConfigured
 from celeriac.model.message import PRIORITY_MAX
@@ -38,6 +39,14 @@ def _is_seconds(value: Any) -> bool:
     return (_is_number(value) and value >= 0) or (isinstance(value, timedelta) and value >= timedelta(0))
 
 
+def _is_rate(value: Any) -> bool:
+    try:
+        rate_interval_s(value)
+    except ValueError:
+        return False
+    return True
+
+
 def _is_texts(value: Any) -> bool:
     return isinstance(value, (list, tuple, set, frozenset)) and all(isinstance(item, str) for item in value)
 
@@ -50,6 +59,7 @@ KINDS: dict[str, tuple[Callable[[Any], bool], str]] = {
     "positive": (lambda value: _is_whole(value, 1), "a whole number from 1"),
     "secs": (_is_seconds, "a number of seconds from 0, or a timedelta"),
     "priority": (_is_priority, "a whole number from 0 to 9, or low, normal or high; on RabbitMQ numbers go up to 255"),
+    "rate": (_is_rate, "a number per second, or text such as 10/s, 10/m or 10/h"),
     "mode": (lambda value: value in (1, 2, "persistent", "transient"), "2 (persistent) or 1 (transient)"),
     "protocol": (lambda value: value in (1, 2), "2 or 1"),
     "text": (lambda value: isinstance(value, str) or callable(value), "a string"),

@@ -137,3 +137,7 @@ class WorkerApp(Protocol):
     def make_backend(self) -> Backend | None:
         """Return a new, unopened result backend, or None if results are disabled."""
         ...
+
+    def make_state_store(self, needed_by: str) -> Backend:
+        """Return a new, unopened `KvAtomic` store. Raises ImproperlyConfigured, naming `needed_by`, if there is none."""
+        ...

@@ -72,8 +72,6 @@ def test_a_wrong_task_option_is_refused_where_the_task_is_made(app):
 
 
 def test_an_option_that_comes_later_is_said(app):
-    with pytest.warns(CeleriacWarning, match="rate_limit has no effect in this version yet"):
-        app.task(name="limited", rate_limit="10/m")(lambda: None)
     with pytest.warns(CeleriacWarning, match="Strategy has no effect .the worker's engine"):
         app.task(name="batched", Strategy="proj.batches:Strategy")(lambda: None)
     with pytest.warns(CeleriacWarning, match="one result_backend for all"):

@@ -16,7 +16,7 @@ BROKER_POOL_LIMIT = 10
 CELERY_ENABLE_UTC = True
 CELERY_TASK_SERIALIZER = "json"
 CELERYD_PREFETCH_MULTIPLIER = 1
-CELERY_DEFAULT_RATE_LIMIT = "10/m"
+CELERY_EVENT_QUEUE_DURABLE = True
 ADMINS = ("ann@example.org",)
 """
 
@@ -76,7 +76,7 @@ def test_a_file_of_celery_3_is_sorted_by_what_becomes_of_each_setting(capsys):
             "CELERY_ENABLE_UTC": "used",
             "CELERY_TASK_SERIALIZER": "used",
             "CELERYD_PREFETCH_MULTIPLIER": "used",
-            "CELERY_DEFAULT_RATE_LIMIT": "later",
+            "CELERY_EVENT_QUEUE_DURABLE": "later",
             "ADMINS": "own",
         },
     )

@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from contextvars import Context
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 from msgspec import Struct, field
 from msgspec.structs import replace
@@ -22,7 +22,7 @@ from celeriac.core.engine import events as ev
 from celeriac.core.engine.step import new_state, start, step
 from celeriac.model.errors import SoftTimeLimitExceeded
 from celeriac.model.message import Delivery, Message, Receipt, Settlement
-from celeriac.model.ports import Backend, Clock
+from celeriac.model.ports import Backend, Clock, KvAtomic
 from celeriac.model.run import Runnable
 from celeriac.wire.ipc import JobFrame
 from celeriac.wire.protocol2 import decode_head
@@ -34,6 +34,7 @@ from celeriac.worker.control.revoked import RevokedTasks, StampsRevoked
 from celeriac.worker.embedded import LivePolicies
 from celeriac.worker.log.errors import log_server_error
 from celeriac.worker.node.consumer import Committer
+from celeriac.worker.node.permits import LimitKeys, PermitStore
 
 CRASHED = "CRASHED"
 """The state of a run during which the process died."""
@@ -104,6 +105,8 @@ class SandboxNode:
         self._on_ran = on_ran
         self._committer = Committer(self._broker, self._backend, log_server_error)
         self._state = new_state(config.policy, LivePolicies(tasks))
+        self._state.limits.key_of = LimitKeys(config.results.accept)
+        self._permits = PermitStore(cast("KvAtomic", self._backend), config.lease_s, self._clock)
         self._children: dict[int, _Child] = {}
         self._events: list[ev.Event] = []
         self._held: dict[Receipt, Message] = {}
@@ -256,6 +259,11 @@ class SandboxNode:
                 self._settle(effect)
             elif isinstance(effect, fx.RequestMessages):
                 self._demand = effect.limit
+            elif isinstance(effect, fx.RequestPermits):
+                self._events.append(self._permits.request(effect))
+            elif isinstance(effect, fx.ReleasePermits):
+                self._permits.release(effect)
+                self._permits.flush()
             elif isinstance(effect, fx.SpawnChild):
                 self._spawn(effect.child)
             elif isinstance(effect, fx.RecallJobs):

@@ -18,6 +18,7 @@ from celeriac.adapters.memory.store import discard_memory_store, get_memory_stor
 from celeriac.client.control import make_control_channel
 from celeriac.client.producer import MessageProducer
 from celeriac.client.results import ResultConsumer
+from celeriac.client.unique import UniqueSender
 from celeriac.contrib.testing.clock import Duration, SandboxClock, seconds_of
 from celeriac.contrib.testing.crashes import CrashInjector, Point, SandboxKill
 from celeriac.contrib.testing.node import SandboxNode, SandboxResources, SandboxRun
@@ -53,6 +54,7 @@ class _SavedAppState(NamedTuple):
 
     producer: MessageProducer
     result_consumer: ResultConsumer
+    unique_sender: UniqueSender
     times: AppClock
     always_eager: Any
     current: AbstractContextManager[None]
@@ -110,11 +112,11 @@ class Sandbox:
         app = self.app
         current = use_as_current(app)
         current.__enter__()
-        self._before = _SavedAppState(
-            app.producer, app.result_consumer, app.times, app.conf.changes.get("task_always_eager"), current
-        )
+        eager = app.conf.changes.get("task_always_eager")
+        self._before = _SavedAppState(app.producer, app.result_consumer, app.unique_sender, app.times, eager, current)
         app.producer = MessageProducer(lambda: _SandboxBroker(self._url, self._on_control))
         app.result_consumer = SandboxResultConsumer(lambda: SandboxBackend(self._url, self), self.clock)
+        app.unique_sender = UniqueSender(lambda _: SandboxBackend(self._url, self))
         app.times = self.clock
         # Changing a setting also clears the resolved options that were cached for the previous producer.
         app.conf["task_always_eager"] = False
@@ -132,7 +134,9 @@ class Sandbox:
         app = self.app
         app.producer.close()
         app.result_consumer.close()
+        app.unique_sender.close()
         before, self._before = self._before, None
+        app.unique_sender = before.unique_sender
         app.producer, app.result_consumer, app.times = before.producer, before.result_consumer, before.times
         del app.conf["task_always_eager"]
         if before.always_eager is not None:

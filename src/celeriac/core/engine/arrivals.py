@@ -6,6 +6,7 @@ from math import inf
 
 from celeriac.core.engine.effects import FinalState, LogMessage, SettleItem
 from celeriac.core.engine.events import Arrival, Delivered, Now
+from celeriac.core.engine.limits import hold_or_defer
 from celeriac.core.engine.settle import ACK, BACK, REVOKED_FINAL, conclude, settle_arrival
 from celeriac.core.engine.state import (
     ALONE_WAIT_S,
@@ -47,6 +48,7 @@ def on_delivered(state: EngineState, event: Delivered, now: Now, out: StepOutput
         release_at = now.monotonic + _PINNED_HOLD_S
     first = seq = state.next_seq
     once = 0
+    limited: list[InFlightJob] = []
     for arrival in event.arrivals:
         head = arrival.head
         delivery = arrival.delivery
@@ -57,18 +59,23 @@ def on_delivered(state: EngineState, event: Delivered, now: Now, out: StepOutput
         expires_at = head.expires_at
         if task is None or delivery.crashes or delivery.cancelled or (expires_at is not None and expires_at <= wall):
             state.next_seq = seq
-            _handle_special(state, arrival, head, task, now, release_at, out)
+            limited += _handle_special(state, arrival, head, task, now, release_at, out)
             seq = state.next_seq
             continue
         job = InFlightJob(seq, arrival, head, task, task.acks_late is False, release_at=release_at)
         seq += 1
         if job.once or delivery.unsecured:
             job.unsecured = not job.once
-            once += 1
+            once += task.limits is None
+        if task.limits is not None:
+            limited.append(job)
+            continue
         if mixed:
             backlog = state.pool_of(task).backlog
         backlog.append(job)
     state.next_seq = seq
+    if limited:
+        hold_or_defer(state, limited, now, out)
     if mixed:
         for pool in state.pools.values():
             _learn_once_mixed(state, pool, first)
@@ -104,8 +111,11 @@ def _handle_special(
     now: Now,
     release_at: float,
     out: StepOutput,
-) -> None:
-    """Handle a message that is cancelled, expired, has crashed before, or names an unknown task."""
+) -> list[InFlightJob]:
+    """Handle a message that is cancelled, expired, has crashed before, or names an unknown task.
+
+    Return its job if that is to run and its task has limits.
+    """
     if arrival.delivery.cancelled:
         _end(state, arrival, head, task, REVOKED_FINAL, now, out)
     elif head.expires_at is not None and head.expires_at <= now.wall:
@@ -117,11 +127,14 @@ def _handle_special(
         job.unsecured = arrival.delivery.unsecured and not job.once
         if arrival.delivery.crashes >= state.policy.crash_limit:
             _poison(state, job, now, out)
+        elif task.limits is not None:
+            return [job]
         elif state.is_suspect(job, state.pool_of(task)):
             job.release_at = now.monotonic + ALONE_WAIT_S
             state.backlog_of(job).append(job)
         else:
             state.backlog_of(job).append(job)
+    return []
 
 
 def _end(

@@ -19,7 +19,7 @@ def request_messages(state: EngineState, now: Now, out: StepOutput) -> None:
     least = state.policy.batch_max
     has_demand = False
     for pool in () if state.stopping else state.pools.values():
-        capacity = idle = -len(pool.backlog)
+        capacity = idle = -len(pool.backlog) - pool.limited_ready
         wants = pool.dormant
         up = False
         for child in pool.hosts:

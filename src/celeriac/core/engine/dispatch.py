@@ -18,7 +18,7 @@ def dispatch_backlog(state: EngineState, pool: PoolState, now: Now, out: StepOut
     check_at = t + state.policy.overrun_s
     runs: dict[int, list[Job]] = {}
     ready = [child for child in pool.hosts if child.up and not child.leaving]
-    for deep in (False, True):
+    for deep in (False,) if pool.limited_ready else (False, True):
         if deep:
             open_ = [c for c in ready if len(c.in_flight) < c.depth and not c.blocked and not c.awaiting]
         else:
@@ -58,11 +58,11 @@ def dispatch_backlog(state: EngineState, pool: PoolState, now: Now, out: StepOut
         out.effects.append(RunJobs(child_id, tuple(jobs)))
 
 
-def dispatch_isolated(state: EngineState, child: ChildState, held: InFlightJob, now: Now, out: StepOutput) -> None:
-    """Dispatch a suspect job to an idle child that is reserved for isolated runs."""
+def dispatch_to_idle(state: EngineState, child: ChildState, held: InFlightJob, now: Now, out: StepOutput) -> None:
+    """Dispatch one job to a child that has an idle slot."""
     child.progress_at = held.sent_at = now.monotonic
     child.blocked = False
-    child.check_at = now.monotonic + state.policy.overrun_s
+    child.check_at = min(child.check_at, now.monotonic + state.policy.overrun_s)
     child.in_flight[held.seq] = held
     if held.unsecured or (held.once and not held.acked):
         _request_confirmation(state, child, held, out)

@@ -67,6 +67,25 @@ class RequestMessages(Struct, frozen=True, gc=False):
     limit: int
 
 
+class RequestPermits(Struct, frozen=True, gc=False):
+    """Ask the state store for permits to start `count` jobs under the limit `name`. `PermitsAnswered` follows.
+
+    `interval_s` is the global rate limit and `concurrency_max` the concurrency limit; 0 means none.
+    """
+
+    name: str
+    count: int
+    interval_s: float
+    concurrency_max: int
+
+
+class ReleasePermits(Struct, frozen=True, gc=False):
+    """Give permits of a concurrency limit back to the state store."""
+
+    name: str
+    count: int
+
+
 class SpawnChild(Struct, frozen=True, gc=False):
     """Start a child of a pool. `ChildUp` or `ChildDied` follows, however long its imports take."""
 
@@ -142,6 +161,8 @@ class ExitNode(Struct, frozen=True, gc=False):
 
 Effect = Union[
     RequestMessages,
+    RequestPermits,
+    ReleasePermits,
     SpawnChild,
     RunJobs,
     RecallJobs,

@@ -125,6 +125,23 @@ class TimeLimitsChanged(Struct, frozen=True, gc=False):
     hard_s: float | None = None
 
 
+class RateLimitChanged(Struct, frozen=True, gc=False):
+    """The minimum time between two starts of a task changed. 0 removes its rate limit."""
+
+    task: str
+    interval_s: float
+
+
+class PermitsAnswered(Struct, frozen=True, gc=False):
+    """The answer to `RequestPermits`. Times are POSIX seconds."""
+
+    name: str
+    starts: tuple[float, ...] = ()
+    """One start time for each permit that was granted."""
+    retry_at: float | None = None
+    """When to ask for the remaining permits, or None if that is not known."""
+
+
 class ResizeRequested(Struct, frozen=True, gc=False):
     """A pool should have this number of children. ``pool=None`` means the default pool."""
 
@@ -159,6 +176,8 @@ Event = Union[
     LeaseLost,
     TasksCancelled,
     TimeLimitsChanged,
+    RateLimitChanged,
+    PermitsAnswered,
     ResizeRequested,
     StopRequested,
     Tick,

@@ -8,7 +8,7 @@ again soon.
 from __future__ import annotations
 
 from celeriac.core.engine.children import kill, leave_if_empty, spawn, start_idle_timer
-from celeriac.core.engine.dispatch import dispatch_isolated, recall, unstarted_jobs
+from celeriac.core.engine.dispatch import dispatch_to_idle, recall, unstarted_jobs
 from celeriac.core.engine.events import Now, ResizeRequested
 from celeriac.core.engine.state import ALONE_MAX, LINGER_S, SPARE, ChildState, EngineState, PoolState, StepOutput
 
@@ -127,7 +127,7 @@ def dispatch_suspects(state: EngineState, pool: PoolState, now: Now, out: StepOu
     suspects = pool.suspects
     for child in pool.alone:
         if suspects and child.up and not child.leaving and not child.in_flight:
-            dispatch_isolated(state, child, suspects.popleft(), now, out)
+            dispatch_to_idle(state, child, suspects.popleft(), now, out)
     if not suspects or state.stopping or not pool.target:
         return
     # A child whose job waits is not counted, because the awaited task may be a suspect too.

@@ -1,8 +1,8 @@
 """The engine's state: children, pools, claimed jobs and alarms.
 
 This is plain mutable data that only `step` changes. Each claimed job is an `InFlightJob` and is always in exactly one
-location: in a child, in a backlog of its pool, or (for an at-most-once job whose child is gone) among the jobs that
-await the confirmation of their acknowledgement.
+location: in a child, in a backlog of its pool, in the line of limited jobs, or (for an at-most-once job whose child is
+gone) among the jobs that await the confirmation of their acknowledgement.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from msgspec import Struct, field
 
 from celeriac.core.engine.effects import Effect, ExitNode, FinalState, RequestMessages, SettleItem
 from celeriac.core.engine.events import Arrival
+from celeriac.core.engine.limiter import Limiter, LimitState
 from celeriac.model.message import Head, Receipt, Verdict
 from celeriac.model.policy import EnginePolicy, PoolPolicy, TaskPolicy
 
@@ -94,6 +95,13 @@ class InFlightJob(Struct, gc=False):
     """For a concluding job: the number of children that died while handling it."""
     ran: bool = False
     """For a concluding job: whether the body was started in this delivery."""
+    limiter: Limiter | None = None
+    """The limiter of a job whose task has limits. The next three fields apply only to such a job."""
+    ticket: int = 0
+    """Its place in line."""
+    held_at: float = 0.0
+    permit_at: float | None = None
+    """The start time that the state store has granted, if any."""
 
     @property
     def concluding(self) -> bool:
@@ -204,6 +212,8 @@ class PoolState:
         "backlog",
         "dormant",
         "hosts",
+        "is_reserved",
+        "limited_ready",
         "name",
         "noted_at",
         "once_share",
@@ -235,6 +245,10 @@ class PoolState:
         """Claimed jobs that are not in any child. Usually empty."""
         self.suspects: deque[InFlightJob] = deque()
         """The backlog of jobs that must run in a process of their own."""
+        self.limited_ready = 0
+        """The number of limited jobs that need an idle slot now. No job is prefetched into a child meanwhile."""
+        self.is_reserved = False
+        """Whether the idle slots are kept for limited jobs whose permits are about to arrive."""
         self.once_share = 0.0
         """The moving average of the share of arrivals that need an idle slot (at-most-once or unsecured)."""
         self.noted_at = -inf
@@ -268,6 +282,8 @@ class EngineState:
         "ends_at",
         "exited",
         "learning",
+        "limited",
+        "limits",
         "mixed",
         "next_child",
         "next_seq",
@@ -300,8 +316,12 @@ class EngineState:
         self.default_pool = next(iter(self.pools.values()))
         """The default pool."""
         self.mixed = len(self.pools) > 1
-        self.backlogs = tuple(queue for pool in self.pools.values() for queue in (pool.backlog, pool.suspects))
-        """The backlog and the suspect queue of every pool."""
+        self.limited: deque[InFlightJob] = deque()
+        """The jobs that wait for their rate limit or concurrency limit."""
+        queues = (queue for pool in self.pools.values() for queue in (pool.backlog, pool.suspects))
+        self.backlogs = (*queues, self.limited)
+        """The backlog and the suspect queue of every pool, and the limited jobs."""
+        self.limits = LimitState()
         self.children: dict[int, ChildState] = {}
         self.spawns: list[PendingSpawn] = []
         """Children to start."""
@@ -347,6 +367,8 @@ class EngineState:
 
     def backlog_of(self, job: InFlightJob) -> deque[InFlightJob]:
         """Return the queue in which a job waits for a child."""
+        if job.limiter is not None:
+            return self.limited
         pool = self.pool_of(job.task)
         return pool.suspects if job.verdict is None and self.is_suspect(job, pool) else pool.backlog
 

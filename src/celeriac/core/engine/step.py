@@ -31,12 +31,15 @@ from celeriac.core.engine.events import (
     JobWaiting,
     LeaseLost,
     Now,
+    PermitsAnswered,
+    RateLimitChanged,
     ResizeRequested,
     StopRequested,
     TasksCancelled,
     Tick,
     TimeLimitsChanged,
 )
+from celeriac.core.engine.limits import apply_limits, on_permits, on_rate_limit
 from celeriac.core.engine.pool_size import dispatch_suspects, on_resize, start_dormant_pool
 from celeriac.core.engine.prefetch import check_overruns, update_prefetch
 from celeriac.core.engine.running import (
@@ -72,6 +75,8 @@ _HANDLERS: dict[type[Event], Callable[[EngineState, Any, Now, StepOutput], None]
     LeaseLost: on_lease_lost,
     TasksCancelled: on_cancelled,
     TimeLimitsChanged: on_limits,
+    RateLimitChanged: on_rate_limit,
+    PermitsAnswered: on_permits,
     ResizeRequested: on_resize,
     StopRequested: on_stop,
     Tick: _nothing,
@@ -115,11 +120,13 @@ def step(state: EngineState, events: Sequence[Event], now: Now) -> list[Effect]:
             spawn_due(state, now, out)
         if state.check_at <= t + EPSILON_S:
             check_overruns(state, now, out)
+        if state.limited or state.limits.is_active:
+            apply_limits(state, now, out)
         for pool in state.pools.values():
             if pool.backlog or pool.suspects:
                 if pool.dormant and not state.stopping:
                     start_dormant_pool(state, pool, now, out)
-                if pool.backlog:
+                if pool.backlog and not pool.is_reserved:
                     dispatch_backlog(state, pool, now, out)
                 if pool.suspects:
                     dispatch_suspects(state, pool, now, out)
@@ -173,7 +180,7 @@ def _next_wake(state: EngineState) -> float | None:
             at = min(at, job.release_at)
     for due in state.spawns:
         at = min(at, due.at)
-    at = min(at, state.refill_at)
+    at = min(at, state.refill_at, state.limits.wake_at)
     if state.stopping:
         at = min(at, state.waits_note_at, state.ends_at + CONFIRM_WAIT_S if state.over else state.ends_at)
     return None if at == inf else at

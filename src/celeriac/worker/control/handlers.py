@@ -13,7 +13,8 @@ from typing import Any, Protocol
 
 from celeriac.control.commands import BadArguments
 from celeriac.core.engine.effects import FinalState
-from celeriac.core.engine.events import TasksCancelled, TimeLimitsChanged
+from celeriac.core.engine.events import RateLimitChanged, TasksCancelled, TimeLimitsChanged
+from celeriac.core.limits import rate_interval_s
 from celeriac.model.entities import Exchange, Queue
 from celeriac.model.errors import CeleriacError
 from celeriac.model.message import Head, Message
@@ -255,9 +256,19 @@ class CommandHandlers:
         return {"ok": "time limits set successfully"}
 
     def _rate_limit(self, arguments: Arguments, _snapshot: NodeSnapshot) -> dict[str, str]:
-        if arguments["task_name"] not in self._tasks:
+        name, rate = arguments["task_name"], arguments["rate_limit"]
+        try:
+            interval_s = rate_interval_s(rate)
+        except ValueError as exc:
+            return {"error": f"Invalid rate limit string: {exc!r}"}
+        if name not in self._tasks:
             return {"error": "unknown task"}
-        return {"error": _CANNOT + "it has no rate limits"}
+        if self._home.conf.table(with_defaults=True).get("worker_disable_rate_limits"):
+            return {"error": _CANNOT + "worker_disable_rate_limits is set"}
+        task: Any = self._tasks[name]
+        task.rate_limit = rate or 0  # `registered` shows it
+        self.post(RateLimitChanged(name, interval_s))
+        return {"ok": "new rate limit set successfully" if interval_s else "rate limit disabled successfully"}
 
     def _add_consumer(self, arguments: Arguments, _snapshot: NodeSnapshot) -> dict[str, str]:
         queue: str = arguments["queue"]

@@ -17,6 +17,7 @@ from celeriac.worker.config import UNREACHABLE, UNREACHABLE_HINT, WorkerApp, Wor
 from celeriac.worker.control.service import make_control_service
 from celeriac.worker.events.gossip import make_emitter
 from celeriac.worker.node.loop import Node
+from celeriac.worker.node.permits import require_state_store
 from celeriac.worker.node.startup import log_broker_notices, open_stores, retry_until_available, revive_known
 
 
@@ -44,6 +45,7 @@ def build_node(app: WorkerApp, config: WorkerConfig, tasks: Mapping[str, Runnabl
         OperationalError: A store is unavailable and `host.waits_for_broker` is false.
     """
     attempt: Callable[[Callable[[], Any]], Any] = retry_until_available if host.waits_for_broker else lambda act: act()
+    require_state_store(app, tasks)
     broker: Any = app.make_broker()
     backend = app.make_backend()
     if not (broker.facts.shared or config.is_solo):
@@ -59,6 +61,7 @@ def build_node(app: WorkerApp, config: WorkerConfig, tasks: Mapping[str, Runnabl
         clock = SystemClock()
         control = make_control_service(config, app, tasks, broker, backend, clock, host.end_worker)
         node = Node(config, broker, backend, host.policies, pool, clock, control)
+        node.set_state_store(app.make_state_store)
         node.set_emitter(make_emitter(config, app, broker, clock, control))
         if host.give_up is not None:
             node.set_give_up(host.give_up)

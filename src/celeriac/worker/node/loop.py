@@ -49,6 +49,7 @@ from celeriac.worker.log.errors import log_server_error
 from celeriac.worker.log.pools import log_engine_message
 from celeriac.worker.node.blocking_consumer import BlockingConsumer
 from celeriac.worker.node.consumer import UNAVAILABLE_ERRORS, Arrived, BrokerConsumer, Committer
+from celeriac.worker.node.permits import LimitKeys, PermitService
 from celeriac.worker.node.startup import revive_known
 from celeriac.worker.node.threads import LeaseRenewer, Mailbox
 
@@ -158,12 +159,18 @@ class Node:
             log_server_error,
         )
         self._renewer.unpark, self._renewer.running = (lambda: revive_known(broker, tasks)), pool.keys_running
+        self._permits: PermitService | None = None
         self._control = control
         self._control_requests: list[ControlRequest] = []
         self._revoked = RevokedTasks(keeps_ids=not self._broker.facts.cancels)
         self._totals = dict.fromkeys(tasks, 0)
         self._publisher: TaskEventPublisher | None = None
         self._task_events: TaskEventPublisher | None = None  # the publisher, while task events are enabled
+
+    def set_state_store(self, make_store: Callable[[str], Backend]) -> None:
+        """Set the factory of the store for cluster-wide limits. Call this before `run`."""
+        self._permits = PermitService(make_store, self._config.lease_s, self._clock, self._mailbox.post)
+        self._state.limits.key_of = LimitKeys(self._config.results.accept)
 
     def set_give_up(self, give_up: Callable[[], object]) -> None:
         """Set the callback that ends the node when only a new process can continue. Call this before `run`."""
@@ -201,6 +208,8 @@ class Node:
         self._renewer.join(timeout=5.0)
         if self._control is not None:
             self._control.close()
+        if self._permits is not None:
+            self._permits.close()
         self._consumer.close()
         self._pool.close()
         self._selector.unregister(self._mailbox.fileno())
@@ -424,6 +433,9 @@ class Node:
             self._pool.interrupt(effect.child, effect.seq, effect.how, effect.signal)
         elif isinstance(effect, fx.SecureDelivery):
             self._consumer.secure(effect.receipt)
+        elif isinstance(effect, (fx.RequestPermits, fx.ReleasePermits)):
+            assert self._permits is not None, "a node that runs limited tasks needs set_state_store"
+            self._permits.submit(effect)
         elif isinstance(effect, fx.SpawnChild):
             self._pool.start(effect.child, effect.pool)
         elif isinstance(effect, fx.KillChild):

@@ -379,7 +379,7 @@ def test_events_are_switched_on_and_off_and_heartbeats_sent(office: Office):
             "ValueError('Pool restarts not enabled')",
         ),
         ("autoscale", {"max": 4, "min": 1}, "ValueError('Autoscale not enabled')"),
-        ("rate_limit", {"task_name": "proj.add", "rate_limit": "10/m"}, "cannot"),
+        ("rate_limit", {"task_name": "proj.add", "rate_limit": "10/x"}, "invalid rate"),
         ("rate_limit", {"task_name": "nope", "rate_limit": 0}, "unknown task"),
         ("objgraph", {"num": 10, "max_depth": 2, "type": "Request"}, "ImportError('Requires the objgraph library')"),
         ("election", {"id": "x", "topic": "task", "action": {"task": "t"}}, "cannot"),

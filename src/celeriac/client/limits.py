@@ -1,0 +1,58 @@
+"""Resolution of a task's options for rate limits, concurrency limits and uniqueness."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import Any, TypeVar
+
+from celeriac.core.limits import duration_s, key_arguments, rate_interval_s
+from celeriac.model.policy import TaskLimits, Uniqueness
+
+T = TypeVar("T")
+
+
+def make_limits(
+    option: Callable[[str], Any], function: Callable[..., Any], conf: Mapping[str, Any] | None = None
+) -> TaskLimits | None:
+    """Return the limits of a task, or None if it has none.
+
+    Args:
+        option: Returns the value of a task option, or None.
+        function: The task's body.
+        conf: The settings. Without them, only the task's own options count.
+
+    Raises:
+        ValueError: An option is invalid. The message names it.
+    """
+    interval_s = _parsed(option, "rate_limit", rate_interval_s)
+    if conf is not None and conf["worker_disable_rate_limits"]:
+        interval_s = 0.0
+    elif conf is not None and option("rate_limit") is None:
+        interval_s = rate_interval_s(conf["task_default_rate_limit"])
+    scope, concurrency = option("rate_scope"), option("max_concurrency")
+    if scope not in (None, "worker", "global"):
+        raise ValueError(f"rate_scope: {scope!r} is not a scope; use 'worker' or 'global'")
+    if concurrency is not None and (type(concurrency) is not int or concurrency < 1):
+        raise ValueError(f"max_concurrency: {concurrency!r} is not a whole number from 1; use None for no limit")
+    by = _parsed(option, "limit_by", partial(key_arguments, function))
+    limits = TaskLimits(interval_s, scope == "global", concurrency or 0, by)
+    return None if limits == TaskLimits() else limits
+
+
+def make_uniqueness(option: Callable[[str], Any], function: Callable[..., Any]) -> Uniqueness | None:
+    """Return which calls of a task are duplicates, or None if it is not unique. Arguments as for `make_limits`."""
+    for_s = _parsed(option, "unique_for", duration_s)
+    by = _parsed(option, "unique_by", partial(key_arguments, function))
+    if option("unique_by") is None:
+        return Uniqueness(for_s) if for_s else None
+    if option("unique_for") is None:
+        raise ValueError("unique_by needs unique_for, the number of seconds in which equal calls give one task")
+    return Uniqueness(for_s, by) if for_s else None
+
+
+def _parsed(option: Callable[[str], Any], name: str, parse: Callable[[Any], T]) -> T:
+    try:
+        return parse(option(name))
+    except ValueError as exc:
+        raise ValueError(f"{name}: {exc}") from None

@@ -1,0 +1,294 @@
+"""Rate limits and concurrency limits.
+
+A limited job waits in `EngineState.limited` and takes no part of the prefetch, so other tasks pass it. It is dispatched
+only to an idle slot, which makes the limit hold at the start of the task. A message that cannot start within `_HOLD_S`
+is deferred: it returns to the broker with a delay, and keeps its ticket in case it comes back to this node.
+
+A job under a cluster-wide limit also needs a permit from the state store (`RequestPermits`).
+"""
+
+from __future__ import annotations
+
+from bisect import insort
+from collections import Counter
+from collections.abc import Sequence
+from math import inf
+from operator import attrgetter
+
+from msgspec.structs import replace
+
+from celeriac.core.engine.dispatch import dispatch_to_idle
+from celeriac.core.engine.effects import ReleasePermits, RequestPermits, SettleItem
+from celeriac.core.engine.events import Now, PermitsAnswered, RateLimitChanged
+from celeriac.core.engine.limiter import Limiter
+from celeriac.core.engine.pool_size import start_dormant_pool
+from celeriac.core.engine.settle import hand_back
+from celeriac.core.engine.state import ALONE_WAIT_S, EPSILON_S, EngineState, InFlightJob, PoolState, StepOutput
+from celeriac.model.message import Release
+from celeriac.model.policy import TaskLimits
+
+_HOLD_S = 2.0
+"""A message is held if its turn is expected within this time."""
+_REFILL_S = 0.5
+"""With less work than this in line, a message is held out of turn, because the ones before it may have run elsewhere."""
+_HOLD_MAX_S = 5.0
+"""A job that has not started after this time is handed back, so that another node can take it."""
+_HELD_PER_LIMIT_MAX = 256
+_HELD_MAX = 1024
+"""Bounds on the held jobs, which every step scans."""
+_DEFER_MIN_S = 0.05
+_RECHECK_S = 10.0
+"""A deferred message returns within this time, so that it notices new workers and changed limits."""
+_RECHECKS_PER_S = 50.0
+"""In a long line, a message is deferred for its position divided by this, which bounds the load on the broker."""
+_DEFERRED_MAX = 100_000
+"""The number of tickets that are remembered per limit."""
+_SWEEP_S = 2.0
+"""The interval at which unused limiters, and the tickets of messages that did not come back, are removed."""
+_CATCH_UP_S = 0.01
+"""A start that is at most this late does not postpone the next one. Otherwise timer latency would lower the rate."""
+_PERMIT_VALID_S = 0.25
+"""A permit that finds no slot within this time is given up."""
+_PERMITS_AHEAD_S = 0.1
+"""Under a global rate limit, a node requests the starts of this much time at once."""
+_ANSWER_WAIT_S = 0.1
+"""How long slots are kept free for an answer of the state store."""
+_POLL_MIN_S = 0.02
+_POLL_MAX_S = 1.0
+"""Bounds on the pause between requests for a permit while other nodes hold all of them."""
+_OBSERVED_WEIGHT = 0.2
+
+_TICKET = attrgetter("ticket")
+
+
+def hold_or_defer(state: EngineState, jobs: Sequence[InFlightJob], now: Now, out: StepOutput) -> None:
+    """Put newly delivered jobs of limited tasks in line, and defer those whose turn is far away."""
+    t = now.monotonic
+    if t >= state.limits.sweep_at:
+        _sweep(state, t)
+    counts = Counter(job.limiter for job in state.limited)
+    for job in jobs:
+        limiter = job.limiter = _limiter_of(state, job)
+        held, known = counts[limiter], limiter.deferred.pop(job.head.id, None)
+        position = held + len(limiter.deferred)
+        if known is None:
+            job.ticket = limiter.tickets
+            limiter.tickets += 1
+        else:
+            job.ticket = known[0]
+            position = min(position, max(0, job.ticket - limiter.front))
+        closed_s, pace_s = max(0.0, limiter.next_at - t, limiter.ask_at - t), limiter.pace_s(t)
+        turn_s, line_s = closed_s + position * pace_s, closed_s + held * pace_s
+        is_near = line_s <= _REFILL_S or (turn_s <= _HOLD_S and line_s <= 2 * _HOLD_S)
+        has_room = held < _HELD_PER_LIMIT_MAX and (len(state.limited) < _HELD_MAX or not line_s + held)
+        if job.acked or (is_near and has_room):
+            job.held_at, job.release_at = t, t + _HOLD_MAX_S
+            insort(state.limited, job, key=_TICKET)
+            counts[limiter] += 1
+        else:
+            # Come back halfway, because other workers may shorten the wait.
+            delay_s = min(max(turn_s, line_s) / 2, max(_RECHECK_S, position / _RECHECKS_PER_S))
+            delay_s = max(delay_s, _DEFER_MIN_S)
+            _keep_ticket(limiter, job, t + delay_s)
+            out.items.append(SettleItem(job.receipt, Release(delay_s)))
+
+
+def _limiter_of(state: EngineState, job: InFlightJob) -> Limiter:
+    task, limits = job.task.name, job.task.limits
+    assert limits is not None, "only the job of a limited task has a limiter"
+    name = f"{task}:{state.limits.key_of(job.arrival.delivery.message, limits) if limits.by else ''}"
+    limiter = state.limits.limiters.get(name)
+    if limiter is None:
+        limiter = state.limits.limiters[name] = Limiter(name, task, limits)
+    limiter.limits = limits
+    return limiter
+
+
+def _keep_ticket(limiter: Limiter, job: InFlightJob, due_at: float) -> None:
+    if len(limiter.deferred) < _DEFERRED_MAX:
+        limiter.deferred[job.head.id] = (job.ticket, due_at)
+
+
+def _sweep(state: EngineState, t: float) -> None:
+    """Forget the messages that went to other nodes, and the limiters that have no effect any more."""
+    state.limits.sweep_at = t + _SWEEP_S
+    first_held = {job.limiter: job.ticket for job in reversed(state.limited)}
+    running = {job.limiter for child in state.children.values() for job in child.in_flight.values()}
+    for name, limiter in list(state.limits.limiters.items()):
+        limiter.deferred = {key: entry for key, entry in limiter.deferred.items() if entry[1] > t - _SWEEP_S}
+        first_deferred = min(limiter.deferred.values(), default=(limiter.tickets, t))[0]
+        limiter.front = min(first_deferred, first_held.get(limiter, first_deferred))
+        is_used = limiter.deferred or limiter.asked or limiter in first_held or limiter in running
+        if not is_used and max(limiter.next_at, limiter.ask_at) <= t:
+            del state.limits.limiters[name]
+
+
+def apply_limits(state: EngineState, now: Now, out: StepOutput) -> None:
+    """Release the permits of finished jobs, start the limited jobs that are due, and request permits for others."""
+    t = now.monotonic
+    state.limits.wake_at = inf
+    for pool in state.pools.values():
+        pool.limited_ready, pool.is_reserved = 0, False
+    kept: list[InFlightJob] = []
+    without_permit: dict[Limiter, list[InFlightJob]] = {}
+    with_permit: Counter[Limiter] = Counter()
+    for job in state.limited:
+        limiter, expires_at = job.limiter, job.head.expires_at
+        assert limiter is not None, "a limited job must have a limiter"
+        # An expired message is recorded as such on its next delivery, and so does not use a turn.
+        if state.stopping or job.release_at <= t or (expires_at is not None and expires_at <= now.wall):
+            _keep_ticket(limiter, job, t)
+            hand_back(out, job)
+            continue
+        if job.permit_at is not None and t >= job.permit_at + _PERMIT_VALID_S:
+            job.permit_at, limiter.is_contended = None, False
+            _release_permit(state, job.seq, out)
+        if job.permit_at is None and limiter.limits.needs_store:
+            without_permit.setdefault(limiter, []).append(job)
+        elif _try_start(state, job, limiter, now, out):
+            continue
+        elif job.permit_at is not None:
+            with_permit[limiter] += 1
+            state.limits.wake_at = min(state.limits.wake_at, job.permit_at + _PERMIT_VALID_S)
+        kept.append(job)
+    if len(kept) < len(state.limited):
+        state.limited.clear()
+        state.limited.extend(kept)
+    if state.limits.permits:
+        _release_finished(state, out)
+    kept_slots: Counter[PoolState] = Counter()
+    for limiter, jobs in without_permit.items():
+        pool = state.pool_of(jobs[0].task)
+        wanted = _permits_wanted(limiter, len(jobs), with_permit[limiter])
+        kept_slots[pool] += _request_permits(state, limiter, pool, wanted, kept_slots[pool], now, out)
+    for pool, count in kept_slots.items():
+        pool.limited_ready += count
+        pool.is_reserved = count > 0 and len(pool.backlog) > _idle_slots(pool) - count
+    state.limits.is_active = bool(state.limited or state.limits.permits)
+
+
+def _try_start(state: EngineState, job: InFlightJob, limiter: Limiter, now: Now, out: StepOutput) -> bool:
+    """Dispatch a job if its limit allows that now and a slot is idle."""
+    t = now.monotonic
+    at = limiter.next_at if job.permit_at is None else max(limiter.next_at, job.permit_at)
+    if at > t + EPSILON_S:
+        state.limits.wake_at = min(state.limits.wake_at, at)
+        return False
+    pool = state.pool_of(job.task)
+    if state.is_suspect(job, pool):
+        job.release_at = t + ALONE_WAIT_S
+        pool.suspects.append(job)
+    else:
+        idle = [host for host in pool.hosts if host.up and not host.leaving and len(host.in_flight) < host.slots]
+        if not idle:
+            _await_slot(state, pool, 1, now, out)
+            return False
+        dispatch_to_idle(state, min(idle, key=lambda host: len(host.in_flight)), job, now, out)
+    limiter.observed_s += (t - max(limiter.started_at, job.held_at) - limiter.observed_s) * _OBSERVED_WEIGHT
+    limiter.started_at = min(t, max(at, job.held_at, t - _CATCH_UP_S))
+    limiter.front += 1
+    return True
+
+
+def _await_slot(state: EngineState, pool: PoolState, count: int, now: Now, out: StepOutput) -> None:
+    pool.limited_ready += count
+    if pool.dormant:
+        start_dormant_pool(state, pool, now, out)
+
+
+def _idle_slots(pool: PoolState) -> int:
+    return sum(max(0, host.slots - len(host.in_flight)) for host in pool.hosts if host.up and not host.leaving)
+
+
+def _permits_wanted(limiter: Limiter, waiting: int, unused: int) -> int:
+    """Return how many permits to request for `waiting` jobs, while `unused` jobs have a permit and have not started."""
+    limits = limiter.limits
+    if not limits.interval_s:
+        return min(waiting, limits.concurrency_max - unused)
+    ahead = int(_PERMITS_AHEAD_S / limits.interval_s) if limits.is_global and not limits.concurrency_max else 0
+    return min(waiting, max(1, ahead) - unused)
+
+
+def _request_permits(
+    state: EngineState, limiter: Limiter, pool: PoolState, wanted: int, taken: int, now: Now, out: StepOutput
+) -> int:
+    """Request permits if that is due. Return how many idle slots to keep for the answer; `taken` are already kept."""
+    t, limits = now.monotonic, limiter.limits
+    at = max(limiter.ask_at, limiter.next_at)
+    if limiter.asked or wanted <= 0:
+        pass
+    elif at > t + EPSILON_S:
+        state.limits.wake_at = min(state.limits.wake_at, at)
+    else:
+        idle = _idle_slots(pool) - taken
+        if limiter.is_contended:
+            limiter.asked = min(wanted, max(1, idle)) if limits.concurrency_max else wanted
+        elif idle > 0:
+            limiter.asked, limiter.keeps_slots_until = min(wanted, idle), t + _ANSWER_WAIT_S
+        else:
+            _await_slot(state, pool, wanted, now, out)
+            return 0
+        interval_s = limits.interval_s if limits.is_global else 0.0
+        out.effects.append(RequestPermits(limiter.name, limiter.asked, interval_s, limits.concurrency_max))
+    if t >= limiter.keeps_slots_until:
+        return 0
+    state.limits.wake_at = min(state.limits.wake_at, limiter.keeps_slots_until)
+    return limiter.asked
+
+
+def on_permits(state: EngineState, event: PermitsAnswered, now: Now, out: StepOutput) -> None:
+    """Give the granted permits to the first jobs in line, and decide when to ask again."""
+    t, limiter = now.monotonic, state.limits.limiters[event.name]
+    starts = [max(t, t + at - now.wall) for at in event.starts]
+    is_short = len(starts) < limiter.asked
+    limiter.asked, limiter.keeps_slots_until = 0, -inf
+    limiter.is_contended = is_short or starts[-1] > t
+    limiter.refused_since = inf if starts else min(limiter.refused_since, t)
+    if is_short:
+        poll_s = min(_POLL_MAX_S, max(_POLL_MIN_S, (t - limiter.refused_since) / 4))
+        limiter.ask_at = t + (poll_s if event.retry_at is None else max(_POLL_MIN_S, event.retry_at - now.wall))
+    jobs = [job for job in state.limited if job.limiter is limiter and job.permit_at is None]
+    for job, at in zip(jobs, starts, strict=False):
+        job.permit_at, job.release_at = at, max(job.release_at, at + _PERMIT_VALID_S)
+        if limiter.limits.concurrency_max:
+            state.limits.permits[job.seq] = limiter
+    if limiter.limits.concurrency_max and len(starts) > len(jobs):
+        out.effects.append(ReleasePermits(limiter.name, len(starts) - len(jobs)))
+
+
+def _release_finished(state: EngineState, out: StepOutput) -> None:
+    """Release the permits of the jobs that have left the node, in whatever way."""
+    gone = set(state.limits.permits)
+    for child in state.children.values():
+        gone = gone.difference(child.in_flight)
+    if gone:
+        gone.difference_update(job.seq for job in (*state.backlog, *state.confirming.values()))
+    for seq in gone:
+        _release_permit(state, seq, out)
+
+
+def _release_permit(state: EngineState, seq: int, out: StepOutput) -> None:
+    limiter = state.limits.permits.pop(seq, None)
+    if limiter is not None:
+        limiter.ask_at = -inf
+        out.effects.append(ReleasePermits(limiter.name, 1))
+
+
+def on_rate_limit(state: EngineState, event: RateLimitChanged, now: Now, out: StepOutput) -> None:
+    """Change the rate limit of a task, also for its jobs that are waiting."""
+    known = state.tasks.get(event.task)
+    if known is None:
+        return
+    limits = replace(known.limits or TaskLimits(), interval_s=event.interval_s)
+    policy = replace(known, limits=None if limits == TaskLimits() else limits)
+    state.tasks = {**state.tasks, event.task: policy}
+    for limiter in state.limits.limiters.values():
+        if limiter.task == event.task:
+            limiter.limits, limiter.ask_at, limiter.observed_s, limiter.refused_since = limits, -inf, 0.0, inf
+    backlog = state.pool_of(policy).backlog
+    waiting = [job for job in backlog if job.task.name == event.task and not job.concluding]
+    if policy.limits is not None and waiting:
+        for job in waiting:
+            backlog.remove(job)
+            job.task = policy
+        hold_or_defer(state, waiting, now, out)

@@ -1,0 +1,133 @@
+"""Rate limits, concurrency limits and unique tasks through real workers."""
+
+from __future__ import annotations
+
+import runpy
+import shutil
+from concurrent.futures import ThreadPoolExecutor
+from itertools import accumulate
+from types import SimpleNamespace
+
+import pytest
+
+from celeriac import Celeriac
+from celeriac.contrib.testing.worker import start_worker
+
+from .conftest import HERE, SCALE, Worker, eventually, lines
+
+WAIT_S = 30 * SCALE
+
+
+@pytest.fixture
+def cluster(broker_url, tmp_path, monkeypatch, request):
+    """The tasks of `limit_jobs` on each broker, and a function that starts workers for them."""
+    backend = request.getfixturevalue("redis_url") if broker_url.startswith("amqp") else broker_url
+    monkeypatch.setenv("CELERY_BROKER_URL", broker_url)
+    monkeypatch.setenv("CELERY_RESULT_BACKEND", backend)
+    jobs = SimpleNamespace(**runpy.run_path(shutil.copy(HERE / "limit_jobs.py", tmp_path), run_name="limit_jobs"))
+    workers = []
+
+    def start(count, slots=2):
+        names = [f"w{len(workers) + n}" for n in range(count)]
+        workers.extend(Worker(tmp_path, "-c", str(slots), "-n", name, app="limit_jobs") for name in names)
+        return [worker.ready() for worker in workers[-count:]]
+
+    yield jobs, start
+    for worker in workers:
+        if worker.process.poll() is None:
+            worker.kill_all()
+    jobs.app.close()
+
+
+def most_at_once(notes):
+    return max(accumulate(1 if note.startswith("+") else -1 for note in notes))
+
+
+def test_limits_hold_and_other_tasks_pass(cluster, tmp_path):
+    jobs, start = cluster
+    hourly = [jobs.hourly.delay(n) for n in range(30)]
+    start(1)
+    assert jobs.free.delay().get(WAIT_S) == "free"
+    hourly[0].get(WAIT_S)
+    assert lines(tmp_path / "hourly") == ["0"]
+
+    start(1)
+    replies = jobs.app.control.rate_limit(jobs.hourly.name, "100/s", reply=True, timeout=WAIT_S, limit=2)
+    assert [list(reply.values()) for reply in replies] == [[{"ok": "new rate limit set successfully"}]] * 2
+    users = [jobs.per_user.delay(user) for user in ("ann", "ann", "ann", "ann", "bo")]
+    gated = [jobs.gated.delay("open") for _ in range(8)]
+    eventually(lambda: len(lines(tmp_path / "gated")) >= 2, 30)
+    with ThreadPoolExecutor(4) as threads:
+        unique = list(threads.map(jobs.unique.delay, [7] * 8))
+    assert [result.get(WAIT_S) for result in unique] == [7] * 8
+    (tmp_path / "open").touch()
+    for result in (*gated, *hourly, users[-1]):
+        result.get(WAIT_S)
+
+    assert most_at_once(lines(tmp_path / "gated")) == 2
+    assert sorted(map(int, lines(tmp_path / "hourly"))) == list(range(30))
+    assert sorted(lines(tmp_path / "per_user")) == ["ann", "bo"]
+    assert lines(tmp_path / "unique") == ["7"]
+
+
+def test_limits_work_on_the_memory_broker():
+    with Celeriac("memory", broker="memory://limits", set_as_current=False) as app:
+        ran = []
+        task = app.task(name="note", rate_limit="1/h", rate_scope="global", max_concurrency=1, limit_by="key")(
+            lambda key: ran.append(key)  # noqa: PLW0108 - the parameter needs a name
+        )
+        with start_worker(app, perform_ping_check=False):
+            results = [task.delay(key) for key in "aab"]
+            results[0].get(WAIT_S)
+            results[2].get(WAIT_S)
+        assert sorted(ran) == ["a", "b"]
+
+
+def test_a_worker_without_a_state_store_says_what_is_missing(tmp_path):
+    shutil.copy(HERE / "limit_jobs.py", tmp_path)
+    worker = Worker(tmp_path, "-c", "1", app="limit_jobs", environment={"CELERY_BROKER_URL": "amqp://127.0.0.1:1"})
+    try:
+        assert worker.process.wait(WAIT_S) == 78
+    finally:
+        worker.kill_all()
+    assert "option rate_scope of task limit_jobs.per_user needs a store" in worker.output()
+    assert "set state_backend" in worker.output()
+
+
+@pytest.mark.proof
+def test_the_permits_of_a_killed_worker_come_back(cluster, tmp_path):
+    jobs, start = cluster
+    (first,) = start(1)
+    results = [jobs.gated.delay("open") for _ in range(3)]
+    eventually(lambda: len(lines(tmp_path / "gated")) == 2)
+    (second,) = start(1, slots=3)
+    first.kill_all()
+    eventually(lambda: lines(tmp_path / "gated").count(f"+ {second.process.pid}") == 2, 30)
+    (tmp_path / "open").touch()
+    for result in results:
+        result.get(WAIT_S)
+    assert most_at_once(lines(tmp_path / "gated")[2:]) == 2
+
+
+def measured_rate(task, notes, count):
+    """Send a backlog and return the starts per second, without the first and the last fifth."""
+    with task.app.batch():
+        for _ in range(count):
+            task.delay()
+    eventually(lambda: len(lines(notes)) >= count * 4 // 5, 60)
+    starts = sorted(map(float, lines(notes)))[count // 5 : count * 4 // 5]
+    return (len(starts) - 1) / (starts[-1] - starts[0])
+
+
+@pytest.mark.proof
+def test_ten_workers_together_start_fifty_a_second(cluster, tmp_path):
+    jobs, start = cluster
+    start(10, slots=1)
+    assert measured_rate(jobs.paced, tmp_path / "paced", 1000) == pytest.approx(50, rel=0.02)
+
+
+@pytest.mark.proof
+def test_two_workers_start_twice_the_rate_of_one(cluster, tmp_path):
+    jobs, start = cluster
+    start(2, slots=1)
+    assert measured_rate(jobs.local, tmp_path / "local", 500) == pytest.approx(40, rel=0.05)

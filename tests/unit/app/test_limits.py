@@ -1,0 +1,141 @@
+"""The options for limits and unique tasks, with the sandbox as the worker."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from datetime import timedelta
+
+import pytest
+
+from celeriac import Celeriac, group
+from celeriac.contrib.testing.sandbox import Sandbox
+from celeriac.exceptions import ImproperlyConfigured, OperationalError
+
+
+@pytest.fixture
+def app(tmp_path):
+    with Celeriac("limits", broker=f"memory://{tmp_path.name}", set_as_current=False) as made:
+        yield made
+
+
+def add(x, y=0):
+    return x + y
+
+
+@pytest.mark.parametrize(
+    ("rate", "interval_s"), [(5, 0.2), ("5", 0.2), (0.5, 2), ("2.5/s", 0.4), ("6/m", 10), ("2/h", 1800), ("24/d", 3600)]
+)
+def test_the_forms_of_a_rate(app, rate, interval_s):
+    assert app.task(rate_limit=rate)(add).policy.limits.interval_s == interval_s
+
+
+@pytest.mark.parametrize(
+    ("option", "value"),
+    [
+        *(("rate_limit", rate) for rate in ("10/x", "fast", -1, "nan", "10/", True)),
+        ("rate_scope", "cluster"),
+        ("max_concurrency", 0),
+        ("max_concurrency", "2"),
+        ("limit_by", "z"),
+        ("limit_by", len),
+        ("unique_for", "10"),
+        ("unique_by", "x"),
+    ],
+)
+def test_an_invalid_option_is_refused_with_its_name_and_that_of_the_task(app, option, value):
+    with pytest.raises(ValueError, match=f"task add: {option}"):
+        app.task(name="add", **{option: value})(add)
+
+
+def test_an_invalid_default_rate_is_refused(app):
+    with pytest.raises(ImproperlyConfigured, match=r"task_default_rate_limit.*10/m"):
+        app.conf.task_default_rate_limit = "10/x"
+
+
+def test_the_rate_comes_from_annotations_the_task_or_the_default_unless_disabled(app):
+    app.conf.update(task_default_rate_limit="1/s", task_annotations={"c": {"rate_limit": "1/h"}})
+    rates = {"a": None, "b": "1/m", "c": "1/m", "d": 0}
+    tasks = [app.task(name=name, rate_limit=rate)(add) for name, rate in rates.items()]
+    assert [task.policy.limits and task.policy.limits.interval_s for task in tasks] == [1, 60, 3600, None]
+    app.conf.worker_disable_rate_limits = True
+    assert [task.policy.limits for task in tasks] == [None] * 4
+
+
+@pytest.mark.parametrize("options", [{}, {"rate_scope": "global"}, {"max_concurrency": 1}])
+def test_the_sandbox_runs_limited_tasks_at_their_rate_for_each_key(app, options):
+    task = app.task(rate_limit="1/m", limit_by="y", **options)(add)
+    with Sandbox(app) as sandbox:
+        results = [task.delay(x, y) for y in (10, 20) for x in range(3)]
+        assert [result.get() for result in results] == [10, 11, 12, 20, 21, 22]
+        assert [round(run.at - sandbox.ran[0].at) for run in sandbox.ran] == [0, 0, 60, 60, 120, 120]
+
+
+def test_equal_calls_give_one_task_until_the_period_ends(app):
+    task = app.task(unique_for=timedelta(minutes=1))(add)
+    with Sandbox(app) as sandbox:
+        first = task.delay(1)
+        same = [task.delay(1, 0), task.delay(y=0, x=1), task.s(1).delay(), app.send_task(task.name, [1])]
+        assert [(result.id, result.get()) for result in same] == [(first.id, 1)] * 4
+        assert task.delay(2).id != first.id
+        sandbox.advance(61)
+        assert task.delay(1).id != first.id
+        assert len(sandbox.sent) == 3
+
+
+@dataclass
+class Order:
+    number: int
+
+
+def test_unique_by_compares_only_the_named_arguments(app):
+    @app.task(unique_for=60, unique_by="order")
+    def ship(order: Order, note=""): ...
+
+    assert ship.delay(Order(1), "a").id == ship.delay(Order(1), "b").id != ship.delay(Order(2), "a").id
+
+
+def test_retries_and_the_tasks_of_a_workflow_are_always_sent(app):
+    @app.task(bind=True, unique_for=60)
+    def flaky(self, x):
+        if not self.request.retries:
+            raise self.retry(countdown=1)
+        return x
+
+    with Sandbox(app):
+        assert flaky.delay(1).get() == 1
+        assert group(flaky.s(1), flaky.s(1))().get() == [1, 1]
+        assert (flaky.s(1) | flaky.s())().get() == 1
+
+
+def test_concurrent_threads_and_coroutines_send_one_message(app):
+    task, barrier = app.task(unique_for=60)(add), threading.Barrier(8)
+
+    def send(n):
+        barrier.wait()
+        calls = (lambda: task.adelay(1), lambda: app.asend_task(task.name, [1]), lambda: task.s(1).adelay())
+        return (asyncio.run(calls[n]()) if n < len(calls) else task.delay(1)).id
+
+    with ThreadPoolExecutor(8) as threads:
+        assert len(set(threads.map(send, range(8)))) == 1
+    assert app.producer.broker().depth(["celery"])[0].ready == 1
+
+
+def test_a_call_that_could_not_be_published_does_not_suppress_the_next(tmp_path):
+    state = f"sqlite:///{tmp_path}/state.db"
+    with Celeriac(broker="redis://127.0.0.1:1", state_backend=state, task_publish_retry=False) as broken:
+        task = broken.task(unique_for=60)(add)
+        with pytest.raises(OperationalError):
+            task.delay(1)
+    with Celeriac(broker="memory://unique", state_backend=state) as app:
+        app.task(unique_for=60)(add).delay(1)
+        assert app.producer.broker().purge("celery") == 1
+
+
+def test_without_a_state_store_a_unique_call_says_what_is_missing():
+    with Celeriac(broker="amqp://127.0.0.1:1", set_as_current=False) as app:
+        task = app.task(name="add", unique_for=60)(add)
+        with pytest.raises(ImproperlyConfigured, match=r"unique_for of task add needs .* set state_backend"):
+            task.delay(1)

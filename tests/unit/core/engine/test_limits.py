@@ -1,0 +1,258 @@
+"""Rate limits and concurrency limits, on a simulated broker and clock."""
+
+from __future__ import annotations
+
+import heapq
+from itertools import count, pairwise
+
+import pytest
+
+from celeriac.core.engine.effects import ExitNode, ReleasePermits, RequestPermits, RetireChild, SpawnChild
+from celeriac.core.engine.events import (
+    ChildDied,
+    Confirmed,
+    Delivered,
+    LeaseLost,
+    PermitsAnswered,
+    RateLimitChanged,
+    StopRequested,
+    TasksCancelled,
+)
+from celeriac.model.message import Release
+from celeriac.model.policy import KeyArgument, PoolPolicy, TaskLimits, TaskPolicy
+
+LIMITED = (
+    TaskPolicy("2/s", limits=TaskLimits(0.5)),
+    TaskPolicy("50/s", limits=TaskLimits(0.02)),
+    TaskPolicy("1/m", limits=TaskLimits(60.0)),
+    TaskPolicy("once", acks_late=False, limits=TaskLimits(0.5)),
+    TaskPolicy("async", pool="asyncio", limits=TaskLimits(0.5)),
+    TaskPolicy("keyed", limits=TaskLimits(0.5, by=(KeyArgument("user"),))),
+    TaskPolicy("global", limits=TaskLimits(0.5, is_global=True)),
+    TaskPolicy("two", limits=TaskLimits(concurrency_max=2)),
+)
+
+
+@pytest.fixture
+def make(desk):
+    def make_node(children=1, **policy):
+        node = desk(children=children, **policy)
+        node.state.tasks = {**node.state.tasks, **{policy.name: policy for policy in LIMITED}}
+        node.up(*range(1, children + 1))
+        return node
+
+    return make_node
+
+
+class Queue:
+    """A broker with delays that feeds one node, whose jobs finish at once. Timers fire `late_s` late."""
+
+    def __init__(self, node, tasks, late_s=0.0):
+        self.node, self.late_s, self.began_at = node, late_s, node.t
+        self.order = count()
+        self.arrivals = [node.arrival(task) for task in tasks]
+        self.waiting = [(node.t, next(self.order), arrival) for arrival in self.arrivals]
+        self.starts = []
+        self.deliveries = self.held_max = 0
+
+    def run(self, for_s):
+        node, until = self.node, self.node.t + for_s
+        while node.t < until:
+            due = []
+            while self.waiting and self.waiting[0][0] <= node.t and len(due) < node.state.asked:
+                due.append(heapq.heappop(self.waiting)[2])
+            if due:
+                self.deliveries += len(due)
+                node.step(Delivered(tuple(due)))
+            else:
+                wake_at = until if node.state.wake_at is None else node.state.wake_at + self.late_s
+                node.t = max(node.t, min(until, wake_at, self.waiting[0][0] if self.waiting else until))
+                node.tick()
+            self.collect()
+
+    def collect(self):
+        node = self.node
+        self.held_max = max(self.held_max, len(node.state.limited))
+        for item in node.items():
+            if isinstance(item.verdict, Release):
+                arrival = self.arrivals[item.receipt.key - 1]
+                heapq.heappush(self.waiting, (node.t + item.verdict.after_s, next(self.order), arrival))
+        for job in node.jobs():
+            self.starts.append(
+                (round(node.t - self.began_at, 6), job.arrival.head.task, job.arrival.delivery.receipt.key)
+            )
+            node.finished(job)
+            self.collect()
+
+
+def test_a_backlog_starts_in_order_at_the_rate_and_stays_in_the_broker(make):
+    queue = Queue(make(), ["2/s"] * 200)
+    queue.run(101)
+    assert queue.starts == [(n * 0.5, "2/s", n + 1) for n in range(200)]
+    assert queue.held_max <= 8
+    assert queue.deliveries <= 200 * 12
+
+
+def test_a_task_without_a_limit_passes_a_backlog_even_with_a_fixed_prefetch(make):
+    queue = Queue(make(prefetch_multiplier=1), ["1/m"] * 100 + ["late"])
+    queue.run(1)
+    assert queue.starts == [(0.0, "1/m", 1), (0.0, "late", 101)]
+
+
+def test_late_timers_do_not_lower_the_rate(make):
+    queue = Queue(make(), ["50/s"] * 300, late_s=0.004)
+    queue.run(4.01)
+    assert len(queue.starts) == 201
+
+
+def test_the_limit_holds_at_the_start_behind_a_busy_pool(make):
+    node = make(prefetch_multiplier=4)
+    (slow,) = node.deliver("late")
+    assert not node.deliver("2/s", "2/s", "2/s")
+    node.tick(3)
+    node.finished(slow)
+    (first,) = node.jobs()
+    node.finished(first)
+    node.tick(0.48)
+    assert not node.jobs()
+    node.tick(0.02)
+    assert len(node.jobs()) == 1
+
+
+def test_a_due_job_is_not_starved_by_prefetched_jobs(make):
+    node = make(prefetch_multiplier=4)
+    (running,) = node.deliver("late")
+    assert not node.deliver("2/s", "late", "late")
+    node.finished(running)
+    assert node.jobs()[0].arrival.head.task == "2/s"
+
+
+def test_a_changed_rate_applies_to_the_waiting_tasks(make):
+    queue = Queue(make(), ["1/m"] * 20)
+    queue.run(1)
+    queue.node.step(RateLimitChanged("1/m", 0.1))
+    queue.run(13)
+    assert len(queue.starts) == 20
+    assert min(b[0] - a[0] for a, b in pairwise(queue.starts)) >= 0.0999
+
+
+def test_a_rate_limit_can_be_added_and_removed(make):
+    node = make(children=3)
+    node.step(RateLimitChanged("late", 1.0))
+    assert len(node.deliver("late", "late")) == 1
+    node.step(RateLimitChanged("late", 0.0))
+    assert len(node.jobs()) == 1
+    assert node.state.tasks["late"].limits is None
+
+
+def test_each_key_has_its_own_limit(make):
+    node = make(children=4)
+    node.state.limits.key_of = lambda message, _: "odd" if message.id in {"id1", "id3"} else "even"
+    assert [job.arrival.head.id for job in node.deliver(*["keyed"] * 4)] == ["id1", "id2"]
+
+
+def test_expired_revoked_and_lost_jobs_use_no_turn(make):
+    node = make(children=2)
+    node.deliver("2/s")
+    node.deliver("2/s", expires_at=node.now().wall + 0.1)
+    node.deliver("2/s", "2/s", "2/s")
+    node.step(TasksCancelled(("id3",)), LeaseLost((node.state.limited[2].receipt,)))
+    assert node.item().final.state == "REVOKED"
+    node.tick(0.5)
+    assert [job.arrival.head.id for job in node.jobs()] == ["id5"]
+    assert node.item().verdict == Release()
+
+
+def test_an_at_most_once_job_is_acknowledged_only_when_its_turn_has_come(make):
+    node = make(children=2)
+    node.deliver("once", "once")
+    node.step(Confirmed((node.item().receipt,), ()))
+    assert len(node.jobs()) == 1
+    node.tick(0.5)
+    assert node.item().confirm
+
+
+def test_a_job_that_crashed_before_obeys_the_limit(make):
+    assert len(make(children=2).deliver("2/s", "2/s", crashes=1)) == 1
+
+
+def test_a_limited_job_starts_its_pool(make):
+    node = make(pools=(PoolPolicy("prefork"), PoolPolicy("asyncio", slots=5, kills=False, on_demand=True)))
+    node.deliver("async")
+    assert node.of(SpawnChild) == [SpawnChild(2, "asyncio")]
+    node.up(2, slots=5)
+    assert len(node.jobs(2)) == 1
+
+
+def test_held_jobs_are_handed_back_at_shutdown(make):
+    node = make()
+    (job,) = node.deliver("2/s", "2/s")
+    node.finished(job)
+    node.step(StopRequested(5.0))
+    assert node.item().verdict == Release()
+    assert node.of(RetireChild)
+    node.step(ChildDied(1, (), "exit code 0"))
+    assert node.of(ExitNode)
+
+
+def test_a_global_limit_starts_a_job_at_its_reserved_time(make):
+    node = make()
+    assert not node.deliver("global")
+    assert node.of(RequestPermits) == [RequestPermits("global:", 1, 0.5, 0)]
+    node.step(PermitsAnswered("global:", (node.now().wall + 0.4,)))
+    assert node.deliver("late")  # the slot is not kept meanwhile
+    node.finished(node.jobs()[0])
+    node.tick(0.39)
+    assert not node.jobs()
+    node.tick(0.02)
+    assert len(node.jobs()) == 1
+
+
+def test_a_reserved_time_that_passes_without_a_slot_is_not_used_later(make):
+    node = make()
+    node.deliver("global")
+    node.step(PermitsAnswered("global:", (node.now().wall + 0.4,)))
+    (slow,) = node.deliver("late")
+    node.tick(2)
+    node.finished(slow)
+    assert not node.jobs()
+    assert node.of(RequestPermits)
+
+
+def test_a_state_store_that_does_not_answer_delays_other_tasks_only_briefly(make):
+    node = make(prefetch_multiplier=2)
+    assert not node.deliver("two", "late")
+    node.tick(0.1)
+    assert [job.arrival.head.task for job in node.jobs()] == ["late"]
+
+
+@pytest.mark.parametrize("end", ["finished", "crashed", "revoked"])
+def test_a_permit_is_released_however_its_job_ends(make, end):
+    node = make(children=2)
+    node.deliver("two")
+    if end == "revoked":
+        node.step(TasksCancelled(("id1",)))
+    node.step(PermitsAnswered("two:", (node.now().wall,)))
+    if end == "finished":
+        node.finished(*node.jobs())
+    elif end == "crashed":
+        node.step(ChildDied(1, (node.jobs()[0].seq,), "signal 9 (SIGKILL)"))
+    assert node.of(ReleasePermits) == [ReleasePermits("two:", 1)]
+
+
+def test_a_refused_permit_is_requested_again(make):
+    node = make()
+    node.deliver("two")
+    node.step(PermitsAnswered("two:"))
+    assert not node.of(RequestPermits)
+    node.tick(0.02)
+    assert node.of(RequestPermits)
+
+
+def test_limiters_of_keys_that_are_no_longer_used_are_forgotten(make):
+    node = make()
+    node.state.limits.key_of = lambda message, _: message.id
+    for _ in range(100):
+        node.finished(*node.deliver("keyed"))
+        node.tick(1)
+    assert len(node.state.limits.limiters) <= 3
