@@ -19,6 +19,8 @@ LAYERS = (
     {"client"},
     {"result"},
     {"canvas"},
+    {"schedules"},
+    {"beat"},
     {"app"},
     {"public"},
     {"testing"},
@@ -53,6 +55,7 @@ OPTIONAL = {
     ("pydantic_core", "celeriac.wire.serialization.models"),
     ("annotationlib", "celeriac.model.introspection"),  # in the standard library from Python 3.14 on
     ("django", "celeriac.app.loader"),
+    ("ephem", "celeriac.schedules.sun"),
     ("pytest", "celeriac.testing"),
     ("celeriac_pytest", "celeriac.contrib.pytest"),
     ("hypothesis", "celeriac.testing"),

@@ -9,7 +9,6 @@ from types import ModuleType
 
 WAITING: dict[str, str] = {
     "celery.bootsteps": "bootsteps are",
-    "celery.schedules": "schedules and beat are",
     "celery.beat": "schedules and beat are",
     "celery.decorators.periodic_task": "schedules and beat are",
     "celery.task.periodic_task": "schedules and beat are",
@@ -32,7 +31,7 @@ WAITING: dict[str, str] = {
 }
 """Unsupported modules and names, each with the start of the sentence that explains its import error."""
 
-TO_COME = {f"celeriac.{name}": f"celery.{name}" for name in ("bootsteps", "schedules", "beat")}
+TO_COME = {f"celeriac.{name}": f"celery.{name}" for name in ("bootsteps", "beat")}
 """Planned Celeriac modules and their aliases here. An alias starts working as soon as its module exists."""
 
 INSIDE: dict[str, tuple[str, str]] = {

@@ -70,7 +70,7 @@ _ROWS: tuple[Setting, ...] = (
     Setting("azureblockblob_retry_initial_backoff_sec", "number?", 2, "AZUREBLOCKBLOB_RETRY_INITIAL_BACKOFF_SEC", _LATER, "first retry delay in seconds"),
     Setting("azureblockblob_retry_max_attempts", "number?", 3, "AZUREBLOCKBLOB_RETRY_MAX_ATTEMPTS", _LATER, "maximum number of attempts"),
     # beat
-    Setting("beat_cron_starting_deadline", "any?", None, "CELERYBEAT_CRON_STARTING_DEADLINE", _LATER, "seconds that a crontab entry may be overdue and still run"),
+    Setting("beat_cron_starting_deadline", "secs?", None, "CELERYBEAT_CRON_STARTING_DEADLINE", _USED, "seconds that a crontab entry may be overdue and still run"),
     Setting("beat_enable_remote_control", "flag", False, "CELERYBEAT_ENABLE_REMOTE_CONTROL", _LATER, "beat answers remote commands"),
     Setting("beat_max_loop_interval", "number?", 0, "CELERYBEAT_MAX_LOOP_INTERVAL", _LATER, "longest sleep; 0 means scheduler default (300 s)"),
     Setting("beat_remote_control_max_tick_age", "number?", None, "CELERYBEAT_REMOTE_CONTROL_MAX_TICK_AGE", _LATER, "maximum age in seconds of beat's last tick for it to answer remote commands"),

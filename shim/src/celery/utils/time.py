@@ -9,6 +9,7 @@ from typing import Any
 from zoneinfo import ZoneInfo
 
 from celeriac.core.retry import backoff_s
+from celeriac.core.schedule.interval import next_rounded
 from celeriac.wire.headers import parse_iso
 
 __all__ = [
@@ -100,7 +101,8 @@ def maybe_iso8601(moment: datetime | str | None) -> datetime | None:
 def remaining(start: datetime, ends_in: timedelta, now: datetime | None = None, relative: bool = False) -> timedelta:
     """Return the time left until ``start + ends_in``, which is negative if that has passed."""
     if relative:
-        raise NotImplementedError("remaining(relative=True) needs schedules, which are not supported yet")
+        end = next_rounded(start.timestamp(), ends_in, start.tzinfo or timezone.local)
+        return timedelta(seconds=end - (now or datetime.now(start.tzinfo)).timestamp())
     return start + ends_in - (now or datetime.now(start.tzinfo))
 
 

@@ -1,0 +1,1 @@
+"""The due times of periodic tasks: crontab fields, time zones, and the handling of missed runs."""
