@@ -12,6 +12,11 @@ STORE = os.environ.get("BENCH_STORE", "sqlite:///bench.db")
 app = Celeriac("bench", broker=STORE, backend=os.environ.get("BENCH_RESULTS", STORE))
 if "BENCH_QUEUE_TYPE" in os.environ:
     app.conf.task_default_queue_type = os.environ["BENCH_QUEUE_TYPE"]
+if "BENCH_RECEIVERS" in os.environ:
+    from celeriac.signals import task_postrun, task_prerun
+
+    task_prerun.connect(lambda **_: None, weak=False)
+    task_postrun.connect(lambda **_: None, weak=False)
 stamp = here()
 
 

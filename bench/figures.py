@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 import time
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from bench.processes import cpu_s, pss_mb, rss_mb, tree
 from bench.stamp import Stamp
@@ -66,6 +67,28 @@ def drain_ignored(system: System, sizes: Sizes) -> Values:
 def drain_stored(system: System, sizes: Sizes) -> Values:
     """Results stored."""
     return drain(system, sizes, "stored")
+
+
+def drain_with_receivers(system: System, sizes: Sizes) -> Values:
+    """No results, without and with receivers of `task_prerun` and `task_postrun` that do nothing.
+
+    If BENCH_BASELINE names the `src` folder of another revision, both rates are given as a percentage of that one's.
+    Otherwise the rate without receivers is the 100 percent.
+    """
+
+    def rate(**variables: str) -> float:
+        changed = replace(system, environment={**system.environment, **variables})
+        return drain(changed, sizes, "ignored")["tasks_per_s"]
+
+    plain, received = rate(), rate(BENCH_RECEIVERS="1")
+    baseline = os.environ.get("BENCH_BASELINE")
+    whole = rate(PYTHONPATH=os.pathsep.join([str(ROOT), baseline])) if baseline else plain
+    return {
+        "tasks_per_s": plain,
+        "with_receivers_per_s": received,
+        "no_receiver_percent": 100 * plain / whole,
+        "with_receivers_percent": 100 * received / whole,
+    }
 
 
 def drain_threads(system: System, sizes: Sizes) -> Values:
@@ -360,6 +383,14 @@ FIGURES = (
         Sizes(20_000, 2_000),
         (("tasks_per_s", ">", 20_000),),
         redis_goals=(("tasks_per_s", ">", 30_000),),
+    ),
+    Figure(
+        "worker, signals: no receiver; prerun and postrun",
+        drain_with_receivers,
+        Sizes(40_000, 0),
+        Sizes(10_000, 0),
+        (("no_receiver_percent", ">", 90), ("with_receivers_percent", ">", 80)),
+        lacks={"celery": "a row for signals", **_OTHERS},
     ),
     Figure(
         "worker, threads, results ignored",

@@ -24,6 +24,7 @@ class Authority:
         self.key = folder / "ca.key"
         self._openssl(
             "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-days", "30", "-subj", "/CN=authority of a test",
+            "-addext", "keyUsage=critical,keyCertSign",  # Python 3.13 requires it by default
             "-keyout", str(self.key), "-out", str(self.cert),
         )  # fmt: skip
 

@@ -18,6 +18,7 @@ from celeriac.settings import Settings
 from celeriac.settings.pools import PoolSelection
 from celeriac.wire.serialization.compression import get_compression
 from celeriac.worker.config import EventOptions, WorkerConfig
+from celeriac.worker.mail import mail_options
 
 _SHOWN_MAX = 80
 """The most characters of an invalid value that an error message shows."""
@@ -80,6 +81,7 @@ def worker_config(
         "logfile": logfile or None,
         "events": _event_options(conf, others),
         "control_name": (conf["control_exchange"] or CONTROL_NAME) if conf["worker_enable_remote_control"] else None,
+        "mails_failures": mail_options(conf) is not None,
         **_log_fields(conf, log_json),
     }
     if loglevel is not None:

@@ -31,6 +31,7 @@ COMMANDS: dict[str, str] = {
     "queues": "Show and manage queues and dead letters.",
     "purge": "Delete waiting messages from the queues.",
     "chaos": "Check that no task is lost while processes are killed.",
+    "logtool": "Summarize the log files of workers.",
     "shell": "Start a Python shell with the app and its tasks loaded.",
     "report": "Print versions, settings and queues for a bug report.",
     "upgrade": "Check Celery settings for compatibility.",
@@ -48,7 +49,6 @@ _UNSUPPORTED: dict[str, str] = {
     "beat": "",
     "graph": "",
     "list": "",
-    "logtool": "",
     "migrate": "",
     "multi": "Start workers one by one, or under systemd or supervisord.",
 }

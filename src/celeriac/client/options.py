@@ -62,6 +62,8 @@ class TaskOptions:
     resultrepr_maxsize: int = 1024
     trail: bool = True
     send_events: bool = True
+    send_error_emails: bool = True
+    """Whether failures are mailed to the addresses in the setting `error_mail_to`."""
     time_limit: float | None = None
     soft_time_limit: float | None = None
     expires: float | None = None

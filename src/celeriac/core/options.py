@@ -108,6 +108,7 @@ TASK_OPTIONS: frozenset[str] = frozenset(
         "retry_jitter",
         "retry_kwargs",
         "routing_key",
+        "send_error_emails",
         "send_events",
         "serializer",
         "shared",

@@ -95,6 +95,8 @@ class OutcomeSummary(Struct, frozen=True, gc=False, array_like=True):
     traceback: str | None = None
     rejected: bool = False
     """Whether the task rejected its message without requeueing it."""
+    is_expected: bool = False
+    """Whether the exception is one of those in the task's `throws`."""
 
 
 class JobResult(Struct, frozen=True, gc=False):

@@ -72,6 +72,8 @@ class WorkerConfig(Struct, frozen=True):
     log_color: bool | None = None
     log_json: bool = False
     hijack_root_logger: bool = True
+    mails_failures: bool = False
+    """Whether failures are mailed. The server is not named here, because children started by exec get a copy."""
     quiet: bool = False
     banner: str = ""
     """Text built by the command line, which the main process prints once the node is ready."""

@@ -307,7 +307,8 @@ class OutcomeBuilder(Struct, eq=False):
         error = outcome.raised if outcome.error is None else outcome.error
         text = None if error is None else _writable(saferepr(error))
         traceback = None if outcome.traceback is None else _writable(outcome.traceback[-_TRACEBACK_CHARS_MAX:])
-        return OutcomeSummary(text, traceback, outcome.state == states.REJECTED)
+        is_expected = isinstance(error, self.run.task.throws)
+        return OutcomeSummary(text, traceback, outcome.state == states.REJECTED, is_expected=is_expected)
 
     def records(self) -> tuple[Record, ...]:
         """Return all records that are committed with the outcome."""

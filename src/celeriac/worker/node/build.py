@@ -16,6 +16,7 @@ from celeriac.pools.pool import HostedPool
 from celeriac.worker.config import UNREACHABLE, UNREACHABLE_HINT, WorkerApp, WorkerConfig
 from celeriac.worker.control.service import make_control_service
 from celeriac.worker.events.gossip import make_emitter
+from celeriac.worker.mail import FailureMailer
 from celeriac.worker.node.loop import Node
 from celeriac.worker.node.permits import require_state_store
 from celeriac.worker.node.startup import log_broker_notices, open_stores, retry_until_available, revive_known
@@ -63,6 +64,10 @@ def build_node(app: WorkerApp, config: WorkerConfig, tasks: Mapping[str, Runnabl
         node = Node(config, broker, backend, host.policies, pool, clock, control)
         node.set_state_store(app.make_state_store)
         node.set_emitter(make_emitter(config, app, broker, clock, control))
+        if config.mails_failures:
+            settings = app.conf.table(with_defaults=True, censored=False)
+            node.mailer = FailureMailer(config.hostname, tasks, settings)
+            stores.callback(node.mailer.close)
         if host.give_up is not None:
             node.set_give_up(host.give_up)
         yield node

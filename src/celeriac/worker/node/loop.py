@@ -47,6 +47,7 @@ from celeriac.worker.events.tasks import TaskEventPublisher
 from celeriac.worker.log import tasks as log_tasks
 from celeriac.worker.log.errors import log_server_error
 from celeriac.worker.log.pools import log_engine_message
+from celeriac.worker.mail import FailureMailer
 from celeriac.worker.node.blocking_consumer import BlockingConsumer
 from celeriac.worker.node.consumer import UNAVAILABLE_ERRORS, Arrived, BrokerConsumer, Committer
 from celeriac.worker.node.permits import LimitKeys, PermitService
@@ -164,6 +165,7 @@ class Node:
         self._control_requests: list[ControlRequest] = []
         self._revoked = RevokedTasks(keeps_ids=not self._broker.facts.cancels)
         self._totals = dict.fromkeys(tasks, 0)
+        self.mailer: FailureMailer | None = None
         self._publisher: TaskEventPublisher | None = None
         self._task_events: TaskEventPublisher | None = None  # the publisher, while task events are enabled
 
@@ -320,6 +322,8 @@ class Node:
                 in_flight_job = in_flight.get(frame.seq)
                 if in_flight_job is not None and in_flight_job.head.task in totals:
                     totals[in_flight_job.head.task] += 1
+                if self.mailer is not None and in_flight_job is not None:
+                    self.mailer.on_finished(in_flight_job, frame)
                 if task_events is not None and in_flight_job is not None:
                     task_events.on_finished(in_flight_job, frame)
                 events.append(
@@ -397,7 +401,7 @@ class Node:
     # Effects.
 
     def _apply(self, effects: Sequence[fx.Effect]) -> None:
-        is_watched = self._task_events is not None
+        is_watched = self.mailer is not None or self._task_events is not None
         for effect in effects:
             if isinstance(effect, fx.RunJobs):
                 frames: list[JobFrame] = []
@@ -452,6 +456,8 @@ class Node:
     def _settle(self, effect: fx.Settle) -> None:
         settlements: list[Settlement] = []
         confirm: list[Receipt] = []
+        if self.mailer is not None:
+            self.mailer.on_settled(effect.items)
         if self._task_events is not None:
             self._task_events.on_settled(effect.items)
         for item in effect.items:

@@ -1,0 +1,263 @@
+"""Mail to the administrators when a task fails.
+
+The node reports failures, because it sees all of them and outlives its children. It only queues a report. A thread
+talks to the mail server, so a server that is slow or down delays no task.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import queue
+import re
+import threading
+import time
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from msgspec import Struct
+
+from celeriac.core.engine.effects import FinalState, SettleItem
+from celeriac.core.engine.state import InFlightJob
+from celeriac.model.errors import ImproperlyConfigured
+from celeriac.model.message import Bury, Head, Release
+from celeriac.model.run import OutcomeSummary, Runnable
+from celeriac.model.states import FAILURE
+from celeriac.model.urls import mask_url, parse_url
+from celeriac.runtime.throttle import LogThrottle
+from celeriac.wire.ipc import DoneFrame
+from celeriac.wire.saferepr import saferepr
+from celeriac.worker.child.failures import exception_of
+from celeriac.worker.log.format import on_one_line
+
+log = logging.getLogger("celeriac.worker")
+
+_WINDOW_S = 3600.0
+_QUEUED_MAX = 100
+_CLOSE_S = 3.0
+"""How long a worker that stops waits for queued mail."""
+_SUBJECT_CHARS_MAX = 200
+_SECRET_CHARS_MIN = 6
+"""Shorter values, such as ``true``, occur in ordinary text."""
+_STARS = "********"
+_SECRET_WORD = r"(?:passw(?:or)?d|secret|token|(?:api|access|private)[_-]?key|credential|authorization)"  # noqa: S105
+_SECRET_NAME = re.compile(_SECRET_WORD, re.IGNORECASE)
+_SECRET_VALUE = re.compile(
+    rf"""({_SECRET_WORD}\w{{0,40}}\\?['"]?(?: ?=|:) ?)(b?\\?'[^'\n]*'|b?\\?"[^"\n]*"|(?:Bearer |Basic )?[^\s,;&)}}'"]+)""",
+    re.IGNORECASE,
+)
+_URL_PASSWORD = re.compile(r"(://[^\s:/@]*:)\S{1,512}@")
+_RETRY_ARGUMENTS = re.compile(r" args:.*(?=: all \d+ retries are used up)")
+"""`MaxRetriesExceededError` quotes the arguments of the call."""
+
+
+class MailOptions(Struct, frozen=True):
+    """The mail server and the addresses. `tls` is ``starttls``, ``implicit`` or ``off``."""
+
+    to: tuple[str, ...]
+    sender: str
+    host: str
+    port: int
+    tls: str
+    user: str | None
+    password: str | None
+    ca_file: str | None
+    timeout_s: float
+    per_hour_max: int
+
+
+def mail_options(settings: Mapping[str, Any]) -> MailOptions | None:
+    """Read the ``error_mail_*`` settings, or else those of Celery 3. Return None if no mail is wanted.
+
+    Raises:
+        ImproperlyConfigured: The server's URL or an address is invalid.
+    """
+    to, sender = tuple(settings["error_mail_to"]), settings["error_mail_from"]
+    if not to and settings.get("CELERY_SEND_TASK_ERROR_EMAILS"):
+        return _options_of_celery_3(settings)
+    if not to:
+        return None
+    for name, addresses in (("error_mail_to", to), ("error_mail_from", (sender,))):
+        for address in addresses:
+            if "@" not in address or not address.isprintable():
+                raise ImproperlyConfigured(f"setting {name}: {address!r} is not a mail address")
+    text = settings["error_mail_server"]
+    advice = "use smtp://user:password@host:587 or smtps://host; the parameters are tls=starttls, tls=off and ca_file"
+    invalid = ImproperlyConfigured(f"setting error_mail_server: {mask_url(text)} is not valid; {advice}")
+    try:
+        url = parse_url(text)
+    except ImproperlyConfigured:
+        raise invalid from None
+    usual = "implicit" if url.scheme == "smtps" else "off" if url.host == "localhost" else "starttls"
+    tls = url.query.get("tls", usual)
+    is_known = url.scheme in {"smtp", "smtps"} and tls in {"starttls", "off", usual}
+    if not is_known or not url.host or url.query.keys() - {"tls", "ca_file"}:
+        raise invalid
+    ca_file = url.query.get("ca_file")
+    if ca_file and not os.access(ca_file, os.R_OK):
+        raise ImproperlyConfigured(f"setting error_mail_server: ca_file {ca_file!r} cannot be read")
+    port = url.port or {"implicit": 465, "starttls": 587, "off": 25}[tls]
+    return MailOptions(to, sender, url.host, port, tls, url.user, url.password, ca_file, *_limits(settings))
+
+
+def _options_of_celery_3(settings: Mapping[str, Any]) -> MailOptions | None:
+    get = settings.get
+    to = tuple(admin if isinstance(admin, str) else admin[1] for admin in get("ADMINS") or ())
+    if not to:
+        return None
+    return MailOptions(
+        to,
+        get("SERVER_EMAIL") or settings["error_mail_from"],
+        get("EMAIL_HOST") or "localhost",
+        int(get("EMAIL_PORT") or 25),
+        "implicit" if get("EMAIL_USE_SSL") else "starttls" if get("EMAIL_USE_TLS") else "off",
+        get("EMAIL_HOST_USER"),
+        get("EMAIL_HOST_PASSWORD"),
+        None,
+        *_limits(settings),
+    )
+
+
+def _limits(settings: Mapping[str, Any]) -> tuple[float, int]:
+    return float(settings["error_mail_timeout_s"]), settings["error_mail_per_hour"]
+
+
+def find_secrets(values: Mapping[Any, Any]) -> set[str]:
+    """Return the strings in a mapping, at any depth, whose names suggest a secret."""
+    found: set[str] = set()
+    for name, value in values.items():
+        if isinstance(value, Mapping):
+            found |= find_secrets(value)
+        elif isinstance(value, str) and len(value) >= _SECRET_CHARS_MIN and _SECRET_NAME.search(str(name)):
+            found.add(value)
+    return found
+
+
+def hide_secrets(text: str, secrets: set[str]) -> str:
+    """Replace known secrets, the passwords in URLs and the values in ``token=...`` and the like with asterisks."""
+    for secret in sorted(secrets, key=len, reverse=True):
+        text = text.replace(secret, _STARS)
+    text = _URL_PASSWORD.sub(rf"\1{_STARS}@", _RETRY_ARGUMENTS.sub("", text))
+    return _SECRET_VALUE.sub(rf"\1{_STARS}", text)
+
+
+class _Report(Struct, frozen=True):
+    head: Head
+    error: str
+    traceback: str
+    suppressed: int
+
+
+class FailureMailer:
+    """The sender of one node's failure mail. Call it on the node's thread; only `close` blocks.
+
+    Args:
+        settings: All settings, uncensored, with mail switched on. Their secrets and those of the environment are
+            hidden in the mail.
+    """
+
+    def __init__(self, hostname: str, tasks: Mapping[str, Runnable], settings: Mapping[str, Any]) -> None:
+        options = mail_options(settings)
+        assert options is not None
+        self._options = options
+        self._hostname = hostname
+        self._tasks = tasks
+        self._secrets = find_secrets({"settings": settings, "environment": os.environ, "password": options.password})
+        self._throttles: dict[str, LogThrottle] = {}
+        self._reports: queue.Queue[_Report | None] = queue.Queue()
+        self._thread: threading.Thread | None = None
+
+    def on_finished(self, job: InFlightJob, done: DoneFrame) -> None:
+        """Report a job that has finished in its child, if it has failed for good."""
+        if done.state != FAILURE or job.lost or job.confirming or isinstance(done.verdict, Release):
+            return
+        said = done.said or OutcomeSummary()
+        if job.concluding and job.final is not None:
+            self._report_final(job.head, job.final)
+        elif not said.is_expected and not (job.broken and job.final is not None):  # else it is concluded later
+            reason = done.verdict.reason if isinstance(done.verdict, Bury) else "see the worker's log"
+            self._report(job.head, said.text or reason, said.traceback or "")
+
+    def on_settled(self, items: Sequence[SettleItem]) -> None:
+        """Report the failures that the engine has decided without an outcome from a child."""
+        for item in items:
+            if item.ended is not None and item.ended.state == FAILURE and item.head is not None:
+                self._report_final(item.head, item.ended)
+
+    def close(self) -> None:
+        """Wait a bounded time for queued mail to be sent."""
+        if self._thread is not None:
+            self._reports.put(None)
+            self._thread.join(_CLOSE_S)
+
+    def _report_final(self, head: Head, final: FinalState) -> None:
+        self._report(head, saferepr(exception_of(final)), "")
+
+    def _report(self, head: Head, error: str, traceback: str) -> None:
+        task = self._tasks[head.task] if head.task in self._tasks else None  # noqa: SIM401 - a registry raises its own error
+        if not getattr(task, "send_error_emails", True):
+            return
+        # Unregistered names share one limit, because there can be any number of them.
+        name, now = "" if task is None else head.task, time.monotonic()
+        throttle = self._throttles.setdefault(name, LogThrottle(self._options.per_hour_max, _WINDOW_S))
+        if not throttle.allow(now):
+            return
+        if self._reports.qsize() >= _QUEUED_MAX:
+            _log_not_sent(head, f"{_QUEUED_MAX} mails are already waiting for the server")
+            return
+        self._reports.put(_Report(head, error, traceback, throttle.pop_suppressed(now)))
+        if self._thread is None:
+            self._thread = threading.Thread(target=self._run, name="mail", daemon=True)
+            self._thread.start()
+
+    # On the mail thread.
+
+    def _run(self) -> None:
+        while (report := self._reports.get()) is not None:
+            try:
+                _send(self._options, *self._compose(report))
+            except Exception as error:  # noqa: BLE001 - one mail is lost, and the next is tried
+                _log_not_sent(report.head, f"{self._options.host}:{self._options.port}: {error!r}")
+
+    def _compose(self, report: _Report) -> tuple[str, str]:
+        """Return the subject and the body. The task's arguments are left out, because any of them may be secret."""
+        head, error = report.head, hide_secrets(report.error, self._secrets)
+        subject = on_one_line(f"[{self._hostname}] Task {head.task} failed: {error}")[:_SUBJECT_CHARS_MAX]
+        parts = [
+            f"Task:    {head.task}\nId:      {head.id}\nRetries: {head.retries}\nWorker:  {self._hostname}\nError:   {error}",
+            hide_secrets(report.traceback, self._secrets).rstrip(),
+        ]
+        if report.suppressed:
+            parts.append(f"{report.suppressed} earlier failures were not mailed (setting error_mail_per_hour).")
+        return subject, "\n\n".join(filter(None, parts)).encode(errors="backslashreplace").decode()
+
+
+def _send(options: MailOptions, subject: str, body: str) -> None:
+    # Imported here because they are slow to load, and most workers never send mail.
+    import smtplib
+    import ssl
+    from email.message import EmailMessage
+    from email.utils import formatdate, make_msgid
+
+    mail = EmailMessage()
+    mail["Subject"], mail["From"], mail["To"] = subject, options.sender, ", ".join(options.to)
+    mail["Date"], mail["Message-ID"] = formatdate(localtime=True), make_msgid()
+    mail["Auto-Submitted"] = "auto-generated"
+    mail.set_content(body, cte="quoted-printable")
+    context = None if options.tls == "off" else ssl.create_default_context(cafile=options.ca_file)
+    server = (
+        smtplib.SMTP_SSL(options.host, options.port, timeout=options.timeout_s, context=context)
+        if options.tls == "implicit"
+        else smtplib.SMTP(options.host, options.port, timeout=options.timeout_s)
+    )
+    with server:
+        if options.tls == "starttls":
+            server.starttls(context=context)  # raises if the server does not offer it
+        if options.user:
+            server.login(options.user, options.password or "")
+        server.send_message(mail)
+
+
+def _log_not_sent(head: Head, reason: str) -> None:
+    text = "The mail about the failure of task %s[%s] was not sent: %s"
+    log.error(text, on_one_line(head.task), on_one_line(head.id), reason, extra={"action": "mail_not_sent"})

@@ -1,0 +1,167 @@
+"""Mail about failed tasks, from a real worker to a real SMTP server on loopback."""
+
+from __future__ import annotations
+
+import email
+import email.policy
+import socket
+import ssl
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+from aiosmtpd.controller import Controller
+from aiosmtpd.smtp import AuthResult
+
+from celeriac import Celeriac, uuid
+from celeriac.contrib.testing.worker import start_worker
+from servers.tls import Authority
+
+from .conftest import SCALE, Worker, eventually
+
+WAIT_S = 20 * SCALE
+
+TASKS = """
+import os
+from celeriac import Celeriac
+
+app = Celeriac(
+    error_mail_to=["ops@example.com"],
+    error_mail_server=os.environ["SERVER"],
+    error_mail_per_hour=2,
+    task_crash_limit=1,
+    stripe_secret="sk-live-1234",
+)
+
+@app.task(name="pay")
+def pay(card):
+    raise ValueError(f"{app.conf.stripe_secret} refused at https://shop:{card}@bank/", {"token": card})
+
+@app.task(name="expected", throws=(KeyError,))
+def expected():
+    raise KeyError
+
+@app.task(name="silent", send_error_emails=False)
+def silent():
+    raise KeyError
+
+@app.task(name="recovers", bind=True)
+def recovers(self):
+    if not self.request.retries:
+        raise self.retry(exc=KeyError(), countdown=0)
+
+@app.task(name="dies")
+def dies():
+    os._exit(1)
+"""
+
+
+class Inbox(list[Any]):
+    async def handle_DATA(self, _server: Any, _session: Any, envelope: Any) -> str:  # noqa: N802 - aiosmtpd's name
+        self.append(email.message_from_bytes(envelope.content, policy=email.policy.default))
+        return "250 OK"
+
+
+@contextmanager
+def smtp_server(**options: Any) -> Iterator[tuple[int, Inbox]]:
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        port = free.getsockname()[1]
+    inbox = Inbox()
+    controller = Controller(inbox, "127.0.0.1", port, ready_timeout=WAIT_S, **options)
+    controller.start()
+    try:
+        yield port, inbox
+    finally:
+        controller.stop()
+
+
+@pytest.fixture(scope="module")
+def tls(authority: Authority) -> ssl.SSLContext:
+    context, certificate = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), authority.certificate("server")
+    context.load_cert_chain(certificate.cert, certificate.key)
+    return context
+
+
+@contextmanager
+def failing(**settings: Any) -> Iterator[Any]:
+    """A task that fails, with a worker in this process."""
+    with Celeriac(broker=f"memory://{uuid()}", set_as_current=False, **settings) as app:
+        task = app.task(name="fails")(lambda: 1 / 0)
+        with start_worker(app, perform_ping_check=False):
+            yield task
+
+
+@pytest.mark.filterwarnings("ignore:Session.login_data is deprecated")
+def test_failures_are_mailed_over_starttls_without_secrets_and_within_the_limit(
+    tmp_path: Path, authority: Authority, tls: ssl.SSLContext
+):
+    def log_in(*given: Any) -> AuthResult:
+        return AuthResult(success=tuple(given[-1]) == (b"me", b"p@ss"))
+
+    (tmp_path / "mailing.py").write_text(TASKS)
+    app = Celeriac(broker=f"sqlite:///{tmp_path}/celeriac.db", set_as_current=False)
+    with (
+        app,
+        smtp_server(tls_context=tls, require_starttls=True, authenticator=log_in, auth_required=True) as (port, inbox),
+    ):
+        url = f"smtp://me:p%40ss@127.0.0.1:{port}?ca_file={authority.cert}"
+        worker = Worker(tmp_path, "-c", "1", app="mailing", environment={"SERVER": url})
+        try:
+            calls = [("expected",), ("silent",), ("recovers",), *[("pay", ["4111-1111"])] * 3, ("dies",)]
+            results = [app.send_task(*call) for call in calls]
+            for result in results:
+                result.get(WAIT_S, propagate=False)
+            eventually(lambda: any("dies" in mail["Subject"] for mail in inbox), 20)
+        finally:
+            worker.kill_all()
+    assert [mail["Subject"].split()[2] for mail in inbox] == ["pay", "pay", "dies"]
+    assert inbox[0]["To"] == "ops@example.com"
+    text = inbox[0]["Subject"] + inbox[0].get_content()
+    for shown in (results[3].id, "Traceback", "ValueError", "refused at https://shop:"):
+        assert shown in text
+    assert "4111" not in text
+    assert "sk-live" not in text
+    assert "WorkerLostError" in inbox[2]["Subject"]
+
+
+def test_smtps_uses_tls_from_the_start(authority: Authority, tls: ssl.SSLContext):
+    with smtp_server(ssl_context=tls) as (port, inbox):
+        url = f"smtps://127.0.0.1:{port}?ca_file={authority.cert}"
+        with failing(error_mail_to=["ops@example.com"], error_mail_server=url) as task:
+            task.delay()
+            eventually(lambda: inbox)
+
+
+@pytest.mark.parametrize("offers_tls", [False, True])
+def test_a_server_without_tls_or_with_an_unknown_certificate_gets_nothing(
+    tls: ssl.SSLContext, offers_tls: bool, caplog: pytest.LogCaptureFixture
+):
+    with (
+        smtp_server(tls_context=tls if offers_tls else None) as (port, inbox),
+        failing(error_mail_to=["ops@example.com"], error_mail_server=f"smtp://127.0.0.1:{port}") as task,
+    ):
+        result = task.delay()
+        eventually(lambda: f"fails[{result.id}] was not sent" in caplog.text)
+    assert not inbox
+
+
+def test_the_settings_of_celery_3_work():
+    with smtp_server() as (port, inbox):
+        old = {"ADMINS": [("Ops", "ops@example.com")], "EMAIL_HOST": "127.0.0.1", "EMAIL_PORT": port}
+        with failing(config_source={"CELERY_SEND_TASK_ERROR_EMAILS": True, **old}) as task:
+            task.delay()
+            eventually(lambda: inbox)
+    assert inbox[0]["To"] == "ops@example.com"
+
+
+def test_a_server_that_never_answers_delays_no_task():
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        server.settimeout(WAIT_S)
+        url = f"smtp://127.0.0.1:{server.getsockname()[1]}"
+        with failing(error_mail_to=["ops@example.com"], error_mail_server=url, error_mail_timeout_s=3600) as task:
+            task.delay()
+            with server.accept()[0]:
+                assert isinstance(task.delay().get(WAIT_S, propagate=False), ZeroDivisionError)
+                server.close()
