@@ -111,6 +111,8 @@ class EnginePolicy(Struct, frozen=True, gc=False):
     """Recalled jobs return to the broker if they have no slot this long after the blocking job began."""
     interrupt_wait_s: float = 1.0
     """How long a hard interrupt may take before the child is killed."""
+    unwind_wait_s: float = 5.0
+    """How long a terminated task with a process of its own may run its ``finally`` blocks before it is killed."""
     respawn_max_s: float = 10.0
     """The maximum delay before restarting a child that keeps dying during startup."""
     aside_max: int = 2048

@@ -136,7 +136,7 @@ class GuardedCoroutine(InterruptibleCoroutine):
 
 def as_cancelled(error: BaseException) -> BaseException:
     """Wrap `error` in an exception that is also a CancelledError. `unwrap_interrupt` reverses this."""
-    if hasattr(error, "stands_for"):
+    if hasattr(error, "stands_for") or not isinstance(error, INTERRUPT_ERRORS):
         return error
     made = _class_of(next(kind for kind in INTERRUPT_ERRORS if isinstance(error, kind)))(*error.args)
     vars(made)["stands_for"] = error

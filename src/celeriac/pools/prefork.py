@@ -11,12 +11,10 @@ import os
 import select
 import signal
 import socket
-import sys
 import threading
 import time
 from collections import deque
 from collections.abc import Callable
-from pathlib import Path
 from types import FrameType
 from typing import NamedTuple
 
@@ -28,6 +26,7 @@ from celeriac.model.message import Bury, Record
 from celeriac.model.run import JobResult
 from celeriac.pools.blocked_jobs import BlockedJobs, BlockedScope
 from celeriac.pools.slot_table import SlotTable
+from celeriac.runtime.system import resident_bytes
 from celeriac.wire.ipc import (
     DoneFrame,
     ExitFrame,
@@ -203,7 +202,7 @@ class PreforkHost:
         limits = self._limits
         if limits.tasks_max is not None and self._count >= limits.tasks_max:
             return True
-        return limits.memory_max_kib is not None and resident_kib() > limits.memory_max_kib
+        return limits.memory_max_kib is not None and resident_bytes() // 1024 > limits.memory_max_kib
 
     def keep(self, record: Record) -> None:
         """Ask the node to write this record immediately."""
@@ -269,15 +268,3 @@ def pack_failure(job: JobFrame, error: Exception, retiring: bool, perform: Perfo
         return pack(DoneFrame(job.seq, failed.state, failed.verdict, 0.0, failed.records, failed.follow_ups, retiring))
     except Exception:  # noqa: BLE001 - the same again
         return pack(DoneFrame(job.seq, "FAILURE", Bury(reason), 0.0, (), (), retiring))
-
-
-def resident_kib() -> int:
-    """Return the resident memory of this process in KiB, or its peak where /proc is unavailable."""
-    try:
-        pages = int(Path("/proc/self/statm").read_text(encoding="ascii").split()[1])
-        return pages * (os.sysconf("SC_PAGE_SIZE") // 1024)
-    except OSError:
-        import resource
-
-        peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
-        return peak // 1024 if sys.platform == "darwin" else peak

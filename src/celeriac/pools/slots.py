@@ -11,8 +11,9 @@ from typing import Any, NamedTuple
 
 from celeriac.pools.blocked_jobs import BlockedJobs
 from celeriac.pools.channel import NodeChannel
-from celeriac.pools.prefork import ChildLimits, resident_kib
+from celeriac.pools.prefork import ChildLimits
 from celeriac.pools.slot_table import SlotTable
+from celeriac.runtime.system import resident_bytes
 from celeriac.wire.ipc import ResumedFrame
 from celeriac.wire.ipc import WaitingFrame as Waiting
 
@@ -128,7 +129,7 @@ class SlotRegistry:
             self._count += 1
             is_last = self.is_leaving or (limits.tasks_max is not None and self._count >= limits.tasks_max)
         if not is_last and limits.memory_max_kib is not None:
-            is_last = resident_kib() > limits.memory_max_kib
+            is_last = resident_bytes() // 1024 > limits.memory_max_kib
         if is_last:
             with self.lock:
                 self.leave_locked()

@@ -46,7 +46,7 @@ _ROWS: tuple[Setting, ...] = (
     Setting("task_blob_expires_s", "secs", 2592000.0, "", _USED, "seconds that a message body stays in task_blob_store after its last use; no task may wait longer"),
     Setting("workflow_form", ("stored", "embedded"), None, "", _USED, "where a workflow's remaining steps are kept: stored once in the result store, or embedded in each message as in Celery; None: stored on memory and SQLite, embedded elsewhere"),
     Setting("workflow_stored_steps_min", "positive", 8, "", _USED, "minimum number of steps or chord header tasks for the stored form; smaller workflows are embedded, which is faster"),
-    Setting("worker_start", ("fork", "exec", "auto"), "auto", "", _USED, "how a worker starts its child processes: fork, exec or auto"),
+    Setting("worker_start", ("fork", "exec", "auto"), "fork", "", _USED, "how a worker starts its child processes: fork, exec, or auto (exec if importing the app starts threads)"),
     Setting("worker_async_slots", "positive", 1000, "", _USED, "number of coroutines that one asyncio child process runs at once; -P asyncio alone uses worker_concurrency if that is set"),
     Setting("worker_log_json", "flag", False, "", _USED, "write log lines as JSON objects"),
     Setting("error_mail_to", "texts", (), "", _USED, "addresses that get a mail when a task fails; empty: no mail is sent"),

@@ -48,7 +48,7 @@ class WorkerConfig(Struct, frozen=True):
     added_threads: int = 1
     """Number of slots of an automatically added threads pool."""
     added_async_slots: int = 1000
-    start: Literal["fork", "exec", "auto"] = "auto"
+    start: Literal["fork", "exec", "auto"] = "fork"
     """How children are started. `auto` forks unless importing the app has started threads."""
     app_path: str = ""
     """The value of ``-A``. Children started by exec import it again."""

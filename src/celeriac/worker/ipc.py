@@ -1,7 +1,7 @@
 """Messages between a worker's main process and its node.
 
-They share one packet socket. Each packet is one msgpack value, with descriptors as ancillary data. The main process
-forks, signals and reaps processes, and the node schedules the work.
+They share one stream socket. Each message is a length and a msgpack value, with descriptors as ancillary data. The main
+process forks, signals and reaps processes, and the node schedules the work.
 """
 
 from __future__ import annotations
@@ -10,7 +10,6 @@ import contextlib
 import os
 import signal
 import socket
-import sys
 from collections.abc import Sequence
 from typing import Union
 
@@ -19,9 +18,8 @@ from msgspec import Struct
 
 from celeriac.pools.spawner import Exited, Signalled, Spawned, SpawnerEvent
 
-_PACKET_BYTES = 1 << 16
+_LENGTH_BYTES = 4
 _DESCRIPTORS_MAX = 2
-_KIND = socket.SOCK_SEQPACKET if sys.platform == "linux" else socket.SOCK_DGRAM
 
 
 class SpawnRequest(Struct, frozen=True, array_like=True, tag="spawn"):
@@ -81,7 +79,31 @@ _from_main = msgspec.msgpack.Decoder(FromMain)
 
 def supervisor_socketpair() -> tuple[socket.socket, socket.socket]:
     """Return a connected socket pair: the main process's end, then the node's."""
-    return socket.socketpair(socket.AF_UNIX, _KIND)
+    return socket.socketpair(socket.AF_UNIX, socket.SOCK_STREAM)
+
+
+def _send_message(sock: socket.socket, message: FromNode | FromMain, descriptors: Sequence[int]) -> None:
+    """Send one message. It is small and is written with one call, so the receiver never waits for its second part."""
+    body = _encode(message)
+    sock.setblocking(True)
+    try:
+        socket.send_fds(sock, [len(body).to_bytes(_LENGTH_BYTES, "big") + body], list(descriptors))
+    finally:
+        sock.setblocking(False)
+
+
+def _receive_message(sock: socket.socket) -> tuple[bytes, list[int]] | None:
+    """Return the next message and its descriptors, or None if none is waiting. Raise EOFError if the peer is gone."""
+    try:
+        length, descriptors, _, _ = socket.recv_fds(sock, _LENGTH_BYTES, _DESCRIPTORS_MAX)
+        body = sock.recv(int.from_bytes(length, "big")) if length else b""
+    except BlockingIOError:
+        return None
+    except OSError as exc:
+        raise EOFError from exc
+    if not body:
+        raise EOFError
+    return body, descriptors
 
 
 def exit_status(wait_status: int) -> str:
@@ -111,24 +133,13 @@ class SupervisorChannel:
         Raises:
             EOFError: The node closed its end.
         """
-        try:
-            data, descriptors, _, _ = socket.recv_fds(self._sock, _PACKET_BYTES, _DESCRIPTORS_MAX)
-        except (BlockingIOError, InterruptedError):
-            return None
-        except OSError as exc:
-            raise EOFError from exc
-        if not data:
-            raise EOFError
-        return _from_node.decode(data), descriptors
+        received = _receive_message(self._sock)
+        return None if received is None else (_from_node.decode(received[0]), received[1])
 
     def send(self, message: FromMain, descriptors: Sequence[int] = ()) -> None:
         """Send a message to the node. Errors are ignored, because a dead node is detected when it is reaped."""
         with contextlib.suppress(OSError):
-            self._sock.setblocking(True)
-            try:
-                socket.send_fds(self._sock, [_encode(message)], list(descriptors))
-            finally:
-                self._sock.setblocking(False)
+            _send_message(self._sock, message, descriptors)
 
     def close(self) -> None:
         """Close the socket."""
@@ -149,15 +160,8 @@ class SupervisorSpawner:
     def receive(self) -> Sequence[SpawnerEvent]:
         """Return all pending events from the main process. Raise EOFError if it has exited."""
         news: list[SpawnerEvent] = []
-        while True:
-            try:
-                data, descriptors, _, _ = socket.recv_fds(self._sock, _PACKET_BYTES, _DESCRIPTORS_MAX)
-            except (BlockingIOError, InterruptedError):
-                return news
-            except OSError as exc:
-                raise EOFError from exc
-            if not data:
-                raise EOFError
+        while (received := _receive_message(self._sock)) is not None:
+            data, descriptors = received
             message = _from_main.decode(data)
             if isinstance(message, ChildSpawned):
                 data_fd, control_fd = descriptors
@@ -168,6 +172,7 @@ class SupervisorSpawner:
                 news.append(Exited(message.child, message.pid, message.status))
             else:
                 news.append(Signalled(message.name))
+        return news
 
     def share_slot_table(self, fd: int, offset: int, size: int) -> None:
         """Have children map this region of the file as their slot table."""
@@ -187,9 +192,6 @@ class SupervisorSpawner:
 
     def _send(self, message: FromNode, descriptors: Sequence[int] = ()) -> None:
         try:
-            self._sock.setblocking(True)
-            socket.send_fds(self._sock, [_encode(message)], list(descriptors))
+            _send_message(self._sock, message, descriptors)
         except OSError as exc:
             raise EOFError from exc
-        finally:
-            self._sock.setblocking(False)

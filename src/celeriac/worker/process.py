@@ -1,52 +1,31 @@
-"""Operating system helpers for worker processes: forking, exiting, resource limits and memory usage.
-
-A helper does nothing on a system that lacks the feature it needs.
-"""
+"""Helpers for worker processes: forking, exiting, signals, resource limits and memory usage."""
 
 from __future__ import annotations
 
-import ctypes
 import errno
 import logging
 import os
 import resource
 import signal
 import sys
-import tempfile
 import threading
 import warnings
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import suppress
-from pathlib import Path
-from typing import NoReturn
+from functools import cache
+from typing import Any, NoReturn
 
 from celeriac.model.errors import ImproperlyConfigured
-from celeriac.runtime.fork import after_fork
+from celeriac.runtime.system import resident_bytes, thread_count
 
 log = logging.getLogger("celeriac.worker")
-
-_PR_SET_PDEATHSIG = 1
-_PR_SET_NAME = 15
-_OOM_SCORE_CHILD = 300
-"""Makes the kernel kill a process that runs tasks, rather than the node or main process, when memory runs out."""
 
 _DESCRIPTORS_NODE = 48
 """Open files that a node needs apart from children and wakeups: about thirty, plus a margin."""
 _DESCRIPTORS_CHILD = 2
-_SHARED_MEMORY = "/dev/shm"  # noqa: S108 - only for files without a name
 
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT)
-
-_libc = ctypes.CDLL(None, use_errno=True) if sys.platform == "linux" else None
-
-
-def die_with_parent(parent_pid: int) -> None:
-    """Have the kernel kill this process when its parent dies. Exit now if the parent is already dead."""
-    if _libc is not None:
-        _libc.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
-    if os.getppid() != parent_pid:
-        os._exit(1)
 
 
 def fork() -> int:
@@ -93,29 +72,6 @@ def exit_forked_task(raised: BaseException | None) -> NoReturn:
     exit_now(code)
 
 
-def name_process(name: str) -> None:
-    """Set the name shown in process listings, truncated to 15 bytes."""
-    if _libc is not None:
-        _libc.prctl(_PR_SET_NAME, name.encode()[:15], 0, 0, 0)
-
-
-def prefer_for_oom() -> None:
-    """Make this process the OOM killer's first choice among the worker's processes."""
-    try:
-        Path("/proc/self/oom_score_adj").write_text(str(_OOM_SCORE_CHILD), encoding="ascii")
-    except OSError:
-        return
-
-
-def anonymous_file(name: str) -> int:
-    """Return the descriptor of an empty file that has no path, for memory shared between processes."""
-    if hasattr(os, "memfd_create"):  # missing from builds against an old C library, such as conda-forge's
-        return os.memfd_create(name)
-    folder = _SHARED_MEMORY if os.access(_SHARED_MEMORY, os.W_OK) else None
-    with tempfile.TemporaryFile(prefix=name, dir=folder) as file:
-        return os.dup(file.fileno())
-
-
 def try_reap(pid: int) -> int | None:
     """Reap a child process and return its wait status: None if it is still running, and 0 if it is unknown."""
     if not pid:
@@ -127,13 +83,44 @@ def try_reap(pid: int) -> int | None:
     return status if done else None
 
 
+def reap_orphans(own_pids: Collection[int]) -> None:
+    """Reap the exited children of a process that adopts orphans, up to the first of `own_pids`."""
+    with suppress(ChildProcessError):  # there are no children, or another thread has reaped this one
+        while (found := os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)) and found.si_pid not in own_pids:
+            os.waitpid(found.si_pid, os.WNOHANG)
+
+
+def kill_group(leader_pid: int) -> None:
+    """Kill the process group of a child, which holds the programs that its tasks have started."""
+    with suppress(ProcessLookupError, PermissionError):  # it is empty, or only has processes of another user
+        os.killpg(leader_pid, signal.SIGKILL)
+
+
+def adopt_multiprocessing(name: str, index: int | None = None) -> None:
+    """Make a forked process look to `multiprocessing`, and to billiard if it is in use, like one that they started.
+
+    This runs the hooks of ``register_after_fork``, and sets the `name` and `index` of ``current_process()``.
+    """
+    import multiprocessing.process  # noqa: F401 - a task may import it later
+
+    for package in ("multiprocessing", "billiard"):
+        process: Any = sys.modules.get(f"{package}.process")
+        util: Any = sys.modules.get(f"{package}.util")
+        if process is not None:
+            current = process.current_process()
+            current.name = name
+            if index is not None:
+                current.index, current._identity = index, (index + 1,)  # noqa: SLF001 - read by applications
+            process._children = set()  # noqa: SLF001 - those of the main process
+        if util is not None:
+            util._finalizer_registry.clear()  # noqa: SLF001 - as above
+            util._run_after_forkers()  # noqa: SLF001 - there is no public equivalent
+
+
 def thread_names() -> list[str]:
     """Return the names of all other threads, including native threads unknown to Python."""
     names = [thread.name for thread in threading.enumerate() if thread is not threading.current_thread()]
-    try:
-        native = len(os.listdir("/proc/self/task")) - 1
-    except OSError:
-        native = len(names)
+    native = thread_count() - 1
     names.extend(f"native thread {number}" for number in range(1, native - len(names) + 1))
     return names
 
@@ -149,18 +136,30 @@ def require_descriptors(children: int) -> None:
         )
 
 
-def let_forks_be_terminated() -> None:
-    """Give SIGTERM its default action in processes that tasks fork. Call it after installing the worker's handler.
+@cache
+def reset_signals_in_forks() -> None:
+    """Give the processes that tasks fork the signal handling of a plain Python program. Idempotent.
 
-    They would inherit that handler and survive `multiprocessing.Process.terminate`, which `Pool.__exit__` waits for.
+    With the worker's handlers they would survive `multiprocessing.Process.terminate`, which `Pool.__exit__` waits for.
+    Handlers that a task has installed are kept.
     """
-    ours = signal.getsignal(signal.SIGTERM)
+    signals = (*STOP_SIGNALS, signal.SIGHUP, signal.SIGUSR1, signal.SIGWINCH, signal.SIGVTALRM)
+    forking = threading.local()
+
+    def block() -> None:
+        # Python would discard a signal that reaches the new process before its handlers are reset.
+        forking.mask = signal.pthread_sigmask(signal.SIG_BLOCK, signals)
+
+    def unblock() -> None:
+        signal.pthread_sigmask(signal.SIG_SETMASK, forking.mask)
 
     def reset() -> None:
-        if signal.getsignal(signal.SIGTERM) is ours:  # a task may have installed its own
-            signal.signal(signal.SIGTERM, signal.SIG_DFL)
+        for signum in signals:
+            if str(getattr(signal.getsignal(signum), "__module__", "")).startswith("celeriac."):
+                signal.signal(signum, signal.default_int_handler if signum == signal.SIGINT else signal.SIG_DFL)
+        unblock()
 
-    after_fork(reset)
+    os.register_at_fork(before=block, after_in_parent=unblock, after_in_child=reset)
 
 
 def raise_descriptor_limit() -> None:
@@ -186,16 +185,6 @@ _SAMPLES_MAX = 1000
 """Number of recent memory samples to keep."""
 _UNITS = ("B", "kB", "MB", "GB", "TB")
 _STEP = 1024
-
-
-def resident_bytes() -> int:
-    """Return the resident set size in bytes, or its peak if the system does not report the current value."""
-    try:
-        pages = int(Path("/proc/self/statm").read_text(encoding="ascii").split()[1])
-    except (OSError, ValueError, IndexError):
-        most = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
-        return most if sys.platform == "darwin" else most * _STEP
-    return pages * resource.getpagesize()
 
 
 def format_size(size: float) -> str:

@@ -24,12 +24,14 @@ from types import FrameType
 from typing import NoReturn
 
 from celeriac.model.errors import SoftTimeLimitExceeded, Terminated, TimeLimitExceeded
-from celeriac.model.run import Runnable
+from celeriac.model.run import JobResult, Runnable
 from celeriac.pools.prefork import SOFT_SIGNAL, ChildLimits, PreforkHost, SlotRef, Sockets
 from celeriac.pools.slot_table import SlotTable
 from celeriac.pools.spawner import ABANDON
 from celeriac.runtime.restart import restart_process
 from celeriac.runtime.signals import worker_process_init
+from celeriac.runtime.system import adopts_orphans
+from celeriac.wire.ipc import JobFrame
 from celeriac.worker.child.execute import JobSlot
 from celeriac.worker.child.main import make_env, map_slot_table
 from celeriac.worker.config import WorkerApp, WorkerConfig
@@ -51,10 +53,12 @@ from celeriac.worker.node.threads import EXIT_GIVEN_UP, Mailbox
 from celeriac.worker.process import (
     describe_error,
     fork,
-    let_forks_be_terminated,
     raise_descriptor_limit,
+    reap_orphans,
+    reset_signals_in_forks,
     run_and_exit,
 )
+from celeriac.worker.stacks import log_stacks
 
 log = logging.getLogger("celeriac.worker")
 
@@ -94,13 +98,13 @@ class _NodeProcess:
     """The node in a process of its own."""
 
     def __init__(self, body: Callable[[], int]) -> None:
-        self._pid = fork()
-        if self._pid == 0:
+        self.pid = fork()
+        if self.pid == 0:
             run_and_exit(body)
 
     def wait(self) -> int:
         """Wait for the node to exit. Return its exit code, or the negated signal number."""
-        pid, self._pid = self._pid, 0
+        pid, self.pid = self.pid, 0
         try:
             return os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) if pid else 0
         except ChildProcessError:  # a task has reaped it, or ignores SIGCHLD
@@ -108,9 +112,9 @@ class _NodeProcess:
 
     def kill(self) -> None:
         """Kill the node if it is still running."""
-        if self._pid:
+        if self.pid:
             with suppress(ProcessLookupError):
-                os.kill(self._pid, signal.SIGKILL)
+                os.kill(self.pid, signal.SIGKILL)
             self.wait()
 
 
@@ -118,6 +122,7 @@ class _NodeThread:
     """The node on a thread, for a broker or result store that exists only in the memory of this process."""
 
     def __init__(self, body: Callable[[], int], sock: socket.socket) -> None:
+        self.pid = 0
         self._code: Future[int] = Future()
         threading.Thread(target=self._run, args=(body, sock), name="node", daemon=True).start()
 
@@ -176,6 +181,7 @@ class _Solo:
         """The host loop that the main thread is in. Everything below belongs to the supervisor thread."""
         self._children: dict[int, _Child] = {}
         self._slot_table: SlotTable | None = None
+        self._signalled_at = -inf
         self._is_ready = False
         self._is_stopping = False
 
@@ -187,7 +193,7 @@ class _Solo:
         for signum in self._signals.handled:
             signal.signal(signum, self._on_signal)
         self._signals.unblock()
-        let_forks_be_terminated()
+        reset_signals_in_forks()
         threading.Thread(target=self._supervise, name="supervisor", daemon=True).start()
         try:
             while True:
@@ -204,15 +210,24 @@ class _Solo:
         if name := self._signals.translate(signum):
             self._from_main.post(GotSignal(name))
 
+    def _perform_and_reap(self, job: JobFrame) -> JobResult:
+        """Run a job, then reap orphans. During a job, that would take the exit codes of the task's own subprocesses."""
+        result = self._job_slot.perform(job)
+        reap_orphans({self._node.pid})
+        return result
+
     def _host(self, child: _Child) -> None:
         config, job_slot = self._config, self._job_slot
         allowance = ChildLimits(config.tasks_per_child_max, config.memory_per_child_max_kib)
-        host = PreforkHost(child.sockets, child.mark, job_slot.perform, job_slot.break_in, allowance)
+        perform = self._perform_and_reap if adopts_orphans() else job_slot.perform
+        host = PreforkHost(child.sockets, child.mark, perform, job_slot.break_in, allowance)
         job_slot.env.on_started = host.keep
 
         def on_signal(_signum: int, _frame: FrameType | None) -> None:
             error, child.error = child.error, None
-            if error is not None and (host.is_asked_to_stop() or child.abandoned_at < inf):
+            if error is None and time.monotonic() > self._signalled_at + _POLL_S:
+                log_stacks()  # the signal came from outside
+            elif error is not None and (host.is_asked_to_stop() or child.abandoned_at < inf):
                 job_slot.break_in(error)
 
         signal.signal(SOFT_SIGNAL, on_signal)
@@ -331,6 +346,7 @@ class _Solo:
         child = self._current
         if child is None or child.error is None:
             return False
+        self._signalled_at = time.monotonic()
         signal.pthread_kill(self._main_thread, SOFT_SIGNAL)
         return True
 

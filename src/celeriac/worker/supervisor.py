@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import gc
+import importlib
 import logging
 import os
 import selectors
@@ -26,6 +27,7 @@ from celeriac.pools.slot_table import SlotTable
 from celeriac.runtime.backoff import Backoff
 from celeriac.runtime.restart import remember_launch, restart_process
 from celeriac.runtime.signals import worker_before_create_process
+from celeriac.runtime.system import adopts_orphans, kill_group_with_writer, name_process
 from celeriac.worker.child.main import ChildPosition, ChildSpec, exec_child, map_slot_table, run_child
 from celeriac.worker.config import WorkerApp, WorkerConfig, with_pools_of
 from celeriac.worker.ipc import (
@@ -48,13 +50,15 @@ from celeriac.worker.node.threads import EXIT_GIVEN_UP
 from celeriac.worker.process import (
     describe_error,
     fork,
-    name_process,
+    kill_group,
+    reap_orphans,
     require_descriptors,
     run_and_exit,
     thread_names,
     try_reap,
 )
 from celeriac.worker.solo import run_solo
+from celeriac.worker.stacks import CHILD_STACKS_SIGNAL, log_stacks
 
 log = logging.getLogger("celeriac.worker")
 
@@ -129,10 +133,14 @@ class _Supervisor:
         self._node_ready = False
         self._backoff = Backoff(_RESPAWN_FIRST_S, _RESPAWN_MAX_S)
         self._announced = False
+        self._adopts_orphans = adopts_orphans()
+        self._lifeline, self._lifeline_writer = os.pipe()
+        """A pipe whose writing end only this process holds, so that it closes when this process dies."""
 
     def run(self) -> int:
         """Run and restart nodes until the worker ends, and return the exit code."""
         self._choose_start()
+        importlib.import_module("multiprocessing.process")  # once, instead of in each child
         gc.collect()
         gc.freeze()
         wakeup = self._install_signals()
@@ -153,6 +161,8 @@ class _Supervisor:
         finally:
             self._kill_children()
             self._selector.close()
+            os.close(self._lifeline)
+            os.close(self._lifeline_writer)
             self._on_signals(wakeup)  # a shutdown signal still cancels a restart
             self._signals.release()
             signal.set_wakeup_fd(-1)
@@ -168,10 +178,11 @@ class _Supervisor:
         if start == "exec" or not names:
             return
         log.warning(
-            "importing the app started threads (%s); children are started by %s. Start threads in the tasks that "
-            "need them instead",
+            "importing the app started threads (%s); %s",
             ", ".join(names),
-            "exec" if self._execs else "fork anyway, and may hang on locks that those threads hold",
+            "children are started by exec"
+            if self._execs
+            else "they run only in the main process. If tasks hang on a lock of theirs, set worker_start to exec",
             extra={"action": "threads_at_import"},
         )
 
@@ -219,6 +230,10 @@ class _Supervisor:
         slot_table: SlotTable,
     ) -> NoReturn:
         post = ChildPosition(message.child, message.pool, message.record)
+        # The child's process group will hold the programs that its tasks start. It is a session too, because a terminal
+        # stops the background groups of its own session when they use it.
+        os.setsid()
+        kill_group_with_writer(self._lifeline)
         if self._execs:
             descriptors = data[1].fileno(), control[1].fileno()
             exec_child(self._config, ChildSpec(post, self._pid, *descriptors, *self._slot_table_at))
@@ -239,6 +254,8 @@ class _Supervisor:
             signal.set_wakeup_fd(-1)
             for signum in (*self._signals.handled, signal.SIGCHLD):
                 signal.signal(signum, signal.SIG_IGN if keep is not None else signal.SIG_DFL)
+            signal.signal(signal.SIGUSR1, signal.SIG_IGN)
+            os.close(self._lifeline_writer)
             self._selector.close()
             if self._channel is not None:
                 self._channel.close()
@@ -314,8 +331,12 @@ class _Supervisor:
             if status is None:
                 continue
             del self._children[child]
+            if status:
+                kill_group(pid)
             if self._channel is not None:
                 self._channel.send(ChildExited(child, pid, exit_status(status)))
+        if self._adopts_orphans:
+            reap_orphans({self._node_pid, *self._children.values()})
         status = try_reap(self._node_pid)
         if status is None:
             return
@@ -345,6 +366,7 @@ class _Supervisor:
         for pid in self._children.values():
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
+            kill_group(pid)
         for pid in self._children.values():
             with contextlib.suppress(ChildProcessError):
                 os.waitpid(pid, 0)
@@ -368,7 +390,7 @@ class _Supervisor:
             sock.setblocking(False)
         signal.set_wakeup_fd(write.fileno(), warn_on_full_buffer=False)
         self._wakeup_write = write
-        for signum in (*self._signals.handled, signal.SIGCHLD):
+        for signum in (*self._signals.handled, signal.SIGCHLD, signal.SIGUSR1):
             signal.signal(signum, _noop_handler)
         self._signals.unblock()
         self._selector.register(read, selectors.EVENT_READ, "wakeup")
@@ -377,8 +399,18 @@ class _Supervisor:
     def _on_signals(self, wakeup: socket.socket) -> None:
         with contextlib.suppress(BlockingIOError):
             for number in wakeup.recv(4096):
-                if number in self._signals.handled and (name := self._signals.translate(number)):
+                if number == signal.SIGUSR1:
+                    self._log_all_stacks()
+                elif number in self._signals.handled and (name := self._signals.translate(number)):
                     self._forward(name)
+
+    def _log_all_stacks(self) -> None:
+        log_stacks()
+        if self._node_pid:
+            os.kill(self._node_pid, signal.SIGUSR1)
+        for pid in self._children.values():
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, CHILD_STACKS_SIGNAL)
 
     def _forward(self, name: str) -> None:
         self._stops += 1

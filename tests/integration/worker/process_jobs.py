@@ -2,10 +2,14 @@
 
 import asyncio
 import builtins
+import contextlib
 import contextvars
 import ctypes
+import multiprocessing
+import multiprocessing.util
 import os
 import signal
+import subprocess
 import sys
 import threading
 import time
@@ -184,6 +188,77 @@ def wait_for_file(name):
 def identity():
     return os.getresuid(), os.getresgid(), os.getgroups()
 
+
+def _start_program(name):
+    """Start a program through a shell that leaves it behind, so that it is no descendant of this process."""
+    subprocess.run(["sh", "-c", f"sleep 600 & echo $! > {name}"], check=True)
+
+
+@app.task
+def run_program(name):
+    try:
+        _start_program(name)
+        while True:
+            with contextlib.suppress(Exception):
+                time.sleep(0.05)
+    finally:
+        note(f"{name}.unwound")
+
+
+@app.task
+async def run_program_async(name):
+    try:
+        _start_program(name)
+        await asyncio.sleep(600)
+    finally:
+        await asyncio.sleep(0)
+        note(f"{name}.unwound")
+
+
+@app.task
+def leave_program(name):
+    _start_program(name)
+
+
+@app.task
+def exit_codes_of_signalled_forks(signums):
+    codes = []
+    for signum in signums:
+        process = multiprocessing.get_context("fork").Process(target=time.sleep, args=(600,))
+        process.start()
+        os.kill(process.pid, signum)
+        process.join()
+        codes.append(process.exitcode)
+    return codes
+
+
+class Connection:
+    pid = os.getpid()
+
+    def reopen(self):
+        self.pid = os.getpid()
+
+
+connection = Connection()
+multiprocessing.util.register_after_fork(connection, Connection.reopen)
+
+
+@app.task
+def describe_process():
+    process = multiprocessing.current_process()
+    return process.index, process.name, connection.pid == os.getpid()
+
+
+if "LISTEN_AT_IMPORT" in os.environ:
+    import socket
+
+    listener = socket.socket(socket.AF_UNIX)
+    listener.bind("health")  # fails in a second interpreter
+    listener.listen()
+    threading.Thread(target=listener.accept, daemon=True).start()
+
+if "ADOPT_ORPHANS" in os.environ:
+    ctypes.CDLL(None).prctl(36, 1, 0, 0, 0)  # PR_SET_CHILD_SUBREAPER
 
 if "SEND_AT_IMPORT" in os.environ:
     hooks_raise.delay(os.environ["SEND_AT_IMPORT"], "ValueError", False)

@@ -1,4 +1,4 @@
-"""Workers run on builds of Python that lack optional names of the standard library, as conda-forge's do.
+"""Workers run on builds of Python that lack optional names of the standard library, and without Linux's facilities.
 
 `.ci/interpreters` also runs this file under each supported version of Python.
 """
@@ -6,11 +6,12 @@
 from __future__ import annotations
 
 import os
+import signal
 from pathlib import Path
 
 import pytest
 
-from .conftest import SCALE, running
+from .conftest import SCALE, eventually, is_alive, lines, running
 
 # CPython defines each of these only if the C headers that it was built against do.
 SITECUSTOMIZE = """
@@ -27,6 +28,12 @@ for module, prefixes in (
 pathlib.Path("names-are-hidden").touch()
 """
 
+NOT_LINUX = """
+for name in [name for name in vars(select) if name.lower().startswith("epoll")]:
+    delattr(select, name)
+system = os.uname()
+os.uname = lambda: os.uname_result(("POSIX", *system[1:]))
+"""
 
 POOLS = {"sqlite": "prefork,asyncio", "redis": "solo", "rabbit": "threads"}
 CASES = [
@@ -36,12 +43,35 @@ CASES = [
 ]
 
 
+def hiding(folder: Path, program: str) -> dict[str, str]:
+    """Return the environment in which Python runs `program` first."""
+    (folder / "site").mkdir()
+    (folder / "site" / "sitecustomize.py").write_text(program)
+    return {"PYTHONPATH": os.pathsep.join([str(folder / "site"), *filter(None, [os.environ.get("PYTHONPATH")])])}
+
+
+def test_without_linux_a_killed_worker_ends_and_its_task_runs_again(tmp_path: Path, broker_url: str) -> None:
+    environment = hiding(tmp_path, SITECUSTOMIZE + NOT_LINUX)
+    options = ("-c", "1", "--max-memory-per-child", "9999999")
+    with running(tmp_path, *options, url=broker_url, environment=environment) as (app, worker):
+        app.send_task("process_jobs.leave_program", ("program",)).get(timeout=20 * SCALE)
+        result = app.send_task("process_jobs.wait_for_file", ("runs",))
+        eventually(lambda: lines(tmp_path / "runs"))
+        assert not worker.node  # no process was renamed, so prctl is hidden
+        pids = [*worker.tree(), int(lines(tmp_path / "program")[0])]
+        worker.stop(signal.SIGKILL)
+        eventually(lambda: not any(map(is_alive, pids)))
+        (tmp_path / "runs.go").touch()
+        with running(tmp_path, *options, url=broker_url, environment=environment) as (_, second):
+            assert result.get(timeout=30 * SCALE) == "done"
+            assert second.stop() == 0
+            assert "Traceback" not in worker.output() + second.output()
+
+
 @pytest.mark.parametrize(("broker_url", "pools"), CASES, indirect=["broker_url"])
 def test_a_worker_runs_without_optional_names(tmp_path: Path, broker_url: str, pools: str) -> None:
-    (tmp_path / "site").mkdir()
-    (tmp_path / "site" / "sitecustomize.py").write_text(SITECUSTOMIZE)
-    path = os.pathsep.join([str(tmp_path / "site"), *filter(None, [os.environ.get("PYTHONPATH")])])
-    with running(tmp_path, "-P", pools, "-c", "1", url=broker_url, environment={"PYTHONPATH": path}) as (app, worker):
+    environment = hiding(tmp_path, SITECUSTOMIZE)
+    with running(tmp_path, "-P", pools, "-c", "1", url=broker_url, environment=environment) as (app, worker):
         assert (tmp_path / "names-are-hidden").exists()
         assert app.send_task("process_jobs.add", (2, 3)).get(timeout=20 * SCALE) == 5
         assert app.send_task("process_jobs.add_async", (3, 4)).get(timeout=20 * SCALE) == 7

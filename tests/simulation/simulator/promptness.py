@@ -114,7 +114,7 @@ class Promptness:
         policy = world.plan.policy
         terminated_at = max(self._terminated_at.get(fact.task, inf), began.at)
         neighbours_s = 0.0 if world.plan.pool_of(plan).kills else 5.0
-        patience_s = more_s + policy.interrupt_wait_s + neighbours_s
+        patience_s = more_s + (policy.interrupt_wait_s + neighbours_s if neighbours_s else policy.unwind_wait_s)
         if fact.at > terminated_at + patience_s:
             world.violation(f"{fact.task} ran for {fact.at - terminated_at:.2f} s after it was to be terminated")
         if plan.hard_s is not None:

@@ -31,7 +31,7 @@ def test_without_settings_and_options_the_safe_defaults_hold():
     assert config.policy.pools[0].children >= 1
     assert config.policy.prefetch_multiplier is None
     assert (config.policy.task_unknown, config.policy.crash_limit) == ("park", 3)
-    assert (config.lease_s, config.grace_s, config.start) == (6.0, 25.0, "auto")
+    assert (config.lease_s, config.grace_s, config.start) == (6.0, 25.0, "fork")
     assert (config.results.serializer, config.results.accept, config.results.expires_s) == ("json", ("json",), 86400)
     assert config.hostname.startswith("celery@")
 

@@ -9,7 +9,6 @@ when they push to it. Celery producers do not, so these lists are also polled.
 
 from __future__ import annotations
 
-import select
 import time
 from collections.abc import Collection, Sequence
 from contextlib import suppress
@@ -24,6 +23,7 @@ from celeriac.adapters.redis.client.url import RedisAddress
 from celeriac.adapters.redis.keys import RedisKeys
 from celeriac.adapters.redis.step import EMPTY, LOST, ClaimDemand, Inbox, RedisLeaseOwner, parse_step_reply
 from celeriac.model.message import Delivery
+from celeriac.runtime.system import READABLE, new_poller
 from celeriac.runtime.wakeup import Wakeup
 
 _LISTED_S = 30
@@ -122,10 +122,10 @@ class RedisQueueListener:
         }
         beyond = [keys.list_of(queue, step) for step, queue in lists[LISTS_MAX:]]
         self._wakeup = RedisWakeupSubscriber(shared, keys, beyond) if beyond else None
-        self._poll = select.epoll()
+        self._poll = new_poller()
         self._pipe = Wakeup()
         self._wake_fd = self._pipe.fileno()
-        self._poll.register(self._wake_fd, select.EPOLLIN)
+        self._poll.register(self._wake_fd, READABLE)
         self._by_fd: dict[int, _ListWaiter] = {}
         self._seen_error_epoch = claims.error_epoch
         self._limit = 1
@@ -176,7 +176,7 @@ class RedisQueueListener:
                 if not watch.is_armed and not watch.is_paused:
                     self._arm(watch)
             if self._wakeup is not None and self._wakeup.subscribe():
-                self._poll.register(self._wakeup.conn.fileno(), select.EPOLLIN)
+                self._poll.register(self._wakeup.conn.fileno(), READABLE)
         except STORE_ERRORS:
             # After any failure the caller must poll, or it would never notice that the server has recovered.
             claims.error_epoch += 1
@@ -215,7 +215,7 @@ class RedisQueueListener:
         if not conn.is_open:
             conn.connect(claims.step_timeout_s)
             self._by_fd[conn.fileno()] = watch
-            self._poll.register(conn.fileno(), select.EPOLLIN)
+            self._poll.register(conn.fileno(), READABLE)
         owner = claims.owner
         step, queue = watch.inbox
         replies = conn.run(
@@ -255,7 +255,7 @@ class RedisQueueListener:
         try:
             self.poll_requested = self._wakeup.was_notified() or self.poll_requested
         except StoreUnavailable:
-            # No need to unregister: epoll drops a closed descriptor.
+            # No need to unregister: the poller drops a closed descriptor.
             self._claims.error_epoch += 1
 
     def _read(self, watch: _ListWaiter, timeout_s: float) -> list[Delivery]:
@@ -377,7 +377,7 @@ class RedisQueueListener:
             with suppress(OSError):
                 self._poll.unregister(fd)
         else:
-            # The descriptor is already closed, so epoll has dropped it.
+            # The descriptor is already closed, so the poller has dropped it.
             for fd in [fd for fd, other in self._by_fd.items() if other is watch]:
                 del self._by_fd[fd]
         conn.close()

@@ -23,6 +23,7 @@ from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected, Sto
 from celeriac.adapters.sqlite.schema import MIGRATIONS, Migration, check_version, migrate
 from celeriac.model.shield import shield
 from celeriac.model.urls import mask_url, parse_url
+from celeriac.runtime.system import read_proc
 
 # The sleep grows from a fraction of a typical transaction to an interval that costs almost no CPU.
 _FIRST_SLEEP_S = 0.00005
@@ -398,10 +399,9 @@ def check_location(path: str) -> None:
         raise StoreMisconfigured(f"the directory {str(folder)!r} of the database does not exist; create it")
     if Path(path).is_dir():
         raise StoreMisconfigured(f"{path!r} is a directory; the URL must name a file in it")
-    try:
-        mounts = Path("/proc/self/mountinfo").read_text(encoding="utf-8", errors="surrogateescape")
-    except OSError:
-        return  # no procfs, so the check is not possible
+    mounts = read_proc("self/mountinfo")
+    if mounts is None:
+        return  # the check is not possible
     kind = file_system_of(path, mounts)
     if kind in _NETWORK:
         raise StoreMisconfigured(

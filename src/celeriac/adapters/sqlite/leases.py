@@ -18,55 +18,27 @@ from typing import NamedTuple
 
 from celeriac.adapters.base.errors import StoreUnavailable
 from celeriac.adapters.sqlite.aging import StarvationGuard
+from celeriac.runtime.system import is_range_locked, lock_range, read_proc
 
 # Regions are aligned to this size, a multiple of every page size in use, so that they can be memory-mapped.
 UNIT_BYTES = 64 * 1024
 _RECORD_BYTES = 64
-_FLOCK = struct.Struct("hhqqi4x")
-# Offset of the sweeper lock, beyond all regions.
-_SWEEPER_AT = 1 << 60
 _UNITS_MAX = 1 << 20
-# Values from the kernel's ABI. Python lacks the names when it was built against old C headers.
-_F_OFD_GETLK = 36
-_F_OFD_SETLK = 37
+_NO_BOOT_ID = "unknown"
+
+BOOT_ID = (read_proc("sys/kernel/random/boot_id") or _NO_BOOT_ID).strip()
+"""An id that changes at every boot of the machine."""
+_LEASE_CLOCK = time.CLOCK_REALTIME if BOOT_ID == _NO_BOOT_ID else time.CLOCK_MONOTONIC
 
 
 def lease_now() -> float:
     """Return the time on the lease clock, in seconds.
 
     The clock is shared by all processes of the machine, cannot be set, and restarts at boot. It stops while the machine
-    is
-    suspended, when no process could renew a lease.
+    is suspended, when no process could renew a lease. A system that cannot tell one boot from the next uses the wall
+    clock instead.
     """
-    return time.clock_gettime(time.CLOCK_MONOTONIC)
-
-
-def boot_id() -> str:
-    """Return an id that changes at every boot of the machine."""
-    try:
-        return Path("/proc/sys/kernel/random/boot_id").read_text(encoding="ascii").strip()
-    except OSError:
-        return "unknown"
-
-
-BOOT_ID = boot_id()
-
-
-def try_lock(fd: int, start: int, length: int) -> bool:
-    """Take a lock owned by this open file description, not by the process. Return False if it is already held."""
-    try:
-        fcntl.fcntl(fd, _F_OFD_SETLK, _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, start, length, 0))
-    except (BlockingIOError, PermissionError):
-        return False
-    return True
-
-
-def is_locked(fd: int, start: int, length: int) -> bool:
-    """Return whether another open file description has a lock on this range."""
-    asked = _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, start, length, 0)
-    answer = fcntl.fcntl(fd, _F_OFD_GETLK, asked)
-    kind: int = _FLOCK.unpack(answer)[0]
-    return kind != fcntl.F_UNLCK
+    return time.clock_gettime(_LEASE_CLOCK)
 
 
 def open_nodes(path: str) -> int:
@@ -81,7 +53,11 @@ def open_nodes(path: str) -> int:
 
 def lock_sweeper(fd: int) -> bool:
     """Try to take the sweeper lock, which is held until `fd` is closed."""
-    return try_lock(fd, _SWEEPER_AT, 1)
+    try:
+        fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return False
+    return True
 
 
 class SqliteLeaseOwner:
@@ -98,6 +74,8 @@ class SqliteLeaseOwner:
         self.units = 0
         self._path = path
         self._lock_fd = -1
+        self._unit_fds: list[int] = []
+        """Further descriptors that hold the lock, on systems that need them."""
         self._slot_table_fd = -1
 
     def ensure(self, conn: sqlite3.Connection) -> int:
@@ -138,6 +116,7 @@ class SqliteLeaseOwner:
                 self._slot_table_fd = open_nodes(self._path)
             except BaseException:
                 os.close(lock_fd)
+                self.close_files()
                 raise
             self._lock_fd, self.region, self.units = lock_fd, region, units
         self.ensure(conn)
@@ -158,14 +137,15 @@ class SqliteLeaseOwner:
             return True
         return (found.st_ino, found.st_dev) == (held.st_ino, held.st_dev)
 
-    @staticmethod
-    def _free_region(conn: sqlite3.Connection, lock_fd: int, units: int) -> int:
+    def _free_region(self, conn: sqlite3.Connection, lock_fd: int, units: int) -> int:
         start = 0
         rows = conn.execute("select region, units from node where region is not null order by region").fetchall()
         for region, its_units in [*rows, (_UNITS_MAX, 0)]:
             # A process may still be using a region after its row was deleted, so the lock decides.
             while start + units <= region:
-                if try_lock(lock_fd, start * UNIT_BYTES, units * UNIT_BYTES):
+                held = lock_range(lock_fd, f"{self._path}-nodes", range(start, start + units), UNIT_BYTES)
+                if held is not None:
+                    self._unit_fds = held
                     return start
                 start += 1
             start = max(start, region + its_units)
@@ -180,11 +160,12 @@ class SqliteLeaseOwner:
 
     def close_files(self) -> None:
         """Close the descriptors. That releases the lock, unless a forked process still shares them."""
-        for fd in (self._lock_fd, self._slot_table_fd):
+        for fd in (self._lock_fd, self._slot_table_fd, *self._unit_fds):
             if fd >= 0:
                 with suppress(OSError):
                     os.close(fd)
         self._lock_fd = self._slot_table_fd = self.region = -1
+        self._unit_fds = []
         self.units = 0
 
     def after_fork_in_child(self, oid: str) -> None:
@@ -204,7 +185,7 @@ class LostOwner(NamedTuple):
     """True if its process is dead. Otherwise only its lease has expired, and it may be about to renew it."""
 
 
-def find_lost_owners(conn: sqlite3.Connection, fd: int) -> list[LostOwner]:
+def find_lost_owners(conn: sqlite3.Connection, fd: int, path: str) -> list[LostOwner]:
     """Return the owners whose lock is free, whose boot id is outdated or whose lease has expired."""
     now = lease_now()
     lost: list[LostOwner] = []
@@ -213,7 +194,9 @@ def find_lost_owners(conn: sqlite3.Connection, fd: int) -> list[LostOwner]:
         # Claims without an owner row should not exist, but nothing else would ever release them.
         "select distinct node, '', 0, null, 0 from claimed where node not in (select id from node)"
     ).fetchall():
-        dead = boot != BOOT_ID or (region is not None and not is_locked(fd, region * UNIT_BYTES, units * UNIT_BYTES))
+        dead = boot != BOOT_ID or (
+            region is not None and not is_range_locked(fd, f"{path}-nodes", range(region, region + units), UNIT_BYTES)
+        )
         if dead or lease_until < now:
             lost.append(LostOwner(node, region, units, dead))
     return lost

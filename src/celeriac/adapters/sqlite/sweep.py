@@ -96,7 +96,9 @@ class SqliteSweeper:
         return {one.node for one in lost if one.is_dead or now - self._suspects[one.node] >= _RENEW_WITHIN_S}
 
     def _reclaim(self, fd: int) -> tuple[int, set[str]]:
-        reclaimable = self._reclaimable(self._store.main.read(lambda conn: find_lost_owners(conn, fd)))
+        reclaimable = self._reclaimable(
+            self._store.main.read(lambda conn: find_lost_owners(conn, fd, self._store.path))
+        )
         if not reclaimable:
             return 0, set()
         checked_at = time.monotonic()
@@ -105,7 +107,7 @@ class SqliteSweeper:
             back, queues = 0, set[str]()
             # Check again: an owner may have renewed its lease while this process waited for the writer lock.
             waited = time.monotonic() - checked_at >= _RENEW_WITHIN_S
-            for node, region, units, is_dead in find_lost_owners(conn, fd):
+            for node, region, units, is_dead in find_lost_owners(conn, fd, self._store.path):
                 if not is_dead and (waited or node not in reclaimable):
                     continue
                 running = running_keys(fd, region, units) if region is not None else set[int]()

@@ -11,7 +11,6 @@ import errno
 import functools
 import hashlib
 import os
-import select
 import stat
 import threading
 import time
@@ -19,6 +18,8 @@ import weakref
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
+
+from celeriac.runtime.system import READABLE_EXCLUSIVE, new_poller
 
 # A Unix socket path is limited to 108 bytes; this leaves space for the part that is appended.
 _BASE_CHARS_MAX = 40
@@ -32,8 +33,6 @@ _LOST_AFTER_S = 3600.0
 _TIDY_MAX = 1000
 # Maximum number of cached FIFOs. The cache is then cleared, so that thousands of queues do not exhaust descriptors.
 _OPEN_MAX = 256
-# The value from the kernel's ABI. Python lacks the name when it was built against old C headers.
-_EPOLLEXCLUSIVE = 1 << 28
 
 
 def runtime_dir(path: str) -> str | None:
@@ -167,7 +166,7 @@ class FifoWakeups:
 
     def listen(self, names: Sequence[str]) -> FifoListener | None:
         """Return a listener for these FIFOs, or None if wakeups are unavailable."""
-        if self.folder is None or not hasattr(select, "epoll"):
+        if self.folder is None:
             return None
         paths = [f"{self.folder}/{name}" for name in names]
         try:
@@ -218,25 +217,25 @@ class FifoListener:
     def __init__(self, paths: Iterable[str]) -> None:
         self._lock = threading.Lock()
         self._fds: list[int] = []
-        self._epoll = select.epoll()
+        self._poller = new_poller()
         try:
             for path in paths:
                 with suppress(FileExistsError):
                     os.mkfifo(path, 0o600)
                 self._fds.append(_open_fifo(path))
-                self._epoll.register(self._fds[-1], select.EPOLLIN | _EPOLLEXCLUSIVE)
+                self._poller.register(self._fds[-1], READABLE_EXCLUSIVE)
         except BaseException:
             self.close()
             raise
 
     def fileno(self) -> int:
         """Return a descriptor that is readable after a notification."""
-        return self._epoll.fileno()
+        return self._poller.fileno()
 
     def wait(self, wait_s: float) -> bool:
         """Wait up to `wait_s` for a notification and consume it. Return False on timeout or if closed meanwhile."""
         try:
-            notified = self._epoll.poll(wait_s, 1)
+            notified = self._poller.poll(wait_s, 1)
         except (ValueError, OSError):
             return False
         if notified:
@@ -258,7 +257,7 @@ class FifoListener:
     def close(self) -> None:
         """Stop listening. Idempotent."""
         with self._lock:
-            self._epoll.close()
+            self._poller.close()
             fds, self._fds = self._fds, []
             for fd in fds:
                 os.close(fd)

@@ -64,4 +64,5 @@ def terminate(state: EngineState, child: ChildState, job: InFlightJob, signal: s
     child.broken_at = now.monotonic
     out.effects.append(InterruptJob(child.id, job.seq, "terminate", signal))
     # If the job ignores the signal, its process is killed.
-    state.alarm(now.monotonic + state.policy.interrupt_wait_s, KILL, child.id, job.seq)
+    wait_s = state.policy.interrupt_wait_s if child.pool_state.shared else state.policy.unwind_wait_s
+    state.alarm(now.monotonic + wait_s, KILL, child.id, job.seq)

@@ -30,13 +30,15 @@ from celeriac.pools.prefork import SOFT_SIGNAL, ChildLimits, PreforkHost, SlotRe
 from celeriac.pools.slot_table import RECORD_BYTES, SlotTable
 from celeriac.pools.slots import SlotRange
 from celeriac.pools.threads import ThreadsHost
+from celeriac.runtime.system import die_with_parent, name_process, prefer_for_oom
 from celeriac.wire.ipc import JobFrame
 from celeriac.worker.child.env import ProcessEnv
 from celeriac.worker.child.execute import JobSlot
 from celeriac.worker.child.signals import process_signals
 from celeriac.worker.config import WorkerApp, WorkerConfig
 from celeriac.worker.log.configure import name_in_log, setup_logging
-from celeriac.worker.process import die_with_parent, let_forks_be_terminated, name_process, prefer_for_oom
+from celeriac.worker.process import adopt_multiprocessing, reset_signals_in_forks
+from celeriac.worker.stacks import CHILD_STACKS_SIGNAL, log_stacks
 
 _STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGQUIT, signal.SIGHUP)
 
@@ -81,17 +83,19 @@ def run_child(
     name_process(f"celeriac-{post.place + 1}")
     prefer_for_oom()
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+    signal.signal(CHILD_STACKS_SIGNAL, log_stacks)
+    reset_signals_in_forks()
+    adopt_multiprocessing(name_in_log(post.pool, post.place), post.place)
     limits = ChildLimits(config.tasks_per_child_max, config.memory_per_child_max_kib)
     env = make_env(config, tasks)
     facts = facts_of(next(pool for pool in config.policy.pools if pool.name == post.pool))
     if facts.by_signal:
         _serve_prefork(sockets, SlotRef(slot_table, post.record), tasks, env, limits)
         return
-    # Time limits and terminations arrive as control frames. Signals that a terminal or service manager sends to the
-    # whole process group are handled by the main process.
+    # Time limits and terminations arrive as control frames. Signals that a service manager sends to all
+    # processes are handled by the main process.
     for signum in (*_STOP_SIGNALS, SOFT_SIGNAL):
         signal.signal(signum, _ignore_signal)
-    let_forks_be_terminated()
     slot_range = SlotRange(slot_table, post.record, records_of(facts), facts.slots_per_child)
     if post.pool == "asyncio":
         from celeriac.pools.asyncio import AsyncioHost, RunnerFactory
@@ -105,6 +109,14 @@ def run_child(
         host.serve()
 
 
+class _Terminating(SystemExit):
+    """Raised in a task that is terminated, so that its ``finally`` blocks run before its process ends."""
+
+    def __init__(self, signum: int) -> None:
+        super().__init__(128 + signum)
+        self.signum = signum
+
+
 def _serve_prefork(
     sockets: Sockets, slot_ref: SlotRef, tasks: Mapping[str, Runnable], env: ProcessEnv, limits: ChildLimits
 ) -> None:
@@ -115,17 +127,23 @@ def _serve_prefork(
     slot.waiting = host.waiting
 
     def on_end(signum: int, _frame: FrameType | None) -> None:
-        # A terminal or service manager signals the whole process group. The main process handles that and lets running
-        # tasks finish, so exit only if the current task is being terminated.
+        # A service manager may signal all processes. The main process handles that and lets running tasks finish, so
+        # exit only if the current task is being terminated.
         if host.is_asked_to_stop():
-            signal.signal(signum, signal.SIG_DFL)
-            os.kill(os.getpid(), signum)
+            env.propagates = (_Terminating,)
+            if slot.run is not None:
+                slot.run.propagates = env.propagates
+            slot.break_in(_Terminating(signum))
 
     for signum in _STOP_SIGNALS:
         signal.signal(signum, on_end)
-    let_forks_be_terminated()
-    with process_signals(env.run_environment.hostname):
-        host.serve()
+    try:
+        with process_signals(env.run_environment.hostname):
+            host.serve()
+    except _Terminating as terminating:
+        # The node concludes the task when it learns of this death, and the main process kills the task's subprocesses.
+        signal.signal(terminating.signum, signal.SIG_DFL)
+        signal.raise_signal(terminating.signum)
 
 
 def _ignore_signal(_signum: int, _frame: FrameType | None) -> None:

@@ -51,6 +51,7 @@ from celeriac.worker.mail import FailureMailer
 from celeriac.worker.node.blocking_consumer import BlockingConsumer
 from celeriac.worker.node.consumer import UNAVAILABLE_ERRORS, Arrived, BrokerConsumer, Committer
 from celeriac.worker.node.permits import LimitKeys, PermitService
+from celeriac.worker.node.start_failures import StartFailures
 from celeriac.worker.node.startup import revive_known
 from celeriac.worker.node.threads import LeaseRenewer, Mailbox
 
@@ -135,6 +136,7 @@ class Node:
         self._records: list[Record] = []
         self._exit: int | None = None
         self._stops = StopSignals(config.grace_s)
+        self._start_failures = StartFailures()
         self._moved_at = clock.monotonic()
         self._log_received = log.isEnabledFor(logging.INFO)
         self._received = log_tasks.ReceivedTracker()
@@ -350,6 +352,7 @@ class Node:
             elif isinstance(frame, ResumedFrame):
                 events.append(ev.JobResumed(child, frame.seq))
             else:
+                self._start_failures.is_settled = True
                 events.append(ev.ChildUp(child, self._pool.slots(child)))
 
     def _from_spawner(self, events: list[ev.Event]) -> None:
@@ -373,6 +376,7 @@ class Node:
                 if self._task_events is not None:
                     self._task_events.on_child_died(gone.child, gone.running)
                 events.append(ev.ChildDied(gone.child, gone.running, gone.status, gone.garbled))
+                events += self._start_failures.on_died(self._state.children.get(gone.child), gone.status)
             else:
                 events.append(self._stops.on_signal(item))
 

@@ -18,6 +18,7 @@ from celeriac.model.policy import EnginePolicy, PoolPolicy
 from celeriac.model.run import Runnable
 from celeriac.pools.pool import HostedPool, facts_of, records_of
 from celeriac.pools.slot_table import RECORD_BYTES, SlotTable
+from celeriac.runtime.system import anonymous_file, die_with_parent, name_process
 from celeriac.worker.child.main import map_slot_table
 from celeriac.worker.config import WorkerApp, WorkerConfig
 from celeriac.worker.ipc import SupervisorSpawner
@@ -27,7 +28,8 @@ from celeriac.worker.node.build import NodeHost, build_node
 from celeriac.worker.node.startup import (
     slot_table_descriptor,
 )
-from celeriac.worker.process import anonymous_file, die_with_parent, name_process, raise_descriptor_limit
+from celeriac.worker.process import adopt_multiprocessing, raise_descriptor_limit
+from celeriac.worker.stacks import log_stacks
 
 log = logging.getLogger("celeriac.worker")
 
@@ -56,6 +58,8 @@ def node_main(
     # The main process forwards shutdown signals as messages.
     for signum in (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT, signal.SIGHUP):
         signal.signal(signum, signal.SIG_IGN)
+    signal.signal(signal.SIGUSR1, log_stacks)
+    adopt_multiprocessing("Node")
     gc.set_threshold(_GC_THRESHOLD)
     return run_node(app, config, tasks, sock, parent_pid)
 

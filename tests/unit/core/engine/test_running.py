@@ -414,6 +414,8 @@ def test_a_terminated_job_that_ignores_the_signal_costs_its_process(node):
     (job,) = node.deliver("late")
     node.started(job)
     node.step(TasksCancelled(("id1",), terminate=True))
+    node.tick(4.0)
+    assert not node.of(KillChild)
     node.tick(1.0)
     assert [kill.child for kill in node.of(KillChild)] == [1]
 

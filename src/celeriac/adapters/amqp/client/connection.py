@@ -5,7 +5,6 @@ The socket changes on reconnection and may be read by other threads, so callers 
 
 from __future__ import annotations
 
-import select
 import threading
 import time
 from collections import deque
@@ -24,6 +23,7 @@ from celeriac.adapters.amqp.codec import methods, replies
 from celeriac.adapters.amqp.codec.errors import ProtocolError
 from celeriac.adapters.amqp.codec.frames import Event, FrameParser, HeartbeatFrame, Method
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreUnavailable
+from celeriac.runtime.system import READABLE, new_poller
 from celeriac.runtime.wakeup import Wakeup
 
 
@@ -31,14 +31,9 @@ class ConnectionWakeup:
     """A descriptor that is readable while the watched socket is, or from `notify` until `clear`. Thread-safe."""
 
     def __init__(self) -> None:
-        """Create the descriptor. Raises StoreUnavailable if epoll is missing or was patched out."""
-        if not hasattr(select, "epoll"):
-            raise connection_error(
-                "cannot wait for the RabbitMQ connection: select.epoll is not available", maybe_done=False
-            )
         self._pipe = Wakeup()
-        self._epoll = select.epoll()
-        self._epoll.register(self._pipe.fileno(), select.EPOLLIN)
+        self._poller = new_poller()
+        self._poller.register(self._pipe.fileno(), READABLE)
         self._is_set = False
 
     def __del__(self) -> None:
@@ -46,17 +41,17 @@ class ConnectionWakeup:
 
     def fileno(self) -> int:
         """Return the descriptor to wait on."""
-        return self._epoll.fileno()
+        return self._poller.fileno()
 
     def watch(self, fd: int) -> None:
         """Start watching a socket."""
         with suppress(OSError, ValueError):
-            self._epoll.register(fd, select.EPOLLIN)
+            self._poller.register(fd, READABLE)
 
     def unwatch(self, fd: int) -> None:
         """Stop watching a socket. Call this before closing it, because its number may be reused."""
         with suppress(OSError, ValueError):
-            self._epoll.unregister(fd)
+            self._poller.unregister(fd)
 
     def notify(self) -> None:
         """Make the descriptor readable."""
@@ -73,9 +68,9 @@ class ConnectionWakeup:
 
     def close(self) -> None:
         """Close the descriptors. Idempotent. In a forked child this leaves the parent's open."""
-        epoll = getattr(self, "_epoll", None)
-        if epoll is not None and not epoll.closed:
-            epoll.close()
+        poller = getattr(self, "_poller", None)
+        if poller is not None and not poller.closed:
+            poller.close()
             self._pipe.close()
 
 

@@ -1,0 +1,103 @@
+"""A worker among other processes: the programs and forks of its tasks, orphans, and SIGUSR1."""
+
+from __future__ import annotations
+
+import os
+import signal
+import uuid
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from celeriac import Celeriac
+from celeriac.exceptions import TaskRevokedError, TimeLimitExceeded
+
+from .conftest import SCALE, Worker, children_of, eventually, is_alive, lines, running
+
+WAIT_S = 20 * SCALE
+Running = tuple[Celeriac, Worker]
+
+
+@pytest.fixture(scope="module")
+def prefork(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Running]:
+    """A worker that adopts orphans, and whose app starts a thread and binds a socket at import."""
+    environment = {"LISTEN_AT_IMPORT": "1", "ADOPT_ORPHANS": "1"}
+    with running(tmp_path_factory.mktemp("processes"), "-P", "prefork", "-c", "1", environment=environment) as pair:
+        yield pair
+
+
+def program_of(worker: Worker, name: str) -> int:
+    return int(eventually(lambda: lines(worker.folder / name))[0])
+
+
+def test_a_hard_limit_kills_the_programs_of_the_task(prefork: Running) -> None:
+    app, worker = prefork
+    result = app.send_task("process_jobs.run_program", ("limited",), time_limit=SCALE)
+    program = program_of(worker, "limited")
+    with pytest.raises(TimeLimitExceeded):
+        result.get(timeout=WAIT_S)
+    eventually(lambda: not is_alive(program))
+
+
+@pytest.mark.parametrize("task", ["run_program", "run_program_async"])
+def test_terminate_unwinds_the_task_and_kills_its_programs(prefork: Running, task: str) -> None:
+    (app, worker), name = prefork, uuid.uuid4().hex
+    result = app.send_task(f"process_jobs.{task}", (name,))
+    program = program_of(worker, name)
+    result.revoke(terminate=True)
+    with pytest.raises(TaskRevokedError):
+        result.get(timeout=WAIT_S)
+    assert lines(worker.folder / f"{name}.unwound") == ["run"]
+    eventually(lambda: not is_alive(program))
+
+
+def test_a_fork_of_a_task_has_default_signal_handling_from_its_start(prefork: Running) -> None:
+    signums = [signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1]
+    codes = prefork[0].send_task("process_jobs.exit_codes_of_signalled_forks", (signums,)).get(timeout=WAIT_S)
+    assert codes == [-signum for signum in signums]
+
+
+def test_a_child_looks_like_one_of_multiprocessing(prefork: Running) -> None:
+    assert prefork[0].send_task("process_jobs.describe_process").get(timeout=WAIT_S) == [0, "Worker-1", True]
+
+
+def check_orphans_and_stacks(app: Celeriac, worker: Worker) -> None:
+    app.send_task("process_jobs.leave_program", ("orphan",)).get(timeout=WAIT_S)
+    orphan = program_of(worker, "orphan")
+    assert orphan in children_of(worker.process.pid)
+    os.kill(orphan, signal.SIGKILL)
+    eventually(lambda: not is_alive(orphan))
+
+    result = app.send_task("process_jobs.wait_for_file", ("waits",))
+    eventually(lambda: lines(worker.folder / "waits"))
+    worker.process.send_signal(signal.SIGUSR1)
+    eventually(lambda: "in wait_for_file" in worker.output())
+    (worker.folder / "waits.go").touch()
+    assert result.get(timeout=WAIT_S) == "done"
+    assert lines(worker.folder / "waits") == ["run"]
+    eventually(lambda: orphan not in children_of(worker.process.pid))
+
+
+def test_orphans_are_reaped_and_usr1_logs_the_stack_of_a_running_task(prefork: Running) -> None:
+    check_orphans_and_stacks(*prefork)
+
+
+def test_the_same_holds_for_the_solo_pool(tmp_path: Path) -> None:
+    with running(tmp_path, "-P", "solo", environment={"ADOPT_ORPHANS": "1"}) as pair:
+        check_orphans_and_stacks(*pair)
+
+
+def test_the_programs_of_a_task_end_with_a_killed_worker(tmp_path: Path) -> None:
+    with running(tmp_path, "-c", "1") as (app, worker):
+        app.send_task("process_jobs.run_program", ("program",))
+        program = program_of(worker, "program")
+        os.killpg(worker.process.pid, signal.SIGKILL)
+        eventually(lambda: not is_alive(program))
+
+
+def test_a_worker_whose_children_cannot_start_exits_with_the_reason(tmp_path: Path) -> None:
+    with running(tmp_path, "-c", "1", "--", "worker_start=exec", environment={"LISTEN_AT_IMPORT": "1"}) as (_, worker):
+        assert worker.process.wait(WAIT_S) == 1
+        assert "Address already in use" in worker.output()
+        assert "no child process could start" in worker.output()
