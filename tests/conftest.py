@@ -45,6 +45,9 @@ __all__ = [
 # A shell starts `make test &` deaf to Ctrl-C, and the programs that tests interrupt would inherit that.
 signal.signal(signal.SIGINT, signal.default_int_handler)
 
+# Some workers accept pickle, and containers run the tests as root.
+os.environ["C_FORCE_ROOT"] = "1"
+
 # Before the first test helper that imports it: the suites that others may run are in there.
 pytest.register_assert_rewrite("celeriac.testing")
 

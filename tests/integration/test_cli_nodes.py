@@ -135,11 +135,28 @@ def test_no_nodes_is_an_error_of_its_own_and_leaves_no_database_behind(celeriac:
     assert celeriac("-b", "memory://", "status").returncode == 78
 
 
+def on_terminal(folder: Path, *words: str) -> str:
+    """Run a command whose output is a terminal, and return that output."""
+    ours, theirs = pty.openpty()
+    variables = environment(NO_COLOR="1", COLUMNS="200")
+    text = b""
+    with subprocess.Popen(
+        command(*words), cwd=folder, env=variables, stdin=subprocess.DEVNULL, stdout=theirs
+    ) as process:
+        os.close(theirs)
+        with suppress(OSError):  # the terminal is gone with the program
+            while part := os.read(ours, 65536):
+                text += part
+    os.close(ours)
+    assert process.returncode == 0
+    return text.decode().replace("\r", "")
+
+
 def test_two_nodes_are_shown_asked_and_told(celeriac: Program, node: Node, folder: Path, eventually: Eventually):
     first, second = node("w1@h"), node("w2@h", "-Q", "other")
-    shown = celeriac("status")
-    assert shown.returncode == 0
-    assert shown.stdout.splitlines()[0].split() == [
+    assert celeriac("status").stdout == "->  w1@h: OK\n->  w2@h: OK\n\n2 nodes online.\n"
+    shown = on_terminal(folder, "status")
+    assert shown.splitlines()[0].split() == [
         "node",
         "pid",
         "up",
@@ -149,8 +166,8 @@ def test_two_nodes_are_shown_asked_and_told(celeriac: Program, node: Node, folde
         "done",
         "queues",
     ]
-    assert [line.split()[0] for line in shown.stdout.splitlines()[1:3]] == ["w1@h", "w2@h"]
-    assert "2 nodes online." in shown.stdout
+    assert [line.split()[0] for line in shown.splitlines()[1:3]] == ["w1@h", "w2@h"]
+    assert "2 nodes online." in shown
     nodes = data(celeriac("status", "--json"))
     assert list(nodes) == ["w1@h", "w2@h"]
     assert set(nodes["w2@h"]) == {
@@ -158,29 +175,31 @@ def test_two_nodes_are_shown_asked_and_told(celeriac: Program, node: Node, folde
     }
     assert (nodes["w2@h"]["ok"], nodes["w2@h"]["queues"], nodes["w2@h"]["done"]) == ("pong", ["other"], 0)
 
-    assert celeriac("inspect", "ping").stdout == "w1@h: pong\nw2@h: pong\n"
+    assert on_terminal(folder, "inspect", "ping") == "w1@h: pong\nw2@h: pong\n"
     assert data(celeriac("inspect", "ping", "-j", "-d", "w2@h")) == {"w2@h": {"ok": "pong"}}
     assert data(celeriac("inspect", "-j", "-d", "w2@h", "ping")) == {"w2@h": {"ok": "pong"}}
-    assert celeriac("inspect", "active").stdout == "No tasks are running.\n"
+    assert celeriac("inspect", "active", "-d", "w1@h").stdout == "->  w1@h: OK\n    - empty -\n\n1 node online.\n"
+    assert on_terminal(folder, "inspect", "active") == "No tasks are running.\n"
     task_id = celeriac("call", "proj.sleep", "-a", "[60]").stdout.strip()
     eventually((folder / "slept").exists, within_s=20, what="the task runs")
-    assert task_id in celeriac("inspect", "active").stdout
+    assert task_id in on_terminal(folder, "inspect", "active")
     assert data(celeriac("inspect", "active", "--json"))["w1@h"][0]["id"] == task_id
-    assert f"{task_id}: active proj.sleep" in celeriac("inspect", "query_task", task_id).stdout
+    assert f"{task_id}: active proj.sleep" in on_terminal(folder, "inspect", "query_task", task_id)
     later = celeriac("call", "proj.add", "-a", "[1, 2]", "--countdown", "600").stdout.strip()
-    scheduled = celeriac("inspect", "scheduled").stdout
+    scheduled = on_terminal(folder, "inspect", "scheduled")
+    assert data(celeriac("inspect", "query_task", later, "-j"))["w1@h"][later][0] == "scheduled"
+    assert "proj" in data(celeriac("inspect", "conf", "-j"))["w1@h"]["include"]
     assert later in scheduled
     assert "proj.add(1, 2)" in scheduled
-    assert "transport: sqlite" in celeriac("inspect", "stats").stdout
-    assert "proj.add" in celeriac("inspect", "registered").stdout
-    assert celeriac("inspect", "active_queues", "-d", "w2@h").stdout == "w2@h:\n  other\n"
+    assert "transport: sqlite" in on_terminal(folder, "inspect", "stats")
+    assert "proj.add" in on_terminal(folder, "inspect", "registered")
+    assert on_terminal(folder, "inspect", "active_queues", "-d", "w2@h") == "w2@h:\n  other\n"
 
-    revoked = celeriac("control", "revoke", task_id, "--terminate", "--signal", "KILL")
-    assert revoked.returncode == 0
-    assert f"w1@h: terminate: {task_id}" in revoked.stdout
+    revoked = on_terminal(folder, "control", "revoke", task_id, "--terminate", "--signal", "KILL")
+    assert f"w1@h: terminate: {task_id}" in revoked
     assert "REVOKED" in celeriac("result", task_id, "--wait", "20").stderr
     told = celeriac("control", "shutdown", "-d", "w1@h")
-    assert (told.returncode, told.stdout) == (0, "w1@h: shutting down\n")
+    assert (told.returncode, told.stdout) == (0, "->  w1@h: OK\n        shutting down\n")
     assert first.wait(timeout=RUN_S) == 0
     assert second.poll() is None
     # Where fewer listen than are named, nobody is waited for.
@@ -211,7 +230,7 @@ def test_a_stopped_node_is_told_of_and_does_not_keep_the_others_from_answering(
     stop_between_writes(pid, folder)
     try:
         done = celeriac("inspect", "ping", "-t", f"{2 * SCALE:g}")
-        assert (done.returncode, done.stdout) == (0, "w2@h: pong\n")
+        assert (done.returncode, done.stdout) == (0, "->  w2@h: OK\n        pong\n\n1 node online.\n")
         assert f"1 node did not answer within {2 * SCALE:g} s" in done.stderr
     finally:
         os.kill(pid, signal.SIGCONT)
@@ -236,7 +255,7 @@ def test_asking_loads_neither_rich_nor_what_runs_tasks(folder: Path, node: Node)
         timeout=RUN_S,
         check=False,
     )
-    assert (done.returncode, done.stdout) == (0, "w1@h: pong\n"), done.stderr
+    assert (done.returncode, done.stdout) == (0, "->  w1@h: OK\n        pong\n\n1 node online.\n"), done.stderr
 
 
 def test_a_result_is_followed_to_its_end(celeriac: Program, node: Node, folder: Path, eventually: Eventually):

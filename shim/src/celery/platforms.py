@@ -8,7 +8,7 @@ from celeriac.cli.failure import EXIT_USAGE as EX_USAGE
 
 EX_OK = os.EX_OK
 
-C_FORCE_ROOT = False
-"""Has no effect. A worker may always run as root, and `accept_content` controls what it deserializes."""
+C_FORCE_ROOT = os.environ.get("C_FORCE_ROOT", "")
+"""Whether a worker that accepts pickle may run as root. Applications may assign to it before the worker starts."""
 
 __all__ = ["C_FORCE_ROOT", "EX_FAILURE", "EX_OK", "EX_UNAVAILABLE", "EX_USAGE"]

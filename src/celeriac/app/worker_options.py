@@ -78,6 +78,8 @@ def worker_config(
         "grace_s": _grace_s(conf, grace_s),
         "tasks_per_child_max": _first(max_tasks_per_child, conf["worker_max_tasks_per_child"]) or None,
         "memory_per_child_max_kib": _first(max_memory_per_child, conf["worker_max_memory_per_child"]) or None,
+        "state_db": str(others.pop("statedb", None) or conf["worker_state_db"] or ""),
+        "waits_for_broker": conf["broker_connection_retry_on_startup"] is not False,
         "logfile": logfile or None,
         "events": _event_options(conf, others),
         "control_name": (conf["control_exchange"] or CONTROL_NAME) if conf["worker_enable_remote_control"] else None,

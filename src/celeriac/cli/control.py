@@ -14,6 +14,8 @@ from celeriac.cli.remote import (
     broadcast_command,
     check_reachable,
     error_of,
+    is_for_scripts,
+    print_for_scripts,
     print_json,
     remote_group,
     warn_missing_replies,
@@ -49,6 +51,8 @@ def _run(invocation: Invocation, command: Command, arguments: dict[str, Any], re
         received = broadcast_command(app, command.name, arguments, remote)
     if remote.wants_json:
         print_json(received)
+    elif is_for_scripts():
+        print_for_scripts(invocation, received)
     else:
         for node, answer in received.answers.items():
             error = error_of(answer)

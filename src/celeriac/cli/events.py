@@ -89,6 +89,8 @@ def _dump(app: Celeriac, only: str, *, as_json: bool) -> None:
     from celeriac.events.dumper import Dumper
 
     dumper = Dumper()
+    if not as_json:
+        click.echo("-> evdump: starting capture...")
 
     def print_update(event: Event) -> None:
         line = JSON.dumps(event).decode() if as_json else dumper.line(event)

@@ -14,6 +14,9 @@ from celeriac.cli.remote import (
     RemoteOptions,
     broadcast_command,
     error_of,
+    is_for_scripts,
+    print_count,
+    print_for_scripts,
     print_json,
     remote_group,
     warn_missing_replies,
@@ -45,11 +48,15 @@ _TASKS = {
 
 def _run(invocation: Invocation, command: Command, arguments: dict[str, Any], remote: RemoteOptions) -> int:
     app = load_app(invocation)
-    if command.name in _TASKS and not remote.wants_json:
+    if command.name in _TASKS and not remote.wants_json and not is_for_scripts():
         arguments = {**arguments, "safe": True}
     received = broadcast_command(app, command.name, arguments, remote)
     if remote.wants_json:
         print_json(received)
+    elif is_for_scripts():
+        print_for_scripts(invocation, received)
+        if not invocation.quiet:
+            print_count(received)
     else:
         _show(invocation, command, received)
     warn_missing_replies(invocation, received, remote)

@@ -30,6 +30,7 @@ COMMANDS: dict[str, str] = {
     "events": "Monitor worker and task events.",
     "queues": "Show and manage queues and dead letters.",
     "purge": "Delete waiting messages from the queues.",
+    "multi": "Start and stop several workers in the background.",
     "chaos": "Check that no task is lost while processes are killed.",
     "logtool": "Summarize the log files of workers.",
     "shell": "Start a Python shell with the app and its tasks loaded.",
@@ -50,7 +51,6 @@ _UNSUPPORTED: dict[str, str] = {
     "graph": "",
     "list": "",
     "migrate": "",
-    "multi": "Start workers one by one, or under systemd or supervisord.",
 }
 """Celery commands that are not supported yet, with a workaround if there is one."""
 

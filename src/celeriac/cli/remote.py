@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import sys
+import textwrap
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any
 
@@ -149,6 +151,37 @@ def warn_missing_replies(invocation: Invocation, received: NodeReplies, remote: 
 def print_json(received: NodeReplies) -> None:
     """Print the replies as a JSON object keyed by node name."""
     click.echo(json.dumps(received.answers, ensure_ascii=False, indent=2, default=repr))
+
+
+def is_for_scripts() -> bool:
+    """Return whether standard output is not a terminal. Replies are then printed in Celery's format."""
+    return not sys.stdout.isatty()
+
+
+def print_for_scripts(invocation: Invocation, received: NodeReplies, *, shows_replies: bool = True) -> None:
+    """Print ``->  NAME: OK`` or ``ERROR`` for each node, followed by its indented reply."""
+    for node, answer in received.answers.items():
+        verdict = "ERROR" if error_of(answer) else "OK"
+        click.echo(f"{'' if invocation.quiet else '-> '} {node}: {verdict}")
+        if shows_replies:
+            click.echo(textwrap.indent(_reply_for_scripts(answer), "    "))
+
+
+def _reply_for_scripts(answer: Any) -> str:
+    if isinstance(answer, list):
+        return "\n".join(f"* {item}" for item in answer) or "- empty -"
+    if not isinstance(answer, dict):
+        return str(answer)
+    for key in ("ok", "error"):
+        if key in answer:
+            return textwrap.indent(_reply_for_scripts(answer[key]), "    ")
+    return json.dumps(answer, sort_keys=True, indent=4, default=repr)
+
+
+def print_count(received: NodeReplies) -> None:
+    """Print how many nodes have replied."""
+    count = len(received.answers)
+    click.echo(f"\n{count} node{'' if count == 1 else 's'} online.")
 
 
 RemoteRunner = Callable[[Invocation, Command, dict[str, Any], RemoteOptions], int]

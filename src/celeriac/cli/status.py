@@ -12,7 +12,10 @@ from celeriac.cli.invocation import Invocation, load_app
 from celeriac.cli.remote import (
     NodeReplies,
     broadcast_command,
+    is_for_scripts,
     merge_remote_options,
+    print_count,
+    print_for_scripts,
     print_json,
     remote_options,
     warn_missing_replies,
@@ -49,14 +52,15 @@ def status(invocation: Invocation, /, **params: Any) -> int:
     )
     if remote.wants_json:
         print_json(nodes)
+    elif is_for_scripts():
+        print_for_scripts(invocation, nodes, shows_replies=False)
     else:
         from celeriac.cli.show import make_display
         from celeriac.cli.show_nodes import show_nodes
 
         show_nodes(make_display(invocation, time.time()), nodes.answers)
-        if not invocation.quiet:
-            count = len(nodes.answers)
-            click.echo(f"\n{count} node{'' if count == 1 else 's'} online.")
+    if not remote.wants_json and (is_for_scripts() or not invocation.quiet):
+        print_count(nodes)
     warn_missing_replies(invocation, nodes, remote)
     return nodes.exit_code
 

@@ -31,7 +31,7 @@ from celeriac.cli.worker_child import apply_extras
 from celeriac.model.errors import CeleriacError
 from celeriac.runtime.restart import remember_launch, was_restarted
 from celeriac.settings.adapters import backend_url, broker_url
-from celeriac.worker.config import UNREACHABLE, UNREACHABLE_HINT, WorkerConfig, with_pools_of
+from celeriac.worker.config import RUNS_CODE, UNREACHABLE, UNREACHABLE_HINT, WorkerConfig, with_pools_of
 
 if TYPE_CHECKING:
     from celeriac.app.base import Celeriac
@@ -55,7 +55,6 @@ _IGNORED_OPTIONS = {
     "without_gossip": ("--without-gossip", "gossip is off unless --gossip is given"),
     "without_mingle": ("--without-mingle", "mingle is off unless --mingle is given"),
     "optimization": ("-O", "tasks always go to a free process"),
-    "statedb": ("-S", "the broker stores revoked tasks"),
     "disable_prefetch": ("--disable-prefetch", "tasks waiting behind a long task move to a free process automatically"),
 }
 """Celery options that are accepted but have no effect, with the reason shown to the user."""
@@ -79,7 +78,6 @@ def _celery_options(command: Any) -> Any:
         (("--without-gossip",), True),
         (("--without-mingle",), True),
         (("-O", "--optimization"), False),
-        (("-S", "--statedb"), False),
         (("--disable-prefetch",), True),
         (("-B", "--beat"), True),
         (("--autoscale",), False),
@@ -151,6 +149,7 @@ def _celery_options(command: Any) -> Any:
 @click.option("--gossip", is_flag=True, default=None, help="Subscribe to events from other workers.")
 @click.option("--mingle", is_flag=True, default=None, help="Fetch revoked tasks from other workers at startup.")
 @click.option("--purge", "--discard", is_flag=True, help="Delete all waiting messages before starting.")
+@click.option("-S", "--statedb", metavar="FILE", help="Keep revoked ids here, if the broker does not.")
 @daemon_options
 @_celery_options
 @click.argument("settings", nargs=-1, type=click.UNPROCESSED, metavar="[-- SETTING=VALUE ...]")
@@ -206,6 +205,7 @@ def _run(invocation: Invocation, app: Celeriac, params: dict[str, Any]) -> int:
         _tasks(app)  # first, to report an import error with a hint
         instance = _make_worker(invocation, app, params)
         config = instance.config
+        _check_root(config)
         for option, why in ineffective_options(config, params["concurrency"] or None, params["async_slots"] or None):
             notice(invocation, f"{option} has no effect: {why}.")
         # --purge applies only to the first start, not when the worker restarts itself.
@@ -215,6 +215,14 @@ def _run(invocation: Invocation, app: Celeriac, params: dict[str, Any]) -> int:
         release_terminal()
         instance.start(banner)
         return instance.exitcode or 0
+
+
+def _check_root(config: WorkerConfig) -> None:
+    # Applications written for Celery also set the variable in its module.
+    is_forced = os.environ.get("C_FORCE_ROOT") or getattr(sys.modules.get("celery.platforms"), "C_FORCE_ROOT", False)
+    if os.geteuid() == 0 and RUNS_CODE.intersection(config.results.accept) and not is_forced:
+        message = "accept_content includes pickle, so anyone who can send a message could run code as root."
+        raise CommandError(message, "Run as another user, for example with --uid, or set C_FORCE_ROOT=1.", EXIT_CONFIG)
 
 
 def _banner(
@@ -297,6 +305,7 @@ _FORWARDED_OPTIONS = (
     "heartbeat_interval",
     "gossip",
     "mingle",
+    "statedb",
 )
 
 

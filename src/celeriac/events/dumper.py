@@ -1,8 +1,9 @@
-"""Formatting of events as human-readable lines."""
+"""Formatting of events as lines, in the format of Celery's ``events --dump``."""
 
 from __future__ import annotations
 
-from datetime import datetime
+from contextlib import suppress
+from datetime import datetime, timezone
 from typing import Any
 
 from celeriac.events.messages import Event
@@ -13,48 +14,34 @@ _LABELS = {
     "worker-heartbeat": "heartbeat",
 }
 _NAMES_MAX = 1000
-_NOT_SHOWN = frozenset(
-    {"args", "clock", "hostname", "kwargs", "local_received", "name", "pid", "timestamp", "type", "utcoffset", "uuid"}
-)
 
 
 class Dumper:
-    """A formatter of events. It remembers recent task names, because few events include them."""
+    """A formatter of events. It remembers the calls of recent tasks, because few events include them."""
 
     def __init__(self) -> None:
-        self._names: dict[str, str] = {}
+        self._calls: dict[str, str] = {}
 
     def line(self, event: Event) -> str:
         """Return an event as one line, without a newline."""
-        try:
-            moment = f"{datetime.fromtimestamp(event['timestamp']).astimezone():%Y-%m-%d %H:%M:%S.%f}"
-        except (OverflowError, OSError, ValueError):  # the sender's timestamp is out of range
-            moment = str(event["timestamp"])
-        head = f"{one_line(event['hostname'])} [{moment}]"
-        kind: str = event["type"]
-        if kind.startswith("task-") and "uuid" in event:
-            return f"{head} {one_line(kind[5:])}: {self._task(event)}{_further(event)}"
-        return f"{head} {one_line(_LABELS.get(kind, kind))}{_further(event)}"
+        fields = dict(event)
+        moment, kind, node = fields.pop("timestamp"), str(fields.pop("type")).lower(), fields.pop("hostname")
+        with suppress(OverflowError, OSError, ValueError):  # the sender's timestamp is out of range
+            moment = datetime.fromtimestamp(moment, timezone.utc)
+        call = [self._call(kind, fields)] if kind.startswith("task-") and "uuid" in fields else []
+        shown = ", ".join(f"{one_line(name)}={one_line(fields[name])}" for name in sorted(fields, key=str))
+        label = one_line(_LABELS.get(kind, kind.replace("-", " ")))
+        return " ".join([one_line(node), f"[{moment}]", f"{label}:" if shown else label, *call, shown])
 
-    def _task(self, event: Event) -> str:
-        uuid = str(event["uuid"])
-        name = event.get("name")
-        if name:
-            if len(self._names) >= _NAMES_MAX:
-                self._names.pop(next(iter(self._names)))
-            self._names[uuid] = str(name)
-            shown = f"args={one_line(event.get('args'))} kwargs={one_line(event.get('kwargs'))}"
-            return f"{one_line(name)}({one_line(uuid)}) {shown}"
-        return f"{one_line(self._names.get(uuid, '?'))}({one_line(uuid)})"
-
-
-def _further(event: Event) -> str:
-    shown = [
-        f"{one_line(name)}={one_line(value)}"
-        for name, value in event.items()
-        if name not in _NOT_SHOWN and value is not None
-    ]
-    return f" {', '.join(shown)}" if shown else ""
+    def _call(self, kind: str, fields: dict[str, Any]) -> str:
+        """Describe the event's task, and remove the fields that the description contains."""
+        uuid = one_line(fields.pop("uuid"))
+        if kind in ("task-received", "task-sent"):
+            if len(self._calls) >= _NAMES_MAX:
+                self._calls.pop(next(iter(self._calls)))
+            name, args, kwargs = (one_line(fields.pop(key, None)) for key in ("name", "args", "kwargs"))
+            self._calls[uuid] = f"{name}({uuid}) args={args} kwargs={kwargs}"
+        return self._calls.get(uuid, f"?({uuid})")
 
 
 def one_line(value: Any) -> str:

@@ -13,6 +13,9 @@ from celeriac.model.policy import EnginePolicy, PoolPolicy, TaskPolicy
 from celeriac.model.ports import Backend, Broker
 from celeriac.model.run import ResultPolicy, Runnable
 
+RUNS_CODE = frozenset({"pickle", "application/x-python-serialize"})
+"""The entries of `accept_content` with which decoding a message runs the sender's code."""
+
 UNREACHABLE = "the broker exists only inside one process, so a worker with several processes would never see a task"
 UNREACHABLE_HINT = "Use a broker URL that processes can share, such as sqlite:///celeriac.db, or use -P solo."
 
@@ -59,6 +62,10 @@ class WorkerConfig(Struct, frozen=True):
     """Seconds that a warm shutdown waits for running tasks, or None for no limit."""
     tasks_per_child_max: int | None = None
     memory_per_child_max_kib: int | None = None
+    state_db: str = ""
+    """The file in which revoked ids are kept, or empty for none. Like `logfile`, it may have placeholders."""
+    waits_for_broker: bool = True
+    """Whether startup waits for an unavailable broker instead of failing."""
     loglevel: str = "WARNING"
     logfile: str | None = None
     log_format: str = ""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import os
 import signal
+from contextlib import suppress
 
 from celeriac.model.errors import ImproperlyConfigured
 from celeriac.worker.process import STOP_SIGNALS
@@ -36,11 +37,15 @@ def _has_terminal() -> bool:
 class MainSignals:
     """The translator of signals into shutdowns and restarts.
 
+    Args:
+        prints_stages: Whether to say on standard error that a shutdown begins.
+
     Raises:
         ImproperlyConfigured: The environment variable ``REMAP_SIGTERM`` has an unknown value.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, *, prints_stages: bool) -> None:
+        self._prints_stages = prints_stages
         remap = os.environ.get("REMAP_SIGTERM")
         if remap not in (None, "", "SIGTERM", "SIGQUIT"):
             raise ImproperlyConfigured(f"REMAP_SIGTERM is {remap!r}; set it to SIGQUIT, or unset it")
@@ -70,6 +75,10 @@ class MainSignals:
             name = "SIGTERM"
         elif signum == signal.SIGTERM and self._is_remapped:
             name = "SIGQUIT"
+        if self._prints_stages:
+            is_cold = name == "SIGQUIT" or (self._is_stopping and not self._wants_restart)
+            with suppress(OSError):  # standard error is closed
+                os.write(2, b"\nworker: %s shutdown (MainProcess)\n" % (b"Cold" if is_cold else b"Warm"))
         was_restarting, self._wants_restart, self._is_stopping = self._wants_restart, False, True
         # The warm shutdown is already under way, and the node would take a second signal for a cold one.
         return None if was_restarting and name != "SIGQUIT" else name

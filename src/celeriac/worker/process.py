@@ -143,7 +143,7 @@ def reset_signals_in_forks() -> None:
     With the worker's handlers they would survive `multiprocessing.Process.terminate`, which `Pool.__exit__` waits for.
     Handlers that a task has installed are kept.
     """
-    signals = (*STOP_SIGNALS, signal.SIGHUP, signal.SIGUSR1, signal.SIGWINCH, signal.SIGVTALRM)
+    signals = (*STOP_SIGNALS, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2, signal.SIGWINCH, signal.SIGVTALRM)
     forking = threading.local()
 
     def block() -> None:

@@ -90,7 +90,11 @@ def run_worker(app: WorkerApp, config: WorkerConfig, after_logging: Callable[[],
         ImproperlyConfigured: The limit on open files is too low.
     """
     remember_launch(config.workdir)
-    signals = MainSignals()
+    signals = MainSignals(prints_stages=not (config.quiet or config.log_json))
+    if os.environ.get("CELERY_RDBSIG"):
+        from celeriac.worker.debugger import set_trace
+
+        signal.signal(signal.SIGUSR2, lambda _signum, frame: set_trace(frame))  # forked processes inherit it
     require_descriptors(sum(pool.children for pool in config.policy.pools))
     setup_logging(config, "MainProcess")
     if after_logging is not None:

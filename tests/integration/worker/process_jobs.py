@@ -249,6 +249,15 @@ def describe_process():
     return process.index, process.name, connection.pid == os.getpid()
 
 
+@app.task
+def debugged(secret):
+    from celeriac.contrib import rdb
+
+    rdb.set_trace()
+    doubled = secret * 2
+    return doubled  # noqa: RET504 - a line to step to
+
+
 if "LISTEN_AT_IMPORT" in os.environ:
     import socket
 

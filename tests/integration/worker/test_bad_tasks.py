@@ -248,10 +248,10 @@ def test_an_import_that_starts_threads_is_named_and_children_are_started_by_exec
         file.write(
             "\n\nimport threading\nthreading.Thread(target=time.sleep, args=(600,), name='bystander', daemon=True).start()\n"
         )
-    worker = start("-c", "1")
+    worker = start("-c", "1", "--", "worker_start=auto")
     assert works(jobs)
     assert "bystander" in worker.output()
-    assert "exec" in worker.output()
+    assert "children are started by exec" in worker.output()
 
 
 def test_a_slow_import_starts_fine(jobs: ModuleType, start: Start, folder: Path) -> None:

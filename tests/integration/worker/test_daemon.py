@@ -1,4 +1,4 @@
-"""Workers in the background: --detach, --pidfile, --uid, --gid, --umask and `multi`."""
+"""Workers in the background: --detach, --pidfile, --uid, --gid, --umask, --statedb and `multi`."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import os
 import pwd
 import shutil
 import signal
+import socket
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -15,8 +16,9 @@ from pathlib import Path
 import pytest
 
 from celeriac import Celeriac
+from celeriac.exceptions import TaskRevokedError
 
-from .conftest import HERE, SCALE, eventually, is_alive, lines
+from .conftest import HERE, SCALE, eventually, is_alive, lines, running
 
 WAIT_S = 30 * SCALE
 
@@ -82,3 +84,49 @@ def test_the_settings_choose_the_user_whose_groups_replace_those_of_root(folder:
     uid = pwd.getpwnam("nobody").pw_uid
     assert client.send_task("process_jobs.identity").get(timeout=WAIT_S) == [[uid] * 3, [4321] * 3, [4321]]
     assert (folder / "w.pid").stat().st_uid == uid
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root is refused")
+def test_root_may_not_accept_pickle(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("C_FORCE_ROOT")
+    done = celeriac(folder, "worker", "--", 'accept_content=["json", "pickle"]')
+    assert (done.returncode, "C_FORCE_ROOT" in done.stderr) == (78, True)
+
+
+def test_a_worker_that_may_not_wait_for_its_broker_exits(folder: Path) -> None:
+    with socket.socket() as unused:
+        unused.bind(("127.0.0.1", 0))
+        url = f"redis://127.0.0.1:{unused.getsockname()[1]}"
+        settings = ("broker_connection_retry_on_startup=false", "broker_connection_timeout=0.2")
+        done = celeriac(folder, "-b", url, "worker", "--", *settings)
+    assert (done.returncode, "broker_connection_retry_on_startup" in done.stderr) == (69, True)
+
+
+def test_multi_starts_restarts_and_stops_workers(folder: Path, client: Celeriac) -> None:
+    options = ("-c", "1", "-Q:2", "other", "--pidfile=run/%n.pid", "--logfile=log/%n%I.log")
+
+    def pids() -> list[int]:
+        return [int(path.read_text()) for path in sorted(folder.glob("run/*.pid"))]
+
+    started = celeriac(folder, "multi", "start", "a", "b", *options)
+    assert (started.returncode, started.stdout.count(": OK")) == (0, 2), started.stderr
+    before = pids()
+    assert client.send_task("process_jobs.add", (1, 2)).get(timeout=WAIT_S) == 3
+
+    assert celeriac(folder, "multi", "restart", "b", "-Q", "other", *options[:2], *options[4:]).returncode == 0
+    after = pids()
+    assert (after[0], is_alive(before[1]), is_alive(after[1])) == (before[0], False, True)
+    assert client.send_task("process_jobs.add", (2, 2), queue="other").get(timeout=WAIT_S) == 4
+
+    stopped = celeriac(folder, "multi", "stopwait", "a", "b", "c", "--pidfile=run/%n.pid")
+    assert (stopped.returncode, stopped.stdout.count(": DOWN")) == (0, 1)
+    assert not pids()
+    assert not any(map(is_alive, after))
+
+
+def test_the_state_file_keeps_a_revocation_when_the_worker_is_killed(folder: Path, rabbit_url: str) -> None:
+    options = ("-c", "1", "-n", "w1", "--statedb=%n.state")
+    with running(folder, *options, url=rabbit_url) as (app, _):
+        eventually(lambda: app.control.revoke("revoked-id", reply=True, limit=1))
+    with running(folder, *options, url=rabbit_url) as (app, _), pytest.raises(TaskRevokedError):
+        app.send_task("process_jobs.add", (1, 2), task_id="revoked-id").get(timeout=WAIT_S)

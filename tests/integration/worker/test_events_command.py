@@ -86,8 +86,10 @@ def say_until_seen(tasks: ModuleType, seen: Callable[[], object], kind: str = "w
 
 def test_a_line_per_event_until_ctrl_c(tasks: ModuleType, watch: Watch):
     watching = watch("--dump")
-    say_until_seen(tasks, watching.output)
-    assert re.match(r"w1@h \[.*\] heartbeat freq=2.0, active=3, processed=7", watching.output())
+    say_until_seen(tasks, lambda: "processed" in watching.output())
+    first, second, *_ = watching.output().splitlines()
+    assert first == "-> evdump: starting capture..."
+    assert re.match(r"w1@h \[.*\+00:00\] heartbeat: active=3, clock=\d+, freq=2.0, loadavg=", second)
     assert watching.end() == 0
 
 

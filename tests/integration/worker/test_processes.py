@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import os
+import re
 import signal
+import socket
 import uuid
 from collections.abc import Iterator
 from pathlib import Path
@@ -60,6 +62,19 @@ def test_a_fork_of_a_task_has_default_signal_handling_from_its_start(prefork: Ru
 
 def test_a_child_looks_like_one_of_multiprocessing(prefork: Running) -> None:
     assert prefork[0].send_task("process_jobs.describe_process").get(timeout=WAIT_S) == [0, "Worker-1", True]
+
+
+@pytest.mark.parametrize("ending", ["continue\n", "quit\n", ""])
+def test_a_task_can_be_debugged_over_a_socket(prefork: Running, ending: str) -> None:
+    app, worker = prefork
+    seen = len(worker.output())
+    result = app.send_task("process_jobs.debugged", (21,))
+    host, port = eventually(lambda: re.search(r"telnet (\S+) (\d+)\n", worker.output()[seen:])).groups()
+    with socket.create_connection((host, int(port)), WAIT_S) as connection, connection.makefile() as replies:
+        connection.sendall(f"p 'it is', secret\r\nnext\n{ending}".encode())
+        connection.shutdown(socket.SHUT_WR)
+        assert "('it is', 21)" in replies.read()
+    assert (host, result.get(timeout=WAIT_S)) == ("127.0.0.1", 42)
 
 
 def check_orphans_and_stacks(app: Celeriac, worker: Worker) -> None:

@@ -66,6 +66,7 @@ def test_a_remapped_sigterm_returns_the_running_task_and_remote_shutdown_stays_w
         app.send_task("process_jobs.wait_for_file", ("runs",))
         eventually(lambda: lines(tmp_path / "runs"))
         assert worker.stop() == 1
+        assert "worker: Cold shutdown (MainProcess)" in worker.output()
     with running(tmp_path, "-c", "1", environment=remapped) as (app, worker):
         eventually(lambda: len(lines(tmp_path / "runs")) == 2 and app.control.ping(limit=1))
         app.control.shutdown()

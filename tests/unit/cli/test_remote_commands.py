@@ -71,7 +71,7 @@ def test_the_names_of_commands_are_listed_for_programs(capsys: pytest.CaptureFix
         (["inspect", "ping"], ("ping", {}, 1.0, None, False)),
         (["inspect", "-t", "5", "ping", "-j"], ("ping", {}, 5.0, None, True)),
         (["inspect", "-t", "5", "ping", "-t", "0"], ("ping", {}, 0.0, None, False)),
-        (["inspect", "-d", "a,b", "active"], ("active", {"safe": True}, 1.0, ("a", "b"), False)),
+        (["inspect", "-d", "a,b", "active"], ("active", {}, 1.0, ("a", "b"), False)),
         (["inspect", "dump_active", "-j"], ("active", {}, 1.0, None, True)),
         (["inspect", "query_task", "x", "y"], ("query_task", {"ids": ["x", "y"]}, 1.0, None, False)),
         (["inspect", "conf", "--with-defaults"], ("conf", {"with_defaults": True}, 1.0, None, False)),

@@ -313,7 +313,10 @@ def test_a_line_says_who_when_what_and_never_obeys():
     received = dumper.line(
         {**common, "type": "task-received", "uuid": "a", "name": "t.add", "args": "(1,)", "kwargs": "{}"}
     )
-    assert "received: t.add(a) args=(1,) kwargs={}" in received
+    assert (
+        received
+        == "w1@h [1970-01-01 00:00:00+00:00] task received: t.add(a) args=(1,) kwargs={} clock=1, pid=1, utcoffset=0"
+    )
     failed = dumper.line(
         {**common, "type": "task-failed", "uuid": "a", "exception": "E\x1b[2J", "traceback": "x\ny\nlast"}
     )

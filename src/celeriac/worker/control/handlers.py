@@ -25,7 +25,7 @@ from celeriac.model.server import Exchanges
 from celeriac.model.states import REVOKED
 from celeriac.wire.protocol2 import decode_head, decode_request
 from celeriac.worker.child.failures import final_record
-from celeriac.worker.config import WorkerApp, WorkerConfig
+from celeriac.worker.config import RUNS_CODE, WorkerApp, WorkerConfig
 from celeriac.worker.control.revoked import (
     RevokedStamps,
     SetQueues,
@@ -45,6 +45,7 @@ from celeriac.worker.control.snapshot import (
     task_info,
     usage,
 )
+from celeriac.worker.control.state_file import StateFile
 from celeriac.worker.process import MemoryUse
 
 log = logging.getLogger("celeriac.worker")
@@ -55,7 +56,6 @@ REVOKED_MAX = 10_000
 _QUEUE_CHARS_MAX = 255
 _QUEUES_MAX = 1000
 """The maximum number of queues that a node consumes from, since each adds to the cost of every poll."""
-_RUNS_CODE = frozenset({"pickle", "application/x-python-serialize"})
 _CANNOT = "this worker cannot do that: "
 
 Arguments = Mapping[str, Any]
@@ -95,6 +95,7 @@ class CommandHandlers:
         self._backend = backend
         self._began_at = time.monotonic()
         self._revoked: OrderedDict[str, None] = OrderedDict()
+        self.state_file: StateFile | None = None
         self._memory = MemoryUse()
         self.queues = config.queues
         """The queues that the node was last asked to consume from."""
@@ -112,7 +113,7 @@ class CommandHandlers:
             "active_queues": lambda _, __: [queue_record(self._entity(name)) for name in self.queues],
             "query_task": self._query,
             "report": lambda _, __: {"ok": home.bugreport()},
-            "conf": lambda arguments, _: home.conf.table(with_defaults=arguments["with_defaults"]),
+            "conf": self._conf,
             "clock": lambda _, __: {"clock": home.clock.value},
             "hello": self._hello,
             "memsample": lambda _, __: self._memory.sample(),
@@ -150,7 +151,7 @@ class CommandHandlers:
     def _values(self, message: Message) -> dict[str, Any]:
         """Decode a message's arguments. Return {} if that fails or would run the sender's code, as pickle does."""
         try:
-            fields = decode_request(message, frozenset(self._config.results.accept) - _RUNS_CODE)
+            fields = decode_request(message, frozenset(self._config.results.accept) - RUNS_CODE)
         except CeleriacError:
             return {}
         return {"args": fields.args, "kwargs": fields.kwargs}
@@ -160,7 +161,17 @@ class CommandHandlers:
         for held in (*snapshot.running, *snapshot.waiting):
             if held.head.id in found:
                 found[held.head.id][1].update(self._values(held.delivery.message))
+        if missing := set(arguments["ids"]) - found.keys():
+            for entry in self._scheduled({"safe": False}, snapshot):
+                if entry["request"]["id"] in missing:
+                    found[entry["request"]["id"]] = ["scheduled", entry["request"]]
         return found
+
+    def _conf(self, arguments: Arguments, _snapshot: NodeSnapshot) -> dict[str, Any]:
+        """Return the settings. As in Celery, `include` also lists the modules of the registered tasks."""
+        table = self._home.conf.table(with_defaults=arguments["with_defaults"])
+        modules = sorted({type(task).__module__ for task in self._tasks.values()})
+        return {**table, "include": list(dict.fromkeys([*(table.get("include") or ()), *modules]))}
 
     def _scheduled(self, arguments: Arguments, _snapshot: NodeSnapshot) -> list[dict[str, Any]]:
         broker = self._broker
@@ -319,7 +330,9 @@ class CommandHandlers:
         return None
 
     def note_revoked(self, ids: Sequence[str]) -> None:
-        """Remember task ids for the `revoked` and `hello` commands."""
+        """Remember task ids for the `revoked` and `hello` commands, and in the state file."""
+        if self.state_file is not None:
+            self.state_file.add([task_id for task_id in ids if task_id not in self._revoked])
         for task_id in ids:
             self._revoked[task_id] = None
             self._revoked.move_to_end(task_id)

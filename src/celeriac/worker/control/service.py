@@ -8,6 +8,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from pathlib import Path
 from typing import Any
 
 from celeriac.control.client import ControlChannel
@@ -17,9 +18,11 @@ from celeriac.core.engine.state import EngineState
 from celeriac.model.ports import Backend, Bus, Clock, Subscription
 from celeriac.model.run import Runnable
 from celeriac.worker.config import WorkerApp, WorkerConfig
-from celeriac.worker.control.handlers import CommandHandlers, EventControl
+from celeriac.worker.control.handlers import REVOKED_MAX, CommandHandlers, EventControl
 from celeriac.worker.control.responder import ControlRequest, ControlResponder
 from celeriac.worker.control.snapshot import take_snapshot
+from celeriac.worker.control.state_file import StateFile
+from celeriac.worker.log.setup import file_name_of
 from celeriac.worker.node.consumer import UNAVAILABLE_ERRORS
 from celeriac.worker.node.threads import ControlListener, Mailbox
 
@@ -58,9 +61,9 @@ class ControlService:
         self._commands.emitter = emitter
 
     def adopt_revoked(self, revoked: Sequence[str]) -> None:
-        """Record task ids that other nodes report as revoked. Call it before `start`."""
+        """Record task ids that the state file or other nodes report as revoked. Call it before `start`."""
         self._commands.note_revoked(revoked)
-        self._revoked = tuple(revoked)
+        self._revoked += tuple(revoked)
 
     def listen(self) -> None:
         """Subscribe to the control topic so that no later request is missed. A failure is retried after `start`."""
@@ -116,5 +119,11 @@ def make_control_service(
     channel = ControlChannel(broker, home.clock, name, frozenset(config.results.accept))
     commands = CommandHandlers(config, home, tasks, broker, backend)
     service = ControlService(config.hostname, channel, commands, clock, shut_down)
+    if config.state_db:
+        state_file = StateFile(
+            str(Path(config.workdir, file_name_of(config.state_db, config.hostname, 0))), REVOKED_MAX
+        )
+        service.adopt_revoked(state_file.ids)
+        commands.state_file = state_file
     service.listen()
     return service

@@ -13,7 +13,7 @@ from contextlib import ExitStack
 from functools import partial
 from typing import Any
 
-from celeriac.model.errors import ImproperlyConfigured
+from celeriac.model.errors import ImproperlyConfigured, OperationalError
 from celeriac.model.policy import EnginePolicy, PoolPolicy
 from celeriac.model.run import Runnable
 from celeriac.pools.pool import HostedPool, facts_of, records_of
@@ -75,13 +75,19 @@ def run_node(
     """Connect, then run a node whose requests the main process answers on `sock`; return its exit code."""
     spawner = SupervisorSpawner(sock)
     policies = {name: task.policy for name, task in tasks.items()}
-    host = NodeHost(partial(_make_pool, config, spawner), policies, partial(_end_worker, main_pid), give_up)
+    host = NodeHost(
+        partial(_make_pool, config, spawner), policies, partial(_end_worker, main_pid), give_up, config.waits_for_broker
+    )
     with ExitStack() as stack:
         try:
             node = stack.enter_context(build_node(app, config, tasks, host))
         except ImproperlyConfigured as exc:
             log.critical("%s", exc, extra={"action": "misconfigured"})
             return EXIT_FATAL
+        except OperationalError as exc:
+            text = "%s; not waiting, because broker_connection_retry_on_startup is False"
+            log.critical(text, exc, extra={"action": "broker_away"})
+            return os.EX_UNAVAILABLE
         spawner.ready()
         return node.run()
 

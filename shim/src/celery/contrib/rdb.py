@@ -1,0 +1,3 @@
+"""An alias of `celeriac.contrib.rdb`."""
+
+from celeriac.contrib.rdb import *  # noqa: F403

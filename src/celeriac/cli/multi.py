@@ -1,0 +1,180 @@
+"""The ``celeriac multi`` command, which starts and stops several workers in the background."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import signal
+import socket
+import subprocess
+import sys
+import time
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+import click
+
+from celeriac.cli.command import CliCommand, check_command
+from celeriac.cli.daemon import user_and_group
+from celeriac.cli.failure import EXIT_CANNOT_CREATE, EXIT_FAILED, EXIT_NO_PERMISSION, EXIT_USAGE, CommandError
+from celeriac.cli.invocation import Invocation
+from celeriac.cli.multi_nodes import MultiNode, parse_nodes
+from celeriac.cli.pidfile import running_pid
+from celeriac.cli.worker import worker
+from celeriac.model.process_signals import signal_number
+from celeriac.runtime.system import is_running
+from celeriac.worker.log.setup import file_name_of
+
+_EPILOG = """
+\b
+Actions:
+  start              start the nodes that are not running
+  stop, stopwait     send SIGTERM, or another signal such as -QUIT; stopwait also waits
+  restart            stop and start one node after the other
+  kill               send SIGKILL
+  show, names        print the command lines, or the node names
+  get NAME           print the command line of one node
+  expand TEMPLATE    print a template such as %n.log for each node
+
+\b
+Examples:
+  celeriac -A proj multi start w1 w2 -c 4 --pidfile=run/%n.pid --logfile=log/%n%I.log
+  celeriac -A proj multi start 5 -c 2 -Q:1-3 video -c:4,5 8
+  celeriac multi stopwait w1 w2 --pidfile=run/%n.pid
+
+NODES are names, or their number. Other options go to each worker, or after a colon to the
+selected ones. The files default to /var/run/celery/%n.pid and /var/log/celery/%n%I.log.
+"""
+
+_STOPPING = ("stop", "stopwait", "stop_verify", "restart")
+_ACTIONS = ("start", *_STOPPING, "kill", "show", "names", "get", "expand", "help")
+_OWN_FLAGS = ("-q", "--quiet", "--verbose", "--nosplash", "--no-color", "-C")
+_POLL_S = 0.05
+
+
+class _MultiCommand(CliCommand):
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """Pass the arguments on unparsed, including a ``--`` among them."""
+        return super().parse_args(ctx, args if {"-h", "--help"} & set(args) else ["--", *args])
+
+
+@click.command(cls=_MultiCommand, epilog=_EPILOG)
+@click.argument("words", nargs=-1, type=click.UNPROCESSED, metavar="ACTION NODES [WORKER OPTIONS]")
+@click.pass_context
+def multi(ctx: click.Context, /, words: tuple[str, ...]) -> int:
+    """Start and stop several workers in the background."""
+    action, *rest = [word for word in words if word not in _OWN_FLAGS] or ["help"]
+    if action.startswith("-"):
+        raise CommandError(f"{action} must come after the action.", "Write `multi start w1 -c 2`.", EXIT_USAGE)
+    check_command(action, _ACTIONS)
+    if action == "help":
+        click.echo(ctx.get_help())
+        return 0
+    subject = rest.pop(0) if action in ("get", "expand") and rest else ""
+    signum = _pop_signal(rest) if action in _STOPPING else signal.SIGKILL
+    flags = [name for option in worker.params if getattr(option, "is_flag", False) for name in option.opts]
+    nodes = parse_nodes(rest, socket.gethostname(), flags)
+    cluster = _Cluster(ctx, words)
+    if action in ("show", "get"):
+        shown = [node for node in nodes if action == "show" or subject in (node.name, node.name.partition("@")[0])]
+        return _print(shlex.join(cluster.command_of(node)) for node in shown)
+    if action in ("names", "expand"):
+        return _print(file_name_of(subject or "%p", node.name, 0) for node in nodes)
+    if action == "start":
+        cluster.say("> Starting nodes...")
+        return cluster.start(nodes)
+    if action == "restart":
+        for node in nodes:
+            cluster.stop([node], signum, waits=True)
+            if cluster.start([node]):
+                raise CommandError(f"{node.name} did not start again.", "Later nodes were left running.")
+        return 0
+    cluster.say("> Stopping nodes...")
+    cluster.stop(nodes, signum, waits=action not in ("stop", "kill"))
+    return 0
+
+
+def _print(lines: Iterable[str]) -> int:
+    text = "\n".join(lines)
+    click.echo(text)
+    return 0 if text else EXIT_FAILED
+
+
+def _pop_signal(words: list[str]) -> int:
+    """Remove an argument such as ``-QUIT`` or ``-9`` and return its signal. The default is SIGTERM."""
+    for word in words:
+        if word.startswith("-"):
+            with suppress(ValueError):
+                signum = signal_number(word[1:])
+                words.remove(word)
+                return signum
+    return signal.SIGTERM
+
+
+class _Cluster:
+    """The actions on the nodes."""
+
+    def __init__(self, ctx: click.Context, words: Sequence[str]) -> None:
+        invocation: Invocation = ctx.obj
+        self._is_quiet = invocation.quiet or "-q" in words or "--quiet" in words
+        self._is_verbose = "--verbose" in words
+        self._program = [sys.executable, "-m", "celery" if ctx.find_root().info_name == "celery" else "celeriac"]
+        # The other global options reach the workers through the environment and the working directory.
+        self._program += ["-A", invocation.app_path] if invocation.app_path else []
+
+    def say(self, text: str) -> None:
+        if not self._is_quiet:
+            click.echo(text)
+
+    def command_of(self, node: MultiNode) -> list[str]:
+        return [*self._program, *node.arguments]
+
+    def start(self, nodes: Sequence[MultiNode]) -> int:
+        """Start the nodes side by side, and return the exit code."""
+        starting: list[tuple[str, subprocess.Popen[bytes]]] = []
+        for node in nodes:
+            if pid := running_pid(node.pidfile):
+                self.say(f"\t> {node.name}: OK (already running as {pid})")
+                continue
+            _make_directories(node)
+            if self._is_verbose:
+                self.say(shlex.join(self.command_of(node)))
+            starting.append((node.name, subprocess.Popen(self.command_of(node))))
+        for name, process in starting:
+            self.say(f"\t> {name}: {'FAILED' if process.wait() else 'OK'}")
+        return EXIT_FAILED if any(process.returncode for _, process in starting) else 0
+
+    def stop(self, nodes: Sequence[MultiNode], signum: int, *, waits: bool) -> None:
+        """Signal the nodes, and optionally wait for them. Their grace period bounds the wait."""
+        pids = {node.name: running_pid(node.pidfile) for node in nodes}
+        for name, pid in pids.items():
+            if not pid:
+                self.say(f"> {name}: DOWN")
+                continue
+            self.say(f"\t> {name}: {signal.Signals(signum).name.removeprefix('SIG')} -> {pid}")
+            try:
+                os.kill(pid, signum)
+            except ProcessLookupError:
+                continue
+            except PermissionError as exc:
+                hint = "Run this as the user of the worker."
+                raise CommandError(f"{name} (process {pid}): {exc.strerror}.", hint, EXIT_NO_PERMISSION) from exc
+        for name, pid in pids.items():
+            if waits and pid:
+                while is_running(pid):
+                    time.sleep(_POLL_S)
+                self.say(f"\t> {name}: OK")
+
+
+def _make_directories(node: MultiNode) -> None:
+    """Create the missing directories of a node's pid file and log file, owned by its user."""
+    for folder in (Path(node.pidfile).parent, Path(node.logfile).parent):
+        if not folder.is_dir():
+            owner = user_and_group(node.user, node.group)
+            try:
+                folder.mkdir(parents=True)
+                os.chown(folder, *owner)
+            except OSError as exc:
+                hint = "Create it, or choose other paths with --pidfile and --logfile."
+                raise CommandError(f"Cannot create {folder}: {exc.strerror}.", hint, EXIT_CANNOT_CREATE) from exc

@@ -1,0 +1,137 @@
+"""Parsing of the arguments of ``celeriac multi`` into one command line for each node."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from celeriac.cli.failure import EXIT_USAGE, CommandError
+from celeriac.cli.node_name import node_name
+from celeriac.worker.log.setup import file_name_of
+
+_PIDFILE = "/var/run/celery/%n.pid"
+_LOGFILE = "/var/log/celery/%n%I.log"
+_NODES_MAX = 1000
+
+_ALIASES = {"-n": "--hostname", "-p": "--pidfile", "-f": "--logfile", "-A": "--app", "-b": "--broker"}
+_GLOBAL = ("--app", "--broker", "--result-backend", "--config", "--workdir", "--loader", "--skip-checks")
+_NAMING = ("--hostname", "--prefix", "--suffix", "--append", "--range-prefix")
+
+
+class _Option(NamedTuple):
+    name: str
+    value: str | None
+    """None for a flag."""
+    targets: str
+    """The text after the colon, which selects nodes. Empty for all of them."""
+
+    def words(self) -> list[str]:
+        if self.value is None:
+            return [self.name]
+        return [f"{self.name}={self.value}"] if self.name.startswith("--") else [self.name, self.value]
+
+
+class MultiNode(NamedTuple):
+    """One worker of ``multi``."""
+
+    name: str
+    arguments: list[str]
+    """Its command line after the program name."""
+    pidfile: str
+    logfile: str
+    user: str | None
+    group: str | None
+
+
+def parse_nodes(words: Sequence[str], host: str, flags: Collection[str]) -> list[MultiNode]:
+    """Return the nodes that the arguments describe.
+
+    Args:
+        words: Node names or their number, options, and after ``--`` settings.
+        host: The name of this machine.
+        flags: The options that take no value.
+
+    Raises:
+        CommandError: No node is named, or an option selects a node that does not exist.
+    """
+    end = words.index("--") if "--" in words else len(words)
+    names, options = _split(words[:end], flags)
+    shared = {option.name: option.value for option in options if not option.targets}
+    if len(names) == 1 and names[0].isdecimal() and int(names[0]) <= _NODES_MAX:
+        names = [f"{shared.get('--range-prefix') or 'celery'}{number + 1}" for number in range(int(names[0]))]
+    if not names:
+        raise CommandError("No nodes are named.", "Give names or a number: `multi start w1 w2`.", EXIT_USAGE)
+    own_host = shared.get("--hostname") or f"{host}{shared.get('--suffix') or ''}"
+    nodes: list[MultiNode] = []
+    for name in names:
+        full_name = name if "@" in name else f"{shared.get('--prefix') or ''}{name}@{own_host}"
+        # The last of a repeated option counts, so a node's own options follow the shared ones.
+        own = [option for option in options if not option.targets]
+        own += [option for option in options if option.targets and name in _select(option, names)]
+        nodes.append(_node(node_name(full_name, host), own, words[end:]))
+    return nodes
+
+
+def _split(words: Sequence[str], flags: Collection[str]) -> tuple[list[str], list[_Option]]:
+    names: list[str] = []
+    options: list[_Option] = []
+    left = list(words)
+    while left:
+        word = left.pop(0)
+        if not word.startswith("-"):
+            names.append(word)
+            continue
+        value: str | None = None
+        if not word.startswith("--") and word[2:3] not in ("", ":"):  # as in -Ofair
+            word, value = word[:2], word[2:]
+        elif "=" in word:
+            word, _, value = word.partition("=")
+        name, _, targets = word.partition(":")
+        if value is None and name not in flags and left and not left[0].startswith("-"):
+            value = left.pop(0)
+        options.append(_Option(_ALIASES.get(name, name), value, targets))
+    return names, options
+
+
+def _select(option: _Option, names: Sequence[str]) -> list[str]:
+    """Return the names that an option's list of names, positions and ranges of positions selects."""
+    selected: list[str] = []
+    for target in option.targets.split(","):
+        found = [name for name in names if target in (name, name.partition("@")[0])]
+        if not found and (numbers := re.fullmatch(r"([1-9]\d{0,3})(?:-(\d{1,4}))?", target)):
+            first, last = int(numbers[1]), int(numbers[2] or numbers[1])
+            found = list(names[first - 1 : last]) if last <= len(names) else []
+        if not found:
+            hint = f"Use positions from 1 to {len(names)}, or these names: {', '.join(names)}."
+            raise CommandError(f"{option.name}:{option.targets}: there is no node {target!r}.", hint, EXIT_USAGE)
+        selected += found
+    return selected
+
+
+def _node(name: str, options: Sequence[_Option], settings: Sequence[str]) -> MultiNode:
+    values = {option.name: option.value for option in options}
+    workdir = Path(values.get("--workdir") or "").expanduser()
+    pidfile, logfile = (
+        str((workdir / Path(values.get(option) or default).expanduser()).absolute())
+        for option, default in (("--pidfile", _PIDFILE), ("--logfile", _LOGFILE))
+    )
+    before: list[str] = []
+    after: list[str] = []
+    for option in options:
+        if option.name == "--workdir":
+            before.append(f"--workdir={workdir}")
+        elif option.name in _GLOBAL:
+            before += option.words()
+        elif option.name not in (*_NAMING, "--pidfile", "--logfile"):
+            after += [re.sub("%[nhdp]", lambda code: file_name_of(code[0], name, 0), word) for word in option.words()]
+    own = ["worker", "--detach", "-n", name, f"--pidfile={pidfile}", f"--logfile={logfile}"]
+    return MultiNode(
+        name,
+        [*before, *own, *after, *settings],
+        file_name_of(pidfile, name, 0),
+        file_name_of(logfile, name, 0),
+        values.get("--uid"),
+        values.get("--gid"),
+    )
