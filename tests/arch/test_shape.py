@@ -27,7 +27,10 @@ CELERY_NAMED_MODULES = {"celeriac.utils", "celeriac.utils.graph", "celeriac.util
 CELERY_NAMED_PACKAGES = {"public", "app", "canvas", "result", "client", "settings", "security", "contrib"}
 """Where signatures are Celery's."""
 
-SHARED_CLASS_NAMES = {"Task": {"celeriac.app.task", "celeriac.events.task_state"}}
+SHARED_CLASS_NAMES = {
+    "Request": {"celeriac.control.messages", "celeriac.worker.request"},
+    "Task": {"celeriac.app.task", "celeriac.events.task_state"},
+}
 """Class name -> the modules that may define it. Only for Celery's names, or one role in different technologies."""
 
 Functions = (ast.FunctionDef, ast.AsyncFunctionDef)

@@ -65,7 +65,7 @@ for cls in EncodeError, OperationalError, SoftTimeLimitExceeded, TimeoutError:
 
 def test_what_waits_says_so_at_its_import_and_what_never_was_is_missing_as_usual():
     program = """
-for line in ("import celery.worker.request",
+for line in ("import celery.worker.strategy",
              "from celery.decorators import periodic_task", "from celery.app import trace", "import celery; celery.beat", "import celery.backends.redis",
              "from celery import nothing", "import celery.nothing", "import celery; celery.nothing"):
     try:
@@ -74,7 +74,7 @@ for line in ("import celery.worker.request",
         print(type(exc).__name__, "cannot be imported:" in str(exc) and str(exc).split()[0])
 """
     assert say(program) == [
-        "NotThereYet celery.worker",
+        "NotThereYet celery.worker.strategy",
         "NotThereYet celery.decorators.periodic_task",
         "NotThereYet celery.app.trace",
         "NotThereYet celery.beat",

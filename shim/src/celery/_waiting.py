@@ -8,13 +8,11 @@ from importlib.machinery import ModuleSpec
 from types import ModuleType
 
 WAITING: dict[str, str] = {
-    "celery.bootsteps": "bootsteps are",
     "celery.beat": "schedules and beat are",
     "celery.decorators.periodic_task": "schedules and beat are",
     "celery.task.periodic_task": "schedules and beat are",
     "celery.task.PeriodicTask": "schedules and beat are",
     "celery.apps": "programs made of the worker's parts are",
-    "celery.worker": "programs made of the worker's parts are",
     "celery.concurrency": "pools of your own are",
     "celery.app.trace": "hooks into the running of tasks are",
     "celery.app.amqp": "replacements for the sending of messages are",
@@ -30,7 +28,7 @@ WAITING: dict[str, str] = {
 }
 """Unsupported modules and names, each with the start of the sentence that explains its import error."""
 
-TO_COME = {f"celeriac.{name}": f"celery.{name}" for name in ("bootsteps", "beat")}
+TO_COME = {f"celeriac.{name}": f"celery.{name}" for name in ("beat",)}
 """Planned Celeriac modules and their aliases here. An alias starts working as soon as its module exists."""
 
 INSIDE: dict[str, tuple[str, str]] = {
@@ -41,13 +39,21 @@ INSIDE: dict[str, tuple[str, str]] = {
         "select a result store by its URL, in result_backend",
     ),
     "celery.bin": (
-        "amqp base beat call control events graph list logtool migrate multi purge result shell upgrade worker",
+        "amqp beat call control events graph list logtool migrate multi purge result shell upgrade worker",
         "use app.worker_main(), or celery.bin.celery.main()",
     ),
     "celery.contrib.testing": ("manager mocks", "use start_worker and the fixtures"),
     "celery.events": ("cursesmon dumper event", "use app.events, or the command `celery events`"),
     "celery.fixups": ("django", "settings are read by config_from_object()"),
     "celery.security": ("certificate key serialization utils", "use app.setup_security()"),
+    "celery.worker": (
+        "autoscale heartbeat loops pidbox state strategy",
+        "use a bootstep, which has worker.active_requests and worker.stats(), or a signal",
+    ),
+    "celery.worker.consumer": (
+        "agent connection consumer control delayed_delivery events gossip heart mingle tasks",
+        "import its class from celery.worker.consumer",
+    ),
     "celery.utils": (
         "abstract annotations debug deprecated graph quorum_queues static sysinfo term threads timer2",
         "use the standard library or a third-party package",

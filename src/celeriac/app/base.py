@@ -15,6 +15,7 @@ import importlib
 import os
 import sys
 import warnings
+from collections import defaultdict
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from datetime import datetime, timezone, tzinfo
@@ -40,7 +41,6 @@ from celeriac.app.registry import TaskRegistry
 from celeriac.app.report import bugreport
 from celeriac.app.task import CoroutineTask, TaskBase
 from celeriac.app.task import Task as BaseTask
-from celeriac.app.worker import AppWorker
 from celeriac.canvas.factories import signature
 from celeriac.canvas.signature import Signature
 from celeriac.client.blobs import make_blobs, make_body_offloader
@@ -80,6 +80,7 @@ if TYPE_CHECKING:
     from celeriac.app.control import Control
     from celeriac.app.events import Events
     from celeriac.app.log import Logging
+    from celeriac.app.worker import AppWorker
     from celeriac.worker.config import WorkerConfig
 
 P = ParamSpec("P")
@@ -92,8 +93,6 @@ _UNSUPPORTED_ARGUMENTS = frozenset({"amqp", "events", "log", "control", "loader"
 _PLANNED = {
     "Beat": "schedules",
     "add_periodic_task": "schedules",
-    "steps": "bootsteps",
-    "user_options": "bootsteps",
 }
 """Attributes of Celery's app that are still missing, with the planned feature that will provide each."""
 
@@ -179,6 +178,10 @@ class Celeriac(MissingAttributeHints):
         self._router: tuple[int, Router] | None = None
         self._accepted: tuple[int, frozenset[str]] = (-1, frozenset())
         self.options_by_name: dict[str, Any] = {}  # cache of `resolve_options_by_name`
+        self.steps: defaultdict[str, set[Any]] = defaultdict(set)
+        """The bootsteps of the ``"worker"`` and of its ``"consumer"``, as classes or dotted names."""
+        self.user_options: defaultdict[str, set[Any]] = defaultdict(set)
+        """Further click options, by the name of a command such as ``"worker"``, or ``"preload"`` for all commands."""
         self.clock = LogicalClock()
         self.times: AppClock = SystemClock()
         """The clock that timestamps and schedules this app's calls."""
@@ -708,12 +711,29 @@ class Celeriac(MissingAttributeHints):
 
     @contextmanager
     def producer_or_acquire(self, producer: Any = None) -> Iterator[Any]:
-        """Yield an object to pass as ``apply_async(producer=...)``, for compatibility with Celery.
+        """Yield the given producer, or one whose ``publish`` sends messages that are not tasks.
 
-        No producer is needed, because all sends of a process share a connection. To send many tasks at once, use
-        `Celeriac.batch`.
+        ``apply_async(producer=...)`` accepts it but needs none, because all sends of a process share a connection. To
+        send many tasks at once, use `Celeriac.batch`.
         """
-        yield self.producer if producer is None else producer
+        from celeriac.client.messages import Producer  # imported lazily: rarely needed
+
+        yield Producer(self.conf, self.producer) if producer is None else producer
+
+    def declare_queue(self, queue: Any, broker: Broker | None = None) -> None:
+        """Declare a queue and its bindings for messages that are not tasks. Workers take no tasks from it.
+
+        Args:
+            queue: A `Queue` or a queue name.
+            broker: An open broker to use instead of this process's shared one.
+
+        Raises:
+            BrokerUnavailable: The broker cannot be reached.
+            BrokerRejected: The broker refuses the queue.
+        """
+        from celeriac.client.messages import declare_queue  # imported lazily: rarely needed
+
+        declare_queue(self.conf, broker or self.producer.broker(), queue)
 
     default_connection = connection_or_acquire
     default_producer = producer_or_acquire
@@ -739,6 +759,8 @@ class Celeriac(MissingAttributeHints):
     @property
     def Worker(self) -> Callable[..., AppWorker]:  # noqa: N802 - Celery's public name
         """The factory for this app's workers: ``app.Worker(concurrency=2).start()``."""
+        from celeriac.app.worker import AppWorker  # imported lazily: only workers need it
+
         return partial(AppWorker, self)
 
     WorkController = Worker

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from celeriac.model.errors import ImproperlyConfigured
 from celeriac.runtime.signals import celeryd_after_setup, celeryd_init, worker_init
+from celeriac.worker.steps.controller import WorkController
 
 if TYPE_CHECKING:
     from celeriac.app.base import Celeriac
@@ -24,7 +25,7 @@ _USUAL_OPTIONS = ("concurrency", "pool", "queues", "exclude_queues", "loglevel",
 """Keys that the `options` of `celeryd_init` always has."""
 
 
-class AppWorker:
+class AppWorker(WorkController):
     """A worker that runs in this process and its child processes, created by ``app.Worker(...)``.
 
     Creating it imports the task modules and sends `celeryd_init` and `worker_init`.
@@ -32,27 +33,24 @@ class AppWorker:
     Args:
         app: The app whose tasks it runs.
         include: Further task modules to import.
-        **options: The options of `Celeriac.worker_config`, such as `concurrency`, `pool`, `queues` and `loglevel`.
+        **options: The options of `Celeriac.worker_config`, such as `concurrency`, `pool`, `queues` and `loglevel`,
+            and those of ``app.user_options``.
     """
+
+    app: Celeriac
 
     def __init__(self, app: Celeriac, include: Iterable[str] = (), **options: Any) -> None:
         if include:
             app.conf["include"] = (*app.conf["include"], *include)
-        self.app = app
-        self.hostname: str = options.get("hostname") or f"celery@{socket.gethostname()}"
-        self.options: dict[str, Any] = {**dict.fromkeys(_USUAL_OPTIONS), **options, "hostname": self.hostname}
+        hostname = options.get("hostname") or f"celery@{socket.gethostname()}"
+        super().__init__(app, hostname, {**dict.fromkeys(_USUAL_OPTIONS), **options})
         self.exitcode: int | None = None
         """The worker's exit code, or None until it has stopped."""
         app.load_tasks()  # task modules connect receivers too
         celeryd_init.send(self.hostname, instance=self, conf=app.conf, options=self.options)
-        self.config = app.worker_config(**options)
+        own = {option.name for command in ("worker", "preload") for option in app.user_options[command]}
+        self.config = app.worker_config(**{name: value for name, value in options.items() if name not in own})
         worker_init.send(self)
-
-    @property
-    def concurrency(self) -> int:
-        """The number of tasks that the default pool runs at once."""
-        pool = self.config.policy.pools[0]
-        return pool.children * pool.slots
 
     def start(self, banner: Callable[[WorkerConfig], str] | None = None) -> None:
         """Run tasks until stopped by a signal or by `stop`. Call it on the main thread, because it handles signals.
@@ -62,7 +60,7 @@ class AppWorker:
         """
         from celeriac.worker.supervisor import run_worker  # imported lazily: producers do not need it
 
-        self.exitcode = run_worker(self.app, self.config, partial(self._after_logging_setup, banner))
+        self.exitcode = run_worker(self, partial(self._after_logging_setup, banner))
 
     def _after_logging_setup(self, banner: Callable[[WorkerConfig], str] | None) -> WorkerConfig:
         celeryd_after_setup.send(self.hostname, instance=self, conf=self.app.conf)
@@ -78,4 +76,7 @@ class AppWorker:
         """Start a warm shutdown, as SIGTERM does. Running tasks get a grace period; reserved tasks are requeued."""
         from celeriac.worker.main_signals import request_warm_stop
 
-        request_warm_stop(os.getpid())
+        if self.node is None:
+            request_warm_stop(os.getpid())
+        else:
+            self.node.end_worker()

@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import difflib
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from typing import Any
 
 import click
 from msgspec import Struct
 
 from celeriac.cli.failure import EXIT_USAGE, CommandError
+from celeriac.cli.invocation import Invocation, import_app
+from celeriac.cli.user_options import load_options, loaded_options, take_values
+from celeriac.model.errors import CeleriacError
 
 DID_YOU_MEAN_CUTOFF = 0.6
 """Minimum similarity for suggesting a name (1 means identical)."""
@@ -37,12 +41,39 @@ class DeferredRun(Struct, frozen=True):
 
 
 class GlobalOptionHint(click.Command):
-    """A command that explains the mistake when a global option is given after the command name."""
+    """A command that takes the app's own options, and explains a global option that follows the command name."""
+
+    def get_params(self, ctx: click.Context) -> list[click.Parameter]:
+        """Return the command's parameters, and the app's own options once they are loaded."""
+        return [*loaded_options(ctx), *super().get_params(ctx)]
+
+    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """Write the options, including the app's own."""
+        with suppress(CommandError, CeleriacError):  # help must work even if the app cannot be imported
+            self._load_user_options(ctx)
+        super().format_options(ctx, formatter)
+
+    def _load_user_options(self, ctx: click.Context) -> bool:
+        """Import the app, if one is named, and return whether that has added options to this command."""
+        invocation = ctx.obj
+        is_named = isinstance(invocation, Invocation) and (invocation.app_path or invocation.app is not None)
+        return bool(is_named) and load_options(ctx, lambda: import_app(invocation))
+
+    def _parse(self, ctx: click.Context, args: list[str]) -> list[str]:
+        try:
+            return super().parse_args(ctx, list(args))
+        except click.NoSuchOption:
+            # The app is imported this early only if it has to be: a command may need to prepare the process first.
+            if not self._load_user_options(ctx):
+                raise
+        rest = super().parse_args(ctx, args)
+        take_values(ctx)
+        return rest
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Parse the arguments, replacing click's error for a misplaced global option."""
         try:
-            return super().parse_args(ctx, args)
+            return self._parse(ctx, args)
         except click.NoSuchOption as exc:
             form = _GLOBAL_OPTIONS.get(exc.option_name)
             if form is None or ctx.parent is None:

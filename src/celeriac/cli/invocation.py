@@ -11,6 +11,7 @@ import click
 from msgspec import Struct
 
 from celeriac.cli.failure import EXIT_SOFTWARE, EXIT_USAGE, CommandError
+from celeriac.cli.user_options import apply_user_options
 
 if TYPE_CHECKING:
     from celeriac.app.base import Celeriac
@@ -33,7 +34,22 @@ class Invocation(Struct, frozen=True):
 
 
 def load_app(invocation: Invocation) -> Celeriac:
+    """Return the app as `import_app` does, after passing it the values of its own command-line options."""
+    app = import_app(invocation)
+    apply_user_options(app)
+    return app
+
+
+def import_app(invocation: Invocation) -> Celeriac:
     """Load the app given by ``-A`` and make it current. Without ``-A``, use the default app and print a notice."""
+    ctx = click.get_current_context(silent=True)
+    loaded: dict[str, Celeriac] = {} if ctx is None else ctx.meta.setdefault("celeriac.apps", {})
+    if invocation.app_path not in loaded:
+        loaded[invocation.app_path] = _import_app(invocation)
+    return loaded[invocation.app_path]
+
+
+def _import_app(invocation: Invocation) -> Celeriac:
     if invocation.app is not None:
         app: Celeriac = invocation.app
         return app

@@ -15,6 +15,7 @@ import click
 
 from celeriac import __version__
 from celeriac.cli.command import DeferredRun, GlobalOptionHint, check_command
+from celeriac.cli.extensions import extension_context, installed_commands, load_command
 from celeriac.cli.failure import EXIT_FAILED, EXIT_INTERRUPTED, EXIT_USAGE, CommandError, to_command_error
 from celeriac.cli.invocation import Invocation
 from celeriac.model.errors import CeleriacError, CeleriacWarning, NoEffectWarning
@@ -34,6 +35,7 @@ COMMANDS: dict[str, str] = {
     "chaos": "Check that no task is lost while processes are killed.",
     "logtool": "Summarize the log files of workers.",
     "shell": "Start a Python shell with the app and its tasks loaded.",
+    "graph": "Draw the bootsteps or the workers as a Graphviz graph.",
     "report": "Print versions, settings and queues for a bug report.",
     "upgrade": "Check Celery settings for compatibility.",
 }
@@ -48,7 +50,6 @@ _WARN_NO_EFFECT = ("worker", "report")
 _UNSUPPORTED: dict[str, str] = {
     "amqp": "",
     "beat": "",
-    "graph": "",
     "list": "",
     "migrate": "",
 }
@@ -73,11 +74,15 @@ class _LazyGroup(GlobalOptionHint, click.Group):
     """A command group that imports a command only when it is invoked."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
-        return list(COMMANDS)
+        return [*COMMANDS, *self._extensions()]
+
+    def _extensions(self) -> list[str]:
+        """Return the names of the commands that other packages add. They cannot replace a built-in command."""
+        return sorted({*self.commands, *installed_commands()} - {*COMMANDS, *_HIDDEN})
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         if cmd_name not in {*COMMANDS, *_HIDDEN}:
-            return None
+            return self.commands.get(cmd_name) or load_command(cmd_name)
         name = cmd_name.replace("-", "_")
         command: click.Command = getattr(importlib.import_module(f"celeriac.cli.{name}"), name)
         return command
@@ -89,14 +94,17 @@ class _LazyGroup(GlobalOptionHint, click.Group):
         if name in _UNSUPPORTED:
             hint = _UNSUPPORTED[name] or f"Available commands: {', '.join(COMMANDS)}."
             raise CommandError(f"`celeriac {name}` is not supported yet.", hint, EXIT_USAGE)
-        if name not in _HIDDEN:
-            check_command(name, COMMANDS)
+        if name not in {*COMMANDS, *_HIDDEN}:
+            check_command(name, self.list_commands(ctx))
         return super().resolve_command(ctx, args)
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Write the list of commands without importing them."""
         with formatter.section("Commands"):
             formatter.write_dl(list(COMMANDS.items()))
+        if extensions := self._extensions():
+            with formatter.section("Commands of other packages"):
+                formatter.write_dl([(name, f"See {ctx.command_path} {name} --help.") for name in extensions])
 
 
 def _show_version(ctx: click.Context, _param: click.Parameter, value: bool) -> None:
@@ -192,6 +200,8 @@ def program(ctx: click.Context, /, **params: Any) -> None:
         warnings.simplefilter("ignore", NoEffectWarning)
     if ctx.invoked_subcommand is None:
         click.echo(ctx.get_help())
+    elif ctx.invoked_subcommand not in {*COMMANDS, *_HIDDEN}:
+        ctx.obj = extension_context(ctx.obj)
 
 
 def _change_to(folder: str) -> None:

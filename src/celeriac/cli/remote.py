@@ -15,9 +15,11 @@ from celeriac.cli import params as cli_params
 from celeriac.cli.admin import missing_database
 from celeriac.cli.command import CliCommand, GlobalOptionHint, check_command
 from celeriac.cli.failure import EXIT_CONFIG, EXIT_FAILED, EXIT_UNAVAILABLE, EXIT_USAGE, CommandError
-from celeriac.cli.invocation import Invocation
+from celeriac.cli.find_app import cwd_in_path
+from celeriac.cli.invocation import Invocation, import_app, notice
 from celeriac.control.client import ControlReplies
 from celeriac.control.commands import Argument, BadArguments, Command, Kind, check_argument, commands_of, find_command
+from celeriac.worker.control.custom import CUSTOM_COMMANDS, CustomCommand
 
 if TYPE_CHECKING:
     from celeriac.app.base import Celeriac
@@ -196,11 +198,14 @@ class RemoteGroup(GlobalOptionHint, click.Group):
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         """Return the command names in declaration order."""
-        return [command.name for command in commands_of(self.kind)]
+        custom = [one.name for one in _custom_commands(ctx).values() if one.kind == self.kind and one.visible]
+        return list(dict.fromkeys([*(command.name for command in commands_of(self.kind)), *custom]))
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         """Build a subcommand from its declaration."""
         command = find_command(cmd_name)
+        if command is None and (custom := _custom_commands(ctx).get(cmd_name)) is not None:
+            return _build_custom_subcommand(custom, self.run)
         if command is None or command.kind != self.kind or not command.is_visible:
             return None
         return _build_subcommand(command, self.run)
@@ -209,7 +214,7 @@ class RemoteGroup(GlobalOptionHint, click.Group):
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
         """Resolve a subcommand, with a hint if it is unknown or belongs to the other group."""
-        command = find_command(args[0])
+        command = find_command(args[0]) or _custom_commands(ctx, must_import=True).get(args[0])
         if command is not None and command.kind != self.kind:
             hint = f"Use `celeriac {command.kind} {command.name}`."
             raise CommandError(f"`{command.name}` is not a subcommand of `{self.kind}`.", hint, EXIT_USAGE)
@@ -234,8 +239,7 @@ def remote_group(kind: Kind, doc: str, epilog: str, run: RemoteRunner) -> Remote
     @click.pass_context
     def group(ctx: click.Context, /, wants_list: bool, **_params: Any) -> None:
         if wants_list:
-            for command in commands_of(kind):
-                click.echo(command.name)
+            click.echo("\n".join(group.list_commands(ctx)))
             ctx.exit()
         if ctx.invoked_subcommand is None:
             click.echo(ctx.get_help())
@@ -264,6 +268,56 @@ def _build_subcommand(command: Command, run: RemoteRunner) -> click.Command:
         if not argument.is_hidden:
             made = _parameter(argument)(made)
     return click.command(name=command.name, cls=CliCommand, help=command.help)(remote_options(made))
+
+
+def _custom_commands(ctx: click.Context, must_import: bool = False) -> Mapping[str, CustomCommand]:
+    """Import the app and its task modules, and return the remote commands that they define."""
+    invocation = ctx.obj
+    if isinstance(invocation, Invocation) and (invocation.app_path or invocation.app is not None):
+        try:
+            with cwd_in_path():
+                import_app(invocation).load_tasks()
+        except CommandError:
+            if must_import:
+                raise
+        except Exception as exc:  # noqa: BLE001 - the built-in commands work without the task modules
+            if not ctx.meta.get("celeriac.tasks_failed"):
+                notice(invocation, f"A task module could not be imported, so its commands are unknown: {exc!r}")
+            ctx.meta["celeriac.tasks_failed"] = True
+    return CUSTOM_COMMANDS
+
+
+def _build_custom_subcommand(custom: CustomCommand, run: RemoteRunner) -> click.Command:
+    positional = [(name, kind) for name, kind in custom.args if name != custom.variadic]
+    usage = [
+        *(f"[{name.upper()}]" for name, _ in positional),
+        *([f"[{custom.variadic.upper()}]..."] if custom.variadic else []),
+    ]
+
+    @click.command(name=custom.name, cls=CliCommand, help=custom.help)
+    @remote_options
+    @click.argument("words", nargs=-1, metavar=custom.signature or " ".join(usage))
+    @click.pass_context
+    def callback(ctx: click.Context, /, words: tuple[str, ...], **params: Any) -> int:
+        arguments = {name: _convert(name, kind, word) for (name, kind), word in zip(positional, words, strict=False)}
+        rest = words[len(positional) :]
+        if custom.variadic and rest:
+            kind = dict(custom.args).get(custom.variadic)
+            arguments[custom.variadic] = [_convert(custom.variadic, kind, word) for word in rest]
+        elif rest:
+            raise click.UsageError(f"{custom.name} takes at most {len(positional)} arguments, not {len(words)}.")
+        group_params = ctx.parent.params if ctx.parent is not None else {}
+        remote = merge_remote_options({"timeout_s": custom.default_timeout}, group_params, params)
+        return run(ctx.obj, Command(custom.name, custom.kind, custom.help), arguments, remote)
+
+    return callback
+
+
+def _convert(name: str, kind: Callable[[str], Any] | None, word: str) -> Any:
+    try:
+        return word if kind is None else kind(word)
+    except (TypeError, ValueError) as exc:
+        raise click.UsageError(f"{name}={word!r} is invalid: {exc}.") from exc
 
 
 def _value(command: Command, argument: Argument, value: Any) -> Any:

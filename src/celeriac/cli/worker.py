@@ -27,6 +27,7 @@ from celeriac.cli.invocation import Invocation, notice
 from celeriac.cli.node_name import node_name
 from celeriac.cli.pidfile import remove_pidfiles
 from celeriac.cli.probe import Probe
+from celeriac.cli.user_options import user_values
 from celeriac.cli.worker_child import apply_extras
 from celeriac.model.errors import CeleriacError
 from celeriac.runtime.restart import remember_launch, was_restarted
@@ -163,6 +164,7 @@ def worker(invocation: Invocation, /, **params: Any) -> DeferredRun:
     extra = read_settings(params["settings"])
     app = daemonize("worker", invocation, params, keeps_terminal=True)
     apply_extras(app, extra, params["include"] or ())
+    params["user_values"] = user_values()
     return DeferredRun(lambda: _run(invocation, app, params))
 
 
@@ -278,7 +280,7 @@ def _make_worker(invocation: Invocation, app: Celeriac, params: dict[str, Any]) 
     if invocation.app is not None:
         # A child started with exec could not import an app that was passed in as an object.
         own["start"] = "fork"
-    instance = app.Worker(**options)
+    instance = app.Worker(**options, **params.get("user_values", {}))
     config = instance.config
     instance.config = structs.replace(
         config,

@@ -84,6 +84,8 @@ class TaskOptions:
     """Seconds after a call in which an equal call sends nothing and returns the result of the first."""
     unique_by: str | Sequence[str] | None = None
     """The parameters that `unique_for` compares. None compares all arguments."""
+    Request: Any = None
+    """A subclass of `celeriac.worker.request.Request`, or its dotted name, whose hooks the worker calls."""
 
     serializer: str
     compression: str | None
@@ -214,7 +216,6 @@ FROM_SETTINGS: Mapping[str, str] = {
 
 _WITHOUT_EFFECT: Mapping[str, str] = {
     "Strategy": "(the worker's engine cannot be replaced with a class)",
-    "Request": "(the worker's engine cannot be replaced with a class)",
 }
 """Celery task options that are accepted but have no effect, with the reason."""
 

@@ -97,6 +97,8 @@ class OutcomeSummary(Struct, frozen=True, gc=False, array_like=True):
     """Whether the task rejected its message without requeueing it."""
     is_expected: bool = False
     """Whether the exception is one of those in the task's `throws`."""
+    error: Record | None = None
+    """The exception as a JSON record, for the hooks of `Task.Request`."""
 
 
 class JobResult(Struct, frozen=True, gc=False):

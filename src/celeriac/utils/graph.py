@@ -26,12 +26,12 @@ class Drawing:
         self.boxes = tuple(boxes)
         self.arrows = tuple(arrows)
 
-    def dot(self) -> str:
-        """Return the graph in the Graphviz DOT language."""
-        lines = [f"    {number} [label={_quoted(name)}];" for number, name in enumerate(self.boxes)]
+    def dot(self, name: str = "workflow") -> str:
+        """Return the graph in the Graphviz DOT language, under a name that is a plain identifier."""
+        lines = [f"    {number} [label={_quoted(box)}];" for number, box in enumerate(self.boxes)]
         for start, end, label in self.arrows:
             lines.append(f"    {start} -> {end}{f' [label={_quoted(label)}]' if label else ''};")
-        return "\n".join(["digraph workflow {", *lines, "}"])
+        return "\n".join([f"digraph {name} {{", *lines, "}"])
 
     def mermaid(self) -> str:
         """Return the graph as a Mermaid flowchart, which GitHub and other sites render in Markdown."""

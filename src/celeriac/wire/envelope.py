@@ -340,6 +340,8 @@ def _envelope(parts: EnvelopeFields, raw: bytes, queue: str) -> Envelope:
         if eta is not None:
             eta_at = _parse_eta(eta)
     known_as = parts.id or task_id or parts.correlation_id
+    if not known_as and not (parts.task or task):  # a message for a custom consumer needs no id
+        known_as = f"message-{sha256(raw).hexdigest()[:_DIGEST_CHARS]}"
     if not known_as:
         return _unreadable(raw, queue, "message has no id: header 'id' is missing and so is the correlation id")
     return Envelope(

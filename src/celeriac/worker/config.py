@@ -128,6 +128,11 @@ class WorkerApp(Protocol):
         """The logical clock of this process."""
         ...
 
+    @property
+    def steps(self) -> Mapping[str, Iterable[Any]]:
+        """The bootsteps of the ``worker`` and of its ``consumer``."""
+        ...
+
     def bugreport(self) -> str:
         """Return versions and settings as text, for the remote ``report`` command."""
         ...

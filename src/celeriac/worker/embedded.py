@@ -32,6 +32,7 @@ from celeriac.worker.child.main import make_env
 from celeriac.worker.config import WorkerApp, WorkerConfig
 from celeriac.worker.node.build import NodeHost, build_node
 from celeriac.worker.node.threads import Mailbox
+from celeriac.worker.steps.controller import WorkController
 
 log = logging.getLogger("celeriac.worker")
 
@@ -169,6 +170,8 @@ class EmbeddedWorker:
         self.app = app
         self.hostname = config.hostname
         self.config = config
+        worker = WorkController(app, config.hostname)
+        worker.create_steps(config, tasks)
         pool = config.policy.pools[0]
         records = pool.children * _ENTRIES_PER_CHILD + config.policy.extra_max
         slot_table = SlotTable(mmap.mmap(-1, records * RECORD_BYTES), records)
@@ -183,7 +186,7 @@ class EmbeddedWorker:
         )
         with ExitStack() as resources:
             resources.callback(self._spawner.close)
-            self._node = resources.enter_context(build_node(app, config, tasks, host))
+            self._node = resources.enter_context(build_node(worker, tasks, host))
             self._resources = resources.pop_all()
         self._thread = threading.Thread(target=self._run, name="node", daemon=True)
         self.error: BaseException | None = None

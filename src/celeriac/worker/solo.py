@@ -34,7 +34,7 @@ from celeriac.runtime.system import adopts_orphans
 from celeriac.wire.ipc import JobFrame
 from celeriac.worker.child.execute import JobSlot
 from celeriac.worker.child.main import make_env, map_slot_table
-from celeriac.worker.config import WorkerApp, WorkerConfig
+from celeriac.worker.config import WorkerConfig
 from celeriac.worker.ipc import (
     ChildExited,
     ChildSpawned,
@@ -59,6 +59,7 @@ from celeriac.worker.process import (
     run_and_exit,
 )
 from celeriac.worker.stacks import log_stacks
+from celeriac.worker.steps.controller import WorkController
 
 log = logging.getLogger("celeriac.worker")
 
@@ -72,8 +73,9 @@ _STUCK_S = 7.0
 """Seconds that an abandoned task may run before the process restarts. The node stores its failure meanwhile."""
 
 
-def run_solo(app: WorkerApp, config: WorkerConfig, tasks: Mapping[str, Runnable], signals: MainSignals) -> int:
+def run_solo(worker: WorkController, tasks: Mapping[str, Runnable], signals: MainSignals) -> int:
     """Run tasks on this thread until told to stop, and return the exit code."""
+    app, config = worker.app, worker.config
     raise_descriptor_limit()
     ours, theirs = supervisor_socketpair()
     pid = os.getpid()
@@ -81,10 +83,10 @@ def run_solo(app: WorkerApp, config: WorkerConfig, tasks: Mapping[str, Runnable]
     if app.make_broker().facts.shared and (backend is None or backend.facts.shared):
         # The node keeps its copy of our end open. So when a task kills this process, the node does not see the end of
         # the stream and hand the task back uncounted: it is killed by the kernel, and the crash counts.
-        node: _NodeProcess | _NodeThread = _NodeProcess(partial(node_main, app, config, tasks, theirs, pid))
+        node: _NodeProcess | _NodeThread = _NodeProcess(partial(node_main, worker, tasks, theirs, pid))
         theirs.close()
     else:
-        node = _NodeThread(partial(run_node, app, config, tasks, theirs, pid, restart_process), theirs)
+        node = _NodeThread(partial(run_node, worker, tasks, theirs, pid, restart_process), theirs)
     try:
         worker_process_init.send(config.hostname)  # after the fork, because receivers start threads and connect
         return _Solo(config, tasks, SupervisorChannel(ours), node, signals).run()

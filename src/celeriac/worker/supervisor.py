@@ -29,7 +29,7 @@ from celeriac.runtime.restart import remember_launch, restart_process
 from celeriac.runtime.signals import worker_before_create_process
 from celeriac.runtime.system import adopts_orphans, kill_group_with_writer, name_process
 from celeriac.worker.child.main import ChildPosition, ChildSpec, exec_child, map_slot_table, run_child
-from celeriac.worker.config import WorkerApp, WorkerConfig, with_pools_of
+from celeriac.worker.config import WorkerConfig, with_pools_of
 from celeriac.worker.ipc import (
     ChildExited,
     ChildSpawned,
@@ -59,6 +59,7 @@ from celeriac.worker.process import (
 )
 from celeriac.worker.solo import run_solo
 from celeriac.worker.stacks import CHILD_STACKS_SIGNAL, log_stacks
+from celeriac.worker.steps.controller import WorkController
 
 log = logging.getLogger("celeriac.worker")
 
@@ -80,15 +81,16 @@ keeps restarting its node until an operator fixes the problem.
 """
 
 
-def run_worker(app: WorkerApp, config: WorkerConfig, after_logging: Callable[[], WorkerConfig] | None = None) -> int:
+def run_worker(worker: WorkController, after_logging: Callable[[], WorkerConfig] | None = None) -> int:
     """Run a worker until it is told to stop, and return its exit code. Call this on the main thread.
 
     After SIGHUP this does not return: the process runs its command line again. `after_logging` is called once logging
     is set up, and returns the final configuration. Exceptions raised while importing the app's tasks propagate.
 
     Raises:
-        ImproperlyConfigured: The limit on open files is too low.
+        ImproperlyConfigured: The limit on open files is too low, or a bootstep is invalid.
     """
+    app, config = worker.app, worker.config
     remember_launch(config.workdir)
     signals = MainSignals(prints_stages=not (config.quiet or config.log_json))
     if os.environ.get("CELERY_RDBSIG"):
@@ -104,7 +106,8 @@ def run_worker(app: WorkerApp, config: WorkerConfig, after_logging: Callable[[],
     policies = [task.policy for task in tasks.values()]
     config = with_pools_of(config, policies)
     log_pool_warnings(config.policy, policies)
-    code = run_solo(app, config, tasks, signals) if config.is_solo else _Supervisor(app, config, tasks, signals).run()
+    worker.create_steps(config, tasks)
+    code = run_solo(worker, tasks, signals) if config.is_solo else _Supervisor(worker, tasks, signals).run()
     if signals.restarts:
         restart_process(runs_exit_handlers=True)
     return code
@@ -113,12 +116,10 @@ def run_worker(app: WorkerApp, config: WorkerConfig, after_logging: Callable[[],
 class _Supervisor:
     """The owner of a worker's node and child processes."""
 
-    def __init__(
-        self, app: WorkerApp, config: WorkerConfig, tasks: Mapping[str, Runnable], signals: MainSignals
-    ) -> None:
+    def __init__(self, worker: WorkController, tasks: Mapping[str, Runnable], signals: MainSignals) -> None:
         self._signals = signals
-        self._app = app
-        self._config = config
+        self._worker = worker
+        self._config = worker.config
         self._tasks = tasks
         self._pid = os.getpid()
         self._selector = selectors.DefaultSelector()
@@ -200,7 +201,7 @@ class _Supervisor:
             log.critical("cannot start the node: %s", describe_error(exc), extra={"action": "node_not_started"})
             return False
         if pid == 0:
-            self._run_forked(lambda: node_main(self._app, self._config, self._tasks, theirs, self._pid), keep=theirs)
+            self._run_forked(lambda: node_main(self._worker, self._tasks, theirs, self._pid), keep=theirs)
         theirs.close()
         self._node_pid = pid
         self._channel = SupervisorChannel(ours)

@@ -41,6 +41,7 @@ ACK = Ack()
 _REASON_CHARS_MAX = 1000
 _UNCOUNTED_S = 5.0
 """The delay before a task is run again because its chord could not be updated."""
+_ERROR_BYTES_MAX = 65_536
 _TRACEBACK_CHARS_MAX = 20_000
 """Task events carry at most this many characters from the end of a traceback."""
 
@@ -308,7 +309,10 @@ class OutcomeBuilder(Struct, eq=False):
         text = None if error is None else _writable(saferepr(error))
         traceback = None if outcome.traceback is None else _writable(outcome.traceback[-_TRACEBACK_CHARS_MAX:])
         is_expected = isinstance(error, self.run.task.throws)
-        return OutcomeSummary(text, traceback, outcome.state == states.REJECTED, is_expected=is_expected)
+        record = None
+        if error is not None and getattr(self.run.task, "Request", None) is not None:
+            record = failure_record(RecordHead(self.fields.id), error, None, 0.0, states.FAILURE, _ERROR_BYTES_MAX)
+        return OutcomeSummary(text, traceback, outcome.state == states.REJECTED, is_expected=is_expected, error=record)
 
     def records(self) -> tuple[Record, ...]:
         """Return all records that are committed with the outcome."""

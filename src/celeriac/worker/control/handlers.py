@@ -25,7 +25,7 @@ from celeriac.model.server import Exchanges
 from celeriac.model.states import REVOKED
 from celeriac.wire.protocol2 import decode_head, decode_request
 from celeriac.worker.child.failures import final_record
-from celeriac.worker.config import RUNS_CODE, WorkerApp, WorkerConfig
+from celeriac.worker.config import WorkerApp, WorkerConfig
 from celeriac.worker.control.revoked import (
     RevokedStamps,
     SetQueues,
@@ -47,6 +47,7 @@ from celeriac.worker.control.snapshot import (
 )
 from celeriac.worker.control.state_file import StateFile
 from celeriac.worker.process import MemoryUse
+from celeriac.worker.request import safe_formats
 
 log = logging.getLogger("celeriac.worker")
 
@@ -151,7 +152,7 @@ class CommandHandlers:
     def _values(self, message: Message) -> dict[str, Any]:
         """Decode a message's arguments. Return {} if that fails or would run the sender's code, as pickle does."""
         try:
-            fields = decode_request(message, frozenset(self._config.results.accept) - RUNS_CODE)
+            fields = decode_request(message, safe_formats(self._config))
         except CeleriacError:
             return {}
         return {"args": fields.args, "kwargs": fields.kwargs}

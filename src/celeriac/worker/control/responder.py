@@ -6,9 +6,10 @@ import logging
 import queue
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from typing import Any
+from functools import partial
+from typing import Any, Protocol
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -19,6 +20,7 @@ from celeriac.control.messages import Reply, Request, encode_reply
 from celeriac.core.engine.events import TasksCancelled
 from celeriac.model.errors import CeleriacError
 from celeriac.runtime.throttle import LogThrottle
+from celeriac.worker.control.custom import CUSTOM_COMMANDS, CustomCommand
 from celeriac.worker.control.handlers import CommandHandlers
 from celeriac.worker.control.revoked import StampsRevoked
 from celeriac.worker.control.snapshot import NodeSnapshot
@@ -48,6 +50,18 @@ class ControlRequest(Struct, frozen=True):
     """If set, the reason why the request is answered with an error instead of being run."""
 
 
+class UserCode(Protocol):
+    """The responder's access to the thread for user code."""
+
+    def run_custom(self, command: CustomCommand, serve: Callable[[Callable[..., Any]], object]) -> None:
+        """Call `serve` on that thread, with a function that runs `command` with a mapping of arguments."""
+        ...
+
+    def step_info(self) -> Mapping[str, Any]:
+        """Return the entries that bootsteps add to the reply to ``stats``."""
+        ...
+
+
 class ControlResponder(threading.Thread):
     """A thread that serves remote control requests one at a time, in order.
 
@@ -70,6 +84,7 @@ class ControlResponder(threading.Thread):
         super().__init__(name="desk", daemon=True)
         self._node = name
         self.commands = commands
+        self.user_code: UserCode | None = None
         self._channel = channel
         self._shut_down = shut_down
         self._wall = wall
@@ -126,6 +141,10 @@ class ControlResponder(threading.Thread):
         if request.is_late(self._wall()):
             # The request expired in the queue during a store outage.
             return
+        custom = CUSTOM_COMMANDS.get(request.command)
+        if custom is not None and self.user_code is not None and not asked.refused:
+            self.user_code.run_custom(custom, partial(self._serve_custom, request))
+            return
         ends = False
         try:
             if asked.refused:
@@ -135,6 +154,8 @@ class ControlResponder(threading.Thread):
                 raise KeyError(request.command[:_NAME_CHARS_MAX])
             arguments = checked_arguments(command, request.arguments)
             answer = self.commands.answer(command.name, arguments, snapshot)
+            if command.name == "stats" and self.user_code is not None:
+                answer = {**answer, **self.user_code.step_info()}
             ends = command.name == "shutdown"
         except Exception as exc:  # noqa: BLE001 - the thread goes on
             answer = {"error": _error(exc)}
@@ -147,6 +168,17 @@ class ControlResponder(threading.Thread):
                 self._is_shut = True
                 log.info("Got shutdown from remote", extra={"action": "shutdown_remote"})
                 self._shut_down()
+
+    def _serve_custom(self, request: Request, run: Callable[..., Any]) -> None:
+        """Run a custom command and reply. This runs on the thread for user code, so that it delays no built-in one."""
+        if request.is_late(self._wall()):
+            return
+        try:
+            answer = run(request.arguments)
+        except Exception as exc:
+            answer = {"error": repr(exc)[:_ERROR_CHARS_MAX]}
+            log.exception("the remote command %s failed", _name(request), extra={"action": "control_failed"})
+        self._reply(request, answer)
 
     def _log_failure(self, request: Request, exc: Exception) -> None:
         if not self._throttle.allow(time.monotonic()):

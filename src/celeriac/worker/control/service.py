@@ -15,11 +15,10 @@ from celeriac.control.client import ControlChannel
 from celeriac.control.messages import control_topic
 from celeriac.core.engine.events import Now, TasksCancelled
 from celeriac.core.engine.state import EngineState
-from celeriac.model.ports import Backend, Bus, Clock, Subscription
-from celeriac.model.run import Runnable
+from celeriac.model.ports import Bus, Clock, Subscription
 from celeriac.worker.config import WorkerApp, WorkerConfig
 from celeriac.worker.control.handlers import REVOKED_MAX, CommandHandlers, EventControl
-from celeriac.worker.control.responder import ControlRequest, ControlResponder
+from celeriac.worker.control.responder import ControlRequest, ControlResponder, UserCode
 from celeriac.worker.control.snapshot import take_snapshot
 from celeriac.worker.control.state_file import StateFile
 from celeriac.worker.log.setup import file_name_of
@@ -60,6 +59,10 @@ class ControlService:
     def emitter(self, emitter: EventControl | None) -> None:
         self._commands.emitter = emitter
 
+    def set_user_code(self, user_code: UserCode) -> None:
+        """Enable custom commands. Call it before `start`."""
+        self._responder.user_code = user_code
+
     def adopt_revoked(self, revoked: Sequence[str]) -> None:
         """Record task ids that the state file or other nodes report as revoked. Call it before `start`."""
         self._commands.note_revoked(revoked)
@@ -72,7 +75,6 @@ class ControlService:
 
     def start(self, mailbox: Mailbox, on_error: Callable[..., None]) -> None:
         """Start both threads."""
-        self._commands.post = mailbox.post
         if self._revoked:
             mailbox.post(TasksCancelled(self._revoked))
         self._listener = ControlListener(self._channel, self._node, mailbox, self._clock, on_error, self._subscription)
@@ -102,9 +104,8 @@ class ControlService:
 def make_control_service(
     config: WorkerConfig,
     home: WorkerApp,
-    tasks: Mapping[str, Runnable],
+    commands: CommandHandlers,
     broker: Any,
-    backend: Backend | None,
     clock: Clock,
     shut_down: Callable[[], object],
 ) -> ControlService | None:
@@ -117,7 +118,6 @@ def make_control_service(
     if name is None or not isinstance(broker, Bus):
         return None
     channel = ControlChannel(broker, home.clock, name, frozenset(config.results.accept))
-    commands = CommandHandlers(config, home, tasks, broker, backend)
     service = ControlService(config.hostname, channel, commands, clock, shut_down)
     if config.state_db:
         state_file = StateFile(

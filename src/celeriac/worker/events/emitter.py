@@ -83,6 +83,8 @@ class EventEmitter:
         self.active: Callable[[], int] = lambda: 0
         """Returns the number of running tasks. May be called from any thread."""
         self.processed: Callable[[], int] = lambda: 0
+        self.on_heartbeat: Callable[[], object] = lambda: None
+        """Called at each heartbeat interval while the broker is reachable. It must not block."""
         self.dropped = 0
         """The number of events dropped so far."""
         self._has_subscribers = True
@@ -178,6 +180,8 @@ class EventEmitter:
         if sends_worker_events:
             self._enqueue_worker_event("worker-online")
         self._send_pending()
+        if beat_s:
+            self.on_heartbeat()
         beat_at = time.monotonic() + beat_s
         skipped = 0
         while not self._stopping.is_set():
@@ -187,6 +191,8 @@ class EventEmitter:
             if beat_s and time.monotonic() >= beat_at:
                 beat_at = max(beat_at + beat_s, time.monotonic())
                 skipped = 0 if self._has_subscribers else (skipped + 1) % _IDLE_HEARTBEAT_STRIDE
+                if not self._outbox:
+                    self.on_heartbeat()
                 if not self._outbox and not skipped:  # in an outage, only the next heartbeat matters
                     self._enqueue_worker_event("worker-heartbeat")
             if self._notes and not self._stopping.is_set():

@@ -10,7 +10,7 @@ from __future__ import annotations
 import logging
 import threading
 import time
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from typing import Any
 
 from celeriac.control.client import ControlChannel, request_replies
@@ -89,6 +89,8 @@ class Gossip:
         self.exchange = config.events.exchange
         self.accept = frozenset({"json", *config.results.accept})
         self.state = State(on_node_join=self._joined, on_node_leave=self._left)
+        self.notify: Callable[[str, Worker], object] = lambda _hook, _worker: None
+        """Called with ``node_join``, ``node_leave`` or ``node_lost``, and the worker concerned."""
         self._node = config.hostname
         self._bus = bus
         self._emitter = emitter
@@ -136,9 +138,12 @@ class Gossip:
             if not worker.alive and worker.hostname not in self._missing:
                 self._missing.add(worker.hostname)
                 log.info("missed heartbeat from %s", worker.hostname, extra={"action": "node_missed"})
+                self.notify("node_lost", worker)
 
     def _joined(self, worker: Worker) -> None:
         log.info("%s joined", worker.hostname, extra={"action": "node_joined"})
+        self.notify("node_join", worker)
 
     def _left(self, worker: Worker) -> None:
         log.info("%s left", worker.hostname, extra={"action": "node_left"})
+        self.notify("node_leave", worker)

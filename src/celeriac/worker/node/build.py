@@ -13,13 +13,16 @@ from celeriac.model.errors import ImproperlyConfigured
 from celeriac.model.policy import TaskPolicy
 from celeriac.model.run import Runnable
 from celeriac.pools.pool import HostedPool
-from celeriac.worker.config import UNREACHABLE, UNREACHABLE_HINT, WorkerApp, WorkerConfig
+from celeriac.worker.config import UNREACHABLE, UNREACHABLE_HINT
+from celeriac.worker.control.handlers import CommandHandlers
 from celeriac.worker.control.service import make_control_service
 from celeriac.worker.events.gossip import make_emitter
 from celeriac.worker.mail import FailureMailer
 from celeriac.worker.node.loop import Node
 from celeriac.worker.node.permits import require_state_store
 from celeriac.worker.node.startup import log_broker_notices, open_stores, retry_until_available, revive_known
+from celeriac.worker.steps.controller import WorkController
+from celeriac.worker.steps.lifecycle import UserComponents
 
 
 class NodeHost(Struct, frozen=True):
@@ -38,20 +41,24 @@ class NodeHost(Struct, frozen=True):
 
 
 @contextmanager
-def build_node(app: WorkerApp, config: WorkerConfig, tasks: Mapping[str, Runnable], host: NodeHost) -> Generator[Node]:
-    """Connect to the broker and the result store, and yield a node that is ready to run. Disconnect on exit.
+def build_node(worker: WorkController, tasks: Mapping[str, Runnable], host: NodeHost) -> Generator[Node]:
+    """Connect to the broker and the result store, start the bootsteps, and yield a node that is ready to run.
+
+    On exit, disconnect and then stop the bootsteps, so that a slow step cannot keep a message from other workers.
 
     Raises:
-        ImproperlyConfigured: A store is misconfigured, or the worker's other processes could not reach it.
+        ImproperlyConfigured: A store is misconfigured, or the worker's other processes could not reach it, or a
+            bootstep raised.
         OperationalError: A store is unavailable and `host.waits_for_broker` is false.
     """
     attempt: Callable[[Callable[[], Any]], Any] = retry_until_available if host.waits_for_broker else lambda act: act()
+    app, config = worker.app, worker.config
     require_state_store(app, tasks)
     broker: Any = app.make_broker()
     backend = app.make_backend()
     if not (broker.facts.shared or config.is_solo):
         raise ImproperlyConfigured(f"{UNREACHABLE}. {UNREACHABLE_HINT}")
-    with ExitStack() as stores:
+    with ExitStack() as user_code, ExitStack() as stores:
         if backend is not None:
             stores.callback(backend.close)
         stores.callback(broker.close)
@@ -60,14 +67,22 @@ def build_node(app: WorkerApp, config: WorkerConfig, tasks: Mapping[str, Runnabl
         attempt(lambda: log_broker_notices(broker, config.queues))
         attempt(lambda: revive_known(broker, tasks))
         clock = SystemClock()
-        control = make_control_service(config, app, tasks, broker, backend, clock, host.end_worker)
+        commands = CommandHandlers(config, app, tasks, broker, backend)
+        control = make_control_service(config, app, commands, broker, clock, host.end_worker)
         node = Node(config, broker, backend, host.policies, pool, clock, control)
+        commands.post = node.post
         node.set_state_store(app.make_state_store)
-        node.set_emitter(make_emitter(config, app, broker, clock, control))
+        emitter = make_emitter(config, app, broker, clock, control)
+        node.set_emitter(emitter)
         if config.mails_failures:
             settings = app.conf.table(with_defaults=True, censored=False)
             node.mailer = FailureMailer(config.hostname, tasks, settings)
             stores.callback(node.mailer.close)
         if host.give_up is not None:
             node.set_give_up(host.give_up)
+        components = UserComponents(worker, node, commands, emitter, host.end_worker)
+        if control is not None:
+            control.set_user_code(components)
+        user_code.callback(components.stop)
+        components.start()
         yield node

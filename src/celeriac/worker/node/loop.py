@@ -11,9 +11,11 @@ import logging
 import selectors
 import time
 from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import Future
 from math import inf
 from typing import Any
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 from celeriac.core.engine import effects as fx
@@ -42,6 +44,7 @@ from celeriac.worker.config import WorkerConfig
 from celeriac.worker.control.responder import ControlRequest
 from celeriac.worker.control.revoked import RevokedTasks, SetQueues, StampsRevoked
 from celeriac.worker.control.service import ControlService
+from celeriac.worker.control.snapshot import NodeSnapshot, take_snapshot
 from celeriac.worker.events.emitter import EventEmitter
 from celeriac.worker.events.tasks import TaskEventPublisher
 from celeriac.worker.log import tasks as log_tasks
@@ -54,6 +57,7 @@ from celeriac.worker.node.permits import LimitKeys, PermitService
 from celeriac.worker.node.start_failures import StartFailures
 from celeriac.worker.node.startup import revive_known
 from celeriac.worker.node.threads import LeaseRenewer, Mailbox
+from celeriac.worker.steps.notifier import TaskNotifier
 
 GATHER_S = 0.0007
 """Seconds to let outcomes accumulate for one commit while every child is busy. A child finishes dozens of small tasks
@@ -90,11 +94,12 @@ class StopSignals:
     def __init__(self, grace_s: float | None) -> None:
         self._grace_s = grace_s
         self._count = 0
+        self.is_cold = False
 
     def on_signal(self, signalled: Signalled) -> StopRequested:
         """Return the stop request for a signal: warm for TERM and INT, cold for QUIT and for any second signal."""
         self._count += 1
-        at_once = self._count > 1 or signalled.name == "SIGQUIT"
+        self.is_cold = at_once = self._count > 1 or signalled.name == "SIGQUIT"
         code = 0 if signalled.name == "SIGTERM" else 1
         log.info("%s shutdown", "cold" if at_once else "warm", extra={"action": "shutdown", "signal": signalled.name})
         return StopRequested(0.0 if at_once else self._grace_s, code)
@@ -103,6 +108,16 @@ class StopSignals:
 _STEPS_MAX = 64
 """Maximum engine steps per iteration, so that reading from children is not starved."""
 _WAIT_MAX_S = 5.0
+_SNAPSHOT_S = 5.0
+
+
+class NodeHooks(Struct, frozen=True):
+    """What the node reports to user code. All are called on the node's thread and must not block."""
+
+    notifier: TaskNotifier | None = None
+    on_ready: Callable[[], object] = lambda: None
+    on_stop: Callable[[str, StopRequested, bool], object] = lambda _signal, _request, _is_cold: None
+    """Called for each shutdown signal with its name, the stop request, and whether the shutdown is cold."""
 
 
 class Node:
@@ -132,7 +147,7 @@ class Node:
         self._clock = clock
         self._tasks = tasks
         self._state = new_state(config.policy, tasks)
-        self._held: dict[Receipt, str] = {}
+        self._held: dict[Receipt, Delivery] = {}
         self._records: list[Record] = []
         self._exit: int | None = None
         self._stops = StopSignals(config.grace_s)
@@ -144,14 +159,8 @@ class Node:
         consumer_class: Callable[..., BrokerConsumer] = (
             BrokerConsumer if isinstance(broker, Pollable) else BlockingConsumer
         )
-        self._consumer = consumer_class(
-            self._broker,
-            Committer(self._broker, backend, log_server_error),
-            config.queues,
-            selector,
-            clock,
-            log_server_error,
-        )
+        committer = Committer(broker, backend, log_server_error)
+        self._consumer = consumer_class(broker, committer, config.queues, selector, clock, log_server_error)
         self._renewer = LeaseRenewer(
             broker,
             config.lease_s,
@@ -170,6 +179,25 @@ class Node:
         self.mailer: FailureMailer | None = None
         self._publisher: TaskEventPublisher | None = None
         self._task_events: TaskEventPublisher | None = None  # the publisher, while task events are enabled
+        self._notifies: TaskNotifier | None = None  # the notifier, while user code listens
+        self._is_running = False
+        self.hooks = NodeHooks()
+
+    def post(self, event: object) -> None:
+        """Pass an event to the node, from any thread."""
+        self._mailbox.post(event)
+
+    def snapshot(self) -> NodeSnapshot:
+        """Return the node's state, from another thread. Raises TimeoutError if the node's thread does not answer."""
+        if not self._is_running:
+            return self._take_snapshot()
+        asked: Future[NodeSnapshot] = Future()
+        self.post(asked)
+        return asked.result(_SNAPSHOT_S)
+
+    def _take_snapshot(self) -> NodeSnapshot:
+        now = ev.Now(self._clock.monotonic(), self._clock.wall())
+        return take_snapshot(self._state, self._pool.pids(), self._totals, now)
 
     def set_state_store(self, make_store: Callable[[str], Backend]) -> None:
         """Set the factory of the store for cluster-wide limits. Call this before `run`."""
@@ -191,6 +219,8 @@ class Node:
         """Run until told to stop, and return the exit code."""
         self._selector.register(self._spawner.fileno(), selectors.EVENT_READ, ("spawner", 0))
         self._selector.register(self._mailbox.fileno(), selectors.EVENT_READ, ("mail", 0))
+        self._moved_at, self._is_running = self._clock.monotonic(), True  # bootsteps may have taken long to start
+        self.hooks.on_ready()
         self._renewer.start()
         if self._control is not None:
             self._control.start(self._mailbox, log_server_error)
@@ -201,6 +231,10 @@ class Node:
             self._work()
             self._consumer.commit_last()
         finally:
+            self._is_running = False
+            for event in self._mailbox.collect():
+                if isinstance(event, Future):
+                    event.set_result(self._take_snapshot())
             self._renewer.stop()
             if self._control is not None:
                 self._control.stop()
@@ -224,7 +258,7 @@ class Node:
     def _work(self) -> None:
         """Run the event loop until the engine requests an exit."""
         state, consumer, clock, publisher = self._state, self._consumer, self._clock, self._publisher
-        pools = tuple(state.pools.values())
+        pools, notifier = tuple(state.pools.values()), self.hooks.notifier
         events: list[ev.Event] = []
         gathered = 0
         while True:
@@ -237,6 +271,7 @@ class Node:
             before = len(events)
             if publisher is not None:
                 self._task_events = publisher if publisher.emitter.task_events else None
+            self._notifies = notifier if notifier is not None and notifier.is_wanted else None
             self._gather(ready, events)
             gathered = len(events) - before
             if state.wake_at is not None and state.wake_at <= now:
@@ -281,6 +316,8 @@ class Node:
         seen = self._pool.begun()
         if self._task_events is not None:
             self._task_events.on_started(seen)
+        if self._notifies is not None and self._notifies.hooked and seen:
+            self._notifies.on_started(self._state, seen, self._pool.pids())
         return [ev.JobStarted(child, seq, at) for child, seq, at in seen]
 
     def _gather(self, ready: Sequence[tuple[selectors.SelectorKey, int]], events: list[ev.Event]) -> None:
@@ -309,6 +346,9 @@ class Node:
                 if event.cancelled is None:
                     continue
                 event = event.cancelled  # noqa: PLW2901 - the reply lists the tasks that it ends
+            elif isinstance(event, Future):
+                event.set_result(self._take_snapshot())
+                continue
             elif isinstance(event, SetQueues):
                 self._consumer.take_from(event.queues)
                 continue
@@ -328,6 +368,8 @@ class Node:
                     self.mailer.on_finished(in_flight_job, frame)
                 if task_events is not None and in_flight_job is not None:
                     task_events.on_finished(in_flight_job, frame)
+                if self._notifies is not None and in_flight_job is not None:
+                    self._notifies.on_finished(in_flight_job, frame, lambda: self._pool.pids().get(child))
                 events.append(
                     ev.JobFinished(
                         child,
@@ -378,34 +420,42 @@ class Node:
                 events.append(ev.ChildDied(gone.child, gone.running, gone.status, gone.garbled))
                 events += self._start_failures.on_died(self._state.children.get(gone.child), gone.status)
             else:
-                events.append(self._stops.on_signal(item))
+                request = self._stops.on_signal(item)
+                self.hooks.on_stop(item.name, request, self._stops.is_cold)
+                events.append(request)
 
     def _arrived(self, deliveries: Sequence[Delivery]) -> ev.Delivered:
         arrivals: list[ev.Arrival] = []
         held, accept = self._held, self._config.results.accept
-        log_received, task_events = self._log_received, self._task_events
+        log_received, task_events, notifies = self._log_received, self._task_events, self._notifies
+        is_reported = log_received or task_events is not None or notifies is not None
         for delivery in deliveries:
-            held[delivery.receipt] = delivery.message.id
+            held[delivery.receipt] = delivery
             try:
                 head = decode_head(delivery.message, accept)
             except Exception as exc:  # noqa: BLE001 - no malformed message may end the node
                 log_tasks.message_unreadable(delivery.message.id, delivery.message.task, exc)
                 arrivals.append(ev.Arrival(delivery, None, str(exc)))
+                if notifies is not None:
+                    notifies.on_received(delivery, None)
             else:
-                if (log_received or task_events is not None) and self._received.is_new(head.id):
+                if self._revoked.any and self._revoked.covers(delivery.message):
+                    delivery = replace(delivery, cancelled=True)  # noqa: PLW2901 - the engine need not know why
+                if is_reported and self._received.is_new(head.id):
                     if log_received:
                         log_tasks.task_received(head)
                     if task_events is not None:
                         task_events.on_received(head, delivery)
-                if self._revoked.any and self._revoked.covers(delivery.message):
-                    delivery = replace(delivery, cancelled=True)  # noqa: PLW2901 - the engine need not know why
+                    if notifies is not None:
+                        notifies.on_received(delivery, head)
                 arrivals.append(ev.Arrival(delivery, head, None))
         return ev.Delivered(tuple(arrivals))
 
     # Effects.
 
     def _apply(self, effects: Sequence[fx.Effect]) -> None:
-        is_watched = self.mailer is not None or self._task_events is not None
+        has_hooks = self.hooks.notifier is not None and bool(self.hooks.notifier.hooked)
+        is_watched = has_hooks or self.mailer is not None or self._task_events is not None
         for effect in effects:
             if isinstance(effect, fx.RunJobs):
                 frames: list[JobFrame] = []
@@ -438,6 +488,8 @@ class Node:
         elif isinstance(effect, fx.InterruptJob):
             if self._task_events is not None and effect.how == "terminate":
                 self._task_events.on_terminating(effect.child, effect.seq, effect.signal)
+            if self._notifies is not None:
+                self._notifies.on_interrupted(self._state, effect)
             self._pool.interrupt(effect.child, effect.seq, effect.how, effect.signal)
         elif isinstance(effect, fx.SecureDelivery):
             self._consumer.secure(effect.receipt)
@@ -464,16 +516,18 @@ class Node:
             self.mailer.on_settled(effect.items)
         if self._task_events is not None:
             self._task_events.on_settled(effect.items)
+        is_reported = self._log_received or self._task_events is not None or self._notifies is not None
         for item in effect.items:
             receipt, records = item.receipt, item.records
             if item.final is not None and item.head is not None:
                 record = final_record(item.final, item.head, item.reply_to, self._config.results, self._clock.wall())
                 records = (*records, record)
+            delivery, verdict = None if receipt is None else self._held.pop(receipt, None), item.verdict
+            if item.ended is not None and item.head is not None and self._notifies is not None:
+                self._notifies.on_ended(delivery, item.head, item.ended)
             if receipt is not None:
-                task_id, verdict = self._held.pop(receipt, None), item.verdict
-                is_reported = self._log_received or self._task_events is not None
-                if is_reported and task_id and isinstance(verdict, Release) and not verdict.crashed:
-                    self._received.set_aside(task_id)
+                if is_reported and delivery is not None and isinstance(verdict, Release) and not verdict.crashed:
+                    self._received.set_aside(delivery.message.id)
                 if item.confirm:
                     confirm.append(receipt)
             settlements.append(Settlement(receipt, item.verdict, records, item.follow_ups, item.passed, item.head))

@@ -20,7 +20,7 @@ from celeriac.pools.pool import HostedPool, facts_of, records_of
 from celeriac.pools.slot_table import RECORD_BYTES, SlotTable
 from celeriac.runtime.system import anonymous_file, die_with_parent, name_process
 from celeriac.worker.child.main import map_slot_table
-from celeriac.worker.config import WorkerApp, WorkerConfig
+from celeriac.worker.config import WorkerConfig
 from celeriac.worker.ipc import SupervisorSpawner
 from celeriac.worker.log.configure import setup_logging
 from celeriac.worker.main_signals import request_warm_stop
@@ -30,6 +30,7 @@ from celeriac.worker.node.startup import (
 )
 from celeriac.worker.process import adopt_multiprocessing, raise_descriptor_limit
 from celeriac.worker.stacks import log_stacks
+from celeriac.worker.steps.controller import WorkController
 
 log = logging.getLogger("celeriac.worker")
 
@@ -47,26 +48,23 @@ _GC_THRESHOLD = 20_000
 """In-flight messages are numerous and form no cycles, so collecting every 700 allocations would waste time."""
 
 
-def node_main(
-    app: WorkerApp, config: WorkerConfig, tasks: Mapping[str, Runnable], sock: socket.socket, parent_pid: int
-) -> int:
+def node_main(worker: WorkController, tasks: Mapping[str, Runnable], sock: socket.socket, parent_pid: int) -> int:
     """Set up the forked process as the node, run it, and return its exit code."""
     die_with_parent(parent_pid)
     name_process("celeriac-node")
     raise_descriptor_limit()
-    setup_logging(config, "Node")
+    setup_logging(worker.config, "Node")
     # The main process forwards shutdown signals as messages.
     for signum in (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT, signal.SIGHUP):
         signal.signal(signum, signal.SIG_IGN)
     signal.signal(signal.SIGUSR1, log_stacks)
     adopt_multiprocessing("Node")
     gc.set_threshold(_GC_THRESHOLD)
-    return run_node(app, config, tasks, sock, parent_pid)
+    return run_node(worker, tasks, sock, parent_pid)
 
 
 def run_node(
-    app: WorkerApp,
-    config: WorkerConfig,
+    worker: WorkController,
     tasks: Mapping[str, Runnable],
     sock: socket.socket,
     main_pid: int,
@@ -75,12 +73,13 @@ def run_node(
     """Connect, then run a node whose requests the main process answers on `sock`; return its exit code."""
     spawner = SupervisorSpawner(sock)
     policies = {name: task.policy for name, task in tasks.items()}
+    config = worker.config
     host = NodeHost(
         partial(_make_pool, config, spawner), policies, partial(_end_worker, main_pid), give_up, config.waits_for_broker
     )
     with ExitStack() as stack:
         try:
-            node = stack.enter_context(build_node(app, config, tasks, host))
+            node = stack.enter_context(build_node(worker, tasks, host))
         except ImproperlyConfigured as exc:
             log.critical("%s", exc, extra={"action": "misconfigured"})
             return EXIT_FATAL

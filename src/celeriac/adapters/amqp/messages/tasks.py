@@ -280,6 +280,8 @@ def _build_message(
         task, own_id, eta_at = identity_from_body(parts)
         task_id = task_id or own_id
     message_id = extra.id or task_id or sent.correlation_id
+    if not message_id and not (extra.task or task):  # a message for a custom consumer needs no id
+        message_id = f"message-{sha256(headers + body).hexdigest()[:_DIGEST_CHARS]}"
     if not message_id:
         return None
     if content_type == UNREADABLE and not task_headers:

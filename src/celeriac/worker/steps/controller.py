@@ -1,0 +1,214 @@
+"""The worker and consumer objects that bootsteps, custom commands and signal receivers are given."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, ClassVar, Protocol
+
+from msgspec.structs import replace
+
+from celeriac.model.run import Runnable
+from celeriac.model.unsupported import MissingAttributeHints
+from celeriac.worker.config import WorkerApp, WorkerConfig
+from celeriac.worker.control.snapshot import HeldTask, NodeSnapshot
+from celeriac.worker.request import Request
+from celeriac.worker.steps.blueprint import Blueprint, built_in_name, requirements_of
+from celeriac.worker.steps.hub import Hub
+from celeriac.worker.steps.notifier import TaskNotifier
+
+
+class NodeAccess(Protocol):
+    """What user code can ask of a running node, from any thread but the node's own."""
+
+    def snapshot(self) -> NodeSnapshot:
+        """Return the node's current state."""
+        ...
+
+    def command(self, name: str, **arguments: Any) -> Any:
+        """Run a built-in remote command on this node and return its reply."""
+        ...
+
+    def send_event(self, kind: str, fields: Mapping[str, Any]) -> None:
+        """Publish an event, if the broker can broadcast."""
+        ...
+
+    def end_worker(self) -> None:
+        """Start a warm shutdown. Idempotent."""
+        ...
+
+
+class WorkController(MissingAttributeHints):
+    """The worker, as worker bootsteps get it. It is created in the main process, and the node inherits a copy.
+
+    Steps may set attributes of their own on it.
+
+    Args:
+        app: The worker's app.
+        hostname: The node name.
+        options: The command-line options by name, including those from ``app.user_options``.
+    """
+
+    app: Any
+    config: WorkerConfig
+    notifier: TaskNotifier
+    """Set by `create_steps`."""
+
+    instead: ClassVar[Mapping[str, str]] = {
+        "pool": "use worker.concurrency or worker.stats(), or send a remote command such as pool_grow",
+        "autoscaler": "send the remote command autoscale",
+        "statedb": "keep your own state in a file or a database",
+    }
+
+    def __init__(self, app: WorkerApp, hostname: str, options: Mapping[str, Any] | None = None) -> None:
+        self.app = app
+        self.options: dict[str, Any] = {**(options or {}), "hostname": hostname}
+        self.hostname = hostname
+        self.hub = Hub()
+        self.timer = self.hub.timer
+        self.steps: list[Any] = []
+        """The steps that are started and stopped, in starting order."""
+        self.blueprint = Blueprint()
+        self.consumer = WorkerConsumer(self)
+        self.node: NodeAccess | None = None
+        """The node, in the process that runs it."""
+
+    def create_steps(self, config: WorkerConfig, tasks: Mapping[str, Runnable]) -> None:
+        """Create the app's steps, once its tasks are imported and `config` is final.
+
+        Raises:
+            ImproperlyConfigured: A step or the `Request` of a task is invalid, or a step raised.
+        """
+        self.config = config
+        self.notifier = TaskNotifier(config, tasks, self.hub, self.consumer)
+        self.consumer.heart.interval = config.events.heartbeat_s
+        for name, parent in (("worker", self), ("consumer", self.consumer)):
+            parent.blueprint = Blueprint(self.app.steps[name], f'app.steps["{name}"]')
+            parent.blueprint.apply(parent, **self.options)
+        if any(
+            built_in_name(entry) == "Gossip" for step in self.consumer.steps for entry in requirements_of(type(step))
+        ):
+            self.config = replace(config, events=replace(config.events, gossip=True))
+
+    @property
+    def concurrency(self) -> int:
+        """The number of tasks that the default pool was configured to run at once."""
+        pool = self.config.policy.pools[0]
+        return pool.children * pool.slots
+
+    @property
+    def active_requests(self) -> list[Request]:
+        """The tasks that are running now."""
+        return self._requests(self.running_node().snapshot().running)
+
+    @property
+    def reserved_requests(self) -> list[Request]:
+        """The tasks that the worker holds, including those that are running."""
+        snapshot = self.running_node().snapshot()
+        return self._requests((*snapshot.running, *snapshot.waiting))
+
+    def stats(self) -> dict[str, Any]:
+        """Return what ``inspect stats`` shows, without the entries of steps."""
+        stats: dict[str, Any] = self.running_node().command("stats")
+        return stats
+
+    def stop(self) -> None:
+        """Start a warm shutdown of the worker, as SIGTERM does."""
+        self.running_node().end_worker()
+
+    def running_node(self) -> NodeAccess:
+        """Return the node. Raises RuntimeError in the main process, for example in a step's ``__init__``."""
+        if self.node is None:
+            raise RuntimeError("the worker has not started yet; do this in the start() method of a step")
+        return self.node
+
+    def _requests(self, held: Sequence[HeldTask]) -> list[Request]:
+        return [self.notifier.describe(one) for one in held if one.head.task in self.notifier.tasks]
+
+    def __repr__(self) -> str:
+        return f"<Worker: {self.hostname} ({self.blueprint.human_state()})>"
+
+    def __str__(self) -> str:
+        return self.hostname
+
+
+class WorkerConsumer(MissingAttributeHints):
+    """The worker's consumer, as consumer bootsteps get it. Steps may set attributes of their own on it.
+
+    The node reconnects to the broker by itself, so consumer steps are not restarted after an outage.
+    """
+
+    instead: ClassVar[Mapping[str, str]] = {
+        "connection": "use app.connection_for_read(), or a ConsumerStep to consume messages",
+        "task_consumer": "use add_task_queue() and cancel_task_queue()",
+        "qos": "prefetching adapts to the duration of tasks; set worker_prefetch_multiplier to fix it",
+        "pool": WorkController.instead["pool"],
+        **dict.fromkeys(("strategies", "update_strategies", "on_task_message"), "use task_received or Task.Request"),
+        **dict.fromkeys(("task_buckets", "bucket_for_task", "reset_rate_limits"), "use the remote command rate_limit"),
+    }
+
+    def __init__(self, controller: WorkController) -> None:
+        self.controller = controller
+        self.app: Any = controller.app
+        self.hostname = controller.hostname
+        self.hub = controller.hub
+        self.timer = controller.timer
+        self.steps: list[Any] = []
+        self.blueprint = Blueprint()
+        self.event_dispatcher = NodeEventDispatcher(controller)
+        self.heart = Heart(self.event_dispatcher)
+        self.gossip = GossipHooks()
+
+    def call_soon(self, callback: Callable[..., object], *args: Any) -> None:
+        """Call ``callback(*args)`` on the thread for user code."""
+        self.hub.call_soon(callback, *args)
+
+    def add_task_queue(
+        self, queue: str, exchange: str | None = None, exchange_type: str | None = None, routing_key: str | None = None
+    ) -> None:
+        """Start taking tasks from a queue. Raises ValueError if the worker cannot."""
+        binding = {"exchange": exchange, "exchange_type": exchange_type, "routing_key": routing_key}
+        reply = self.controller.running_node().command("add_consumer", queue=queue, **binding)
+        if "error" in reply:
+            raise ValueError(reply["error"])
+
+    def cancel_task_queue(self, queue: str) -> None:
+        """Stop taking tasks from a queue. Reserved tasks still run."""
+        self.controller.running_node().command("cancel_consumer", queue=queue)
+
+    def __repr__(self) -> str:
+        return f"<Consumer: {self.hostname} ({self.blueprint.human_state()})>"
+
+
+class NodeEventDispatcher:
+    """The type of ``consumer.event_dispatcher``."""
+
+    def __init__(self, controller: WorkController) -> None:
+        self._controller = controller
+        self.hostname = controller.hostname
+
+    def send(self, type: str, **fields: Any) -> None:  # noqa: A002 - Celery's name
+        """Publish an event of this worker, such as ``send("worker-warm", entries=12)``."""
+        self._controller.running_node().send_event(type, fields)
+
+
+class Heart:
+    """The sender of `heartbeat_sent`. `interval` is in seconds, or None if heartbeats are off."""
+
+    def __init__(self, eventer: NodeEventDispatcher) -> None:
+        self.eventer = eventer
+        self.interval: float | None = None
+
+
+class GossipHooks:
+    """The type of ``consumer.gossip``. Add functions to ``on.node_join``, ``on.node_leave`` and ``on.node_lost``.
+
+    Each is called with the other worker's state. A step that uses these must require the step ``Gossip``.
+    """
+
+    def __init__(self) -> None:
+        self.on = self
+        self.node_join: set[Callable[[Any], object]] = set()
+        self.node_leave: set[Callable[[Any], object]] = set()
+        self.node_lost: set[Callable[[Any], object]] = set()
+        self.state: Any = None
+        """The cluster state that gossip maintains, or None if gossip is off."""

@@ -1,0 +1,177 @@
+"""Starting and stopping of a node's user components, and the signals about its life.
+
+Worker steps start first, then consumer steps; only then does the node take tasks. When a shutdown begins, the consumer
+steps stop. The worker steps stop after the last task, and `worker_shutdown` is sent last.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from collections.abc import Callable, Mapping
+from concurrent import futures
+from typing import Any
+
+from celeriac.control.commands import COMMANDS, checked_arguments
+from celeriac.core.engine.events import StopRequested
+from celeriac.runtime.signals import heartbeat_sent, worker_ready, worker_shutdown, worker_shutting_down
+from celeriac.worker.control.custom import CommandState, CustomCommand
+from celeriac.worker.control.handlers import CommandHandlers
+from celeriac.worker.control.snapshot import NodeSnapshot
+from celeriac.worker.events.emitter import EventEmitter
+from celeriac.worker.events.gossip import Gossip
+from celeriac.worker.node.loop import Node, NodeHooks
+from celeriac.worker.steps.controller import WorkController
+
+log = logging.getLogger("celeriac.worker")
+
+_SLOW_S = 10.0
+"""Seconds between warnings about user code that delays the start or the end of the worker."""
+_STOP_S = 3.0
+"""Seconds that user code gets beyond the grace period. The main process kills the node after five."""
+_INFO_S = 0.5
+"""Seconds that ``inspect stats`` waits for the entries of steps. Its caller usually waits for one second."""
+
+
+class UserComponents:
+    """Connects a worker's steps, commands and signal receivers to its node. Implements `NodeAccess`.
+
+    Args:
+        end_worker: Starts a warm shutdown of the whole worker.
+    """
+
+    def __init__(
+        self,
+        worker: WorkController,
+        node: Node,
+        commands: CommandHandlers,
+        emitter: EventEmitter | None,
+        end_worker: Callable[[], object],
+    ) -> None:
+        self._worker, self._consumer, self._hub = worker, worker.consumer, worker.hub
+        self._commands = commands
+        self._emitter = emitter
+        self._end_worker = end_worker
+        self._ending = threading.Lock()
+        """Acquired once the worker is ending. A second request would turn a warm shutdown into a cold one."""
+        self._is_cold = False
+        self._deadline_at: float | None = None
+        """The monotonic time by which user code must have stopped. None until a shutdown begins."""
+        self.snapshot: Callable[[], NodeSnapshot] = node.snapshot
+        worker.node = self
+        node.hooks = NodeHooks(worker.notifier, self._on_ready, self._on_stop)
+        if emitter is not None:
+            emitter.on_heartbeat = self._on_heartbeat
+            if isinstance(emitter.listener, Gossip):
+                self._consumer.gossip.state, emitter.listener.notify = emitter.listener.state, self._on_gossip
+
+    def start(self) -> None:
+        """Start the thread for user code and the steps, and wait for them.
+
+        Raises:
+            ImproperlyConfigured: A step raised.
+        """
+        self._hub.start(self.end_worker)
+        started = self._hub.submit(self._start_steps)
+        while futures.wait([started], _SLOW_S).not_done:
+            text = "no task is taken yet, because the step %s is still starting"
+            starting = self._consumer.blueprint.starting or self._worker.blueprint.starting
+            log.warning(text, starting, extra={"action": "step_slow"})
+        started.result()
+
+    def stop(self) -> None:
+        """Stop the steps, send `worker_shutdown` and end the thread. Give up when the grace period has passed."""
+        stopped = self._hub.submit(self._stop_steps)
+        deadline_at = max(self._deadline_at or 0.0, time.monotonic()) + _STOP_S
+        while futures.wait([stopped], min(_SLOW_S, deadline_at - time.monotonic())).not_done:
+            if time.monotonic() >= deadline_at:
+                text = "user code has not stopped in time (%s is running); the worker ends without it"
+                log.error(text, self._hub.running, extra={"action": "user_code_stuck"})
+                break
+            log.warning(
+                "waiting for user code to stop (%s is running)", self._hub.running, extra={"action": "step_slow"}
+            )
+        self._hub.stop()
+
+    # For user code.
+
+    def command(self, name: str, **arguments: Any) -> Any:
+        """Run a built-in remote command on this node and return its reply."""
+        return self._commands.answer(name, checked_arguments(COMMANDS[name], arguments), self.snapshot())
+
+    def send_event(self, kind: str, fields: Mapping[str, Any]) -> None:
+        """Publish an event, if the broker can broadcast."""
+        if self._emitter is not None:
+            self._emitter.send_now(kind, fields)
+
+    def end_worker(self) -> None:
+        """Start a warm shutdown. Idempotent."""
+        if self._ending.acquire(blocking=False):
+            self._end_worker()
+
+    # For the control responder.
+
+    def run_custom(self, command: CustomCommand, serve: Callable[[Callable[..., Any]], object]) -> None:
+        """Call `serve` on the thread for user code, with a function that runs `command`."""
+        state = CommandState(self._worker.app, self._worker.hostname, self._consumer)
+
+        def run(arguments: Mapping[str, Any]) -> Any:
+            self._hub.running = f"the remote command {command.name}"
+            return command.function(state, **arguments)
+
+        self._hub.notify(serve, run)
+
+    def step_info(self) -> Mapping[str, Any]:
+        """Return the steps' entries for ``inspect stats``, or none if the thread for user code is busy."""
+        if not (self._worker.steps or self._consumer.steps):
+            return {}
+        asked = self._hub.submit(self._step_info)
+        if futures.wait([asked], _INFO_S).not_done:
+            return {}
+        if asked.exception() is not None:
+            log.error("info() of a step raised", exc_info=asked.exception(), extra={"action": "step_failed"})
+            return {}
+        info: Mapping[str, Any] = asked.result()
+        return info
+
+    # On the node's other threads.
+
+    def _on_ready(self) -> None:
+        self._hub.call_soon(worker_ready.send, self._consumer)
+
+    def _on_stop(self, signal_name: str, request: StopRequested, is_cold: bool) -> None:
+        self._ending.acquire(blocking=False)
+        self._is_cold = is_cold
+        self._deadline_at = time.monotonic() + (float("inf") if request.grace_s is None else request.grace_s)
+        self._hub.call_soon(self._begin_shutdown, signal_name, request.code, is_cold)
+
+    def _on_heartbeat(self) -> None:
+        if heartbeat_sent.receivers:
+            self._hub.notify(heartbeat_sent.send, self._consumer.heart)
+
+    def _on_gossip(self, hook: str, other: object) -> None:
+        for callback in tuple(getattr(self._consumer.gossip, hook)):
+            self._hub.notify(callback, other)
+
+    # On the thread for user code.
+
+    def _start_steps(self) -> None:
+        worker = self._worker
+        worker.blueprint.start(worker)
+        worker.blueprint.send_all(worker, "register_with_event_loop", reverse=False, args=(self._hub,))
+        self._consumer.blueprint.start(self._consumer)
+
+    def _step_info(self) -> dict[str, Any]:
+        return {**self._worker.blueprint.info(self._worker), **self._consumer.blueprint.info(self._consumer)}
+
+    def _begin_shutdown(self, signal_name: str, exitcode: int, is_cold: bool) -> None:
+        how = "Cold" if is_cold else "Warm"
+        worker_shutting_down.send(self._worker.hostname, sig=signal_name, how=how, exitcode=exitcode)
+        self._consumer.blueprint.stop(self._consumer, terminate=is_cold)
+
+    def _stop_steps(self) -> None:
+        for parent in (self._consumer, self._worker):
+            parent.blueprint.stop(parent, terminate=self._is_cold)
+        if self._deadline_at is not None:  # otherwise only this node ends, or the worker never started
+            worker_shutdown.send(self._worker)
