@@ -29,7 +29,7 @@ UNIT := tests/arch tests/unit tests/property tests/golden tests/typing $(ON_MEMO
 # of them: pytest would collect that one in the outer folder's order.
 FIRST := tests/integration/amqp/ tests/interop/ tests/conformance/ tests/shim/ $(wildcard tests/integration/test_*.py) \
 	tests/integration/worker/
-INTEGRATION := $(FIRST) $(filter-out $(FIRST),$(wildcard tests/integration/[a-z]*/)) tests/simulation/ \
+INTEGRATION := $(FIRST) $(filter-out $(FIRST),$(wildcard tests/integration/[a-z]*/)) tests/simulation/ tests/adapters/ \
 	--ignore $(ON_MEMORY)
 RUN_UNIT := $(PYTEST) -n $(JOBS) --dist loadfile -m 'not proof' $(UNIT)
 RUN_INTEGRATION := $(PYTEST) -n $(INTEGRATION_JOBS) --dist loadgroup --no-loadscope-reorder -m 'not proof' $(INTEGRATION)
@@ -93,6 +93,19 @@ integration: servers peers ## deterministic tests with real workers and servers
 .PHONY: test
 test: $(STAMP) ## check and integration: what CI runs
 	@$(MAKE) --no-print-directory -j2 check integration
+
+.PHONY: adapter-venvs
+adapter-venvs: $(STAMP)
+	@.ci/adapter-venvs
+
+.PHONY: test-adapters
+test-adapters: adapter-venvs ## all further brokers and result stores, on their servers (ONLY=sqs for some)
+	-scripts/servers install
+	.venvs/adapters/bin/python -m pytest -q -n $(JOBS) --dist loadfile -m '' tests/adapters $(if $(ONLY),-k '$(ONLY)')
+
+.PHONY: adapter-table
+adapter-table: adapter-venvs ## rewrite the tables of docs/guides/other-systems.md from the adapters' facts
+	CELERIAC_WRITE_DOCS=1 .venvs/adapters/bin/python -m pytest -q tests/adapters/test_table.py
 
 .PHONY: interpreters
 interpreters: $(STAMP) ## unit tests and a real worker under every other Python from 3.10 on

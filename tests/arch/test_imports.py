@@ -54,8 +54,11 @@ OPTIONAL = {
     ("pydantic", "celeriac.wire.converters"),
     ("pydantic_core", "celeriac.wire.serialization.models"),
     ("annotationlib", "celeriac.model.introspection"),  # in the standard library from Python 3.14 on
+    ("boto3", "celeriac.adapters"),
+    ("botocore", "celeriac.adapters"),
     ("django", "celeriac.app.loader"),
     ("ephem", "celeriac.schedules.sun"),
+    ("pymemcache", "celeriac.adapters.memcached"),
     ("pytest", "celeriac.testing"),
     ("celeriac_pytest", "celeriac.contrib.pytest"),
     ("hypothesis", "celeriac.testing"),

@@ -50,6 +50,7 @@ BROKERS: tuple[Adapter, ...] = (
         needs_state=True,
         priority_max=255,
     ),
+    Adapter("filesystem", ("filesystem",), "filesystem.broker:FileBroker", needs_state=True),
     Adapter("memory", ("memory",), "memory.broker:MemoryBroker", keeps_results=True),
     Adapter(
         "redis",
@@ -61,10 +62,19 @@ BROKERS: tuple[Adapter, ...] = (
         exchanges=True,
     ),
     Adapter("sqlite", ("sqlite",), "sqlite.broker:SqliteBroker", keeps_results=True),
+    Adapter("sqs", ("sqs",), "sqs:SqsBroker", "sqs", needs_state=True),
 )
 """The built-in brokers, sorted by name."""
 
 BACKENDS: tuple[Adapter, ...] = (
+    Adapter("file", ("file",), "filesystem.backend:FileBackend"),
+    Adapter(
+        "memcached",
+        ("cache+memcached", "cache+memcache", "cache+pymemcache", "cache+pylibmc"),
+        "memcached:MemcachedBackend",
+        "pymemcache",
+        ("cache_backend_options",),
+    ),
     Adapter("memory", ("memory", "cache+memory"), "memory.backend:MemoryBackend"),
     Adapter("redis", REDIS_SCHEMES, "redis.backend:RedisBackend", "redis"),
     Adapter("rpc", ("rpc",), "amqp.rpc.backend:RpcBackend"),

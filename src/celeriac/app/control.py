@@ -64,7 +64,9 @@ def revoke_and_notify(
     if not isinstance(broker, BrokerAdmin):
         raise NotImplementedError(f"the {broker.facts.name} broker cannot store cancellations")
     if not (broker.facts.cancels or isinstance(broker, Bus)):
-        raise NotImplementedError(f"the {broker.facts.name} broker supports neither cancellations nor broadcast")
+        raise NotImplementedError(
+            f"the {broker.facts.name} broker supports neither cancellations nor broadcast; set state_backend"
+        )
     broker.cancel(ids)
     notify_workers()
     if can_revoke_waiting(broker):
@@ -390,7 +392,9 @@ class Control:
     def _channel(self) -> ControlChannel:
         broker: object = self.app.producer.broker()
         if not isinstance(broker, Bus):
-            raise NotImplementedError("this broker does not support broadcast, so remote control is unavailable")
+            raise NotImplementedError(
+                "this broker does not support broadcast, so remote control is unavailable; set state_backend"
+            )
         return make_control_channel(self.app, broker)
 
     def _request(

@@ -51,7 +51,9 @@ class Events:
         """
         broker: object = self._app.producer.broker()
         if not isinstance(broker, Bus):
-            raise NotImplementedError("this broker does not support broadcast, so events are unavailable")
+            raise NotImplementedError(
+                "this broker does not support broadcast, so events are unavailable; set state_backend"
+            )
         return broker
 
     @property

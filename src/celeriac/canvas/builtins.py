@@ -79,7 +79,8 @@ def _chain(self: Any, *_args: Any, **_kwargs: Any) -> Any:
 
 
 def _backend_cleanup(self: Any) -> None:
-    """Do nothing. Celery schedulers send this task daily, but Celeriac's results expire by themselves."""
+    """Delete expired results from a store that does not do so itself. Schedulers send this task daily."""
+    self.app.backend.cleanup()
 
 
 _BODIES: Mapping[str, Callable[..., Any]] = {

@@ -76,6 +76,12 @@ class BrokerFacts(Struct, frozen=True):
     """False if there is no store for queue pauses; `pause` then raises BrokerRejected."""
     atomic_follow_ups: bool = False
     """True if `settle` commits verdicts and follow-ups as one transaction even without `atomic_commit`."""
+    counts_all: bool = False
+    """True if `depth` counts delayed messages and the claims of others even without `sees_inside`."""
+    purges_delayed: bool = False
+    """True if `purge` deletes delayed messages even without `sees_inside`."""
+    peeks: bool = True
+    """False if `peek` cannot list ready messages."""
 
 
 class BackendFacts(Struct, frozen=True):
@@ -95,6 +101,8 @@ class BackendFacts(Struct, frozen=True):
     Only that process can then read it, and a record without `reply_to` is discarded. `shared` then means that other
     processes can send records to it.
     """
+    value_bytes_max: int | None = None
+    """The largest encoded result in bytes, or None if there is no limit."""
 
 
 class PoolFacts(Struct, frozen=True):

@@ -46,6 +46,8 @@ class Kv(Protocol):
     def scan(self, prefix: str) -> Iterator[str]:
         """Iterate over keys in batches, without blocking other users of the store.
 
+        Optional: a store that cannot list its keys raises NotImplementedError. Celeriac itself does not scan.
+
         Args:
             prefix: The prefix to match. An empty prefix matches all keys.
 

@@ -316,9 +316,14 @@ class ResultStore(MissingAttributeHints):
     # no-ops for compatibility with Celery
 
     def cleanup(self) -> None:
-        """Do nothing, because results expire by themselves after `result_expires`."""
+        """Delete expired results, if the store does not do so itself. Raises BackendUnavailable."""
+        results = self.app.result_consumer
+        cleanup = getattr(results.backend(), "cleanup", None) if results.keeps_results() else None
+        if cleanup is not None:
+            cleanup()
 
-    process_cleanup = cleanup
+    def process_cleanup(self) -> None:
+        """Do nothing, because no resources are held for a task."""
 
     def reload_task_result(self, task_id: str) -> None:
         """Do nothing, because results are not cached."""

@@ -65,6 +65,9 @@ def broker_url(conf: Settings, for_writing: bool = False) -> str:
 def backend_url(conf: Settings) -> Any:
     """Return the result backend URL. It defaults to the broker's URL if the broker can store results."""
     backend = conf["result_backend"]
+    if backend == "cache" and conf["cache_backend"]:
+        cache = str(conf["cache_backend"])
+        return f"cache+{cache}" if "://" in cache else f"cache+{cache}://"
     if backend is not None:
         return backend
     url = broker_url(conf)
@@ -100,10 +103,12 @@ def make_state(conf: Settings) -> Backend | None:
     Raises:
         BrokerMisconfigured: `state_backend` names an unsuitable store.
     """
-    named = conf["state_backend"]
+    named, broker = conf["state_backend"], broker_row(broker_url(conf))
     if named is None:
         made = None if backend_row(backend_url(conf)).name == "rpc" else make_backend(conf)
-        return made if _keeps_state(made) else None
+        # A cache, a local folder or a store that charges per request holds the state only if the user says so.
+        is_default = getattr(made, "is_default_state", True) or backend_row(backend_url(conf)).name == broker.name
+        return made if _keeps_state(made) and is_default else None
     try:
         options = {**_options(conf), **_row_settings(conf, backend_row(named))}
         state = open_backend_class(named, options, conf["override_backends"] or {})

@@ -56,7 +56,7 @@ _ROWS: tuple[Setting, ...] = (
     Setting("error_mail_timeout_s", "positive", 10, "", _USED, "seconds to wait for each answer of the mail server"),
     Setting("broker_durability", ("process", "power"), "process", "", _USED, "SQLite: whether an accepted task survives a process crash (process) or also a power failure (power)"),
     Setting("security_signed_headers", "flag", False, "", _USED, "reject signed messages whose headers are unsigned, such as those sent by Celery"),
-    Setting("state_backend", "any?", None, "", _USED, 'store for cluster-wide limits and unique tasks, and on RabbitMQ for cancellations and queue pauses; None: result_backend if it is Redis or SQLite; "disabled": no store'),
+    Setting("state_backend", "any?", None, "", _USED, 'store for cluster-wide limits and unique tasks, and for revocations, queue pauses, remote control and events on brokers that lack them; None: result_backend if it is Redis or SQLite; "disabled": no store'),
     Setting("dead_letter_expires_s", "secs?", 2592000.0, "", _USED, "seconds that dead letters are kept"),
     # general
     Setting("accept_content", "texts", ("json",), "CELERY_ACCEPT_CONTENT", _USED, "content types or serializer names that workers and clients accept"),
@@ -108,8 +108,8 @@ _ROWS: tuple[Setting, ...] = (
     Setting("broker_vhost", "any?", None, "BROKER_VHOST", _MOOT, "put it in broker_url"),
     Setting("broker_write_url", "any?", None, "BROKER_WRITE_URL", _USED, "broker URL for publishing; None: broker_url"),
     # cache
-    Setting("cache_backend", "any?", None, "CELERY_CACHE_BACKEND", _LATER, "cache URL for the cache backend"),
-    Setting("cache_backend_options", "map", {}, "CELERY_CACHE_BACKEND_OPTIONS", _LATER, "client options (pylibmc behaviours ...)"),
+    Setting("cache_backend", "any?", None, "CELERY_CACHE_BACKEND", _USED, 'with result_backend="cache": the URL, such as memcached://host:11211/'),
+    Setting("cache_backend_options", "map", {}, "CELERY_CACHE_BACKEND_OPTIONS", _USED, "arguments of the pymemcache client"),
     # cassandra
     Setting("cassandra_auth_kwargs", "any?", None, "CASSANDRA_AUTH_KWARGS", _LATER, "arguments of the auth provider"),
     Setting("cassandra_auth_provider", "any?", None, "CASSANDRA_AUTH_PROVIDER", _LATER, "class name in cassandra.auth"),

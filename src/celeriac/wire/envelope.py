@@ -162,6 +162,13 @@ def encode_envelope(message: Message, *, tag: str, reply_to: str = "") -> bytes:
     )
 
 
+def with_counters(encoded: bytes, attempts: int, crashes: int, history: int) -> bytes:
+    """Return the result of `encode_envelope` with these counters in its marker."""
+    if not (attempts or crashes or history) or not encoded.startswith(MARK):
+        return encoded
+    return encoded.replace(b", 0, 0, 0]", b", %d, %d, %d]" % (attempts, crashes, history), 1)
+
+
 def _direct_route(queue: str) -> bytes:
     """Encode the delivery info of a message sent directly to its queue."""
     return b'"exchange": "", "routing_key": %b' % _text("queue", queue)

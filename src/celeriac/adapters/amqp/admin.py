@@ -19,7 +19,7 @@ from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
 from celeriac.adapters.amqp.codec import methods, replies
 from celeriac.adapters.amqp.dead_letters import PARKED, DeadLetterQueues, StoredDeadLetter, dead_queue
 from celeriac.adapters.amqp.topology import Topology
-from celeriac.adapters.base.state import AmqpState
+from celeriac.adapters.base.state import BrokerState
 from celeriac.model.message import DeadLetter, Depth, Message, Waiting, WaitingState
 
 _UNPARK_INTERVAL_S = 60.0
@@ -35,7 +35,7 @@ class BrokerComponents(Protocol):
     publisher: AmqpPublisher
     topology: Topology
     sending: Topology
-    state: AmqpState
+    state: BrokerState
     dead_keep_s: float
 
     def known_queues(self) -> Iterable[str]:

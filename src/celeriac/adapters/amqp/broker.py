@@ -35,7 +35,7 @@ from celeriac.adapters.amqp.dedupe import Deduplicator
 from celeriac.adapters.amqp.delays import DueTimes
 from celeriac.adapters.amqp.topology import Topology
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreMisconfigured, StoreRejected
-from celeriac.adapters.base.state import AmqpState, StateStore
+from celeriac.adapters.base.state import BrokerState, StateStore
 from celeriac.model.entities import Entities, Exchange, Queue
 from celeriac.model.errors import BrokerUnavailable
 from celeriac.model.facts import BrokerFacts
@@ -106,7 +106,7 @@ class AmqpBroker:
         self.sending = Topology(self.send, entities)
         kv = merged.get("state")
         self._store = None if kv is None else StateStore(kv, self._cluster_id)
-        self.state = AmqpState(self._store)
+        self.state = BrokerState(self._store)
         self._dead = DeadLetterQueues(self.send, self.sending)
         self._due_times = DueTimes()
         self.admin = AmqpAdmin(self)

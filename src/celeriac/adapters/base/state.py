@@ -1,6 +1,6 @@
-"""Cancellations and queue pauses for RabbitMQ, kept in a key-value store.
+"""Cancellations and queue pauses in a key-value store (``state_backend``), for brokers that can store neither.
 
-RabbitMQ can store neither, so they are kept in ``state_backend``. The keys contain the cluster's own name instead of a
+On RabbitMQ the keys contain the cluster's own name instead of a
 URL, because processes may reach the same cluster through different URLs.
 """
 
@@ -22,7 +22,7 @@ _SEEN_KEEP_S = 86400.0
 """The minimum time to keep a cancellation after a delivery, since the message returns whenever its consumer crashes."""
 _PAUSE_CACHE_S = 1.0
 """Seconds for which the set of paused queues is cached."""
-_NO_STORE_NOTICE = (
+_AMQP_NOTICE = (
     "no state_backend is set: as with Celery, a revocation reaches only running workers and is lost when they exit; "
     "queues cannot be paused; a task may run twice if its worker dies while its message is being copied, and "
     "the rest of a workflow if it dies between publishing the next step and the acknowledgement. To avoid this, "
@@ -48,9 +48,11 @@ class StateStore:
     Args:
         kv: The adapter, a `KvAtomic`.
         namespace: Returns the part of each key that identifies the cluster and virtual host. Called on first use.
+        prefix: The start of each key.
     """
 
-    def __init__(self, kv: Any, namespace: Callable[[], str]) -> None:
+    def __init__(self, kv: Any, namespace: Callable[[], str], prefix: str = "amqp") -> None:
+        self._prefix = prefix
         self._kv = kv
         self._get_namespace = namespace
         self._namespace = ""
@@ -69,7 +71,7 @@ class StateStore:
         """Return the key for one item. Raises StoreUnavailable if the namespace cannot be determined now."""
         if not self._namespace:
             self._namespace = self._get_namespace()
-        return f"amqp:{self._namespace}:{kind}:{name}"
+        return f"{self._prefix}:{self._namespace}:{kind}:{name}"
 
     @contextmanager
     def session(self) -> Iterator[KvAtomic]:
@@ -94,7 +96,7 @@ def _wrap_error(exc: Exception, kind: type[Exception]) -> Exception:
     return kind(f"the store of cancellations and pauses (state_backend): {exc}")
 
 
-class AmqpState:
+class BrokerState:
     """Access to cancellations and pauses. Thread-safe.
 
     Args:
@@ -118,8 +120,8 @@ class AmqpState:
             self._store.close()
 
     def notices(self) -> list[str]:
-        """Return the notices to show when a worker starts."""
-        return [] if self.has_store else [_NO_STORE_NOTICE]
+        """Return the notices to show when a worker on RabbitMQ starts."""
+        return [] if self.has_store else [_AMQP_NOTICE]
 
     # ---------------------------------------------------------------- lookups
 
@@ -197,7 +199,7 @@ class AmqpState:
         if store is None:
             if paused:
                 raise StoreRejected(
-                    f"queue {queue!r} cannot be paused, because RabbitMQ cannot store pauses; "
+                    f"queue {queue!r} cannot be paused, because this broker cannot store pauses; "
                     "set state_backend to a Redis URL"
                 )
             return

@@ -7,7 +7,7 @@ import time
 
 import pytest
 
-from celeriac.model.errors import CeleriacError, OperationalError
+from celeriac.model.errors import BackendRejected, CeleriacError, OperationalError
 from celeriac.model.message import Record
 from celeriac.model.ports import Backend, Waiter
 from celeriac.testing.backend.base import BackendTestBase
@@ -30,11 +30,18 @@ class BackendStorageTests(BackendTestBase):
         assert found.content_type == written.content_type
 
     def test_an_empty_payload_and_one_of_megabytes_are_kept_intact(self) -> None:
-        large = bytes(range(256)) * 12_000
+        large = bytes(range(256)) * min(12_000, (self.facts.value_bytes_max or 1 << 30) // 256 - 1)
         self.write("empty", payload=b"")
         self.write("large", payload=large)
         assert self.payload("empty") == b""
         assert self.payload("large") == large
+
+    def test_a_result_over_the_limit_is_rejected_and_recorded_as_a_failure(self) -> None:
+        size = self.facts.value_bytes_max or 0
+        self.needs(0 < size <= 1 << 26, "declares no limit that a test could reach")
+        with pytest.raises(BackendRejected, match="bytes"):
+            self.write("over", payload=bytes(size + 1))
+        assert self.states("over") == ["FAILURE"]
 
     def test_states_that_users_invent_are_kept(self) -> None:
         self.write("a", "PROGRESS")

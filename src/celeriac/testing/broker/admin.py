@@ -30,6 +30,10 @@ class BrokerAdminTests(BrokerTestBase):
         return found[0] if found else Depth(queue)
 
     @property
+    def _counts_all(self) -> bool:
+        return self.facts.sees_inside or self.facts.counts_all
+
+    @property
     def _sees_delayed(self) -> bool:
         return self.facts.delays and self.facts.sees_inside
 
@@ -43,7 +47,7 @@ class BrokerAdminTests(BrokerTestBase):
         self.publish("r1", "r2", "r3")
         delayed = ("d1", "d2") if self.facts.delays else ()
         self.publish(*delayed, eta_at=time.time() + NEVER_S)
-        seen = len(delayed) if self.facts.sees_inside else 0
+        seen = len(delayed) if self._counts_all else 0
         assert self.depth_of("q") == Depth("q", ready=3, delayed=seen, claimed=1, dead=2, parked=1)
 
     def test_what_others_hold_is_counted_where_tools_see_inside(self) -> None:
@@ -52,9 +56,9 @@ class BrokerAdminTests(BrokerTestBase):
         self.take_all(1, limit=1)
         other = self.open_broker()
         assert isinstance(other, kind)
-        claimed = 1 if self.facts.sees_inside else 0
+        claimed = 1 if self._counts_all else 0
         assert list(other.depth(["q"])) == [Depth("q", ready=1, claimed=claimed)]
-        assert len(other.peek("q", 10, "claimed")) == claimed
+        assert len(other.peek("q", 10, "claimed")) == int(self.facts.sees_inside)
 
     def test_depth_follows_every_verdict(self) -> None:
         self.publish("ack", "release", "later", "bury")
@@ -63,7 +67,7 @@ class BrokerAdminTests(BrokerTestBase):
         verdicts: dict[str, Verdict] = {"release": Release(), "later": Release(after_s=NEVER_S), "bury": Bury("why")}
         self.settle(by_id["ack"])
         self.broker.settle([Settlement(by_id[name], verdict) for name, verdict in verdicts.items()])
-        assert self.depth_of("q") == Depth("q", ready=1, delayed=int(self.facts.sees_inside), dead=1)
+        assert self.depth_of("q") == Depth("q", ready=1, delayed=int(self._counts_all), dead=1)
 
     def test_depth_of_all_queues_is_sorted_by_name_and_depth_of_some_names_only_those(self) -> None:
         for queue in ("b", "c", "a"):
@@ -75,6 +79,7 @@ class BrokerAdminTests(BrokerTestBase):
         assert self.depth_of("never") == Depth("never")
 
     def test_peek_shows_what_comes_next_and_claims_nothing(self) -> None:
+        self.needs(self.facts.peeks, "cannot list ready messages")
         self.publish("held")
         held = self.take_one()
         self.publish("a", "b")
@@ -94,6 +99,7 @@ class BrokerAdminTests(BrokerTestBase):
         assert not self.settle(held.receipt).stale
 
     def test_peek_shows_those_of_one_state_alone_when_told_which(self) -> None:
+        self.needs(self.facts.peeks, "cannot list ready messages")
         self.publish("held")
         self.take_one()
         self.publish("a", "b")
@@ -108,6 +114,7 @@ class BrokerAdminTests(BrokerTestBase):
         assert names("claimed", 1) == ["held"]
 
     def test_peek_gives_no_more_than_its_limit_in_the_order_of_delivery(self) -> None:
+        self.needs(self.facts.peeks, "cannot list ready messages")
         self.needs(self.facts.priorities >= 3 and self.facts.ordered, "keeps no order of priorities")
         self.publish("n1", "n2", "n3", priority="normal")
         self.publish("h", priority="high")
@@ -125,10 +132,11 @@ class BrokerAdminTests(BrokerTestBase):
         waiting = 2
         if self.facts.delays:
             self.publish("far", eta_at=time.time() + NEVER_S)
-            waiting += self._sees_delayed
+            waiting += self._sees_delayed or self.facts.purges_delayed
         self.publish("elsewhere", queue="other")
         assert self.admin.purge("q") == waiting
-        assert self.depth_of("q") == Depth("q", claimed=1, dead=1)
+        left = int(self.facts.delays and self._counts_all and waiting == 2)
+        assert self.depth_of("q") == Depth("q", delayed=left, claimed=1, dead=1)
         self.assert_none(because="the queue was purged")
         assert not self.settle(held["held"], Release()).stale
         assert ids_of(self.take_all(1)) == ["held"]

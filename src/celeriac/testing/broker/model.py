@@ -182,7 +182,7 @@ class ReferenceBroker:
 
     def purge(self, queue: str) -> int:
         """Delete the waiting messages of `queue` and return their number."""
-        purged = ("ready", "delayed") if self.facts.sees_inside else ("ready",)
+        purged = ("ready", "delayed") if self.facts.sees_inside or self.facts.purges_delayed else ("ready",)
         gone = [name for name, each in self.entries.items() if each.message.queue == queue and each.state in purged]
         for name in gone:
             del self.entries[name]
@@ -219,7 +219,7 @@ class ReferenceBroker:
         return Depth(
             queue,
             ready=states.count("ready"),
-            delayed=states.count("delayed") if self.facts.sees_inside else 0,
+            delayed=states.count("delayed") if self.facts.sees_inside or self.facts.counts_all else 0,
             claimed=states.count("claimed"),
             dead=states.count("dead"),
             parked=states.count("parked"),

@@ -152,7 +152,7 @@ class KvAtomicTests(KvTestBase):
         assert kv.compare_and_set("a", b"mine", None, None)
         assert self.value("a") is None
         assert kv.compare_and_set("a", None, None, None), "it is absent already"
-        assert list(kv.scan("")) == []
+        assert list(self.scan("")) == []
 
     def test_a_swap_begins_a_new_lifetime_and_a_refused_one_does_not(self) -> None:
         kv = self.atomic
@@ -189,7 +189,7 @@ class KvAtomicTests(KvTestBase):
         for name, call in calls:
             with pytest.raises(BackendRejected, match=name):
                 call()
-        assert list(kv.scan("")) == []
+        assert list(self.scan("")) == []
 
     def test_after_close_atomic_verbs_work_or_raise_our_own_error(self) -> None:
         assert isinstance(self.atomic, KvAtomic)

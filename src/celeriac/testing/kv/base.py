@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Any, cast
 
 import pytest
@@ -43,6 +44,13 @@ class KvTestBase(StoreTestBase):
         if not isinstance(self.kv, KvAtomic):
             pytest.skip(f"{self.adapter.__name__}: does not implement KvAtomic")
         return self.kv
+
+    def scan(self, prefix: str) -> Iterator[str]:
+        """Scan the store. Skips the rest of the test if it cannot list its keys."""
+        try:
+            return self.kv.scan(prefix)
+        except NotImplementedError as exc:
+            pytest.skip(str(exc))
 
     def value(self, key: str) -> bytes | None:
         """Return the value of one key, or None if it is absent."""

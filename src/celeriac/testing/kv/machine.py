@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Any, ClassVar
 
 from hypothesis import strategies as st
@@ -63,7 +64,8 @@ class KvMachine(RuleBasedStateMachine):
     @rule(prefix=st.sampled_from(("", "a", "ab", "b", "é", "c")))
     def scan(self, prefix: str) -> None:
         """Check that a scan returns exactly the keys with the prefix."""
-        assert sorted(self.kv.scan(prefix)) == sorted(key for key in self.model if key.startswith(prefix))
+        with suppress(NotImplementedError):  # scanning is optional
+            assert sorted(self.kv.scan(prefix)) == sorted(key for key in self.model if key.startswith(prefix))
 
     @precondition(_is_atomic)
     @rule(key=_a_key, value=_a_value, ttl_s=_a_life)

@@ -27,7 +27,7 @@ class KvStorageTests(KvTestBase):
     """Tests that a read returns the last value set, until the key expires."""
 
     def test_a_value_is_read_as_it_was_set(self) -> None:
-        large = bytes(range(256)) * 4000
+        large = bytes(range(256)) * min(4000, (self.facts.value_bytes_max or 1 << 30) // 256 - 1)
         for value in (b"", b"1", bytes(range(256)), large):
             self.kv.set("a", value, None)
             assert self.value("a") == value
@@ -49,9 +49,9 @@ class KvStorageTests(KvTestBase):
             self.kv.set(key, b"%d" % number, None)
         assert list(self.kv.get_many(_ODD)) == [b"%d" % number for number in range(len(_ODD))]
         assert [self.value(key) for key in _ODD] == [b"%d" % number for number in range(len(_ODD))]
-        assert sorted(self.kv.scan("")) == sorted(_ODD)
+        assert sorted(self.scan("")) == sorted(_ODD)
         self.kv.delete_many(_ODD[::2])
-        assert sorted(self.kv.scan("")) == sorted(_ODD[1::2])
+        assert sorted(self.scan("")) == sorted(_ODD[1::2])
 
     def test_upper_and_lower_case_and_numbers_written_differently_are_different_keys(self) -> None:
         keys = ("a", "A", "1", "01", "1.0", " 1")
@@ -78,7 +78,7 @@ class KvStorageTests(KvTestBase):
         self.until_absent("short")
         assert time.monotonic() - began >= SHORT_LIFE_S * 0.9, "it was absent early"
         assert list(self.kv.get_many(["short", "hour", "ever"])) == [None, b"2", b"3"]
-        assert sorted(self.kv.scan("")) == ["ever", "hour"]
+        assert sorted(self.scan("")) == ["ever", "hour"]
 
     def test_the_lifetime_is_that_of_the_last_set(self) -> None:
         self.kv.set("kept", b"1", SHORT_LIFE_S)
@@ -103,16 +103,16 @@ class KvStorageTests(KvTestBase):
     def test_a_scan_gives_each_key_with_the_prefix_once_and_no_other(self) -> None:
         for key in ("a", "ab", "abc", "b", "A", "aa", "a:1", "a:2", "b:a"):
             self.kv.set(key, b"", None)
-        assert sorted(self.kv.scan("a")) == ["a", "a:1", "a:2", "aa", "ab", "abc"]
-        assert sorted(self.kv.scan("a:")) == ["a:1", "a:2"]
-        assert list(self.kv.scan("abcd")) == []
-        assert len(list(self.kv.scan(""))) == 9
+        assert sorted(self.scan("a")) == ["a", "a:1", "a:2", "aa", "ab", "abc"]
+        assert sorted(self.scan("a:")) == ["a:1", "a:2"]
+        assert list(self.scan("abcd")) == []
+        assert len(list(self.scan(""))) == 9
 
     def test_a_prefix_is_no_pattern(self) -> None:
         for key in (*_ODD, "plain"):
             self.kv.set(key, b"", None)
         for prefix in _ODD:
-            assert list(self.kv.scan(prefix)) == [prefix], f"the prefix {prefix!r}"
+            assert list(self.scan(prefix)) == [prefix], f"the prefix {prefix!r}"
 
     def test_prefixes_at_the_end_of_the_alphabet_are_scanned_whole(self) -> None:
         keys = [f"{stem}{end}" for stem in ("z", "\ud7ff", "\U0010ffff") for end in ("", "\U0010ffff", "\U0010ffff!")]
@@ -120,14 +120,14 @@ class KvStorageTests(KvTestBase):
             self.kv.set(key, b"", None)
         for prefix in ("z", "\ud7ff", "\U0010ffff"):
             expected = sorted(key for key in keys if key.startswith(prefix))
-            assert sorted(self.kv.scan(prefix)) == expected
+            assert sorted(self.scan(prefix)) == expected
 
     def test_a_scan_of_thousands_sees_all_that_stays_whatever_comes_and_goes(self) -> None:
         keys = {f"k{number:05}" for number in range(1500)}
         for key in keys:
             self.kv.set(key, b"", None)
         seen: list[str] = []
-        for number, key in enumerate(self.kv.scan("k")):
+        for number, key in enumerate(self.scan("k")):
             seen.append(key)
             if number % 100 == 0:  # concurrent changes on both sides of the cursor
                 self.kv.set(f"k!{number}", b"", None)
@@ -139,7 +139,7 @@ class KvStorageTests(KvTestBase):
     def test_who_leaves_a_scan_in_the_middle_is_in_nobodys_way(self) -> None:
         for number in range(10):
             self.kv.set(f"k{number}", b"", None)
-        halfway: Iterator[str] = self.kv.scan("k")
+        halfway: Iterator[str] = self.scan("k")
         next(halfway)
         self.kv.set("k0", b"changed", None)
         other = self.open_kv()
@@ -156,7 +156,7 @@ class KvStorageTests(KvTestBase):
         for name, call in calls:
             with pytest.raises(BackendRejected, match=name):
                 call()
-        assert list(self.kv.scan("")) == []
+        assert list(self.scan("")) == []
 
     def test_two_objects_of_one_store_share_its_keys_and_two_stores_do_not(self) -> None:
         self.kv.set("a", b"1", None)
@@ -186,7 +186,7 @@ class KvStorageTests(KvTestBase):
         for number in range(20):
             client.call("set", f"k{number}", b"1", None)
         client.kill()
-        assert sorted(self.kv.scan("k")) == sorted(f"k{number}" for number in range(20))
+        assert sorted(self.scan("k")) == sorted(f"k{number}" for number in range(20))
 
     def test_after_close_every_verb_works_or_raises_our_own_error(self) -> None:
         kv = self.open_kv()
@@ -210,5 +210,5 @@ class KvStorageTests(KvTestBase):
         sleep_for(0.05)
         for number in range(300):
             self.kv.set("other", b"%d" % number, None)
-        assert list(self.kv.scan("k")) == []
+        assert list(self.scan("k")) == []
         assert self.value("other") == b"299"

@@ -22,7 +22,7 @@ from celeriac.adapters.amqp.consumer.settle import AmqpSettler
 from celeriac.adapters.amqp.consumer.triage import DeliveryTriage
 from celeriac.adapters.amqp.consumer.unacked import UnackedDelivery
 from celeriac.adapters.base.errors import STORE_ERRORS
-from celeriac.adapters.base.state import AmqpState
+from celeriac.adapters.base.state import BrokerState
 from celeriac.model.errors import BrokerUnavailable, ImproperlyConfigured, OperationalError
 from celeriac.runtime.backoff import Backoff
 
@@ -121,7 +121,7 @@ class NodeConsumer:
         fronts: FrontQueues,
         relay: HoldRelay,
         settler: AmqpSettler,
-        state: AmqpState,
+        state: BrokerState,
     ) -> None:
         self._work = push.connection
         self._send = send

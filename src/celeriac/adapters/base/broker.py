@@ -1,0 +1,51 @@
+"""The base class of brokers that keep revocations, pauses and broadcasts in a state store."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from celeriac.adapters.base.adapter import BaseAdapter
+from celeriac.adapters.base.kv_bus import KvBus
+from celeriac.adapters.base.options import parse_seconds_option
+from celeriac.adapters.base.state import BrokerState, StateStore
+from celeriac.adapters.registry import open_backend_class
+
+_NO_STATE = (
+    "no state_backend is set, and this broker cannot broadcast or store state: revoke, pause, remote control (inspect, "
+    "control, status) and events are unavailable. To enable them, set state_backend to a Redis URL or to another "
+    "result store with atomic operations"
+)
+
+
+class BaseBroker(BaseAdapter):
+    """A broker with a state store. It implements `Bus` if it has such a store. Most adapters use `SimpleBroker`.
+
+    Args:
+        url: The broker URL.
+        options: ``state`` is an unopened `KvAtomic` backend, its URL, or None. ``state_polling_interval`` is the time
+            in seconds between polls for remote control messages and events.
+        store_id: The identity of the queues, without secrets. It must be equal in all processes that share them.
+        state_namespace: The part of the state's keys that identifies the queues. Defaults to `store_id`.
+    """
+
+    def __init__(self, url: str, options: Mapping[str, Any], store_id: str, state_namespace: str = "") -> None:
+        super().__init__(url, options)
+        kv = options.get("state")
+        if isinstance(kv, str):
+            kv = open_backend_class(kv, {"connect_timeout_s": self.timeout_s}, {})
+        self._store = None if kv is None else StateStore(kv, lambda: state_namespace or store_id, "broker")
+        self.state = BrokerState(self._store)
+        if self._store is not None and not hasattr(self, "publish_topic"):
+            # Instance attributes, so that a broker without a store is no `Bus`.
+            bus = KvBus(self._store, parse_seconds_option(options, ("state_polling_interval",), 0.1))
+            self.publish_topic, self.subscribe = bus.publish_topic, bus.subscribe
+
+    def close(self) -> None:
+        """Disconnect from the broker and the state store. Idempotent."""
+        super().close()
+        self.state.close()
+
+    def notices(self) -> Sequence[str]:
+        """Return the notices to log when a worker starts."""
+        return [] if self.state.has_store else [_NO_STATE]

@@ -1,0 +1,234 @@
+"""Chords on a key-value store: counted if it has atomic operations, and otherwise polled.
+
+No key grows with the size of the header, and every step can be repeated after a crash.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from itertools import islice
+from typing import Any
+
+import msgspec
+from msgspec.structs import replace
+
+from celeriac.adapters.base.chords import header_sort_key
+from celeriac.adapters.base.errors import StoreRejected, StoreUnavailable
+from celeriac.model.chords import Header, Part, Whole
+from celeriac.model.ports import Kv, KvAtomic
+from celeriac.model.states import FAILURE
+from celeriac.wire.chords import decode_saved_group
+from celeriac.wire.result_formats import ResultFormats
+
+_SWAPS_MAX = 1000
+_EARLY_PART_S = 30 * 86400.0
+"""The lifetime of a chord that a Celery client began, as for our own chords."""
+_ELECTION_S = 1.0
+"""How long a task that has seen all results waits for others that saw them at the same time."""
+_POLL_KEYS = 16
+
+
+class _Chord(msgspec.Struct, frozen=True, array_like=True):
+    size: int | None = None
+    saved: bytes = b""
+    until: float = 0.0
+    """The expiry in POSIX seconds, which may be infinite."""
+    added: tuple[str, ...] = ()
+    completed_by: str = ""
+
+
+class _Result(msgspec.Struct, frozen=True, array_like=True):
+    task_id: str
+    index: int | None
+    entry: bytes
+    slot: int = 0
+    """The slot that this result has, or is trying to get."""
+
+
+_encode = msgspec.msgpack.encode
+_decode_chord = msgspec.msgpack.Decoder(_Chord).decode
+_decode_result = msgspec.msgpack.Decoder(_Result).decode
+
+
+def rejection(reason: str) -> dict[str, Any]:
+    """Return a `BackendRejected` exception in the form in which JSON results store it."""
+    return {"exc_type": "BackendRejected", "exc_message": [reason], "exc_module": "celeriac.exceptions"}
+
+
+def _failure(task_id: str, reason: str) -> bytes:
+    return json.dumps([1, task_id, FAILURE, rejection(reason)]).encode()
+
+
+def _key(group_id: str, kind: str, name: object = "") -> str:
+    return f"chord:{len(group_id)}:{group_id}:{kind}:{name}"
+
+
+def _until(expires_s: float | None) -> float:
+    return math.inf if expires_s is None else time.time() + expires_s
+
+
+def _ttl_s(until: float) -> float | None:
+    return None if until == math.inf else max(0.001, until - time.time())
+
+
+def _whole(values: Sequence[bytes | None], saved: bytes) -> Whole:
+    """Order the header results. One that the store has lost fails the chord."""
+    lost = _Result("", None, _failure("unknown", "a header result has expired or was evicted from the result store"))
+    results = [lost if value is None else _decode_result(value) for value in values]
+    results.sort(key=lambda result: header_sort_key(result.index, result.task_id))
+    return Whole(tuple(result.entry for result in results), saved)
+
+
+def _store_result(store: Callable[[bytes], object], result: _Result) -> None:
+    """Store a header result or, if it is too large, a failure that says so."""
+    try:
+        store(_encode(result))
+    except StoreRejected as exc:
+        store(_encode(replace(result, entry=_failure(result.task_id, str(exc)))))
+
+
+def _leaves(tree: Any) -> list[str]:
+    """Return the task ids in a saved group."""
+    return [tree[0][0]] if tree[1] is None else [task_id for member in tree[1] for task_id in _leaves(member)]
+
+
+class CountedChords:
+    """Chords in which each header task takes the next free numbered slot. The task in the last slot completes it.
+
+    A result names the slot that it is trying to get, and moves on only after it has seen another task there. So a task
+    gets one slot, however often and however concurrently it runs.
+
+    Args:
+        saved_group: Returns the saved group with an id. For chords that a Celery client began, it gives the size.
+    """
+
+    def __init__(self, kv: KvAtomic, saved_group: Callable[[str], bytes | None]) -> None:
+        self._kv = kv
+        self._saved_group = saved_group
+
+    def expect(self, header: Header) -> None:
+        """Record the size of a chord."""
+        until = _until(header.expires_s)
+        self._change(
+            header.group_id, lambda old: replace(old, size=header.size, saved=header.saved, until=max(old.until, until))
+        )
+
+    def enlarge(self, group_id: str, task_id: str, expires_s: float | None) -> None:
+        """Add one task to the header. Idempotent."""
+        until = _until(expires_s)
+        self._change(
+            group_id, lambda old: replace(old, added=tuple(sorted({*old.added, task_id})), until=max(old.until, until))
+        )
+
+    def join(self, part: Part) -> Whole | None:
+        """Count a header result. Return all header results if this task completed the chord, else None."""
+        group_id, until = part.group_id, _until(part.expires_s)
+        chord = self._change(
+            group_id, lambda old: replace(old, until=until) if part.expires_s and until > old.until else old
+        )
+        if chord.size is None:
+            chord = self._adopt(group_id) or chord
+        if not chord.completed_by:
+            slot = self._take_slot(part, _ttl_s(chord.until or until))
+
+            def complete(old: _Chord) -> _Chord:
+                is_last = old.size is not None and slot + 1 == old.size + len(old.added)
+                return replace(old, completed_by=part.task_id) if is_last else old
+
+            chord = self._change(group_id, complete)
+        if chord.completed_by != part.task_id:
+            return None
+        ids = self._kv.get_many([_key(group_id, "slot", slot) for slot in range((chord.size or 0) + len(chord.added))])
+        keys = [_key(group_id, "result", (task_id or b"").decode()) for task_id in ids]
+        return _whole(self._kv.get_many(keys), chord.saved)
+
+    def _adopt(self, group_id: str) -> _Chord | None:
+        """Take the size from the group that a Celery client saves on stores where it counts, if that is JSON."""
+        saved = self._saved_group(group_id) or b""
+        with suppress(ValueError, LookupError, TypeError):
+            self.expect(Header(group_id, len(_leaves(json.loads(saved)["result"])), saved, _EARLY_PART_S))
+            return self._change(group_id, lambda old: old)
+        return None
+
+    def _take_slot(self, part: Part, ttl_s: float | None) -> int:
+        kv, group_id, me = self._kv, part.group_id, part.task_id.encode()
+        key, next_key = _key(group_id, "result", part.task_id), _key(group_id, "next")
+        for _ in range(_SWAPS_MAX):
+            stored, hint = kv.get_many([key, next_key])
+            free = int(hint or 0)  # all slots below it are taken
+            if stored is None:
+                first = _Result(part.task_id, part.index, part.entry, free)
+                _store_result(lambda value: kv.add_if_absent(key, value, ttl_s), first)
+                continue
+            result = _decode_result(stored)
+            slot_key = _key(group_id, "slot", result.slot)
+            if kv.add_if_absent(slot_key, me, ttl_s) or kv.get_many([slot_key])[0] == me:
+                if free <= result.slot:
+                    kv.set(next_key, b"%d" % (result.slot + 1), ttl_s)
+                return result.slot
+            kv.compare_and_set(key, stored, _encode(replace(result, slot=max(result.slot + 1, free))), ttl_s)
+        raise StoreUnavailable(f"task {part.task_id} found no free slot in chord {group_id}")
+
+    def _change(self, group_id: str, change: Callable[[_Chord], _Chord]) -> _Chord:
+        """Apply `change` atomically to a chord that is not complete, and return the chord."""
+        key = _key(group_id, "chord")
+        for _ in range(_SWAPS_MAX):
+            (stored,) = self._kv.get_many([key])
+            old = _Chord() if stored is None else _decode_chord(stored)
+            new = old if old.completed_by else change(old)
+            if new == old or self._kv.compare_and_set(key, stored, _encode(new), _ttl_s(new.until)):
+                return new
+        raise StoreUnavailable(f"chord {group_id} changed {_SWAPS_MAX} times while it was being written")
+
+
+class PolledChords:
+    """Chords in which each header task stores its result, and then polls for the others.
+
+    Several tasks may see all results. Each of them writes its id to one key and waits, and the last writer completes
+    the chord. If such a write takes longer than the wait, the body is sent twice.
+    """
+
+    def __init__(self, kv: Kv, formats: ResultFormats) -> None:
+        self._formats = ResultFormats(formats.written, formats.accepted | {formats.written})
+        self._kv = kv
+
+    def expect(self, header: Header) -> None:
+        """Record the size of a chord."""
+        chord = _Chord(header.size, header.saved, _until(header.expires_s))
+        self._kv.set(_key(header.group_id, "chord"), _encode(chord), header.expires_s)
+
+    def enlarge(self, group_id: str, task_id: str, expires_s: float | None) -> None:
+        """Raise StoreRejected, because concurrent additions would overwrite each other."""
+        raise StoreRejected("add_to_chord needs a result_backend with atomic operations, such as Redis")
+
+    def join(self, part: Part) -> Whole | None:
+        """Store a header result. Return all header results if this task completed the chord, else None."""
+        kv, group_id = self._kv, part.group_id
+        (stored,) = kv.get_many([_key(group_id, "chord")])
+        if stored is None:
+            return None  # a Celery client began the chord, and has sent celery.chord_unlock
+        chord = _decode_chord(stored)
+        ttl_s = _ttl_s(chord.until)
+        # A flat header is known only by its size. In a nested one, positions repeat, but the ids are saved.
+        for key in (_key(group_id, "position", part.index), _key(group_id, "result", part.task_id)):
+            if kv.get_many([key])[0] is None:
+                _store_result(partial(kv.set, key, ttl_s=ttl_s), _Result(part.task_id, part.index, part.entry))
+        kind = "result" if chord.saved else "position"
+        names = _leaves(decode_saved_group(chord.saved, self._formats)) if chord.saved else range(chord.size or 0)
+        # The last tasks usually finish last, so most polls end after the first batch.
+        keys = (_key(group_id, kind, name) for name in reversed(names))
+        values: list[bytes | None] = []
+        while batch := kv.get_many(list(islice(keys, _POLL_KEYS))):
+            if None in batch:
+                return None
+            values += batch
+        elected, me = _key(group_id, "completed_by"), part.task_id.encode()
+        if kv.get_many([elected])[0] is None:
+            kv.set(elected, me, ttl_s)
+            time.sleep(_ELECTION_S)
+        return _whole(values, chord.saved) if kv.get_many([elected])[0] == me else None

@@ -1,0 +1,514 @@
+"""A complete broker from the few operations in `celeriac.adapters.base.queues`.
+
+Messages are Celery's JSON envelopes. The marker in an envelope holds the due time and the counters, so a message is
+released by replacing it with an updated copy. A message that is received before its time, because its delay is longer
+than the system allows, is replaced in the same way. Dead letters are messages in two more queues.
+"""
+
+from __future__ import annotations
+
+import itertools
+import math
+import secrets
+import threading
+import time
+import uuid
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from hashlib import sha256
+from typing import Any
+
+from msgspec.structs import replace
+
+from celeriac.adapters.base.dead_letters import DEAD_QUEUE, PARKED_QUEUE, DeadLetterStore, encode_dead_letter
+from celeriac.adapters.base.errors import STORE_ERRORS, StoreRejected
+from celeriac.adapters.base.options import parse_seconds_option
+from celeriac.adapters.base.priorities import LEVELS, NORMAL, priority_level, validate_message
+from celeriac.adapters.base.queues import QueueHooks, QueueItem, Received, Traits
+from celeriac.model.facts import BrokerFacts
+from celeriac.model.history import Cause, after
+from celeriac.model.message import (
+    Ack,
+    Bury,
+    Claim,
+    DeadLetter,
+    Delivery,
+    Depth,
+    Message,
+    Receipt,
+    Release,
+    Settled,
+    Settlement,
+    Waiting,
+    WaitingState,
+)
+from celeriac.runtime.backoff import Backoff
+from celeriac.wire.envelope import Envelope, decode_envelope, encode_envelope, with_counters
+
+_HEADERS_BYTES = 16 * 1024
+"""The part of the size limit that `facts.body_bytes_max` leaves for the rest of the envelope."""
+_GROWTH_BYTES = 4096
+"""The part that is left for counters and for the reason of a dead letter."""
+_HOLD_S_MAX = 600.0
+"""A delayed message that is held in memory is replaced after this time, because systems limit the length of a claim."""
+_FREE_DELIVERIES = 5
+"""Without a state store, it is unknown whether a lost delivery was running. Those beyond this number count a crash."""
+_RUNS_S = 7 * 86400.0
+_LONG_POLL_S = 1.0
+_PARKED_CHECK_S = 30.0
+_EXPIRY_CHECK_S = 3600.0
+
+
+@dataclass
+class _Claim:
+    """A message that this process holds."""
+
+    source: str
+    """The queue of the system, which differs from that of the message with ``priority_queues``."""
+    received: Received
+    envelope: Envelope
+    """With counters that include this delivery and the lost ones before it."""
+    receipt: Receipt
+    claimed_at: float
+    lease_until: float
+    """Both times are monotonic."""
+    lost_runs: int = 0
+
+
+class SimpleBroker(QueueHooks):
+    """Implements `Broker` and `BrokerAdmin`, and `Bus` if there is a state store.
+
+    A subclass passes its traits to the constructor, and implements `_connect`, `_send`, `_receive`, `_ack`, `_renew`
+    and `_count`.
+
+    Args:
+        url: The broker URL.
+        options: Those of `BaseBroker`; ``polling_interval``; and ``priority_queues``, which gives a system without
+            priorities three levels by using the queues ``NAME.high`` and ``NAME.low``.
+        traits: What the system does itself.
+        store_id: As for `BaseBroker`.
+        state_namespace: As for `BaseBroker`.
+    """
+
+    def __init__(
+        self, url: str, options: Mapping[str, Any], traits: Traits, store_id: str, state_namespace: str = ""
+    ) -> None:
+        super().__init__(url, options, store_id, state_namespace)
+        self.traits = traits
+        self._lease_s = parse_seconds_option(options, ("lease_s",), 30.0)
+        self._poll_s = parse_seconds_option(options, ("polling_interval",), traits.poll_s)
+        self._priority_queues = bool(options.get("priority_queues")) and not traits.priorities
+        self._dead_letters = DeadLetterStore(self)
+        self._parked_check_at, self._expiry_check_at = 0.0, time.monotonic() + _EXPIRY_CHECK_S
+        self._reset_claims()
+        limit, kind = traits.message_bytes_max, type(self)
+        self.facts = BrokerFacts(
+            name=traits.name,
+            lease="connection" if traits.connection_lease else "timed",
+            durability=traits.durability,
+            shared=True,
+            ordered=traits.ordered,
+            priorities=LEVELS if traits.priorities else 3 if self._priority_queues else 1,
+            delays=True,
+            batch_is_atomic=False,
+            atomic_commit=False,
+            claims_in_settle=False,
+            counts_crashes=True,
+            cancels=self.state.has_store,
+            store_id=store_id,
+            body_bytes_max=None if limit is None else (limit - _HEADERS_BYTES) // 4 * 3,
+            returns="last",
+            sees_inside=False,
+            pauses=self.state.has_store,
+            counts_all=traits.counts_all,
+            purges_delayed=kind._purge is not QueueHooks._purge,  # noqa: SLF001 - our own class
+            peeks=kind._peek is not QueueHooks._peek,  # noqa: SLF001 - our own class
+        )
+
+    def _reset_claims(self) -> None:
+        self._lock = threading.Condition()
+        self._claims: dict[int | str, _Claim] = {}
+        """The delivered messages, by the key of their receipt."""
+        self._undelivered: dict[int | str, _Claim] = {}
+        """Messages that are claimed, but are not due or could not be checked for revocation yet."""
+        self._running: set[int] = set()
+        self._keys = itertools.count(1 + secrets.randbits(52))
+        self._turn = itertools.count()
+
+    def _after_fork(self) -> None:
+        super()._after_fork()
+        self._reset_claims()
+
+    def close(self) -> None:
+        """Return undelivered messages and disconnect. Delivered ones stay claimed until their lease ends."""
+        with self._lock:
+            undelivered, self._undelivered = list(self._undelivered.values()), {}
+        with suppress(*STORE_ERRORS), self._calling():  # otherwise their leases end
+            for claim in self._still_held(undelivered):
+                self._requeue(claim, claim.envelope._replace(attempts=claim.envelope.attempts - 1))
+        super().close()
+        self._wake()
+
+    def _wake(self) -> None:
+        with self._lock:
+            self._lock.notify_all()
+
+    # ---------------------------------------------------------------- publishing
+
+    def publish(self, messages: Sequence[Message]) -> None:
+        """Store messages. After an error, some of them may be stored."""
+        batches: dict[str, list[QueueItem]] = defaultdict(list)
+        for message in messages:
+            validate_message(message)
+            target, outgoing = self._outgoing(Envelope(message, 0, 0, 0, "", ""))
+            limit, body_limit = self.traits.message_bytes_max or math.inf, self.facts.body_bytes_max or math.inf
+            if len(message.body) > body_limit or len(outgoing.data) > limit - _GROWTH_BYTES:
+                raise StoreRejected(
+                    f"task {message.task}[{message.id}] is too large for {self.facts.name}: its body has "
+                    f"{len(message.body):,} bytes (at most {body_limit:,}) and its headers {len(message.headers):,}; "
+                    "store the data elsewhere and pass a reference"
+                )
+            batches[target].append(outgoing._replace(is_new=True))
+        with self._calling():
+            for target, batch in batches.items():
+                self._send(target, batch)
+        self._wake()
+
+    def _outgoing(self, envelope: Envelope) -> tuple[str, QueueItem]:
+        """Return the system's queue for a message, and what to store there."""
+        message = envelope.message
+        level, target = priority_level(message.priority), message.queue
+        if self._priority_queues and level != NORMAL:
+            target = self._sources(target)[0 if level > NORMAL else 2]
+        data = encode_envelope(message, tag=str(uuid.uuid4()))
+        delay_s = 0.0 if message.eta_at is None else max(0.0, message.eta_at - time.time())
+        delay_s = min(delay_s, self.traits.delay_max_s, self._delay_max_s(target))
+        data = with_counters(data, envelope.attempts, envelope.crashes, envelope.history)
+        return target, QueueItem(data, delay_s, level, message)
+
+    def _sources(self, queue: str) -> tuple[str, ...]:
+        """Return the system's queues for a queue, highest priority first."""
+        return (f"{queue}.high", queue, f"{queue}.low") if self._priority_queues else (queue,)
+
+    def _requeue(self, claim: _Claim, envelope: Envelope) -> bool:
+        return self._move(claim.source, claim.received.handle, *self._outgoing(envelope))
+
+    # ---------------------------------------------------------------- taking
+
+    def take(self, queues: Sequence[str], limit: int, wait_s: float) -> Sequence[Delivery]:
+        """Claim up to `limit` messages, waiting up to `wait_s` seconds for the first."""
+        deadline, backoff = time.monotonic() + wait_s, Backoff(min(0.01, self._poll_s), self._poll_s)
+        while True:
+            with self._calling():
+                active = [queue for queue in queues if not self.state.is_paused(queue)]
+                can_wait = self.traits.long_polls and len(active) == 1 and not self._priority_queues
+                long_poll_s = max(0.0, min(deadline - time.monotonic(), _LONG_POLL_S)) if can_wait else 0.0
+                began = time.monotonic()
+                has_received = self._fill(active, limit, long_poll_s)
+                deliveries = self._deliver(active, limit)
+            now = time.monotonic()
+            if deliveries or (now >= deadline and not (has_received and now < deadline + _LONG_POLL_S)):
+                return deliveries
+            if not has_received:
+                with self._lock:
+                    self._lock.wait(max(0.0, min(deadline, began + backoff.next_delay()) - now))
+
+    def _due(self, queues: Collection[str]) -> list[_Claim]:
+        now = time.time()
+        with self._lock:
+            return [
+                claim
+                for claim in self._undelivered.values()
+                if claim.envelope.message.queue in queues and (claim.envelope.message.eta_at or 0.0) <= now
+            ]
+
+    def _fill(self, queues: Sequence[str], limit: int, wait_s: float) -> bool:
+        """Receive until `limit` undelivered messages are due. Return whether anything was received."""
+        wanted, has_received = limit - len(self._due(queues)), False
+        first = next(self._turn) % max(1, len(queues))  # no queue may starve
+        for queue in (*queues[first:], *queues[:first]):
+            for source in self._sources(queue):
+                if wanted <= 0:
+                    return has_received
+                began = time.monotonic()
+                got = self._receive(source, wanted, self._lease_s + wait_s, wait_s if wanted == limit else 0.0)
+                has_received = has_received or bool(got)
+                for received in got:
+                    wanted -= self._admit(queue, source, received, began + self._lease_s + wait_s)
+        return has_received
+
+    def _admit(self, queue: str, source: str, received: Received, lease_until: float) -> bool:
+        """Keep a received message for delivery, or postpone it. Return whether it is due."""
+        envelope, lost = decode_envelope(received.data, queue), received.deliveries - 1
+        is_due = (envelope.message.eta_at or 0.0) <= time.time()
+        receipt = Receipt(next(self._keys), envelope.attempts + 1 + (lost if is_due else 0))
+        lease_until = math.inf if self.traits.connection_lease else lease_until
+        claim = _Claim(source, received, envelope, receipt, time.monotonic(), lease_until)
+        if not is_due and (lost or min(self.traits.delay_max_s, self._delay_max_s(source)) > 0):
+            self._requeue(claim, envelope)
+            return False
+        claim.envelope = envelope._replace(attempts=receipt.attempt)
+        with self._lock:
+            self._undelivered[receipt.key] = claim
+        return is_due
+
+    def _deliver(self, queues: Sequence[str], limit: int) -> list[Delivery]:
+        """Deliver due messages. While the state store is unavailable, they stay undelivered."""
+        due = self._due(queues)[:limit]
+        if not due:
+            return []
+        cancelled = self.state.cancelled([claim.envelope.message.id for claim in due])
+        redelivered = [claim for claim in due if claim.received.deliveries > 1]
+        if redelivered and self._store is not None:
+            with self._store.session() as kv:
+                counts = kv.get_many([self._runs_key(claim) for claim in redelivered])
+            for claim, count in zip(redelivered, counts, strict=True):
+                claim.lost_runs = int(count or 0)
+        deliveries: list[Delivery] = []
+        with self._lock:
+            for claim in due:
+                if self._undelivered.pop(claim.receipt.key, None) is None:
+                    continue  # another thread was faster
+                self._claims[claim.receipt.key] = claim
+                message, attempt, crashes, history, _, _ = claim.envelope = self._with_lost_deliveries(claim)
+                is_cancelled = message.id in cancelled
+                deliveries.append(Delivery(message, claim.receipt, crashes, attempt > 1, is_cancelled, False, history))
+        return deliveries
+
+    def _with_lost_deliveries(self, claim: _Claim) -> Envelope:
+        """Add the deliveries whose leases ended to the crash count and the run history."""
+        envelope, deliveries = claim.envelope, claim.received.deliveries
+        if deliveries == 1:
+            return envelope
+        crashes = claim.lost_runs if self._store is not None else max(0, deliveries - 1 - _FREE_DELIVERIES)
+        history = envelope.history
+        for _ in range(max(1, crashes)):
+            history = after(history, Cause.WORKER_LOST if claim.lost_runs else Cause.HELD_BY_LOST_WORKER)
+        return envelope._replace(crashes=envelope.crashes + crashes, history=history)
+
+    def _runs_key(self, claim: _Claim) -> str:
+        """Return the key that counts the runs of a stored message that have not ended."""
+        assert self._store is not None
+        return self._store.key("runs", sha256(claim.received.data).hexdigest()[:32])
+
+    def note_running(self, keys: Sequence[int]) -> None:
+        """Record in the state store which messages are running, so that only they count a crash if this process dies."""
+        if self._store is None:
+            return
+        with self._store.session() as kv:
+            for key in self._running.symmetric_difference(keys):
+                claim = self._claims.get(key)
+                if claim is not None:
+                    kv.set(self._runs_key(claim), b"%d" % (claim.lost_runs + (key in keys)), _RUNS_S)
+        self._running = set(keys)
+
+    # ---------------------------------------------------------------- leases and settlement
+
+    def _claim_of(self, receipt: Receipt) -> _Claim | None:
+        claim = self._claims.get(receipt.key)
+        return claim if claim is not None and claim.receipt == receipt else None
+
+    def _drop(self, claims: Iterable[_Claim]) -> None:
+        with self._lock:
+            for claim in claims:
+                self._claims.pop(claim.receipt.key, None)
+                self._undelivered.pop(claim.receipt.key, None)
+
+    def _apply(self, claims: Iterable[_Claim], hook: Callable[[str, list[Any]], Collection[Any]]) -> list[_Claim]:
+        """Call a hook with the handles of each queue, and return the claims that it reports as lost."""
+        by_source: dict[str, dict[Any, _Claim]] = defaultdict(dict)
+        for claim in claims:
+            by_source[claim.source][claim.received.handle] = claim
+        return [batch[handle] for source, batch in by_source.items() for handle in hook(source, list(batch))]
+
+    def _renew_claims(self, claims: Sequence[_Claim], lease_s: float) -> list[_Claim]:
+        """Renew leases, forget the lost claims, and return the others."""
+        now = time.monotonic()
+        # Where a late renewal could succeed although another consumer has the message, the clock decides.
+        lost = [claim for claim in claims if claim.lease_until <= now and not self.traits.detects_lost_leases]
+        rest = [claim for claim in claims if claim.lease_until > now or self.traits.detects_lost_leases]
+        lost += self._apply(rest, lambda source, handles: self._renew(source, handles, lease_s))
+        self._drop(lost)
+        lost_keys = {claim.receipt.key for claim in lost}
+        held = [claim for claim in rest if claim.receipt.key not in lost_keys]
+        for claim in () if self.traits.connection_lease else held:
+            claim.lease_until = now + lease_s
+        return held
+
+    def _still_held(self, claims: Sequence[_Claim]) -> list[_Claim]:
+        """Return the claims that are still held. The system is asked only about those whose lease has ended."""
+        now = time.monotonic()
+        late = [claim for claim in claims if claim.lease_until <= now]
+        lost = {claim.receipt for claim in late} - {claim.receipt for claim in self._renew_claims(late, self._lease_s)}
+        return [claim for claim in claims if claim.receipt not in lost]
+
+    def extend(self, receipts: Sequence[Receipt], lease_s: float) -> Sequence[Receipt]:
+        """Renew all leases of this process, and return those of `receipts` that are no longer held."""
+        with self._lock:
+            claims = [*self._claims.values(), *self._undelivered.values()]
+        with self._calling():
+            self._renew_claims(claims, lease_s)
+            self._return_undelivered()
+        return [receipt for receipt in receipts if self._claim_of(receipt) is None]
+
+    def _return_undelivered(self) -> None:
+        """Requeue messages that were held for too long, or that are due while this process takes none."""
+        now, wall = time.monotonic(), time.time()
+        with self._lock:
+            overdue = [
+                claim
+                for claim in self._undelivered.values()
+                if now > claim.claimed_at + _HOLD_S_MAX
+                or min(now - claim.claimed_at, wall - (claim.envelope.message.eta_at or 0.0)) > self._lease_s
+            ][:10]  # few at a time, because the next renewal must not be late
+            self._drop(overdue)
+        for claim in overdue:
+            self._requeue(claim, claim.envelope._replace(attempts=claim.envelope.attempts - 1))
+
+    def stale(self, receipts: Sequence[Receipt]) -> Sequence[Receipt]:
+        """Return those of `receipts` that are known to be no longer held."""
+        with self._calling():
+            self._still_held([claim for claim in map(self._claim_of, receipts) if claim is not None])
+        return [receipt for receipt in receipts if self._claim_of(receipt) is None]
+
+    def settle(self, settlements: Sequence[Settlement], then_take: Claim | None = None) -> Settled:
+        """Apply verdicts. Records and follow-ups are rejected: the caller writes them first."""
+        if any(each.records or each.follow_ups for each in settlements):
+            raise StoreRejected(f"{self.facts.name} cannot commit records or follow-ups together with a verdict")
+        verdicts: dict[Receipt, Ack | Release | Bury] = {}
+        stale: list[Receipt] = []
+        for each in settlements:
+            if each.receipt is not None and (each.receipt in verdicts or self._claim_of(each.receipt) is None):
+                stale.append(each.receipt)
+            elif each.receipt is not None:
+                verdicts[each.receipt] = each.verdict
+        with self._calling():
+            # The order of the keys is the order in which the messages were taken.
+            held = self._still_held([claim for claim in map(self._claim_of, sorted(verdicts)) if claim is not None])
+            done: set[Receipt] = set()
+            for claim in held:
+                verdict = verdicts[claim.receipt]
+                if not isinstance(verdict, Ack):
+                    if self._bury(claim, verdict) if isinstance(verdict, Bury) else self._return(claim, verdict):
+                        done.add(claim.receipt)
+                    self._drop([claim])
+                    self._wake()
+            acked = [claim for claim in held if isinstance(verdicts[claim.receipt], Ack)]
+            done |= {claim.receipt for claim in acked} - {claim.receipt for claim in self._apply(acked, self._ack)}
+            self._drop(acked)
+        return Settled((*stale, *(receipt for receipt in verdicts if receipt not in done)))
+
+    def _return(self, claim: _Claim, verdict: Release) -> bool:
+        if verdict == Release() and self._releases_in_place(claim.source):
+            self._release(claim.source, [claim.received.handle])
+            return True
+        old = claim.envelope
+        message = replace(old.message, eta_at=time.time() + verdict.after_s) if verdict.after_s > 0 else old.message
+        history = after(old.history, verdict.interruption)
+        return self._requeue(
+            claim, old._replace(message=message, crashes=old.crashes + verdict.crashed, history=history)
+        )
+
+    def _bury(self, claim: _Claim, verdict: Bury) -> bool:
+        envelope = claim.envelope._replace(crashes=claim.envelope.crashes + verdict.crashed)
+        letter = QueueItem(encode_dead_letter(envelope, verdict, claim.received.data))
+        return self._move(claim.source, claim.received.handle, PARKED_QUEUE if verdict.parked else DEAD_QUEUE, letter)
+
+    # ---------------------------------------------------------------- administration
+
+    def depth(self, queues: Sequence[str] = ()) -> Sequence[Depth]:
+        """Count the messages of `queues`, or of all queues that the system can list."""
+        with self._calling():
+            letters = self._dead_letters.read()
+            if not queues:
+                listed = {*self._queues(), *(letter.message.queue for letter in letters)}
+                extra = {source for queue in listed for source in self._sources(queue) if source != queue}
+                queues = list(listed - extra - {DEAD_QUEUE, PARKED_QUEUE})
+            paused = self.state.paused(queues)
+            depths: list[Depth] = []
+            for queue in sorted(set(queues)):
+                counts = [self._count(source) for source in self._sources(queue)]
+                ready, delayed = sum(each.ready for each in counts), sum(each.delayed for each in counts)
+                claimed = sum(each.claimed for each in counts) if self.traits.counts_all else len(self._own(queue))
+                parked = [letter.parked for letter in letters if letter.message.queue == queue]
+                depths.append(Depth(queue, ready, delayed, claimed, parked.count(False), sum(parked), queue in paused))
+        return depths
+
+    def _own(self, queue: str) -> list[_Claim]:
+        with self._lock:
+            return [claim for claim in self._claims.values() if claim.envelope.message.queue == queue]
+
+    def peek(self, queue: str, limit: int, state: WaitingState | None = None) -> Sequence[Waiting]:
+        """List the ready messages, if `facts.peeks`, and those that this object has claimed."""
+        found: list[Waiting] = []
+        with self._calling():
+            for source in self._sources(queue) if state in {None, "ready"} else ():
+                envelopes = [decode_envelope(data, queue) for data in self._peek(source, limit) or ()]
+                found += [Waiting(each.message, "ready", None, each.attempts, each.crashes) for each in envelopes]
+        if state in {None, "claimed"}:
+            envelopes = [claim.envelope for claim in self._own(queue)]
+            found += [Waiting(each.message, "claimed", None, each.attempts, each.crashes) for each in envelopes]
+        return found[:limit]
+
+    def purge(self, queue: str) -> int:
+        """Delete the ready messages, and the delayed ones if `facts.purges_delayed`. Return their number."""
+        with self._calling():
+            return sum(self._purge(source) for source in self._sources(queue))
+
+    def dead(self, queue: str | None, limit: int) -> Sequence[DeadLetter]:
+        """List dead letters, newest first."""
+        with self._calling():
+            letters = [letter for letter in self._dead_letters.read() if queue in {None, letter.message.queue}]
+        return sorted(letters, key=lambda letter: -letter.buried_at)[:limit]
+
+    def revive(self, ids: Sequence[str] = (), *, parked_tasks: Sequence[str] = ()) -> int:
+        """Return dead letters to their queues, and return their number."""
+        wanted, tasks = set(ids), set(parked_tasks)
+        queues = (DEAD_QUEUE, PARKED_QUEUE) if wanted else (PARKED_QUEUE,) if tasks else ()
+        # Workers revive parked messages on the thread that renews their leases.
+        limit_s = math.inf if wanted else self._lease_s / 3
+        return self._revive(
+            queues, lambda each: each.message.id in wanted or (each.parked and each.message.task in tasks), limit_s
+        )
+
+    def _revive(self, queues: Sequence[str], matches: Callable[[DeadLetter], bool], limit_s: float = math.inf) -> int:
+        with self._calling():
+            count = self._dead_letters.remove(queues, matches, self._outgoing, limit_s)
+        self._wake()
+        return count
+
+    def may_have_parked(self) -> bool:
+        """Return True twice a minute. Looking for parked messages costs requests."""
+        is_time = time.monotonic() >= self._parked_check_at
+        if is_time:
+            self._parked_check_at = time.monotonic() + _PARKED_CHECK_S
+        return is_time
+
+    def sweep(self) -> int:
+        """Delete expired dead letters, once per hour. Return 0, because the system itself ends leases."""
+        keep_s = self.options.get("dead_expires_s")
+        if keep_s and time.monotonic() >= self._expiry_check_at:
+            self._expiry_check_at, oldest = time.monotonic() + _EXPIRY_CHECK_S, time.time() - keep_s
+            with self._calling():
+                self._dead_letters.remove((DEAD_QUEUE,), lambda each: each.buried_at < oldest, None, self._lease_s / 3)
+        return 0
+
+    def drop(self, ids: Sequence[str]) -> int:
+        """Delete dead letters, and return their number."""
+        wanted = set(ids)
+        with self._calling():
+            return self._dead_letters.remove((DEAD_QUEUE, PARKED_QUEUE), lambda each: each.message.id in wanted, None)
+
+    def pause(self, queue: str, paused: bool) -> None:
+        """Stop or resume deliveries from a queue. Raises StoreRejected for a pause without a state store."""
+        self.state.pause(queue, paused)
+        self._wake()
+
+    def cancel(self, ids: Sequence[str], keep_s: float = 86400.0) -> None:
+        """Mark tasks as revoked in the state store, if there is one."""
+        if self.state.has_store:
+            self.state.cancel(ids, keep_s)
+            wanted = set(ids)
+            self._revive((PARKED_QUEUE,), lambda each: each.message.id in wanted)

@@ -1,0 +1,271 @@
+"""The Amazon SQS broker: ``sqs://`` or ``sqs://KEY:SECRET@[host:port]``, on boto3.
+
+The body of an SQS message is Celery's JSON envelope. Celery encodes it with base64 once more, and reads both forms.
+"""
+
+from __future__ import annotations
+
+import base64
+import binascii
+import json
+import math
+import re
+import threading
+import time
+import uuid
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from typing import Any
+
+import boto3  # pyright: ignore[reportMissingImports]
+from botocore import exceptions  # pyright: ignore[reportMissingImports]
+from botocore.config import Config  # pyright: ignore[reportMissingImports]
+
+from celeriac.adapters.base.dead_letters import DEAD_QUEUE, PARKED_QUEUE
+from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected, StoreUnavailable
+from celeriac.adapters.base.queues import QueueItem, Received, Traits
+from celeriac.adapters.base.simple_broker import SimpleBroker
+from celeriac.model.errors import CeleriacError
+from celeriac.model.message import Depth
+from celeriac.model.urls import parse_url
+
+_BYTES_MAX = 1024 * 1024
+"""The limit of one message, and of all messages in a batch."""
+_BATCH = 10
+_RETENTION_S = 14 * 86400
+_TRAITS = Traits("sqs", "replicas", delay_max_s=900.0, message_bytes_max=_BYTES_MAX, long_polls=True, poll_s=1.0)
+_MISCONFIGURED = re.compile(
+    r"AccessDenied|InvalidClientTokenId|SignatureDoesNotMatch|UnrecognizedClient|InvalidSecurity"
+)
+_REJECTED = re.compile(r"InvalidParameterValue|InvalidMessageContents|BatchRequestTooLong|MissingParameter")
+_NO_QUEUE = re.compile(r"NonExistentQueue|QueueDoesNotExist")
+_NOT_ALLOWED = re.compile("[\x00-\x08\x0b\x0c\x0e-\x1f\ufffe\uffff]")
+_COUNTS = ("ApproximateNumberOfMessages", "ApproximateNumberOfMessagesDelayed", "ApproximateNumberOfMessagesNotVisible")
+
+
+def _code(exc: Exception) -> str:
+    return str(getattr(exc, "response", {}).get("Error", {}).get("Code", ""))
+
+
+class SqsBroker(SimpleBroker):
+    """Standard and FIFO queues, with Celery's queue names and transport options.
+
+    Without keys in the URL, boto3 finds the credentials, such as those of an IAM role.
+    """
+
+    def __init__(self, url: str, options: Mapping[str, Any]) -> None:
+        parsed = parse_url(url)
+        self._keys_in_url = {"aws_access_key_id": parsed.user, "aws_secret_access_key": parsed.password}
+        self._endpoint = None
+        if parsed.host:
+            port, is_secure = parsed.port or options.get("port"), options.get("is_secure")
+            scheme = "https" if is_secure or (is_secure is None and port in {None, 443}) else "http"
+            self._endpoint = f"{scheme}://{parsed.host}{f':{port}' if port else ''}"
+        self._region = options.get("region") or boto3.Session().region_name or "us-east-1"
+        self._prefix = str(options.get("queue_name_prefix") or "")
+        self._predefined: Mapping[str, Mapping[str, Any]] = options.get("predefined_queues") or {}
+        self._urls: dict[str, str] = {}
+        self._clients: dict[tuple[Any, ...], tuple[Any, float]] = {}
+        self._creating = threading.Lock()
+        super().__init__(url, options, _TRAITS, f"sqs://{parsed.host or ''}/{self._region}/{self._prefix}")
+
+    def _connect(self) -> None:
+        self._clients, self._creating = {}, threading.Lock()
+        if not self._predefined:  # their policies often allow nothing but sending and receiving
+            self._find(DEAD_QUEUE)
+
+    def _disconnect(self) -> None:
+        for client, _ in list(self._clients.values()):
+            client.close()
+
+    def _translate(self, exc: Exception) -> type[CeleriacError]:
+        if isinstance(exc, (exceptions.NoCredentialsError, exceptions.PartialCredentialsError)):
+            return StoreMisconfigured
+        if _NO_QUEUE.search(_code(exc)):
+            self._urls.clear()  # it was deleted, so the retry creates it
+        if _MISCONFIGURED.search(_code(exc)):
+            return StoreMisconfigured
+        return StoreRejected if _REJECTED.search(_code(exc)) else StoreUnavailable
+
+    def notices(self) -> Sequence[str]:
+        """Return the notices to log when a worker starts."""
+        missing = [self._name(queue) for queue in (DEAD_QUEUE, PARKED_QUEUE) if not self._entry(queue)]
+        if not (self._predefined and missing):
+            return super().notices()
+        return [
+            *super().notices(),
+            f"predefined_queues lacks {' and '.join(missing)}, so a dead letter stays claimed by its worker; add them",
+        ]
+
+    # ---------------------------------------------------------------- clients and queues
+
+    def _name(self, queue: str) -> str:
+        name = self._prefix + queue
+        stem = name.removesuffix(".fifo")
+        return re.sub(r"[^A-Za-z0-9_-]", "_", stem.replace(".", "-")) + name[len(stem) :]
+
+    def _entry(self, queue: str) -> Mapping[str, Any]:
+        return self._predefined.get(self._name(queue)) or self._predefined.get(queue) or {}
+
+    def _client(self, queue: str) -> Any:
+        entry, keys = self._entry(queue), self._keys_in_url
+        if entry.get("access_key_id"):
+            keys = {"aws_access_key_id": entry["access_key_id"], "aws_secret_access_key": entry["secret_access_key"]}
+        region = entry.get("region") or self._region
+        identity = (region, *keys.values())
+        with self._creating:  # boto3 sessions are not thread-safe, unlike their clients
+            client, until = self._clients.get(identity, (None, 0.0))
+            if time.monotonic() >= until:
+                client, until = self._clients[identity] = self._new_client(region, keys)
+        return client
+
+    def _new_client(self, region: str, keys: Mapping[str, Any]) -> tuple[Any, float]:
+        """Return a client, and the monotonic time at which it needs new credentials."""
+        limits = {"connect_timeout": self.timeout_s, "read_timeout": self.timeout_s + 5}
+        config = Config(**{**limits, "retries": {"max_attempts": 1}, **self.options.get("client-config", {})})
+        session, until = boto3.Session(region_name=region, **keys), math.inf
+        if role := self.options.get("sts_role_arn"):
+            life_s = int(self.options.get("sts_token_timeout", 900))
+            until = time.monotonic() + life_s - max(60, self.options.get("sts_token_buffer_time", 0))
+            sts = session.client("sts", config=config)
+            got = sts.assume_role(RoleArn=role, RoleSessionName="Celery", DurationSeconds=life_s)["Credentials"]
+            session = boto3.Session(got["AccessKeyId"], got["SecretAccessKey"], got["SessionToken"], region)
+        return session.client("sqs", endpoint_url=self._endpoint, config=config), until
+
+    def _find(self, queue: str) -> str | None:
+        """Return the URL of a queue, or None if it does not exist."""
+        if self._predefined:
+            return self._entry(queue).get("url")
+        if queue not in self._urls:
+            try:
+                self._urls[queue] = self._client(queue).get_queue_url(QueueName=self._name(queue))["QueueUrl"]
+            except exceptions.ClientError as exc:
+                if not _NO_QUEUE.search(_code(exc)):
+                    raise
+        return self._urls.get(queue)
+
+    def _url(self, queue: str) -> str:
+        """Return the URL of a queue, which is created if necessary."""
+        url, name = self._find(queue), self._name(queue)
+        if url is None:
+            if self._predefined:
+                raise StoreRejected(f"the queue {name!r} is not in the transport option predefined_queues; add it")
+            attributes = {
+                "VisibilityTimeout": str(int(self.options.get("visibility_timeout") or 1800)),
+                "MessageRetentionPeriod": str(_RETENTION_S),
+                **({"FifoQueue": "true"} if name.endswith(".fifo") else {}),
+                **self.options.get("sqs-creation-attributes", {}),
+            }
+            tags = {"tags": self.options["queue_tags"]} if self.options.get("queue_tags") else {}
+            url = self._client(queue).create_queue(QueueName=name, Attributes=attributes, **tags)["QueueUrl"]
+            self._urls[queue] = url
+        return str(url)
+
+    def _queues(self) -> Iterable[str]:
+        names: Iterable[str] = self._predefined
+        prefix = self._name("")
+        if not self._predefined:
+            pages = self._client("").get_paginator("list_queues").paginate(QueueNamePrefix=prefix)
+            names = [url.rpartition("/")[2] for page in pages for url in page.get("QueueUrls", ())]
+        return [name.removeprefix(prefix) for name in names]
+
+    def _delay_max_s(self, queue: str) -> float:
+        return 0.0 if queue.endswith(".fifo") else math.inf
+
+    def _releases_in_place(self, queue: str) -> bool:
+        return queue.endswith(".fifo")
+
+    # ---------------------------------------------------------------- messages
+
+    def _send(self, queue: str, messages: Sequence[QueueItem]) -> None:
+        for batch in _batches([_entry_of(message, queue.endswith(".fifo")) for message in messages]):
+            reply = self._client(queue).send_message_batch(QueueUrl=self._url(queue), Entries=batch)
+            for failed in reply.get("Failed", ()):
+                error = StoreRejected if failed["SenderFault"] else StoreUnavailable
+                raise error(f"SQS refused a message for {queue!r}: {failed['Code']}: {failed.get('Message', '')}")
+
+    def _receive(self, queue: str, limit: int, lease_s: float, wait_s: float) -> Sequence[Received]:
+        # SQS waits in whole seconds. Even the shortest wait asks all its servers, whereas no wait asks only some.
+        reply = self._client(queue).receive_message(
+            QueueUrl=self._url(queue),
+            MaxNumberOfMessages=min(limit, _BATCH),
+            VisibilityTimeout=math.ceil(lease_s),
+            WaitTimeSeconds=round(wait_s),
+            AttributeNames=["ApproximateReceiveCount"],
+        )
+        return [
+            Received(each["ReceiptHandle"], _data_of(each["Body"]), int(each["Attributes"]["ApproximateReceiveCount"]))
+            for each in reply.get("Messages", ())
+        ]
+
+    def _ack(self, queue: str, handles: Sequence[Any]) -> Collection[Any]:
+        return self._for_handles("delete_message_batch", queue, handles)
+
+    def _renew(self, queue: str, handles: Sequence[Any], lease_s: float) -> Collection[Any]:
+        return self._for_handles(
+            "change_message_visibility_batch", queue, handles, VisibilityTimeout=math.ceil(lease_s)
+        )
+
+    def _for_handles(self, method: str, queue: str, handles: Sequence[Any], **fields: int) -> list[Any]:
+        """Call a batch method, and return the handles that SQS does not accept."""
+        lost: list[Any] = []
+        for batch in _batches([{"ReceiptHandle": handle, **fields} for handle in handles]):
+            for failed in getattr(self._client(queue), method)(QueueUrl=self._url(queue), Entries=batch).get(
+                "Failed", ()
+            ):
+                if not failed["SenderFault"]:
+                    raise StoreUnavailable(f"SQS failed on a message of {queue!r}: {failed['Code']}")
+                lost.append(batch[int(failed["Id"])]["ReceiptHandle"])
+        return lost
+
+    def _count(self, queue: str) -> Depth:
+        url = self._find(queue)
+        if url is None:
+            return Depth(queue)
+        counts = self._client(queue).get_queue_attributes(QueueUrl=url, AttributeNames=list(_COUNTS))["Attributes"]
+        ready, delayed, claimed = (int(counts[name]) for name in _COUNTS)
+        return Depth(queue, ready, delayed, claimed)
+
+
+def _entry_of(outgoing: QueueItem, is_fifo: bool) -> dict[str, Any]:
+    text = outgoing.data.decode(errors="replace")
+    if text.encode() != outgoing.data or _NOT_ALLOWED.search(text):
+        text = base64.b64encode(outgoing.data).decode()
+    message = outgoing.message
+    properties = json.loads(message.properties or b"{}") if message is not None else {}
+    entry = {"MessageBody": text}
+    if "MessageGroupId" in properties:
+        entry["MessageGroupId"] = str(properties["MessageGroupId"])
+    if not is_fifo:
+        return {**entry, "DelaySeconds": math.ceil(outgoing.delay_s)} if outgoing.delay_s else entry
+    if message is not None and (message.eta_at or 0.0) > time.time():
+        entry["MessageGroupId"] = uuid.uuid4().hex  # a worker holds it until it is due, which blocks its group
+    # SQS would drop a retry or a requeued copy that had the caller's id.
+    given = properties.get("MessageDeduplicationId") if outgoing.is_new and not _is_retry(outgoing) else None
+    return {"MessageGroupId": "default", **entry, "MessageDeduplicationId": str(given or uuid.uuid4())}
+
+
+def _is_retry(outgoing: QueueItem) -> bool:
+    return outgoing.message is not None and bool(json.loads(outgoing.message.headers or b"{}").get("retries"))
+
+
+def _batches(entries: Sequence[dict[str, Any]]) -> Iterator[list[dict[str, Any]]]:
+    """Split entries into batches within the limits on number and size, and give them their ids."""
+    batch: list[dict[str, Any]] = []
+    total = 0
+    for entry in entries:
+        size = len(entry.get("MessageBody", "").encode())
+        if batch and (len(batch) == _BATCH or total + size > _BYTES_MAX):
+            yield batch
+            batch, total = [], 0
+        batch.append({**entry, "Id": str(len(batch))})
+        total += size
+    if batch:
+        yield batch
+
+
+def _data_of(body: str) -> bytes:
+    data = body.encode()
+    try:
+        return base64.b64decode(data, validate=True)
+    except binascii.Error:
+        return data

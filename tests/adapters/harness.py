@@ -1,0 +1,343 @@
+"""The tests that every broker and result store passes. A test module describes its system and calls `tests_of`.
+
+CONTRIBUTING.md has the recipe.
+"""
+
+from __future__ import annotations
+
+import importlib.util
+import json
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import time
+import uuid
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, Literal
+
+import pytest
+
+from celeriac import Celeriac, chord, group
+from celeriac.adapters.table import backend_row, broker_row
+from celeriac.exceptions import ChordError, OperationalError, TaskRevokedError
+from celeriac.model.ports import KvAtomic
+from celeriac.result import GroupResult
+from celeriac.settings.adapters import make_backend, make_broker
+from celeriac.testing.backend_suite import BackendSuite
+from celeriac.testing.broker_suite import BrokerSuite
+from celeriac.testing.bus_suite import BusSuite
+from celeriac.testing.joins_suite import JoinsSuite
+from celeriac.testing.kv_suite import KvSuite
+from servers import catalog
+from waiting import SCALE, eventually
+
+HERE = Path(__file__).parent
+ROOT = HERE.parents[1]
+WAIT_S = 30 * SCALE
+
+
+@dataclass(frozen=True)
+class Place:
+    """What a fresh store is made from."""
+
+    folder: Path
+    port: int
+    """The server's port on 127.0.0.1."""
+    name: str = field(default_factory=lambda: f"t{uuid.uuid4().hex[:12]}")
+    """A unique name of letters and digits, for a database, bucket or prefix."""
+
+
+@dataclass(frozen=True)
+class System:
+    title: str
+    role: Literal["broker", "store"]
+    settings: Callable[[Place], dict[str, Any]]
+    """Returns the Celery settings, as JSON values, for a fresh store. It must not need the server."""
+    server: str = ""
+    """A module of `servers.catalog`; empty if there is no server."""
+    driver: str = ""
+    """The module without which the tests are skipped."""
+    prepare: Callable[[Place], object] = lambda place: None
+    """Creates what the adapter, or Celery, expects to exist, such as a bucket."""
+    no_celery: str = ""
+    """Why real Celery cannot be tested on this system; empty if it can."""
+    skips: Mapping[str, str] = field(default_factory=dict)
+    """By part of a test's name, why it cannot pass on this server."""
+    tested_on: str = ""
+    """Overrides the server's description in the documentation."""
+
+    def has_driver(self) -> bool:
+        try:
+            return not self.driver or importlib.util.find_spec(self.driver) is not None
+        except ModuleNotFoundError:
+            return False
+
+    def fresh(self, folder: Path) -> dict[str, Any]:
+        """Return the settings for a new, empty store. Skips the test without the driver or the server."""
+        if not self.has_driver():
+            pytest.skip(f"{self.driver} is not installed; `make test-adapters` runs this test")
+        if self.server and not catalog.is_installed(self.server):
+            pytest.skip(f"{self.server} is not installed; run scripts/servers install {self.server}")
+        place = Place(folder, catalog.port_of(self.server) if self.server else 0)
+        self.prepare(place)
+        return self.settings(place)
+
+    def adapter(self, settings: Mapping[str, Any]) -> Any:
+        """Return the unopened adapter for these settings."""
+        app = Celeriac("adapter", set_as_current=False)
+        app.conf.update(settings)
+        return (make_broker if self.role == "broker" else make_backend)(app.conf)
+
+
+def tests_of(system: System) -> dict[str, Any]:
+    """Return the test classes of a system, to be added to the globals of its test module."""
+    if system.role == "broker":
+        suites = {"Broker": BrokerSuite, "Bus": BusSuite}
+    else:
+        suites = {"Backend": BackendSuite, "Kv": KvSuite, "Chords": JoinsSuite}
+    bases = {name: (Conformance, suite) for name, suite in suites.items()}
+    bases["EndToEnd"] = (BrokerEndToEnd if system.role == "broker" else StoreEndToEnd,)
+    return {f"Test{name}": type(f"Test{name}", each, {"system": system}) for name, each in bases.items()}
+
+
+class SystemTests:
+    system: System
+
+    @pytest.fixture(autouse=True)
+    def _skip_what_cannot_pass(self, request):
+        for part, reason in {"half_of_all": "is polled", **self.system.skips}.items():
+            if part in f"{type(self).__name__}::{request.node.name}":
+                pytest.skip(f"{self.system.title}: {reason}")
+
+
+class Conformance(SystemTests):
+    """Connects a shipped suite to a system."""
+
+    shared = True
+    histories = 5
+
+    def new_url(self, folder):
+        settings = self.system.fresh(folder)
+        if self.system.role == "broker":
+            url, options = settings["broker_url"], dict(settings.get("broker_transport_options", {}))
+            row = broker_row(url)
+            if row.needs_state:
+                options["state"] = settings.get("state_backend") or (folder / "state").as_uri()
+        else:
+            url, options = settings["result_backend"], dict(settings.get("result_backend_transport_options", {}))
+            row = backend_row(url)
+        module, _, name = row.path.partition(":")
+        type(self).adapter = getattr(importlib.import_module(f"celeriac.adapters.{module}"), name)
+        known = vars(self).setdefault("_options", {})
+        if url in known:  # stores that differ only in their options
+            url = f"{url}#{len(known)}"
+        known[url] = options | {name: settings[name] for name in row.settings if name in settings}
+        return url
+
+    def setup_method(self):
+        super().setup_method()
+        if isinstance(self, JoinsSuite) and not isinstance(self.joins, KvAtomic):
+            self.teardown_method()
+            pytest.skip("the suite is for counted chords, and this store polls them")
+
+    def options_for(self, url):
+        return self._options.get(url, {})
+
+
+def celery_python() -> Path:
+    name = "adapters-celery" if Path(sys.prefix).name == "adapters" else "celery"
+    folders = [ROOT / ".venvs" / name, *filter(None, [os.environ.get("CELERIAC_CELERY_VENV")])]
+    found = [path for folder in folders if (path := Path(folder) / "bin/python").exists()]
+    return found[0] if found else pytest.skip("real Celery is not installed; run `make peers`")
+
+
+class Stage:
+    """A folder with the app of `jobs`, a client, and workers of both libraries."""
+
+    def __init__(self, folder: Path, settings: dict[str, Any], stack: ExitStack) -> None:
+        self.folder, self.stack = folder, stack
+        shutil.copy(HERE / "jobs.py", folder)
+        (folder / "settings.json").write_text(json.dumps(settings))
+        self.app = Celeriac("client", set_as_current=False)
+        self.app.conf.update(settings)
+        stack.callback(self.app.close)
+
+    def task(self, name: str, *args: Any) -> Any:
+        return self.app.signature(f"jobs.{name}", args)
+
+    def worker(self, library: str = "celeriac") -> subprocess.Popen[bytes]:
+        """Start a worker without waiting for it. Its log is shown if the test fails."""
+        python, options = sys.executable, ["-c", "2"]
+        if library == "celery":
+            python, options = celery_python(), ["-P", "solo", "--without-mingle", "--without-gossip"]
+        log = self.folder / f"{library}-{time.monotonic_ns()}.log"
+        with log.open("wb") as output:
+            process = subprocess.Popen(
+                [python, "-m", library, "-A", "jobs", "worker", "-l", "info", *options],
+                cwd=self.folder,
+                env={**os.environ, "LIBRARY": library},
+                stdout=output,
+                stderr=output,
+                start_new_session=True,
+            )
+        self.stack.callback(lambda: print(log.read_text(errors="replace")[-6000:]))
+        self.stack.callback(kill, process)
+        return process
+
+    def celery(self, code: str) -> Any:
+        """Evaluate an expression in a client of real Celery, and return its value."""
+        program = f"import json; from celery import *; from jobs import *; print(json.dumps({code}))"
+        done = subprocess.run(
+            [celery_python(), "-c", program],
+            cwd=self.folder,
+            env={**os.environ, "LIBRARY": "celery"},
+            capture_output=True,
+            text=True,
+            timeout=2 * WAIT_S,
+            check=False,
+        )
+        assert done.returncode == 0, done.stderr
+        return json.loads(done.stdout.splitlines()[-1])
+
+
+def kill(worker: subprocess.Popen[bytes]) -> None:
+    """Send SIGKILL to all processes of a worker."""
+    if worker.poll() is not None:
+        return
+    worker.send_signal(signal.SIGSTOP)
+    for pid in Path(f"/proc/{worker.pid}/task/{worker.pid}/children").read_text().split():
+        with suppress(ProcessLookupError):
+            os.kill(int(pid), signal.SIGKILL)
+    worker.kill()
+    worker.wait()
+
+
+class EndToEnd(SystemTests):
+    """Tests with real workers. The file system takes the role that is not under test."""
+
+    @contextmanager
+    def stage(self, folder: Path, **more: Any) -> Iterator[Stage]:
+        for name in ("queues", "results", "store"):
+            (folder / name).mkdir()
+        settings = self.system.fresh(folder / "store")
+        defaults = {"result_backend": (folder / "results").as_uri(), "state_backend": (folder / "state").as_uri()}
+        if self.system.role == "store":
+            folders = dict.fromkeys(("data_folder_in", "data_folder_out"), str(folder / "queues"))
+            defaults = {"broker_url": "filesystem://", "broker_transport_options": folders}
+        with ExitStack() as stack:
+            yield Stage(folder, {**defaults, "worker_lease_s": 4, **settings, **more}, stack)
+
+    @pytest.fixture
+    def running(self, tmp_path):
+        with self.stage(tmp_path) as stage:
+            yield stage
+
+    @pytest.fixture
+    def mixed(self, tmp_path):
+        if self.system.no_celery:
+            pytest.skip(f"{self.system.title}: {self.system.no_celery}")
+        with self.stage(tmp_path, worker_enable_remote_control=False) as stage:
+            yield stage
+
+    def kill_during_a_chord(self, stage: Stage) -> None:
+        first = stage.worker()
+        header = [stage.task("add", 1, 2), stage.task("wait_for", "gate") | stage.task("add", 0, 4).set(immutable=True)]
+        result = chord(header, stage.task("total"), app=stage.app).delay()
+        eventually((stage.folder / "gate.starts").exists, 30)
+        kill(first)
+        (stage.folder / "gate").touch()
+        stage.worker()
+        assert result.get(WAIT_S) == 7
+        assert len((stage.folder / "gate.starts").read_text().split()) >= 2
+
+    def test_a_server_that_is_down_gives_a_typed_error(self, tmp_path):
+        if not (self.system.server and self.system.has_driver()):
+            pytest.skip("needs a system with a server, and its driver")
+        adapter = self.system.adapter(self.system.settings(Place(tmp_path, catalog.free_port())))
+        with pytest.raises(OperationalError):
+            adapter.open()
+            adapter.take(["q"], 1, 0.0) if self.system.role == "broker" else adapter.read(["a"])
+        adapter.close()
+
+
+class BrokerEndToEnd(EndToEnd):
+    def test_a_killed_worker_loses_nothing_and_its_successor_obeys_delays_and_remote_control(self, running):
+        app = running.app
+        revoked = running.task("touch", "revoked").delay()
+        revoked.revoke()
+        self.kill_during_a_chord(running)
+        with pytest.raises(TaskRevokedError):
+            revoked.get(WAIT_S)
+        assert not (running.folder / "revoked").exists()
+        sent_at = time.time()
+        assert running.task("now").apply_async(countdown=1.5).get(WAIT_S) >= sent_at + 1.5
+        assert app.control.ping(timeout=WAIT_S, limit=1)
+
+    def test_a_celery_client_reaches_our_worker(self, mixed):
+        mixed.worker()
+        assert mixed.celery(f"(add.s(1, 2) | add.s(4)).delay().get({WAIT_S}, interval=0.05)") == 7
+
+    def test_our_client_reaches_a_celery_worker(self, mixed):
+        result = (mixed.task("add", 1, 2) | mixed.task("add", 4)).delay()
+        mixed.worker("celery")
+        assert result.get(WAIT_S) == 7
+
+
+class StoreEndToEnd(EndToEnd):
+    def test_a_killed_worker_loses_nothing_and_its_successor_stores_failures_groups_and_chords(self, running):
+        app, add = running.app, lambda x: running.task("add", x, x)
+        self.kill_during_a_chord(running)
+        with pytest.raises(ValueError, match="as requested"):
+            running.task("fail").delay().get(WAIT_S)
+        sent = group([add(1), add(2)], app=app).delay()
+        sent.save()
+        assert GroupResult.restore(sent.id, app=app).get(WAIT_S) == [2, 4]
+        nested = [add(1), add(2) | group([running.task("add", 1), running.task("add", 2)], app=app), add(3)]
+        assert chord(nested, running.task("total"), app=app).delay().get(WAIT_S) == 19
+        with pytest.raises((ChordError, ValueError), match="as requested"):
+            chord([add(1), running.task("fail")], running.task("total"), app=app).delay().get(WAIT_S)
+        limit = make_backend(app.conf).facts.value_bytes_max
+        if limit is not None and limit < 1 << 25:
+            with pytest.raises(OperationalError, match="bytes"):
+                running.task("sized", limit).delay().get(WAIT_S)
+
+    def test_a_celery_client_reads_our_results_and_we_run_its_chord(self, mixed):
+        if "celery.chord_unlock" not in mixed.app.tasks:
+            pytest.skip("needs the task celery.chord_unlock")
+        mixed.worker()
+        code = f"chord([add.s(1, 2), add.s(3, 4)], total.s()).delay().get({WAIT_S}, interval=0.05)"
+        assert mixed.celery(code) == 10
+
+    def test_we_read_the_results_of_a_celery_worker(self, mixed):
+        good, bad = mixed.task("add", 1, 2).delay(), mixed.task("fail").delay()
+        mixed.worker("celery")
+        assert good.get(WAIT_S) == 3
+        with pytest.raises(ValueError, match="as requested"):
+            bad.get(WAIT_S)
+
+
+def documented_row(system: System) -> str:
+    """Return the system's row in the tables of docs/guides/other-systems.md, from the facts that it declares."""
+    settings = system.settings(Place(Path("/data"), 1))
+    adapter = system.adapter({"state_backend": "file:///state", **settings})
+    facts, url = adapter.facts, settings["broker_url" if system.role == "broker" else "result_backend"]
+    row = (broker_row if system.role == "broker" else backend_row)(url)
+    survives = {"none": "nothing", "process": "process crash", "power": "power loss", "replicas": "machine loss"}
+    cells = [system.title, f"`{url.partition(':')[0]}://`", f"`{row.extra}`" if row.extra else "none"]
+    cells.append(survives[facts.durability])
+    if system.role == "broker":
+        limit = facts.body_bytes_max
+        cells += [facts.lease, "yes" if facts.ordered else "no", str(facts.priorities)]
+    else:
+        limit, is_atomic = facts.value_bytes_max, isinstance(adapter, KvAtomic)
+        cells += ["automatic" if facts.expires else "by cleanup", "yes" if is_atomic else "no"]
+    server = catalog.server(system.server) if system.server else None
+    cells.append("none" if limit is None else f"{limit // 1024:,} KiB")
+    cells.append(system.tested_on or (f"{server.kind} ({server.title})" if server else "no server needed"))
+    cells.append("no" if system.no_celery else "yes")
+    return f"| {' | '.join(cells)} |"

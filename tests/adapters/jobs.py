@@ -1,0 +1,52 @@
+"""The app of the adapter tests. It runs on Celeriac or on real Celery, with the settings in ``settings.json``."""
+
+import importlib
+import json
+import os
+import time
+from pathlib import Path
+
+library = importlib.import_module(os.environ.get("LIBRARY", "celeriac"))
+app = library.Celery("jobs")
+app.conf.update(json.loads(Path("settings.json").read_text()))
+
+
+@app.task
+def add(x, y):
+    return x + y
+
+
+@app.task
+def total(values):
+    return sum(total(each) if isinstance(each, list) else each for each in values)
+
+
+@app.task
+def fail():
+    raise ValueError("as requested")
+
+
+@app.task
+def now():
+    return time.time()
+
+
+@app.task
+def sized(size):
+    return "x" * size
+
+
+@app.task
+def wait_for(name):
+    """Note the start, then run until the file `name` exists."""
+    with Path(f"{name}.starts").open("a") as starts:
+        starts.write("started\n")
+    while not Path(name).exists():
+        time.sleep(0.05)
+    return name
+
+
+@app.task
+def touch(name):
+    Path(name).touch()
+    return name

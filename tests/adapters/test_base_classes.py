@@ -1,0 +1,76 @@
+"""The paths of the base classes that systems with fewer features take, tested on the file system."""
+
+import time
+from contextlib import closing
+
+from adapters import harness
+from celeriac.adapters.base.broker import BaseBroker
+from celeriac.adapters.base.kv_chords import PolledChords
+from celeriac.adapters.filesystem.backend import FileBackend
+from celeriac.adapters.filesystem.broker import FileBroker
+from celeriac.model.chords import Header, Part, Whole
+from celeriac.model.message import Message, Record
+from celeriac.model.ports import Bus
+from waiting import eventually
+
+PLAIN_STORE = """
+from celeriac.adapters.base.key_value import KeyValueBackend
+from celeriac.adapters.filesystem.backend import FileBackend
+
+class Plain(FileBackend):
+    _update, _chords = KeyValueBackend._update, KeyValueBackend._chords
+"""
+
+
+def opened(adapter):
+    adapter.open()
+    return closing(adapter)
+
+
+def test_a_delay_beyond_the_limit_of_the_system_is_never_cut_short(tmp_path):
+    for limit_s in (0.0, 0.05):
+        broker = FileBroker(f"filesystem://{tmp_path}/{limit_s}", {})
+        broker.traits = broker.traits._replace(delay_max_s=limit_s)
+        with opened(broker):
+            due_at = time.time() + 0.4
+            broker.publish([Message("a", "t", "q", b"{}", b"", eta_at=due_at)])
+            (got,) = broker.take(["q"], 1, harness.WAIT_S)
+            assert time.time() >= due_at
+            assert (got.redelivered, got.crashes) == (False, 0)
+
+
+def test_a_broker_without_a_state_store_says_what_is_missing(tmp_path):
+    broker = BaseBroker("some://", {}, "some://")
+    assert not isinstance(broker, Bus)
+    assert "set state_backend" in broker.notices()[0]
+    assert not FileBroker(f"filesystem://{tmp_path}", {}).notices()
+
+
+def test_a_polled_chord_is_completed_by_one_task_which_gets_the_results_again(tmp_path):
+    with opened(FileBackend(tmp_path.as_uri(), {})) as store:
+        chords, parts = PolledChords(store, store.formats), [Part("g", f"t{n}", n, b"%d" % n) for n in range(20)]
+        chords.expect(Header("g", 20))
+        assert not any(map(chords.join, parts[1:]))
+        whole = Whole(tuple(part.entry for part in parts))
+        assert chords.join(parts[0]) == whole
+        assert [chords.join(part) for part in parts[:2]] == [whole, None]
+
+
+def test_workflows_run_on_a_store_without_atomic_operations(tmp_path, monkeypatch):
+    (tmp_path / "plain_store.py").write_text(PLAIN_STORE)
+    monkeypatch.syspath_prepend(tmp_path)
+    tests = harness.StoreEndToEnd()
+    tests.system = harness.System("plain", "store", lambda place: {"result_backend": place.folder.as_uri()})
+    with tests.stage(tmp_path, override_backends={"file": "plain_store:Plain"}) as stage:
+        tests.test_a_killed_worker_loses_nothing_and_its_successor_stores_failures_groups_and_chords(stage)
+
+
+def test_cleanup_deletes_expired_results_and_keys_and_nothing_else(tmp_path):
+    with opened(FileBackend(tmp_path.as_uri(), {"result_expires_s": 0.05})) as store:
+        store.set("short", b"1", 0.05)
+        store.set("kept", b"2", None)
+        store.write([Record("a", "SUCCESS", b"1")])
+        (tmp_path / "celery.conf").write_text("not ours")
+        eventually(lambda: store.read(["a"]) == [None])
+        store.cleanup()
+        assert sorted(path.name for path in tmp_path.glob("c*")) == ["celeriac-kv-kept", "celery.conf"]
