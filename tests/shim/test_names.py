@@ -262,3 +262,20 @@ logging.getLogger("celeriac.worker").warning("")
         "celery hears proj.tasks",
         "celery hears celeriac.worker",
     ]
+
+
+def test_the_debugging_aids_work():
+    program = """
+import time
+from celery.contrib import rdb
+from celery.utils.debug import blockdetection, cry, memdump, sample_mem
+print(callable(rdb.set_trace), "MainThread" in cry(), sample_mem().endswith("MB"))
+memdump()
+try:
+    with blockdetection(0.01):
+        time.sleep(600)
+except RuntimeError as error:
+    print(error)
+"""
+    first, sample, _, blocked = say(program)
+    assert (first, sample[:15], blocked) == ("True True True", "- rss (sample):", "blocked for more than 0.01 s")

@@ -55,7 +55,7 @@ INSIDE: dict[str, tuple[str, str]] = {
         "import its class from celery.worker.consumer",
     ),
     "celery.utils": (
-        "abstract annotations debug deprecated graph quorum_queues static sysinfo term threads timer2",
+        "abstract annotations deprecated graph quorum_queues static sysinfo term threads timer2",
         "use the standard library or a third-party package",
     ),
 }

@@ -75,15 +75,14 @@ def worker_config(
         "start": start or conf["worker_start"],
         "workdir": conf.resolve_path(),
         "lease_s": conf.seconds("worker_lease_s") or 6.0,
-        "grace_s": _grace_s(conf, grace_s),
         "tasks_per_child_max": _first(max_tasks_per_child, conf["worker_max_tasks_per_child"]) or None,
         "memory_per_child_max_kib": _first(max_memory_per_child, conf["worker_max_memory_per_child"]) or None,
         "state_db": str(others.pop("statedb", None) or conf["worker_state_db"] or ""),
-        "waits_for_broker": conf["broker_connection_retry_on_startup"] is not False,
         "logfile": logfile or None,
         "events": _event_options(conf, others),
         "control_name": (conf["control_exchange"] or CONTROL_NAME) if conf["worker_enable_remote_control"] else None,
         "mails_failures": mail_options(conf) is not None,
+        **_lifetime_fields(conf, grace_s),
         **_log_fields(conf, log_json),
     }
     if loglevel is not None:
@@ -114,6 +113,14 @@ def _hostname(name: str) -> str:
             f"the node name (-n, --hostname) {name[:_SHOWN_MAX]!r} has characters that cannot be printed; remove them"
         )
     return name
+
+
+def _lifetime_fields(conf: Settings, grace_s: float | None) -> dict[str, Any]:
+    return {
+        "waits_for_broker": conf["broker_connection_retry_on_startup"] is not False,
+        "grace_s": _grace_s(conf, grace_s),
+        "soft_grace_s": conf.seconds("worker_soft_shutdown_timeout") or 0.0,
+    }
 
 
 def _log_fields(conf: Settings, as_json: bool | None) -> dict[str, Any]:

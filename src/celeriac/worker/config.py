@@ -60,6 +60,8 @@ class WorkerConfig(Struct, frozen=True):
     lease_s: float = 6.0
     grace_s: float | None = 25.0
     """Seconds that a warm shutdown waits for running tasks, or None for no limit."""
+    soft_grace_s: float = 0.0
+    """Seconds that a cold shutdown waits for running tasks, unless it is requested twice."""
     tasks_per_child_max: int | None = None
     memory_per_child_max_kib: int | None = None
     state_db: str = ""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import importlib
 import logging
 import os
 import resource
@@ -101,8 +102,7 @@ def adopt_multiprocessing(name: str, index: int | None = None) -> None:
 
     This runs the hooks of ``register_after_fork``, and sets the `name` and `index` of ``current_process()``.
     """
-    import multiprocessing.process  # noqa: F401 - a task may import it later
-
+    importlib.import_module("multiprocessing.process")  # a task may import it later
     for package in ("multiprocessing", "billiard"):
         process: Any = sys.modules.get(f"{package}.process")
         util: Any = sys.modules.get(f"{package}.util")

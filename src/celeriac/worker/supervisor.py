@@ -433,7 +433,7 @@ class _Supervisor:
             return _STARTING_S
         grace_s = self._config.grace_s
         if self._is_cold_stop:
-            return _EXIT_MARGIN_S
+            return self._config.soft_grace_s + _EXIT_MARGIN_S
         return inf if grace_s is None else grace_s + _EXIT_MARGIN_S
 
 

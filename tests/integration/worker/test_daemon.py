@@ -93,6 +93,13 @@ def test_root_may_not_accept_pickle(folder: Path, monkeypatch: pytest.MonkeyPatc
     assert (done.returncode, "C_FORCE_ROOT" in done.stderr) == (78, True)
 
 
+def test_a_receiver_ends_the_worker_with_its_exit_code(folder: Path) -> None:
+    with (folder / "process_jobs.py").open("a") as file:
+        file.write("\nfrom celeriac import exceptions, signals\n@signals.worker_init.connect\n")
+        file.write("def end(**_):\n    raise exceptions.WorkerShutdown(9)\n")
+    assert celeriac(folder, "worker", "-c1").returncode == 9
+
+
 def test_a_worker_that_may_not_wait_for_its_broker_exits(folder: Path) -> None:
     with socket.socket() as unused:
         unused.bind(("127.0.0.1", 0))

@@ -60,6 +60,16 @@ def test_a_worker_whose_terminal_is_closed_stops(tmp_path: Path) -> None:
         process.wait()
 
 
+def test_a_soft_shutdown_lets_the_running_task_finish(tmp_path: Path) -> None:
+    with running(tmp_path, "-c", "1", "--", "worker_soft_shutdown_timeout=600") as (app, worker):
+        result = app.send_task("process_jobs.wait_for_file", ("runs",))
+        eventually(lambda: lines(tmp_path / "runs"))
+        worker.process.send_signal(signal.SIGQUIT)
+        eventually(lambda: "cold shutdown" in worker.output())
+        (tmp_path / "runs.go").touch()
+        assert (result.get(timeout=WAIT_S), worker.process.wait(WAIT_S)) == ("done", 1)
+
+
 def test_a_remapped_sigterm_returns_the_running_task_and_remote_shutdown_stays_warm(tmp_path: Path) -> None:
     remapped = {"REMAP_SIGTERM": "SIGQUIT"}
     with running(tmp_path, "-c", "1", "--grace", "600", environment=remapped) as (app, worker):

@@ -234,8 +234,8 @@ def test_a_setting_without_effect_is_told_of_when_it_is_set_late():
 
 
 def test_settings_without_effect_are_reported_once_with_what_replaces_them():
-    app = make(worker_lost_wait=3.0, worker_soft_shutdown_timeout=4.0, beat_sync_every=1)
-    with pytest.warns(CeleriacWarning, match="worker_soft_shutdown_timeout: use worker_shutdown_grace_s") as seen:
+    app = make(worker_lost_wait=3.0, worker_pool_start_method="spawn", beat_sync_every=1)
+    with pytest.warns(CeleriacWarning, match="worker_pool_start_method: use worker_start") as seen:
         _ = app.conf.task_default_queue
     assert len(seen) == 1
     assert app.conf.without_effect()["beat_sync_every"] == "has no effect in this version yet"

@@ -89,9 +89,11 @@ class StopSignals:
 
     Args:
         grace_s: Seconds that a warm shutdown waits for running tasks, or None for no limit.
+        soft_grace_s: Seconds that the first request for a cold shutdown waits.
     """
 
-    def __init__(self, grace_s: float | None) -> None:
+    def __init__(self, grace_s: float | None, soft_grace_s: float) -> None:
+        self._soft_grace_s = soft_grace_s
         self._grace_s = grace_s
         self._count = 0
         self.is_cold = False
@@ -102,7 +104,10 @@ class StopSignals:
         self.is_cold = at_once = self._count > 1 or signalled.name == "SIGQUIT"
         code = 0 if signalled.name == "SIGTERM" else 1
         log.info("%s shutdown", "cold" if at_once else "warm", extra={"action": "shutdown", "signal": signalled.name})
-        return StopRequested(0.0 if at_once else self._grace_s, code)
+        if not at_once:
+            return StopRequested(self._grace_s, code)
+        grace_s, self._soft_grace_s = self._soft_grace_s, 0.0
+        return StopRequested(grace_s, code)
 
 
 _STEPS_MAX = 64
@@ -150,7 +155,7 @@ class Node:
         self._held: dict[Receipt, Delivery] = {}
         self._records: list[Record] = []
         self._exit: int | None = None
-        self._stops = StopSignals(config.grace_s)
+        self._stops = StopSignals(config.grace_s, config.soft_grace_s)
         self._start_failures = StartFailures()
         self._moved_at = clock.monotonic()
         self._log_received = log.isEnabledFor(logging.INFO)
