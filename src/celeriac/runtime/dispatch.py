@@ -8,7 +8,9 @@ import logging
 import time
 import weakref
 from collections.abc import Callable, Hashable, Iterable
-from typing import Any, NamedTuple, TypeVar, overload
+from typing import Any, TypeVar, overload
+
+from msgspec import Struct
 
 from celeriac.runtime.backoff import Backoff
 
@@ -20,7 +22,7 @@ _RETRY_MAX_S = 30.0
 logger = logging.getLogger("celeriac.signals")
 
 
-class _Subscription(NamedTuple):
+class _Subscription(Struct, frozen=True, eq=False):
     key: Hashable
     """The `dispatch_uid`, or else the identity of the receiver."""
     sender: Any
@@ -120,20 +122,21 @@ class Signal:
         Returns:
             A pair for each receiver that was called: the receiver, and what it returned or raised.
         """
+        named["signal"], named["sender"] = self, sender
+        return self.deliver(named)
+
+    def deliver(self, named: dict[str, Any]) -> list[tuple[Callable[..., Any], Any]]:
+        """Like `send`, but faster: `named` has all keyword arguments, including `signal` and `sender`."""
         responses: list[tuple[Callable[..., Any], Any]] = []
-        for subscription in tuple(self.receivers):
-            _, only, resolve, retry = subscription
-            receiver = resolve()
+        for each in self.receivers[:]:
+            receiver = each.resolve()
             if receiver is None:
-                self._remove(subscription)
+                self._remove(each)
                 continue
             try:
-                if only is not None and only != sender:
+                if each.sender is not None and each.sender != named["sender"]:
                     continue
-                if retry:
-                    response = self._call_until_it_returns(receiver, sender, named)
-                else:
-                    response = receiver(signal=self, sender=sender, **named)
+                response = self._call_until_it_returns(receiver, named) if each.retry else receiver(**named)
             except Exception as exc:
                 logger.exception("Receiver %s of signal %s raised %r", _name_of(receiver), self.name, exc)  # noqa: TRY401
                 response = exc
@@ -150,11 +153,11 @@ class Signal:
                 raise response
         return bool(responses)
 
-    def _call_until_it_returns(self, receiver: Callable[..., Any], sender: Any, named: dict[str, Any]) -> Any:
+    def _call_until_it_returns(self, receiver: Callable[..., Any], named: dict[str, Any]) -> Any:
         backoff = Backoff(_RETRY_FIRST_S, _RETRY_MAX_S)
         while True:
             try:
-                return receiver(signal=self, sender=sender, **named)
+                return receiver(**named)
             except Exception:
                 delay_s = backoff.next_delay()
                 logger.exception(

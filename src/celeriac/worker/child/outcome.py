@@ -280,7 +280,8 @@ class OutcomeBuilder(Struct, eq=False):
         self.signals.postrun(outcome)
         if outcome.state == states.REJECTED and outcome.error is not None and self._is_final_reject(outcome):
             self.signals.failure(outcome.error)
-        release(outcome.raised)
+        if outcome.raised is not None:
+            release(outcome.raised)
 
     def has_large_payloads(self) -> bool:
         """Return whether `performed` may block by writing to the blob store."""

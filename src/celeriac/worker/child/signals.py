@@ -55,26 +55,28 @@ class RunSignals:
     def __init__(self, run: Run, fields: RequestFields) -> None:
         self._run = run
         self._fields = fields
-        run.on_outcome = self.outcome
+        run.parent = get_current_run()
+        if task_success.receivers or task_failure.receivers or task_retry.receivers:
+            run.on_outcome = self.outcome
 
     def prerun(self) -> None:
         """Send `task_prerun`."""
         if task_prerun.receivers:
-            fields = self._fields
-            self._send(task_prerun, task_id=fields.id, task=self._run.task, args=fields.args, kwargs=fields.kwargs)
+            fields, task = self._fields, self._run.task
+            self._send(task_prerun, {"task_id": fields.id, "task": task, "args": fields.args, "kwargs": fields.kwargs})
 
     def outcome(self, outcome: Outcome) -> None:
         """Send `task_success`, `task_failure` or `task_retry`, if the outcome is one of these."""
         state = outcome.state
         if state == states.SUCCESS:
             if task_success.receivers:
-                self._send(task_success, result=outcome.value, runtime=outcome.runtime_s)
+                self._send(task_success, {"result": outcome.value, "runtime": outcome.runtime_s})
         elif self._run.ended_by is not None:
             pass  # the node decides the final state, which is signalled when another run records it
         elif state == states.FAILURE and outcome.error is not None:
             self.failure(outcome.error, outcome.einfo)
         elif state == states.RETRY:
-            self._send(task_retry, request=self._run.context, reason=outcome.raised, einfo=outcome.einfo)
+            self._send(task_retry, {"request": self._run.context, "reason": outcome.raised, "einfo": outcome.einfo})
 
     def failure(self, error: BaseException, einfo: ExceptionInfo | None = None) -> None:
         """Send `task_failure`."""
@@ -98,12 +100,14 @@ class RunSignals:
             state, value = outcome.state, outcome.raised
         self._send(
             task_postrun,
-            task_id=fields.id,
-            task=run.task,
-            args=fields.args,
-            kwargs=fields.kwargs,
-            retval=value,
-            state=state,
+            {
+                "task_id": fields.id,
+                "task": run.task,
+                "args": fields.args,
+                "kwargs": fields.kwargs,
+                "retval": value,
+                "state": state,
+            },
         )
 
     def _send_error(self, signal: Signal, error: BaseException, einfo: ExceptionInfo | None, **more: Any) -> None:
@@ -112,22 +116,23 @@ class RunSignals:
             einfo = einfo or ExceptionInfo(error, traceback_text(error), internal=signal is task_internal_error)
             self._send(
                 signal,
-                task_id=fields.id,
-                exception=error,
-                args=fields.args,
-                kwargs=fields.kwargs,
-                traceback=einfo.tb or einfo.traceback,  # text if the process that had the frames is gone
-                einfo=einfo,
-                **more,
+                {
+                    "task_id": fields.id,
+                    "exception": error,
+                    "args": fields.args,
+                    "kwargs": fields.kwargs,
+                    "traceback": einfo.tb or einfo.traceback,  # text if the process that had the frames is gone
+                    "einfo": einfo,
+                    **more,
+                },
             )
 
-    def _send(self, signal: Signal, **named: Any) -> None:
-        run, current = self._run, get_current_run()
-        if current is not run:
-            run.parent = current
+    def _send(self, signal: Signal, named: dict[str, Any]) -> None:
+        run = self._run
+        named["signal"], named["sender"] = signal, run.task
         token = set_current_run(run)
         try:
-            signal.send(run.task, **named)
+            signal.deliver(named)
         except run.propagates:
             raise
         except BaseException as error:  # noqa: BLE001 - SystemExit, for example, must not end the child
