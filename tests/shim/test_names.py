@@ -63,6 +63,21 @@ for cls in EncodeError, OperationalError, SoftTimeLimitExceeded, TimeoutError:
     assert say(program) == ["kombu.exceptions", "kombu.exceptions", "billiard.exceptions", "celery.exceptions"]
 
 
+def test_a_receiver_of_task_failure_gets_billiards_exception_info():
+    program = """
+from billiard.einfo import ExceptionInfo
+from celery import Celery, signals
+from celery.utils.dispatch import Signal
+
+@signals.task_failure.connect
+def show(signal, einfo, **kwargs):
+    print(isinstance(signal, Signal), isinstance(einfo, ExceptionInfo), einfo.type.__name__)
+
+Celery(broker="memory://").task(lambda: 1 / 0).apply()
+"""
+    assert say(program) == ["True True ZeroDivisionError"]
+
+
 def test_what_waits_says_so_at_its_import_and_what_never_was_is_missing_as_usual():
     program = """
 for line in ("import celery.worker.strategy",

@@ -14,14 +14,16 @@ from types import ModuleType
 from typing import Any
 
 from celeriac import exceptions
+from celeriac.model.run import ExceptionInfo
 
-KIN: dict[str, tuple[type[Exception], ...]] = {
+KIN: dict[str, tuple[type, ...]] = {
     "kombu.exceptions": (
         exceptions.OperationalError,
         exceptions.EncodeError,
         exceptions.DecodeError,
         exceptions.ContentDisallowed,
     ),
+    "billiard.einfo": (ExceptionInfo,),  # receivers of `task_failure` test `einfo` with isinstance
     "billiard.exceptions": (
         exceptions.SoftTimeLimitExceeded,
         exceptions.TimeLimitExceeded,

@@ -215,15 +215,16 @@ class _EagerSession:
 
         signals = RunSignals(run, fields)
         signals.prerun()
-        outcome = None
         try:
             outcome = execute(run, fields.args, fields.kwargs, _CLOCK, seal=seal, run_coroutine=_run_coroutine)
             if workflow is not None and outcome.state != states.SUCCESS:
                 workflow.end(outcome)  # after the hooks, because a hook that retries keeps the workflow going
             if workflow is not None and not isinstance(outcome.raised, Replaced):
                 workflow.join(outcome)
-        finally:
-            signals.postrun(outcome)
+        except BaseException:
+            signals.postrun(None)
+            raise
+        signals.postrun(outcome)
         return run, outcome, workflow
 
     def _sealed(self, run: Run, outcome: Outcome) -> Outcome:

@@ -33,7 +33,11 @@ class ResultPolicy(Struct, frozen=True):
     """The size in bytes from which bodies and results go to the blob store, or None to disable that."""
 
 
-class ExceptionInfo:
+class _Base:
+    """Python allows adding a base to a class later only if it has one already. The `celery` package adds billiard's."""
+
+
+class ExceptionInfo(_Base):
     """An exception with its formatted traceback, passed to task hooks as `einfo`.
 
     Args:

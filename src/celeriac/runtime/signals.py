@@ -127,4 +127,4 @@ eventlet_pool_postshutdown = _signal("eventlet_pool_postshutdown")
 # The command line.
 
 user_preload_options = _signal("user_preload_options", "app options")
-"""The options in ``app.user_options["preload"]`` have been parsed. The sender is the app."""
+"""The options in ``app.user_options["preload"]`` have been parsed. The sender is the command."""

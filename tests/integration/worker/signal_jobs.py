@@ -83,6 +83,11 @@ def flush_slowly(**_):
     note("flushed")
 
 
+class Unreadable(list):
+    def __iter__(self):
+        raise SystemExit(5)
+
+
 class Hooked(Task):
     def before_start(self, task_id, *_):
         note("before_start", task_id=task_id)
@@ -108,6 +113,8 @@ def end(self, how, exits=False):
         return self.replace(traced.si())
     if how == "die":
         os.kill(os.getpid(), os_signal.SIGKILL)
+    if how == "unprocessable":
+        self.request.children = Unreadable([None])
     if how == "hang":
         time.sleep(600)
     error = {"fail": KeyError("k"), "ignore": Ignore(), "reject": Reject("no", requeue=False)}.get(how)

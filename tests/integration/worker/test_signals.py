@@ -13,7 +13,7 @@ import pytest
 
 from celeriac import Celeriac, chain, chord
 
-from .conftest import HERE, SCALE, Worker, lines
+from .conftest import HERE, SCALE, Worker, eventually, lines
 
 WAIT_S = 20 * SCALE
 PUBLISH = "before_task_publish after_task_publish task_sent"
@@ -70,6 +70,7 @@ def prefork(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Recorded]:
         ("ignore", "task_postrun", ["IGNORED"]),
         ("reject", "task_postrun task_failure", ["REJECTED"]),
         ("die", FAILED, []),
+        ("unprocessable", f"task_internal_error {FAILED} task_postrun", ["FAILURE"]),
         ("replace", f"{PUBLISH} task_postrun task_prerun task_success task_postrun", ["IGNORED", "SUCCESS"]),
         (
             "retry",
@@ -105,6 +106,16 @@ def test_hooks_and_receivers_see_the_outcome_in_the_tasks_own_result(prefork: Re
     assert {note["stored"] for note in prefork.notes(task_id=result.id) if note.get("stored")} == {state}
 
 
+def test_a_terminated_task_sends_postrun_without_a_state_and_no_failure(prefork: Recorded):
+    result = prefork.app.send_task("end", ["hang"])
+    eventually(lambda: prefork.notes(task_id=result.id, name="before_start"))
+    result.revoke(terminate=True)
+    result.get(WAIT_S, propagate=False)
+    assert prefork.of_run(result.id) == ["task_prerun", "before_start", "task_postrun"]
+    assert prefork.notes(task_id=result.id, name="task_postrun")[0]["named"]["state"] is None
+    assert eventually(lambda: prefork.notes(task_id=result.id, name="task_revoked"))[0]["named"]["terminated"]
+
+
 def test_a_receiver_that_exits_changes_no_outcome(prefork: Recorded):
     result = prefork.app.send_task("end", ["return"], {"exits": True}, headers={"trace": "t"})
     assert result.get(WAIT_S) == "t"
@@ -131,6 +142,7 @@ def test_what_startup_receivers_change_holds_in_the_children(prefork: Recorded):
     assert any(line.startswith("Worker-") for line in lines(prefork.folder / "own.log"))
 
 
+LATER = ["worker_ready", "worker_shutting_down", "worker_shutdown"]
 STARTUP = [
     "app.on_configure",
     "app.on_after_configure",
@@ -161,6 +173,10 @@ def test_the_life_of_a_worker_with_a_hard_time_limit(tmp_path: Path, pool: str):
     assert len(recorded.notes(name="after_setup_logger")) == 1
     assert recorded.notes(name="celeryd_init")[0]["named"]["options"]["concurrency"] == 1
     assert recorded.notes(name="worker_process_init", pid=child, sender="w@h")
+    life = [name for note in recorded.notes() if (name := note["name"]) in {"worker_init", *LATER}]
+    assert life == ["worker_init", *LATER]
+    assert recorded.notes(name="worker_shutting_down")[0]["named"] == {"sig": "SIGTERM", "how": "Warm", "exitcode": 0}
+    assert recorded.notes()[-1]["name"] == "worker_shutdown"
     if pool != "solo":
         in_child = recorded.notes(pid=child)
         assert [note["name"] for note in in_child[:2]] == ["app.on_after_fork", "worker_process_init"]

@@ -102,6 +102,8 @@ def perform(
             outcome = builder.end_workflow(outcome)
         result = builder.performed(outcome)
     except run.propagates:
+        if builder.signals is not None and run.ended_by is not None:  # terminated, and its process exits next
+            builder.signals.postrun(None)
         raise
     except BaseException as error:  # noqa: BLE001 - to let it end the process would repeat the body
         result = _fail_after_body(tasks, message, slot, builder, error)
