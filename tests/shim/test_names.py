@@ -224,6 +224,7 @@ def test_modules_that_users_import_from_have_all_their_public_names(names_of_cel
         "celery.app.task",
         "celery.canvas",
         "celery.contrib.abortable",
+        "celery.contrib.migrate",
         "celery.contrib.testing.tasks",
         "celery.decorators",
         "celery.exceptions",

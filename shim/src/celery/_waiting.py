@@ -23,7 +23,6 @@ WAITING: dict[str, str] = {
     "celery.backends.base.KeyValueStoreBackend": "result backends written for Celery are",
     "celery.backends.base.get_current_task": "result backends written for Celery are",
     "celery.contrib.django": "parts for Django are",
-    "celery.contrib.migrate": "tools that move messages between brokers are",
     "celery.contrib.sphinx": "parts for Sphinx are",
 }
 """Unsupported modules and names, each with the start of the sentence that explains its import error."""

@@ -51,6 +51,12 @@ class Connection(MissingAttributeHints):
             self.connected = True
         return self
 
+    @property
+    def broker(self) -> Broker:
+        """The open broker. Connects if necessary, and then raises as `connect` does."""
+        self.connect()
+        return self._broker
+
     def ensure_connection(
         self,
         errback: Callable[[BaseException, float], object] | None = None,

@@ -31,6 +31,8 @@ COMMANDS: dict[str, str] = {
     "events": "Monitor worker and task events.",
     "queues": "Show and manage queues and dead letters.",
     "purge": "Delete waiting messages from the queues.",
+    "migrate": "Copy or move waiting messages to another broker.",
+    "list": "List the bindings of queues to exchanges.",
     "multi": "Start and stop several workers in the background.",
     "chaos": "Check that no task is lost while processes are killed.",
     "logtool": "Summarize the log files of workers.",
@@ -50,8 +52,6 @@ _WARN_NO_EFFECT = ("worker", "report")
 _UNSUPPORTED: dict[str, str] = {
     "amqp": "",
     "beat": "",
-    "list": "",
-    "migrate": "",
 }
 """Celery commands that are not supported yet, with a workaround if there is one."""
 

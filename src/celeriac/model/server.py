@@ -83,6 +83,15 @@ class Exchanges(Protocol):
 
 
 @runtime_checkable
+class ListsBindings(Protocol):
+    """A broker that can list the bindings on its server. Optional."""
+
+    def bindings(self) -> Sequence[tuple[str, str, str]]:
+        """Return (queue, exchange, routing key) for each binding of a task queue, sorted. Raises BrokerUnavailable."""
+        ...
+
+
+@runtime_checkable
 class Securing(Protocol):
     """A broker whose deliveries may be `unsecured`. Optional."""
 

@@ -83,6 +83,22 @@ def test_limits_work_on_the_memory_broker():
         assert sorted(ran) == ["a", "b"]
 
 
+def test_other_tasks_run_while_the_state_store_is_unavailable(caplog):
+    with Celeriac(broker="memory://no-state", state_backend="redis://127.0.0.1:1", set_as_current=False) as app:
+        limited, free = app.task(name="limited", max_concurrency=1)(lambda: 1), app.task(name="free")(lambda: 2)
+        with start_worker(app, perform_ping_check=False):
+            waiting = limited.delay()
+            eventually(lambda: "because the state store fails" in caplog.text)
+            assert free.delay().get(WAIT_S) == 2
+            assert waiting.state == "PENDING"
+
+
+def test_a_redis_broker_is_the_state_store_when_results_are_disabled(redis_url):
+    with Celeriac(broker=redis_url, backend="disabled", set_as_current=False) as app:
+        task = app.task(name="once", unique_for=60)(lambda: None)
+        assert task.delay().id == task.delay().id
+
+
 def test_a_worker_without_a_state_store_says_what_is_missing(tmp_path):
     shutil.copy(HERE / "limit_jobs.py", tmp_path)
     worker = Worker(tmp_path, "-c", "1", app="limit_jobs", environment={"CELERY_BROKER_URL": "amqp://127.0.0.1:1"})
@@ -123,7 +139,9 @@ def measured_rate(task, notes, count):
 def test_ten_workers_together_start_fifty_a_second(cluster, tmp_path):
     jobs, start = cluster
     start(10, slots=1)
-    assert measured_rate(jobs.paced, tmp_path / "paced", 1000) == pytest.approx(50, rel=0.02)
+    rate = measured_rate(jobs.paced, tmp_path / "paced", 1000)
+    print(f"{rate:.2f} starts per second")
+    assert rate == pytest.approx(50, rel=0.02)
 
 
 @pytest.mark.proof

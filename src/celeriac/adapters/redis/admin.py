@@ -29,6 +29,7 @@ _CLAIMS_PIECE = 2000
 _PEEK_PIECE = 100
 _PEEK_PIECE_MAX = 1000
 _SCAN_FOR_S = 1.0
+_FULL_SCAN_S = 600.0
 _SCAN_COUNT = 1000
 _IDS_MAX = 500
 # The exchanges for remote control and events. The queues bound to them are not task queues.
@@ -163,18 +164,24 @@ class RedisAdmin:
 
     def _known_queues(self) -> list[str]:
         """Return the queues that Celeriac has used, plus those bound by Celery that a time-limited SCAN finds."""
-        known = set(self._own_queues())
+        return sorted({*self._own_queues(), *(queue for queue, _, _ in self.bindings(_SCAN_FOR_S))})
+
+    def bindings(self, scan_s: float = _FULL_SCAN_S) -> list[tuple[str, str, str]]:
+        """Return (queue, exchange, routing key) for the bindings of task queues that a SCAN finds in `scan_s` seconds."""
+        found: set[tuple[str, str, str]] = set()
         begin = self._keys.binding("")
-        cursor, until = b"0", time.monotonic() + _SCAN_FOR_S
+        cursor, until = b"0", time.monotonic() + scan_s
         while True:
             cursor, names = self._shared.call(
                 "SCAN", cursor, "MATCH", f"{_literal(begin)}*", "COUNT", _SCAN_COUNT, "TYPE", "set"
             )
             wanted = [name for name in names if not _text(name).endswith(_NOT_OF_TASKS)]
-            for members in self._run([("SMEMBERS", name) for name in wanted]) if wanted else ():
-                known.update(_text(member).split(self._keys.sep)[-1] for member in members)
+            replies = self._run([("SMEMBERS", name) for name in wanted]) if wanted else ()
+            for name, members in zip(wanted, replies, strict=True):
+                split = (_text(member).split(self._keys.sep) for member in members)
+                found.update((parts[-1], _text(name).removeprefix(begin), parts[0]) for parts in split)
             if int(cursor) == 0 or time.monotonic() > until:
-                return sorted(known)
+                return sorted(found)
 
     def _count_not_due(self, queue: str, lengths: Sequence[int]) -> int:
         """Count the messages in a queue's lists that are not due yet."""

@@ -429,6 +429,11 @@ class RedisBroker:
         self._check_open()
         return self._admin.depth(queues)
 
+    def bindings(self) -> Sequence[tuple[str, str, str]]:
+        """Return (queue, exchange, routing key) for each binding of a task queue, sorted."""
+        self._check_open()
+        return self._admin.bindings()
+
     def peek(self, queue: str, limit: int, state: WaitingState | None = None) -> Sequence[Waiting]:
         """Return the next messages in delivery order, optionally only those in `state`."""
         self._check_open()

@@ -1,0 +1,3 @@
+"""An alias of `celeriac.contrib.migrate`."""
+
+from celeriac.contrib.migrate import *  # noqa: F403

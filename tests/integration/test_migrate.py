@@ -1,0 +1,124 @@
+"""`celeriac migrate`, `celeriac list bindings` and `celeriac.contrib.migrate` on real brokers."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from functools import partial
+
+import pytest
+
+from celeriac import Celeriac, Exchange, Queue
+from celeriac.cli import main
+from celeriac.contrib import migrate
+from celeriac.contrib.testing.worker import start_worker
+from waiting import SCALE
+
+QUICK = {"timeout": 0}
+
+
+def make_app(url, **settings):
+    app = Celeriac("moving", broker=url, set_as_current=False, **settings)
+    app.task(name="add")(lambda x, y: x + y)
+    return app
+
+
+def waiting(app, queue="celery", state=None):
+    with closing(app.make_broker()) as broker:
+        broker.open()
+        return [one.message for one in broker.peek(queue, 1000, state)]
+
+
+def ids(app, queue="celery", state=None):
+    return [message.id for message in waiting(app, queue, state)]
+
+
+@pytest.fixture
+def urls(request, tmp_path):
+    return lambda kind: (
+        f"sqlite:///{tmp_path}/{kind}.db" if "sqlite" in kind else request.getfixturevalue(f"{kind}_url")
+    )
+
+
+@pytest.mark.parametrize(
+    "kinds", [("sqlite", "redis", "sqlite2"), ("redis", "rabbit", "sqlite")], ids=["redis", "rabbit"]
+)
+def test_moved_tasks_keep_their_order_and_run_on_the_new_broker(urls, kinds, capsys):
+    first, middle, last = map(urls, kinds)
+    results = urls("sqlite-results")
+    with make_app(first, backend=results) as old, make_app(last, backend=results) as new:
+        with old.batch():
+            sent = [old.send_task("add", (n, 1)) for n in range(120)]
+        chained = (old.tasks["add"].s(1, 2) | old.tasks["add"].s(3)).delay()
+        for source, destination in ((first, middle), (middle, last)):
+            assert main(["migrate", "-a", "-t", f"{0.3 * SCALE}", source, destination], app=old) == 0
+            lines = capsys.readouterr().out.splitlines()
+            assert (lines[0], lines[-1]) == (f"Migrating task 1/121: add[{sent[0].id}]", "Moved 121 messages.")
+            with make_app(source) as emptied:
+                assert not ids(emptied)
+        assert ids(new)[:120] == [result.id for result in sent]
+        with start_worker(new, perform_ping_check=False):
+            assert [result.get(30 * SCALE) for result in (sent[0], sent[-1], chained)] == [1, 120, 6]
+
+
+@pytest.mark.parametrize("kind", ["sqlite", "redis"])
+def test_a_copy_includes_delayed_tasks_and_leaves_the_source_as_it_was(urls, kind):
+    with make_app(urls(kind)) as old, make_app(urls("sqlite2")) as new:
+        ready = [old.send_task("add", (n, 1)).id for n in range(3)]
+        later = old.send_task("add", (1, 1), countdown=3600).id
+        old.send_task("add", (0, 0)).revoke()
+        before = ids(old)
+        state = migrate.migrate_tasks(urls(kind), new.connection_for_write(), app=old, **QUICK)
+        assert state.count == 4
+        assert ids(old) == before
+        assert (ids(new, state="ready"), ids(new, state="delayed")) == (ready, [later])
+        assert waiting(new, state="delayed")[0].eta_at == pytest.approx(waiting(old, state="delayed")[0].eta_at, abs=1)
+
+
+def test_the_options_select_and_rename_and_a_move_reports_delayed_tasks(urls, capsys):
+    url = urls("sqlite")
+    with make_app(url) as app:
+        sent = [app.send_task(name, queue="mail").id for name in "abaa"]
+        later = app.send_task("a", queue="mail", countdown=3600).id
+        assert main(["migrate", "-a", "-t", "0", "-Q", "mail:outbox", "-T", "a", "-n", "2", url, url], app=app) == 0
+        assert (ids(app, "outbox"), ids(app, "mail")) == ([sent[0], sent[2]], [sent[1], sent[3], later])
+        assert "Delayed messages left in the source: 1" in capsys.readouterr().err
+        assert main(["migrate", url, url], app=app) == 2
+        assert "source and destination are the same" in capsys.readouterr().err
+
+
+def test_a_failure_of_the_destination_loses_and_repeats_nothing(urls):
+    def two_only(producer, body, message, queues):
+        if body["args"][0] == 2:
+            raise ConnectionError
+        migrate.migrate_task(producer, body, message, queues)
+
+    with make_app(urls("sqlite")) as old, make_app(urls("sqlite2")) as new:
+        sent = [old.send_task("add", (n, 1)).id for n in range(4)]
+        with pytest.raises(ConnectionError):
+            migrate.migrate_tasks(urls("sqlite"), urls("sqlite2"), two_only, old, ack_messages=True, **QUICK)
+        assert (ids(new), ids(old, state="ready")) == (sent[:2], sent[2:])
+
+
+@pytest.mark.parametrize("kind", ["sqlite", "redis"])
+def test_tasks_are_moved_between_queues_by_id_by_name_and_by_predicate(urls, kind, capsys):
+    with make_app(urls(kind), task_queues=[Queue("celery"), Queue("slow", "slow", "slow")]) as app:
+        a, b, c, d, e = (app.send_task(name).id for name in "abcde")
+        options = {"app": app, **QUICK}
+        migrate.move_task_by_id(b, Queue("other", "other", "other"), callback=migrate.filter_status, **options)
+        assert capsys.readouterr().out == f"Moving task 1/5: b[{b}]\n"
+        assert migrate.move_by_taskmap({"c": "slow"}, **options).filtered == 1
+        migrate.move(partial(migrate.task_id_in, {d}), exchange="slow", routing_key="slow", **options)
+        migrate.move_direct_by_id(e, "w1@host", **options)
+        assert [ids(app, queue) for queue in ("celery", "other", "slow", "w1@host.dq2")] == [[a], [b], [c, d], [e]]
+
+
+def test_list_bindings_shows_those_on_the_redis_server_and_elsewhere_those_of_the_app(urls, capsys):
+    queues = [Queue("feeds", Exchange("news", "topic"), "feed.#")]
+    with make_app(urls("redis"), task_queues=queues) as declaring, make_app(urls("redis")) as other:
+        declaring.send_task("add", exchange="news", routing_key="feed.a")
+        with make_app("amqp://127.0.0.1:1", task_queues=queues) as rabbit:
+            for app in (other, rabbit):
+                assert main(["list", "bindings"], app=app) == 0
+                rows = [line.split() for line in capsys.readouterr().out.splitlines()]
+                assert rows[0] == ["Queue", "Exchange", "Routing", "Key"]
+                assert ["feeds", "news", "feed.#"] in rows
