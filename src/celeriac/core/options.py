@@ -126,6 +126,9 @@ TASK_OPTIONS: frozenset[str] = frozenset(
 )
 """The options of the task decorator. Any other name becomes an attribute of the task."""
 
+_NEW_OPTIONS = frozenset({"limit_by", "max_concurrency", "rate_scope", "unique_by", "unique_for"})
+"""Task options that Celery lacks. Only one edit counts as a typo of them, because add-ons use names like `unique_on`."""
+
 
 _COUNTDOWN_S_MIN = -(2**31)
 """As in Celery, a countdown below the 32-bit minimum is treated as a bug in the caller."""
@@ -236,7 +239,7 @@ def nearest(name: str, known: Iterable[str]) -> str | None:
     best_slips = 3
     letters = set(name)
     for candidate in known:
-        allowed = _edits_allowed(min(len(name), len(candidate)))
+        allowed = 1 if candidate in _NEW_OPTIONS else _edits_allowed(min(len(name), len(candidate)))
         # An edit changes the set of characters by at most two, which rules out most candidates cheaply.
         if not allowed or abs(len(name) - len(candidate)) > allowed or len(letters ^ set(candidate)) > 2 * allowed:
             continue

@@ -50,6 +50,12 @@ def test_an_invalid_option_is_refused_with_its_name_and_that_of_the_task(app, op
         app.task(name="add", **{option: value})(add)
 
 
+def test_similar_options_of_add_ons_are_not_mistaken_for_typos(app):
+    assert app.task(unique_on=["x"], max_concurrent=2)(add).unique_on == ["x"]
+    with pytest.raises(TypeError, match="did you mean 'max_concurrency'"):
+        app.task(max_concurency=2)
+
+
 def test_an_invalid_default_rate_is_refused(app):
     with pytest.raises(ImproperlyConfigured, match=r"task_default_rate_limit.*10/m"):
         app.conf.task_default_rate_limit = "10/x"
