@@ -251,7 +251,10 @@ def republish(producer: Connection, message: QueuedMessage, exchange: Any = None
 
 
 def migrate_task(
-    producer: Connection, body_: Body, message: QueuedMessage, queues: Mapping[str, str] | None = None  # noqa: ARG001 - the signature of a callback
+    producer: Connection,
+    body_: Body,  # noqa: ARG001 - the signature of a callback
+    message: QueuedMessage,
+    queues: Mapping[str, str] | None = None,
 ) -> None:
     """Publish a copy of a message to the queue of the same name, or to the one that `queues` maps that name to."""
     republish(producer, message, routing_key=(queues or {}).get(message.message.queue))

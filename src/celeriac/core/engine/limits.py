@@ -37,6 +37,8 @@ _HELD_PER_LIMIT_MAX = 256
 _HELD_MAX = 1024
 """Bounds on the held jobs, which every step scans."""
 _DEFER_MIN_S = 0.05
+_LONG_WAIT_S = 30.0
+"""Messages with a longer wait return less often, because each return costs a round trip through the broker."""
 _RECHECK_S = 10.0
 """A deferred message returns within this time, so that it notices new workers and changed limits."""
 _RECHECKS_PER_S = 50.0
@@ -86,11 +88,15 @@ def hold_or_defer(state: EngineState, jobs: Sequence[InFlightJob], now: Now, out
             insort(state.limited, job, key=_TICKET)
             counts[limiter] += 1
         else:
-            # Come back halfway, because other workers may shorten the wait.
-            delay_s = min(max(turn_s, line_s) / 2, max(_RECHECK_S, position / _RECHECKS_PER_S))
-            delay_s = max(delay_s, _DEFER_MIN_S)
+            delay_s = _deferral_s(max(turn_s, line_s), position)
             _keep_ticket(limiter, job, t + delay_s)
             out.items.append(SettleItem(job.receipt, Release(delay_s)))
+
+
+def _deferral_s(wait_s: float, position: int) -> float:
+    """Return the delay of a message whose turn is `wait_s` away. It returns earlier, in case another worker is free."""
+    early_s = wait_s / 2 if wait_s > _LONG_WAIT_S else min(wait_s / 2, max(1.0, wait_s / 5))
+    return max(_DEFER_MIN_S, min(early_s, max(_RECHECK_S, position / _RECHECKS_PER_S)))
 
 
 def _limiter_of(state: EngineState, job: InFlightJob) -> Limiter:

@@ -90,7 +90,7 @@ def test_a_backlog_starts_in_order_at_the_rate_and_stays_in_the_broker(make):
     queue.run(101)
     assert queue.starts == [(n * 0.5, "2/s", n + 1) for n in range(200)]
     assert queue.held_max <= 8
-    assert queue.deliveries <= 200 * 12
+    assert queue.deliveries <= 200 * 15
 
 
 def test_a_task_without_a_limit_passes_a_backlog_even_with_a_fixed_prefetch(make):
