@@ -6,11 +6,11 @@ from typing import Any
 
 import click
 
+from celeriac.app.migrate import Body, QueuedMessage, State, migrate_tasks
 from celeriac.cli import params as cli_params
 from celeriac.cli.command import CliCommand
 from celeriac.cli.failure import EXIT_USAGE, CommandError
 from celeriac.cli.invocation import Invocation, load_app
-from celeriac.contrib.migrate import Body, QueuedMessage, State, migrate_tasks
 
 _EPILOG = """
 \b

@@ -1,0 +1,442 @@
+"""Copy or move waiting task messages to another queue or another broker. `celeriac.contrib.migrate` exports this.
+
+Messages are claimed from the source and acknowledged there only after the destination has accepted them, so an
+interruption can duplicate a message but cannot lose one. Callbacks receive ``(body, message)``: `body` is a dict with
+the keys ``id``, ``task``, ``args`` and ``kwargs``, and `message` is a `QueuedMessage`.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Collection, Generator, Iterable, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from msgspec.structs import replace
+
+from celeriac._state import get_current_app
+from celeriac.model.entities import DIRECT
+from celeriac.model.errors import CeleriacError, DecodeError
+from celeriac.model.message import Ack, Message, Receipt, Release, Settlement, Verdict
+from celeriac.model.ports import Broker, BrokerAdmin
+from celeriac.wire.headers import decode_mapping
+from celeriac.wire.protocol2 import decode_request
+
+if TYPE_CHECKING:
+    from celeriac.app.base import Celeriac
+    from celeriac.app.connection import Connection
+
+_BATCH = 100
+_LEASE_S = 60.0
+"""The lease on claimed messages. It is renewed between callbacks, so it must outlast one of them."""
+_RENEW_S = 1.0
+_PRIORITY_MAX = 9
+"""The largest priority that every broker accepts."""
+
+Body = dict[str, Any]
+
+
+class StopFiltering(Exception):
+    """Raised by a filter or a callback to end the scan."""
+
+
+@dataclass
+class State:
+    """The progress of a scan."""
+
+    count: int = 0
+    """The number of messages seen."""
+    filtered: int = 0
+    """The number of messages that `move` has moved."""
+    total_apx: int = 0
+    """The number of waiting messages when the scan began, or 0 if the broker cannot count them."""
+    delayed: int = 0
+    """The number of messages that stay in the source because they are not due, if the broker can count them."""
+
+    @property
+    def strtotal(self) -> str:
+        """`total_apx` as text, or ``?`` if it is not known."""
+        return str(self.total_apx or "?")
+
+
+class QueuedMessage:
+    """A message in a queue, as a filter sees it.
+
+    Args:
+        message: The encoded message.
+        broker_name: The kind of broker that holds it.
+    """
+
+    def __init__(self, message: Message, broker_name: str) -> None:
+        self.message = message
+        self.broker_name = broker_name
+        self.body = message.body
+        self.content_type = message.content_type
+        self.content_encoding = message.content_encoding
+        self.delivery_info = {"exchange": "", "routing_key": message.queue}
+        self.properties = {"correlation_id": message.id, "reply_to": message.reply_to, "priority": message.priority}
+        self.acknowledged = False
+
+    @property
+    def headers(self) -> Mapping[str, Any]:
+        """The decoded headers, or no headers if they are malformed."""
+        try:
+            return decode_mapping("headers", self.message.headers)
+        except DecodeError:
+            return {}
+
+    def ack(self) -> None:
+        """Remove the message from its queue."""
+        self.acknowledged = True
+
+
+Filter = Callable[[Body, QueuedMessage], Any]
+Progress = Callable[[State, Body, QueuedMessage], object]
+
+
+def start_filter(
+    app: Celeriac,
+    conn: Connection,
+    filter: Filter,  # noqa: A002 - Celery's public name
+    limit: int | None = None,
+    timeout: float | None = 1.0,
+    ack_messages: bool = False,
+    tasks: str | Iterable[str] | None = None,
+    queues: str | Iterable[Any] | None = None,
+    callback: Progress | None = None,
+    forever: bool = False,
+    consume_from: str | Iterable[Any] | None = None,
+    state: State | None = None,
+    accept: Collection[str] | None = None,
+) -> State:
+    """Call `filter` once for each message that is due. Messages that are not acknowledged stay in their queues.
+
+    Revoked tasks are skipped.
+
+    Args:
+        app: The app whose queues are read by default.
+        conn: The connection to the broker.
+        filter: Called with ``(body, message)``.
+        limit: The maximum number of messages to pass to `filter`.
+        timeout: Seconds without a message after which the scan ends.
+        ack_messages: Whether to remove each message after `filter` has returned.
+        tasks: Only pass the messages of these task names.
+        queues: The queues to read, in a form that `migrate_tasks` accepts.
+        callback: Called with ``(state, body, message)`` after `filter`.
+        forever: Whether to keep waiting for messages, regardless of `timeout`.
+        consume_from: The queues to read, instead of `queues`.
+        state: The progress object to update.
+        accept: The serializers whose arguments may be decoded. Defaults to `accept_content`.
+
+    Returns:
+        The progress at the end.
+
+    Raises:
+        BrokerUnavailable: The broker cannot be reached.
+    """
+    state = State() if state is None else state
+    broker, names = conn.broker, _source_queues(app, consume_from or queues)
+    wanted, accepted = _names(tasks), frozenset(app.conf["accept_content"] if accept is None else accept)
+    if isinstance(broker, BrokerAdmin):
+        state.total_apx = sum(depth.ready + depth.delayed for depth in broker.depth(names))
+    with _Claims(broker) as claims, suppress(StopFiltering):
+        while not limit or state.count < limit:
+            batch = claims.take(names, _BATCH if not limit else min(_BATCH, limit - state.count), timeout or 0.0)
+            if not batch and not forever:
+                break
+            for receipt, message in batch:
+                claims.renew()
+                body = _body_of(message, accepted)
+                if wanted and body["task"] not in wanted:
+                    continue
+                queued = QueuedMessage(message, broker.facts.name)
+                state.count += 1
+                filter(body, queued)
+                if ack_messages or queued.acknowledged:
+                    claims.finished.append(receipt)
+                if callback is not None:
+                    callback(state, body, queued)
+    if isinstance(broker, BrokerAdmin):
+        state.delayed = sum(depth.delayed for depth in broker.depth(names))
+    return state
+
+
+class _Claims:
+    """The messages that a scan has claimed. Those that stay are held until the end, so that each is seen once."""
+
+    def __init__(self, broker: Broker) -> None:
+        self._broker = broker
+        self._held: dict[Receipt, None] = {}
+        self._renew_at = 0.0
+        self.finished: list[Receipt] = []
+        """The messages to acknowledge."""
+
+    def take(self, queues: Sequence[str], limit: int, wait_s: float) -> list[tuple[Receipt, Message]]:
+        """Return the next messages that are not revoked, or none after `wait_s` seconds without a message."""
+        self._settle(self.finished, Ack())
+        deadline = time.monotonic() + wait_s
+        while True:
+            self.renew()
+            deliveries = self._broker.take(queues, limit, max(0.0, min(_RENEW_S, deadline - time.monotonic())))
+            self._held.update(dict.fromkeys(delivery.receipt for delivery in deliveries))
+            found = [(delivery.receipt, delivery.message) for delivery in deliveries if not delivery.cancelled]
+            if found or (not deliveries and time.monotonic() >= deadline):
+                return found
+
+    def renew(self) -> None:
+        """Renew the lease if that is due."""
+        if self._held and time.monotonic() >= self._renew_at:
+            self._broker.extend((), _LEASE_S)
+            self._renew_at = time.monotonic() + _RENEW_S
+
+    def _settle(self, receipts: list[Receipt], verdict: Verdict) -> None:
+        if receipts:
+            self._broker.settle([Settlement(receipt, verdict) for receipt in receipts])
+            for receipt in receipts:
+                del self._held[receipt]
+            receipts.clear()
+
+    def __enter__(self) -> _Claims:  # noqa: PYI034 - typing has Self from 3.11 only
+        return self
+
+    def __exit__(self, *exc_info: object) -> None:
+        self._settle(self.finished, Ack())
+        self._settle(list(self._held), Release())
+
+
+def republish(producer: Connection, message: QueuedMessage, exchange: Any = None, routing_key: Any = None) -> None:
+    """Publish a copy of a message. The original stays in its queue unless it is acknowledged.
+
+    Args:
+        producer: The connection to the destination broker.
+        message: The message to copy.
+        exchange: The exchange to publish to. Without it, `routing_key` is the name of a queue.
+        routing_key: The routing key or queue. Defaults to the queue of the original.
+
+    Raises:
+        BrokerUnavailable: The broker cannot be reached.
+        BrokerRejected: The broker refused the message.
+    """
+    broker, original = producer.broker, message.message
+    key, exchange = routing_key or original.queue, getattr(exchange, "name", exchange) or ""
+    priority = original.priority
+    if isinstance(priority, int) and broker.facts.name != message.broker_name:
+        # Redis and RabbitMQ report 0 for a message without a priority.
+        priority = min(priority, _PRIORITY_MAX) or None
+    broker.publish([replace(original, queue=key, exchange=exchange, routing_key=exchange and key, priority=priority)])
+
+
+def migrate_task(
+    producer: Connection,
+    body_: Body,  # noqa: ARG001 - the signature of a callback
+    message: QueuedMessage,
+    queues: Mapping[str, str] | None = None,
+) -> None:
+    """Publish a copy of a message to the queue of the same name, or to the one that `queues` maps that name to."""
+    republish(producer, message, routing_key=(queues or {}).get(message.message.queue))
+
+
+def migrate_tasks(
+    source: Connection | str,
+    dest: Connection | str,
+    migrate: Callable[..., object] = migrate_task,
+    app: Celeriac | None = None,
+    queues: str | Iterable[Any] | None = None,
+    **kwargs: Any,
+) -> State:
+    """Copy the waiting messages of one broker to another or, with ``ack_messages=True``, move them.
+
+    Delayed messages are copied with their due time. They cannot be removed from the source before they are due, so a
+    move leaves them there and counts them in `State.delayed`.
+
+    Args:
+        source: The broker to read, as a URL or a result of `Celeriac.connection_for_read`.
+        dest: The broker to publish to.
+        migrate: Publishes one message; see `migrate_task`.
+        app: The app whose queues and connection settings apply. Defaults to the current app.
+        queues: The queues to read, as a list or separated by commas. ``"old:new"``, or a mapping, renames a queue.
+            Defaults to the app's queues.
+        **kwargs: Further arguments of `start_filter`.
+
+    Raises:
+        ValueError: A queue would be migrated to itself.
+        BrokerUnavailable: A broker cannot be reached.
+        BrokerRejected: The destination refused a message. That message and all later ones stay in the source.
+    """
+    app = app or get_current_app()
+    renamed, names = _queue_map(queues), _source_queues(app, kwargs.get("consume_from") or queues)
+    with _connected(app, source) as reader, _connected(app, dest) as writer:
+        broker = reader.broker
+        if broker.facts.store_id == writer.broker.facts.store_id and any(renamed.get(n, n) in names for n in names):
+            raise ValueError("source and destination are the same; give another broker, or rename the queue as OLD:NEW")
+        copy: Filter = partial(migrate, writer, queues=renamed)
+        # Listed first, so that a message that becomes due during the scan is not missed.
+        delayed = {} if kwargs.get("ack_messages") or kwargs.get("forever") else _delayed_messages(broker, names)
+
+        def copy_once(body: Body, message: QueuedMessage) -> None:
+            delayed.pop((message.message.queue, message.message.id), None)
+            copy(body, message)
+
+        state = start_filter(app, reader, copy_once, queues=names, **kwargs)
+        wanted, accept = _names(kwargs.get("tasks")), kwargs.get("accept") or app.conf["accept_content"]
+        limit, callback = kwargs.get("limit"), kwargs.get("callback")
+        for message in delayed.values():
+            body, queued = _body_of(message, accept), QueuedMessage(message, broker.facts.name)
+            if (not wanted or body["task"] in wanted) and (not limit or state.count < limit):
+                state.count += 1
+                copy(body, queued)
+                if callback is not None:
+                    callback(state, body, queued)
+        return state
+
+
+def _delayed_messages(broker: object, queues: Sequence[str]) -> dict[tuple[str, str], Message]:
+    if not isinstance(broker, BrokerAdmin):
+        return {}
+    return {
+        (depth.queue, waiting.message.id): waiting.message
+        for depth in broker.depth(queues)
+        if depth.delayed
+        for waiting in broker.peek(depth.queue, depth.delayed + depth.ready, "delayed")
+    }
+
+
+def move(
+    predicate: Filter,
+    connection: Connection | None = None,
+    exchange: Any = None,
+    routing_key: str | None = None,
+    source: str | Iterable[Any] | None = None,
+    app: Celeriac | None = None,
+    callback: Progress | None = None,
+    limit: int | None = None,
+    transform: Callable[[Any], Any] | None = None,
+    **kwargs: Any,
+) -> State:
+    """Move the messages that `predicate` selects to other queues of the same broker.
+
+    Args:
+        predicate: Called with ``(body, message)``. It returns a false value to leave the message, or its destination:
+            a queue or its name, an ``(exchange, routing_key)`` tuple, or True for the next two arguments.
+        connection: The connection to use. Defaults to a new one.
+        exchange: The default exchange.
+        routing_key: The default routing key.
+        source: The queues to read. Defaults to the app's queues.
+        app: Defaults to the current app.
+        callback: Called with ``(state, body, message)`` for each message that was moved.
+        limit: The maximum number of messages to move.
+        transform: Converts a true result of `predicate` to the destination.
+        **kwargs: Further arguments of `start_filter`.
+
+    Returns:
+        The progress at the end. `State.filtered` is the number of moved messages.
+    """
+    app = app or get_current_app()
+    router, state = app.router(), State()
+    arrived: set[tuple[str, str]] = set()
+
+    def move_one(body: Body, message: QueuedMessage) -> None:
+        # The destination may be one of the queues that are being read.
+        if (message.message.queue, body["id"]) in arrived or not (target := predicate(body, message)):
+            return
+        target = target if transform is None else transform(target)
+        if target is True or isinstance(target, tuple):
+            pair: tuple[Any, ...] = (exchange, routing_key) if target is True else target
+            address = router.address_of({"exchange": pair[0], "routing_key": pair[1] or message.message.queue})
+        else:
+            address = router.address_of({"queue": target})
+        republish(conn, message, address.exchange, address.routing_key if address.exchange else address.queue)
+        arrived.update((queue, body["id"]) for queue in (queues if address.exchange else [address.queue]))
+        message.ack()
+        state.filtered += 1
+
+    def after_one(_: State, body: Body, message: QueuedMessage) -> None:
+        if message.acknowledged and callback is not None:
+            callback(state, body, message)
+        if limit and state.filtered >= limit:
+            raise StopFiltering
+
+    queues = _source_queues(app, source or kwargs.get("queues"))
+    with _connected(app, connection) as conn:
+        return start_filter(app, conn, move_one, consume_from=queues, callback=after_one, state=state, **kwargs)
+
+
+def move_task_by_id(task_id: str, dest: Any, **kwargs: Any) -> State:
+    """Move one task to the queue `dest`. `kwargs` are those of `move`."""
+    return move_by_idmap({task_id: dest}, **kwargs)
+
+
+def move_by_idmap(map: Mapping[str, Any], **kwargs: Any) -> State:  # noqa: A002 - Celery's public name
+    """Move tasks according to a mapping of task ids to queues. `kwargs` are those of `move`."""
+    return move(lambda body, _: map.get(body["id"]), **{"limit": len(map), **kwargs})
+
+
+def move_by_taskmap(map: Mapping[str, Any], **kwargs: Any) -> State:  # noqa: A002 - Celery's public name
+    """Move tasks according to a mapping of task names to queues. `kwargs` are those of `move`."""
+    return move(lambda body, _: map.get(body["task"]), **kwargs)
+
+
+def _direct_queue(node: Any) -> Any:
+    return node + DIRECT if isinstance(node, str) else node
+
+
+# The same functions with node names as destinations. They need the setting `worker_direct`.
+move_direct = partial(move, transform=_direct_queue)
+move_direct_by_id = partial(move_task_by_id, transform=_direct_queue)
+move_direct_by_idmap = partial(move_by_idmap, transform=_direct_queue)
+move_direct_by_taskmap = partial(move_by_taskmap, transform=_direct_queue)
+
+
+def task_id_eq(task_id: str, body: Body, message: QueuedMessage) -> bool:  # noqa: ARG001 - the signature of a filter
+    """Return whether a message has this task id."""
+    return bool(body["id"] == task_id)
+
+
+def task_id_in(ids: Collection[str], body: Body, message: QueuedMessage) -> bool:  # noqa: ARG001 - the signature of a filter
+    """Return whether a message has one of these task ids."""
+    return body["id"] in ids
+
+
+def filter_callback(callback: Filter, tasks: Collection[str] | None) -> Filter:
+    """Return a filter that calls `callback` only for these task names, or for all if there are none."""
+    return lambda body, message: callback(body, message) if not tasks or body["task"] in tasks else None
+
+
+def filter_status(state: State, body: Body, message: QueuedMessage) -> None:  # noqa: ARG001 - the signature of a callback
+    """Print the progress of `move`. Pass this function as its `callback`."""
+    print(f"Moving task {state.filtered}/{state.strtotal}: {body['task']}[{body['id']}]")  # noqa: T201 - its purpose
+
+
+@contextmanager
+def _connected(app: Celeriac, given: Connection | str | None) -> Generator[Connection]:
+    if given is None or isinstance(given, str):
+        with app.connection_for_write(given) as made:
+            yield made
+    else:
+        yield given
+
+
+def _body_of(message: Message, accept: Collection[str]) -> Body:
+    """Describe a message. Its arguments are None if they cannot be decoded; it can be moved all the same."""
+    try:
+        fields = decode_request(message, accept)
+    except CeleriacError:
+        return {"id": message.id, "task": message.task, "args": None, "kwargs": None}
+    return {"id": fields.id, "task": fields.task, "args": fields.args, "kwargs": fields.kwargs}
+
+
+def _names(value: str | Iterable[Any] | None) -> list[str]:
+    items = value.split(",") if isinstance(value, str) else value or ()
+    return [name for item in items if (name := str(getattr(item, "name", item)).strip())]
+
+
+def _queue_map(queues: str | Iterable[Any] | None) -> dict[str, str]:
+    if isinstance(queues, Mapping):
+        return {old: new or old for old, new in queues.items()}
+    return {old: new or old for old, _, new in (name.partition(":") for name in _names(queues))}
+
+
+def _source_queues(app: Celeriac, queues: str | Iterable[Any] | None) -> list[str]:
+    return list(_queue_map(queues) or app.router().queues)
