@@ -43,7 +43,7 @@ class StopFiltering(Exception):
 
 
 @dataclass
-class State:
+class MigrationState:
     """The progress of a scan."""
 
     count: int = 0
@@ -93,7 +93,7 @@ class QueuedMessage:
 
 
 Filter = Callable[[Body, QueuedMessage], Any]
-Progress = Callable[[State, Body, QueuedMessage], object]
+Progress = Callable[[MigrationState, Body, QueuedMessage], object]
 
 
 def start_filter(
@@ -108,9 +108,9 @@ def start_filter(
     callback: Progress | None = None,
     forever: bool = False,
     consume_from: str | Iterable[Any] | None = None,
-    state: State | None = None,
+    state: MigrationState | None = None,
     accept: Collection[str] | None = None,
-) -> State:
+) -> MigrationState:
     """Call `filter` once for each message that is due. Messages that are not acknowledged stay in their queues.
 
     Revoked tasks are skipped.
@@ -136,7 +136,7 @@ def start_filter(
     Raises:
         BrokerUnavailable: The broker cannot be reached.
     """
-    state = State() if state is None else state
+    state = MigrationState() if state is None else state
     broker, names = conn.broker, _source_queues(app, consume_from or queues)
     wanted, accepted = _names(tasks), frozenset(app.conf["accept_content"] if accept is None else accept)
     if isinstance(broker, BrokerAdmin):
@@ -245,11 +245,11 @@ def migrate_tasks(
     app: Celeriac | None = None,
     queues: str | Iterable[Any] | None = None,
     **kwargs: Any,
-) -> State:
+) -> MigrationState:
     """Copy the waiting messages of one broker to another or, with ``ack_messages=True``, move them.
 
     Delayed messages are copied with their due time. They cannot be removed from the source before they are due, so a
-    move leaves them there and counts them in `State.delayed`.
+    move leaves them there and counts them in `MigrationState.delayed`.
 
     Args:
         source: The broker to read, as a URL or a result of `Celeriac.connection_for_read`.
@@ -314,7 +314,7 @@ def move(
     limit: int | None = None,
     transform: Callable[[Any], Any] | None = None,
     **kwargs: Any,
-) -> State:
+) -> MigrationState:
     """Move the messages that `predicate` selects to other queues of the same broker.
 
     Args:
@@ -331,10 +331,10 @@ def move(
         **kwargs: Further arguments of `start_filter`.
 
     Returns:
-        The progress at the end. `State.filtered` is the number of moved messages.
+        The progress at the end. `MigrationState.filtered` is the number of moved messages.
     """
     app = app or get_current_app()
-    router, state = app.router(), State()
+    router, state = app.router(), MigrationState()
     arrived: set[tuple[str, str]] = set()
 
     def move_one(body: Body, message: QueuedMessage) -> None:
@@ -352,7 +352,7 @@ def move(
         message.ack()
         state.filtered += 1
 
-    def after_one(_: State, body: Body, message: QueuedMessage) -> None:
+    def after_one(_: MigrationState, body: Body, message: QueuedMessage) -> None:
         if message.acknowledged and callback is not None:
             callback(state, body, message)
         if limit and state.filtered >= limit:
@@ -363,17 +363,17 @@ def move(
         return start_filter(app, conn, move_one, consume_from=queues, callback=after_one, state=state, **kwargs)
 
 
-def move_task_by_id(task_id: str, dest: Any, **kwargs: Any) -> State:
+def move_task_by_id(task_id: str, dest: Any, **kwargs: Any) -> MigrationState:
     """Move one task to the queue `dest`. `kwargs` are those of `move`."""
     return move_by_idmap({task_id: dest}, **kwargs)
 
 
-def move_by_idmap(map: Mapping[str, Any], **kwargs: Any) -> State:  # noqa: A002 - Celery's public name
+def move_by_idmap(map: Mapping[str, Any], **kwargs: Any) -> MigrationState:  # noqa: A002 - Celery's public name
     """Move tasks according to a mapping of task ids to queues. `kwargs` are those of `move`."""
     return move(lambda body, _: map.get(body["id"]), **{"limit": len(map), **kwargs})
 
 
-def move_by_taskmap(map: Mapping[str, Any], **kwargs: Any) -> State:  # noqa: A002 - Celery's public name
+def move_by_taskmap(map: Mapping[str, Any], **kwargs: Any) -> MigrationState:  # noqa: A002 - Celery's public name
     """Move tasks according to a mapping of task names to queues. `kwargs` are those of `move`."""
     return move(lambda body, _: map.get(body["task"]), **kwargs)
 
@@ -404,7 +404,7 @@ def filter_callback(callback: Filter, tasks: Collection[str] | None) -> Filter:
     return lambda body, message: callback(body, message) if not tasks or body["task"] in tasks else None
 
 
-def filter_status(state: State, body: Body, message: QueuedMessage) -> None:  # noqa: ARG001 - the signature of a callback
+def filter_status(state: MigrationState, body: Body, message: QueuedMessage) -> None:  # noqa: ARG001 - the signature of a callback
     """Print the progress of `move`. Pass this function as its `callback`."""
     print(f"Moving task {state.filtered}/{state.strtotal}: {body['task']}[{body['id']}]")  # noqa: T201 - its purpose
 

@@ -6,7 +6,7 @@ from typing import Any
 
 import click
 
-from celeriac.app.migrate import Body, QueuedMessage, State, migrate_tasks
+from celeriac.app.migrate import Body, MigrationState, QueuedMessage, migrate_tasks
 from celeriac.cli import params as cli_params
 from celeriac.cli.command import CliCommand
 from celeriac.cli.failure import EXIT_USAGE, CommandError
@@ -55,5 +55,5 @@ def migrate(invocation: Invocation, /, source: str, destination: str, **params: 
     return 0
 
 
-def _show(state: State, body: Body, _message: QueuedMessage) -> None:
+def _show(state: MigrationState, body: Body, _message: QueuedMessage) -> None:
     click.echo(f"Migrating task {state.count}/{state.strtotal}: {body['task']}[{body['id']}]")

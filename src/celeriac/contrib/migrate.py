@@ -1,8 +1,8 @@
 """Functions that copy or move waiting task messages, under Celery's names. See `celeriac.app.migrate`."""
 
 from celeriac.app.migrate import (
+    MigrationState,
     QueuedMessage,
-    State,
     StopFiltering,
     filter_callback,
     filter_status,
@@ -21,6 +21,8 @@ from celeriac.app.migrate import (
     task_id_eq,
     task_id_in,
 )
+
+State = MigrationState
 
 __all__ = [
     "QueuedMessage",
