@@ -96,6 +96,11 @@ def drain_threads(system: System, sizes: Sizes) -> Values:
     return drain(system, sizes, "ignored", "-P", "threads", "-c", str(_THREADS))
 
 
+def drain_greenlets(system: System, sizes: Sizes) -> Values:
+    """No results, in a thousand greenlets."""
+    return drain(system, sizes, "ignored", "-P", "gevent", "-c", "1000")
+
+
 def drain_coroutines(system: System, sizes: Sizes) -> Values:
     """Coroutines, no results, on one loop."""
     return drain(system, sizes, "coroutine", "-P", "asyncio")
@@ -398,6 +403,14 @@ FIGURES = (
         Sizes(100_000, 8_000),
         Sizes(20_000, 2_000),
         (("tasks_per_s", ">", 15_000),),
+        lacks=_OTHERS,
+    ),
+    Figure(
+        "worker, gevent, results ignored",
+        drain_greenlets,
+        Sizes(60_000, 4_000),
+        Sizes(10_000, 1_000),
+        (("tasks_per_s", ">", 10_000),),
         lacks=_OTHERS,
     ),
     Figure(

@@ -21,7 +21,7 @@ from bench.stamp import Stamp
 PEERS_VENV = ROOT / ".venvs" / "peers"
 PEERS = (
     *("celery[redis]", "dramatiq[redis,rabbitmq]", "taskiq", "taskiq-redis", "taskiq-aio-pika", "saq[hiredis]"),
-    *("hiredis", "uvloop", "pika", "amqp"),
+    *("hiredis", "uvloop", "pika", "amqp", "gevent"),
 )
 CLIENT_S = 900.0
 """No client command takes longer."""
@@ -230,7 +230,7 @@ def peers(folder: Path, server: Server, names: tuple[str, ...]) -> list[System]:
 
 def _peers_python() -> str:
     python = PEERS_VENV / "bin" / "python"
-    if not (PEERS_VENV / ".installed-2").exists():
+    if not (PEERS_VENV / ".installed-3").exists():
         print(f"installing the peers into {PEERS_VENV}", file=sys.stderr)
         steps = (
             [sys.executable, "-m", "venv", str(PEERS_VENV)],
@@ -240,5 +240,5 @@ def _peers_python() -> str:
             done = subprocess.run(step, capture_output=True, text=True, timeout=600, check=False)
             if done.returncode:
                 raise BenchError(f"the peers cannot be installed: {done.stderr.strip()[-400:]}")
-        (PEERS_VENV / ".installed-2").touch()
+        (PEERS_VENV / ".installed-3").touch()
     return str(python)

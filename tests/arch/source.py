@@ -11,7 +11,9 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[2]
 PACKAGE = ROOT / "src" / "celeriac"
 
-PUBLIC_MODULES = frozenset({"backends", "compression", "exceptions", "serialization", "signals", "bootsteps", "states"})
+PUBLIC_MODULES = frozenset(
+    {"backends", "compression", "concurrency", "exceptions", "serialization", "signals", "bootsteps", "states"}
+)
 """Modules with Celery's names, for users to import. With ``celeriac`` itself they form the layer ``public``."""
 
 

@@ -13,7 +13,6 @@ WAITING: dict[str, str] = {
     "celery.task.periodic_task": "schedules and beat are",
     "celery.task.PeriodicTask": "schedules and beat are",
     "celery.apps": "programs made of the worker's parts are",
-    "celery.concurrency": "pools of your own are",
     "celery.app.trace": "hooks into the running of tasks are",
     "celery.app.amqp": "replacements for the sending of messages are",
     "celery.app.log.Logging": "replacements for the set-up of logs are",
@@ -46,7 +45,7 @@ INSIDE: dict[str, tuple[str, str]] = {
     "celery.fixups": ("django", "settings are read by config_from_object()"),
     "celery.security": ("certificate key serialization utils", "use app.setup_security()"),
     "celery.worker": (
-        "autoscale heartbeat loops pidbox state strategy",
+        "heartbeat loops pidbox state strategy",
         "use a bootstep, which has worker.active_requests and worker.stats(), or a signal",
     ),
     "celery.worker.consumer": (

@@ -73,7 +73,12 @@ def can_keep_results(url: str) -> bool:
 
 _importing = threading.RLock()
 # A fork during an import would leave the module locked in the child forever, so a fork waits for the import.
-os.register_at_fork(before=_importing.acquire, after_in_parent=_importing.release, after_in_child=_importing.release)
+# The hooks look the lock up each time, because eventlet's monkey patching replaces it.
+os.register_at_fork(
+    before=lambda: _importing.acquire(),  # noqa: PLW0108
+    after_in_parent=lambda: _importing.release(),  # noqa: PLW0108
+    after_in_child=lambda: _importing.release(),  # noqa: PLW0108
+)
 
 
 _Misconfigured = type[BrokerMisconfigured] | type[BackendMisconfigured]

@@ -15,7 +15,7 @@ from celeriac.model.errors import EncodeError, ImproperlyConfigured
 from celeriac.model.policy import EnginePolicy
 from celeriac.model.run import ResultPolicy
 from celeriac.settings import Settings
-from celeriac.settings.pools import PoolSelection
+from celeriac.settings.pools import PoolSelection, autoscaler_path
 from celeriac.wire.serialization.compression import get_compression
 from celeriac.worker.config import EventOptions, WorkerConfig
 from celeriac.worker.mail import mail_options
@@ -34,6 +34,7 @@ def worker_config(
     concurrency: int | None = None,
     pool: str | None = None,
     async_slots: int | None = None,
+    autoscale: str | tuple[int, int] | None = None,
     prefetch_multiplier: int | None = None,
     time_limit: float | None = None,
     soft_time_limit: float | None = None,
@@ -54,7 +55,7 @@ def worker_config(
         ImproperlyConfigured: An option is invalid.
         TypeError: An option is unknown.
     """
-    chosen = PoolSelection(conf, pool, concurrency, async_slots)
+    chosen = PoolSelection(conf, pool, concurrency, async_slots, autoscale)
     policy = EnginePolicy(
         pools=chosen.pools,
         time_limit_s=_first(time_limit, conf.seconds("task_time_limit")) or None,
@@ -72,6 +73,8 @@ def worker_config(
         "adds_pools": chosen.adds,
         "added_threads": chosen.slots,
         "added_async_slots": chosen.async_slots,
+        "pool_restarts": bool(conf["worker_pool_restarts"]),
+        "autoscaler": autoscaler_path(conf) if autoscale else "",
         "start": start or conf["worker_start"],
         "workdir": conf.resolve_path(),
         "lease_s": conf.seconds("worker_lease_s") or 6.0,

@@ -5,7 +5,9 @@ Imports are lazy: ``--help`` loads no app, and a command never loads the depende
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Any
 
 PROGRAM = "celeriac"
@@ -23,6 +25,17 @@ def main(argv: Sequence[str] | None = None, *, prog_name: str = PROGRAM, app: An
 
     # This must come first: a file or socket opened earlier would get the descriptor of a missing stream.
     open_missing_streams()
+    _patch_for_pool(sys.argv[1:] if argv is None else argv)
     from celeriac.cli.program import run
 
     return run(argv, prog_name=prog_name, app=app)
+
+
+def _patch_for_pool(argv: Sequence[str]) -> None:
+    """Patch for gevent or eventlet before anything else is imported. Parsing the options may already import the app."""
+    if "worker" in argv or "worker-child" in argv:
+        from celeriac.model.errors import ImproperlyConfigured
+        from celeriac.pools.patching import maybe_patch_concurrency
+
+        with suppress(ImproperlyConfigured):  # the worker command reports a missing library
+            maybe_patch_concurrency(argv)

@@ -116,7 +116,8 @@ def _concurrency(pools: Sequence[PoolPolicy]) -> str:
     parts: list[str] = []
     for pool in pools:
         asked = ", started when needed" if pool.on_demand else ""
-        parts.append(f"{pool.children * pool.slots:,} ({pool.name}{asked})")
+        size = f"{pool.size:,}" if pool.size_min is None else f"{pool.size_min:,} to {pool.size:,}"
+        parts.append(f"{size} ({pool.name}{asked})")
     return " + ".join(parts)
 
 

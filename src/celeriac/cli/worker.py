@@ -7,6 +7,7 @@ import os
 import signal
 import socket
 import sys
+import time
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from types import FrameType
@@ -17,6 +18,7 @@ from msgspec import structs
 
 from celeriac import __version__
 from celeriac.cli import params as cli_params
+from celeriac.cli.autoreload import surviving_bad_code
 from celeriac.cli.banner import BannerFacts, BannerStyle, database_file, format_banner
 from celeriac.cli.command import CliCommand, DeferredRun, without_none
 from celeriac.cli.daemon import daemon_options, daemonize, release_terminal
@@ -30,6 +32,7 @@ from celeriac.cli.probe import Probe
 from celeriac.cli.user_options import user_values
 from celeriac.cli.worker_child import apply_extras
 from celeriac.model.errors import CeleriacError
+from celeriac.pools.patching import maybe_patch_concurrency
 from celeriac.runtime.restart import remember_launch, was_restarted
 from celeriac.settings.adapters import backend_url, broker_url
 from celeriac.worker.config import RUNS_CODE, UNREACHABLE, UNREACHABLE_HINT, WorkerConfig, with_pools_of
@@ -44,6 +47,7 @@ Examples:
   celeriac -A proj worker                     one process per core
   celeriac -A proj worker -c 4 -l info        four processes, and log each task
   celeriac -A proj worker -P threads -c 50    fifty threads in one process
+  celeriac -A proj worker --autoscale=10,2    two to ten processes, as needed
   celeriac -A proj worker -Q mail,celery      only these queues
   celeriac -A proj worker -n w1@%h            a second worker on one machine
   celeriac -A proj worker -- worker.prefetch_multiplier=1 task_crash_limit=5
@@ -62,7 +66,6 @@ _IGNORED_OPTIONS = {
 
 _UNSUPPORTED_OPTIONS = {
     "beat": ("-B", "Start the worker without it; periodic tasks come in a later version."),
-    "autoscale": ("--autoscale", "Pass the maximum with -c; idle processes use few resources."),
     "schedule_filename": ("-s", "Periodic tasks come in a later version."),
     "scheduler": ("--scheduler", "Periodic tasks come in a later version."),
 }
@@ -81,7 +84,6 @@ def _celery_options(command: Any) -> Any:
         (("-O", "--optimization"), False),
         (("--disable-prefetch",), True),
         (("-B", "--beat"), True),
-        (("--autoscale",), False),
         (("-s", "--schedule-filename", "--schedule"), False),
         (("--scheduler",), False),
     ):
@@ -101,8 +103,10 @@ def _celery_options(command: Any) -> Any:
     "--pool",
     type=cli_params.POOL_NAMES,
     metavar="A,B",
-    help="prefork, threads, asyncio or solo. With several, the first is the default. [default: prefork, plus any that tasks need]",
+    help="prefork, threads, asyncio, gevent, eventlet, solo or module:Class. With several, the first is the default. [default: prefork, plus any that tasks need]",
 )
+@click.option("--autoscale", metavar="MAX,MIN", help="Resize the pool between these bounds as tasks come and go.")
+@click.option("--autoreload", is_flag=True, help="Restart gracefully when a source file changes; for development.")
 @click.option("--async-slots", type=_COUNT, metavar="N", help="Number of concurrent coroutines. [default: 1000]")
 @click.option("-Q", "--queues", type=cli_params.NAMES, metavar="A,B", help="Consume only from these queues.")
 @click.option("-X", "--exclude-queues", type=cli_params.NAMES, metavar="A,B", help="Do not consume from these queues.")
@@ -162,7 +166,12 @@ def worker(invocation: Invocation, /, **params: Any) -> DeferredRun:
     _check_celery_options(invocation, params)
     signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGHUP])  # until the worker can restart
     extra = read_settings(params["settings"])
-    app = daemonize("worker", invocation, params, keeps_terminal=True)
+    maybe_patch_concurrency(["--pool", params["pool"] or ""])  # the pool may come from the environment
+    params["loaded_at"] = time.time()
+    if params["autoreload"]:
+        importlib.import_module("celeriac.worker.autoreload").require_watchfiles()
+    with surviving_bad_code(invocation, params):
+        app = daemonize("worker", invocation, params, keeps_terminal=True)
     apply_extras(app, extra, params["include"] or ())
     params["user_values"] = user_values()
     return DeferredRun(lambda: _run(invocation, app, params))
@@ -193,6 +202,8 @@ def ineffective_options(
     names = [pool.name for pool in config.policy.pools]
     if config.is_solo and concurrency is not None and concurrency > 1:
         yield "-c", "solo runs one task at a time; for more, use -P prefork or -P threads"
+    if len(names) == 1 and config.policy.pools[0].size_min is not None and concurrency is not None:
+        yield "-c", "--autoscale sets the size of the pool"
     if names == ["asyncio"] and concurrency is not None and async_slots is not None:
         yield "-c", "--async-slots sets how many coroutines run at once, and there is no other pool"
     if async_slots is not None and "asyncio" not in names and not config.adds_pools:
@@ -204,9 +215,12 @@ def _run(invocation: Invocation, app: Celeriac, params: dict[str, Any]) -> int:
     # Keep the directory on the path for the worker's lifetime, so that modules named in settings and imports inside
     # tasks are found as with `python -m celeriac`.
     with cwd_in_path():
-        _tasks(app)  # first, to report an import error with a hint
-        instance = _make_worker(invocation, app, params)
-        config = instance.config
+        with surviving_bad_code(invocation, params):
+            _tasks(app)  # first, to report an import error with a hint
+            instance = _make_worker(invocation, app, params)
+        config = instance.config = structs.replace(
+            instance.config, autoreload=params["autoreload"], loaded_at=params["loaded_at"]
+        )
         _check_root(config)
         for option, why in ineffective_options(config, params["concurrency"] or None, params["async_slots"] or None):
             notice(invocation, f"{option} has no effect: {why}.")
@@ -296,6 +310,7 @@ _FORWARDED_OPTIONS = (
     "concurrency",
     "pool",
     "async_slots",
+    "autoscale",
     "queues",
     "exclude_queues",
     "time_limit",

@@ -36,6 +36,7 @@ def apply_extras(app: Celeriac, settings: dict[str, Any], include: Sequence[str]
 
 
 @click.command("worker-child", cls=CliCommand, hidden=True)
+@click.option("--pool", expose_value=False, help="Read by `main`, which patches for gevent or eventlet.")
 @click.pass_obj
 def worker_child(invocation: Invocation) -> DeferredRun:
     """Run one child process of a worker."""

@@ -194,25 +194,25 @@ _DECLARED = (
     Command("enable_events", "control", "Start sending task events."),
     Command("disable_events", "control", "Stop sending task events."),
     Command("heartbeat", "control", "Send a heartbeat event at once."),
-    Command("pool_grow", "control", "Add child processes; Celery workers only.", (_BY,)),
-    Command("pool_shrink", "control", "Remove child processes; Celery workers only.", (_BY,)),
+    Command("pool_grow", "control", "Add processes or slots to the pool.", (_BY,)),
+    Command("pool_shrink", "control", "Remove processes or slots from the pool.", (_BY,)),
     Command(
         "pool_restart",
         "control",
-        "Restart the child processes; Celery workers only.",
+        "Restart the worker gracefully with its current code; needs worker_pool_restarts.",
         (
             Argument("modules", "texts", "Modules to import."),
-            Argument("reload", "flag", "Reload modules that are already imported.", False, is_option=True),
+            Argument("reload", "flag", "Celery workers: also reload imported modules.", False, is_option=True),
             Argument("reloader", "data", "Function that reloads modules.", is_hidden=True),
         ),
     ),
     Command(
         "autoscale",
         "control",
-        "Set the bounds for the number of child processes; Celery workers only.",
+        "Set the bounds of a worker started with --autoscale.",
         (
-            Argument("max", "number", "Maximum number of children."),
-            Argument("min", "number", "Minimum number of children."),
+            Argument("max", "number", "Maximum size of the pool."),
+            Argument("min", "number", "Minimum size of the pool."),
         ),
     ),
     Command(

@@ -6,6 +6,10 @@ from typing import Any
 
 from msgspec import Struct
 
+GREEN_POOLS = ("gevent", "eventlet")
+"""The pools that run tasks in greenlets, with the standard library patched."""
+_GROWTH_MIN = 64
+
 
 class KeyArgument(Struct, frozen=True):
     """A parameter of a task whose value is part of a key."""
@@ -74,7 +78,7 @@ class PoolPolicy(Struct, frozen=True, gc=False):
     """The configuration of one worker pool, whose children are all of one kind."""
 
     name: str
-    """`prefork`, `threads`, `asyncio` or `solo`."""
+    """`prefork`, `threads`, `asyncio`, `gevent`, `eventlet` or `solo`."""
     children: int = 1
     slots: int = 1
     """The number of slots per child."""
@@ -82,6 +86,20 @@ class PoolPolicy(Struct, frozen=True, gc=False):
     """Whether a hard interrupt kills the child immediately (each child is a process with one slot)."""
     on_demand: bool = False
     """Whether the children start only when the first task needs them. They then keep running."""
+    size_min: int | None = None
+    """For an autoscaled pool, the size that it starts with. `size` is then its maximum."""
+    class_path: str = ""
+    """The import path of a custom pool class that every job passes through, if any."""
+
+    @property
+    def size(self) -> int:
+        """The number of tasks that the pool runs at once, as configured."""
+        return self.children * self.slots
+
+    @property
+    def size_max(self) -> int:
+        """The size to which a running pool can grow. The slot table is allocated for it at startup."""
+        return self.size + max(_GROWTH_MIN, self.size)
 
 
 class EnginePolicy(Struct, frozen=True, gc=False):

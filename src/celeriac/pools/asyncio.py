@@ -176,6 +176,13 @@ class AsyncioHost:
         else:
             self._executor.strike(slot, order)
 
+    def resize(self, slots: int) -> None:
+        """Run this many jobs at once from now on."""
+        with self._registry.lock:
+            self._registry.slots = slots
+            self._executor.wake_all_locked()
+            self._on_capacity_locked()
+
     def retry_interrupts(self) -> float | None:
         """Retry pending interrupts, using a signal if a coroutine blocks the loop."""
         wait_s = self._executor.retry_interrupts()

@@ -18,6 +18,7 @@ from celeriac.wire.ipc import (
     JobFrame,
     JobsFrame,
     RecallFrame,
+    ResizeFrame,
     pack,
 )
 
@@ -37,6 +38,10 @@ class ControlHandler(Protocol):
 
     def break_in(self, order: InterruptFrame) -> None:
         """Interrupt one running job."""
+        ...
+
+    def resize(self, slots: int) -> None:
+        """Run this many jobs at once from now on."""
         ...
 
     def retry_interrupts(self) -> float | None:
@@ -97,6 +102,12 @@ class NodeChannel:
             return None
         return [job for frame in self._reader.feed(data) if isinstance(frame, JobsFrame) for job in frame.jobs]
 
+    def waiter(self, sock: socket.socket) -> Callable[[float | None], object]:
+        """Return a function that waits for a number of seconds, or without limit, and is true if `sock` is readable."""
+        poller = select.poll()
+        poller.register(sock, select.POLLIN)
+        return lambda timeout_s: poller.poll(None if timeout_s is None else max(1, round(timeout_s * 1000)))
+
     def wake(self) -> None:
         """Shut down the data socket for reading, which wakes any thread that waits on it."""
         try:
@@ -121,11 +132,10 @@ class NodeChannel:
 
     def _listen(self, handler: ControlHandler) -> None:
         reader = FrameReader(from_child=False)
-        poller = select.poll()
-        poller.register(self._control, select.POLLIN)
+        is_readable = self.waiter(self._control)
         wait_s: float | None = None
         while True:
-            if poller.poll(None if wait_s is None else max(1, round(wait_s * 1000))):
+            if is_readable(wait_s):
                 data = self._control.recv(_RECEIVE_BYTES)
                 if not data:
                     return
@@ -136,6 +146,8 @@ class NodeChannel:
                         handler.recall(frozenset(frame.seqs))
                     elif isinstance(frame, InterruptFrame):
                         handler.break_in(frame)
+                    elif isinstance(frame, ResizeFrame):
+                        handler.resize(frame.slots)
                     elif isinstance(frame, ExitFrame):
                         handler.leave()
             wait_s = handler.retry_interrupts()

@@ -101,6 +101,10 @@ class ThreadExecutor:
     """
 
     def __init__(self, channel: NodeChannel, registry: SlotRegistry, make_runner: MakeRunner, threads_max: int) -> None:
+        self.make_guard: Callable[[], ThreadGuard] = ThreadGuard
+        """Creates the guard of a slot, on the slot's thread."""
+        self.between_jobs: Callable[[], None] | None = None
+        """Called on a slot's thread after it has sent an outcome."""
         self.waiting: deque[JobFrame] = deque()
         """Jobs that have not started. Guarded by the registry lock."""
         self._channel = channel
@@ -152,6 +156,10 @@ class ThreadExecutor:
             elif not self._registry.free or not self._start_locked():
                 return
             self._waking += 1
+
+    def resize_locked(self, threads_max: int) -> None:
+        """Change the number of jobs that run at once. Surplus threads become idle after their jobs."""
+        self._threads_max = threads_max
 
     def waits_locked(self, seq: int, *, waits: bool) -> None:
         """Record that a job has blocked on other tasks' results, or resumed."""
@@ -221,11 +229,13 @@ class ThreadExecutor:
     def _work(self, slot: _Slot) -> None:
         registry = self._registry
         try:
-            slot.guard = shield.mine = ThreadGuard()
+            slot.guard = shield.mine = self.make_guard()
             slot.runner = self._make_runner(slot.guard, lambda: registry.waits.of(slot.seq))
             job = self._next(slot, 0, is_woken=True)
             while job is not None:
                 self._run(slot, job)
+                if self.between_jobs is not None:
+                    self.between_jobs()
                 job = self._next(slot, job.seq, is_woken=False)
             slot.runner.close()
         except BaseException as exc:  # noqa: BLE001 - the main thread raises it again

@@ -21,7 +21,7 @@ from msgspec import Struct
 
 from celeriac.model.errors import DecodeError
 from celeriac.model.facts import PoolFacts
-from celeriac.model.policy import PoolPolicy
+from celeriac.model.policy import GREEN_POOLS, PoolPolicy
 from celeriac.model.ports import Pool
 from celeriac.model.process_signals import signal_number
 from celeriac.pools.prefork import SOFT_SIGNAL
@@ -35,6 +35,7 @@ from celeriac.wire.ipc import (
     JobFrame,
     JobsFrame,
     RecallFrame,
+    ResizeFrame,
     pack,
 )
 
@@ -44,7 +45,7 @@ _EXTRA_MIN = 64
 
 def facts_of(pool: PoolPolicy) -> PoolFacts:
     """Return the facts about the children of a pool."""
-    by_signal = pool.name not in ("threads", "asyncio")
+    by_signal = pool.name not in ("threads", "asyncio", *GREEN_POOLS)
     return PoolFacts(pool.name, pool.slots, pool.kills, by_signal)
 
 
@@ -225,6 +226,10 @@ class HostedPool(Pool):
         """Ask a child to exit after its current job."""
         self._send_control(child, ExitFrame())
 
+    def resize(self, child: int, slots: int) -> None:
+        """Tell a child with several slots how many jobs to run at once."""
+        self._send_control(child, ResizeFrame(slots))
+
     def interrupt(self, child: int, seq: int, how: Literal["soft", "hard", "terminate"], signal_name: str) -> None:
         """Interrupt job `seq` with an exception or, if it has its own process and `how` is not soft, with a fatal
         signal.
@@ -235,6 +240,9 @@ class HostedPool(Pool):
         signum = _signal_of(signal_name) if how == "terminate" else signal.SIGKILL
         if not child_slots.facts.by_signal:
             self._send_control(child, InterruptFrame(seq, how, signum))
+            if child_slots.facts.name in GREEN_POOLS:
+                # The child cannot read the frame while a task blocks its hub.
+                self.spawner.kill(child_slots.index, SOFT_SIGNAL)
             return
         if child_slots.facts.kills and how != "soft" and self._slot_table.running(child_slots.first)[0] != seq:
             # The job has already ended; do not kill the next one.
@@ -364,7 +372,7 @@ class HostedPool(Pool):
                 self.selector.unregister(sock)
         connection.control_out.clear()
 
-    def _send_control(self, child: int, frame: RecallFrame | ExitFrame | InterruptFrame) -> None:
+    def _send_control(self, child: int, frame: RecallFrame | ExitFrame | InterruptFrame | ResizeFrame) -> None:
         connection = self._connections.get(child)
         if connection is None:
             return

@@ -24,6 +24,10 @@ class ThreadGuard(Guard):
         super().__init__()
         self._thread = threading.get_ident()
 
+    def adopt(self) -> None:
+        """Guard the calling thread from now on. Call it while no body is running."""
+        self._thread = threading.get_ident()
+
     def strike(self, error: BaseException, is_open: Callable[[], bool]) -> bool:
         """Interrupt the thread. Return False if `is_open` returns False.
 

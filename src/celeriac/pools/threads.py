@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import select
 import sys
 
 from celeriac.model.message import Record
@@ -13,7 +12,7 @@ from celeriac.pools.prefork import ChildLimits, Sockets
 from celeriac.pools.slots import SlotRange, SlotRegistry
 from celeriac.wire.ipc import HelloFrame, InterruptFrame, RecordFrame, ReturnedFrame
 
-_WAIT_MS = 1000
+_WAIT_S = 1.0
 _SWITCH_S = 0.001
 """The interpreter's thread switch interval. Control frames are handled within milliseconds, at a few percent of CPU."""
 
@@ -26,11 +25,14 @@ class ThreadsHost:
     """
 
     def __init__(self, sockets: Sockets, slot_range: SlotRange, make_runner: MakeRunner, limits: ChildLimits) -> None:
-        self._channel = NodeChannel(sockets)
+        self._channel = self._connect(sockets)
         self._registry = SlotRegistry(self._channel, slot_range, limits, self._waits)
         self._executor = ThreadExecutor(self._channel, self._registry, make_runner, slot_range.slots)
         self._is_short = False
         """True if more threads are to be woken in a moment."""
+
+    def _connect(self, sockets: Sockets) -> NodeChannel:
+        return NodeChannel(sockets)
 
     def serve(self) -> None:
         """Run jobs until the node requests an exit or closes the socket, or a child limit is reached.
@@ -41,10 +43,9 @@ class ThreadsHost:
         sys.setswitchinterval(_SWITCH_S)
         channel.listen(self, registry.fail)
         channel.send_frame(HelloFrame(os.getpid()))
-        poller = select.poll()
-        poller.register(channel.data, select.POLLIN)
+        wait = channel.waiter(channel.data)
         while self._take():
-            poller.poll(WAKE_INTERVAL_S * 1000 if self._is_short else _WAIT_MS)
+            wait(WAKE_INTERVAL_S if self._is_short else _WAIT_S)
         self.recall(None)
         if registry.is_leaving:
             registry.finish()
@@ -77,6 +78,13 @@ class ThreadsHost:
         with self._registry.lock:
             slot = self._registry.running.get(order.seq)
         self._executor.strike(slot, order)
+
+    def resize(self, slots: int) -> None:
+        """Run this many jobs at once from now on."""
+        with self._registry.lock:
+            self._registry.slots = slots
+            self._executor.resize_locked(slots)
+            self._executor.wake_all_locked()
 
     def retry_interrupts(self) -> float | None:
         """Retry pending interrupts."""

@@ -40,6 +40,12 @@ def remember_launch(directory: str = "") -> None:
             _Launch.directory = directory or str(Path.cwd())
 
 
+def export_to_restart(name: str, value: str) -> None:
+    """Set an environment variable for the program that `restart_process` starts."""
+    remember_launch()
+    _Launch.environment = {**(_Launch.environment or {}), name: value}
+
+
 def was_restarted() -> bool:
     """Return whether `restart_process` started this program. One-time options such as ``--purge`` then do not apply."""
     return _Launch.was_restarted

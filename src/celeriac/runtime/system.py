@@ -247,7 +247,7 @@ def new_poller() -> Poller:
     return select.epoll() if hasattr(select, "epoll") else _ThreadPoller()
 
 
-def _readable(fds: list[int], timeout_s: float) -> list[int]:
+def wait_readable(fds: list[int], timeout_s: float) -> list[int]:
     """Wait for descriptors, and return those that are readable or closed."""
     if not hasattr(select, "poll"):  # eventlet removes it
         try:
@@ -311,7 +311,7 @@ class _ThreadPoller:
     def _wait(self, timeout_s: float, others: list[int]) -> list[int]:
         members = self._members.copy()
         found: list[int] = []
-        for fd in _readable([*members, *others], timeout_s):
+        for fd in wait_readable([*members, *others], timeout_s):
             if fd in members and _identity(fd) == members[fd]:
                 found.append(fd)
             elif fd in members and self._members.get(fd) == members[fd]:

@@ -3,14 +3,20 @@
 from __future__ import annotations
 
 import os
-from typing import TYPE_CHECKING, Any
+import pkgutil
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from msgspec.structs import replace
 
 from celeriac.core.options import nearest
 from celeriac.model.errors import ImproperlyConfigured
-from celeriac.model.policy import PoolPolicy
+from celeriac.model.policy import GREEN_POOLS, PoolPolicy
 
 if TYPE_CHECKING:
     from celeriac.settings import Settings
+
+_T = TypeVar("_T")
 
 TASK_POOLS = ("prefork", "threads", "asyncio")
 """The valid values of a task's `pool` option."""
@@ -20,20 +26,22 @@ _ALIASES = {
     "processes": "prefork",
     "threads": "threads",
     "asyncio": "asyncio",
+    "gevent": "gevent",
+    "eventlet": "eventlet",
     "solo": "solo",
+    "celery.concurrency.gevent:TaskPool": "gevent",
+    "celery.concurrency.eventlet:TaskPool": "eventlet",
     "celery.concurrency.prefork:TaskPool": "prefork",
     "celery.concurrency.thread:TaskPool": "threads",
     "celery.concurrency.solo:TaskPool": "solo",
 }
-_NOT_YET = {
-    "gevent": "gevent",
-    "eventlet": "eventlet",
-    "celery.concurrency.gevent:TaskPool": "gevent",
-    "celery.concurrency.eventlet:TaskPool": "eventlet",
-}
 _POOL_CHOICES = (
-    "prefork (a process per slot), threads, asyncio (coroutines on one loop), solo (one process, one task at a time)"
+    "prefork (a process per slot), threads, asyncio (coroutines on one loop), gevent, eventlet, "
+    "solo (one process, one task at a time), or the path of a class (package.module:Class)"
 )
+_CUSTOM_VARIABLE = "CELERY_CUSTOM_WORKER_POOL"
+_EVENTLET_CLASS = "celeriac.pools.custom:EventletPool"
+_DEFAULT_AUTOSCALER = "celery.worker.autoscale:Autoscaler"
 _SLOTS_MAX = 20_000
 """The most slots in one child process: twice what one event loop can serve, with a slot table below 8 MB."""
 
@@ -65,17 +73,53 @@ def _parse_pool_name(given: str) -> str:
     key = path if ":" in path else path.lower()
     if key in _ALIASES:
         return _ALIASES[key]
-    if key in _NOT_YET:
-        name = _NOT_YET[key]
-        raise ImproperlyConfigured(
-            f"the pool {name!r} is not supported yet. For many I/O-bound tasks, write them as `async def` and use "
-            f"asyncio, or use threads. Available pools: {_POOL_CHOICES}"
-        )
     if key == "custom":
-        raise ImproperlyConfigured(f"custom pools are not supported. Available pools: {_POOL_CHOICES}")
+        if not os.environ.get(_CUSTOM_VARIABLE):
+            raise ImproperlyConfigured(f"the pool 'custom' needs a class: set {_CUSTOM_VARIABLE}=package.module:Class")
+        return os.environ[_CUSTOM_VARIABLE]
+    if ":" in given or "." in given:
+        return given  # a class, which can be imported only after the app
     meant = nearest(key, [name for name in _ALIASES if ":" not in name])
     hint = f" Did you mean {meant}?" if meant else ""
     raise ImproperlyConfigured(f"unknown pool {given!r}.{hint} Available pools: {_POOL_CHOICES}")
+
+
+def parse_autoscale(value: str | int | Sequence[int]) -> tuple[int, int]:
+    """Return the maximum and the minimum of ``--autoscale``: two numbers in any order, or the maximum alone.
+
+    Raises:
+        ImproperlyConfigured: The value is anything else.
+    """
+    parts = [str(part).strip() for part in (value if isinstance(value, (list, tuple)) else str(value).split(","))]
+    numbers = sorted(int(part) for part in parts if part.isdecimal())
+    if len(numbers) != len(parts) or not 1 <= len(numbers) <= 2 or not numbers[-1]:
+        raise ImproperlyConfigured(
+            f"--autoscale {value}: give the maximum (at least 1) and the minimum, such as --autoscale=10,3"
+        )
+    return numbers[-1], numbers[0] if len(numbers) == 2 else 0
+
+
+def autoscaler_path(conf: Settings) -> str:
+    """Return the path of the custom autoscaler, or "". Raises ImproperlyConfigured if it cannot be used."""
+    path: str = conf["worker_autoscaler"] or _DEFAULT_AUTOSCALER
+    if path == _DEFAULT_AUTOSCALER:
+        return ""
+    from celeriac.worker.autoscale import Autoscaler
+
+    _import_subclass("worker_autoscaler", path, Autoscaler)
+    return path
+
+
+def _import_subclass(option: str, path: str, base: type[_T]) -> type[_T]:
+    try:
+        found = pkgutil.resolve_name(path)
+    except (ImportError, AttributeError, ValueError) as exc:
+        raise ImproperlyConfigured(
+            f"{option}: {path!r} cannot be imported ({exc}); give a path such as package.module:Class"
+        ) from exc
+    if not (isinstance(found, type) and issubclass(found, base)):
+        raise ImproperlyConfigured(f"{option}: {path!r} must be a subclass of celeriac.concurrency.{base.__name__}")
+    return found
 
 
 class PoolSelection:
@@ -86,31 +130,52 @@ class PoolSelection:
         pool: The value of ``-P``.
         concurrency: The value of ``-c``.
         async_slots: The value of ``--async-slots``.
+        autoscale: The value of ``--autoscale``, which sizes the default pool.
     """
 
-    def __init__(self, conf: Settings, pool: str | None, concurrency: int | None, async_slots: int | None) -> None:
-        own = conf.without_defaults()
-        self.adds = pool is None and "worker_pool" not in own
-        """True if no pool was chosen explicitly, in which case the pools that tasks require are added."""
+    def __init__(
+        self,
+        conf: Settings,
+        pool: str | None,
+        concurrency: int | None,
+        async_slots: int | None,
+        autoscale: str | int | Sequence[int] | None = None,
+    ) -> None:
         names = parse_pool_names(str(pool or conf["worker_pool"]))
         chosen: int | None = concurrency or conf["worker_concurrency"] or None
         self.slots = chosen or os.cpu_count() or 1
-        """The concurrency of the prefork and threads pools."""
+        """The concurrency of every pool but asyncio."""
         self.async_slots: int = async_slots or conf["worker_async_slots"]
         if names == ("asyncio",) and not async_slots and chosen is not None:
             self.async_slots = chosen
-        for option, slots in (("worker_concurrency", self.slots), ("worker_async_slots", self.async_slots)):
+        most, least = parse_autoscale(autoscale) if autoscale else (0, None)
+        sizes = {"worker_concurrency": self.slots, "worker_async_slots": self.async_slots, "--autoscale": most or 1}
+        for option, slots in sizes.items():
             if not 1 <= slots <= _SLOTS_MAX:
                 raise ImproperlyConfigured(
                     f"{option} {slots}: must be from 1 to {_SLOTS_MAX}; for more, start more workers"
                 )
-        self.pools = tuple(self._pool(name) for name in names)
+        default = replace(self._pool(names[0], most), size_min=least)
+        if autoscale and default.name == "solo":
+            raise ImproperlyConfigured("--autoscale: the solo pool runs one task at a time; choose another with -P")
+        self.pools = (default, *(self._pool(name) for name in names[1:]))
+        kinds = {"green" if pool.name in GREEN_POOLS else pool.name for pool in self.pools}
+        if len(kinds) < len(self.pools):
+            raise ImproperlyConfigured(f"the pools {', '.join(names)} run tasks in the same way; choose one of them")
+        # Coroutines cannot share a thread with greenlets, so a green pool always gets the pools that tasks require.
+        self.adds = default.name in GREEN_POOLS or (pool is None and "worker_pool" not in conf.without_defaults())
+        """Whether the pools that tasks require are added. They are unless the user has chosen the pools."""
 
-    def _pool(self, name: str) -> PoolPolicy:
+    def _pool(self, name: str, size: int = 0) -> PoolPolicy:
+        """Return the policy for a pool's name or class path. A `size` of 0 selects the configured concurrency."""
+        if name == "solo":
+            return PoolPolicy("solo", kills=False)
         if name == "prefork":
-            return PoolPolicy("prefork", children=self.slots)
-        if name == "threads":
-            return PoolPolicy("threads", slots=self.slots, kills=False)
-        if name == "asyncio":
-            return PoolPolicy("asyncio", slots=self.async_slots, kills=False)
-        return PoolPolicy("solo", kills=False)
+            return PoolPolicy("prefork", children=size or self.slots)
+        if name in _ALIASES:
+            slots = size or (self.async_slots if name == "asyncio" else self.slots)
+            return PoolPolicy(name, slots=slots, kills=False, class_path=_EVENTLET_CLASS if name == "eventlet" else "")
+        from celeriac.pools.custom import BasePool, SoloPool
+
+        pool_class = _import_subclass("the pool (-P, worker_pool)", name, BasePool)
+        return replace(self._pool(pool_class.runs_in, 1 if issubclass(pool_class, SoloPool) else size), class_path=name)

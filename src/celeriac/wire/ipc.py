@@ -67,6 +67,12 @@ class InterruptFrame(Struct, frozen=True, gc=False, array_like=True, tag="break"
     """The signal requested with `terminate`, which the exception reports."""
 
 
+class ResizeFrame(Struct, frozen=True, gc=False, array_like=True, tag="resize"):
+    """Node to a child with several slots, on the control socket: run this many jobs at once from now on."""
+
+    slots: int
+
+
 class HelloFrame(Struct, frozen=True, gc=False, array_like=True, tag="hello"):
     """Child to node: the child is ready."""
 
@@ -111,7 +117,7 @@ class ResumedFrame(Struct, frozen=True, gc=False, array_like=True, tag="resumes"
     seq: int
 
 
-ToChild = Union[JobsFrame, RecallFrame, ExitFrame, InterruptFrame]
+ToChild = Union[JobsFrame, RecallFrame, ExitFrame, InterruptFrame, ResizeFrame]
 FromChild = Union[HelloFrame, DoneFrame, RecordFrame, ReturnedFrame, WaitingFrame, ResumedFrame]
 
 _encode = msgspec.msgpack.Encoder().encode

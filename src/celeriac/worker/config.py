@@ -9,7 +9,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from celeriac.model.logical_clock import LogicalClock
-from celeriac.model.policy import EnginePolicy, PoolPolicy, TaskPolicy
+from celeriac.model.policy import GREEN_POOLS, EnginePolicy, PoolPolicy, TaskPolicy
 from celeriac.model.ports import Backend, Broker
 from celeriac.model.run import ResultPolicy, Runnable
 
@@ -51,6 +51,14 @@ class WorkerConfig(Struct, frozen=True):
     added_threads: int = 1
     """Number of slots of an automatically added threads pool."""
     added_async_slots: int = 1000
+    pool_restarts: bool = False
+    """Whether the remote command `pool_restart` is allowed."""
+    autoreload: bool = False
+    """Whether the worker restarts when its source changes."""
+    loaded_at: float = 0.0
+    """The POSIX time before the app was imported, or 0 if that is unknown."""
+    autoscaler: str = ""
+    """The import path of a custom autoscaler, if any."""
     start: Literal["fork", "exec", "auto"] = "fork"
     """How children are started. `auto` forks unless importing the app has started threads."""
     app_path: str = ""
@@ -86,6 +94,11 @@ class WorkerConfig(Struct, frozen=True):
     quiet: bool = False
     banner: str = ""
     """Text built by the command line, which the main process prints once the node is ready."""
+
+    @property
+    def green_pool(self) -> str | None:
+        """The name of the worker's gevent or eventlet pool, if it has one."""
+        return next((pool.name for pool in self.policy.pools if pool.name in GREEN_POOLS), None)
 
     @property
     def is_solo(self) -> bool:

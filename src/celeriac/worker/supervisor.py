@@ -21,13 +21,16 @@ from math import inf
 from types import FrameType
 from typing import NoReturn
 
+from celeriac.model.policy import GREEN_POOLS
 from celeriac.model.run import Runnable
+from celeriac.pools.patching import fork_patched, patch_late, patch_suspended
 from celeriac.pools.prefork import Sockets
 from celeriac.pools.slot_table import SlotTable
 from celeriac.runtime.backoff import Backoff
 from celeriac.runtime.restart import remember_launch, restart_process
 from celeriac.runtime.signals import worker_before_create_process
 from celeriac.runtime.system import adopts_orphans, kill_group_with_writer, name_process
+from celeriac.worker.autoreload import Reloader
 from celeriac.worker.child.main import ChildPosition, ChildSpec, exec_child, map_slot_table, run_child
 from celeriac.worker.config import WorkerConfig, with_pools_of
 from celeriac.worker.ipc import (
@@ -102,13 +105,19 @@ def run_worker(worker: WorkController, after_logging: Callable[[], WorkerConfig]
     if after_logging is not None:
         config = after_logging()
     name_process("celeriac-main")
+    patch_late(config.green_pool)
+    worker.reloader = reloader = Reloader(config.workdir, config.loaded_at or time.time())
+    if config.pool_restarts:
+        reloader.allow_requests()
     tasks = app.load_tasks()
     policies = [task.policy for task in tasks.values()]
     config = with_pools_of(config, policies)
     log_pool_warnings(config.policy, policies)
     worker.create_steps(config, tasks)
-    code = run_solo(worker, tasks, signals) if config.is_solo else _Supervisor(worker, tasks, signals).run()
+    with patch_suspended(config.green_pool):
+        code = run_solo(worker, tasks, signals) if config.is_solo else _Supervisor(worker, tasks, signals).run()
     if signals.restarts:
+        reloader.before_restart()
         restart_process(runs_exit_handlers=True)
     return code
 
@@ -218,7 +227,7 @@ class _Supervisor:
             with contextlib.ExitStack() as sockets:
                 data = [sockets.enter_context(sock) for sock in socket.socketpair()]
                 control = [sockets.enter_context(sock) for sock in socket.socketpair()]
-                pid = fork()
+                pid = fork_patched(message.pool) if message.pool in GREEN_POOLS else fork()
                 if pid == 0:
                     self._run_child(message, data, control, self._slot_table)
                 self._children[child] = pid

@@ -7,7 +7,6 @@ for a long-lived wait for many records.
 
 from __future__ import annotations
 
-import select
 import threading
 import time
 import weakref
@@ -22,6 +21,7 @@ from celeriac.model.message import Record
 from celeriac.model.shield import shield
 from celeriac.model.states import READY_STATES, SUCCESS
 from celeriac.runtime.fork import after_fork_each
+from celeriac.runtime.system import wait_readable
 from celeriac.runtime.wakeup import Wakeup
 
 _NAP_S_MAX = 1.0
@@ -282,12 +282,9 @@ class ResultMailbox(Generic[E]):
             due_at = listener.run_timers()
             listener_fd = listener.fileno()
             wait_s = min(deadline, due_at) - time.monotonic()
-            poll = select.poll()
             pipe = self._pipe = self._pipe or Wakeup()
             wake_end = pipe.fileno()
-            poll.register(wake_end, select.POLLIN)
-            if listener_fd is not None:
-                poll.register(listener_fd, select.POLLIN)
+            fds = [wake_end] if listener_fd is None else [wake_end, listener_fd]
         if listener_fd is None and wait_s <= 0:
             made = listener.connect(min(deadline - time.monotonic(), listener.connect_timeout_s))
             if made is not None:
@@ -297,9 +294,9 @@ class ResultMailbox(Generic[E]):
                     else:
                         made.close()
             return
-        ready = shield.mine.opened(lambda: poll.poll(max(0.0, wait_s) * 1000))
+        ready = shield.mine.opened(lambda: wait_readable(fds, max(0.0, wait_s)))
         with self.lock:
-            if any(fd == wake_end for fd, _ in ready):
+            if wake_end in ready:
                 pipe.drain()
             if listener.fileno() == listener_fd:
                 listener.read_available()

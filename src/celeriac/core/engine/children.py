@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from celeriac.core.engine.dispatch import recall, unstarted_jobs
-from celeriac.core.engine.effects import KillChild, RetireChild, SpawnChild
+from celeriac.core.engine.effects import KillChild, ResizeChild, RetireChild, SpawnChild
 from celeriac.core.engine.events import ChildUp, Now
 from celeriac.core.engine.prefetch import first_depth
 from celeriac.core.engine.state import (
@@ -109,6 +109,22 @@ def start_idle_timer(state: EngineState, child: ChildState, now: Now) -> None:
         state.alarm(now.monotonic + LINGER_S, SPARE, child.id)
 
 
+def update_slots(state: EngineState, child: ChildState) -> None:
+    """Give a child with several slots one more for each job that waits for results, up to the bound."""
+    child.slots = child.base + min(child.waits, max(state.policy.extra_max, child.base))
+
+
+def resize_child(state: EngineState, child: ChildState, slots: int, now: Now, out: StepOutput) -> None:
+    """Change the number of slots of a child. Running jobs continue even if there are now too many."""
+    child.base = slots
+    update_slots(state, child)
+    child.depth = first_depth(state, child)
+    if child.in_flight:
+        # Queued jobs may start now, and their time limits begin only when they are seen to start.
+        child.check_at = min(child.check_at, now.monotonic + state.policy.overrun_s)
+    out.effects.append(ResizeChild(child.id, slots))
+
+
 def on_child_up(state: EngineState, event: ChildUp, now: Now, out: StepOutput) -> None:
     """Mark a child as ready for jobs."""
     child = state.children.get(event.child)
@@ -117,6 +133,8 @@ def on_child_up(state: EngineState, event: ChildUp, now: Now, out: StepOutput) -
     child.up = True
     child.base = child.slots = max(1, event.slots)
     child.depth = first_depth(state, child)
+    if child.pool_state.slots is not None and not child.alone:
+        resize_child(state, child, child.pool_state.slots, now, out)
     child.progress_at = now.monotonic
     if child.alone:
         start_idle_timer(state, child, now)

@@ -43,7 +43,7 @@ def limit_request(state: EngineState, now: Now, total: int, least: int, surplus:
     """
     state.refill_at = inf
     t = now.monotonic
-    if not total or not any(child.up for child in state.children.values()):
+    if not total or not (state.default_pool.dormant or any(child.up for child in state.children.values())):
         return 0
     budget = refill_budget(state, now) - surplus - sum(len(pool.suspects) for pool in state.pools.values())
     if least:

@@ -132,6 +132,13 @@ class RetireChild(Struct, frozen=True, gc=False):
     child: int
 
 
+class ResizeChild(Struct, frozen=True, gc=False):
+    """Tell a child with several slots how many jobs to run at once."""
+
+    child: int
+    slots: int
+
+
 class Settle(Struct, frozen=True, gc=False):
     """Commit settlements. The node retries while the broker is unavailable, and drops stale ones."""
 
@@ -169,6 +176,7 @@ Effect = Union[
     InterruptJob,
     KillChild,
     RetireChild,
+    ResizeChild,
     Settle,
     SecureDelivery,
     LogMessage,

@@ -147,6 +147,8 @@ class ResizeRequested(Struct, frozen=True, gc=False):
 
     children: int
     pool: str | None = None
+    slots: int | None = None
+    """For a pool whose children have several slots, the new number of slots per child."""
 
 
 class StopRequested(Struct, frozen=True, gc=False):

@@ -7,7 +7,7 @@ again soon.
 
 from __future__ import annotations
 
-from celeriac.core.engine.children import kill, leave_if_empty, spawn, start_idle_timer
+from celeriac.core.engine.children import kill, leave_if_empty, resize_child, spawn, start_idle_timer
 from celeriac.core.engine.dispatch import dispatch_to_idle, recall, unstarted_jobs
 from celeriac.core.engine.events import Now, ResizeRequested
 from celeriac.core.engine.state import ALONE_MAX, LINGER_S, SPARE, ChildState, EngineState, PoolState, StepOutput
@@ -94,7 +94,25 @@ def on_resize(state: EngineState, event: ResizeRequested, now: Now, out: StepOut
     if pool is None:
         return
     pool.target = max(0, event.children)
-    if state.stopping or pool.dormant:
+    if event.slots is not None and pool.shared:
+        pool.slots = event.slots
+        for child in pool.hosts:
+            if child.up:
+                resize_child(state, child, event.slots, now, out)
+    if pool.policy.size_min is None:
+        if not pool.dormant:
+            _resize(state, pool, now, out)
+        return
+    # An autoscaled pool without children must still ask for a message, so it becomes an on-demand pool of one child.
+    is_busy = pool.backlog or pool.suspects or any(child.in_flight for child in (*pool.hosts, *pool.spares))
+    pool.dormant = not pool.target and not is_busy
+    pool.target = 0 if pool.dormant else max(1, pool.target)
+    _resize(state, pool, now, out)
+    pool.target = max(1, pool.target)
+
+
+def _resize(state: EngineState, pool: PoolState, now: Now, out: StepOutput) -> None:
+    if state.stopping:
         return
     lacking = count_missing(state, pool)
     if lacking >= 0:

@@ -219,6 +219,7 @@ class PoolState:
         "once_share",
         "policy",
         "shared",
+        "slots",
         "spares",
         "started_at",
         "suspects",
@@ -233,6 +234,12 @@ class PoolState:
         self.target = policy.children
         self.dormant = on_demand
         """True until the first task needs this on-demand pool."""
+        self.slots: int | None = None
+        """The number of slots per child, if the pool was resized to differ from its policy."""
+        if policy.size_min is not None and self.shared:
+            self.slots = max(1, policy.size_min)
+        elif policy.size_min is not None:
+            self.target, self.dormant = max(1, policy.size_min), not policy.size_min
         self.started_at = -inf
         """When the on-demand pool was started."""
         self.hosts: list[ChildState] = []

@@ -88,14 +88,15 @@ def new_state(policy: EnginePolicy, tasks: Mapping[str, TaskPolicy]) -> EngineSt
     return EngineState(policy, tasks)
 
 
-def start(state: EngineState, now: Now) -> list[Effect]:  # noqa: ARG001 - every step knows the time, this one needs it not
+def start(state: EngineState, now: Now) -> list[Effect]:
     """Return a node's first effects, which start its children."""
     out = StepOutput()
     for pool in state.pools.values():
         if not pool.dormant:
             for _ in range(pool.target):
                 spawn(state, out, pool)
-    state.wake_at = None
+    # Without a child to report that it is up, only a tick leads to the first request for messages.
+    state.wake_at = now.monotonic if state.default_pool.dormant else None
     return out.effects
 
 

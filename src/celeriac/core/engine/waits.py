@@ -7,6 +7,7 @@ other.
 
 from __future__ import annotations
 
+from celeriac.core.engine.children import update_slots
 from celeriac.core.engine.effects import LogMessage
 from celeriac.core.engine.events import JobResumed, JobWaiting, Now
 from celeriac.core.engine.interrupts import mark_started
@@ -30,7 +31,7 @@ def on_waits(state: EngineState, event: JobWaiting, now: Now, out: StepOutput) -
     child.waits += 1
     pool = child.pool_state
     if pool.shared:
-        _widen(state, child)
+        update_slots(state, child)
         bounded = child.slots < child.base + child.waits
     else:
         # The awaited task may be queued behind this job in the same child.
@@ -55,13 +56,9 @@ def stop_waiting(state: EngineState, child: ChildState, job: InFlightJob, now: N
     job.waiting = False
     child.waits -= 1
     if child.pool_state.shared:
-        _widen(state, child)
+        update_slots(state, child)
     else:
         adjust_children(state, child.pool_state, now, out)
-
-
-def _widen(state: EngineState, child: ChildState) -> None:
-    child.slots = child.base + min(child.waits, max(state.policy.extra_max, child.base))
 
 
 def _note(pool: PoolState, now: Now, out: StepOutput) -> None:

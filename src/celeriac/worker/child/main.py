@@ -10,10 +10,12 @@ import inspect
 import logging
 import mmap
 import os
+import pkgutil
 import signal
 import socket
 import sys
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from functools import partial
 from types import FrameType
 from typing import NoReturn
@@ -23,8 +25,11 @@ from msgspec import Struct
 
 from celeriac.model.context import RunEnvironment
 from celeriac.model.errors import ImproperlyConfigured
+from celeriac.model.policy import GREEN_POOLS, PoolPolicy
 from celeriac.model.ports import Clock
 from celeriac.model.run import Runnable
+from celeriac.pools.custom import BasePool, PoolRunner, perform_in
+from celeriac.pools.executor import MakeRunner
 from celeriac.pools.pool import facts_of, records_of
 from celeriac.pools.prefork import SOFT_SIGNAL, ChildLimits, PreforkHost, SlotRef, Sockets
 from celeriac.pools.slot_table import RECORD_BYTES, SlotTable
@@ -88,25 +93,48 @@ def run_child(
     adopt_multiprocessing(name_in_log(post.pool, post.place), post.place)
     limits = ChildLimits(config.tasks_per_child_max, config.memory_per_child_max_kib)
     env = make_env(config, tasks)
-    facts = facts_of(next(pool for pool in config.policy.pools if pool.name == post.pool))
+    policy = next(pool for pool in config.policy.pools if pool.name == post.pool)
+    facts = facts_of(policy)
     if facts.by_signal:
-        _serve_prefork(sockets, SlotRef(slot_table, post.record), tasks, env, limits)
+        with _custom_pool(policy, tasks) as custom:
+            _serve_prefork(sockets, SlotRef(slot_table, post.record), tasks, env, limits, custom)
         return
     # Time limits and terminations arrive as control frames. Signals that a service manager sends to all
     # processes are handled by the main process.
     for signum in (*_STOP_SIGNALS, SOFT_SIGNAL):
         signal.signal(signum, _ignore_signal)
     slot_range = SlotRange(slot_table, post.record, records_of(facts), facts.slots_per_child)
-    if post.pool == "asyncio":
-        from celeriac.pools.asyncio import AsyncioHost, RunnerFactory
+    with _custom_pool(policy, tasks) as custom:
+        make_runner: MakeRunner = partial(JobSlot, tasks, env)
+        if custom is not None:
+            make_runner = partial(PoolRunner, custom, make_runner)
+        if post.pool == "asyncio":
+            from celeriac.pools.asyncio import AsyncioHost, RunnerFactory
 
-        factory = RunnerFactory(partial(JobSlot, tasks, env), partial(_is_coroutine, _coroutines_of(tasks)))
-        host: AsyncioHost | ThreadsHost = AsyncioHost(sockets, slot_range, factory, limits)
-    else:
-        host = ThreadsHost(sockets, slot_range, partial(JobSlot, tasks, env), limits)
-    env.on_started = host.keep
-    with process_signals(config.hostname):
-        host.serve()
+            factory = RunnerFactory(partial(JobSlot, tasks, env), partial(_is_coroutine, _coroutines_of(tasks)))
+            host: AsyncioHost | ThreadsHost = AsyncioHost(sockets, slot_range, factory, limits)
+        elif post.pool in GREEN_POOLS:
+            from celeriac.pools.green import GreenHost
+
+            host = GreenHost(sockets, slot_range, make_runner, limits, post.pool)
+        else:
+            host = ThreadsHost(sockets, slot_range, make_runner, limits)
+        env.on_started = host.keep
+        with process_signals(config.hostname):
+            host.serve()
+
+
+@contextmanager
+def _custom_pool(policy: PoolPolicy, tasks: Mapping[str, Runnable]) -> Iterator[BasePool | None]:
+    """Start the pool's custom class, if it has one, and stop it when the child exits normally."""
+    if not policy.class_path:
+        yield None
+        return
+    app = getattr(next(iter(tasks.values()), None), "app", None)
+    pool: BasePool = pkgutil.resolve_name(policy.class_path)(policy.slots, app=app)
+    pool.start()
+    yield pool
+    pool.stop()
 
 
 class _Terminating(SystemExit):
@@ -118,11 +146,17 @@ class _Terminating(SystemExit):
 
 
 def _serve_prefork(
-    sockets: Sockets, slot_ref: SlotRef, tasks: Mapping[str, Runnable], env: ProcessEnv, limits: ChildLimits
+    sockets: Sockets,
+    slot_ref: SlotRef,
+    tasks: Mapping[str, Runnable],
+    env: ProcessEnv,
+    limits: ChildLimits,
+    custom: BasePool | None,
 ) -> None:
     """Run one job at a time on the main thread."""
     slot = JobSlot(tasks, env)
-    host = PreforkHost(sockets, slot_ref, slot.perform, slot.break_in, limits)
+    perform = slot.perform if custom is None else partial(perform_in, custom, slot.perform)
+    host = PreforkHost(sockets, slot_ref, perform, slot.break_in, limits)
     env.on_started = host.keep
     slot.waiting = host.waiting
 
@@ -190,7 +224,7 @@ def exec_child(config: WorkerConfig, spec: ChildSpec) -> NoReturn:
         argv = [sys.executable, "-m", "celeriac", "-A", config.app_path]
         if config.workdir:
             argv += ["--workdir", config.workdir]
-        os.execve(sys.executable, [*argv, "worker-child"], environment)  # noqa: S606 - our own program
+        os.execve(sys.executable, [*argv, "worker-child", "--pool", spec.post.pool], environment)  # noqa: S606 - our own program
     finally:
         os._exit(71)
 

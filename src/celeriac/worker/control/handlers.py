@@ -24,6 +24,8 @@ from celeriac.model.run import Runnable
 from celeriac.model.server import Exchanges
 from celeriac.model.states import REVOKED
 from celeriac.wire.protocol2 import decode_head, decode_request
+from celeriac.worker.autoreload import Reloader
+from celeriac.worker.autoscale import PoolScaling
 from celeriac.worker.child.failures import final_record
 from celeriac.worker.config import WorkerApp, WorkerConfig
 from celeriac.worker.control.revoked import (
@@ -101,6 +103,8 @@ class CommandHandlers:
         self.queues = config.queues
         """The queues that the node was last asked to consume from."""
         self.emitter: EventControl | None = None
+        self.reloader: Reloader | None = None
+        self.scaling: PoolScaling | None = None
         self.post: Callable[[Any], object] = lambda _: None
         """Posts an event to the node's mailbox."""
         self._handlers: dict[str, Callable[[Arguments, NodeSnapshot], Any]] = {
@@ -131,10 +135,10 @@ class CommandHandlers:
             "enable_events": lambda _, __: self._events(True),
             "disable_events": lambda _, __: self._events(False),
             "heartbeat": lambda _, __: self._heartbeat(),
-            "pool_grow": lambda _, __: {"error": _CANNOT + "its pools have a fixed size (see --concurrency)"},
-            "pool_shrink": lambda _, __: {"error": _CANNOT + "its pools have a fixed size (see --concurrency)"},
-            "pool_restart": lambda _, __: {"error": "ValueError('Pool restarts not enabled')"},
-            "autoscale": lambda _, __: {"error": "ValueError('Autoscale not enabled')"},
+            "pool_grow": lambda arguments, _: self._resize("grow", arguments["n"]),
+            "pool_shrink": lambda arguments, _: self._resize("shrink", arguments["n"]),
+            "pool_restart": self._pool_restart,
+            "autoscale": self._autoscale,
             "election": lambda _, __: {"error": _CANNOT + "it takes no part in elections"},
         }
 
@@ -199,7 +203,7 @@ class CommandHandlers:
 
     def _stats(self, _arguments: Arguments, snapshot: NodeSnapshot) -> dict[str, Any]:
         config, facts = self._config, self._broker.facts
-        return {
+        stats: dict[str, Any] = {
             "total": snapshot.totals,
             "active": snapshot.running_count,
             "reserved": snapshot.waiting_count,
@@ -212,6 +216,11 @@ class CommandHandlers:
             "queues": list(self.queues),
             "rusage": usage(),
         }
+        if self.scaling is not None:
+            stats["pool"]["max-concurrency"] += self.scaling.growth
+            if (autoscaler := self.scaling.autoscaler) is not None:
+                stats["autoscaler"] = autoscaler.info()
+        return stats
 
     # Commands that change state.
 
@@ -281,6 +290,32 @@ class CommandHandlers:
         task.rate_limit = rate or 0  # `registered` shows it
         self.post(RateLimitChanged(name, interval_s))
         return {"ok": "new rate limit set successfully" if interval_s else "rate limit disabled successfully"}
+
+    def _resize(self, verb: str, n: float) -> dict[str, str]:
+        scaling = self.scaling
+        if scaling is None or self._config.is_solo:
+            return {"error": _CANNOT + "its pool has a fixed size"}
+        if scaling.autoscaler is not None:
+            return {"error": f"pool_{verb} is not supported with autoscale. Adjust autoscale range instead."}
+        if n < 1:
+            raise BadArguments(f"pool_{verb}: n must be at least 1")
+        (scaling.pool.grow if verb == "grow" else scaling.pool.shrink)(int(n))
+        return {"ok": f"pool will {verb}"}
+
+    def _pool_restart(self, arguments: Arguments, _snapshot: NodeSnapshot) -> dict[str, str]:
+        if self.reloader is None or not self._config.pool_restarts:
+            return {"error": "ValueError('Pool restarts not enabled')"}
+        self.reloader.restart(arguments["modules"] or ())
+        return {"ok": "reload started"}
+
+    def _autoscale(self, arguments: Arguments, _snapshot: NodeSnapshot) -> dict[str, str]:
+        autoscaler = None if self.scaling is None else self.scaling.autoscaler
+        if autoscaler is None:
+            return {"error": "ValueError('Autoscale not enabled')"}
+        most, least = autoscaler.update(
+            *(None if arguments[key] is None else int(arguments[key]) for key in ("max", "min"))
+        )
+        return {"ok": f"autoscale now max={most} min={least}"}
 
     def _add_consumer(self, arguments: Arguments, _snapshot: NodeSnapshot) -> dict[str, str]:
         queue: str = arguments["queue"]

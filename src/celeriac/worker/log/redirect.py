@@ -84,8 +84,12 @@ class RedirectedStream(io.TextIOBase):
     def flush(self) -> None:
         """Log the buffered partial line."""
         pending = self._pending
-        if pending.text and not pending.logging:
-            text, pending.text = pending.text, ""
+        try:
+            text = pending.text
+        except RuntimeError:
+            return  # greenlet-local state is gone during interpreter shutdown; raising would change the exit code
+        if text and not pending.logging:
+            pending.text = ""
             self._log(text)
 
     def close(self) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable, Generator, Mapping
 from contextlib import ExitStack, contextmanager
 from typing import Any
@@ -70,7 +71,7 @@ def build_node(worker: WorkController, tasks: Mapping[str, Runnable], host: Node
         commands = CommandHandlers(config, app, tasks, broker, backend)
         control = make_control_service(config, app, commands, broker, clock, host.end_worker)
         node = Node(config, broker, backend, host.policies, pool, clock, control)
-        commands.post = node.post
+        commands.post, commands.scaling, commands.reloader = node.post, node.scaling, worker.reloader
         node.set_state_store(app.make_state_store)
         emitter = make_emitter(config, app, broker, clock, control)
         node.set_emitter(emitter)
@@ -83,6 +84,11 @@ def build_node(worker: WorkController, tasks: Mapping[str, Runnable], host: Node
         components = UserComponents(worker, node, commands, emitter, host.end_worker)
         if control is not None:
             control.set_user_code(components)
+        stopping = threading.Event()
+        stores.callback(stopping.set)
+        node.scaling.start(worker, stopping)
+        if config.autoreload and worker.reloader is not None:
+            threading.Thread(target=worker.reloader.watch, args=(stopping,), name="autoreload", daemon=True).start()
         user_code.callback(components.stop)
         components.start()
         yield node

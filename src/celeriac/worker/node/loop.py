@@ -39,6 +39,7 @@ from celeriac.wire.ipc import (
     WaitingFrame,
 )
 from celeriac.wire.protocol2 import decode_head
+from celeriac.worker.autoscale import PoolScaling
 from celeriac.worker.child.failures import final_record
 from celeriac.worker.config import WorkerConfig
 from celeriac.worker.control.responder import ControlRequest
@@ -178,6 +179,7 @@ class Node:
         self._renewer.unpark, self._renewer.running = (lambda: revive_known(broker, tasks)), pool.keys_running
         self._permits: PermitService | None = None
         self._control = control
+        self.scaling = PoolScaling(self._state.default_pool, self._mailbox.post, broker, config)
         self._control_requests: list[ControlRequest] = []
         self._revoked = RevokedTasks(keeps_ids=not self._broker.facts.cancels)
         self._totals = dict.fromkeys(tasks, 0)
@@ -356,6 +358,7 @@ class Node:
                 continue
             elif isinstance(event, SetQueues):
                 self._consumer.take_from(event.queues)
+                self.scaling.pool.queues = event.queues
                 continue
             if isinstance(event, (ev.TasksCancelled, StampsRevoked)):
                 event = self._revoked.note(event, self._state)  # noqa: PLW2901 - resolved to this node's tasks
@@ -507,6 +510,8 @@ class Node:
             self._pool.kill(effect.child)
         elif isinstance(effect, fx.RetireChild):
             self._pool.retire(effect.child)
+        elif isinstance(effect, fx.ResizeChild):
+            self._pool.resize(effect.child, effect.slots)
         elif isinstance(effect, fx.LogMessage):
             log_engine_message(effect, self._pool)
         elif isinstance(effect, fx.Dropped):

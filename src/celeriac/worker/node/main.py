@@ -111,7 +111,7 @@ def records_needed(policy: EnginePolicy) -> int:
 def _table_entries(pool: PoolPolicy, policy: EnginePolicy) -> int:
     if not facts_of(pool).by_signal:
         return pool.children * _ENTRIES_PER_LARGE_CHILD
-    return pool.children * _ENTRIES_PER_CHILD + policy.extra_max
+    return pool.size_max * _ENTRIES_PER_CHILD + policy.extra_max
 
 
 def _share_slot_table(broker: Any, spawner: SupervisorSpawner, records: int) -> SlotTable:

@@ -9,6 +9,8 @@ from msgspec.structs import replace
 
 from celeriac.model.run import Runnable
 from celeriac.model.unsupported import MissingAttributeHints
+from celeriac.worker.autoreload import Reloader
+from celeriac.worker.autoscale import Autoscaler, PoolScaling, PoolSize
 from celeriac.worker.config import WorkerApp, WorkerConfig
 from celeriac.worker.control.snapshot import HeldTask, NodeSnapshot
 from celeriac.worker.request import Request
@@ -19,6 +21,8 @@ from celeriac.worker.steps.notifier import TaskNotifier
 
 class NodeAccess(Protocol):
     """What user code can ask of a running node, from any thread but the node's own."""
+
+    scaling: PoolScaling
 
     def snapshot(self) -> NodeSnapshot:
         """Return the node's current state."""
@@ -54,8 +58,6 @@ class WorkController(MissingAttributeHints):
     """Set by `create_steps`."""
 
     instead: ClassVar[Mapping[str, str]] = {
-        "pool": "use worker.concurrency or worker.stats(), or send a remote command such as pool_grow",
-        "autoscaler": "send the remote command autoscale",
         "statedb": "keep your own state in a file or a database",
     }
 
@@ -69,6 +71,8 @@ class WorkController(MissingAttributeHints):
         """The steps that are started and stopped, in starting order."""
         self.blueprint = Blueprint()
         self.consumer = WorkerConsumer(self)
+        self.reloader: Reloader | None = None
+        """Restarts the worker. None for a worker that is embedded in another program."""
         self.node: NodeAccess | None = None
         """The node, in the process that runs it."""
 
@@ -94,6 +98,16 @@ class WorkController(MissingAttributeHints):
         """The number of tasks that the default pool was configured to run at once."""
         pool = self.config.policy.pools[0]
         return pool.children * pool.slots
+
+    @property
+    def pool(self) -> PoolSize:
+        """The size of the default pool, with ``num_processes``, ``grow()`` and ``shrink()``."""
+        return self.running_node().scaling.pool
+
+    @property
+    def autoscaler(self) -> Autoscaler | None:
+        """The autoscaler, or None without ``--autoscale``."""
+        return self.running_node().scaling.autoscaler
 
     @property
     def active_requests(self) -> list[Request]:
@@ -141,7 +155,6 @@ class WorkerConsumer(MissingAttributeHints):
         "connection": "use app.connection_for_read(), or a ConsumerStep to consume messages",
         "task_consumer": "use add_task_queue() and cancel_task_queue()",
         "qos": "prefetching adapts to the duration of tasks; set worker_prefetch_multiplier to fix it",
-        "pool": WorkController.instead["pool"],
         **dict.fromkeys(("strategies", "update_strategies", "on_task_message"), "use task_received or Task.Request"),
         **dict.fromkeys(("task_buckets", "bucket_for_task", "reset_rate_limits"), "use the remote command rate_limit"),
     }
@@ -157,6 +170,11 @@ class WorkerConsumer(MissingAttributeHints):
         self.event_dispatcher = NodeEventDispatcher(controller)
         self.heart = Heart(self.event_dispatcher)
         self.gossip = GossipHooks()
+
+    @property
+    def pool(self) -> PoolSize:
+        """The same as ``worker.pool``."""
+        return self.controller.pool
 
     def call_soon(self, callback: Callable[..., object], *args: Any) -> None:
         """Call ``callback(*args)`` on the thread for user code."""

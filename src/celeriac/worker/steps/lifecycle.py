@@ -59,6 +59,7 @@ class UserComponents:
         self._deadline_at: float | None = None
         """The monotonic time by which user code must have stopped. None until a shutdown begins."""
         self.snapshot: Callable[[], NodeSnapshot] = node.snapshot
+        self.scaling = node.scaling
         worker.node = self
         node.hooks = NodeHooks(worker.notifier, self._on_ready, self._on_stop)
         if emitter is not None:

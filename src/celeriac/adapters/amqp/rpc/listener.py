@@ -12,7 +12,6 @@ which arrives after all earlier ones. A fence also proves that the server and th
 from __future__ import annotations
 
 import logging
-import select
 import threading
 import time
 from collections import OrderedDict, deque
@@ -35,6 +34,7 @@ from celeriac.model.message import Record
 from celeriac.model.shield import shielded
 from celeriac.model.states import SUCCESS
 from celeriac.runtime.backoff import Backoff
+from celeriac.runtime.system import wait_readable
 from celeriac.wire.records import RecordHead, encode_failure
 from celeriac.wire.result_formats import JSON_ONLY, ResultFormats
 
@@ -353,9 +353,7 @@ class RpcResultListener:
         return self._due_at()
 
     def _has_more(self) -> bool:
-        poll = select.poll()
-        poll.register(self.connection.fileno(), select.POLLIN)
-        return bool(poll.poll(0))
+        return bool(wait_readable([self.connection.fileno()], 0))
 
     def _due_at(self) -> float:
         if not self._consumes:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import select
 import socket
 import ssl
 import struct
@@ -18,6 +17,7 @@ import hiredis
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected, StoreUnavailable
 from celeriac.adapters.base.tls import TlsOptions
 from celeriac.adapters.redis.client.errors import ServerError, connection_error, translate_error
+from celeriac.runtime.system import wait_readable
 
 Argument = bytes | str | int | float
 Command = Sequence[Argument]
@@ -75,7 +75,6 @@ class RedisTransport:
         self._spin_pause = self._spin_misses = 0
         self._wait_s = 0.0
         self._chunk = bytearray(_CHUNK_BYTES)
-        self._poll: select.poll | None = None
         self._reader = self._fresh_reader()
         self._gets = self._reader.gets
         self.where = ""
@@ -132,7 +131,6 @@ class RedisTransport:
         self._spins = self._kernel_timeouts and _CORES > 1
         self._spin_pause = self._spin_misses = 0
         self._wait_s = 0.0
-        self._poll = None
         self._reader = self._fresh_reader()
         self._gets = self._reader.gets
         if self._kernel_timeouts:
@@ -250,10 +248,7 @@ class RedisTransport:
         sock = self._sock
         if sock is None:
             return True
-        if self._poll is None:
-            self._poll = select.poll()
-            self._poll.register(sock.fileno(), select.POLLIN)
-        return bool(self._poll.poll(0))
+        return bool(wait_readable([sock.fileno()], 0))
 
     def _fill(self, timeout_s: float) -> int:
         """Read into the parser, waiting if needed, and return the byte count. Raises socket errors and `EOFError`."""

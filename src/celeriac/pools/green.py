@@ -1,0 +1,169 @@
+"""The host of the gevent and eventlet pools.
+
+With the standard library patched, the threads and locks of the threads pool are greenlets and green locks. This module
+adds what differs: waiting for the node, and interrupting a task.
+"""
+
+from __future__ import annotations
+
+import _socket
+import importlib
+import select
+import signal
+import socket
+import threading
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from types import FrameType
+from typing import Any
+
+from greenlet import getcurrent  # type: ignore[import-untyped,unused-ignore]
+
+from celeriac.model.errors import DecodeError
+from celeriac.model.shield import Guard, Shield, shield
+from celeriac.pools.channel import NodeChannel
+from celeriac.pools.executor import MakeRunner, error_of
+from celeriac.pools.prefork import SOFT_SIGNAL, ChildLimits, Sockets
+from celeriac.pools.slots import SlotRange
+from celeriac.pools.thread_interrupts import ThreadGuard
+from celeriac.pools.threads import ThreadsHost
+from celeriac.wire.ipc import FrameReader, InterruptFrame
+
+_YIELD_S = 0.005
+"""How long jobs that never wait may follow each other before the other greenlets get a turn."""
+_PEEK_BYTES = 65536
+
+CallSoon = Callable[[Callable[[], None]], object]
+"""Schedules a function to run in the hub."""
+
+
+class GreenGuard(ThreadGuard):
+    """The interrupt guard of a greenlet. The exception is raised where the greenlet waits."""
+
+    __slots__ = ("_call_soon", "_greenlet")
+
+    def __init__(self, call_soon: CallSoon) -> None:
+        super().__init__()
+        self._call_soon = call_soon
+        self._greenlet = getcurrent()
+
+    def adopt(self) -> None:
+        """Guard the calling greenlet from now on."""
+        self._greenlet = getcurrent()
+
+    def strike(self, error: BaseException, is_open: Callable[[], bool]) -> bool:
+        """Interrupt the greenlet. Return False if `is_open` returns False."""
+
+        def deliver() -> None:
+            if not is_open():  # the body has ended meanwhile
+                return
+            if self.inside:
+                self.threat = error
+            else:
+                self._greenlet.throw(error)
+
+        if not is_open():
+            return False
+        # Only the hub may switch to a waiting greenlet; any other caller would not be resumed.
+        self._call_soon(deliver)
+        return True
+
+    def close(self) -> None:
+        """Discard any deferred interrupt, because the task body has finished."""
+        self.inside = 0
+        self.threat = None
+
+
+class _GreenShield(Shield):
+    """A `Shield` with one guard per greenlet, for a shield that was created before the patch."""
+
+    @property
+    def mine(self) -> Guard:  # pyright: ignore[reportIncompatibleVariableOverride]
+        """The guard of the current greenlet."""
+        attributes = getcurrent().__dict__
+        guard: Guard = attributes.get("celeriac_guard") or attributes.setdefault("celeriac_guard", Guard())
+        return guard
+
+    @mine.setter
+    def mine(self, guard: Guard) -> None:  # pyright: ignore[reportIncompatibleVariableOverride]
+        getcurrent().__dict__["celeriac_guard"] = guard
+
+
+class _GreenChannel(NodeChannel):
+    """A channel that waits in the hub. Its sockets are not green, so a frame is never left half written."""
+
+    def __init__(self, sockets: Sockets) -> None:
+        plain: list[Any] = [_socket.socket(fileno=sock.detach()) for sock in sockets]
+        for sock in plain:
+            sock.setblocking(True)
+        super().__init__(Sockets(*plain))
+
+    def waiter(self, sock: socket.socket) -> Callable[[float | None], object]:
+        """Return a function that lets other greenlets run until `sock` is readable."""
+        return lambda timeout_s: select.select([sock], [], [], timeout_s)[0]
+
+    def peek_control(self) -> list[Any]:
+        """Return the control frames that have arrived, and leave them for the control greenlet."""
+        with suppress(OSError, DecodeError):
+            data = self._control.recv(_PEEK_BYTES, socket.MSG_PEEK | socket.MSG_DONTWAIT)
+            return FrameReader(from_child=False).feed(data)
+        return []
+
+
+class GreenHost(ThreadsHost):
+    """A host that runs jobs in greenlets. The standard library must be patched.
+
+    Args:
+        pool: "gevent" or "eventlet".
+    """
+
+    def __init__(
+        self, sockets: Sockets, slot_range: SlotRange, make_runner: MakeRunner, limits: ChildLimits, pool: str
+    ) -> None:
+        if threading.local not in Shield.__mro__:
+            shield.__class__ = _GreenShield
+        self._green_channel = _GreenChannel(sockets)
+        super().__init__(sockets, slot_range, make_runner, limits)
+        self._executor.make_guard = partial(GreenGuard, _call_soon_of(pool))
+        self._executor.between_jobs = self._yield_if_due
+        self._yield_at = 0.0
+        self._raised: set[InterruptFrame] = set()
+        """Interrupts that the signal handler has delivered and the control greenlet has not read yet."""
+        signal.signal(SOFT_SIGNAL, self._on_signal)
+
+    def _connect(self, sockets: Sockets) -> NodeChannel:
+        return self._green_channel
+
+    def break_in(self, order: InterruptFrame) -> None:
+        """Interrupt one running job."""
+        if order in self._raised:
+            self._raised.discard(order)
+        else:
+            super().break_in(order)
+
+    def _on_signal(self, _signum: int, _frame: FrameType | None) -> None:
+        """Interrupt a task that blocks the hub, and with it the control greenlet. The node signals after each interrupt."""
+        guard = shield.mine
+        for order in self._green_channel.peek_control():
+            if not isinstance(order, InterruptFrame) or order in self._raised:
+                continue
+            slot, error = self._registry.running.get(order.seq), error_of(order)
+            if slot is not None and slot.guard is guard and slot.runner.accept_interrupt(error):
+                self._raised.add(order)
+                if not guard.inside:
+                    raise error
+                guard.threat = error
+
+    def _yield_if_due(self) -> None:
+        if time.monotonic() >= self._yield_at:
+            self._yield_at = time.monotonic() + _YIELD_S
+            time.sleep(0)
+
+
+def _call_soon_of(pool: str) -> CallSoon:
+    if pool == "gevent":
+        call_soon: CallSoon = importlib.import_module("gevent").get_hub().loop.run_callback
+        return call_soon
+    return partial(importlib.import_module("eventlet.hubs").get_hub().schedule_call_global, 0)

@@ -1,0 +1,103 @@
+"""The app of workers with a gevent or eventlet pool."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import subprocess
+import sys
+import threading
+import time
+from pathlib import Path
+
+from celeriac import Celeriac, current_task, signals
+from celeriac.exceptions import SoftTimeLimitExceeded
+
+SLEEP_AT_IMPORT = time.sleep.__module__
+
+app = Celeriac("green_jobs")
+
+_BOUND_S = 60.0
+_arrived: list[int] = []
+
+
+def note(name: str, text: object = "") -> None:
+    with Path(name).open("a") as file:
+        file.write(f"{text}\n")
+
+
+def _on_pool_signal(signal, sender, **kwargs):
+    note("signals", f"{signal.name} {type(sender).__name__} {' '.join(sorted(kwargs))}".strip())
+
+
+for _name in ("started", "apply", "preshutdown", "postshutdown"):
+    getattr(signals, f"eventlet_pool_{_name}").connect(_on_pool_signal)
+
+
+@app.task
+def patched_by():
+    return [SLEEP_AT_IMPORT.partition(".")[0], time.sleep.__module__.partition(".")[0]]
+
+
+@app.task(bind=True)
+def meet(self, count):
+    """Wait until `count` tasks run at once."""
+    own = self.request.id
+    _arrived.append(1)
+    while len(_arrived) < count:
+        time.sleep(0.05)
+    return [threading.get_native_id(), current_task.request.id == own]
+
+
+@app.task
+def linger(name, how):
+    """Wait or compute until interrupted."""
+    note(name, os.getpid())
+    ends_at = time.monotonic() + _BOUND_S
+    try:
+        while time.monotonic() < ends_at:
+            if how == "waits":
+                time.sleep(_BOUND_S)
+    except SoftTimeLimitExceeded:
+        return "soft limit"
+    finally:
+        note(name, "unwound")
+    return "not interrupted"
+
+
+@app.task
+def pid():
+    return os.getpid()
+
+
+@app.task
+def hold(name):
+    """Wait until the test creates a file."""
+    note(name, os.getpid())
+    while not Path(f"{name}.go").exists():
+        time.sleep(0.02)
+    return os.getpid()
+
+
+@app.task
+def block_hub(seconds):
+    note("blocked")
+    ends_at = time.monotonic() + seconds
+    while time.monotonic() < ends_at:
+        os.sched_yield()
+
+
+@app.task
+def run_program():
+    return subprocess.run([sys.executable, "-Sc", "print(6 * 7)"], capture_output=True, text=True, check=True).stdout
+
+
+@app.task
+def ask():
+    return pid.delay().get(timeout=_BOUND_S, disable_sync_subtasks=False)
+
+
+@app.task
+async def coroutine():
+    await asyncio.sleep(0.01)
+    return os.getpid()
