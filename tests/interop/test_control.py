@@ -121,6 +121,7 @@ def test_a_time_limit_is_set_as_told(fleet: Stage, asker: str, node: str) -> Non
 @pytest.mark.parametrize("command", ["pool_grow", "pool_shrink", "autoscale", "rate_limit", "pool_restart"])
 def test_what_a_worker_of_ours_cannot_do_it_says_under_the_key_that_celery_uses(fleet: Stage, command: str) -> None:
     arguments = {"rate_limit": {"task_name": "jobs.add", "rate_limit": "fast"}, "autoscale": {"max": 3, "min": 1}}
+    arguments |= {"pool_grow": {"n": 1000}, "pool_shrink": {"n": 1000}}
     for asker in (OURS, THEIRS):
         [answer] = fleet.client(asker, asker).play(
             "command", name=command, arguments=arguments.get(command, {}), destination=["ours@interop"]

@@ -100,6 +100,18 @@ for line in ("import celery.worker.strategy",
     ]
 
 
+def test_pool_classes_and_the_autoscaler_have_their_usual_import_paths():
+    program = """
+from celery import concurrency, maybe_patch_concurrency
+from celery.concurrency.base import BasePool, apply_target
+from celery.worker.autoscale import Autoscaler
+maybe_patch_concurrency(["celery", "worker", "-P", "prefork"])
+names = "prefork threads solo gevent eventlet".split()
+print(*(concurrency.get_implementation(name).runs_in for name in names), Autoscaler.__module__)
+"""
+    assert say(program) == ["prefork threads threads gevent eventlet celeriac.worker.autoscale"]
+
+
 def test_importing_it_loads_neither_kombu_nor_anything_else_that_celeriac_does_not():
     program = """
 import sys, celeriac

@@ -206,9 +206,7 @@ def test_a_pool_that_is_none_is_refused_where_the_task_is_defined():
     ("options", "words"),
     [
         ({"pool": "thread"}, "unknown pool 'thread'. Did you mean threads"),
-        ({"pool": "gevent"}, "'gevent' is not supported yet"),
-        ({"pool": "celery.concurrency.eventlet:TaskPool"}, "'eventlet' is not supported yet"),
-        ({"pool": "my.pools:TaskPool"}, "unknown pool 'my.pools:TaskPool'"),
+        ({"pool": "my.pools:TaskPool"}, "'my.pools:TaskPool' cannot be imported"),
         ({"pool": ","}, "no pool was given"),
         ({"pool": "solo,threads"}, "use it alone"),
         ({"async_slots": 1_000_000}, "worker_async_slots 1000000: must be from 1 to 20000"),

@@ -102,8 +102,8 @@ def test_pools_are_taken_by_our_names_by_celerys_and_as_a_list():
     assert convert(params.POOL_NAMES, "celery.concurrency.thread:TaskPool") == "threads"
 
 
-def test_pools_of_later_versions_are_refused_with_those_that_work():
-    with pytest.raises(click.BadParameter, match=r"'gevent' is not supported yet.*prefork.*solo"):
-        convert(params.POOL_NAMES, "gevent")
+def test_unknown_pools_are_refused_with_those_that_work():
+    with pytest.raises(click.BadParameter, match=r"unknown pool 'fibers'.*prefork.*solo"):
+        convert(params.POOL_NAMES, "fibers")
     with pytest.raises(click.BadParameter, match="Did you mean prefork"):
         convert(params.POOL_NAMES, "preforc")

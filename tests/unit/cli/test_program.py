@@ -84,8 +84,7 @@ def test_a_global_option_after_the_verb_is_explained(option: str, capsys: pytest
     ("words", "said"),
     [
         (["events", "-D"], "--camera"),
-        (["worker", "--autoscale", "10,3"], "-c"),
-        (["worker", "-P", "gevent"], "not supported yet"),
+        (["worker", "-P", "gevnet"], "Did you mean gevent"),
         (["worker", "-c", "-1"], "x>=0"),
         (["worker", "--umask=099"], "--umask"),
         (["worker", "--uid=no-such-user"], "--uid"),
