@@ -65,6 +65,8 @@ OPTIONAL = {
     ("IPython", "celeriac.cli.shell"),
     ("traitlets", "celeriac.cli.shell"),
     ("bpython", "celeriac.cli.shell"),
+    ("gevent", "celeriac.pools"),
+    ("eventlet", "celeriac.pools"),
     ("greenlet", "celeriac.pools.green"),
     ("watchfiles", "celeriac.worker.autoreload"),
 }

@@ -70,11 +70,7 @@ def worker_config(
         "queues": _queues(router, queues, exclude_queues) + ((name + DIRECT,) if conf["worker_direct"] else ()),
         "policy": policy,
         "results": result_policy(conf),
-        "adds_pools": chosen.adds,
-        "added_threads": chosen.slots,
-        "added_async_slots": chosen.async_slots,
-        "pool_restarts": bool(conf["worker_pool_restarts"]),
-        "autoscaler": autoscaler_path(conf) if autoscale else "",
+        **_pool_fields(conf, chosen),
         "start": start or conf["worker_start"],
         "workdir": conf.resolve_path(),
         "lease_s": conf.seconds("worker_lease_s") or 6.0,
@@ -94,6 +90,16 @@ def worker_config(
     if unknown:
         raise TypeError(f"worker_config() has no option {min(unknown)!r}")
     return WorkerConfig(**{**fields, **others})
+
+
+def _pool_fields(conf: Settings, chosen: PoolSelection) -> dict[str, Any]:
+    return {
+        "adds_pools": chosen.adds,
+        "added_threads": chosen.slots,
+        "added_async_slots": chosen.async_slots,
+        "pool_restarts": bool(conf["worker_pool_restarts"]),
+        "autoscaler": "" if chosen.pools[0].size_min is None else autoscaler_path(conf),
+    }
 
 
 def _event_options(conf: Settings, others: dict[str, Any]) -> EventOptions:

@@ -29,7 +29,6 @@ def apply_target(
     callback: Callable[[Any], object] | None = None,
     accept_callback: Callable[[int, float], object] | None = None,
     pid: int | None = None,
-    *_args: Any,
     **_options: Any,
 ) -> None:
     """Call `accept_callback` with the process id and the time, then `target`, then `callback` with its result."""
