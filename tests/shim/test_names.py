@@ -81,7 +81,7 @@ Celery(broker="memory://").task(lambda: 1 / 0).apply()
 def test_what_waits_says_so_at_its_import_and_what_never_was_is_missing_as_usual():
     program = """
 for line in ("import celery.worker.strategy",
-             "from celery.decorators import periodic_task", "from celery.app import trace", "import celery; celery.beat", "import celery.backends.redis",
+             "from celery.app import trace", "import celery; celery.loaders", "import celery.backends.redis",
              "from celery import nothing", "import celery.nothing", "import celery; celery.nothing"):
     try:
         exec(line)
@@ -90,9 +90,8 @@ for line in ("import celery.worker.strategy",
 """
     assert say(program) == [
         "NotThereYet celery.worker.strategy",
-        "NotThereYet celery.decorators.periodic_task",
         "NotThereYet celery.app.trace",
-        "NotThereYet celery.beat",
+        "NotThereYet celery.loaders",
         "NotThereYet celery.backends.redis",
         "ImportError False",
         "ModuleNotFoundError False",

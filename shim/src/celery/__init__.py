@@ -86,6 +86,7 @@ _waiting.install()
 register_app_callback(lambda app: app.add_defaults(DEFAULTS))
 # Propagate Celeriac's log records to handlers that are attached to Celery's logger names.
 logging.getLogger("celeriac").parent = logging.getLogger("celery")
+logging.getLogger("celeriac.beat").parent = logging.getLogger("celery.beat")
 logging.getLogger("celeriac.task").parent = logging.getLogger("celery.task")
 
 

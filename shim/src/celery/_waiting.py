@@ -8,10 +8,6 @@ from importlib.machinery import ModuleSpec
 from types import ModuleType
 
 WAITING: dict[str, str] = {
-    "celery.beat": "schedules and beat are",
-    "celery.decorators.periodic_task": "schedules and beat are",
-    "celery.task.periodic_task": "schedules and beat are",
-    "celery.task.PeriodicTask": "schedules and beat are",
     "celery.apps": "programs made of the worker's parts are",
     "celery.app.trace": "hooks into the running of tasks are",
     "celery.app.amqp": "replacements for the sending of messages are",
@@ -25,9 +21,6 @@ WAITING: dict[str, str] = {
     "celery.contrib.sphinx": "parts for Sphinx are",
 }
 """Unsupported modules and names, each with the start of the sentence that explains its import error."""
-
-TO_COME = {f"celeriac.{name}": f"celery.{name}" for name in ("beat",)}
-"""Planned Celeriac modules and their aliases here. An alias starts working as soon as its module exists."""
 
 INSIDE: dict[str, tuple[str, str]] = {
     "celery.app": ("annotations autoretry backends builtins routes", "use the settings and options that they serve"),
@@ -100,9 +93,8 @@ class _Finder:
     def find_spec(
         self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
-        wanted = TO_COME.get(fullname, fullname)
-        if wanted in WAITING:
-            raise refusal(wanted)
+        if fullname in WAITING:
+            raise refusal(fullname)
         inside = _refusal_of_inside(fullname)
         if inside is not None:
             raise inside

@@ -1,12 +1,6 @@
 """The legacy ``from celery.decorators import task``, for programs without an app object."""
 
-from typing import Any
-
 from celeriac import shared_task as task
-from celery._waiting import missing
+from celery._periodic import periodic_task
 
-__all__ = ["task"]
-
-
-def __getattr__(name: str) -> Any:
-    raise missing(__name__, name)
+__all__ = ["periodic_task", "task"]

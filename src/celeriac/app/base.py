@@ -35,7 +35,14 @@ from celeriac._state import (
 )
 from celeriac.app.connection import Connection, ConnectionPool
 from celeriac.app.decorators import BoundTaskDecorator, TaskDecorator, check_task_options, task_class, warn_if_duplicate
-from celeriac.app.loader import TaskDiscovery, make_router, read_default_module, resolve_timezone
+from celeriac.app.loader import (
+    AppLoader,
+    TaskDiscovery,
+    make_router,
+    read_default_module,
+    resolve_timezone,
+    setup_django,
+)
 from celeriac.app.queue_selection import QueueSelection
 from celeriac.app.registry import TaskRegistry
 from celeriac.app.report import bugreport
@@ -49,11 +56,11 @@ from celeriac.client.calls import make_call, record_child, send_unique
 from celeriac.client.options import resolve_options_by_name
 from celeriac.client.producer import MessageProducer
 from celeriac.client.results import ResultConsumer
-from celeriac.client.unique import UniqueSender
+from celeriac.client.state import StateConnection
 from celeriac.core.route import Router
 from celeriac.model.blobs import BLOB
 from celeriac.model.clock import AppClock, SystemClock
-from celeriac.model.errors import AlwaysEagerIgnored, ImproperlyConfigured
+from celeriac.model.errors import AlwaysEagerIgnored, CeleriacWarning, ImproperlyConfigured
 from celeriac.model.ids import as_text
 from celeriac.model.logical_clock import LogicalClock
 from celeriac.model.message import Record
@@ -81,6 +88,8 @@ if TYPE_CHECKING:
     from celeriac.app.events import Events
     from celeriac.app.log import Logging
     from celeriac.app.worker import AppWorker
+    from celeriac.beat import Schedules
+    from celeriac.beat.program import Beat as BeatProgram
     from celeriac.worker.config import WorkerConfig
 
 P = ParamSpec("P")
@@ -90,15 +99,8 @@ T = TypeVar("T", bound="TaskBase[Any, Any, Any]")
 _UNSUPPORTED_ARGUMENTS = frozenset({"amqp", "events", "log", "control", "loader", "fixups", "tasks"})
 """Arguments of Celery's app that replace components which Celeriac does not have."""
 
-_PLANNED = {
-    "Beat": "schedules",
-    "add_periodic_task": "schedules",
-}
-"""Attributes of Celery's app that are still missing, with the planned feature that will provide each."""
-
 _ALTERNATIVES = {
     "amqp": "use the settings task_queues and task_routes",
-    "loader": "use config_from_object() to read settings, and the setting include with load_tasks() to import tasks",
     "subclass_with_self": "subclass the class directly, for example celeriac.AsyncResult, and pass app= to it",
 }
 """Attributes of Celery's app that `Celeriac` does not have, with what to use instead."""
@@ -132,10 +134,7 @@ class Celeriac(MissingAttributeHints):
         ImproperlyConfigured: A setting is misspelled or has an invalid value.
     """
 
-    instead: ClassVar[Mapping[str, str]] = {
-        **{name: f"support for {part} is planned for a later version" for name, part in _PLANNED.items()},
-        **_ALTERNATIVES,
-    }
+    instead: ClassVar[Mapping[str, str]] = _ALTERNATIVES
 
     def __init__(
         self,
@@ -175,6 +174,8 @@ class Celeriac(MissingAttributeHints):
         self._task_cls = task_cls
         self._tasks = TaskRegistry()
         self._discoveries: list[TaskDiscovery] = []
+        self._periodic_tasks: dict[str, dict[str, Any]] = {}
+        self._schedules: Schedules | None = None
         self._router: tuple[int, Router] | None = None
         self._accepted: tuple[int, frozenset[str]] = (-1, frozenset())
         self.options_by_name: dict[str, Any] = {}  # cache of `resolve_options_by_name`
@@ -187,7 +188,7 @@ class Celeriac(MissingAttributeHints):
         """The clock that timestamps and schedules this app's calls."""
         self.producer = MessageProducer(self._make_open_broker)
         self.result_consumer = ResultConsumer(self.make_backend)
-        self.unique_sender = UniqueSender(self.make_state_store)
+        self.state_store = StateConnection(self.make_state_store)
         self._backend = ResultStore(self)
         if set_as_current:
             self.set_current()
@@ -265,6 +266,7 @@ class Celeriac(MissingAttributeHints):
         return read_source(source, self.namespace)
 
     def _after_configure(self) -> None:
+        self._merge_periodic_tasks()
         self.on_after_configure.send(self, source=self.conf)
 
     def version(self) -> int:
@@ -350,8 +352,8 @@ class Celeriac(MissingAttributeHints):
         Args:
             *args: The function, when the decorator is used without parentheses.
             **options: ``name`` (by default the module and function name), ``bind`` (pass the task as the first
-                argument), ``base`` (the task's base class), and any option of `Task`. Other names become attributes of
-                the task.
+                argument), ``base`` (the task's base class), ``schedule`` (run it periodically: a schedule, or the fields
+                of a `beat_schedule` entry), and any option of `Task`. Other names become attributes of the task.
 
         Returns:
             The registered task, or a decorator that returns it.
@@ -382,7 +384,7 @@ class Celeriac(MissingAttributeHints):
             return self._tasks[name]
         if options.get("pydantic"):
             function = with_pydantic_validation(function, name, self, options)
-        return self._register(task_class(function, name, base or self.Task, bind, options)())
+        return self._register(task_class(function, name, base or self.Task, bind, options)(), options.get("schedule"))
 
     def register_task(self, task: T | type[T], **options: Any) -> T:
         """Register a class-based task.
@@ -404,12 +406,15 @@ class Celeriac(MissingAttributeHints):
         if not getattr(instance, "name", None):
             cls = type(instance)
             instance.name = self.gen_task_name(cls.__name__, cls.__module__)
-        self._register(instance)
+        self._register(instance, options.get("schedule"))
         return instance
 
-    def _register(self, task: T) -> T:
+    def _register(self, task: T, schedule: Any) -> T:
         task.bind(self)
         self._tasks.register(cast("BaseTask[Any, Any]", task))
+        if schedule is not None:
+            fields = schedule if isinstance(schedule, Mapping) else {"schedule": schedule}
+            self._declare_periodic_task(task.name, {**fields, "task": task.name})
         return task
 
     def gen_task_name(self, name: str, module: str) -> str:
@@ -474,6 +479,7 @@ class Celeriac(MissingAttributeHints):
         """
         if not self._has_sent_import_modules:
             self._has_sent_import_modules = True
+            setup_django()
             len(self.conf)  # reads the configuration
             import_modules.send_or_raise(self)
         for module in (*self.conf["imports"], *self.conf["include"]):
@@ -481,6 +487,83 @@ class Celeriac(MissingAttributeHints):
         for discovery in self._discoveries:
             discovery.load()
         return self.tasks
+
+    @property
+    def loader(self) -> AppLoader:
+        """Celery's way to call `load_tasks`: ``app.loader.import_default_modules()``."""
+        return AppLoader(self.load_tasks)
+
+    # Periodic tasks
+
+    def add_periodic_task(
+        self,
+        schedule: Any,
+        sig: Any,
+        args: Sequence[Any] = (),
+        kwargs: Any = (),
+        name: str | None = None,
+        **opts: Any,
+    ) -> str:
+        """Add an entry to `beat_schedule` and return its name. To add one while beat is running, use `schedules`.
+
+        Args:
+            schedule: Seconds, a timedelta, or a schedule such as a `crontab`.
+            sig: The signature of the task.
+            args: Positional arguments that go before those of the signature.
+            kwargs: Further keyword arguments.
+            name: The entry's name. Defaults to the signature's repr. An earlier entry of that name is replaced.
+            **opts: The fields `timezone`, `missed`, `deadline_s`, `overlap`, `jitter_s` and `enabled`, and any option
+                of `Task.apply_async`.
+
+        Raises:
+            InvalidEntry: A field is invalid, or the arguments do not fit the task.
+        """
+        from celeriac.schedules.entries import POLICY_FIELDS, fields_of_call  # imported lazily: not every app needs it
+
+        policies = {key: opts.pop(key) for key in POLICY_FIELDS & opts.keys()}
+        fields = {"schedule": schedule, **fields_of_call(sig, args, kwargs, **opts), **policies}
+        key = name or (repr(sig) if isinstance(sig, Mapping) else str(fields["task"]))
+        if not name and self._periodic_tasks.get(key, fields) != fields:
+            message = f"the periodic task {key} replaces an earlier one with the same signature; give each a name="
+            warnings.warn(message, CeleriacWarning, stacklevel=2)
+        self._declare_periodic_task(key, fields)
+        return key
+
+    def _declare_periodic_task(self, name: str, fields: dict[str, Any]) -> None:
+        from celeriac.schedules.entries import make_entry
+
+        make_entry(name, fields, self._tasks, self)
+        self._periodic_tasks[name] = fields
+        if self.conf.is_loaded:  # reading the settings now could be too early, for example in Django
+            self.conf["beat_schedule"][name] = fields
+
+    def _merge_periodic_tasks(self) -> None:
+        """Add the declared entries to `beat_schedule`, which may have been loaded or assigned after them."""
+        if self._periodic_tasks and not self._periodic_tasks.keys() <= self.conf["beat_schedule"].keys():
+            self.conf["beat_schedule"] = {**self._periodic_tasks, **self.conf["beat_schedule"]}
+
+    def load_schedule(self) -> Mapping[str, Any]:
+        """Import the task modules, which may declare periodic tasks, and return `beat_schedule` with all of those."""
+        self.load_tasks()
+        self._merge_periodic_tasks()
+        entries: Mapping[str, Any] = self.conf["beat_schedule"]
+        return entries
+
+    @property
+    def schedules(self) -> Schedules:
+        """The interface for listing, adding, changing, pausing and triggering periodic tasks at run time."""
+        if self._schedules is None:
+            from celeriac.beat import Schedules  # imported lazily: rarely needed
+
+            self._schedules = Schedules(self)
+        return self._schedules
+
+    @property
+    def Beat(self) -> Callable[..., BeatProgram]:  # noqa: N802 - Celery's public name
+        """The factory for this app's schedulers: ``app.Beat(loglevel="INFO").run()``."""
+        from celeriac.beat.program import Beat  # imported lazily: rarely needed
+
+        return partial(Beat, self)
 
     # Sending tasks
 
@@ -835,7 +918,10 @@ class Celeriac(MissingAttributeHints):
         """Close this process's broker and backend connections. They are reopened on the next use."""
         self.producer.close()
         self.result_consumer.close()
-        self.unique_sender.close()
+        self.state_store.close()
+        if self._schedules is not None:
+            self._schedules.close()
+            self._schedules = None
         unset_current(self)
 
     def __enter__(self) -> Celeriac:  # noqa: PYI034 - typing has Self from 3.11 only

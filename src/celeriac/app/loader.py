@@ -37,17 +37,31 @@ class TaskDiscovery:
             _import_related(package, self.related_name)
 
 
-def _django_apps() -> list[str]:
-    """Return Django's installed apps, or an empty list without Django or ``DJANGO_SETTINGS_MODULE``.
+class AppLoader:
+    """The part of Celery's ``app.loader`` that imports the task modules."""
 
-    Django is set up first, because task modules import models.
+    def __init__(self, load_tasks: Callable[[], object]) -> None:
+        self.import_default_modules = load_tasks
+
+
+def setup_django() -> Any:
+    """Set Django up, because task modules and schedulers import models. Idempotent.
+
+    Returns:
+        Django's registry of apps, or None without Django or ``DJANGO_SETTINGS_MODULE``.
     """
     if not os.environ.get("DJANGO_SETTINGS_MODULE") or importlib.util.find_spec("django") is None:
-        return []
+        return None
     apps = importlib.import_module("django.apps").apps
-    if not apps.ready:
+    if not apps.ready and not apps.loading:
         importlib.import_module("django").setup()
-    return [config.name for config in apps.get_app_configs()]
+    return apps
+
+
+def _django_apps() -> list[str]:
+    """Return Django's installed apps, or an empty list if Django is not used."""
+    apps = setup_django()
+    return [] if apps is None else [config.name for config in apps.get_app_configs()]
 
 
 def _import_related(package: str, related_name: str | None) -> None:

@@ -45,6 +45,7 @@ from celeriac.model.chords import Header, Part, Whole
 from celeriac.model.context import Context, Run, context_for, enter_run, get_current_run, leave_run
 from celeriac.model.errors import Retry
 from celeriac.model.ids import as_text
+from celeriac.model.kv import KvAtomic
 from celeriac.model.message import Message
 from celeriac.model.plans import PlanBuilder, Plans
 from celeriac.model.policy import TaskPolicy
@@ -257,6 +258,11 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
 
         options.update(task_id=task_id, link=link, link_error=link_error)
         return run_eagerly(self, tuple(args or ()), dict(kwargs or {}), options, retries or 0, throw)
+
+    def check_call_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
+        """Raise TypeError if `apply_async` would refuse these arguments. An override of it may add others."""
+        if self._checks_arguments and type(self).apply_async is TaskBase.apply_async:
+            self._check_arguments(args, kwargs)
 
     # Signatures
 
@@ -518,6 +524,10 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
             known = (version, make_task_policy(self, self.app))
             object.__setattr__(self, "_policy", known)
         return known[1]
+
+    def open_state_store(self, needed_by: str) -> KvAtomic:
+        """Return the app's state store. Raises ImproperlyConfigured, naming `needed_by`, if there is none."""
+        return self.app.state_store.open(needed_by)
 
     def large_bodies(self) -> LargeBodies:
         """Return the app's blob storage, with which the worker offloads and restores large bodies."""

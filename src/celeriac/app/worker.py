@@ -19,6 +19,7 @@ from celeriac.worker.steps.controller import WorkController
 
 if TYPE_CHECKING:
     from celeriac.app.base import Celeriac
+    from celeriac.beat.program import EmbeddedBeat
     from celeriac.worker.config import WorkerConfig
 
 _USUAL_OPTIONS = ("concurrency", "pool", "queues", "exclude_queues", "loglevel", "logfile", "prefetch_multiplier")
@@ -34,7 +35,8 @@ class AppWorker(WorkController):
         app: The app whose tasks it runs.
         include: Further task modules to import.
         **options: The options of `Celeriac.worker_config`, such as `concurrency`, `pool`, `queues` and `loglevel`,
-            and those of ``app.user_options``.
+            and those of ``app.user_options``. `beat=True` also runs a scheduler, with the options `scheduler` and
+            `schedule_filename`.
     """
 
     app: Celeriac
@@ -48,6 +50,12 @@ class AppWorker(WorkController):
         """The worker's exit code, or None until it has stopped."""
         app.load_tasks()  # task modules connect receivers too
         celeryd_init.send(self.hostname, instance=self, conf=app.conf, options=self.options)
+        beat, filename, scheduler = (options.pop(name, None) for name in ("beat", "schedule_filename", "scheduler"))
+        self.beat: EmbeddedBeat | None = None
+        if beat:
+            from celeriac.beat.program import EmbeddedBeat  # imported lazily: rarely needed
+
+            self.beat = EmbeddedBeat(app, filename, scheduler)
         own = {option.name for command in ("worker", "preload") for option in app.user_options[command]}
         self.config = app.worker_config(**{name: value for name, value in options.items() if name not in own})
         worker_init.send(self)
@@ -60,7 +68,11 @@ class AppWorker(WorkController):
         """
         from celeriac.worker.supervisor import run_worker  # imported lazily: producers do not need it
 
-        self.exitcode = run_worker(self, partial(self._after_logging_setup, banner))
+        try:
+            self.exitcode = run_worker(self, partial(self._after_logging_setup, banner))
+        finally:
+            if self.beat is not None:
+                self.beat.stop()
 
     def _after_logging_setup(self, banner: Callable[[WorkerConfig], str] | None) -> WorkerConfig:
         celeryd_after_setup.send(self.hostname, instance=self, conf=self.app.conf)
@@ -70,6 +82,8 @@ class AppWorker(WorkController):
         self.config = replace(self.config, queues=queues)
         if banner is not None:
             self.config = replace(self.config, banner=banner(self.config))
+        if self.beat is not None:
+            self.beat.start(self.config)
         return self.config
 
     def stop(self) -> None:

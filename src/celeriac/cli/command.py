@@ -104,6 +104,17 @@ class CliCommand(GlobalOptionHint):
     """The class of every CLI command that has no subcommands."""
 
 
+class CliGroup(GlobalOptionHint, click.Group):
+    """A command that runs on its own and also has subcommands."""
+
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        """Return the subcommand, or raise `CommandError` with the closest name."""
+        check_command(args[0], self.commands)
+        return super().resolve_command(ctx, args)
+
+
 def without_none(options: dict[str, Any]) -> dict[str, Any]:
     """Return the options whose value is not None."""
     return {name: value for name, value in options.items() if value is not None}

@@ -12,6 +12,7 @@ from msgspec import Struct
 
 from celeriac.cli.failure import EXIT_SOFTWARE, EXIT_USAGE, CommandError
 from celeriac.cli.user_options import apply_user_options
+from celeriac.model.errors import CeleriacError
 
 if TYPE_CHECKING:
     from celeriac.app.base import Celeriac
@@ -96,6 +97,24 @@ def _default_app(invocation: Invocation) -> Celeriac:
         where = Path.cwd()
         click.echo(f"No -A given: using the default app, with the database celeriac.db in {where}.", err=True)
     return app
+
+
+def load_tasks(app: Celeriac) -> list[str]:
+    """Import the app's task modules and return the names of the user's tasks."""
+    from celeriac.cli.find_app import user_traceback
+
+    try:
+        registry = app.load_tasks()
+    except CeleriacError:
+        raise
+    except Exception as exc:
+        raise CommandError(
+            f"A task module could not be imported: {type(exc).__name__}: {exc}",
+            "Correct the module, or remove it from `imports` and `include`.",
+            EXIT_SOFTWARE,
+            user_traceback(exc),
+        ) from exc
+    return sorted(name for name in registry if not name.startswith(("celery.", "celeriac.")))
 
 
 def notice(invocation: Invocation, text: str) -> None:

@@ -23,6 +23,8 @@ from celeriac.runtime.restart import remember_launch
 
 COMMANDS: dict[str, str] = {
     "worker": "Start a worker that runs tasks from the queues.",
+    "beat": "Start a scheduler that sends periodic tasks.",
+    "schedule": "List and change periodic tasks.",
     "call": "Send a task and print its id or result.",
     "result": "Print the result of a task.",
     "status": "List the nodes that are online.",
@@ -46,12 +48,11 @@ COMMANDS: dict[str, str] = {
 _HIDDEN = ("worker-child",)
 """Internal commands, omitted from ``--help``."""
 
-_WARN_NO_EFFECT = ("worker", "report")
+_WARN_NO_EFFECT = ("worker", "beat", "report")
 """Commands that warn about settings without effect. Frequently used commands do not repeat the warnings."""
 
 _UNSUPPORTED: dict[str, str] = {
     "amqp": "",
-    "beat": "",
 }
 """Celery commands that are not supported yet, with a workaround if there is one."""
 

@@ -12,7 +12,7 @@ import click
 from celeriac.cli import as_data
 from celeriac.cli import params as cli_params
 from celeriac.cli.admin import missing_database, open_admin
-from celeriac.cli.command import CliCommand, GlobalOptionHint, check_command
+from celeriac.cli.command import CliCommand, CliGroup
 from celeriac.cli.confirm import confirm
 from celeriac.cli.dead_letters import DEAD_LETTERS_MAX, DeadLetterFilter, apply_in_batches, select_dead_letters
 from celeriac.cli.failure import EXIT_FAILED, EXIT_USAGE, CommandError
@@ -49,17 +49,7 @@ paused   workers do not consume from the queue
 """
 
 
-class _Queues(GlobalOptionHint, click.Group):
-    """A command that runs on its own and also has subcommands."""
-
-    def resolve_command(
-        self, ctx: click.Context, args: list[str]
-    ) -> tuple[str | None, click.Command | None, list[str]]:
-        check_command(args[0], self.commands)
-        return super().resolve_command(ctx, args)
-
-
-@click.group(cls=_Queues, invoke_without_command=True, epilog=_EPILOG, subcommand_metavar="[COMMAND] ...")
+@click.group(cls=CliGroup, invoke_without_command=True, epilog=_EPILOG, subcommand_metavar="[COMMAND] ...")
 @click.option("-Q", "--queues", "names", type=cli_params.NAMES, metavar="A,B", help="Show only these queues.")
 @click.option("--json", "wants_json", is_flag=True, help="Print JSON.")
 @click.pass_context

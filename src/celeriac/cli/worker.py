@@ -23,15 +23,14 @@ from celeriac.cli.banner import BannerFacts, BannerStyle, database_file, format_
 from celeriac.cli.command import CliCommand, DeferredRun, without_none
 from celeriac.cli.daemon import daemon_options, daemonize, release_terminal
 from celeriac.cli.extra_settings import read_settings
-from celeriac.cli.failure import EXIT_CONFIG, EXIT_SOFTWARE, CommandError
-from celeriac.cli.find_app import cwd_in_path, user_traceback
-from celeriac.cli.invocation import Invocation, notice
+from celeriac.cli.failure import EXIT_CONFIG, CommandError
+from celeriac.cli.find_app import cwd_in_path
+from celeriac.cli.invocation import Invocation, load_tasks, notice
 from celeriac.cli.node_name import node_name
 from celeriac.cli.pidfile import remove_pidfiles
 from celeriac.cli.probe import Probe
 from celeriac.cli.user_options import user_values
 from celeriac.cli.worker_child import apply_extras
-from celeriac.model.errors import CeleriacError
 from celeriac.pools.patching import maybe_patch_concurrency
 from celeriac.runtime.restart import remember_launch, was_restarted
 from celeriac.settings.adapters import backend_url, broker_url
@@ -64,28 +63,18 @@ _IGNORED_OPTIONS = {
 }
 """Celery options that are accepted but have no effect, with the reason shown to the user."""
 
-_UNSUPPORTED_OPTIONS = {
-    "beat": ("-B", "Start the worker without it; periodic tasks come in a later version."),
-    "schedule_filename": ("-s", "Periodic tasks come in a later version."),
-    "scheduler": ("--scheduler", "Periodic tasks come in a later version."),
-}
-"""Celery options that are rejected because ignoring them would be harmful, with an alternative."""
-
 
 _COUNT = cli_params.OrEmpty(click.IntRange(min=0))
 _SECONDS = cli_params.OrEmpty(click.FloatRange(min=0))
 
 
 def _celery_options(command: Any) -> Any:
-    """Add the hidden Celery options that are ignored or rejected."""
+    """Add the hidden Celery options that are ignored."""
     for names, is_flag in (
         (("--without-gossip",), True),
         (("--without-mingle",), True),
         (("-O", "--optimization"), False),
         (("--disable-prefetch",), True),
-        (("-B", "--beat"), True),
-        (("-s", "--schedule-filename", "--schedule"), False),
-        (("--scheduler",), False),
     ):
         command = click.option(*names, is_flag=is_flag, hidden=True, default=None)(command)
     return command
@@ -153,6 +142,9 @@ def _celery_options(command: Any) -> Any:
 @click.option("--heartbeat-interval", type=_SECONDS, metavar="SECONDS", help="Time between heartbeats. [default: 2]")
 @click.option("--gossip", is_flag=True, default=None, help="Subscribe to events from other workers.")
 @click.option("--mingle", is_flag=True, default=None, help="Fetch revoked tasks from other workers at startup.")
+@click.option("-B", "--beat", is_flag=True, default=None, help="Also send periodic tasks, as `celeriac beat` does.")
+@click.option("--scheduler", metavar="CLASS", help="With -B: the scheduler class.")
+@click.option("-s", "--schedule-filename", "--schedule", metavar="FILE", help="With -B: the scheduler's state file.")
 @click.option("--purge", "--discard", is_flag=True, help="Delete all waiting messages before starting.")
 @click.option("-S", "--statedb", metavar="FILE", help="Keep revoked ids here, if the broker does not.")
 @daemon_options
@@ -187,9 +179,6 @@ def _exit_during_startup(_signum: int, _frame: FrameType | None) -> None:
 
 
 def _check_celery_options(invocation: Invocation, params: dict[str, Any]) -> None:
-    for param, (option, hint) in _UNSUPPORTED_OPTIONS.items():
-        if params[param]:
-            raise CommandError(f"{option} is not supported yet.", hint, 2)
     for param, (option, why) in _IGNORED_OPTIONS.items():
         if params[param]:
             notice(invocation, f"{option} has no effect: {why}.")
@@ -216,7 +205,7 @@ def _run(invocation: Invocation, app: Celeriac, params: dict[str, Any]) -> int:
     # tasks are found as with `python -m celeriac`.
     with cwd_in_path():
         with surviving_bad_code(invocation, params):
-            _tasks(app)  # first, to report an import error with a hint
+            load_tasks(app)  # first, to report an import error with a hint
             instance = _make_worker(invocation, app, params)
         config = instance.config = structs.replace(
             instance.config, autoreload=params["autoreload"], loaded_at=params["loaded_at"]
@@ -253,7 +242,7 @@ def _banner(
     try:
         # Do the slow imports while the probe runs.
         importlib.import_module("celeriac.worker.supervisor")
-        tasks = _tasks(app)
+        tasks = load_tasks(app)
         answer = probe.answer()
     finally:
         probe.end()
@@ -323,23 +312,10 @@ _FORWARDED_OPTIONS = (
     "gossip",
     "mingle",
     "statedb",
+    "beat",
+    "scheduler",
+    "schedule_filename",
 )
-
-
-def _tasks(app: Celeriac) -> list[str]:
-    """Import the app's task modules and return the names of the user's tasks."""
-    try:
-        registry = app.load_tasks()
-    except CeleriacError:
-        raise
-    except Exception as exc:
-        raise CommandError(
-            f"A task module could not be imported: {type(exc).__name__}: {exc}",
-            "Correct the module, or remove it from `imports` and `include`.",
-            EXIT_SOFTWARE,
-            user_traceback(exc),
-        ) from exc
-    return sorted(name for name in registry if not name.startswith(("celery.", "celeriac.")))
 
 
 def _describe_app(invocation: Invocation, app: Celeriac) -> str:

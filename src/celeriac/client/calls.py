@@ -12,7 +12,7 @@ from celeriac.client.producer import PublishRetries
 from celeriac.client.protocols import AppLike, TaskLike
 from celeriac.client.resolved import ResolvedOptions
 from celeriac.client.signals import before_publish
-from celeriac.client.unique import unique_key
+from celeriac.client.unique import send_once, unique_key
 from celeriac.core.limits import LIMIT_KEY_HEADER, argument_key
 from celeriac.core.prepare import prepare
 from celeriac.model.call import Call
@@ -136,8 +136,8 @@ def send_unique(
         app.producer.send(message, retries, on_published)
         return message.id
     # Not in the caller's batch, because equal calls of other senders wait until this one is published.
-    task_id = app.unique_sender.send(
-        key, uniqueness.for_s, message.id, partial(app.producer.send_now, message, retries)
+    task_id = send_once(
+        app.state_store, key, uniqueness.for_s, message.id, partial(app.producer.send_now, message, retries)
     )
     if on_published is not None and task_id == message.id:
         on_published()

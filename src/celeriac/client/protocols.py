@@ -10,7 +10,7 @@ from celeriac.client.blocking import LoopAwareBatchBlock
 from celeriac.client.producer import MessageProducer
 from celeriac.client.resolved import ResolvedOptions
 from celeriac.client.results import ResultConsumer
-from celeriac.client.unique import UniqueSender
+from celeriac.client.state import StateConnection
 from celeriac.core.route import Router
 from celeriac.model.clock import AppClock
 from celeriac.model.context import Context
@@ -77,7 +77,7 @@ class AppLike(Protocol):
     times: AppClock
     producer: MessageProducer
     result_consumer: ResultConsumer
-    unique_sender: UniqueSender
+    state_store: StateConnection
     options_by_name: dict[str, Any]
 
     @property

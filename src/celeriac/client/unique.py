@@ -6,12 +6,12 @@ mark, so none of them gets the id of a message that was never published. The cla
 
 from __future__ import annotations
 
-import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
+from celeriac.client.state import StateConnection
 from celeriac.core.limits import argument_key, digest_of
 from celeriac.model.errors import BackendError, BackendUnavailable
 from celeriac.model.introspection import signature_of
@@ -19,7 +19,6 @@ from celeriac.model.policy import Uniqueness
 from celeriac.model.ports import KvAtomic
 from celeriac.model.shield import shield
 from celeriac.runtime.backoff import Backoff
-from celeriac.runtime.fork import after_fork_each
 
 _CLAIM_S = 10.0
 """The lifetime of a claim, which exceeds the time that a publish takes with the default retries."""
@@ -49,71 +48,40 @@ def unique_key(
     return f"unique:{task.name}:{digest_of(arguments)}"
 
 
-class UniqueSender:
-    """The sender of one app's unique tasks in this process. Thread-safe.
+def send_once(state: StateConnection, key: str, for_s: float, task_id: str, publish: Callable[[], object]) -> str:
+    """Call `publish` unless a task with this key was sent in the last `for_s` seconds.
 
     Args:
-        make_store: Returns a new, unopened state store. Its argument names the feature, for the error if there is none.
+        state: The app's state store.
+        key: The result of `unique_key`.
+        for_s: Seconds in which equal calls give one task.
+        task_id: The id of the message that `publish` sends.
+        publish: Publishes the message. Its errors propagate.
+
+    Returns:
+        The id of the one task: `task_id`, or that of the earlier call.
+
+    Raises:
+        ImproperlyConfigured: There is no state store.
+        BackendUnavailable: The state store cannot be reached. Nothing was sent.
     """
-
-    def __init__(self, make_store: Callable[[str], Any]) -> None:
-        self._make_store = make_store
-        self._reset()
-        _instances.add(self)
-
-    def _reset(self) -> None:
-        self._lock = threading.Lock()
-        self._store: Any = None
-
-    def send(self, key: str, for_s: float, task_id: str, publish: Callable[[], object]) -> str:
-        """Call `publish` unless a task with this key was sent in the last `for_s` seconds.
-
-        Args:
-            key: The result of `unique_key`.
-            for_s: Seconds in which equal calls give one task.
-            task_id: The id of the message that `publish` sends.
-            publish: Publishes the message. Its errors propagate.
-
-        Returns:
-            The id of the one task: `task_id`, or that of the earlier call.
-
-        Raises:
-            ImproperlyConfigured: There is no state store.
-            BackendUnavailable: The state store cannot be reached. Nothing was sent.
-        """
-        claim = _CLAIMED + task_id.encode()
-        backoff, deadline = Backoff(_POLL_FIRST_S, _POLL_MAX_S), time.monotonic() + _WAIT_MAX_S
-        while time.monotonic() < deadline:
-            # A time limit must not interrupt the store's connection, or leave the claim behind.
-            shield.mine.enter()
-            try:
-                store = self._open(key)
-                if store.add_if_absent(key, claim, _CLAIM_S):
-                    _publish_claimed(store, key, for_s, task_id, publish)
-                    return task_id
-                (value,) = store.get_many([key])
-            finally:
-                shield.mine.leave()
-            if value is not None and value.startswith(_SENT):
-                return value[len(_SENT) :].decode()
-            time.sleep(backoff.next_delay())
-        raise BackendUnavailable(f"other senders of the same call ({key}) have not finished in {_WAIT_MAX_S:.0f} s")
-
-    def close(self) -> None:
-        """Close the state store. The next send opens it again."""
-        with self._lock:
-            store, self._store = self._store, None
-        if store is not None:
-            store.close()
-
-    def _open(self, key: str) -> KvAtomic:
-        with self._lock:
-            if self._store is None:
-                store = self._make_store(f"option unique_for of task {key.partition(':')[2].rpartition(':')[0]}")
-                store.open()
-                self._store = store
-            opened: KvAtomic = self._store
-            return opened
+    claim = _CLAIMED + task_id.encode()
+    backoff, deadline = Backoff(_POLL_FIRST_S, _POLL_MAX_S), time.monotonic() + _WAIT_MAX_S
+    while time.monotonic() < deadline:
+        # A time limit must not interrupt the store's connection, or leave the claim behind.
+        shield.mine.enter()
+        try:
+            store = state.open(f"option unique_for of task {key.partition(':')[2].rpartition(':')[0]}")
+            if store.add_if_absent(key, claim, _CLAIM_S):
+                _publish_claimed(store, key, for_s, task_id, publish)
+                return task_id
+            (value,) = store.get_many([key])
+        finally:
+            shield.mine.leave()
+        if value is not None and value.startswith(_SENT):
+            return value[len(_SENT) :].decode()
+        time.sleep(backoff.next_delay())
+    raise BackendUnavailable(f"other senders of the same call ({key}) have not finished in {_WAIT_MAX_S:.0f} s")
 
 
 def _publish_claimed(store: KvAtomic, key: str, for_s: float, task_id: str, publish: Callable[[], object]) -> None:
@@ -127,6 +95,3 @@ def _publish_claimed(store: KvAtomic, key: str, for_s: float, task_id: str, publ
         raise
     with suppress(BackendError):
         store.set(key, _SENT + task_id.encode(), for_s)
-
-
-_instances = after_fork_each(UniqueSender._reset)  # noqa: SLF001 - our own class

@@ -11,6 +11,7 @@ from msgspec import Struct
 from celeriac.model.blobs import LargeBodies
 from celeriac.model.canvas import Leaf
 from celeriac.model.chords import Header, Part, Whole
+from celeriac.model.kv import KvAtomic
 from celeriac.model.message import Message, Record, Verdict
 from celeriac.model.plans import PlanBuilder, Plans
 from celeriac.model.policy import TaskPolicy
@@ -198,6 +199,10 @@ class Runnable(WorkflowTask, Protocol):
     @property
     def policy(self) -> TaskPolicy:
         """The resolved options that the node needs."""
+        ...
+
+    def open_state_store(self, needed_by: str) -> KvAtomic:
+        """Return the app's state store. Raises ImproperlyConfigured, naming `needed_by`, if there is none."""
         ...
 
     def perform(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:

@@ -93,6 +93,11 @@ class BaseSchedule:
         self._tz = None if zone is None else get_zone(zone)
 
     @property
+    def has_own_zone(self) -> bool:
+        """Whether `tz` may differ from the app's time zone."""
+        return self._tz is not None or self.nowfun is not None
+
+    @property
     def utc_enabled(self) -> bool:
         """The app's setting `enable_utc`."""
         return bool(self.app.conf["enable_utc"])

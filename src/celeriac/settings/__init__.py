@@ -71,6 +71,11 @@ class Settings(MutableMapping[str, Any]):
         """The default of every known setting, and those added with `add_defaults`."""
         return {**{name: row.default for name, row in SETTINGS.items()}, **self._added_defaults()}
 
+    @property
+    def is_loaded(self) -> bool:
+        """Whether the configuration has been read."""
+        return self.__dict__["_source"] is not None
+
     def __getitem__(self, key: str) -> Any:
         name = OLD_NAMES.get(key, key)
         for variable in _ENVIRONMENT.get(name, ()):
@@ -80,6 +85,8 @@ class Settings(MutableMapping[str, Any]):
         if name in self.changes:
             return self.changes[name]
         source = self._configured()
+        if name in self.changes:  # set by `on_loaded` just now
+            return self.changes[name]
         if name in source:
             return source[name]
         added = self._added_defaults()

@@ -78,7 +78,6 @@ def test_what_is_taken_from_a_pool_serves_calls_and_checks_of_health(app, peek):
 @pytest.mark.parametrize(
     ("name", "words"),
     [
-        ("add_periodic_task", "support for schedules is planned"),
         ("amqp", "task_queues and task_routes"),
         ("nonsense", "'nonsense'$"),
     ],

@@ -60,8 +60,8 @@ def test_version(capsys: pytest.CaptureFixture[str]):
     ("words", "hint"),
     [
         (["workr"], "Did you mean `worker`?"),
-        (["frobnicate"], "Available commands: worker, call"),
-        (["beat"], "not supported yet"),
+        (["frobnicate"], "Available commands: worker, beat"),
+        (["amqp"], "not supported yet"),
         (["queues", "pek", "q"], "Did you mean `peek`?"),
     ],
 )

@@ -225,8 +225,8 @@ def test_durations_are_numbers_or_timedeltas():
 def test_a_setting_without_effect_is_told_of_when_it_is_set_late():
     app = make()
     assert app.conf.task_default_queue == "celery"
-    with pytest.warns(CeleriacWarning, match="beat_schedule: has no effect in this version yet") as seen:
-        app.conf.beat_schedule = {"each-minute": {"task": "t", "schedule": 60}}
+    with pytest.warns(CeleriacWarning, match="control_queue_durable: has no effect in this version yet") as seen:
+        app.conf.control_queue_durable = True
     assert [one.filename for one in seen] == [__file__]
     with warnings.catch_warnings():
         warnings.simplefilter("error")
@@ -234,11 +234,11 @@ def test_a_setting_without_effect_is_told_of_when_it_is_set_late():
 
 
 def test_settings_without_effect_are_reported_once_with_what_replaces_them():
-    app = make(worker_lost_wait=3.0, worker_pool_start_method="spawn", beat_sync_every=1)
+    app = make(worker_lost_wait=3.0, worker_pool_start_method="spawn", control_queue_durable=True)
     with pytest.warns(CeleriacWarning, match="worker_pool_start_method: use worker_start") as seen:
         _ = app.conf.task_default_queue
     assert len(seen) == 1
-    assert app.conf.without_effect()["beat_sync_every"] == "has no effect in this version yet"
+    assert app.conf.without_effect()["control_queue_durable"] == "has no effect in this version yet"
     with warnings.catch_warnings():
         warnings.simplefilter("error")
         assert app.conf.worker_concurrency is None

@@ -6,13 +6,13 @@ from typing import Any
 
 from celeriac import Task, chord, current_task, group, subtask
 from celeriac import shared_task as task
+from celery._periodic import PeriodicTask, periodic_task
 from celery._submodules import submodule
-from celery._waiting import WAITING, missing
 from celery.task.sets import TaskSet
 
 current = current_task
 
-__all__ = ["Task", "TaskSet", "chord", "current", "group", "subtask", "task"]
+__all__ = ["PeriodicTask", "Task", "TaskSet", "chord", "current", "group", "periodic_task", "subtask", "task"]
 
 
 class _Decorator(ModuleType):
@@ -26,6 +26,4 @@ sys.modules[__name__].__class__ = _Decorator
 
 
 def __getattr__(name: str) -> Any:
-    if f"{__name__}.{name}" in WAITING:
-        raise missing(__name__, name)
     return submodule(__name__, name)

@@ -18,7 +18,7 @@ from celeriac.adapters.memory.store import discard_memory_store, get_memory_stor
 from celeriac.client.control import make_control_channel
 from celeriac.client.producer import MessageProducer
 from celeriac.client.results import ResultConsumer
-from celeriac.client.unique import UniqueSender
+from celeriac.client.state import StateConnection
 from celeriac.contrib.testing.clock import Duration, SandboxClock, seconds_of
 from celeriac.contrib.testing.crashes import CrashInjector, Point, SandboxKill
 from celeriac.contrib.testing.node import SandboxNode, SandboxResources, SandboxRun
@@ -54,7 +54,7 @@ class _SavedAppState(NamedTuple):
 
     producer: MessageProducer
     result_consumer: ResultConsumer
-    unique_sender: UniqueSender
+    state_store: StateConnection
     times: AppClock
     always_eager: Any
     current: AbstractContextManager[None]
@@ -113,10 +113,10 @@ class Sandbox:
         current = use_as_current(app)
         current.__enter__()
         eager = app.conf.changes.get("task_always_eager")
-        self._before = _SavedAppState(app.producer, app.result_consumer, app.unique_sender, app.times, eager, current)
+        self._before = _SavedAppState(app.producer, app.result_consumer, app.state_store, app.times, eager, current)
         app.producer = MessageProducer(lambda: _SandboxBroker(self._url, self._on_control))
         app.result_consumer = SandboxResultConsumer(lambda: SandboxBackend(self._url, self), self.clock)
-        app.unique_sender = UniqueSender(lambda _: SandboxBackend(self._url, self))
+        app.state_store = StateConnection(lambda _: SandboxBackend(self._url, self))
         app.times = self.clock
         # Changing a setting also clears the resolved options that were cached for the previous producer.
         app.conf["task_always_eager"] = False
@@ -134,9 +134,9 @@ class Sandbox:
         app = self.app
         app.producer.close()
         app.result_consumer.close()
-        app.unique_sender.close()
+        app.state_store.close()
         before, self._before = self._before, None
-        app.unique_sender = before.unique_sender
+        app.state_store = before.state_store
         app.producer, app.result_consumer, app.times = before.producer, before.result_consumer, before.times
         del app.conf["task_always_eager"]
         if before.always_eager is not None:

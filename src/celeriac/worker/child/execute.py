@@ -58,6 +58,7 @@ from celeriac.worker.child.env import ExecutionSlot, ProcessEnv
 from celeriac.worker.child.failures import exception_of, failure_record
 from celeriac.worker.child.outcome import ACK, OutcomeBuilder, reason_of
 from celeriac.worker.child.signals import RUN_SIGNALS, RunSignals, get_receivers
+from celeriac.worker.child.ticks import TICK_BYTES, TickGuard
 from celeriac.worker.child.workflow import fallback_workflow, read_workflow
 from celeriac.worker.log import tasks as log_tasks
 
@@ -182,6 +183,8 @@ class JobSlot(ExecutionSlot):
         conclude = None if job.conclude is None else FinalState(*job.conclude)
         self.tells = job.tells
         try:
+            if TICK_BYTES in job.message.headers:
+                return self._perform_tick(job, conclude)
             return perform(
                 self._tasks, job.message, self, redelivered=job.redelivered, history=job.history, conclude=conclude
             )
@@ -194,7 +197,38 @@ class JobSlot(ExecutionSlot):
     def perform_async(self, job: JobFrame) -> Coroutine[Any, Any, JobResult]:
         """Run one job of a coroutine task. Await it in its own `asyncio.Task`."""
         self.tells = job.tells
+        if TICK_BYTES in job.message.headers:
+            return self._perform_tick_async(job)
         return perform_async(self._tasks, job.message, self, redelivered=job.redelivered, history=job.history)
+
+    def _perform_tick(self, job: JobFrame, conclude: FinalState | None) -> JobResult:
+        """Run a job of a periodic task, unless it is a copy or would overlap with the previous run."""
+        guard = TickGuard(self._tasks, job)
+        try:
+            instead = guard.admit(conclude)
+            return instead if isinstance(instead, JobResult) else self._perform_as(job, instead)
+        finally:
+            guard.release()
+
+    async def _perform_tick_async(self, job: JobFrame) -> JobResult:
+        guard = TickGuard(self._tasks, job)
+        try:
+            instead = await run_in_thread(guard.admit, None)
+            if instead is None:
+                message = job.message
+                return await perform_async(self._tasks, message, self, redelivered=job.redelivered, history=job.history)
+            return (
+                instead
+                if isinstance(instead, JobResult)
+                else await run_in_thread(partial(self._perform_as, job), instead)
+            )
+        finally:
+            await run_in_thread(TickGuard.release, guard)
+
+    def _perform_as(self, job: JobFrame, conclude: FinalState | None) -> JobResult:
+        return perform(
+            self._tasks, job.message, self, redelivered=job.redelivered, history=job.history, conclude=conclude
+        )
 
 
 def _begin(

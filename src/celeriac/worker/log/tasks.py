@@ -14,7 +14,7 @@ from typing import Any
 from celeriac.model import states
 from celeriac.model.call import RequestFields
 from celeriac.model.history import Cause
-from celeriac.model.message import Head
+from celeriac.model.message import Head, Message
 from celeriac.model.run import Outcome, Runnable
 from celeriac.wire.exceptions import format_exception
 from celeriac.wire.saferepr import saferepr
@@ -39,6 +39,7 @@ LOG_PUT_OFF = "Message %(id)s of task %(name)s is requeued because its stored da
 LOG_NOT_PUT_AWAY = (
     "Task %(name)s[%(id)s]: its large result or messages are sent inline because the blob store failed: %(exc)s"
 )
+LOG_TICK_LEFT_OUT = "Task %(name)s[%(id)s] is not run: %(reason)s"
 LOG_REPEATED = "Task %(name)s[%(id)s] is starting again (attempt %(attempt)d): %(reason)s"
 LOG_MAYBE_REPEATED = "Task %(name)s[%(id)s] may have run before (attempt %(attempt)d): %(reason)s"
 LOG_DROPPED = "Task %(name)s[%(id)s]: the outcome of this run is dropped: %(reason)s"
@@ -178,6 +179,11 @@ def message_postponed(message_id: str, task: str, error: BaseException) -> None:
     """Log that a message is requeued because its blob or stored plan is unavailable."""
     data = {"id": message_id, "name": task, "exc": format_exception(error)}
     _write(logging.WARNING, "task.put_off", LOG_PUT_OFF, data)
+
+
+def tick_left_out(message: Message, reason: str) -> None:
+    """Log that a run of a periodic task is dropped."""
+    _write(logging.INFO, "task.left_out", LOG_TICK_LEFT_OUT, {"id": message.id, "name": message.task, "reason": reason})
 
 
 def blob_offload_failed(fields: RequestFields, error: BaseException) -> None:

@@ -1,0 +1,259 @@
+"""`app.schedules`, which lists and changes periodic tasks while schedulers are running."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Callable, Mapping, Sequence
+from datetime import datetime, timezone
+from typing import Any, Literal
+
+from msgspec import Struct
+
+from celeriac.beat.scheduler import default_entries, send_entry
+from celeriac.beat.store import (
+    RunRecord,
+    ScheduleStore,
+    StoredEntry,
+    cursor_of,
+    decode_fields,
+    effective_fields,
+    encode_fields,
+    fingerprint_of,
+    run_key,
+)
+from celeriac.beat.ticks import tick_options
+from celeriac.model.errors import CeleriacError, CeleriacWarning
+from celeriac.model.ids import new_id
+from celeriac.result import AsyncResult
+from celeriac.schedules.entries import InvalidEntry, PeriodicEntry, coming_runs, fields_of_call, make_entry
+
+_TIMING_FIELDS = ("schedule", "relative", "timezone", "enabled", "task")
+"""Changing one of these starts the entry anew, so that no earlier time counts as missed."""
+
+
+class EntryNotFound(CeleriacError, LookupError):
+    """There is no periodic task of that name."""
+
+
+class EntryInfo(Struct, frozen=True):
+    """A periodic task and the record of its runs. Datetimes are aware and in the entry's time zone."""
+
+    name: str
+    source: Literal["code", "store", "edited"]
+    """Where the entry is defined. ``edited`` is an entry in the code with changes in the store."""
+    entry: PeriodicEntry | None
+    """The fields with their defaults (`task`, `schedule`, `args`, `enabled`, ...), or None if there is an `error`."""
+    error: str | None = None
+    """Why the entry cannot be scheduled."""
+    next_run_at: datetime | None = None
+    """None if the entry is paused or has no further run."""
+    last_run_at: datetime | None = None
+    last_task_id: str | None = None
+    total_run_count: int = 0
+
+
+class Schedules:
+    """The periodic tasks of an app: those in its code, and those in the store. Changes take effect within a second.
+
+    Every method imports the app's task modules, and raises `BackendUnavailable` if the store cannot be reached. Those
+    that take a name raise `EntryNotFound` if there is no such entry. Only the default scheduler follows these changes.
+    """
+
+    def __init__(self, app: Any) -> None:
+        self._app = app
+        self._store = ScheduleStore(app)
+
+    def list(self) -> Sequence[EntryInfo]:
+        """Return all entries in the order of their names, including paused and invalid ones."""
+        declared, stored, records = self._declared(), self._store.entries.read(), self._store.runs.read()
+        names = declared.keys() | {name for name, row in stored.items() if not row.is_override}
+        return [self._info(name, declared.get(name), stored.get(name), records) for name in sorted(names, key=str)]
+
+    def get(self, name: str) -> EntryInfo:
+        """Return one entry."""
+        return self._info(name, *self._find(name), None)
+
+    def next(self, name: str, count: int = 5) -> Sequence[datetime]:
+        """Return the next due times of an entry in its time zone, even if it is paused. Jitter is not included.
+
+        Raises:
+            InvalidEntry: The entry is invalid.
+        """
+        declared, stored = self._find(name)
+        entry = self._entry(name, declared, stored)
+        return self._coming(entry, stored, self._store.runs.read([run_key(entry)]).get(run_key(entry)), count)
+
+    def add(self, name: str, task: Any, schedule: Any, *, replace: bool = False, **fields: Any) -> EntryInfo:
+        """Add an entry to the store and return it. A task that is not registered causes a warning.
+
+        Args:
+            name: A name that no other entry has.
+            task: A task, its name, or a signature.
+            schedule: Seconds, a timedelta, a `crontab` or its string, a `solar`, or a datetime for a single run.
+            replace: Replace a stored entry of that name. Adding the same entry again then changes nothing.
+            **fields: Further fields, as in `beat_schedule`, such as `args`, `timezone` and `missed`.
+
+        Raises:
+            InvalidEntry: The name is taken, or a field is invalid or cannot be stored as JSON.
+        """
+        declared = self._declared().get(name)
+        given = {"schedule": schedule, **_with_call(task, fields)}
+        self._check(name, given)
+        encoded = encode_fields(name, given)
+
+        def change(old: StoredEntry | None) -> StoredEntry:
+            is_stored = old is not None and not old.is_override
+            if declared is not None or (is_stored and not replace):
+                raise InvalidEntry(
+                    f"periodic task {name!r}: name is already taken; edit that entry or use another name"
+                )
+            return self._row(old if is_stored else None, encoded, is_override=False)
+
+        return self._change(name, change)
+
+    def edit(self, name: str, **fields: Any) -> EntryInfo:
+        """Change some fields of an entry and return it. The changes to an entry in the code last until `remove`.
+
+        Args:
+            name: The entry's name.
+            **fields: The new values. None restores the default or, for an entry in the code, the value given there.
+
+        Raises:
+            InvalidEntry: A field is invalid or cannot be stored as JSON.
+        """
+        declared = self._declared().get(name)
+        if fields.get("task") is not None:
+            fields = _with_call(fields.pop("task"), fields)
+
+        def change(old: StoredEntry | None) -> StoredEntry:
+            is_override = old is None or old.is_override
+            if is_override and declared is None:
+                raise _not_found(name)
+            own = {**({} if old is None else decode_fields(old)), **fields}
+            own = {key: value for key, value in own.items() if value is not None}
+            if fields != {"enabled": False}:  # an invalid entry can still be paused
+                self._check(name, {**declared, **own} if is_override and declared else own, warns="task" in fields)
+            return self._row(old, encode_fields(name, own), is_override)
+
+        return self._change(name, change)
+
+    def pause(self, name: str) -> EntryInfo:
+        """Stop sending an entry's task, and return the entry. Runs that were already sent are not affected."""
+        return self.edit(name, enabled=False)
+
+    def resume(self, name: str) -> EntryInfo:
+        """Resume an entry and return it. The runs that were due during the pause are not sent."""
+        is_off_in_code = not self._declared().get(name, {}).get("enabled", True)
+        return self.edit(name, enabled=True if is_off_in_code else None)
+
+    def remove(self, name: str) -> None:
+        """Remove a stored entry with its record of runs, or undo the changes to an entry in the code.
+
+        Raises:
+            InvalidEntry: The entry is in the code and has no changes.
+        """
+        declared = self._declared().get(name)
+        stored = self._store.entries.read([name]).get(name)
+        if declared is not None:
+            if stored is None or (stored.is_override and not decode_fields(stored)):
+                raise InvalidEntry(f"periodic task {name!r} is declared in the code; remove it there, or pause it")
+            # The empty row keeps the time, so that the runs of a pause do not count as missed.
+            self._change(name, lambda old: self._row(old, b"{}", is_override=True))
+            return
+        if stored is None:
+            raise _not_found(name)
+        self._store.entries.update([name], lambda _name, _row: None)
+        self._announce()
+        keys = [key for key in self._store.runs.read([name]) if key.partition("\n")[0] == name]
+        self._store.runs.update(keys, lambda _key, _row: None)
+
+    def trigger(self, name: str) -> AsyncResult[Any]:
+        """Send an entry's task now and return its result, even if it is paused or no scheduler is running.
+
+        The entry's policy for overlap applies. Its due times and its record of runs do not change.
+
+        Raises:
+            InvalidEntry: The entry is invalid.
+            BrokerUnavailable: The broker cannot be reached.
+        """
+        entry = self._entry(name, *self._find(name))
+        options = tick_options(self._store, entry, new_id())
+        result: AsyncResult[Any] = send_entry(self._app, entry, options, self._app.send_task)
+        return result
+
+    def close(self) -> None:
+        """Close the local file that is used without a state store. `Celeriac.close` calls this."""
+        self._store.close()
+
+    def _declared(self) -> Mapping[str, Any]:
+        return {**default_entries(self._app), **self._app.load_schedule()}
+
+    def _find(self, name: str) -> tuple[Any, StoredEntry | None]:
+        """Return the entry in the code and in the store."""
+        declared, stored = self._declared().get(name), self._store.entries.read([name]).get(name)
+        if declared is None and (stored is None or stored.is_override):
+            raise _not_found(name)
+        return declared, stored
+
+    def _entry(self, name: str, declared: Any, stored: StoredEntry | None) -> PeriodicEntry:
+        return make_entry(name, effective_fields(declared, stored) or {}, self._app.tasks, self._app)
+
+    def _check(self, name: str, fields: Mapping[str, Any], warns: bool = True) -> None:
+        entry = make_entry(name, fields, self._app.tasks, self._app)
+        if warns and entry.task not in self._app.tasks:
+            message = f"periodic task {name!r}: the task {entry.task} is not registered here; it is sent by name"
+            warnings.warn(message, CeleriacWarning, stacklevel=3)
+
+    def _row(self, old: StoredEntry | None, fields: bytes, is_override: bool) -> StoredEntry:
+        row = StoredEntry(fields, is_override, 0.0 if old is None else old.since)
+        before, after = {} if old is None else decode_fields(old), decode_fields(row)
+        if any(before.get(key) != after.get(key) for key in _TIMING_FIELDS):
+            return StoredEntry(fields, is_override, self._app.times.wall())
+        return row
+
+    def _change(self, name: str, change: Callable[[StoredEntry | None], StoredEntry]) -> EntryInfo:
+        self._store.entries.update([name], lambda _name, old: change(old))
+        self._announce()
+        return self.get(name)
+
+    def _announce(self) -> None:
+        self._store.kv().set(self._store.key("version"), new_id().encode("ascii"), None)
+
+    def _coming(
+        self, entry: PeriodicEntry, stored: StoredEntry | None, record: RunRecord | None, count: int
+    ) -> Sequence[datetime]:
+        now, since = self._app.times.wall(), 0.0 if stored is None else stored.since
+        fingerprint = fingerprint_of(entry, getattr(entry.schedule, "tz", None))
+        return coming_runs(entry, cursor_of(entry, record, fingerprint, since, now), now, count)
+
+    def _info(
+        self, name: str, declared: Any, stored: StoredEntry | None, records: Mapping[str, RunRecord] | None
+    ) -> EntryInfo:
+        source: Any = (
+            "code" if stored is None or stored.fields == b"{}" else "edited" if stored.is_override else "store"
+        )
+        try:
+            entry = self._entry(name, declared, stored)
+        except Exception as exc:  # noqa: BLE001 - one entry must not hide the others
+            return EntryInfo(name, source, None, str(exc))
+        record = (self._store.runs.read([run_key(entry)]) if records is None else records).get(run_key(entry))
+        try:
+            coming = self._coming(entry, stored, record, 1) if entry.enabled else []
+        except Exception as exc:  # noqa: BLE001 - a schedule may be user code
+            return EntryInfo(name, source, None, f"periodic task {name!r}: its schedule raised {exc!r}")
+        next_run_at = coming[0] if coming else None
+        if record is None or record.last_run_at is None:
+            return EntryInfo(name, source, entry, None, next_run_at)
+        last_run_at = datetime.fromtimestamp(record.last_run_at, getattr(entry.schedule, "tz", timezone.utc))
+        return EntryInfo(name, source, entry, None, next_run_at, last_run_at, record.last_task_id, record.count)
+
+
+def _with_call(task: Any, fields: Mapping[str, Any]) -> dict[str, Any]:
+    """Return `fields` with the name of a task, and with the arguments and options if it is a signature."""
+    call = fields_of_call(task)
+    options = {"options": {**call["options"], **(fields.get("options") or {})}} if call["options"] else {}
+    return {**{key: value for key, value in call.items() if value}, **fields, **options}
+
+
+def _not_found(name: str) -> EntryNotFound:
+    return EntryNotFound(f"there is no periodic task named {name!r}")

@@ -1,0 +1,66 @@
+"""The answer of a scheduler to ``inspect ping``, for health checks."""
+
+from __future__ import annotations
+
+import threading
+import time
+from contextlib import closing, suppress
+
+from celeriac.beat.scheduler import logger
+from celeriac.beat.service import Service
+from celeriac.control.messages import (
+    CONTROL_NAME,
+    MalformedMessage,
+    Reply,
+    control_topic,
+    decode_request,
+    encode_reply,
+)
+from celeriac.model.ports import Bus
+from celeriac.runtime.throttle import LogOnce
+
+_RECEIVE_S = 1.0
+_TICK_AGE_MIN_S = 60.0
+
+
+class PingResponder(threading.Thread):
+    """A thread that answers ``ping`` for as long as the scheduler keeps ticking. It ignores all other commands."""
+
+    def __init__(self, service: Service, node: str) -> None:
+        super().__init__(name="beat-ping", daemon=True)
+        self._service = service
+        self._node = node
+        conf = service.app.conf
+        self._accept = frozenset(conf["accept_content"])
+        self._topic = control_topic(conf["control_exchange"] or CONTROL_NAME)
+        usual_s = max(2 * service.scheduler.max_interval, _TICK_AGE_MIN_S)
+        self._tick_age_max_s = conf["beat_remote_control_max_tick_age"] or usual_s
+
+    def run(self) -> None:
+        """Listen until the process ends, subscribing again after errors."""
+        report = LogOnce(lambda action, text: logger.warning("%s", text, extra={"action": action}))
+        while True:
+            try:
+                with closing(self._service.app.make_broker()) as broker:
+                    if not isinstance(broker, Bus):
+                        report("beat.no_control", "This broker has no remote control, so beat does not answer pings")
+                        return
+                    self._listen(broker)
+            except Exception as exc:  # noqa: BLE001 - a new connection may work, whatever the error
+                report("beat.no_control", f"Cannot listen for pings; trying again: {exc}")
+                time.sleep(_RECEIVE_S)
+
+    def _listen(self, bus: Bus) -> None:
+        bus.open()  # type: ignore[attr-defined]
+        with closing(bus.subscribe([self._topic])) as subscription:
+            while True:
+                for _, data in subscription.receive(_RECEIVE_S):
+                    with suppress(MalformedMessage):  # the workers report it
+                        self._answer(bus, data)
+
+    def _answer(self, bus: Bus, data: bytes) -> None:
+        request = decode_request(data, self._accept)
+        is_ticking = time.monotonic() - self._service.ticked_at <= self._tick_age_max_s
+        if request.command == "ping" and request.reply_to and request.concerns(self._node) and is_ticking:
+            reply = Reply(request.ticket, self._node, {"ok": "pong"}, self._service.app.clock.forward())
+            bus.publish_topic(request.reply_to, encode_reply(reply, request.reply_to, self._accept))

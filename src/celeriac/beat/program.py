@@ -1,0 +1,178 @@
+"""The scheduler as a program: in a process of its own (``celeriac beat``), or beside a worker (``worker -B``)."""
+
+from __future__ import annotations
+
+import atexit
+import os
+import signal
+import sys
+import threading
+import time
+from contextlib import suppress
+from types import FrameType
+from typing import Any, NoReturn
+
+from celeriac.beat.scheduler import logger
+from celeriac.beat.service import Service, scheduler_class
+from celeriac.model.urls import mask_url
+from celeriac.runtime.backoff import Backoff
+from celeriac.runtime.system import die_with_parent, name_process
+from celeriac.settings.adapters import broker_url
+from celeriac.worker.config import WorkerConfig
+from celeriac.worker.ipc import exit_status
+from celeriac.worker.log.configure import setup_logging
+from celeriac.worker.process import fork, run_and_exit, try_reap
+
+_INTERRUPT_AFTER_S = 3
+"""Seconds after a stop signal at which a scheduler that is still blocked, for example on a lock, is interrupted."""
+_KILL_AFTER_S = 10.0
+_REAP_S = 0.02
+_RESTART_FIRST_S = 0.5
+_RESTART_MAX_S = 30.0
+
+
+class Beat:
+    """The program behind ``celeriac beat``, also started by ``app.Beat(loglevel="INFO").run()``.
+
+    Args:
+        app: The app.
+        **options: `loglevel`, `logfile`, `quiet`, `hostname`, `remote_control` (answer ``inspect ping``), and the
+            arguments of `Service`, for which `schedule` and `scheduler` are accepted as names too.
+    """
+
+    def __init__(self, app: Any, **options: Any) -> None:
+        self.app = app
+        self._options = options
+        get = options.get
+        filename, cls = get("schedule_filename") or get("schedule"), get("scheduler_cls") or get("scheduler")
+        self.service = Service(app, get("max_interval"), filename, cls)
+
+    def run(self) -> None:
+        """Set up logging and run the scheduler until SIGTERM or SIGINT. Call it on the main thread."""
+        get = self._options.get
+        node = get("hostname") or f"celerybeat@{os.uname().nodename}"
+        stop_on_signals(self.service, signal.SIGTERM, signal.SIGINT)
+        self.app.load_schedule()  # first, because task modules connect to the logging signals
+        config = self.app.worker_config(hostname=node, loglevel=get("loglevel"), logfile=get("logfile"))
+        setup_logging(config, "MainProcess")
+        name_process("celeriac-beat")
+        banner = self.banner()
+        if not get("quiet") and sys.__stderr__ is not None:
+            print(banner, file=sys.__stderr__, flush=True)
+        if self.app.conf["beat_enable_remote_control"] if get("remote_control") is None else get("remote_control"):
+            from celeriac.beat.ping import PingResponder  # imported lazily: rarely needed
+
+            PingResponder(self.service, node).start()
+        try:
+            self.service.start()
+        finally:
+            signal.alarm(0)
+
+    def banner(self) -> str:
+        """Create the scheduler and return the text that is shown at startup."""
+        scheduler, now = self.service.scheduler, self.app.now()
+        lines = (
+            f"celeriac beat {sys.modules['celeriac'].__version__}",
+            f"  time       {now:%Y-%m-%d %H:%M:%S} {self.app.timezone or now.tzname()}",
+            f"  broker     {mask_url(broker_url(self.app.conf, for_writing=True))}",
+            f"  scheduler  {type(scheduler).__module__}.{type(scheduler).__qualname__}",
+            scheduler.info,
+        )
+        return "\n".join(line for line in lines if line)
+
+
+def stop_on_signals(service: Service, *signums: int) -> None:
+    """Stop the service after its current tick at the first signal, and interrupt it at the second or after a while."""
+
+    def stop(_signum: int, _frame: FrameType | None) -> None:
+        for signum in (*signums, signal.SIGALRM):
+            signal.signal(signum, _exit)
+        signal.alarm(_INTERRUPT_AFTER_S)
+        service.stop()
+
+    for signum in signums:
+        signal.signal(signum, stop)
+
+
+def _exit(_signum: int, _frame: FrameType | None) -> NoReturn:
+    raise SystemExit(0)
+
+
+class EmbeddedBeat:
+    """A scheduler beside a worker. It has a process of its own, which is restarted if it dies.
+
+    With a broker that exists only in this process, it runs on a thread. The arguments are those of `Service`.
+
+    Raises:
+        ImproperlyConfigured: The scheduler's class cannot be imported.
+    """
+
+    def __init__(self, app: Any, schedule_filename: str | None = None, scheduler_cls: Any = None) -> None:
+        cls = scheduler_class(scheduler_cls or app.conf["beat_scheduler"])
+        self.service = Service(app, None, schedule_filename, cls)
+        self._pid = self._worker_pid = 0
+
+    def start(self, config: WorkerConfig) -> None:
+        """Start the scheduler. Call it in the worker's main process, before that has threads or connections."""
+        self._worker_pid = os.getpid()
+        atexit.register(self.stop)  # a worker that restarts itself only runs its exit handlers
+        if not self.service.app.make_broker().facts.shared:
+            threading.Thread(target=self.service.start, args=(True,), name="beat", daemon=True).start()
+            return
+        self._pid = fork()
+        if self._pid == 0:
+            run_and_exit(lambda: _supervise(self.service, config, self._worker_pid))
+
+    def stop(self) -> None:
+        """Stop the scheduler and wait for it. Idempotent."""
+        if self._worker_pid == os.getpid():
+            self._worker_pid = 0
+            if self._pid:
+                _terminate(self._pid)
+            else:
+                self.service.stop(wait=True)
+
+
+def _supervise(service: Service, config: WorkerConfig, worker_pid: int) -> int:
+    """Keep a scheduler process running until SIGTERM."""
+    die_with_parent(worker_pid)
+    name_process("celeriac-beats")
+    setup_logging(config, "Beat")
+    # A terminal sends these to the whole group. The worker decides when the scheduler stops.
+    for signum in (signal.SIGINT, signal.SIGQUIT, signal.SIGHUP):
+        signal.signal(signum, signal.SIG_IGN)
+    signal.signal(signal.SIGTERM, _exit)
+    backoff, own_pid = Backoff(_RESTART_FIRST_S, _RESTART_MAX_S), os.getpid()
+    while True:
+        started_at, pid = time.monotonic(), fork()
+        if pid == 0:
+            run_and_exit(lambda: _run_embedded(service, own_pid))
+        try:
+            status = os.waitpid(pid, 0)[1]
+        except SystemExit:
+            signal.signal(signal.SIGTERM, signal.SIG_IGN)
+            _terminate(pid)
+            raise
+        logger.error("The scheduler ended (%s); restarting it", exit_status(status), extra={"action": "beat.died"})
+        if time.monotonic() - started_at > _RESTART_MAX_S:
+            backoff.reset()
+        time.sleep(backoff.next_delay())
+
+
+def _run_embedded(service: Service, parent_pid: int) -> int:
+    die_with_parent(parent_pid)
+    name_process("celeriac-beat")
+    stop_on_signals(service, signal.SIGTERM)
+    service.start(embedded_process=True)
+    return 0
+
+
+def _terminate(pid: int) -> None:
+    """Ask a child process to stop and wait for it. Kill it if it takes too long."""
+    with suppress(ProcessLookupError, ChildProcessError):
+        os.kill(pid, signal.SIGTERM)
+        deadline = time.monotonic() + _KILL_AFTER_S
+        while try_reap(pid) is None:
+            if time.monotonic() > deadline:
+                os.kill(pid, signal.SIGKILL)
+            time.sleep(_REAP_S)

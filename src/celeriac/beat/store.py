@@ -1,0 +1,225 @@
+"""The entries and the records of runs in the state store.
+
+Both are tables by name, each spread over a fixed number of keys. Reading a table therefore needs no scan, and recording
+the runs of thousands of entries takes few writes.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Mapping
+from datetime import timedelta
+from typing import Any, Generic, TypeVar
+from zlib import crc32
+
+import msgspec
+from msgspec import Struct
+
+from celeriac.adapters.registry import open_backend_class
+from celeriac.client.state import StateConnection
+from celeriac.model.errors import BackendRejected, BackendUnavailable, EncodeError, ImproperlyConfigured
+from celeriac.model.ports import KvAtomic
+from celeriac.schedules import clocked, crontab, schedule, solar
+from celeriac.schedules.entries import InvalidEntry, PeriodicEntry
+from celeriac.schedules.zones import get_zone
+from celeriac.wire.serialization import json
+
+_Row = TypeVar("_Row")
+
+BUCKETS = 128
+"""The number of keys per table. It is part of the stored format."""
+_TRIES_MAX = 100
+"""The limit on compare-and-set attempts. Each failure means that another process succeeded."""
+
+
+class StoredEntry(Struct, frozen=True, array_like=True, gc=False):
+    """An entry that was added or changed while the app was running."""
+
+    fields: bytes
+    """The fields as JSON."""
+    is_override: bool
+    """Whether `fields` only changes some fields of the entry of that name in the code."""
+    since: float
+    """When the entry was added, resumed or given another schedule, in POSIX seconds. No run is due before that."""
+
+
+class RunRecord(Struct, frozen=True, array_like=True, gc=False):
+    """The progress of one entry. Times are POSIX seconds."""
+
+    cursor: float
+    """The time up to which all runs are sent or left out."""
+    fingerprint: int
+    """Identifies the schedule that `cursor` belongs to."""
+    declared_by: str | None
+    """The `main` of the app whose code has the entry, or None for a stored entry."""
+    count: int = 0
+    last_run_at: float | None = None
+    last_task_id: str | None = None
+
+
+def run_key(entry: PeriodicEntry) -> str:
+    """Return an entry's name in the table of runs. It has the task, because two apps may use one name for different ones."""
+    return f"{entry.name}\n{entry.task}"
+
+
+def bucket_of(name: str) -> int:
+    """Return the number of the key that holds a row. Only the entry's name counts, not the task in a `run_key`."""
+    return crc32(name.partition("\n")[0].encode("utf-8", "surrogatepass")) % BUCKETS
+
+
+class BucketTable(Generic[_Row]):
+    """Rows by name in `BUCKETS` keys. All methods raise the errors of the store."""
+
+    def __init__(self, kv: Callable[[], KvAtomic], prefix: str, row: type[_Row]) -> None:
+        self._kv = kv
+        self._prefix = prefix
+        self._decoder = msgspec.msgpack.Decoder(dict[str, row])  # type: ignore[valid-type]
+
+    def read_buckets(self, buckets: Iterable[int] = range(BUCKETS)) -> dict[int, bytes | None]:
+        """Return the encoded buckets by number, in one round trip."""
+        numbers = list(buckets)
+        return dict(zip(numbers, self._kv().get_many([f"{self._prefix}{n}" for n in numbers]), strict=True))
+
+    def decode(self, value: bytes | None) -> dict[str, _Row]:
+        """Return the rows of an encoded bucket."""
+        try:
+            return {} if value is None else self._decoder.decode(value)
+        except msgspec.MsgspecError as exc:
+            raise BackendRejected(f"a key that starts with {self._prefix} was overwritten; delete it: {exc}") from exc
+
+    def read(self, names: Iterable[str] | None = None) -> dict[str, _Row]:
+        """Return at least the rows with these names, if they exist. By default, return all rows."""
+        values = self.read_buckets() if names is None else self.read_buckets(set(map(bucket_of, names)))
+        return {name: row for value in values.values() for name, row in self.decode(value).items()}
+
+    def update(self, names: Iterable[str], change: Callable[[str, _Row | None], _Row | None]) -> None:
+        """Replace each named row atomically with ``change(name, row)``, which may be called again. None means no row."""
+        by_bucket: defaultdict[int, list[str]] = defaultdict(list)
+        for name in names:
+            by_bucket[bucket_of(name)].append(name)
+        for bucket, value in self.read_buckets(by_bucket).items():
+            self._update_bucket(bucket, value, by_bucket[bucket], change)
+
+    def _update_bucket(
+        self, bucket: int, old: bytes | None, names: list[str], change: Callable[[str, _Row | None], _Row | None]
+    ) -> None:
+        for _ in range(_TRIES_MAX):
+            rows = self.decode(old)
+            for name in names:
+                row = change(name, rows.get(name))
+                if row is None:
+                    rows.pop(name, None)
+                else:
+                    rows[name] = row
+            new = msgspec.msgpack.encode(rows) if rows else None
+            if new == old or self._kv().compare_and_set(f"{self._prefix}{bucket}", old, new, None):
+                return
+            old = self.read_buckets([bucket])[bucket]
+        raise BackendUnavailable(f"other processes keep changing the key {self._prefix}{bucket}; try again")
+
+
+class ScheduleStore:
+    """The keys of one app's schedules: in the state store or, if there is none, in a local SQLite file.
+
+    Args:
+        app: The app.
+        filename: The name of that file, without its suffix. Defaults to `beat_schedule_filename`.
+    """
+
+    def __init__(self, app: Any, filename: str | None = None) -> None:
+        self.namespace: str = app.conf["beat_namespace"] or app.conf["task_default_queue"]
+        self.local_file: str | None = None
+        """The path of the local file, or None if the state store is used."""
+        self._app = app
+        self._local: StateConnection | None = None
+        try:
+            self.name: str = app.make_state_store("beat").facts.name
+        except ImproperlyConfigured as exc:
+            if type(exc) is not ImproperlyConfigured:  # a store is named, but wrongly
+                raise
+            path = app.conf.resolve_path(f"{filename or app.conf['beat_schedule_filename']}.sqlite3")
+            self.name = self.local_file = path
+            self._local = StateConnection(lambda _: open_backend_class(f"sqlite:///{path}", {}, {}))
+        self.entries = BucketTable(self.kv, self.key("entries:"), StoredEntry)
+        self.runs = BucketTable(self.kv, self.key("runs:"), RunRecord)
+
+    def kv(self) -> KvAtomic:
+        """Return the open store. Raises BackendUnavailable."""
+        connection: StateConnection = self._local or self._app.state_store
+        return connection.open("beat")
+
+    def key(self, name: str) -> str:
+        """Return the full key for a name."""
+        return f"beat:{self.namespace}:{name}"
+
+    def close(self) -> None:
+        """Close the local file, if one is used. The state store belongs to the app."""
+        if self._local is not None:
+            self._local.close()
+
+
+def encode_fields(name: str, fields: Mapping[str, Any]) -> bytes:
+    """Return the fields of a valid entry as JSON. Raises InvalidEntry for a value that cannot be stored."""
+    plain = {key: value.total_seconds() if isinstance(value, timedelta) else value for key, value in fields.items()}
+    try:
+        if "schedule" in plain:
+            plain.update(_plain_schedule(plain["schedule"]))
+        if plain.get("timezone") and not isinstance(plain["timezone"], str):
+            plain["timezone"] = str(get_zone(str(plain["timezone"])))
+        for key, value in plain.items():
+            try:
+                json.encode_text(value)
+            except EncodeError as exc:
+                raise ValueError(f"{key} cannot be stored as JSON: {exc}") from exc
+    except ValueError as exc:
+        raise InvalidEntry(f"periodic task {name!r}: {exc}") from exc
+    return json.encode_text(plain).encode("ascii")
+
+
+def _plain_schedule(given: Any) -> dict[str, Any]:
+    if not hasattr(given, "is_due"):
+        return {}
+    if type(given) not in (schedule, crontab, solar, clocked) or given.nowfun is not None:
+        raise ValueError(f"schedule={given!r} is code and cannot be stored; declare this entry in beat_schedule")
+    if isinstance(given, schedule):
+        return {"schedule": given.seconds, **({"relative": True} if given.relative else {})}
+    if isinstance(given, solar):
+        return {"schedule": [given.event, given.lat, given.lon]}
+    return {"schedule": given.to_string() if isinstance(given, crontab) else given.clocked_time}
+
+
+def decode_fields(stored: StoredEntry) -> dict[str, Any]:
+    """Return the stored fields. Raises DecodeError, or the errors of `solar`."""
+    fields: dict[str, Any] = json.decode(stored.fields)
+    if isinstance(fields.get("schedule"), list):
+        fields["schedule"] = solar(*fields["schedule"])
+    return fields
+
+
+def effective_fields(declared: Mapping[str, Any] | None, stored: StoredEntry | None) -> Mapping[str, Any] | None:
+    """Return the fields that apply, given the entry of one name in the code and in the store. None if there is no entry."""
+    if stored is None:
+        return declared
+    if not stored.is_override:
+        return decode_fields(stored)
+    return None if declared is None else {**declared, **decode_fields(stored)}
+
+
+def fingerprint_of(entry: PeriodicEntry, zone: object) -> int:
+    """Return a number that changes with an entry's schedule."""
+    of = entry.schedule
+    if type(of) is schedule:
+        text = f"{of.run_every}{zone if of.relative else ''}"
+    elif type(of) in (crontab, solar, clocked):
+        text = f"{of!r}{zone if type(of) is crontab else ''}"
+    else:
+        text = type(of).__qualname__  # its repr may contain an address
+    return crc32(text.encode())
+
+
+def cursor_of(entry: PeriodicEntry, record: RunRecord | None, fingerprint: int, since: float, now: float) -> float:
+    """Return the time after which an entry's next run is due. `since` is 0 for an entry that is only in the code."""
+    kept = record.cursor if record is not None and record.fingerprint == fingerprint else None
+    if isinstance(entry.schedule, clocked):
+        return kept or 0.0  # its one run is due even if that time has passed
+    return (since or now) if kept is None else max(kept, since)

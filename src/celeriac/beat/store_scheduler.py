@@ -1,0 +1,407 @@
+"""The default scheduler, of which any number may run at the same time.
+
+Each scheduler computes the due times of all entries. When one is due, it takes a lock with a lease, reads how far the
+entry has got, sends what is left, records that and releases the lock. A scheduler that dies between sending and
+recording leaves runs that the next one sends again, with the same task ids; workers drop those copies.
+"""
+
+from __future__ import annotations
+
+import heapq
+import itertools
+from collections.abc import Iterable, Mapping, MutableMapping, Sequence
+from contextlib import suppress
+from datetime import datetime, tzinfo
+from math import inf
+from typing import Any
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from celeriac.beat.scheduler import CHECK_MIN_S, ScheduleEntry, Scheduler, SchedulingError, default_entries, logger
+from celeriac.beat.store import (
+    RunRecord,
+    ScheduleStore,
+    StoredEntry,
+    bucket_of,
+    cursor_of,
+    effective_fields,
+    fingerprint_of,
+    run_key,
+)
+from celeriac.beat.ticks import overlap_key, tick_id, tick_options
+from celeriac.core.schedule.ticks import plan_ticks
+from celeriac.model.errors import (
+    BackendError,
+    BackendUnavailable,
+    BrokerRejected,
+    BrokerUnavailable,
+    OperationalError,
+)
+from celeriac.model.ids import random_id
+from celeriac.runtime.backoff import Backoff
+from celeriac.runtime.throttle import LogOnce
+from celeriac.schedules import BaseSchedule, crontab
+from celeriac.schedules.entries import InvalidEntry, PeriodicEntry, make_entry
+
+_POLL_S = 0.5
+"""Seconds between two looks for changed entries."""
+_REREAD_S = 30.0
+"""Seconds between two reads of all stored entries, in case a process died before it announced its change."""
+_LOCK_RETRY_S = 0.05
+_BATCH_MAX = 500
+"""The most entries that are sent under one lock, so that the lock is released long before its lease ends."""
+_BROKEN_RETRY_S = 60.0
+_DAY_S = 86400
+
+
+class _Active(Struct, eq=False):
+    """An enabled entry and its progress as this scheduler last saw it."""
+
+    entry: PeriodicEntry
+    key: str
+    zone: tzinfo
+    fingerprint: int
+    declared_by: str | None
+    since: float
+    cursor: float = 0.0
+
+    def next_after(self, after: float) -> float | None:
+        at: float | None = self.entry.schedule.next_run_at(self.cursor, after, self.zone)
+        if at is not None and not at > after:
+            raise ValueError(f"next_run_at returned {at!r}, which is not later than {after!r}")
+        return at
+
+
+class _Step(Struct):
+    """What is done for one entry under the lock."""
+
+    active: _Active
+    cursor: float
+    ids: list[str]
+    keep_s: float
+    check_at: float | None
+    """When the entry is next looked at, or None for never."""
+
+
+class StoreScheduler(Scheduler):
+    """A scheduler that keeps its state in the state store, and that follows the changes made with `app.schedules`.
+
+    It takes `schedule_filename` in addition to the arguments of `Scheduler`: the file to use without a state store.
+    """
+
+    def __init__(self, app: Any, *args: Any, **kwargs: Any) -> None:
+        self.store = ScheduleStore(app, kwargs.get("schedule_filename"))
+        self._lease_s: float = app.conf.seconds("beat_lease_s") or 5.0
+        self._token = random_id().encode("ascii")
+        self._declared: dict[str, Any] = {}
+        self._stored: dict[str, StoredEntry] = {}
+        self._stored_buckets: dict[int, bytes | None] = {}
+        self._version: bytes | None = None
+        self._read_at = -inf
+        self._changed: set[str] = set()
+        """The names of the entries that must be loaded again."""
+        self._has_pruned = False
+        self._active: dict[str, _Active] = {}
+        self._checks: list[tuple[float, int, int, _Active]] = []
+        """A heap by time, and then by bucket, so that a batch touches few keys."""
+        self._numbers = itertools.count()
+        self._running_since = 0.0
+        self._announced_at = -inf
+        self._send_error: BaseException | None = None
+        self._is_failing = False
+        self._backoff = Backoff(0.1, min(2.0, self._lease_s / 3))
+        self._report = LogOnce(lambda action, text: logger.error("%s", text, extra={"action": action}))
+        super().__init__(app, *args, **kwargs)
+
+    # The entries
+
+    def setup_schedule(self) -> None:
+        """Take the entries in the code. The store is first used by `tick`, so it may be unavailable now."""
+        self.merge_inplace({**default_entries(self.app), **self.app.conf["beat_schedule"]})
+        if self.store.local_file is not None:
+            logger.warning(
+                "There is no state store, so the schedule's state is kept in %s. Run only one scheduler, or set "
+                "state_backend to a Redis URL",
+                self.store.local_file,
+                extra={"action": "beat.local_state"},
+            )
+
+    def get_schedule(self) -> MutableMapping[str, Any]:
+        """Return a snapshot of the enabled entries. To change them, use `update_from_dict` or `app.schedules`."""
+        with suppress(BackendError):
+            self._refresh(self.app.times.wall())
+        return {name: self._as_schedule_entry(active, active.entry.options) for name, active in self._active.items()}
+
+    def update_from_dict(self, dict_: Mapping[str, Any]) -> None:
+        """Add or replace entries of this scheduler, given as in `beat_schedule`."""
+        self._declared.update(dict_)
+        self._changed.update(dict_)
+
+    def merge_inplace(self, b: Mapping[str, Any]) -> None:
+        """Replace the entries from the code with `b`."""
+        self._changed.update(self._declared, b)
+        self._declared = dict(b)
+
+    def add(self, **kwargs: Any) -> Any:
+        """Add an entry to this scheduler, with the fields of `beat_schedule` and a `name`."""
+        self.update_from_dict({kwargs["name"]: kwargs})
+
+    def _refresh(self, now: float) -> None:
+        """Load the entries that have changed."""
+        (version,) = self.store.kv().get_many([self.store.key("version")])
+        if version != self._version or not 0 <= now - self._read_at < _REREAD_S:
+            table = self.store.entries
+            for bucket, value in table.read_buckets().items():
+                if value != self._stored_buckets.get(bucket):
+                    old, new = table.decode(self._stored_buckets.get(bucket)), table.decode(value)
+                    self._changed.update(name for name in old.keys() | new.keys() if old.get(name) != new.get(name))
+                    for name in old:
+                        del self._stored[name]
+                    self._stored.update(new)
+                    self._stored_buckets[bucket] = value
+            self._version, self._read_at = version, now
+        if not self._has_pruned:
+            self._prune()
+        if self._changed:
+            self._activate(now)
+
+    def _prune(self) -> None:
+        """Forget the runs of entries that were removed from this app's code."""
+        known = self._declared.keys() | self._stored.keys()
+        records = self.store.runs.read().items()
+        ours = (key for key, record in records if record.declared_by == (self.app.main or ""))
+        self.store.runs.update([key for key in ours if key.partition("\n")[0] not in known], lambda _key, _row: None)
+        self._has_pruned = True
+
+    def _activate(self, now: float) -> None:
+        """Load the changed entries, and give those with a new schedule their starting point in the store."""
+        zone, tasks = BaseSchedule(app=self.app).tz, self.app.tasks
+        loaded = {active.key: active for name in self._changed if (active := self._load(name, zone, tasks))}
+
+        def adopt(key: str, record: RunRecord | None) -> RunRecord:
+            active = loaded[key]
+            active.cursor = cursor_of(active.entry, record, active.fingerprint, active.since, now)
+            if record is None:
+                return RunRecord(active.cursor, active.fingerprint, active.declared_by)
+            return replace(record, cursor=active.cursor, fingerprint=active.fingerprint, declared_by=active.declared_by)
+
+        self.store.runs.update(loaded, adopt)
+        for name in self._changed:
+            self._active.pop(name, None)
+        self._changed = set()
+        for active in loaded.values():
+            self._active[active.entry.name] = active
+            try:
+                self._check_at(active, active.next_after(active.cursor) if active.entry.is_predictable else now)
+            except Exception:  # noqa: BLE001 - a schedule may be user code; the check reports the error
+                self._check_at(active, now)
+        if len(self._checks) > 2 * len(self._active) + _BATCH_MAX:
+            self._checks = sorted(check for check in self._checks if self._is_current(check[3]))
+
+    def _load(self, name: str, app_zone: tzinfo, tasks: Mapping[str, Any]) -> _Active | None:
+        """Return an enabled, valid entry, or None. An invalid entry is logged."""
+        stored = self._stored.get(name)
+        try:
+            fields = effective_fields(self._declared.get(name), stored)
+            entry = None if fields is None else make_entry(name, fields, tasks, self.app)
+            if entry is None or not entry.enabled:
+                return None
+            # The app's zone is passed in because looking it up for each of many entries is slow.
+            uses_app_zone = type(entry.schedule) is crontab and not entry.schedule.has_own_zone
+            zone = app_zone if uses_app_zone else getattr(entry.schedule, "tz", app_zone)
+            fingerprint = fingerprint_of(entry, zone)
+        except Exception as exc:  # noqa: BLE001 - one entry must not stop the others
+            text = str(exc) if isinstance(exc, InvalidEntry) else f"periodic task {name!r}: {exc!r}"
+            logger.error("Not scheduled: %s", text, extra={"action": "beat.invalid"})
+            return None
+        if entry.task not in tasks:
+            text = "Periodic task %r: the task %s is not registered here; it is sent by name"
+            logger.warning(text, name, entry.task, extra={"action": "beat.unknown_task"})
+        if entry.overlap == "skip" and self.store.local_file is not None:
+            text = "Periodic task %r: overlap='skip' has no effect without a state store; set state_backend"
+            logger.warning(text, name, extra={"action": "beat.overlap_allowed"})
+        declared_by = (self.app.main or "") if stored is None or stored.is_override else None
+        return _Active(entry, run_key(entry), zone, fingerprint, declared_by, 0.0 if stored is None else stored.since)
+
+    def _is_current(self, active: _Active) -> bool:
+        return self._active.get(active.entry.name) is active
+
+    def _check_at(self, active: _Active, at: float | None) -> None:
+        if at is not None:
+            heapq.heappush(self._checks, (at, bucket_of(active.key), next(self._numbers), active))
+
+    # Ticks
+
+    def tick(self, **kwargs: Any) -> float:
+        """Send a batch of due entries, and return the seconds until the next tick. Outages are logged, not raised."""
+        try:
+            now = self.app.times.wall()
+            self._announce(now)
+            self._refresh(now)
+            if self._checks and self._checks[0][0] <= now and not self._send_due(now):
+                return _LOCK_RETRY_S
+        except (OperationalError, BackendError) as exc:
+            self._is_failing = True
+            self._report("beat.unavailable", f"Periodic tasks cannot be sent now; trying again: {exc}")
+            return self._backoff.next_delay()
+        if self._is_failing:
+            self._is_failing = False
+            self._backoff.reset()
+        wait_s: float = (self._checks[0][0] if self._checks else inf) - self.app.times.wall()
+        return max(min(wait_s, _POLL_S, self._lease_s / 3, self.max_interval), 0.0)
+
+    def _announce(self, now: float) -> None:
+        """Keep a key alive that says since when schedulers have been able to send. Runs due before that are missed."""
+        kv, key, age_s = self.store.kv(), self._running_key(), now - self._announced_at
+        if not 0 <= age_s <= self._lease_s:
+            # Another scheduler may be waiting for the lock of a dead one, so its recent runs are late, not missed.
+            (since,) = kv.get_many([key])
+            self._running_since = now if since is None else min(max(float(since), now - 2 * self._lease_s), now)
+        if not self._is_failing and not 0 <= age_s < self._lease_s / 3:
+            kv.set(key, repr(self._running_since).encode("ascii"), self._lease_s)
+            self._announced_at = now
+
+    def _running_key(self) -> str:
+        return self.store.key(f"schedulers:{self.app.main or ''}")
+
+    def _send_due(self, now: float) -> bool:
+        """Send one batch under the lock. Return False if another scheduler has the lock."""
+        kv, lock = self.store.kv(), self.store.key("lock")
+        if not kv.add_if_absent(lock, self._token, self._lease_s):
+            return False
+        taken: list[tuple[float, int, int, _Active]] = []
+        try:
+            while self._checks and self._checks[0][0] <= now and len(taken) < _BATCH_MAX:
+                taken.append(heapq.heappop(self._checks))
+            steps = self._plan([active for *_, active in taken if self._is_current(active)], now)
+            self._send(steps)
+            self._record(steps, now)
+        except BaseException:
+            for check in taken:
+                heapq.heappush(self._checks, check)
+            raise
+        finally:
+            with suppress(BackendError):  # the lease ends by itself
+                kv.compare_and_set(lock, self._token, None, None)
+        for step in steps:
+            step.active.cursor = step.cursor
+            self._check_at(step.active, step.check_at)
+        return True
+
+    def _plan(self, due: Sequence[_Active], now: float) -> list[_Step]:
+        records = self.store.runs.read(active.key for active in due)
+        steps = []
+        for active in due:
+            if active.key in records:
+                active.cursor = max(active.cursor, records[active.key].cursor)
+            try:
+                steps.append(self._plan_times(active, now) if active.entry.is_predictable else self._ask(active, now))
+            except Exception:  # noqa: BLE001 - a schedule may be user code
+                text = "Periodic task %r: its schedule raised an error"
+                logger.exception(text, active.entry.name, extra={"action": "beat.broken"})
+                steps.append(_Step(active, active.cursor, [], 0.0, now + _BROKEN_RETRY_S))
+        exclusive = [step for step in steps if step.ids and step.active.entry.overlap == "skip"]
+        keys = [overlap_key(self.store, step.active.entry) for step in exclusive]
+        for step, running in zip(exclusive, self.store.kv().get_many(keys) if keys else (), strict=True):
+            if running is not None:
+                text = "Periodic task %r is skipped: its run %s has not finished"
+                logger.info(text, step.active.entry.name, running.decode(), extra={"action": "beat.overlap"})
+                step.ids = []
+        return steps
+
+    def _plan_times(self, active: _Active, now: float) -> _Step:
+        entry, deadline_s = active.entry, active.entry.deadline_s
+        if deadline_s is None and isinstance(entry.schedule, crontab) and active.cursor < self._running_since:
+            deadline_s = self.app.conf.seconds("beat_cron_starting_deadline")
+        plan = plan_ticks(active.next_after, active.cursor, now, self._running_since, entry.missed, deadline_s)
+        if plan.dropped and not self._is_failing:
+            text = "Periodic task %r has missed runs, which are left out according to its policy (missed=%r)"
+            logger.info(text, entry.name, entry.missed, extra={"action": "beat.missed"})
+        check_at = active.next_after(plan.cursor)
+        # A run can be sent again until the next one replaces it, or for as long as all missed runs are sent.
+        keep_s = inf if check_at is None else 2 * (check_at - plan.cursor) + (_DAY_S if entry.missed == "all" else 0)
+        return _Step(active, plan.cursor, [tick_id(self.store, entry, at) for at in plan.due], keep_s, check_at)
+
+    def _ask(self, active: _Active, now: float) -> _Step:
+        """Plan an entry whose schedule only answers `is_due`. The id of its run derives from the previous run."""
+        is_due, next_s = active.entry.schedule.is_due(datetime.fromtimestamp(active.cursor, active.zone))
+        check_at = now + max(self.max_interval if next_s is None else min(next_s, self.max_interval), CHECK_MIN_S)
+        if not is_due:
+            return _Step(active, active.cursor, [], 0.0, check_at)
+        # The schedule has read the clock after `now`, and must not find the same run due again.
+        ran_at = self.app.times.wall()
+        return _Step(active, ran_at, [tick_id(self.store, active.entry, active.cursor)], _DAY_S, check_at)
+
+    def _record(self, steps: Iterable[_Step], now: float) -> None:
+        moved = {step.active.key: step for step in steps if step.cursor != step.active.cursor}
+
+        def advance(key: str, record: RunRecord | None) -> RunRecord:
+            step = moved[key]
+            record = record or RunRecord(0.0, step.active.fingerprint, step.active.declared_by)
+            if record.cursor >= step.cursor:  # this scheduler has lost its lease, and another one was faster
+                return record
+            if not step.ids:
+                return replace(record, cursor=step.cursor)
+            count = record.count + len(step.ids)
+            return replace(record, cursor=step.cursor, count=count, last_run_at=now, last_task_id=step.ids[-1])
+
+        if moved:
+            self.store.runs.update(moved, advance)
+
+    # Sending
+
+    def _send(self, steps: Sequence[_Step]) -> None:
+        """Publish the runs together. Raises if the broker is unavailable; a run that it rejects is logged."""
+        try:
+            with self.app.batch():
+                for step in steps:
+                    self._apply(step)
+        except BrokerRejected:
+            for step in steps:
+                try:
+                    with self.app.batch():
+                        self._apply(step)
+                except BrokerRejected as exc:
+                    text = "Periodic task %r was rejected by the broker: %s"
+                    logger.error(text, step.active.entry.name, exc, extra={"action": "beat.not_sent"})
+        if any(step.ids for step in steps):
+            self._report.clear("beat.unavailable")
+
+    def _apply(self, step: _Step) -> None:
+        entry = step.active.entry
+        for task_id in step.ids:
+            options = tick_options(self.store, entry, task_id, step.keep_s, entry.jitter_s)
+            self._send_error = None
+            # Through `apply_entry`, which subclasses and monitoring libraries wrap.
+            self.apply_entry(self._as_schedule_entry(step.active, options))
+            if self._send_error is not None:
+                raise self._send_error
+
+    def apply_async(self, entry: ScheduleEntry, producer: Any = None, advance: bool = True, **kwargs: Any) -> Any:
+        """Send an entry's task. Runs are recorded by `tick`, so `advance` has no effect."""
+        try:
+            return super().apply_async(entry, producer, advance=False)
+        except SchedulingError as exc:
+            if advance or not isinstance(exc.__cause__, (BrokerUnavailable, BackendUnavailable)):
+                raise
+            self._send_error = exc.__cause__  # `apply_entry` would only log it, and the run would be lost
+            return None
+
+    def _as_schedule_entry(self, active: _Active, options: Mapping[str, Any]) -> Any:
+        entry, last_run_at = active.entry, datetime.fromtimestamp(active.cursor, active.zone)
+        call = {"args": entry.args, "kwargs": entry.kwargs, "options": options}
+        return self.Entry(entry.name, entry.task, last_run_at, schedule=entry.schedule, app=self.app, **call)
+
+    def close(self) -> None:
+        """Stop announcing this scheduler, so that the runs which are due from now on count as missed."""
+        if self._announced_at > -inf:
+            with suppress(BackendError):  # the key expires by itself
+                self.store.kv().delete_many([self._running_key()])
+        self.store.close()
+
+    @property
+    def info(self) -> str:
+        """Where the state is kept, for the banner."""
+        limit = "any number of schedulers may run" if self.store.local_file is None else "run only one scheduler"
+        return f"  state      {self.store.name}; {limit}"

@@ -1,0 +1,75 @@
+"""The ``celeriac beat`` command, which sends periodic tasks when they are due."""
+
+from __future__ import annotations
+
+import socket
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from celeriac.cli import params as cli_params
+from celeriac.cli.command import CliCommand, DeferredRun
+from celeriac.cli.daemon import daemon_options, daemonize, release_terminal
+from celeriac.cli.extra_settings import read_settings
+from celeriac.cli.find_app import cwd_in_path
+from celeriac.cli.invocation import Invocation, load_tasks
+from celeriac.cli.node_name import node_name
+from celeriac.cli.worker_child import apply_extras
+
+if TYPE_CHECKING:
+    from celeriac.app.base import Celeriac
+
+_EPILOG = """
+\b
+Examples:
+  celeriac -A proj beat -l info        send periodic tasks, and log each one
+  celeriac -A proj beat -S django      take the schedule from django-celery-beat
+  celeriac -A proj schedule list       show the periodic tasks
+
+Any number of schedulers may run, unless the banner says otherwise. Each due task runs once.
+"""
+
+
+@click.command(cls=CliCommand, epilog=_EPILOG)
+@click.option("-S", "--scheduler", metavar="CLASS", help="Scheduler class, as module:Class or an alias.")
+@click.option(
+    "-s", "--schedule", metavar="FILE", help="State file, if there is no state store. [default: celerybeat-schedule]"
+)
+@click.option(
+    "--max-interval",
+    type=cli_params.OrEmpty(click.FloatRange(min=0)),
+    metavar="SECONDS",
+    help="Longest time between two checks of the schedule.",
+)
+@click.option(
+    "--enable-remote-control/--no-enable-remote-control",
+    "remote_control",
+    default=None,
+    help="Answer `celeriac inspect ping`, for health checks.",
+)
+@click.option("-n", "--hostname", metavar="NAME", help="Node name for pings. [default: celerybeat@%h]")
+@click.option(
+    "-l", "--loglevel", type=cli_params.LEVEL, default="WARNING", metavar="LEVEL", help="Log level: debug, info, ..."
+)
+@click.option("-f", "--logfile", metavar="FILE", help="Log file.")
+@daemon_options
+@click.argument("settings", nargs=-1, type=click.UNPROCESSED, metavar="[-- SETTING=VALUE ...]")
+@click.pass_obj
+def beat(invocation: Invocation, /, **params: Any) -> DeferredRun:
+    """Start a scheduler that sends periodic tasks."""
+    extra = read_settings(params["settings"])
+    params["hostname"] = node_name(params["hostname"] or "celerybeat@%h", socket.gethostname())
+    app = daemonize("beat", invocation, params, keeps_terminal=True)
+    apply_extras(app, extra, ())
+    return DeferredRun(lambda: _run(invocation, app, params))
+
+
+def _run(invocation: Invocation, app: Celeriac, params: dict[str, Any]) -> int:
+    from celeriac.beat.service import scheduler_class
+
+    with cwd_in_path():
+        load_tasks(app)
+        params["scheduler"] = scheduler_class(params["scheduler"] or app.conf["beat_scheduler"])
+        release_terminal()
+        app.Beat(quiet=invocation.quiet, **params).run()
+    return 0

@@ -1,0 +1,289 @@
+"""The ``celeriac schedule`` command, which lists and changes periodic tasks."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from datetime import datetime
+from typing import Any
+
+import click
+
+from celeriac.beat import EntryInfo, EntryNotFound, InvalidEntry, Schedules
+from celeriac.cli import as_data
+from celeriac.cli import params as cli_params
+from celeriac.cli.command import CliCommand, CliGroup, without_none
+from celeriac.cli.failure import EXIT_DATA, EXIT_FAILED, EXIT_USAGE, CommandError
+from celeriac.cli.find_app import cwd_in_path
+from celeriac.cli.invocation import Invocation, load_app, load_tasks, notice, suggest_command
+from celeriac.model.iso import parse_iso
+from celeriac.schedules import clocked, crontab, solar
+from celeriac.schedules import schedule as interval
+from celeriac.wire.saferepr import saferepr
+
+_EPILOG = """
+\b
+Examples:
+  celeriac -A proj schedule list
+  celeriac -A proj schedule add report proj.report --cron '30 7 * * mon-fri' --timezone Europe/Berlin
+  celeriac -A proj schedule add poll proj.poll --every 30s --overlap skip
+  celeriac -A proj schedule next report      show the coming runs
+  celeriac -A proj schedule pause poll
+  celeriac -A proj schedule trigger report   send it now
+
+Running schedulers follow these changes within a second.
+"""
+
+_UNITS_S = {"s": 1, "m": 60, "h": 3600, "d": 86400}
+_CALL_OPTIONS = ("queue", "priority", "expires")
+_TIME_FORMAT = "%a %Y-%m-%d %H:%M:%S %Z"
+
+
+def _duration_s(text: str) -> float:
+    """Parse seconds, or a number with one of the units s, m, h and d."""
+    try:
+        return float(text[:-1]) * _UNITS_S[text[-1]] if text[-1:] in _UNITS_S else float(text)
+    except ValueError:
+        raise ValueError(f"{text!r} is not a duration such as 30, 30s, 5m, 2h or 1d") from None
+
+
+def _solar(text: str) -> solar:
+    event, *place = text.split(",")
+    if len(place) != 2:
+        raise ValueError(f"{text!r} is not EVENT,LATITUDE,LONGITUDE")
+    return solar(event, float(place[0]), float(place[1]))
+
+
+def _entry_options(command: Callable[..., Any]) -> Callable[..., Any]:
+    """Add the options that describe an entry."""
+    for option in reversed((
+        click.option("--every", type=_duration_s, metavar="DURATION", help="Run at an interval: 30s, 5m, 2h, 1d."),
+        click.option("--cron", metavar="'M H DOM MON DOW'", help="Run at the times of a crontab."),
+        click.option("--at", type=parse_iso, metavar="TIME", help="Run once, as in 2030-01-31T09:00."),
+        click.option("--solar", type=_solar, metavar="EVENT,LAT,LON", help="Run at a solar event: sunrise,51.5,-0.13."),
+        click.option("-a", "--args", type=cli_params.JSON_LIST, metavar="JSON", help="Positional arguments."),
+        click.option("-k", "--kwargs", type=cli_params.JSON_OBJECT, metavar="JSON", help="Keyword arguments."),
+        click.option("--timezone", metavar="ZONE", help="Time zone, such as Europe/Berlin. [default: the app's]"),
+        click.option("--missed", type=click.Choice(["once", "skip", "all"]), help="Runs to send after an outage. [default: once]"),
+        click.option("--deadline", "deadline_s", type=_duration_s, metavar="DURATION", help="Leave out missed runs older than this."),
+        click.option("--overlap", type=click.Choice(["allow", "skip"]), help="Whether a run may start while the last is running."),
+        click.option("--jitter", "jitter_s", type=_duration_s, metavar="DURATION", help="Delay each run by up to this."),
+        click.option("--expires", type=_duration_s, metavar="DURATION", help="Discard a run that has not started by then."),
+        click.option("--queue", metavar="NAME", help="Send to this queue."),
+        click.option("--priority", type=int, metavar="N", help="Send with this priority."),
+        click.option("--options", type=cli_params.JSON_OBJECT, metavar="JSON", help="All options of apply_async."),
+    )):  # fmt: skip
+        command = option(command)
+    return command
+
+
+def _fields(params: dict[str, Any], options: Any = None) -> dict[str, Any]:
+    """Return the fields that the options give. `options` are the entry's current call options."""
+    fields = without_none(params)
+    given = [fields.pop(name) for name in ("every", "cron", "at", "solar") if name in fields]
+    if len(given) > 1:
+        raise CommandError("An entry has one schedule.", "Give one of --every, --cron, --at and --solar.", EXIT_USAGE)
+    if given:
+        fields["schedule"] = given[0]
+    call = {name: fields.pop(name) for name in _CALL_OPTIONS if name in fields}
+    if call:
+        fields["options"] = {**fields.get("options", options or {}), **call}
+    return fields
+
+
+@contextmanager
+def _schedules(invocation: Invocation) -> Iterator[Schedules]:
+    app = load_app(invocation)
+    if app.conf["beat_scheduler"]:
+        notice(invocation, "beat_scheduler is set. Only the default scheduler uses the entries and runs shown here.")
+    try:
+        with cwd_in_path():
+            load_tasks(app)
+            yield app.schedules
+    except EntryNotFound as exc:
+        raise CommandError(str(exc), f"List them with: {suggest_command('schedule list')}", EXIT_FAILED) from exc
+    except InvalidEntry as exc:
+        raise CommandError(str(exc), "Nothing was changed.", EXIT_DATA) from exc
+    finally:
+        app.close()
+
+
+@click.group(cls=CliGroup, invoke_without_command=True, epilog=_EPILOG, subcommand_metavar="[COMMAND] ...")
+@click.pass_context
+def schedule(ctx: click.Context, /) -> None:
+    """List and change periodic tasks."""
+    if ctx.invoked_subcommand is None:
+        ctx.invoke(list_entries)
+
+
+@schedule.command("list", cls=CliCommand)
+@click.option("--json", "wants_json", is_flag=True, help="Print JSON.")
+@click.pass_obj
+def list_entries(invocation: Invocation, /, wants_json: bool) -> None:
+    """List the periodic tasks, with times in the local time zone."""
+    with _schedules(invocation) as schedules:
+        infos = schedules.list()
+        if wants_json:
+            click.echo(as_data.dump([_as_dict(info) for info in infos]))
+        elif infos:
+            _show(invocation, infos)
+        else:
+            click.echo("There are no periodic tasks.")
+
+
+@schedule.command(cls=CliCommand)
+@click.argument("name")
+@click.argument("task")
+@_entry_options
+@click.option("--replace", is_flag=True, help="Replace a stored entry of that name.")
+@click.pass_obj
+def add(invocation: Invocation, /, name: str, task: str, **params: Any) -> None:
+    """Add a periodic task to the store."""
+    fields = _fields(params)
+    if "schedule" not in fields:
+        raise CommandError("The schedule is missing.", "Give --every, --cron, --at or --solar.", EXIT_USAGE)
+    with _schedules(invocation) as schedules:
+        _confirm("Added", schedules.add(name, task, **fields))
+
+
+@schedule.command(cls=CliCommand)
+@click.argument("name")
+@click.option("--task", metavar="NAME", help="Run this task instead.")
+@_entry_options
+@click.pass_obj
+def edit(invocation: Invocation, /, name: str, **params: Any) -> None:
+    """Change a periodic task. `remove` undoes the changes to one in the code."""
+    with _schedules(invocation) as schedules:
+        entry = schedules.get(name).entry
+        _confirm("Changed", schedules.edit(name, **_fields(params, entry and entry.options)))
+
+
+@schedule.command(cls=CliCommand)
+@click.argument("name")
+@click.pass_obj
+def pause(invocation: Invocation, /, name: str) -> None:
+    """Stop sending a periodic task."""
+    with _schedules(invocation) as schedules:
+        _confirm("Paused", schedules.pause(name))
+
+
+@schedule.command(cls=CliCommand)
+@click.argument("name")
+@click.pass_obj
+def resume(invocation: Invocation, /, name: str) -> None:
+    """Resume a paused periodic task, without the runs of the pause."""
+    with _schedules(invocation) as schedules:
+        _confirm("Resumed", schedules.resume(name))
+
+
+@schedule.command(cls=CliCommand)
+@click.argument("name")
+@click.pass_obj
+def trigger(invocation: Invocation, /, name: str) -> None:
+    """Send a periodic task now and print its id."""
+    with _schedules(invocation) as schedules:
+        click.echo(schedules.trigger(name).id)
+
+
+@schedule.command(cls=CliCommand)
+@click.argument("name")
+@click.pass_obj
+def remove(invocation: Invocation, /, name: str) -> None:
+    """Remove a stored periodic task, or the changes to one in the code."""
+    with _schedules(invocation) as schedules:
+        is_edited = name in {info.name for info in schedules.list() if info.source == "edited"}
+        schedules.remove(name)
+        click.echo(f"Restored {name} as it is in the code." if is_edited else f"Removed {name}.")
+
+
+@schedule.command("next", cls=CliCommand)
+@click.argument("name", required=False)
+@click.option(
+    "-n", "--count", type=click.IntRange(1, 10_000), default=5, metavar="N", help="Number of runs. [default: 5]"
+)
+@click.pass_obj
+def next_runs(invocation: Invocation, /, name: str | None, count: int) -> None:
+    """Show the coming runs of one periodic task, or of all, in local time."""
+    with _schedules(invocation) as schedules:
+        if name is None:
+            first = sorted((info.next_run_at.timestamp(), info.name) for info in schedules.list() if info.next_run_at)
+            names = [each for _, each in first[:count]]
+        else:
+            names = [name]
+        runs = [(at.timestamp(), each, at) for each in names for at in schedules.next(each, count)]
+    for _, each, at in sorted(runs)[:count]:
+        own = "" if at.utcoffset() == at.astimezone().utcoffset() else f"  ({at:{_TIME_FORMAT}})"
+        click.echo(f"{_local(at)}  {each}{own}")
+    if not runs:
+        click.echo("There are no coming runs.")
+
+
+def _local(moment: datetime | None) -> str:
+    return "-" if moment is None else f"{moment.astimezone():{_TIME_FORMAT}}"
+
+
+def _confirm(action: str, info: EntryInfo) -> None:
+    click.echo(f"{action} {info.name}." + (f" Next run: {_local(info.next_run_at)}" if info.next_run_at else ""))
+
+
+def _describe(of: Any) -> str:
+    """Return a schedule as short text."""
+    if type(of) is interval:
+        unit = next((unit for unit in "dhm" if of.seconds % _UNITS_S[unit] == 0), "s")
+        return f"every {of.seconds / _UNITS_S[unit]:g}{unit}"
+    if type(of) is crontab:
+        return f"{of.to_string()} ({of.tz})"
+    if type(of) is solar:
+        return f"{of.event} at {of.lat},{of.lon}"
+    return f"once at {of.clocked_time.isoformat()}" if type(of) is clocked else repr(of)
+
+
+def _plain(value: Any) -> Any:
+    """Return a value as JSON data, with the repr of everything that JSON has no type for."""
+    if isinstance(value, Mapping):
+        return {str(key): _plain(item) for key, item in value.items()}
+    if isinstance(value, (list, tuple)):
+        return [_plain(item) for item in value]
+    return value if value is None or isinstance(value, (str, int, float)) else saferepr(value)
+
+
+def _as_dict(info: EntryInfo) -> dict[str, Any]:
+    times = {"next_run_at": info.next_run_at, "last_run_at": info.last_run_at}
+    data: dict[str, Any] = {"name": info.name, "source": info.source, "error": info.error}
+    if info.entry is not None:
+        entry = info.entry
+        data |= {
+            "task": entry.task,
+            "schedule": _describe(entry.schedule),
+            "timezone": entry.timezone and str(entry.timezone),
+        }
+        data |= {name: _plain(getattr(entry, name)) for name in ("args", "kwargs", "options")}
+        data |= {name: getattr(entry, name) for name in ("enabled", "missed", "deadline_s", "overlap", "jitter_s")}
+    return {
+        **data,
+        **{name: moment and moment.isoformat() for name, moment in times.items()},
+        "last_task_id": info.last_task_id,
+        "total_run_count": info.total_run_count,
+    }
+
+
+def _show(invocation: Invocation, infos: Sequence[EntryInfo]) -> None:
+    from rich.text import Text
+
+    from celeriac.cli.show import count, make_display, table
+
+    titles = ("name", "task", "schedule", "next run", "last run", "runs", "source")
+    rows = table(*((title, title == "runs") for title in titles))
+    for info in infos:
+        entry = info.entry
+        if entry is None:
+            cells = [Text(""), Text(""), Text("invalid", style="red")]
+        else:
+            coming = Text(_local(info.next_run_at)) if entry.enabled else Text("paused", style="yellow")
+            cells = [Text(entry.task), Text(_describe(entry.schedule)), coming]
+        rows.add_row(Text(str(info.name)), *cells, _local(info.last_run_at), count(info.total_run_count), info.source)
+    make_display(invocation, time.time()).console.print(rows)
+    for info in infos:
+        if info.error:
+            click.echo(f"Not scheduled: {info.error}", err=True)

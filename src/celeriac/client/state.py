@@ -1,0 +1,55 @@
+"""The connection of a process to the state store, which holds what all workers and schedulers share."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from typing import Any
+
+from celeriac.model.ports import KvAtomic
+from celeriac.runtime.fork import after_fork_each
+
+
+class StateConnection:
+    """A state store that is opened on first use. Thread-safe; a forked child opens its own.
+
+    Args:
+        make_store: Returns a new, unopened state store. Its argument names the feature, for the error if there is none.
+    """
+
+    def __init__(self, make_store: Callable[[str], Any]) -> None:
+        self._make_store = make_store
+        self._reset()
+        _instances.add(self)
+
+    def _reset(self) -> None:
+        self._lock = threading.Lock()
+        self._store: Any = None
+
+    def open(self, needed_by: str) -> KvAtomic:
+        """Return the open store.
+
+        Args:
+            needed_by: The feature that needs the store, for the error message.
+
+        Raises:
+            ImproperlyConfigured: There is no state store.
+            BackendUnavailable: The store cannot be reached.
+        """
+        with self._lock:
+            if self._store is None:
+                store = self._make_store(needed_by)
+                store.open()
+                self._store = store
+            opened: KvAtomic = self._store
+            return opened
+
+    def close(self) -> None:
+        """Close the store. The next use opens it again."""
+        with self._lock:
+            store, self._store = self._store, None
+        if store is not None:
+            store.close()
+
+
+_instances = after_fork_each(StateConnection._reset)  # noqa: SLF001 - our own class

@@ -1,0 +1,201 @@
+"""The entries of periodic tasks: validation of the mappings in `beat_schedule` and in the store."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Mapping, Sequence
+from datetime import datetime, timedelta, tzinfo
+from functools import lru_cache
+from typing import Any
+
+from msgspec import Struct
+
+from celeriac.core.options import merge_options, nearest
+from celeriac.core.schedule.ticks import Missed
+from celeriac.model.errors import CeleriacError
+from celeriac.schedules import BaseSchedule, crontab, maybe_schedule, schedule
+from celeriac.schedules.zones import get_zone
+
+POLICY_FIELDS = frozenset({"timezone", "missed", "deadline_s", "overlap", "jitter_s", "enabled"})
+"""The fields that Celery's entries do not have."""
+FIELDS = POLICY_FIELDS | {"task", "schedule", "args", "kwargs", "options", "relative"}
+_IGNORED_FIELDS = frozenset({"name", "last_run_at", "total_run_count"})
+"""Celery accepts these. Here the name is the entry's key, and the others are kept in the store."""
+_WORKFLOWS = frozenset({"celery.chain", "celery.group", "celery.chord"})
+_EMPTY: Mapping[str, Any] = {}
+
+
+class InvalidEntry(CeleriacError, ValueError):
+    """A periodic task cannot be scheduled. The message names the entry and the field."""
+
+
+class PeriodicEntry(Struct, frozen=True):
+    """A validated entry. The guide to periodic tasks describes the fields."""
+
+    name: str
+    task: str
+    schedule: Any
+    args: Sequence[Any]
+    kwargs: Mapping[str, Any]
+    options: Mapping[str, Any]
+    timezone: tzinfo | None = None
+    """The entry's own time zone, or None for that of the schedule."""
+    missed: Missed = "once"
+    deadline_s: float | None = None
+    overlap: str = "allow"
+    jitter_s: float = 0.0
+    enabled: bool = True
+
+    @property
+    def is_predictable(self) -> bool:
+        """Whether `next_run_at` gives the due times. Otherwise the schedule's `is_due` must be asked."""
+        kind: type = type(self.schedule)
+        return _has_only_standard_checks(kind) and self.schedule.nowfun is None
+
+
+@lru_cache(maxsize=256)
+def _has_only_standard_checks(kind: type) -> bool:
+    return (
+        issubclass(kind, BaseSchedule)
+        and kind.is_due in (BaseSchedule.is_due, crontab.is_due)
+        and kind.remaining_estimate is BaseSchedule.remaining_estimate
+        and kind.now is BaseSchedule.now
+    )
+
+
+def make_entry(name: str, fields: Mapping[str, Any], tasks: Mapping[str, Any], app: Any) -> PeriodicEntry:
+    """Validate one entry. This reads no settings.
+
+    Args:
+        name: The entry's name.
+        fields: The entry as it is written in `beat_schedule`.
+        tasks: The registered tasks. The arguments are checked if the entry's task is among them.
+        app: The app to bind the schedule to.
+
+    Raises:
+        InvalidEntry: A field is missing, unknown or invalid.
+    """
+    try:
+        entry = _convert(name, fields, app)
+        task = tasks.get(entry.task)
+        if task is not None:
+            _prefixed("args and kwargs", task.check_call_arguments, entry.args, entry.kwargs)
+    except (TypeError, ValueError, OverflowError) as exc:
+        raise InvalidEntry(f"periodic task {name!r}: {exc}") from exc
+    return entry
+
+
+def _convert(name: Any, fields: Any, app: Any) -> PeriodicEntry:
+    if not isinstance(name, str) or not name or not name.isprintable():
+        raise ValueError("name must be a non-empty string of printable characters")
+    if not isinstance(fields, Mapping):
+        raise TypeError(f"the entry must be a dict with the keys task and schedule, not {fields!r}")
+    for key in fields.keys() - FIELDS - _IGNORED_FIELDS:
+        meant = nearest(str(key), FIELDS)
+        hint = f"did you mean {meant}?" if meant else f"the fields are {', '.join(sorted(FIELDS))}"
+        raise ValueError(f"unknown field {key!r}; {hint}")
+    task, args = fields.get("task"), fields.get("args") or ()
+    if not isinstance(task, str) or not task:
+        raise TypeError(f"task={task!r} is not the name of a task")
+    if task in _WORKFLOWS:
+        raise ValueError(f"task={task!r} is a workflow; schedule a task that starts it")
+    if not isinstance(args, (list, tuple)):
+        raise TypeError(f"args={args!r} is not a list or tuple")
+    options = _mapping(fields, "options")
+    if options:
+        _prefixed("options", merge_options, _EMPTY, options)
+    zone = get_zone(fields["timezone"]) if fields.get("timezone") else None
+    entry = PeriodicEntry(
+        name,
+        task,
+        _schedule(fields, zone, app),
+        args,
+        _mapping(fields, "kwargs"),
+        options,
+        zone,
+        _choice(fields, "missed", ("once", "skip", "all")),
+        _seconds(fields, "deadline_s"),
+        _choice(fields, "overlap", ("allow", "skip")),
+        _seconds(fields, "jitter_s") or 0.0,
+        _choice(fields, "enabled", (True, False)),
+    )
+    if not entry.is_predictable:
+        if entry.missed != "once" or entry.deadline_s is not None:
+            raise ValueError("missed and deadline_s cannot be used with a schedule that has its own is_due or nowfun")
+    elif isinstance(entry.schedule, schedule) and not (entry.schedule.run_every or timedelta()) > timedelta():
+        raise ValueError(f"schedule={fields['schedule']!r} is not a positive interval")
+    return entry
+
+
+def _schedule(fields: Mapping[str, Any], zone: tzinfo | None, app: Any) -> Any:
+    given = fields.get("schedule")
+    if given is None:
+        raise TypeError("schedule is missing; use seconds, a timedelta, a crontab or a datetime")
+    made = _prefixed("schedule", maybe_schedule, given, bool(fields.get("relative")), app)
+    if zone is not None:
+        if made is given:  # entries in other zones may share the object
+            made = object.__new__(type(given))
+            vars(made).update(vars(given))
+        made.tz = zone
+    return made
+
+
+def _prefixed(field: str, check: Callable[..., Any], *args: Any) -> Any:
+    """Call `check`, and add the field's name to its error."""
+    try:
+        return check(*args)
+    except (TypeError, ValueError, OverflowError) as exc:
+        raise ValueError(str(exc) if str(exc).startswith(f"{field}=") else f"{field}: {exc}") from exc
+
+
+def _mapping(fields: Mapping[str, Any], name: str) -> Mapping[str, Any]:
+    value = fields.get(name) or _EMPTY
+    if value is not _EMPTY and not isinstance(value, Mapping):
+        raise TypeError(f"{name}={value!r} is not a dict")
+    return value
+
+
+def _choice(fields: Mapping[str, Any], name: str, allowed: tuple[Any, ...]) -> Any:
+    """Return a field that has one of the allowed values. The first is the default."""
+    value = fields.get(name)
+    if value is not None and value not in allowed:
+        raise ValueError(f"{name}={value!r} is not one of {', '.join(map(repr, allowed))}")
+    return allowed[0] if value is None else value
+
+
+def _seconds(fields: Mapping[str, Any], name: str) -> float | None:
+    value = fields.get(name)
+    if value is None:
+        return None
+    seconds = value.total_seconds() if isinstance(value, timedelta) else value
+    if not isinstance(seconds, (int, float)) or not 0 <= seconds < math.inf:
+        raise ValueError(f"{name}={value!r} is not a number of seconds from 0")
+    return float(seconds)
+
+
+def fields_of_call(task: Any, args: Sequence[Any] = (), kwargs: Any = (), **options: Any) -> dict[str, Any]:
+    """Return the fields of an entry for a signature, a task or a task name, with further arguments and options."""
+    if isinstance(task, Mapping):
+        # As in a chain, further arguments go before those of the signature, unless it is immutable.
+        call: Any = task.clone(tuple(args), dict(kwargs or ())) if hasattr(task, "clone") else task
+        task, args, kwargs = call["task"], call.get("args", ()), call.get("kwargs")
+        options = {**call.get("options", _EMPTY), **options}
+    return {"task": getattr(task, "name", task), "args": args, "kwargs": dict(kwargs or ()), "options": options}
+
+
+def coming_runs(entry: PeriodicEntry, cursor: float, now: float, count: int) -> list[datetime]:
+    """Return up to `count` due times after `now`, in the entry's time zone.
+
+    `cursor` is the time up to which runs are dealt with. A schedule with its own `is_due` gives at most one time: that
+    of its next check.
+    """
+    zone: tzinfo = getattr(entry.schedule, "tz", None) or get_zone("UTC")
+    if not entry.is_predictable:
+        is_due, next_s = entry.schedule.is_due(datetime.fromtimestamp(cursor, zone))
+        return [datetime.fromtimestamp(now + (0 if is_due else next_s), zone)][:count] if is_due or next_s else []
+    runs: list[datetime] = []
+    at = max(cursor, now)
+    while len(runs) < count and (at := entry.schedule.next_run_at(cursor, at, zone)) is not None:
+        runs.append(datetime.fromtimestamp(at, zone))
+        cursor = at
+    return runs

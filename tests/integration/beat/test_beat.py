@@ -1,0 +1,159 @@
+"""Real schedulers and workers."""
+
+from __future__ import annotations
+
+import itertools
+import os
+import random
+import shutil
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from celeriac import Celeriac
+from celeriac.exceptions import TaskRevokedError
+from integration.worker.conftest import Worker, is_alive, lines
+from waiting import SCALE, eventually
+
+
+class Site:
+    """A folder with the app, a client, and the programs that were started there."""
+
+    def __init__(self, folder: Path, url: str = "", backend: str = "") -> None:
+        shutil.copy(Path(__file__).parent / "beat_jobs.py", folder)
+        url = url or f"sqlite:///{folder}/celeriac.db"
+        self.folder = folder
+        self.urls = {"CELERY_BROKER_URL": url, "CELERY_RESULT_BACKEND": backend or url}
+        self.app = Celeriac("client", broker=url, backend=backend or url, set_as_current=False)
+        self.processes: list[subprocess.Popen] = []
+
+    def worker(self, *options: str, **environment: str) -> Worker:
+        worker = Worker(self.folder, *options, app="beat_jobs", environment={**self.urls, **environment})
+        self.processes.append(worker.process)
+        return worker.ready()
+
+    def beat(self, *options: str, **environment: str) -> subprocess.Popen:
+        with (self.folder / "beat.log").open("ab") as log:
+            command = [sys.executable, "-m", "celeriac", "-A", "beat_jobs", "beat", "-l", "info", *options]
+            env = {**os.environ, **self.urls, **environment}
+            self.processes.append(subprocess.Popen(command, cwd=self.folder, stdout=log, stderr=log, env=env))
+        return self.processes[-1]
+
+    def lines(self, file: str) -> list[str]:
+        return lines(self.folder / file)
+
+    def close(self) -> None:
+        for process in self.processes:
+            process.kill()
+            process.wait(10)
+        self.app.close()
+
+
+@pytest.fixture
+def site(tmp_path: Path) -> Iterator:
+    made: list[Site] = []
+
+    def make(*urls: str) -> Site:
+        made.append(Site(tmp_path, *urls))
+        return made[-1]
+
+    yield make
+    for each in made:
+        each.close()
+
+
+def test_a_worker_with_beat_runs_periodic_tasks_and_replaces_a_scheduler_that_dies(site):
+    here = site()
+    worker = here.worker("-B", "-c", "1", EVERY_S="0.1")
+    eventually(lambda: here.lines("ticks"))
+    (first, pid), second = (line.split() for line in here.lines("signals"))
+    assert (first, second) == ("beat_init", ["beat_embedded_init", pid])
+    os.kill(int(pid), signal.SIGKILL)
+    eventually(lambda: len(here.lines("signals")) == 4)
+    assert worker.stop() == 0
+    assert not is_alive(int(here.lines("signals")[-1].split()[1]))
+
+
+@pytest.mark.parametrize("broker", ["sqlite", "redis", pytest.param("rabbit", marks=pytest.mark.proof)])
+def test_a_run_that_is_sent_again_after_a_scheduler_was_killed_runs_once(site, broker, request):
+    urls = {"sqlite": [], "redis": ["redis_url"], "rabbit": ["rabbit_url", "redis_url"]}[broker]
+    here = site(*map(request.getfixturevalue, urls))
+    with pytest.warns(match="not registered"):
+        here.app.schedules.add("once", "tick", here.app.now(), args=["once"])
+    # Only the scheduler that dies has a short lease, so nothing depends on how fast the others are.
+    assert here.beat(DIES_AFTER_SENDING="1", LEASE_S="0.2").wait(30 * SCALE) == -signal.SIGKILL
+    beat = here.beat("--pidfile", "beat.pid", "--enable-remote-control", "-n", "beat@here")
+    eventually(lambda: here.app.schedules.get("once").total_run_count)
+    eventually(lambda: here.app.control.ping(["beat@here"], timeout=0.5) == [{"beat@here": {"ok": "pong"}}])
+    assert here.lines("beat.pid") == [str(beat.pid)]
+    worker = here.worker("-c", "2")
+    eventually(lambda: "has sent this run twice" in worker.output() and "succeeded" in worker.output())
+    assert [line.split()[0] for line in here.lines("once")] == here.lines("sent")
+    assert here.app.AsyncResult(here.lines("sent")[0]).get(timeout=30 * SCALE) is None
+    beat.terminate()
+    assert beat.wait(30 * SCALE) == 0
+    assert not (here.folder / "beat.pid").exists()
+
+
+@pytest.mark.filterwarnings("ignore:.*not registered")
+def test_runs_of_an_entry_do_not_overlap_if_its_policy_is_skip(site):
+    here = site()
+    schedules = here.app.schedules
+    here.worker("-c", "2")
+    for task in ("hold", "hold_async"):
+        schedules.add(task, task, 0.1, args=[task], overlap="skip", enabled=False)
+        running = schedules.trigger(task)
+        eventually(lambda: here.lines(task))  # noqa: B023
+        with pytest.raises(TaskRevokedError, match="previous run has not finished"):
+            schedules.trigger(task).get(timeout=30 * SCALE)
+        if task == "hold":
+            here.beat()
+            schedules.resume(task)
+            eventually(lambda: f"its run {running.id} has not finished" in "".join(here.lines("beat.log")))  # noqa: B023
+            assert schedules.get(task).total_run_count == 0
+            here.processes[-1].terminate()
+            here.processes[-1].wait(30 * SCALE)
+        (here.folder / f"{task}.go").touch()
+        running.get(timeout=30 * SCALE)
+        following = schedules.trigger(task)
+        following.get(timeout=30 * SCALE)
+        assert list(dict.fromkeys(here.lines(task))) == [running.id, following.id]
+
+
+def test_on_rabbitmq_alone_the_state_is_a_local_file_and_the_start_says_so(site, rabbit_url):
+    here = site(rabbit_url, "rpc://")
+    worker = here.worker("-B", "-c", "1", "-s", "state", EVERY_S="0.1")
+    eventually(lambda: len(here.lines("ticks")) > 1)
+    assert "Run only one scheduler" in worker.output()
+    assert (here.folder / "state.sqlite3").exists()
+
+
+@pytest.mark.proof
+@pytest.mark.parametrize("broker", ["sqlite", "redis"])
+def test_three_schedulers_of_which_one_is_killed_every_two_seconds_neither_skip_nor_double_a_run(site, broker, request):
+    here = site(*([request.getfixturevalue("redis_url")] if broker == "redis" else []))
+    here.worker("-c", "2")
+    lease_s, settings = 3, {"EVERY_S": "0.05", "LEASE_S": "3"}
+    beats = [here.beat(**settings) for _ in range(3)]
+    eventually(lambda: len(here.lines("signals")) == 3 and here.lines("ticks"))
+    for number in range(12):
+        time.sleep(2)
+        # Every third one dies at the worst moment: it has sent a run and holds the lock.
+        victim = random.choice([index for index, beat in enumerate(beats) if beat.poll() is not None] or range(3))
+        beats[victim].kill()
+        beats[victim] = here.beat(**settings, **({} if number % 3 else {"DIES_AFTER_SENDING": "1"}))
+    end = time.time()
+
+    def runs() -> list[tuple[float, float]]:
+        return sorted((int(line[:8] + line[9:13], 16) / 1000, float(line.split()[1])) for line in here.lines("ticks"))
+
+    eventually(lambda: runs()[-1][0] > end + 1)
+    found = [run for run in runs() if run[0] <= end]
+    assert here.lines("sent")
+    assert {round(later[0] - earlier[0], 2) for earlier, later in itertools.pairwise(found)} == {0.05}
+    assert max(ran_at - due_at for due_at, ran_at in found) < lease_s + 1 * SCALE

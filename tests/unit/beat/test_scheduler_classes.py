@@ -1,0 +1,79 @@
+"""Celery's scheduler classes, on which other schedulers are built."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+
+import pytest
+
+from celeriac.beat import PersistentScheduler, Scheduler, Service
+from celeriac.exceptions import ImproperlyConfigured
+from celeriac.schedules import crontab, schedule
+from celeriac.signals import beat_init
+
+
+def test_a_scheduler_sends_one_due_entry_per_tick_and_passes_those_that_are_not_due(world):
+    class Never(schedule):
+        def is_due(self, last_run_at):
+            return False, None
+
+    world.app.conf.beat_schedule = {"never": {"task": "note", "schedule": Never()}}
+    scheduler = Scheduler(world.app, max_interval=7)
+    assert scheduler.tick() <= 7
+    earlier = world.app.now() - timedelta(minutes=5)
+    for name in "ab":
+        scheduler.add(name=name, task="note", schedule=crontab(), args=[name], last_run_at=earlier)
+    assert [scheduler.tick() > 0 for _ in range(3)] == [False, False, True]
+    assert sorted(sent["argsrepr"] for sent in world.sent) == ["['a']", "['b']"]
+    assert (scheduler.schedule["a"].total_run_count, scheduler.schedule["a"].last_run_at) == (1, world.app.now())
+
+
+def test_the_file_keeps_runs_until_the_entry_is_removed_the_zone_changes_or_it_is_corrupt(world, tmp_path):
+    def runs(*names: str) -> dict[str, int]:
+        world.app.conf.beat_schedule = {name: {"task": "note", "schedule": crontab()} for name in names}
+        scheduler = PersistentScheduler(world.app, schedule_filename=tmp_path / "schedule")
+        world.clock.advance(60)
+        while not scheduler.tick():
+            pass
+        counts = {name: entry.total_run_count for name, entry in scheduler.schedule.items()}
+        scheduler.close()
+        return counts
+
+    assert runs("a", "b") == {"a": 1, "b": 1}
+    assert runs("a") == {"a": 2}
+    assert runs("a", "b") == {"a": 3, "b": 1}
+    world.app.conf.timezone = "Asia/Tokyo"
+    assert runs("a") == {"a": 1}
+    for file in tmp_path.iterdir():
+        file.write_text("not a database")
+    assert runs("a") == {"a": 1}
+
+
+def test_a_service_signals_ticks_syncs_and_closes(world):
+    calls = []
+
+    class Own(Scheduler):
+        def tick(self):
+            calls.append("tick")
+            service.stop()
+            return 60
+
+        def sync(self):
+            calls.append("sync")
+
+    def started(sender, **_):
+        calls.append(sender.scheduler.max_interval)
+
+    service = Service(world.app, max_interval=9, scheduler_cls=Own)
+    beat_init.connect(started)
+    service.start()
+    assert calls == [9, "tick", "sync", "sync"]
+
+
+def test_a_scheduler_is_found_by_celerys_name_and_an_unknown_one_is_refused(world):
+    assert (
+        type(Service(world.app, scheduler_cls="celery.beat:PersistentScheduler").get_scheduler(lazy=True))
+        is PersistentScheduler
+    )
+    with pytest.raises(ImproperlyConfigured, match=r"beat_scheduler .*'no_such_alias'"):
+        Service(world.app, scheduler_cls="no_such_alias").get_scheduler()

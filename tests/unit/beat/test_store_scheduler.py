@@ -1,0 +1,182 @@
+"""The default scheduler: due times, several schedulers, outages and policies."""
+
+from __future__ import annotations
+
+import itertools
+import logging
+from datetime import datetime, timedelta, timezone
+
+import pytest
+
+from celeriac.beat import BeatLazyFunc, InvalidEntry
+from celeriac.schedules import crontab, schedule
+from celeriac.signals import after_task_publish
+
+
+def test_each_kind_of_schedule_is_sent_at_its_due_times(world):
+    once = datetime(2027, 1, 4, 12, 0, 7, tzinfo=timezone.utc)
+    scheduler = world.start(
+        interval={"schedule": 50},
+        cron={"schedule": crontab()},
+        tokyo={"schedule": crontab(1, 21), "timezone": "Asia/Tokyo"},
+        once={"schedule": once},
+        off={"schedule": 1, "enabled": False},
+    )
+    world.run(130, scheduler)
+    assert [sent["at"] for sent in world.sent] == world.due() == [7, 50, 60, 60, 100, 120]
+    assert [world.due(name) for name in ("interval", "tokyo", "once")] == [[50, 100], [60], [7]]
+    assert all(sent["celery_beat_task"] for sent in world.sent)
+    world.run(1, world.start())
+    assert len(world.sent) == 6
+
+
+def test_several_schedulers_send_each_run_once(world):
+    schedulers = [world.start(often={"schedule": 0.3}), world.start(), world.start()]
+    for order in itertools.permutations(schedulers):
+        world.run(1, *order)
+    assert world.due() == [round(0.3 * number, 1) for number in range(1, 21)]
+
+
+def test_schedulers_with_different_entries_send_all_of_them(world):
+    schedulers = world.start(first={"schedule": 2}), world.start(second={"schedule": 3})
+    world.run(6, *schedulers)
+    assert (world.due("first"), world.due("second")) == ([2, 4, 6], [3, 6])
+
+
+@pytest.mark.parametrize("survivor_is_new", [False, True])
+def test_a_scheduler_that_dies_after_sending_delays_the_others_by_its_lease_and_nothing_is_skipped(
+    world, survivor_is_new
+):
+    doomed, other = world.start(often={"schedule": 1, "missed": "skip"}), world.start()
+    store = world.app.state_store.open("test")
+
+    def cut_off(**_):
+        store.close()
+
+    world.clock.advance(1)
+    after_task_publish.connect(cut_off)
+    doomed.tick()
+    after_task_publish.disconnect(cut_off)
+    store.open()
+    world.run(4.9, other)
+    world.run(1.1, world.start() if survivor_is_new else other)
+    assert world.due() == [1, 1, 2, 3, 4, 5, 6, 7]
+    first, copy = world.sent[:2]
+    assert first["id"] == copy["id"]
+    assert first["celeriac_tick"]["copy"] != copy["celeriac_tick"]["copy"]
+    assert 6 <= copy["at"] <= 6.05
+
+
+POLICIES = {
+    "once": ({}, [3600]),
+    "skip": ({"missed": "skip"}, []),
+    "all": ({"missed": "all"}, [600, 1200, 1800, 2400, 3000, 3600]),
+    "all in time": ({"missed": "all", "deadline_s": 1000}, [3000, 3600]),
+    "once in time": ({"deadline_s": 101}, [3600]),
+    "once too late": ({"deadline_s": timedelta(seconds=99)}, []),
+}
+
+
+@pytest.mark.parametrize("outage", ["scheduler", "broker", "store"])
+def test_missed_runs_follow_the_policy_of_each_entry(world, outage, caplog):
+    scheduler = world.start(**{name: {"schedule": crontab("*/10"), **policy} for name, (policy, _) in POLICIES.items()})
+    if outage == "scheduler":
+        world.clock.advance(3700)
+        scheduler = world.start()
+    else:
+        server = world.app.producer.broker() if outage == "broker" else world.app.state_store.open("test")
+        server.close()
+        for _ in range(37):
+            world.clock.advance(100)
+            scheduler.tick()
+        server.open()
+        assert sum("cannot be sent now" in line for line in caplog.messages) == 1
+    world.run(500, scheduler)
+    assert {name: world.due(name) for name in POLICIES} == {name: [*due, 4200] for name, (_, due) in POLICIES.items()}
+
+
+def test_a_year_of_missed_seconds_gives_one_run_and_the_starting_deadline_applies_to_crontabs(world):
+    world.app.conf.beat_cron_starting_deadline = 3600
+    world.start(often={"schedule": 1}, daily={"schedule": crontab(0, 8)}).close()
+    world.clock.advance(365 * 86400 + 0.5)
+    world.start()
+    assert world.due() == [365 * 86400]
+
+
+def test_an_entry_that_was_removed_or_rescheduled_in_the_code_has_no_missed_runs(world):
+    world.start(gone={"schedule": 10}, moved={"schedule": crontab(0, 3)}, kept={"schedule": 7000})
+    world.start(moved={"schedule": crontab(0, 3)}, kept={"schedule": 7000})
+    world.clock.advance(7200)
+    world.start(gone={"schedule": 10}, moved={"schedule": crontab(0, 13)}, kept={"schedule": 7000})
+    assert [sent["periodic_task_name"] for sent in world.sent] == ["kept"]
+
+
+def test_options_jitter_and_lazy_arguments_reach_the_message(world):
+    options = {"queue": "reports", "expires": 30, "headers": {"team": "a"}}
+    fields = {"schedule": 1, "args": [BeatLazyFunc(next, itertools.count())], "jitter_s": 10, "options": options}
+    world.run(20, world.start(report=fields))
+    assert [sent["argsrepr"] for sent in world.sent[:2]] == ["[0]", "[1]"]
+    assert {(sent["queue"], sent["team"]) for sent in world.sent} == {("reports", "a")}
+    start = world.clock.wall() - 20
+    times = [
+        [datetime.fromisoformat(sent[key]).timestamp() - start for key in ("eta", "expires")] for sent in world.sent
+    ]
+    delays = [eta - due for (eta, _), due in zip(times, world.due(), strict=True)]
+    assert 0 <= min(delays) < 3
+    assert 7 < max(delays) <= 10
+    assert {round(expires - eta) for eta, expires in times} == {30}
+
+
+def test_a_schedule_with_its_own_is_due_is_sent_once_by_several_schedulers(world):
+    class Patient(schedule):
+        def is_due(self, last_run_at):
+            return (self.now() - last_run_at).total_seconds() >= 5, 1
+
+    world.run(11, world.start(custom={"schedule": Patient()}), world.start())
+    assert [sent["at"] for sent in world.sent] == [5, 10]
+
+
+def test_broken_entries_are_logged_and_do_not_stop_the_others(world, caplog):
+    class Broken(schedule):
+        def is_due(self, last_run_at):
+            raise RuntimeError("no calendar")
+
+    scheduler = world.start(
+        zone={"schedule": 1, "timezone": "Mars/Olympus"},
+        raises={"schedule": Broken()},
+        unsendable={"schedule": 2, "args": [object()]},
+        elsewhere={"schedule": 2, "task": "other.app"},
+        good={"schedule": 1},
+    )
+    world.run(2, scheduler)
+    assert (world.due("good"), world.due("elsewhere"), len(world.sent)) == ([1, 2], [2], 3)
+    levels = {
+        name: [r.levelno for r in caplog.records if repr(name) in r.getMessage()]
+        for name in world.app.conf.beat_schedule
+    }
+    error, warning = [logging.ERROR], [logging.WARNING]
+    assert levels == {"zone": error, "raises": error, "unsendable": error, "elsewhere": warning, "good": []}
+
+
+def test_every_way_of_declaring_an_entry_survives_later_configuration(world):
+    app = world.app
+
+    @app.task(name="decorated", schedule={"schedule": 1, "kwargs": {"n": 1}})
+    def decorated(n): ...
+
+    @app.on_after_configure.connect
+    def declare(sender, **_):
+        sender.add_periodic_task(1, world.task.s("b"), name="signalled", queue="slow", overlap="skip")
+
+    assert app.add_periodic_task(1, world.task.s(), ["a"]) == "note()"
+    app.config_from_object({"beat_schedule": {"configured": {"task": "note", "schedule": 1}}})
+    assert app.conf.beat_schedule["signalled"]["options"] == {"queue": "slow"}
+    scheduler = world.start()
+    scheduler.add(name="added", task="note", schedule=1)
+    world.run(1, scheduler)
+    names = {"decorated", "signalled", "note()", "configured", "added"}
+    assert {sent["periodic_task_name"] for sent in world.sent} == scheduler.schedule.keys() == names
+    app.conf.beat_schedule = {}
+    assert "decorated" in app.load_schedule()
+    with pytest.raises(InvalidEntry, match="args and kwargs"):
+        app.task(name="needs_an_argument", schedule=5)(lambda n: None)
