@@ -41,10 +41,9 @@ def measure(system, library, tasks, more):
             cwd=folder,
             env={**os.environ, "LIBRARY": library},
             stdout=subprocess.DEVNULL,
-            stderr=subprocess.DEVNULL,
         )
         stack.callback(harness.kill, worker)
-        results[0].get(60, interval=0.005)
+        results[0].get(20, interval=0.005)
         began = time.monotonic()
         results[-1].get(200, interval=0.02)
         return tasks / (time.monotonic() - began), (requests_so_far() - before) / tasks

@@ -20,7 +20,10 @@ SYSTEM = harness.System(
     settings,
     server="moto",
     driver="boto3",
-    skips={"TestBus": "the bus is in the state store, and is tested with the file system broker"},
+    skips={
+        "TestBus": "the bus is in the state store, and is tested with the file system broker",
+        "many_delayed_messages": "moto needs more than a second per request on a queue of this length",
+    },
 )
 globals().update(harness.tests_of(SYSTEM))
 

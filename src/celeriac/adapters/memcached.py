@@ -54,7 +54,12 @@ class MemcachedBackend(AtomicKeyValueBackend):
         # Options of other clients, such as pylibmc's behaviors, are left out. A hidden error would lose a result.
         known = inspect.signature(PooledClient).parameters
         given = {name: value for name, value in self.options.get("cache_backend_options", {}).items() if name in known}
-        settings = {"connect_timeout": self.timeout_s, "timeout": self.timeout_s, "no_delay": True, **given}
+        settings: dict[str, Any] = {
+            "connect_timeout": self.timeout_s,
+            "timeout": self.timeout_s,
+            "no_delay": True,
+            **given,
+        }
         settings |= {"default_noreply": False, "ignore_exc": False}
         self._clients = {name: PooledClient(server, **settings) for name, server in self._servers.items()}
         self._get("celeriac-probe")
