@@ -41,6 +41,7 @@ from celeriac.wire.ipc import (
 from celeriac.wire.protocol2 import decode_head
 from celeriac.worker.autoscale import PoolScaling
 from celeriac.worker.child.failures import final_record
+from celeriac.worker.child.signals import get_receivers
 from celeriac.worker.config import WorkerConfig
 from celeriac.worker.control.responder import ControlRequest
 from celeriac.worker.control.revoked import RevokedTasks, SetQueues, StampsRevoked
@@ -58,7 +59,7 @@ from celeriac.worker.node.permits import LimitKeys, PermitService
 from celeriac.worker.node.start_failures import StartFailures
 from celeriac.worker.node.startup import revive_known
 from celeriac.worker.node.threads import LeaseRenewer, Mailbox
-from celeriac.worker.steps.notifier import TaskNotifier
+from celeriac.worker.steps.notifier import NODE_SIGNALS, TaskNotifier
 
 GATHER_S = 0.0007
 """Seconds to let outcomes accumulate for one commit while every child is busy. A child finishes dozens of small tasks
@@ -278,7 +279,8 @@ class Node:
             before = len(events)
             if publisher is not None:
                 self._task_events = publisher if publisher.emitter.task_events else None
-            self._notifies = notifier if notifier is not None and notifier.is_wanted else None
+            if notifier is not None:
+                self._notifies = notifier if notifier.hooked or any(map(get_receivers, NODE_SIGNALS)) else None
             self._gather(ready, events)
             gathered = len(events) - before
             if state.wake_at is not None and state.wake_at <= now:

@@ -31,6 +31,8 @@ from celeriac.worker.request import Request, safe_formats
 from celeriac.worker.steps.hub import Hub
 from celeriac.worker.steps.messages import ReceivedMessage
 
+NODE_SIGNALS = (task_received, task_revoked, task_unknown, task_rejected)
+"""The node calls its notifier only if one of these has a receiver, or a task is in `TaskNotifier.hooked`."""
 _REQUESTS_MAX = 10_000
 """The most requests that are kept between their hooks. Those of tasks that went to another worker are never ended."""
 _DEFAULT_REQUEST = ("celery.worker.request:Request", "celery.worker.request.Request")
@@ -76,17 +78,6 @@ class TaskNotifier:
         self._requests: OrderedDict[str, Request] = OrderedDict()
         """The requests with hooks, by task id. Used only on the thread for user code, as is the next."""
         self._terminated_by: OrderedDict[str, str] = OrderedDict()
-
-    @property
-    def is_wanted(self) -> bool:
-        """Whether any user code listens. If not, the node calls nothing here."""
-        return bool(
-            self.hooked
-            or task_received.receivers
-            or task_revoked.receivers
-            or task_unknown.receivers
-            or task_rejected.receivers
-        )
 
     # On the node's thread.
 
