@@ -42,7 +42,7 @@ INSIDE: dict[str, tuple[str, str]] = {
         "use a bootstep, which has worker.active_requests and worker.stats(), or a signal",
     ),
     "celery.worker.consumer": (
-        "agent connection consumer control delayed_delivery events gossip heart mingle tasks",
+        "agent connection control delayed_delivery events gossip heart mingle tasks",
         "import its class from celery.worker.consumer",
     ),
     "celery.utils": (

@@ -32,7 +32,7 @@ class ExtensionContext(Invocation, frozen=True):
 
     def echo(self, message: Any = None, **options: Any) -> None:
         """Print a line, with the options of ``click.secho``."""
-        click.secho(message, **{"color": self.color, **options})
+        click.secho(message, color=options.pop("color", self.color), **options)
 
     secho = echo
 
@@ -53,7 +53,7 @@ class ExtensionCommand(CliCommand):
 
 def extension_context(invocation: Invocation) -> ExtensionContext:
     """Import the app and return the context object for another package's command."""
-    return ExtensionContext(**{**structs.asdict(invocation), "app": import_app(invocation)})
+    return structs.replace(ExtensionContext(**structs.asdict(invocation)), app=import_app(invocation))
 
 
 def installed_commands() -> dict[str, EntryPoint]:

@@ -191,7 +191,7 @@ def test_a_message_consumer_acknowledges_buries_and_hands_back(tmp_path, broker_
         assert [one.message.body for one in broker.take(["orders"], 10, WAIT_S)] == [b'"kept"']
 
 
-@pytest.mark.parametrize("pool", ["prefork", "solo"])
+@pytest.mark.parametrize("pool", ["prefork", "solo", pytest.param("gevent", marks=pytest.mark.proof)])
 def test_steps_start_in_order_and_stop_in_reverse_around_the_last_task(tmp_path, pool):
     with started(tmp_path, "-P", pool, "-c", "1", "--without-heartbeat") as site:
         assert site.send("settings").get(WAIT_S) == {"region": "nowhere", "template": "plain"}

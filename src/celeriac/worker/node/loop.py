@@ -166,8 +166,8 @@ class Node:
         consumer_class: Callable[..., BrokerConsumer] = (
             BrokerConsumer if isinstance(broker, Pollable) else BlockingConsumer
         )
-        committer = Committer(broker, backend, log_server_error)
-        self._consumer = consumer_class(broker, committer, config.queues, selector, clock, log_server_error)
+        committer = Committer(self._broker, backend, log_server_error)
+        self._consumer = consumer_class(self._broker, committer, config.queues, selector, clock, log_server_error)
         self._renewer = LeaseRenewer(
             broker,
             config.lease_s,

@@ -154,7 +154,6 @@ class WorkerConsumer(MissingAttributeHints):
     instead: ClassVar[Mapping[str, str]] = {
         "connection": "use app.connection_for_read(), or a ConsumerStep to consume messages",
         "task_consumer": "use add_task_queue() and cancel_task_queue()",
-        "qos": "prefetching adapts to the duration of tasks; set worker_prefetch_multiplier to fix it",
         **dict.fromkeys(("strategies", "update_strategies", "on_task_message"), "use task_received or Task.Request"),
         **dict.fromkeys(("task_buckets", "bucket_for_task", "reset_rate_limits"), "use the remote command rate_limit"),
     }
@@ -165,6 +164,7 @@ class WorkerConsumer(MissingAttributeHints):
         self.hostname = controller.hostname
         self.hub = controller.hub
         self.timer = controller.timer
+        self.qos = PrefetchView(controller)
         self.steps: list[Any] = []
         self.blueprint = Blueprint()
         self.event_dispatcher = NodeEventDispatcher(controller)
@@ -195,6 +195,23 @@ class WorkerConsumer(MissingAttributeHints):
 
     def __repr__(self) -> str:
         return f"<Consumer: {self.hostname} ({self.blueprint.human_state()})>"
+
+
+class PrefetchView(MissingAttributeHints):
+    """The type of ``consumer.qos``."""
+
+    instead: ClassVar[Mapping[str, str]] = dict.fromkeys(
+        ("increment_eventually", "decrement_eventually", "set", "update"),
+        "prefetching adapts to the duration of tasks; set worker_prefetch_multiplier to fix it",
+    )
+
+    def __init__(self, controller: WorkController) -> None:
+        self._controller = controller
+
+    @property
+    def value(self) -> int:
+        """The number of messages that the worker holds or has requested."""
+        return self._controller.running_node().snapshot().prefetch_count
 
 
 class NodeEventDispatcher:
