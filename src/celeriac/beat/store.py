@@ -17,6 +17,7 @@ from msgspec import Struct
 
 from celeriac.adapters.registry import open_backend_class
 from celeriac.client.state import StateConnection
+from celeriac.core.schedule.cron import as_bits
 from celeriac.model.errors import BackendRejected, BackendUnavailable, EncodeError, ImproperlyConfigured
 from celeriac.model.ports import KvAtomic
 from celeriac.schedules import clocked, crontab, schedule, solar
@@ -208,10 +209,13 @@ def effective_fields(declared: Mapping[str, Any] | None, stored: StoredEntry | N
 def fingerprint_of(entry: PeriodicEntry, zone: object) -> int:
     """Return a number that changes with an entry's schedule."""
     of = entry.schedule
-    if type(of) is schedule:
+    if type(of) is crontab:
+        days = f"{as_bits(of.day_of_week)} {as_bits(of.day_of_month)} {as_bits(of.month_of_year)}"
+        text = f"{as_bits(of.minute)} {as_bits(of.hour)} {days} {zone}"
+    elif type(of) is schedule:
         text = f"{of.run_every}{zone if of.relative else ''}"
-    elif type(of) in (crontab, solar, clocked):
-        text = f"{of!r}{zone if type(of) is crontab else ''}"
+    elif type(of) in (solar, clocked):
+        text = repr(of)
     else:
         text = type(of).__qualname__  # its repr may contain an address
     return crc32(text.encode())
@@ -222,4 +226,7 @@ def cursor_of(entry: PeriodicEntry, record: RunRecord | None, fingerprint: int, 
     kept = record.cursor if record is not None and record.fingerprint == fingerprint else None
     if isinstance(entry.schedule, clocked):
         return kept or 0.0  # its one run is due even if that time has passed
-    return (since or now) if kept is None else max(kept, since)
+    if kept is not None:
+        return max(kept, since)
+    # If the entry has run since its last change in the store, it is the code or the time zone that has changed.
+    return since if since > (0.0 if record is None else record.cursor) else now

@@ -7,10 +7,11 @@ recording leaves runs that the next one sends again, with the same task ids; wor
 
 from __future__ import annotations
 
+import gc
 import heapq
 import itertools
-from collections.abc import Iterable, Mapping, MutableMapping, Sequence
-from contextlib import suppress
+from collections.abc import Iterable, Iterator, Mapping, MutableMapping, Sequence
+from contextlib import contextmanager, suppress
 from datetime import datetime, tzinfo
 from math import inf
 from typing import Any
@@ -82,6 +83,18 @@ class _Step(Struct):
     keep_s: float
     check_at: float | None
     """When the entry is next looked at, or None for never."""
+
+
+@contextmanager
+def _without_garbage_collection() -> Iterator[None]:
+    """Loading many entries would trigger full collections, which find nothing and take a fifth of the time."""
+    was_enabled = gc.isenabled()
+    gc.disable()
+    try:
+        yield
+    finally:
+        if was_enabled:
+            gc.enable()
 
 
 class StoreScheduler(Scheduler):
@@ -164,11 +177,17 @@ class StoreScheduler(Scheduler):
         if not self._has_pruned:
             self._prune()
         if self._changed:
-            self._activate(now)
+            with _without_garbage_collection():
+                self._activate(now)
 
     def _prune(self) -> None:
-        """Forget the runs of entries that were removed from this app's code."""
-        known = self._declared.keys() | self._stored.keys()
+        """Forget the runs of entries that were removed from this app's code or disabled there."""
+        known = {
+            name
+            for name, fields in self._declared.items()
+            if not isinstance(fields, dict) or fields.get("enabled", True)
+        }
+        known.update(self._stored)
         records = self.store.runs.read().items()
         ours = (key for key, record in records if record.declared_by == (self.app.main or ""))
         self.store.runs.update([key for key in ours if key.partition("\n")[0] not in known], lambda _key, _row: None)

@@ -5,13 +5,13 @@ Importing this module and creating a schedule reads no settings, so both are saf
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable
 from datetime import datetime, timedelta, timezone, tzinfo
 from typing import Any, NamedTuple, TypeVar, Union
 
 from celeriac._state import get_current_app
 from celeriac.core.schedule import cron
-from celeriac.core.schedule.cron import CronSpec, ParseException, expand
+from celeriac.core.schedule.cron import CronSpec, ParseException
 from celeriac.core.schedule.interval import next_multiple, next_rounded
 from celeriac.schedules.sun import SOLAR_EVENTS, load_ephem, next_solar_event
 from celeriac.schedules.zones import get_zone, local_zone
@@ -213,7 +213,7 @@ class crontab_parser:  # noqa: N801 - Celery's public name
 
     def parse(self, spec: str) -> set[int]:
         """Return the values that a pattern selects. Raises ValueError for an invalid one."""
-        return set(expand(self._field, spec))
+        return set(cron.expand(self._field, spec))
 
 
 class crontab(BaseSchedule):  # noqa: N801 - Celery's public name
@@ -245,17 +245,11 @@ class crontab(BaseSchedule):  # noqa: N801 - Celery's public name
         month_of_year: Cronspec = "*",
         **kwargs: Any,
     ) -> None:
-        # Schedulers written for Celery store these five attributes.
-        self._orig_minute = _reusable(minute)
-        self._orig_hour = _reusable(hour)
-        self._orig_day_of_week = _reusable(day_of_week)
-        self._orig_day_of_month = _reusable(day_of_month)
-        self._orig_month_of_year = _reusable(month_of_year)
-        self.minute = expand(cron.MINUTE, self._orig_minute)
-        self.hour = expand(cron.HOUR, self._orig_hour)
-        self.day_of_week = expand(cron.DAY_OF_WEEK, self._orig_day_of_week)
-        self.day_of_month = expand(cron.DAY_OF_MONTH, self._orig_day_of_month)
-        self.month_of_year = expand(cron.MONTH_OF_YEAR, self._orig_month_of_year)
+        self.minute, self._orig_minute = _parse(cron.MINUTE, minute)
+        self.hour, self._orig_hour = _parse(cron.HOUR, hour)
+        self.day_of_week, self._orig_day_of_week = _parse(cron.DAY_OF_WEEK, day_of_week)
+        self.day_of_month, self._orig_day_of_month = _parse(cron.DAY_OF_MONTH, day_of_month)
+        self.month_of_year, self._orig_month_of_year = _parse(cron.MONTH_OF_YEAR, month_of_year)
         if not cron.has_a_date(self.day_of_month, self.month_of_year):
             raise ValueError(f"day_of_month={day_of_month!r} does not exist in month_of_year={month_of_year!r}")
         super().__init__(**kwargs)
@@ -276,7 +270,7 @@ class crontab(BaseSchedule):  # noqa: N801 - Celery's public name
 
     def next_run_at(self, last_run_at: float, after: float, zone: tzinfo) -> float:
         """Return the first matching time later than `after`."""
-        return cron.next_match(self._spec(), zone, after)
+        return cron.next_match(self.spec, zone, after)
 
     def remaining_delta(self, last_run_at: datetime, tz: Any = None) -> tuple[datetime, timedelta, datetime]:
         """Return `last_run_at`, the time on the local clock from it to the next run, and the current time."""
@@ -294,19 +288,20 @@ class crontab(BaseSchedule):  # noqa: N801 - Celery's public name
             is_due = self.next_run_at(now - deadline_s, now - deadline_s, self.tz) <= now
         return schedstate(is_due, next_s)
 
-    def _spec(self) -> CronSpec:
-        fields = (self.minute, self.hour, self.day_of_week, self.day_of_month, self.month_of_year)
-        return CronSpec(*map(frozenset, fields))
+    @property
+    def spec(self) -> CronSpec:
+        """The matching values of all fields."""
+        return CronSpec(self.minute, self.hour, self.day_of_week, self.day_of_month, self.month_of_year)
 
     def _fields(self) -> tuple[Cronspec, ...]:
         days = (self._orig_day_of_week, self._orig_day_of_month, self._orig_month_of_year)
         return (self._orig_minute, self._orig_hour, *days)
 
     def __eq__(self, other: object) -> bool:
-        return self._spec() == other._spec() if isinstance(other, crontab) else NotImplemented
+        return self.spec == other.spec if isinstance(other, crontab) else NotImplemented
 
     def __hash__(self) -> int:
-        return hash(self._spec())
+        return hash(self.spec)
 
     def __reduce__(self) -> tuple[Any, ...]:
         return type(self), self._fields(), {"nowfun": self.nowfun, "_tz": self._tz}
@@ -315,10 +310,12 @@ class crontab(BaseSchedule):  # noqa: N801 - Celery's public name
         return f"<crontab: {self.to_string()} (m/h/dM/MY/d)>"
 
 
-def _reusable(spec: Any) -> Cronspec:
-    """Return a field in a form that can be read again, which an iterator cannot."""
-    reusable: Cronspec = list(spec) if hasattr(spec, "__next__") else spec
-    return reusable
+def _parse(field: cron.CronField, spec: Any) -> tuple[frozenset[int], Cronspec]:
+    """Return a field's values, and the field as it was given, which schedulers written for Celery store."""
+    if type(spec) is str or type(spec) is int:
+        return cron.expand_text(field, spec), spec
+    reusable = list(spec) if hasattr(spec, "__next__") else spec
+    return cron.expand(field, reusable), reusable
 
 
 def _as_text(spec: Cronspec) -> str:
@@ -418,7 +415,7 @@ def maybe_schedule(s: Any, relative: bool = False, app: Any = None) -> Any:
         s = crontab.from_string(s)
     elif isinstance(s, datetime):
         s = clocked(s)
-    elif s is not None and (isinstance(s, (type, Mapping)) or not hasattr(s, "is_due")):
+    elif s is not None and (isinstance(s, type) or not hasattr(s, "is_due")):
         raise TypeError(f"schedule={s!r} is not a schedule; use seconds, a timedelta, a crontab or a datetime")
     if s is not None and app is not None:
         s.app = app

@@ -19,8 +19,8 @@ from celeriac.schedules.zones import get_zone
 POLICY_FIELDS = frozenset({"timezone", "missed", "deadline_s", "overlap", "jitter_s", "enabled"})
 """The fields that Celery's entries do not have."""
 FIELDS = POLICY_FIELDS | {"task", "schedule", "args", "kwargs", "options", "relative"}
-_IGNORED_FIELDS = frozenset({"name", "last_run_at", "total_run_count"})
-"""Celery accepts these. Here the name is the entry's key, and the others are kept in the store."""
+_ACCEPTED_FIELDS = FIELDS | {"name", "last_run_at", "total_run_count"}
+"""Celery accepts three more, which are ignored: the name is the entry's key, and the others are kept in the store."""
 _WORKFLOWS = frozenset({"celery.chain", "celery.group", "celery.chord"})
 _EMPTY: Mapping[str, Any] = {}
 
@@ -88,9 +88,9 @@ def make_entry(name: str, fields: Mapping[str, Any], tasks: Mapping[str, Any], a
 def _convert(name: Any, fields: Any, app: Any) -> PeriodicEntry:
     if not isinstance(name, str) or not name or not name.isprintable():
         raise ValueError("name must be a non-empty string of printable characters")
-    if not isinstance(fields, Mapping):
+    if not isinstance(fields, (dict, Mapping)):
         raise TypeError(f"the entry must be a dict with the keys task and schedule, not {fields!r}")
-    for key in fields.keys() - FIELDS - _IGNORED_FIELDS:
+    for key in fields.keys() - _ACCEPTED_FIELDS:
         meant = nearest(str(key), FIELDS)
         hint = f"did you mean {meant}?" if meant else f"the fields are {', '.join(sorted(FIELDS))}"
         raise ValueError(f"unknown field {key!r}; {hint}")
@@ -104,27 +104,26 @@ def _convert(name: Any, fields: Any, app: Any) -> PeriodicEntry:
     options = _mapping(fields, "options")
     if options:
         _prefixed("options", merge_options, _EMPTY, options)
-    zone = get_zone(fields["timezone"]) if fields.get("timezone") else None
-    entry = PeriodicEntry(
-        name,
-        task,
-        _schedule(fields, zone, app),
-        args,
-        _mapping(fields, "kwargs"),
-        options,
-        zone,
-        _choice(fields, "missed", ("once", "skip", "all")),
-        _seconds(fields, "deadline_s"),
-        _choice(fields, "overlap", ("allow", "skip")),
-        _seconds(fields, "jitter_s") or 0.0,
-        _choice(fields, "enabled", (True, False)),
-    )
+    policies = _EMPTY if POLICY_FIELDS.isdisjoint(fields) else _policies(fields)
+    when = _schedule(fields, policies.get("timezone"), app)
+    entry = PeriodicEntry(name, task, when, args, _mapping(fields, "kwargs"), options, **policies)
     if not entry.is_predictable:
         if entry.missed != "once" or entry.deadline_s is not None:
             raise ValueError("missed and deadline_s cannot be used with a schedule that has its own is_due or nowfun")
     elif isinstance(entry.schedule, schedule) and not (entry.schedule.run_every or timedelta()) > timedelta():
         raise ValueError(f"schedule={fields['schedule']!r} is not a positive interval")
     return entry
+
+
+def _policies(fields: Mapping[str, Any]) -> dict[str, Any]:
+    return {
+        "timezone": get_zone(fields["timezone"]) if fields.get("timezone") else None,
+        "missed": _choice(fields, "missed", ("once", "skip", "all")),
+        "deadline_s": _seconds(fields, "deadline_s"),
+        "overlap": _choice(fields, "overlap", ("allow", "skip")),
+        "jitter_s": _seconds(fields, "jitter_s") or 0.0,
+        "enabled": _choice(fields, "enabled", (True, False)),
+    }
 
 
 def _schedule(fields: Mapping[str, Any], zone: tzinfo | None, app: Any) -> Any:

@@ -103,11 +103,14 @@ def test_a_year_of_missed_seconds_gives_one_run_and_the_starting_deadline_applie
     assert world.due() == [365 * 86400]
 
 
-def test_an_entry_that_was_removed_or_rescheduled_in_the_code_has_no_missed_runs(world):
-    world.start(gone={"schedule": 10}, moved={"schedule": crontab(0, 3)}, kept={"schedule": 7000})
-    world.start(moved={"schedule": crontab(0, 3)}, kept={"schedule": 7000})
+def test_an_entry_that_was_removed_disabled_or_rescheduled_in_the_code_has_no_missed_runs(world):
+    often, kept = {"schedule": 10}, {"schedule": 7000}
+    world.start(gone=often, off=often, moved={"schedule": crontab(0, 3)}, kept=kept)
+    world.app.schedules.pause("moved")
+    world.app.schedules.resume("moved")
+    world.start(off={**often, "enabled": False}, moved={"schedule": crontab(0, 3)}, kept=kept)
     world.clock.advance(7200)
-    world.start(gone={"schedule": 10}, moved={"schedule": crontab(0, 13)}, kept={"schedule": 7000})
+    world.start(gone=often, off=often, moved={"schedule": crontab(0, 13)}, kept=kept)
     assert [sent["periodic_task_name"] for sent in world.sent] == ["kept"]
 
 

@@ -11,7 +11,8 @@ from bisect import bisect_left
 from collections.abc import Iterable, Iterator
 from datetime import date, datetime, timedelta, tzinfo
 from functools import lru_cache
-from typing import NamedTuple
+
+from msgspec import Struct
 
 _WEEKDAYS = ("sun", "mon", "tue", "wed", "thu", "fri", "sat")
 _MONTHS = ("jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec")
@@ -25,8 +26,8 @@ class ParseException(ValueError):
     """A crontab field has invalid syntax."""
 
 
-class CronField(NamedTuple):
-    """The name and the range of one crontab field."""
+class CronField(Struct, eq=False):
+    """The name and the range of one crontab field. It is compared by identity, which makes it a fast key."""
 
     name: str
     lowest: int
@@ -46,7 +47,7 @@ def field_of_size(count: int, lowest: int) -> CronField:
     """Return the field that has `count` values from `lowest` on."""
     made = CronField("field", lowest, lowest + count - 1)
     known = (MINUTE, HOUR, DAY_OF_WEEK, DAY_OF_MONTH, MONTH_OF_YEAR)
-    return next((field for field in known if field[1:3] == made[1:3]), made)
+    return next((field for field in known if (field.lowest, field.highest) == (lowest, made.highest)), made)
 
 
 def expand(field: CronField, spec: object) -> frozenset[int]:
@@ -57,7 +58,7 @@ def expand(field: CronField, spec: object) -> frozenset[int]:
         ValueError: A value is out of range, or the syntax is invalid (`ParseException`).
     """
     if isinstance(spec, (str, int)):
-        return _expand_text(field, spec if isinstance(spec, str) else str(int(spec)))
+        return expand_text(field, spec)
     if not isinstance(spec, Iterable):
         raise TypeError(f"{field.name}={spec!r} is not a number, a string or a collection of numbers")
     values = frozenset[int]().union(*(expand(field, item) for item in spec))
@@ -67,7 +68,9 @@ def expand(field: CronField, spec: object) -> frozenset[int]:
 
 
 @lru_cache(maxsize=4096)  # large schedules repeat the same few texts, and then share the sets
-def _expand_text(field: CronField, text: str) -> frozenset[int]:
+def expand_text(field: CronField, spec: str | int) -> frozenset[int]:
+    """Return the values that a number or a string selects. Raises as `expand` does."""
+    text = spec if isinstance(spec, str) else str(int(spec))
     values: set[int] = set()
     for part in text.split(","):
         found = _PART.fullmatch(part.strip())
@@ -95,7 +98,7 @@ def _number(field: CronField, text: str, word: str) -> int:
     return int(word)
 
 
-class CronSpec(NamedTuple):
+class CronSpec(Struct, frozen=True, gc=False):
     """The expanded fields of a crontab. A time matches if all five do."""
 
     minute: frozenset[int]
@@ -107,8 +110,13 @@ class CronSpec(NamedTuple):
 
 def has_a_date(days: frozenset[int], months: frozenset[int]) -> bool:
     """Return whether one of the days exists in one of the months, at least in leap years."""
-    day = min(days)
-    return day <= 29 or any(day <= _DAYS_IN_MONTH_MAX[month - 1] for month in months)
+    return 1 in days or any(min(days) <= _DAYS_IN_MONTH_MAX[month - 1] for month in months)
+
+
+@lru_cache(maxsize=4096)
+def as_bits(values: frozenset[int]) -> int:
+    """Return a field's values as a bit mask."""
+    return sum(1 << value for value in values)
 
 
 def next_match(spec: CronSpec, zone: tzinfo, after: float) -> float:
@@ -117,9 +125,8 @@ def next_match(spec: CronSpec, zone: tzinfo, after: float) -> float:
     minute_at = int(after // 60) * 60
     day, second = divmod(int(after) + _lowest_offset_s(zone, minute_at), _DAY_S)
     best = float("inf")
-    for local in _local_matches(spec, date.fromordinal(_EPOCH_ORDINAL + day), second // 60 + 1, zone):
-        # With fold=0 the offset is the one before the change, and with fold=1 the one after it.
-        first, again = local.timestamp(), local.replace(fold=1).timestamp()
+    for local in _local_matches(spec, _EPOCH_ORDINAL + day, second // 60 + 1):
+        first, again = _instants(zone, *local)
         if first > after:
             best = min(best, first)
             if again >= first:  # not in a gap, so no later local time comes sooner
@@ -141,15 +148,31 @@ def _in_order(values: frozenset[int]) -> tuple[int, ...]:
     return tuple(sorted(values))
 
 
-def _local_matches(spec: CronSpec, day: date, from_minute: int, zone: tzinfo) -> Iterator[datetime]:
-    """Yield the matching local times in order, from a minute of `day` on. Every date falls on each weekday in 40 years."""
+@lru_cache(maxsize=16384)  # many entries are due in the same minute
+def _instants(zone: tzinfo, ordinal: int, hour: int, minute: int) -> tuple[float, float]:
+    """Return a local time as POSIX seconds by the offset before a clock change, and by the offset after it."""
+    day = date.fromordinal(ordinal)
+    before = datetime(day.year, day.month, day.day, hour, minute, 0, 0, zone)
+    return before.timestamp(), datetime(day.year, day.month, day.day, hour, minute, 0, 0, zone, fold=1).timestamp()
+
+
+@lru_cache(maxsize=4096)
+def _next_day(weekdays: frozenset[int], days: frozenset[int], months: frozenset[int], ordinal: int) -> int:
+    """Return the first matching day from `ordinal` on. Every date falls on each weekday within 40 years."""
+    while True:
+        day = date.fromordinal(ordinal)
+        if ordinal % 7 in weekdays and day.day in days and day.month in months:
+            return ordinal
+        ordinal += 1
+
+
+def _local_matches(spec: CronSpec, ordinal: int, from_minute: int) -> Iterator[tuple[int, int, int]]:
+    """Yield the matching local times in order as (ordinal of the day, hour, minute), from a minute of a day on."""
     hours, minutes = _in_order(spec.hour), _in_order(spec.minute)
     while True:
-        if day.month not in spec.month_of_year:
-            day, from_minute = date(day.year + day.month // 12, day.month % 12 + 1, 1), 0
-            continue
-        if day.day in spec.day_of_month and day.isoweekday() % 7 in spec.day_of_week:
-            for hour in hours[bisect_left(hours, from_minute // 60) :]:
-                for minute in minutes[bisect_left(minutes, from_minute - 60 * hour) :]:
-                    yield datetime(day.year, day.month, day.day, hour, minute, tzinfo=zone)
-        day, from_minute = day + timedelta(days=1), 0
+        day = _next_day(spec.day_of_week, spec.day_of_month, spec.month_of_year, ordinal)
+        start = from_minute if day == ordinal else 0
+        for hour in hours[bisect_left(hours, start // 60) :]:
+            for minute in minutes[bisect_left(minutes, start - 60 * hour) :]:
+                yield day, hour, minute
+        ordinal, from_minute = day + 1, 0
