@@ -323,7 +323,7 @@ class Scheduler:
         if advance:
             entry = self.reserve(entry)
         try:
-            return send_entry(self.app, entry, entry.options, self.send_task)
+            return send_entry(self.app, entry, {**(entry.options or {}), "producer": producer}, self.send_task)
         except Exception as exc:
             raise SchedulingError(f"periodic task {entry.name!r} ({entry.task}) could not be sent: {exc}") from exc
         finally:
@@ -377,12 +377,11 @@ class Scheduler:
         return ""
 
 
-def send_entry(app: Any, entry: Any, options: Mapping[str, Any] | None, send_by_name: Callable[..., Any]) -> Any:
+def send_entry(app: Any, entry: Any, options: Mapping[str, Any], send_by_name: Callable[..., Any]) -> Any:
     """Send an entry's task with the current values of its lazy arguments, and return its `AsyncResult`."""
     args = [value() if isinstance(value, BeatLazyFunc) else value for value in entry.args or ()]
     kwargs = {key: value() if isinstance(value, BeatLazyFunc) else value for key, value in (entry.kwargs or {}).items()}
-    options = dict(options or {})
-    options["headers"] = {**(options.get("headers") or {}), "celery_beat_task": True}
+    options = {**options, "headers": {**(options.get("headers") or {}), "celery_beat_task": True}}
     task = app.tasks.get(entry.task)
     return (
         send_by_name(entry.task, args, kwargs, **options) if task is None else task.apply_async(args, kwargs, **options)

@@ -189,6 +189,11 @@ class schedule(BaseSchedule):  # noqa: N801 - Celery's public name
             due_at = next_rounded(due_at, self.run_every, zone)
         return due_at
 
+    def is_due(self, last_run_at: datetime) -> tuple[bool, float]:
+        """Return whether a run is due, and the seconds until the next one."""
+        is_due, next_s = super().is_due(last_run_at)
+        return schedstate(is_due, self.seconds if is_due and self.run_every and not self.relative else next_s)
+
     def __eq__(self, other: object) -> bool:
         return self.run_every == (other.run_every if isinstance(other, schedule) else other)
 
@@ -282,10 +287,11 @@ class crontab(BaseSchedule):  # noqa: N801 - Celery's public name
     def is_due(self, last_run_at: datetime) -> tuple[bool, float]:
         """Return whether a run is due within `beat_cron_starting_deadline`, and the seconds until the next one."""
         is_due, next_s = super().is_due(last_run_at)
-        deadline_s = self.app.conf.seconds("beat_cron_starting_deadline") if is_due else None
-        if deadline_s is not None:
+        deadline = self.app.conf.beat_cron_starting_deadline if is_due else None
+        if deadline:
             now = self._timestamp(self.now())
-            is_due = self.next_run_at(now - deadline_s, now - deadline_s, self.tz) <= now
+            oldest = now - (deadline.total_seconds() if isinstance(deadline, timedelta) else deadline)
+            is_due = self.next_run_at(oldest, oldest, self.tz) <= now
         return schedstate(is_due, next_s)
 
     @property

@@ -57,7 +57,7 @@ class PeriodicEntry(Struct, frozen=True):
 def _has_only_standard_checks(kind: type) -> bool:
     return (
         issubclass(kind, BaseSchedule)
-        and kind.is_due in (BaseSchedule.is_due, crontab.is_due)
+        and kind.is_due in (BaseSchedule.is_due, schedule.is_due, crontab.is_due)
         and kind.remaining_estimate is BaseSchedule.remaining_estimate
         and kind.now is BaseSchedule.now
     )

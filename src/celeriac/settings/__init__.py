@@ -277,7 +277,7 @@ class Settings(MutableMapping[str, Any]):
     def _added_defaults(self) -> dict[str, Any]:
         merged: dict[str, Any] = {}
         for layer in self.__dict__["_added"]:
-            merged.update(layer())
+            merged.update({OLD_NAMES.get(key, key): value for key, value in layer().items()})
         return merged
 
     def _touch(self) -> None:
