@@ -68,11 +68,8 @@ class AppWorker(WorkController):
         """
         from celeriac.worker.supervisor import run_worker  # imported lazily: producers do not need it
 
-        try:
-            self.exitcode = run_worker(self, partial(self._after_logging_setup, banner))
-        finally:
-            if self.beat is not None:
-                self.beat.stop()
+        beat = None if self.beat is None else self.beat.running(self.config)
+        self.exitcode = run_worker(self, partial(self._after_logging_setup, banner), beat)
 
     def _after_logging_setup(self, banner: Callable[[WorkerConfig], str] | None) -> WorkerConfig:
         celeryd_after_setup.send(self.hostname, instance=self, conf=self.app.conf)
@@ -82,8 +79,6 @@ class AppWorker(WorkController):
         self.config = replace(self.config, queues=queues)
         if banner is not None:
             self.config = replace(self.config, banner=banner(self.config))
-        if self.beat is not None:
-            self.beat.start(self.config)
         return self.config
 
     def stop(self) -> None:

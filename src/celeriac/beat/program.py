@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-import atexit
 import os
 import signal
 import sys
 import threading
 import time
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from functools import partial
 from types import FrameType
 from typing import Any, NoReturn
 
@@ -110,27 +111,22 @@ class EmbeddedBeat:
     def __init__(self, app: Any, schedule_filename: str | None = None, scheduler_cls: Any = None) -> None:
         cls = scheduler_class(scheduler_cls or app.conf["beat_scheduler"])
         self.service = Service(app, None, schedule_filename, cls)
-        self._pid = self._worker_pid = 0
 
-    def start(self, config: WorkerConfig) -> None:
-        """Start the scheduler. Call it in the worker's main process, before that has threads or connections."""
-        self._worker_pid = os.getpid()
-        atexit.register(self.stop)  # a worker that restarts itself only runs its exit handlers
-        if not self.service.app.make_broker().facts.shared:
+    @contextmanager
+    def running(self, config: WorkerConfig) -> Iterator[None]:
+        """Run the scheduler during the block. Enter it in the worker's main process, before that has connections."""
+        if self.service.app.make_broker().facts.shared:
+            worker_pid, pid = os.getpid(), fork()
+            if pid == 0:
+                run_and_exit(lambda: _supervise(self.service, config, worker_pid))
+            stop = partial(_terminate, pid)
+        else:
             threading.Thread(target=self.service.start, args=(True,), name="beat", daemon=True).start()
-            return
-        self._pid = fork()
-        if self._pid == 0:
-            run_and_exit(lambda: _supervise(self.service, config, self._worker_pid))
-
-    def stop(self) -> None:
-        """Stop the scheduler and wait for it. Idempotent."""
-        if self._worker_pid == os.getpid():
-            self._worker_pid = 0
-            if self._pid:
-                _terminate(self._pid)
-            else:
-                self.service.stop(wait=True)
+            stop = partial(self.service.stop, wait=True)
+        try:
+            yield
+        finally:
+            stop()
 
 
 def _supervise(service: Service, config: WorkerConfig, worker_pid: int) -> int:

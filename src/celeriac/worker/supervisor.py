@@ -84,11 +84,16 @@ keeps restarting its node until an operator fixes the problem.
 """
 
 
-def run_worker(worker: WorkController, after_logging: Callable[[], WorkerConfig] | None = None) -> int:
+def run_worker(
+    worker: WorkController,
+    after_logging: Callable[[], WorkerConfig] | None = None,
+    beside: contextlib.AbstractContextManager[None] | None = None,
+) -> int:
     """Run a worker until it is told to stop, and return its exit code. Call this on the main thread.
 
     After SIGHUP this does not return: the process runs its command line again. `after_logging` is called once logging
-    is set up, and returns the final configuration. Exceptions raised while importing the app's tasks propagate.
+    is set up, and returns the final configuration. `beside` is entered for as long as the worker runs, without a green
+    pool's patch, and may fork. Exceptions raised while importing the app's tasks propagate.
 
     Raises:
         ImproperlyConfigured: The limit on open files is too low, or a bootstep is invalid.
@@ -114,7 +119,7 @@ def run_worker(worker: WorkController, after_logging: Callable[[], WorkerConfig]
     config = with_pools_of(config, policies)
     log_pool_warnings(config.policy, policies)
     worker.create_steps(config, tasks)
-    with patch_suspended(config.green_pool):
+    with patch_suspended(config.green_pool), beside or contextlib.nullcontext():
         code = run_solo(worker, tasks, signals) if config.is_solo else _Supervisor(worker, tasks, signals).run()
     if signals.restarts:
         reloader.before_restart()

@@ -67,14 +67,20 @@ def site(tmp_path: Path) -> Iterator:
         each.close()
 
 
-def test_a_worker_with_beat_runs_periodic_tasks_and_replaces_a_scheduler_that_dies(site):
+@pytest.mark.parametrize(
+    "pool", ["prefork", *(pytest.param(name, marks=pytest.mark.proof) for name in ("solo", "gevent"))]
+)
+def test_a_worker_with_beat_runs_periodic_tasks_and_restarts_its_scheduler(site, pool):
     here = site()
-    worker = here.worker("-B", "-c", "1", EVERY_S="0.1")
+    worker = here.worker("-B", "-c", "1", "-P", pool, EVERY_S="0.1")
     eventually(lambda: here.lines("ticks"))
     (first, pid), second = (line.split() for line in here.lines("signals"))
     assert (first, second) == ("beat_init", ["beat_embedded_init", pid])
     os.kill(int(pid), signal.SIGKILL)
     eventually(lambda: len(here.lines("signals")) == 4)
+    worker.process.send_signal(signal.SIGHUP)
+    eventually(lambda: len(here.lines("signals")) == 6 and worker.output().count(" ready") == 2)
+    assert not is_alive(int(here.lines("signals")[2].split()[1]))
     assert worker.stop() == 0
     assert not is_alive(int(here.lines("signals")[-1].split()[1]))
 
