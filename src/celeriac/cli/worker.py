@@ -31,7 +31,7 @@ from celeriac.cli.pidfile import remove_pidfiles
 from celeriac.cli.probe import Probe
 from celeriac.cli.user_options import user_values
 from celeriac.cli.worker_child import apply_extras
-from celeriac.pools.patching import maybe_patch_concurrency
+from celeriac.pools.patching import maybe_patch_concurrency, patch_suspended
 from celeriac.runtime.restart import remember_launch, was_restarted
 from celeriac.settings.adapters import backend_url, broker_url
 from celeriac.worker.config import RUNS_CODE, UNREACHABLE, UNREACHABLE_HINT, WorkerConfig, with_pools_of
@@ -216,7 +216,8 @@ def _run(invocation: Invocation, app: Celeriac, params: dict[str, Any]) -> int:
         # --purge applies only to the first start, not when the worker restarts itself.
         remember_launch(config.workdir)
         purge = config.queues if params["purge"] and not was_restarted() else None
-        banner = None if invocation.quiet and purge is None else _banner(invocation, app, config, purge)
+        with patch_suspended(config.green_pool):  # probe the broker as the node will use it
+            banner = None if invocation.quiet and purge is None else _banner(invocation, app, config, purge)
         release_terminal()
         instance.start(banner)
         return instance.exitcode or 0

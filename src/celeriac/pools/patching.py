@@ -133,7 +133,7 @@ def patch_late(pool: str | None) -> None:
 @contextmanager
 def patch_suspended(pool: str | None) -> Iterator[None]:
     """Restore the standard library for the duration of the block, and for processes forked in it. None does nothing."""
-    if pool is None:
+    if pool is None or not is_patched(pool):
         yield
         return
     _inactive.extend(map(_replace, _originals(pool)))

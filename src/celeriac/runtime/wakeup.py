@@ -27,7 +27,7 @@ class Wakeup:
     def notify(self) -> None:
         """Make the descriptor readable. Callable from any thread or signal handler; does nothing after `close`."""
         try:
-            os.write(self._write_fd, b"!")
+            os.writev(self._write_fd, (b"!",))  # eventlet replaces os.write and os.read with calls that wait
         except OSError as exc:
             if exc.errno not in _EXPECTED:
                 raise
@@ -35,7 +35,7 @@ class Wakeup:
     def drain(self) -> bool:
         """Consume up to 4,096 pending notifications and return whether there were any."""
         try:
-            return bool(os.read(self._read_fd, _READ_BYTES))
+            return bool(os.readv(self._read_fd, (bytearray(_READ_BYTES),)))
         except OSError as exc:
             if exc.errno not in _EXPECTED:
                 raise

@@ -26,6 +26,12 @@ def note(name: str, text: object = "") -> None:
         file.write(f"{text}\n")
 
 
+def _compute(seconds: float) -> None:
+    ends_at = time.monotonic() + seconds
+    while time.monotonic() < ends_at:
+        os.sched_yield()
+
+
 def _on_pool_signal(signal, sender, **kwargs):
     note("signals", f"{signal.name} {type(sender).__name__} {' '.join(sorted(kwargs))}".strip())
 
@@ -53,11 +59,8 @@ def meet(self, count):
 def linger(name, how):
     """Wait or compute until interrupted."""
     note(name, os.getpid())
-    ends_at = time.monotonic() + _BOUND_S
     try:
-        while time.monotonic() < ends_at:
-            if how == "waits":
-                time.sleep(_BOUND_S)
+        (time.sleep if how == "waits" else _compute)(_BOUND_S)
     except SoftTimeLimitExceeded:
         return "soft limit"
     finally:
@@ -82,9 +85,7 @@ def hold(name):
 @app.task
 def block_hub(seconds):
     note("blocked")
-    ends_at = time.monotonic() + seconds
-    while time.monotonic() < ends_at:
-        os.sched_yield()
+    _compute(seconds)
 
 
 @app.task
