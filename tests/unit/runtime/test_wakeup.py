@@ -51,7 +51,7 @@ def test_after_close_it_leaves_reused_descriptors_alone(wakeup):
         assert other.drain()
 
 
-@pytest.mark.parametrize(("method", "call"), [(Wakeup.notify, "write"), (Wakeup.drain, "read")])
+@pytest.mark.parametrize(("method", "call"), [(Wakeup.notify, "writev"), (Wakeup.drain, "readv")])
 def test_a_timeout_raised_by_a_signal_handler_propagates(wakeup, method, call):
     with mock.patch.object(os, call, side_effect=TimeoutError), pytest.raises(TimeoutError):
         method(wakeup)

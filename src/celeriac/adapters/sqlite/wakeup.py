@@ -118,7 +118,7 @@ class FifoWakeups:
                 known = self._refresh(name, known, now)
             if known[0] >= 0:
                 try:  # noqa: SIM105 - as hot as publishing
-                    os.write(known[0], b"!")
+                    os.writev(known[0], (b"!",))  # eventlet replaces os.write with a call that waits
                 except OSError:
                     pass  # the FIFO is full, so a wakeup is already pending
 
@@ -129,7 +129,7 @@ class FifoWakeups:
         with suppress(OSError):
             fd = _open_fifo(f"{self.folder}/{name}")
             try:
-                os.write(fd, b"!")
+                os.writev(fd, (b"!",))
             finally:
                 os.close(fd)
 
@@ -249,7 +249,7 @@ class FifoListener:
         with self._lock:
             for fd in self._fds:
                 try:
-                    notified = bool(os.read(fd, _READ_BYTES)) or notified
+                    notified = bool(os.readv(fd, (bytearray(_READ_BYTES),))) or notified
                 except OSError:
                     continue  # empty
         return notified
