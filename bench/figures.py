@@ -6,7 +6,7 @@ import os
 import subprocess
 import time
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field, replace, replace
 
 from bench.processes import cpu_s, pss_mb, rss_mb, tree
 from bench.stamp import Stamp
@@ -98,7 +98,9 @@ def drain_threads(system: System, sizes: Sizes) -> Values:
 
 def drain_greenlets(system: System, sizes: Sizes) -> Values:
     """No results, in a thousand greenlets."""
-    return drain(system, sizes, "ignored", "-P", "gevent", "-c", "1000")
+    # Celery patches for the first -P on its command line, so a second one would leave it unpatched.
+    words = tuple("gevent" if word == "prefork" else word for word in system.worker_arguments)
+    return drain(replace(system, worker_arguments=words), sizes, "ignored", "-P", "gevent", "-c", "1000")
 
 
 def drain_coroutines(system: System, sizes: Sizes) -> Values:

@@ -33,7 +33,6 @@ _EVENTLET_MODULES = {
     "select": "select",
     "selectors": "selectors",
     "socket": "socket",
-    "ssl": "ssl",
     "subprocess": "subprocess",
 }
 """The modules that eventlet patches, dependencies first, with their names in `eventlet.green`."""
@@ -203,10 +202,24 @@ def _originals(pool: str) -> Iterator[_Attribute]:
             original = importlib.import_module("eventlet.patcher").original(name)
             for item in (*module.__patched__, *getattr(module, "__deleted__", ()), *_EVENTLET_UNLISTED.get(name, ())):
                 yield _Attribute(sys.modules[name], item, getattr(original, item, _MISSING))
+    # gevent imports ssl after it has patched socket, so its saved SSLSocket is green too. The classes of a copy work
+    # only with each other, so all names are replaced.
+    for item, value in vars(_import_copy("ssl")).items():
+        if not item.startswith("__"):
+            yield _Attribute(sys.modules["ssl"], item, value)
     # Locks that were created during the import, such as those of logging, are shared by the node's threads. A green
     # lock would switch to a hub when it is contended, so each one uses a real lock instead.
     for name in ("acquire", "release", "locked", "__enter__", "__exit__", "_at_fork_reinit"):
         yield _Attribute(lock_class, name, _native_lock_method(name))
+
+
+def _import_copy(name: str) -> object:
+    module = importlib.import_module(name)
+    del sys.modules[name]
+    try:
+        return importlib.import_module(name)
+    finally:
+        sys.modules[name] = module
 
 
 def _native_lock_method(name: str) -> Callable[..., Any]:

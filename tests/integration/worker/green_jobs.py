@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import os
+import socket
+import ssl
 import subprocess
 import sys
 import threading
@@ -38,6 +40,14 @@ def _on_pool_signal(signal, sender, **kwargs):
 
 for _name in ("started", "apply", "preshutdown", "postshutdown"):
     getattr(signals, f"eventlet_pool_{_name}").connect(_on_pool_signal)
+
+
+@signals.worker_ready.connect
+def _in_the_node(**_):
+    with ssl.create_default_context(ssl.Purpose.SERVER_AUTH).wrap_socket(
+        socket.socket(), server_hostname="localhost"
+    ) as sock:
+        note("node-socket", " ".join(cls.__module__ for cls in type(sock).__mro__))
 
 
 @app.task
