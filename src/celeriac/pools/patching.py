@@ -231,7 +231,7 @@ def _native_lock_method(name: str) -> Callable[..., Any]:
 
 def _register_main_thread() -> None:
     """Make `threading.current_thread` find the main thread, whose identifier differs with and without the patch."""
-    internals: dict[str, Any] = vars(threading)
+    internals: Mapping[str, Any] = vars(threading)
     main = threading.main_thread()
     internals["_active"].pop(main.ident, None)
     vars(main)["_ident"] = threading.get_ident()
