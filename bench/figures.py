@@ -6,7 +6,7 @@ import os
 import subprocess
 import time
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field, replace, replace
+from dataclasses import dataclass, field, replace
 
 from bench.processes import cpu_s, pss_mb, rss_mb, tree
 from bench.stamp import Stamp
