@@ -56,7 +56,11 @@ OPTIONAL = {
     ("annotationlib", "celeriac.model.introspection"),  # in the standard library from Python 3.14 on
     ("boto3", "celeriac.adapters"),
     ("botocore", "celeriac.adapters"),
-    ("django", "celeriac.app.loader"),
+    ("asgiref", "celeriac.app.django"),
+    ("django", "celeriac.adapters"),
+    ("django", "celeriac.app"),
+    ("django", "celeriac.contrib.django"),
+    ("django_tasks", "celeriac.contrib.django"),
     ("ephem", "celeriac.schedules.sun"),
     ("pymemcache", "celeriac.adapters.memcached"),
     ("pytest", "celeriac.testing"),

@@ -17,7 +17,6 @@ WAITING: dict[str, str] = {
     "celery.backends.base.BaseDictBackend": "result backends written for Celery are",
     "celery.backends.base.KeyValueStoreBackend": "result backends written for Celery are",
     "celery.backends.base.get_current_task": "result backends written for Celery are",
-    "celery.contrib.django": "parts for Django are",
     "celery.contrib.sphinx": "parts for Sphinx are",
 }
 """Unsupported modules and names, each with the start of the sentence that explains its import error."""
@@ -35,7 +34,6 @@ INSIDE: dict[str, tuple[str, str]] = {
     ),
     "celery.contrib.testing": ("manager mocks", "use start_worker and the fixtures"),
     "celery.events": ("cursesmon dumper event", "use app.events, or the command `celery events`"),
-    "celery.fixups": ("django", "settings are read by config_from_object()"),
     "celery.security": ("certificate key serialization utils", "use app.setup_security()"),
     "celery.worker": (
         "heartbeat loops pidbox state strategy",

@@ -44,24 +44,26 @@ class AppLoader:
         self.import_default_modules = load_tasks
 
 
-def setup_django() -> Any:
-    """Set Django up, because task modules and schedulers import models. Idempotent.
+def _uses_django() -> bool:
+    return bool(os.environ.get("DJANGO_SETTINGS_MODULE")) and importlib.util.find_spec("django") is not None
 
-    Returns:
-        Django's registry of apps, or None without Django or ``DJANGO_SETTINGS_MODULE``.
-    """
-    if not os.environ.get("DJANGO_SETTINGS_MODULE") or importlib.util.find_spec("django") is None:
-        return None
-    apps = importlib.import_module("django.apps").apps
-    if not apps.ready and not apps.loading:
-        importlib.import_module("django").setup()
-    return apps
+
+def setup_django() -> None:
+    """Turn the Django integration on if ``DJANGO_SETTINGS_MODULE`` is set. Task modules import models, so call it first."""
+    if _uses_django():
+        from celeriac.app.django import install  # imported lazily: it imports Django
+
+        install()
 
 
 def _django_apps() -> list[str]:
     """Return Django's installed apps, or an empty list if Django is not used."""
-    apps = setup_django()
-    return [] if apps is None else [config.name for config in apps.get_app_configs()]
+    if not _uses_django() and not getattr(getattr(sys.modules.get("django.apps"), "apps", None), "ready", False):
+        return []
+    apps = importlib.import_module("django.apps").apps
+    if not apps.ready and not apps.loading:
+        importlib.import_module("django").setup()
+    return [config.name for config in apps.get_app_configs()]
 
 
 def _import_related(package: str, related_name: str | None) -> None:

@@ -62,6 +62,12 @@ R = TypeVar("R")
 C = TypeVar("C")
 
 
+def _on_commit(send: Callable[[], object]) -> None:
+    from django.db import transaction  # imported lazily: an optional dependency
+
+    transaction.on_commit(send)
+
+
 class TaskBase(TaskOptions, Generic[P, C, R]):
     """The base of all tasks, generic in the body's parameters `P`, its return type `C` and the task's result `R`.
 
@@ -225,6 +231,19 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         if resolved.always_eager or resolved.policy.unique is not None:
             return await run_in_thread(lambda: self.apply_async(args, kwargs, *more, **options))
         return await self.app.producer.sending(lambda: self.apply_async(args, kwargs, *more, **options))
+
+    def delay_on_commit(self, *args: P.args, **kwargs: P.kwargs) -> None:
+        """Call `delay` when Django's current transaction commits. See `apply_async_on_commit`."""
+        self.check_call_arguments(args, kwargs)
+        _on_commit(lambda: self.delay(*args, **kwargs))
+
+    def apply_async_on_commit(self, *args: Any, **options: Any) -> None:
+        """Call `apply_async` when the transaction on Django's default database commits, or now if there is none.
+
+        Nothing is sent after a rollback. No result is returned; pass ``task_id`` if you need the id. The task is lost if
+        the process dies between the commit and the send, which cannot happen with the broker ``django://``.
+        """
+        _on_commit(lambda: self.apply_async(*args, **options))
 
     def apply(
         self,

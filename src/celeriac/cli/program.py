@@ -167,7 +167,7 @@ def _disable_color(ctx: click.Context, _param: click.Parameter, value: bool) -> 
 )
 @click.option("-q", "--quiet", is_flag=True, help="Hide the banner and notices.")
 @click.option("--loader", hidden=True)
-@click.option("--skip-checks", is_flag=True, hidden=True)
+@click.option("--skip-checks", is_flag=True, help="Do not run Django's system checks.")
 @click.option(
     "--version", is_flag=True, expose_value=False, is_eager=True, callback=_show_version, help="Print the version."
 )
@@ -182,6 +182,8 @@ def program(ctx: click.Context, /, **params: Any) -> None:
     if params["workdir"]:
         _change_to(params["workdir"])
     _export(params)
+    if params["skip_checks"]:
+        os.environ["CELERY_SKIP_CHECKS"] = "true"
     # NO_COLOR counts when it is set to anything at all (no-color.org).
     color = False if os.environ.get("NO_COLOR") else None
     handed_in = ctx.obj

@@ -18,6 +18,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any, NamedTuple
 
+from celeriac.runtime.fork import before_worker_fork
 from celeriac.model.errors import ImproperlyConfigured
 from celeriac.model.policy import GREEN_POOLS
 
@@ -149,6 +150,7 @@ def fork_patched(pool: str) -> int:
 
     The patch is resumed before the fork, because fork hooks create new locks, and those must be green.
     """
+    before_worker_fork()
     fork = os.fork  # gevent's own would reap the child
     pid = -1
     _toggle()

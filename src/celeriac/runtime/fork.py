@@ -1,4 +1,4 @@
-"""Hooks that run in the child after `os.fork`, in the order in which they were registered."""
+"""Hooks that run before and after `os.fork`, in the order in which they were registered."""
 
 from __future__ import annotations
 
@@ -8,6 +8,15 @@ from typing import TypeVar
 from weakref import WeakSet
 
 _T = TypeVar("_T")
+
+WORKER_FORK_HOOKS: list[Callable[[], None]] = []
+"""Functions that release what a worker's processes must not share. They do not run when a task forks."""
+
+
+def before_worker_fork() -> None:
+    """Call the functions in `WORKER_FORK_HOOKS`."""
+    for hook in WORKER_FORK_HOOKS:
+        hook()
 
 
 def after_fork(hook: Callable[[], object]) -> None:

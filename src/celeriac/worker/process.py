@@ -18,6 +18,7 @@ from functools import cache
 from typing import Any, NoReturn
 
 from celeriac.model.errors import ImproperlyConfigured
+from celeriac.runtime.fork import before_worker_fork
 from celeriac.runtime.system import resident_bytes, thread_count
 
 log = logging.getLogger("celeriac.worker")
@@ -31,6 +32,7 @@ STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT)
 
 def fork() -> int:
     """Call `os.fork` without its warning about threads. The caller must have handled threads started at import."""
+    before_worker_fork()
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", DeprecationWarning)
         return os.fork()

@@ -26,6 +26,7 @@ from celeriac.model.run import Runnable
 from celeriac.pools.patching import fork_patched, patch_late, patch_suspended
 from celeriac.pools.prefork import Sockets
 from celeriac.pools.slot_table import SlotTable
+from celeriac.runtime.fork import before_worker_fork
 from celeriac.runtime.backoff import Backoff
 from celeriac.runtime.restart import remember_launch, restart_process
 from celeriac.runtime.signals import worker_before_create_process
@@ -191,6 +192,7 @@ class _Supervisor:
     def _choose_start(self) -> None:
         """Choose fork or exec. A fork can deadlock on locks held by threads that were started at import."""
         start = self._config.start
+        before_worker_fork()  # ends the threads of connection pools
         names = thread_names()
         if start == "exec" or (start == "auto" and names):
             self._execs = bool(self._config.app_path)

@@ -1,0 +1,117 @@
+"""The integration with Django: setup, system checks, and database connections around tasks and forks.
+
+An app imports this module only if ``DJANGO_SETTINGS_MODULE`` is set.
+"""
+
+from __future__ import annotations
+
+import inspect
+import logging
+import os
+import threading
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Any
+
+import django
+from asgiref.sync import SyncToAsync
+from django.apps import apps
+from django.core import checks
+from django.core.cache import close_caches
+from django.db import Error, connections, reset_queries
+
+from celeriac.runtime.fork import WORKER_FORK_HOOKS
+from celeriac.runtime.signals import celeryd_after_setup, task_postrun, task_prerun, worker_process_init
+
+log = logging.getLogger("celeriac.worker")
+
+
+def install() -> None:
+    """Set Django up, run its system checks, and make workers manage its connections."""
+    if not apps.ready and not apps.loading:
+        django.setup()
+    if close_before_fork not in WORKER_FORK_HOOKS:
+        WORKER_FORK_HOOKS.append(close_before_fork)
+    # Only worker processes send this signal. A worker inside a test must leave the test's connections open.
+    worker_process_init.connect(_manage_connections)
+    # The checks also import the URL configuration, which some projects rely on to register their tasks.
+    if apps.ready and not os.environ.get("CELERY_SKIP_CHECKS"):
+        messages = checks.run_checks()
+
+        def report(**_: Any) -> None:
+            _log_checks(messages)
+
+        celeryd_after_setup.connect(report, weak=False, dispatch_uid="celeriac.django.checks")
+
+
+def _log_checks(messages: Sequence[Any]) -> None:
+    for message in messages:
+        if not message.is_silenced():
+            log.log(message.level, "Django system check: %s", message, extra={"action": "django_check"})
+
+
+def close_before_fork() -> None:
+    """Close this thread's connections and all connection pools, so that no two processes share a socket."""
+    for connection in connections.all(initialized_only=True):
+        with suppress(Error):  # a broken connection is dropped anyway
+            connection.close()
+        if hasattr(connection, "close_pool"):
+            connection.close_pool()
+    close_caches()
+
+
+def close_broken_connections() -> None:
+    """Close this thread's connections that no longer work, except inside a transaction. Costs one query for each."""
+    for connection in connections.all(initialized_only=True):
+        if connection.connection is not None and not connection.in_atomic_block and not connection.is_usable():
+            with suppress(Error):  # it is dropped anyway
+                connection.close()
+
+
+def _manage_connections(**_: Any) -> None:
+    manager = _TaskConnections()
+    task_prerun.connect(manager.before_task, weak=False, dispatch_uid="celeriac.django.connections")
+    task_postrun.connect(manager.after_task, weak=False, dispatch_uid="celeriac.django.connections")
+
+
+class _TaskConnections:
+    """Treats each task as Django treats a request, which honours ``CONN_MAX_AGE`` and connection pools.
+
+    The ORM calls of all coroutine tasks run on asgiref's shared thread, so their connections are closed on that thread.
+    """
+
+    def __init__(self) -> None:
+        self._thread = threading.local()
+        self._coroutines: set[str] = set()
+
+    def before_task(self, task: Any, task_id: str, **_: Any) -> None:
+        """Drop connections that the server has closed since the last task."""
+        if task.request.is_eager:
+            return
+        if inspect.iscoroutinefunction(task.run):
+            self._coroutines.add(task_id)
+            SyncToAsync.single_thread_executor.submit(close_broken_connections)
+        else:
+            close_broken_connections()
+
+    def after_task(self, task: Any, task_id: str, **_: Any) -> None:
+        """Close expired connections and the caches."""
+        if task.request.is_eager:
+            return
+        conf = task.app.conf
+        tasks_max = int(conf.get("db_reuse_max") or conf.get("CELERY_DB_REUSE_MAX") or 1)
+        if inspect.iscoroutinefunction(task.run):
+            self._coroutines.discard(task_id)
+            if not self._coroutines:  # another one may be reading from a cursor
+                SyncToAsync.single_thread_executor.submit(self._release, tasks_max)
+        else:
+            self._release(tasks_max)
+
+    def _release(self, tasks_max: int) -> None:
+        self._thread.tasks = getattr(self._thread, "tasks", 0) + 1
+        if self._thread.tasks % tasks_max == 0:
+            for connection in connections.all(initialized_only=True):
+                with suppress(Error):  # a broken connection is dropped anyway
+                    connection.close_if_unusable_or_obsolete()
+        reset_queries()  # with DEBUG on, Django keeps the text of every query
+        close_caches()

@@ -1,0 +1,38 @@
+import os
+
+from celery import shared_task, signals
+from celery.contrib.django.task import DjangoTask
+from django.db import connection
+from django_celery_results.models import TaskResult
+
+
+@signals.worker_init.connect
+def query_in_the_main_process(**kwargs):
+    TaskResult.objects.count()
+
+
+@shared_task(base=DjangoTask)
+def finds_an_open_connection():
+    was_open = connection.connection is not None
+    TaskResult.objects.count()
+    return was_open
+
+
+@shared_task
+def add(x, y):
+    return x + y
+
+
+@shared_task
+def total(values):
+    return sum(values)
+
+
+@shared_task
+def fail():
+    raise KeyError("missing")
+
+
+@shared_task
+async def count_rows():
+    return await TaskResult.objects.acount() >= 0
