@@ -52,7 +52,8 @@ def cwd_in_path() -> Iterator[None]:
     try:
         yield
     finally:
-        if here in sys.path:
+        # Django imports the modules that its settings name at any later time.
+        if here in sys.path and not os.environ.get("DJANGO_SETTINGS_MODULE"):
             sys.path.remove(here)
 
 

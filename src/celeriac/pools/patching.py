@@ -18,9 +18,9 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any, NamedTuple
 
-from celeriac.runtime.fork import before_worker_fork
 from celeriac.model.errors import ImproperlyConfigured
 from celeriac.model.policy import GREEN_POOLS
+from celeriac.runtime.fork import before_worker_fork
 
 log = logging.getLogger("celeriac.worker")
 

@@ -26,8 +26,8 @@ from celeriac.model.run import Runnable
 from celeriac.pools.patching import fork_patched, patch_late, patch_suspended
 from celeriac.pools.prefork import Sockets
 from celeriac.pools.slot_table import SlotTable
-from celeriac.runtime.fork import before_worker_fork
 from celeriac.runtime.backoff import Backoff
+from celeriac.runtime.fork import before_worker_fork
 from celeriac.runtime.restart import remember_launch, restart_process
 from celeriac.runtime.signals import worker_before_create_process
 from celeriac.runtime.system import adopts_orphans, kill_group_with_writer, name_process
