@@ -12,7 +12,7 @@ from collections.abc import Callable, Collection, Generator, Iterable, Mapping, 
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 from msgspec.structs import replace
 
@@ -265,7 +265,7 @@ def migrate_tasks(
         BrokerUnavailable: A broker cannot be reached.
         BrokerRejected: The destination refused a message. That message and all later ones stay in the source.
     """
-    app = app or get_current_app()
+    app = cast("Celeriac", app or get_current_app())
     renamed, names = _queue_map(queues), _source_queues(app, kwargs.get("consume_from") or queues)
     with _connected(app, source) as reader, _connected(app, dest) as writer:
         broker = reader.broker
@@ -333,7 +333,7 @@ def move(
     Returns:
         The progress at the end. `MigrationState.filtered` is the number of moved messages.
     """
-    app = app or get_current_app()
+    app = cast("Celeriac", app or get_current_app())
     router, state = app.router(), MigrationState()
     arrived: set[tuple[str, str]] = set()
 
@@ -370,7 +370,8 @@ def move_task_by_id(task_id: str, dest: Any, **kwargs: Any) -> MigrationState:
 
 def move_by_idmap(map: Mapping[str, Any], **kwargs: Any) -> MigrationState:  # noqa: A002 - Celery's public name
     """Move tasks according to a mapping of task ids to queues. `kwargs` are those of `move`."""
-    return move(lambda body, _: map.get(body["id"]), **{"limit": len(map), **kwargs})
+    kwargs.setdefault("limit", len(map))
+    return move(lambda body, _: map.get(body["id"]), **kwargs)
 
 
 def move_by_taskmap(map: Mapping[str, Any], **kwargs: Any) -> MigrationState:  # noqa: A002 - Celery's public name
