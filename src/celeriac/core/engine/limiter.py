@@ -70,7 +70,7 @@ class Limiter:
 class LimitState:
     """The limiters and permits of one node."""
 
-    __slots__ = ("is_active", "key_of", "limiters", "permits", "sweep_at", "wake_at")
+    __slots__ = ("defers_cheaply", "is_active", "key_of", "limiters", "permits", "sweep_at", "wake_at")
 
     def __init__(self) -> None:
         self.limiters: dict[str, Limiter] = {}
@@ -78,6 +78,8 @@ class LimitState:
         """Returns the key of a message under `limit_by`. The node sets it, because the engine decodes nothing."""
         self.permits: dict[int, Limiter] = {}
         """The jobs that hold a permit of a concurrency limit, by sequence number."""
+        self.defers_cheaply = True
+        """False if the broker must publish a copy to delay a message. Deferred messages then return less often."""
         self.is_active = False
         """Whether the last step left limited jobs or permits."""
         self.wake_at = inf

@@ -47,7 +47,7 @@ _DEFERRED_MAX = 100_000
 """The number of tickets that are remembered per limit."""
 _SWEEP_S = 2.0
 """The interval at which unused limiters, and the tickets of messages that did not come back, are removed."""
-_CATCH_UP_S = 0.01
+_CATCH_UP_S = 0.05
 """A start that is at most this late does not postpone the next one. Otherwise timer latency would lower the rate."""
 _PERMIT_VALID_S = 0.25
 """A permit that finds no slot within this time is given up."""
@@ -88,14 +88,14 @@ def hold_or_defer(state: EngineState, jobs: Sequence[InFlightJob], now: Now, out
             insort(state.limited, job, key=_TICKET)
             counts[limiter] += 1
         else:
-            delay_s = _deferral_s(max(turn_s, line_s), position)
+            delay_s = _deferral_s(max(turn_s, line_s), position, is_cheap=state.limits.defers_cheaply)
             _keep_ticket(limiter, job, t + delay_s)
             out.items.append(SettleItem(job.receipt, Release(delay_s)))
 
 
-def _deferral_s(wait_s: float, position: int) -> float:
+def _deferral_s(wait_s: float, position: int, *, is_cheap: bool) -> float:
     """Return the delay of a message whose turn is `wait_s` away. It returns earlier, in case another worker is free."""
-    early_s = wait_s / 2 if wait_s > _LONG_WAIT_S else min(wait_s / 2, max(1.0, wait_s / 5))
+    early_s = wait_s / 2 if wait_s > _LONG_WAIT_S or not is_cheap else min(wait_s / 2, max(1.0, wait_s / 5))
     return max(_DEFER_MIN_S, min(early_s, max(_RECHECK_S, position / _RECHECKS_PER_S)))
 
 
@@ -191,7 +191,8 @@ def _try_start(state: EngineState, job: InFlightJob, limiter: Limiter, now: Now,
             return False
         dispatch_to_idle(state, min(idle, key=lambda host: len(host.in_flight)), job, now, out)
     limiter.observed_s += (t - max(limiter.started_at, job.held_at) - limiter.observed_s) * _OBSERVED_WEIGHT
-    limiter.started_at = min(t, max(at, job.held_at, t - _CATCH_UP_S))
+    due_at = max(at, job.held_at)
+    limiter.started_at = due_at if 0 <= t - due_at <= _CATCH_UP_S else t
     limiter.front += 1
     return True
 

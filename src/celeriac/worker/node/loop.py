@@ -210,6 +210,7 @@ class Node:
     def set_state_store(self, make_store: Callable[[str], Backend]) -> None:
         """Set the factory of the store for cluster-wide limits. Call this before `run`."""
         self._permits = PermitService(make_store, self._config.lease_s, self._clock, self._mailbox.post)
+        self._state.limits.defers_cheaply = self._broker.facts.atomic_commit or self._broker.facts.atomic_follow_ups
         self._state.limits.key_of = LimitKeys(self._config.results.accept)
 
     def set_give_up(self, give_up: Callable[[], object]) -> None:
