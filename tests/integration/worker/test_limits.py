@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import runpy
 import shutil
-from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from itertools import accumulate
 from types import SimpleNamespace
@@ -133,7 +132,6 @@ def measured_rate(task, notes, count):
             task.delay()
     eventually(lambda: len(lines(notes)) >= count * 4 // 5, 60)
     starts = sorted(map(float, lines(notes)))[count // 5 : count * 4 // 5]
-    print('starts by second:', *Counter(int(at - starts[0]) for at in starts).values())
     return (len(starts) - 1) / (starts[-1] - starts[0])
 
 
