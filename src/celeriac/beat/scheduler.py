@@ -98,8 +98,9 @@ class ScheduleEntry:
 
     def _next_instance(self, last_run_at: datetime | None = None) -> ScheduleEntry:
         """Return the entry as it is after one more run."""
-        ran = {"last_run_at": last_run_at or self.default_now(), "total_run_count": self.total_run_count + 1}
-        return type(self)(**{**dict(self), **ran})
+        fields: dict[str, Any] = dict(self)
+        fields.update(last_run_at=last_run_at or self.default_now(), total_run_count=self.total_run_count + 1)
+        return type(self)(**fields)
 
     __next__ = next = _next_instance
 
@@ -256,7 +257,7 @@ class Scheduler:
         if self._heap is None or not self.schedules_equal(self.old_schedulers, entries):
             self.old_schedulers = dict(entries)
             self.populate_heap()
-        heap: list[event_t] = self._heap
+        heap: list[event_t] = self._heap or []
         if not heap:
             return self.max_interval
         _, priority, entry = heap[0]

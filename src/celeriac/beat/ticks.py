@@ -39,7 +39,7 @@ def tick_options(
         keep_s: For how many seconds a scheduler might send this run again.
         jitter_s: The longest added delay in seconds. The delay derives from the id, so all copies have the same.
     """
-    options = {**entry.options, "task_id": task_id}
+    options: dict[str, Any] = {**entry.options, "task_id": task_id}
     mark = {  # a `TickMark`
         "id": task_id,
         "copy": new_id(),

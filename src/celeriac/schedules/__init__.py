@@ -415,7 +415,7 @@ def maybe_schedule(s: Any, relative: bool = False, app: Any = None) -> Any:
         TypeError: The value is none of these.
         ValueError: The string is not a valid crontab.
     """
-    if isinstance(s, (int, float, timedelta)) and not isinstance(s, bool):
+    if isinstance(s, (int, float, timedelta)):
         return schedule(s, relative, app=app)
     if isinstance(s, str):
         s = crontab.from_string(s)

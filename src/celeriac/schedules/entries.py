@@ -176,7 +176,8 @@ def fields_of_call(task: Any, args: Sequence[Any] = (), kwargs: Any = (), **opti
     """Return the fields of an entry for a signature, a task or a task name, with further arguments and options."""
     if isinstance(task, Mapping):
         # As in a chain, further arguments go before those of the signature, unless it is immutable.
-        call: Any = task.clone(tuple(args), dict(kwargs or ())) if hasattr(task, "clone") else task
+        clone = getattr(task, "clone", None)
+        call: Any = task if clone is None else clone(tuple(args), dict(kwargs or ()))
         task, args, kwargs = call["task"], call.get("args", ()), call.get("kwargs")
         options = {**call.get("options", _EMPTY), **options}
     return {"task": getattr(task, "name", task), "args": args, "kwargs": dict(kwargs or ()), "options": options}
