@@ -53,6 +53,12 @@ DIFFERENCES: tuple[DefaultDifference, ...] = (
         "task_unknown", "an unregistered task is discarded", "it waits for a worker that registers it", "'fail'"
     ),
     DefaultDifference(
+        "beat_scheduler",
+        "one scheduler keeps its state in a file",
+        "any number share the state store",
+        "'celery.beat:PersistentScheduler'",
+    ),
+    DefaultDifference(
         "task_crash_limit",
         "a task whose process dies fails or is redelivered forever",
         "it becomes a dead letter after 3 crashes",
