@@ -13,16 +13,12 @@ WAITING: dict[str, str] = {
     "celery.app.amqp": "replacements for the sending of messages are",
     "celery.app.log.Logging": "replacements for the set-up of logs are",
     "celery.loaders": "loaders are",
-    "celery.backends.base.BaseBackend": "result backends written for Celery are",
-    "celery.backends.base.BaseDictBackend": "result backends written for Celery are",
-    "celery.backends.base.KeyValueStoreBackend": "result backends written for Celery are",
-    "celery.backends.base.get_current_task": "result backends written for Celery are",
     "celery.contrib.sphinx": "parts for Sphinx are",
 }
 """Unsupported modules and names, each with the start of the sentence that explains its import error."""
 
 INSIDE: dict[str, tuple[str, str]] = {
-    "celery.app": ("annotations autoretry backends builtins routes", "use the settings and options that they serve"),
+    "celery.app": ("annotations autoretry builtins routes", "use the settings and options that they serve"),
     "celery.backends": (
         """arangodb asynchronous azureblockblob cache cassandra consul cosmosdbsql couchbase couchdb database dynamodb
         elasticsearch filesystem gcs mongodb redis rpc s3""",

@@ -18,6 +18,11 @@ BROKER_GROUP = "celeriac.brokers"
 BACKEND_GROUP = "celeriac.backends"
 """Entry point groups in which other distributions register adapters as ``scheme = module:class``."""
 
+CELERY_BACKEND_GROUP = "celery.result_backends"
+"""The group of result backends that are written for Celery. They need the ``celery`` compatibility package."""
+BACKEND_ALIASES: dict[str, Any] = {}
+"""Result backend classes, or their dotted paths, by scheme. The setting ``override_backends`` takes precedence."""
+
 _DISABLED = frozenset({"disabled", "disabled://"})
 
 
@@ -34,8 +39,12 @@ def open_broker_class(url: str, options: Mapping[str, Any]) -> Broker:
     return broker
 
 
-def open_backend_class(url: Any, options: Mapping[str, Any], aliases: Mapping[str, Any]) -> Backend | None:
+def open_backend_class(
+    url: Any, options: Mapping[str, Any], aliases: Mapping[str, Any], app: object = None
+) -> Backend | None:
     """Return a new, unopened backend for a URL, alias, dotted class path or class, or None if results are disabled.
+
+    `app` is passed to backends that are written for Celery.
 
     Raises:
         BackendMisconfigured: No adapter supports the scheme, or its driver is missing.
@@ -43,17 +52,31 @@ def open_backend_class(url: Any, options: Mapping[str, Any], aliases: Mapping[st
     if url in _DISABLED:
         return None
     if not isinstance(url, str):
-        backend: Backend = url(f"{url.__module__}.{url.__qualname__}", options)
-        return backend
+        return _new_backend(url, f"{url.__module__}.{url.__qualname__}", options, app)
     scheme = _scheme(url, BackendMisconfigured) if "://" in url or "." not in url else url
     path = (
         aliases.get(scheme)
+        or BACKEND_ALIASES.get(scheme)
+        # django-celery-results has its own format for this name, which Celery's processes may still be reading.
+        or (_find((), CELERY_BACKEND_GROUP, url, BackendMisconfigured) if scheme == "django-cache" else None)
         or _find(BACKENDS, BACKEND_GROUP, url, BackendMisconfigured)
+        or _find((), CELERY_BACKEND_GROUP, url, BackendMisconfigured)
         or (scheme if "." in scheme else None)
     )
     if path is None:
         raise BackendMisconfigured(_unknown_scheme_message("result_backend", url, BACKENDS, BACKEND_GROUP))
-    made: Backend = _load(path, url, BackendMisconfigured)(url, options)
+    return _new_backend(_load(path, url, BackendMisconfigured), url, options, app)
+
+
+def _new_backend(cls: Any, url: str, options: Mapping[str, Any], app: object) -> Backend:
+    """Instantiate a backend class. A class that is written for Celery provides an adapter for itself."""
+    if hasattr(cls, "as_adapter"):
+        cls, options = cls.as_adapter, {**options, "app": app}
+    elif any(base.__module__ == "celery.backends.base" for base in getattr(cls, "__mro__", ())):
+        raise BackendMisconfigured(
+            f"result_backend: {mask_url(url)} is written for Celery; replace Celery with the compatibility package"
+        )
+    made: Backend = cls(url, options)
     return made
 
 

@@ -67,6 +67,7 @@ BROKERS: tuple[Adapter, ...] = (
 """The built-in brokers, sorted by name."""
 
 BACKENDS: tuple[Adapter, ...] = (
+    Adapter("django-cache", ("django-cache",), "django_cache:DjangoCacheBackend", "django", ("cache_backend",)),
     Adapter("file", ("file",), "filesystem.backend:FileBackend"),
     Adapter(
         "memcached",

@@ -24,6 +24,8 @@ from typing import TYPE_CHECKING, Any, ClassVar, Literal, ParamSpec, TypeVar, ca
 from uuid import UUID
 from weakref import WeakSet
 
+from msgspec.structs import replace
+
 from celeriac._state import (
     get_current_task,
     get_current_worker_task,
@@ -33,6 +35,7 @@ from celeriac._state import (
     set_default_app_factory,
     unset_current,
 )
+from celeriac.adapters.table import backend_row
 from celeriac.app.connection import Connection, ConnectionPool
 from celeriac.app.decorators import BoundTaskDecorator, TaskDecorator, check_task_options, task_class, warn_if_duplicate
 from celeriac.app.loader import (
@@ -78,7 +81,14 @@ from celeriac.runtime.fork import after_fork_each
 from celeriac.runtime.signals import import_modules
 from celeriac.security import enable_signing
 from celeriac.settings import Settings
-from celeriac.settings.adapters import broker_url, make_backend, make_broker, make_state_store, result_formats
+from celeriac.settings.adapters import (
+    backend_url,
+    broker_url,
+    make_backend,
+    make_broker,
+    make_state_store,
+    result_formats,
+)
 from celeriac.settings.sources import read_source, resolve
 from celeriac.wire.arguments import with_pydantic_validation
 from celeriac.wire.records import ResultMeta, decode_record
@@ -168,7 +178,9 @@ class Celeriac(MissingAttributeHints):
         self.on_after_configure = Signal(name="app.on_after_configure", providing_args=["source"])
         self.on_after_finalize = Signal(name="app.on_after_finalize")
         self.on_after_fork = Signal(name="app.on_after_fork")
-        self.conf = Settings({**(changes or {}), **settings, **given}, self._load_configuration, self._after_configure)
+        self.conf = Settings(
+            {**(changes or {}), **settings, **given}, self._load_configuration, self._after_configure, self
+        )
         self.queue_selection = QueueSelection()
         self._has_sent_import_modules = False
         self._task_cls = task_cls
@@ -675,6 +687,9 @@ class Celeriac(MissingAttributeHints):
     @property
     def backend(self) -> ResultStore:
         """The result store, for reading and writing results directly by task id."""
+        own: ResultStore | None = self.result_consumer.user_backend()
+        if own is not None:
+            return own
         kind = ResultStore if self.result_consumer.keeps_results() else DisabledBackend
         if type(self._backend) is not kind:
             self._backend = kind(self)
@@ -856,7 +871,10 @@ class Celeriac(MissingAttributeHints):
         """
         from celeriac.app.worker_options import worker_config  # imported lazily: only workers need it
 
-        return worker_config(self.conf, self.router(), **options)
+        config = worker_config(self.conf, self.router(), **options)
+        if backend_row(backend_url(self.conf)).name in {"", "django-cache"} and self.result_consumer.user_backend():
+            return replace(config, results=replace(config.results, written_by_task=True))
+        return config
 
     def start(self, argv: Sequence[str] | None = None) -> int:
         """Run the command line for this app, as ``celeriac -A`` does.

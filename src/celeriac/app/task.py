@@ -46,7 +46,7 @@ from celeriac.model.context import Context, Run, context_for, enter_run, get_cur
 from celeriac.model.errors import Retry
 from celeriac.model.ids import as_text
 from celeriac.model.kv import KvAtomic
-from celeriac.model.message import Message
+from celeriac.model.message import Message, Record
 from celeriac.model.plans import PlanBuilder, Plans
 from celeriac.model.policy import TaskPolicy
 from celeriac.result import AsyncResult as Result
@@ -543,6 +543,10 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
             known = (version, make_task_policy(self, self.app))
             object.__setattr__(self, "_policy", known)
         return known[1]
+
+    def write_record(self, record: Record) -> None:
+        """Write a record to the app's result backend."""
+        self.app.result_consumer.backend().write([record])
 
     def open_state_store(self, needed_by: str) -> KvAtomic:
         """Return the app's state store. Raises ImproperlyConfigured, naming `needed_by`, if there is none."""

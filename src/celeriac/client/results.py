@@ -210,6 +210,11 @@ class ResultConsumer:
                     return False
         return True
 
+    def user_backend(self) -> Any:
+        """Return the instance of a backend class that is written for Celery, or None for any other backend."""
+        backend: Any = self._backend if self.keeps_results() else None
+        return backend.user_backend if hasattr(type(backend), "user_backend") else None
+
     def can_join(self) -> bool:
         """Return whether the backend can count the header results of chords. Does not connect."""
         return self.keeps_results() and self._is_chord_store

@@ -32,6 +32,8 @@ class ResultPolicy(Struct, frozen=True):
     """The largest result or message body in bytes (`task_body_bytes_max`), or None for no limit."""
     blob_bytes_min: int | None = None
     """The size in bytes from which bodies and results go to the blob store, or None to disable that."""
+    written_by_task: bool = False
+    """Whether a task's process writes its records. Backends that are written for Celery need the task's request."""
 
 
 class _Base:
@@ -199,6 +201,10 @@ class Runnable(WorkflowTask, Protocol):
     @property
     def policy(self) -> TaskPolicy:
         """The resolved options that the node needs."""
+        ...
+
+    def write_record(self, record: Record) -> None:
+        """Write a record to the app's result backend."""
         ...
 
     def open_state_store(self, needed_by: str) -> KvAtomic:

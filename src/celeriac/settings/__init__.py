@@ -43,14 +43,18 @@ class Settings(MutableMapping[str, Any]):
     """
 
     _load: Callable[[], Mapping[str, Any]]
+    owner: object
+    """The app that has these settings, if any."""
 
     def __init__(
         self,
         changes: Mapping[str, Any],
         load: Callable[[], Mapping[str, Any]],
         on_loaded: Callable[[], object] | None = None,
+        owner: object = None,
     ) -> None:
         own = self.__dict__
+        own["owner"] = owner
         own["_on_loaded"] = on_loaded
         own["_load"] = load
         own["_source"] = None

@@ -92,7 +92,7 @@ def make_broker(conf: Settings, for_writing: bool = False, url: str | None = Non
 
 def make_backend(conf: Settings) -> Backend | None:
     """Return a new, unopened result backend, or None if results are disabled. Raises BackendMisconfigured."""
-    return open_backend_class(backend_url(conf), _backend_options(conf), conf["override_backends"] or {})
+    return open_backend_class(backend_url(conf), _backend_options(conf), conf["override_backends"] or {}, conf.owner)
 
 
 def make_state(conf: Settings) -> Backend | None:
@@ -111,7 +111,7 @@ def make_state(conf: Settings) -> Backend | None:
         return made if _keeps_state(made) and is_default else None
     try:
         options = {**_options(conf), **_row_settings(conf, backend_row(named))}
-        state = open_backend_class(named, options, conf["override_backends"] or {})
+        state = open_backend_class(named, options, conf["override_backends"] or {}, conf.owner)
     except BackendMisconfigured as exc:
         raise BrokerMisconfigured(f"state_backend: {exc}") from exc
     if state is None or _keeps_state(state):

@@ -17,8 +17,16 @@ from msgspec import Struct, field
 from celeriac.core.execute import raised_outcome, release
 from celeriac.model import states
 from celeriac.model.call import RequestFields
-from celeriac.model.context import LINKS, DeferredStart, Run, amend_fields, get_current_run
-from celeriac.model.errors import BackendError, BackendUnavailable, EncodeError, ImproperlyConfigured, Reject, Replaced
+from celeriac.model.context import LINKS, DeferredStart, Run, amend_fields, get_current_run, leave_run, set_current_run
+from celeriac.model.errors import (
+    BackendError,
+    BackendUnavailable,
+    CeleriacError,
+    EncodeError,
+    ImproperlyConfigured,
+    Reject,
+    Replaced,
+)
 from celeriac.model.history import Cause
 from celeriac.model.message import Ack, Bury, Message, Record, Release, Verdict
 from celeriac.model.policy import TaskPolicy
@@ -101,7 +109,7 @@ class OutcomeBuilder(Struct, eq=False):
                         workflow.discard_success()
                     self.store_error(outcome, states.FAILURE)
                 else:
-                    self.run.record = record
+                    self.run.record = None if env.results.written_by_task and self._write(record) else record
         elif state == states.REJECTED and self._is_final_reject(outcome):
             self.store_error(outcome, states.FAILURE)
         elif state in (states.FAILURE, states.RETRY):
@@ -216,7 +224,20 @@ class OutcomeBuilder(Struct, eq=False):
             return
         bytes_max = self.env.results.body_bytes_max
         now = self.env.clock.wall()
-        self.run.record = failure_record(self._head(), error, outcome.traceback, now, state, bytes_max)
+        record = failure_record(self._head(), error, outcome.traceback, now, state, bytes_max)
+        writes = self.env.results.written_by_task and self.run.ended_by is None  # otherwise the node decides
+        self.run.record = None if writes and self._write(record) else record
+
+    def _write(self, record: Record) -> bool:
+        """Write a record from this process, as the current run, and return whether that succeeded."""
+        token = set_current_run(self.run)
+        try:
+            self.run.task.write_record(record)
+        except CeleriacError:  # the node writes it instead, and retries and logs failures
+            return False
+        finally:
+            leave_run(token)
+        return True
 
     def _head(self) -> RecordHead:
         fields, env = self.fields, self.env
@@ -238,8 +259,12 @@ class OutcomeBuilder(Struct, eq=False):
         on_started = self.env.on_started
         if on_started is not None and not self.ignored:
             meta = {"pid": os.getpid(), "hostname": self.env.run_environment.hostname}
-            self.run.started = DeferredStart(encode_state(self._head(), states.STARTED, meta), on_started)
-            on_started(self.run.started.record)
+            record = encode_state(self._head(), states.STARTED, meta)
+            if self.env.results.written_by_task:  # through the node, it could overwrite the outcome
+                self._write(record)
+            else:
+                self.run.started = DeferredStart(record, on_started)
+                on_started(record)
 
     def hook_failed(self, hook: str, error: BaseException) -> None:
         """Log an exception raised by a hook."""

@@ -1,0 +1,5 @@
+"""The project. Importing it creates the app."""
+
+from mysite.celery import app
+
+__all__ = ["app"]

@@ -1,0 +1,1 @@
+"""An app that counts words in the background."""

@@ -1,0 +1,138 @@
+"""The adapter through which Celeriac uses a result backend that is written for Celery."""
+
+from __future__ import annotations
+
+import base64
+import sys
+import threading
+from collections.abc import Mapping, Sequence
+from datetime import datetime
+from hashlib import sha256
+from typing import Any
+
+from celeriac import states
+from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected, StoreUnavailable
+from celeriac.adapters.base.key_value import KeyValueBackend, Stored
+from celeriac.adapters.base.kv_chords import CountedChords
+from celeriac.model.context import Context, get_current_run
+from celeriac.model.errors import CeleriacError, ImproperlyConfigured
+from celeriac.model.facts import BackendFacts
+from celeriac.model.message import Record
+from celeriac.result import result_from_tuple
+from celeriac.wire.records import SAVED_GROUP, ExtendedFields, RecordHead, encode_failure, encode_group, encode_state
+from celeriac.wire.saferepr import saferepr
+from celeriac.wire.serialization.serializers import serializer_named
+
+
+class CeleryBackendAdapter(KeyValueBackend):
+    """Passes records to a `BaseBackend`.
+
+    Chords are counted in the app's state store. Without one they are polled, and their keys are stored as saved groups,
+    because Celery's interface has no other place for them.
+    """
+
+    def __init__(self, cls: Any, url: str, options: Mapping[str, Any]) -> None:
+        super().__init__(url, options)
+        self._cls, self._app = cls, options["app"]
+        self._thread = threading.local()
+        self.facts = BackendFacts(cls.__name__, True, "process", cls.supports_autoexpire, False, store_id=url)
+
+    @property
+    def user_backend(self) -> Any:
+        """This thread's instance of the backend, which is `app.backend`."""
+        if not hasattr(self._thread, "backend"):
+            scheme, separator, _ = self.url.partition("://")
+            url = self.url.partition("+")[2] if "+" in scheme else self.url
+            self._thread.backend = self._cls(app=self._app, url=url if separator else None)
+        return self._thread.backend
+
+    def _connect(self) -> None:
+        self._thread = threading.local()
+
+    def _translate(self, exc: Exception) -> type[CeleriacError]:
+        if "django.db" in sys.modules and type(exc).__module__.startswith("django.db"):
+            from celeriac.app.django import close_broken_connections
+
+            close_broken_connections()  # so that the next attempt reconnects
+        if self.user_backend.exception_safe_to_retry(exc):
+            return StoreUnavailable
+        if isinstance(exc, (TypeError, ValueError)) or type(exc).__name__ == "DataError":
+            return StoreRejected
+        is_bug = isinstance(exc, AttributeError) or type(exc).__name__ in {"ProgrammingError", "ImproperlyConfigured"}
+        return StoreMisconfigured if is_bug else StoreUnavailable
+
+    def _write(self, record: Record) -> None:
+        meta = self._app.decode_result(record)
+        with self._calling():
+            backend = self.user_backend
+            if record.id.startswith(SAVED_GROUP):
+                backend.save_group(record.id.removeprefix(SAVED_GROUP), result_from_tuple(meta.result, self._app))
+            elif backend.get_task_meta(record.id, cache=False)["status"] != states.SUCCESS:
+                run = get_current_run()
+                request = run.context if run is not None and run.context.id == record.id else _request_of(meta)
+                backend.store_result(record.id, meta.result, record.state, meta.traceback, request=request)
+
+    def read(self, ids: Sequence[str]) -> Sequence[Record | None]:
+        """Return the records in the order of `ids`, with None for unknown ones."""
+        with self._calling():
+            return [self._read(task_id) for task_id in ids]
+
+    def _read(self, task_id: str) -> Record | None:
+        serializer = serializer_named(self.formats.written)
+        if task_id.startswith(SAVED_GROUP):
+            group = self.user_backend.restore_group(task_id.removeprefix(SAVED_GROUP), cache=False)
+            return None if group is None else encode_group(RecordHead(task_id, serializer=serializer), group.as_tuple())
+        meta = self.user_backend.get_task_meta(task_id, cache=False)
+        state, result, done = meta["status"], meta.get("result"), meta.get("date_done")
+        if state == states.PENDING and result is None:
+            return None
+        done = datetime.fromisoformat(done) if isinstance(done, str) else done
+        name, extended = meta.get("name") or meta.get("task_name"), None
+        if name:
+            extended = ExtendedFields(name, *map(meta.get, ("args", "kwargs", "worker", "retries", "queue")))
+        head = RecordHead(task_id, children=meta.get("children"), extended=extended, serializer=serializer)
+        done_at = done.timestamp() if done else None
+        if isinstance(result, BaseException):
+            return encode_failure(head, result, meta.get("traceback"), done_at, state)
+        return encode_state(head, state, result, done_at, meta.get("traceback"))
+
+    def forget(self, ids: Sequence[str]) -> None:
+        """Delete records; unknown ids are ignored."""
+        with self._calling():
+            backend = self.user_backend
+            for task_id in ids:
+                if not task_id.startswith(SAVED_GROUP):
+                    backend.forget(task_id)
+                elif self._read(task_id) is not None:
+                    backend.delete_group(task_id.removeprefix(SAVED_GROUP))
+
+    def _chords(self) -> Any:
+        try:
+            return CountedChords(self._app.state_store.open("a chord"), lambda _group_id: None)
+        except ImproperlyConfigured:
+            return super()._chords()
+
+    def _get(self, key: str) -> Stored | None:
+        group = self.user_backend.restore_group(_group_id(key), cache=False)
+        return None if group is None else Stored(base64.b64decode(group.results[0].id))
+
+    def _set(self, key: str, value: bytes, ttl_s: float | None) -> None:
+        member = self._app.AsyncResult(base64.b64encode(value).decode())
+        self.user_backend.save_group(_group_id(key), self._app.GroupResult(_group_id(key), [member]))
+
+    def _delete(self, key: str) -> None:
+        self.forget([SAVED_GROUP + _group_id(key)])
+
+
+def _group_id(key: str) -> str:
+    return f"celeriac-{sha256(key.encode()).hexdigest()}"
+
+
+def _request_of(meta: Any) -> Context:
+    """Return as much of a task's request as its record tells."""
+    request = Context(id=meta.task_id, task=meta.name, args=meta.args, kwargs=meta.kwargs, hostname=meta.worker)
+    request.update(retries=meta.retries, group=meta.group_id, parent_id=meta.parent_id, children=meta.children or [])
+    request.update(delivery_info={"routing_key": meta.queue}, properties={})
+    if meta.name:
+        request.update(argsrepr=saferepr(tuple(meta.args or ())), kwargsrepr=saferepr(meta.kwargs))
+    return request

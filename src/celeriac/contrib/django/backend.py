@@ -1,0 +1,164 @@
+"""A backend for Django's task API, `django.tasks`, or before Django 6 for the package django-tasks.
+
+Each Django task is also a Celeriac task, named by its module path. Its outcome is an ordinary result. The other fields of a
+`TaskResult` are sent in a header, and stored under a key of the result backend.
+"""
+
+from __future__ import annotations
+
+import importlib
+import logging
+from collections.abc import Mapping, Sequence
+from datetime import datetime
+from typing import Any
+
+import django
+from django.conf import settings
+from django.utils import timezone
+from django.utils.module_loading import import_string
+
+from celeriac._state import get_current_app
+from celeriac.app.decorators import shared_task
+from celeriac.model import states
+from celeriac.model.errors import BackendError
+from celeriac.model.ids import random_id
+from celeriac.wire.serialization.serializers import JSON
+
+log = logging.getLogger("celeriac.django")
+
+_PACKAGE = "django.tasks" if django.VERSION >= (6, 0) else "django_tasks"
+_api, _backends, _signals, _exceptions = (
+    importlib.import_module(f"{_PACKAGE}.{name}") for name in ("base", "backends.base", "signals", "exceptions")
+)
+_normalize = import_string(
+    f"{'django.utils.json' if django.VERSION >= (6, 0) else 'django_tasks.utils'}.normalize_json"
+)
+_HEADER = "django_task"
+_registered: set[str] = set()
+
+
+class CeleriacBackend(_backends.BaseTaskBackend):  # type: ignore[misc,name-defined]
+    """Sends Django's tasks through the current app. Name it as ``BACKEND`` in the setting ``TASKS``."""
+
+    supports_defer = supports_priority = supports_async_task = True
+
+    @property
+    def supports_get_result(self) -> bool:
+        """Whether the app's result backend stores results."""
+        return bool(get_current_app().result_consumer.keeps_keys())
+
+    def validate_task(self, task: Any) -> None:
+        """Check a task and register it with every app. Django calls this when the task is defined."""
+        super().validate_task(task)
+        if task.module_path not in _registered:
+            _registered.add(task.module_path)
+            options = {"typing": False, "ignore_result": False, "store_eager_result": True}
+            shared_task(name=task.module_path, bind=True, **options)(_run)
+
+    def enqueue(self, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+        """Send a task and return its `TaskResult`. Raises as `Task.apply_async` does."""
+        self.validate_task(task)
+        task_id, args, kwargs = random_id(), _normalize(args), _normalize(kwargs)
+        run_after = task.run_after.timestamp() if task.run_after else None
+        header = {"path": task.module_path, "backend": self.alias, "queue": task.queue_name, "priority": task.priority}
+        header |= {"run_after": run_after, "enqueued_at": timezone.now().timestamp()}
+        fields = {**header, "args": args, "kwargs": kwargs, "worker_ids": []}
+        options: dict[str, Any] = {} if task.queue_name == "default" else {"queue": task.queue_name}
+        if task.priority:  # brokers have different numeric scales, but all know these names
+            options["priority"] = "high" if task.priority > 0 else "low"
+        if task.run_after:
+            options["eta"] = task.run_after.astimezone()
+        app = get_current_app()
+        _save(app, task_id, fields)  # first, because the worker updates it
+        headers = {_HEADER: JSON.dumps(header).decode()}
+        app.tasks[task.module_path].apply_async(args, kwargs, task_id=task_id, headers=headers, **options)
+        result = _result(task_id, fields, task)
+        _signals.task_enqueued.send(type(self), task_result=result)
+        return result
+
+    def get_result(self, result_id: str) -> Any:
+        """Return the current `TaskResult`. Raises TaskResultDoesNotExist for an unknown or expired id."""
+        app = get_current_app()
+        fields = _load(app, str(result_id))
+        if fields is None:
+            raise _exceptions.TaskResultDoesNotExist(result_id)
+        result = _result(str(result_id), fields)
+        meta = app.backend.get_task_meta(str(result_id))
+        if meta["status"] in states.READY_STATES:
+            done_at = datetime.fromisoformat(meta["date_done"]).timestamp() if meta["date_done"] else None
+            if meta["status"] == states.SUCCESS:
+                _finish(result, done_at, value=meta["result"])
+            else:
+                _finish(result, done_at, error=meta["result"], traceback=meta["traceback"] or "")
+        return result
+
+
+def _run(self: Any, /, *args: Any, **kwargs: Any) -> Any:
+    """Run a Django task in a worker, and send Django's signals."""
+    import traceback
+
+    request, now = self.request, timezone.now().timestamp()
+    fields = {**JSON.loads(request.headers[_HEADER].encode()), "args": args, "kwargs": kwargs}
+    fields |= {"started_at": now, "last_attempted_at": now, "worker_ids": [request.hostname]}
+    try:
+        if self.app.result_consumer.keeps_keys() and (old := _load(self.app, request.id)) and old["worker_ids"]:
+            fields |= {"started_at": old["started_at"], "worker_ids": [*old["worker_ids"], request.hostname]}
+        _save(self.app, request.id, fields)
+    except BackendError as exc:
+        log.warning("Task %s[%s] runs without the status RUNNING: %s", self.name, request.id, exc)
+    result = _result(request.id, fields)
+    task = result.task
+    sender = type(task.get_backend())
+    _signals.task_started.send(sender, task_result=result)
+    context = [_api.TaskContext(task_result=result)] if task.takes_context else []
+    try:
+        value = _normalize(task.call(*context, *args, **kwargs))
+    except Exception as exc:
+        _finish(result, timezone.now().timestamp(), error=exc, traceback=traceback.format_exc())
+        _signals.task_finished.send(sender, task_result=result)
+        raise
+    _finish(result, timezone.now().timestamp(), value=value)
+    _signals.task_finished.send(sender, task_result=result)
+    return value
+
+
+def _save(app: Any, task_id: str, fields: Mapping[str, Any]) -> None:
+    if app.result_consumer.keeps_keys():
+        ttl_s = app.conf.seconds("result_expires")
+        delay_s = max((fields["run_after"] or 0) - timezone.now().timestamp(), 0)
+        app.result_consumer.keys().set(f"django-task:{task_id}", JSON.dumps(fields), ttl_s and ttl_s + delay_s)
+
+
+def _load(app: Any, task_id: str) -> Any:
+    (value,) = app.result_consumer.keys().get_many([f"django-task:{task_id}"])
+    return None if value is None else JSON.loads(value)
+
+
+def _moment(at: float | None) -> datetime | None:
+    return (
+        None if at is None else datetime.fromtimestamp(at, timezone.get_fixed_timezone(0) if settings.USE_TZ else None)
+    )
+
+
+def _result(task_id: str, fields: Mapping[str, Any], task: Any = None) -> Any:
+    """Return the `TaskResult` of a task that has not finished."""
+    options = {"priority": fields["priority"], "queue_name": fields["queue"], "backend": fields["backend"]}
+    return _api.TaskResult(
+        task=task or import_string(fields["path"]).using(run_after=_moment(fields["run_after"]), **options),
+        id=task_id,
+        status=_api.TaskResultStatus.RUNNING if fields["worker_ids"] else _api.TaskResultStatus.READY,
+        finished_at=None,
+        errors=[],
+        **{name: _moment(fields.get(name)) for name in ("enqueued_at", "started_at", "last_attempted_at")},
+        **{name: fields[name] for name in ("args", "kwargs", "backend", "worker_ids")},
+    )
+
+
+def _finish(result: Any, at: float | None, value: Any = None, error: Any = None, traceback: str | None = None) -> None:
+    """Record an outcome in a `TaskResult`, which is frozen. It is a failure if there is a `traceback`."""
+    status = _api.TaskResultStatus.SUCCESSFUL if traceback is None else _api.TaskResultStatus.FAILED
+    for name, field in (("status", status), ("finished_at", _moment(at)), ("_return_value", value)):
+        object.__setattr__(result, name, field)
+    if traceback is not None:
+        path = f"{type(error).__module__}.{type(error).__qualname__}"
+        result.errors.append(_api.TaskError(exception_class_path=path, traceback=traceback))

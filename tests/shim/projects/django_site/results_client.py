@@ -1,0 +1,18 @@
+import django
+from mysite import celery_app as app
+
+django.setup()
+from celery import chord, group
+from django_celery_results.models import TaskResult
+from shop.tasks import add, fail, total
+
+print(type(app.backend).__name__)
+result = add.apply_async((1, 2), argsrepr="hidden")
+print(result.get(timeout=40), repr(fail.delay().get(timeout=40, propagate=False)))
+print(chord([add.s(1, 1), add.s(2, 2)], total.s())().get(timeout=40))
+saved = group(add.s(1, 1), add.s(2, 2))().save()
+print(app.GroupResult.restore(saved.id).get(timeout=40))
+print(list(TaskResult.objects.filter(task_id=result.id).values_list("task_name", "task_args")))
+print(app.backend.get_task_meta(result.id).get("origin"))
+result.forget()
+print(app.AsyncResult(result.id).state)
