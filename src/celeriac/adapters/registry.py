@@ -53,7 +53,9 @@ def open_backend_class(
         return None
     if not isinstance(url, str):
         return _new_backend(url, f"{url.__module__}.{url.__qualname__}", options, app)
-    scheme = _scheme(url, BackendMisconfigured) if "://" in url or "." not in url else url
+    if "://" not in url and "." in url:  # a dotted path
+        return _new_backend(_load(aliases.get(url, url), url, BackendMisconfigured), url, options, app)
+    scheme = _scheme(url, BackendMisconfigured)
     path = (
         aliases.get(scheme)
         or BACKEND_ALIASES.get(scheme)

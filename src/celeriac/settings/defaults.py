@@ -110,7 +110,7 @@ _ROWS: tuple[Setting, ...] = (
     Setting("broker_vhost", "any?", None, "BROKER_VHOST", _MOOT, "put it in broker_url"),
     Setting("broker_write_url", "any?", None, "BROKER_WRITE_URL", _USED, "broker URL for publishing; None: broker_url"),
     # cache
-    Setting("cache_backend", "any?", None, "CELERY_CACHE_BACKEND", _USED, 'with result_backend="cache": the URL, such as memcached://host:11211/'),
+    Setting("cache_backend", "any?", None, "CELERY_CACHE_BACKEND", _USED, 'with result_backend="cache": the URL, such as memcached://host:11211/; with django-cache: a key of CACHES'),
     Setting("cache_backend_options", "map", {}, "CELERY_CACHE_BACKEND_OPTIONS", _USED, "arguments of the pymemcache client"),
     # cassandra
     Setting("cassandra_auth_kwargs", "any?", None, "CASSANDRA_AUTH_KWARGS", _LATER, "arguments of the auth provider"),

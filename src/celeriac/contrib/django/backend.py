@@ -26,13 +26,11 @@ from celeriac.wire.serialization.serializers import JSON
 
 log = logging.getLogger("celeriac.django")
 
-_PACKAGE = "django.tasks" if django.VERSION >= (6, 0) else "django_tasks"
+_PACKAGE = "django.tasks" if django.VERSION[0] >= 6 else "django_tasks"
 _api, _backends, _signals, _exceptions = (
     importlib.import_module(f"{_PACKAGE}.{name}") for name in ("base", "backends.base", "signals", "exceptions")
 )
-_normalize = import_string(
-    f"{'django.utils.json' if django.VERSION >= (6, 0) else 'django_tasks.utils'}.normalize_json"
-)
+_normalize = import_string(f"{'django.utils.json' if django.VERSION[0] >= 6 else 'django_tasks.utils'}.normalize_json")
 _HEADER = "django_task"
 _registered: set[str] = set()
 
