@@ -63,6 +63,7 @@ OPTIONAL = {
     ("django_tasks", "celeriac.contrib.django"),
     ("ephem", "celeriac.schedules.sun"),
     ("pymemcache", "celeriac.adapters.memcached"),
+    ("sqlalchemy", "celeriac.adapters.sql"),
     ("pytest", "celeriac.testing"),
     ("celeriac_pytest", "celeriac.contrib.pytest"),
     ("hypothesis", "celeriac.testing"),

@@ -1,6 +1,7 @@
 """Puts the tests of the shipped suites into this project's tiers."""
 
 import os
+import re
 import sys
 from pathlib import Path
 
@@ -28,7 +29,11 @@ PROOF_TESTS = (
 )
 """The shipped suites cannot use our marks, which other projects do not register."""
 
+COSTLY_ON_SQL = re.compile(r"(?<!killed_)process|death_of|random_histories|thousands|many_threads|removed_by_and_by")
+
 
 def pytest_itemcollected(item: pytest.Item) -> None:
-    if item.name in PROOF_TESTS:
+    # Each client process and each history costs about a second with SQLAlchemy.
+    is_costly = item.path.name == "test_sql.py" and COSTLY_ON_SQL.search(item.name)
+    if item.name in PROOF_TESTS or is_costly:
         item.add_marker(pytest.mark.proof)

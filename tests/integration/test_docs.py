@@ -33,7 +33,11 @@ _SHOWN = re.compile(r"^\$ python \w+\.py\n(.+?)(?=^[$`])", re.MULTILINE | re.DOT
 _LINK = re.compile(r"\]\(([^)#\s]*)(?:#([^)]*))?\)")
 _HEADING = re.compile(r"^#+ (.+)$", re.MULTILINE)
 
-_SERVERS = {"redis://localhost:6379/0": "redis_url", "amqp://guest:guest@localhost:5672//": "rabbit_url"}
+_SERVERS = {
+    "redis://localhost:6379/0": "redis_url",
+    "amqp://guest:guest@localhost:5672//": "rabbit_url",
+    "postgresql://localhost/shop": "postgres_url",
+}
 """Addresses on pages, and the fixtures that stand for them."""
 
 

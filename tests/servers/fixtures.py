@@ -147,3 +147,39 @@ def rabbit_of_stages(tmp_path_factory: pytest.TempPathFactory, pytestconfig: pyt
     server.start()
     yield server
     server.kill()
+
+
+# SQLAlchemy is imported only by the tests that use these.
+
+
+@pytest.fixture(scope="session")
+def postgres_server() -> Iterator[Any]:
+    """A PostgreSQL for this test process. Leave it running."""
+    from servers.sql import PostgresServer
+
+    with PostgresServer() as server:
+        yield server
+
+
+@pytest.fixture
+def postgres_url(postgres_server: Any) -> str:
+    """The address of an empty PostgreSQL database."""
+    return postgres_server.new_database()
+
+
+@pytest.fixture(scope="session")
+def mariadb_server() -> Iterator[Any]:
+    """A MariaDB for this test process. Leave it running."""
+    from servers.sql import MariaDbServer
+
+    with MariaDbServer() as server:
+        yield server
+
+
+@pytest.fixture(scope="session")
+def pgbouncer_server(postgres_server: Any) -> Iterator[Any]:
+    """A PgBouncer in transaction mode in front of `postgres_server`."""
+    from servers.sql import PgBouncer
+
+    with PgBouncer(postgres_server) as server:
+        yield server

@@ -20,7 +20,7 @@ WAITING: dict[str, str] = {
 INSIDE: dict[str, tuple[str, str]] = {
     "celery.app": ("annotations autoretry builtins routes", "use the settings and options that they serve"),
     "celery.backends": (
-        """arangodb asynchronous azureblockblob cache cassandra consul cosmosdbsql couchbase couchdb database dynamodb
+        """arangodb asynchronous azureblockblob cache cassandra consul cosmosdbsql couchbase couchdb dynamodb
         elasticsearch filesystem gcs mongodb redis rpc s3""",
         "select a result store by its URL, in result_backend",
     ),

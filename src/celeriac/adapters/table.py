@@ -38,6 +38,14 @@ _AMQP_SETTINGS = (
     "control_queue_ttl",
 )  # fmt: skip
 
+SQL_SCHEMES = (
+    "postgresql", "postgresql+*", "postgres", "mysql", "mysql+*", "mariadb", "mariadb+*", "sqla+*", "sqlalchemy+*",
+)  # fmt: skip
+_SQL_SETTINGS = (
+    "database_url", "database_engine_options", "database_engine_callback", "database_table_names",
+    "database_table_schemas",
+)  # fmt: skip
+
 BROKERS: tuple[Adapter, ...] = (
     Adapter(
         "amqp",
@@ -61,6 +69,7 @@ BROKERS: tuple[Adapter, ...] = (
         several_urls=True,
         exchanges=True,
     ),
+    Adapter("sql", SQL_SCHEMES, "sql.broker:SqlBroker", "sqlalchemy", keeps_results=True),
     Adapter("sqlite", ("sqlite",), "sqlite.broker:SqliteBroker", keeps_results=True),
     Adapter("sqs", ("sqs",), "sqs:SqsBroker", "sqs", needs_state=True),
 )
@@ -79,6 +88,13 @@ BACKENDS: tuple[Adapter, ...] = (
     Adapter("memory", ("memory", "cache+memory"), "memory.backend:MemoryBackend"),
     Adapter("redis", REDIS_SCHEMES, "redis.backend:RedisBackend", "redis"),
     Adapter("rpc", ("rpc",), "amqp.rpc.backend:RpcBackend"),
+    Adapter(
+        "sql",
+        ("db", "db+*", "database", "database+*", *SQL_SCHEMES),
+        "sql.backend:SqlBackend",
+        "sqlalchemy",
+        _SQL_SETTINGS,
+    ),
     Adapter("sqlite", ("sqlite",), "sqlite.backend:SqliteBackend"),
 )
 """The built-in result backends, sorted by name."""

@@ -74,7 +74,7 @@ from celeriac.model.urls import mask_url
 from celeriac.result import AsyncResult as Result
 from celeriac.result import ResultBase
 from celeriac.result import ResultSet as Results
-from celeriac.result.backend import DisabledBackend, ResultStore
+from celeriac.result.backend import ResultStore, store_class
 from celeriac.result.groups import BoundGroupResult
 from celeriac.runtime.dispatch import Signal
 from celeriac.runtime.fork import after_fork_each
@@ -618,6 +618,9 @@ class Celeriac(MissingAttributeHints):
         self, name: str, args: Sequence[Any] | None, kwargs: Mapping[str, Any] | None, options: dict[str, Any]
     ) -> Result[Any]:
         """Send the task `name`. If it is registered in this app, its options are used as defaults."""
+        if "transaction" in options:
+            with self.batch(options.pop("transaction")):
+                return self._send_by_name(name, args, kwargs, options)
         if self.conf["task_always_eager"]:
             warnings.warn(
                 "task_always_eager has no effect on send_task; the task is sent to the broker",
@@ -654,12 +657,13 @@ class Celeriac(MissingAttributeHints):
 
     subtask = signature
 
-    def batch(self) -> LoopAwareBatchBlock:
+    def batch(self, transaction: object = None) -> LoopAwareBatchBlock:
         """Return a context manager that publishes all tasks sent inside it as one batch when it exits.
 
         Nothing is sent if the block raises. On an event loop, use ``async with app.batch():``, which does not block.
+        `transaction` is as for `Task.apply_async`.
         """
-        return LoopAwareBatchBlock(self.producer)
+        return LoopAwareBatchBlock(self.producer, transaction)
 
     def router(self) -> Router:
         """Return the router for the current settings."""
@@ -690,7 +694,7 @@ class Celeriac(MissingAttributeHints):
         own: ResultStore | None = self.result_consumer.user_backend()
         if own is not None:
             return own
-        kind = ResultStore if self.result_consumer.keeps_results() else DisabledBackend
+        kind = store_class(self)
         if type(self._backend) is not kind:
             self._backend = kind(self)
         return self._backend

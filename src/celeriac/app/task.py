@@ -163,7 +163,8 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
                 - Routing: ``queue``, ``exchange``, ``routing_key``, ``priority`` (a number, ``"low"``, ``"normal"`` or
                   ``"high"``).
                 - Message: ``serializer``, ``compression``, ``headers``, ``argsrepr``, ``kwargsrepr``.
-                - Publishing: ``retry``, ``retry_policy``.
+                - Publishing: ``retry``, ``retry_policy``, ``transaction`` (a session or connection on a SQL broker's
+                  database; the task is sent if and when that commits).
                 - Result: ``ignore_result``, ``reply_to``, ``root_id``, ``parent_id``, ``group_id``, ``add_to_parent``.
 
         Returns:
@@ -177,6 +178,10 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
             BrokerUnavailable: The broker cannot be reached.
             BrokerRejected: The broker refused the message.
         """
+        if options and "transaction" in options:
+            with self.app.batch(options.pop("transaction")):
+                # Not `self.apply_async`, because an override has already run.
+                return TaskBase.apply_async(self, args, kwargs, task_id, producer, link, link_error, shadow, **options)
         if args is None:
             args = ()
         elif not isinstance(args, (tuple, list)):

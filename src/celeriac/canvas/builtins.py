@@ -4,19 +4,25 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from typing import Any
 
 from celeriac.canvas.chord_signature import chord
 from celeriac.canvas.factories import signature
 from celeriac.canvas.maps import chunks
 from celeriac.client.protocols import AppLike
-from celeriac.result import result_from_tuple
+from celeriac.model.errors import BackendUnavailable, ChordError
+from celeriac.model.states import PROPAGATE_STATES, SUCCESS
+from celeriac.result import ResultSet, result_from_tuple
+from celeriac.worker.child.chords import retry_backend_call
 
 
 def add_built_in_tasks(app: Any) -> None:
     """Register the built-in tasks with an app."""
     for name, body in _BODIES.items():
         app.task(name=f"celery.{name}", bind=True, typing=False)(body)
+    options = {"max_retries": None, "ignore_result": True, "store_errors_even_if_ignored": True}
+    app.task(name="celery.chord_unlock", bind=True, typing=False, **options)(_chord_unlock)
 
 
 def _accumulate(_self: Any, *args: Any, index: int | None = None) -> Any:
@@ -70,6 +76,36 @@ def _group(self: Any, tasks: Sequence[Any], result: Any, group_id: str, partial_
 def _chord(self: Any, header: Any, body: Any, partial_args: Sequence[Any] = (), **_: Any) -> Any:
     """Send a chord for a protocol 1 client."""
     return chord(header, body, app=self.app).apply_async(partial_args)
+
+
+def _chord_unlock(self: Any, group_id: str, callback: Mapping[str, Any], **kwargs: Any) -> Any:
+    """Poll the header of a chord that a Celery client sent, and pass its results to the body.
+
+    Once the header is ready, the task retries one last time as the step before the body. The body is therefore sent,
+    or failed, in the same commit as the acknowledgement.
+    """
+    header = self.app.GroupResult(group_id, [result_from_tuple(each, self.app) for each in kwargs["result"]])
+    if kwargs.get("is_last"):
+        return _header_values(header)
+    limit = kwargs.get("max_retries")
+    with suppress(BackendUnavailable):  # poll again
+        if header.ready() or (limit is not None and self.request.retries >= limit):
+            options = dict(callback.get("options") or {})
+            self.request.chain = [*(options.pop("chain", None) or ()), {**callback, "options": options}]
+            last = {**kwargs, "is_last": True}
+            raise self.retry(kwargs=last, countdown=0, link_error=options.get("link_error"))
+    raise self.retry(countdown=kwargs.get("interval") or self.app.conf["result_chord_retry_interval"] or 1.0)
+
+
+def _header_values(result: Any) -> Any:
+    """Return the value of a result, or a list for a group. Raises ChordError unless all tasks have succeeded."""
+    if isinstance(result, ResultSet):
+        return [_header_values(each) for each in result.results]
+    state = retry_backend_call(lambda: result.state)
+    if state != SUCCESS:
+        cause = f"raised {result.result!r}" if state in PROPAGATE_STATES else f"is still {state} after max_retries"
+        raise ChordError(f"Dependency {result.id} {cause}")
+    return result.result
 
 
 def _chain(self: Any, *_args: Any, **_kwargs: Any) -> Any:

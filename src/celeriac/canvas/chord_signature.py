@@ -135,7 +135,8 @@ class chord(Signature[R], node=Chord):  # noqa: N801 - Celery's public name
                 errors.
         """
         lazy, app = self._lazy, self.app
-        if lazy is None or is_empty(lazy[0].body) or current_batch() is not None or app.conf["task_always_eager"]:
+        is_batched = current_batch() is not None or "transaction" in options
+        if lazy is None or is_empty(lazy[0].body) or is_batched or app.conf["task_always_eager"]:
             return super().apply_async(args, kwargs, route_name, **options)
         result: AsyncResult[R] = stream_chord(*lazy, app, tuple(args or ()), kwargs or {}, options)
         return result

@@ -16,6 +16,7 @@ from celeriac.client.blocking import blocking_detector, count_internal_frames, r
 from celeriac.client.calls import make_message
 from celeriac.client.embedded_calls import check_workflow
 from celeriac.client.options import resolve_options_by_name
+from celeriac.client.producer import BatchBlock
 from celeriac.client.protocols import AppLike
 from celeriac.core.prepare import check_deferred_options
 from celeriac.core.workflow.start import BeginChord, SendCall, StartAction, freeze, handle_of, options_of, starts
@@ -59,6 +60,9 @@ def send_node(
 
     Raises the same errors as `Task.apply_async`, in which case nothing was sent.
     """
+    if "transaction" in options:
+        with BatchBlock(app.producer, options["transaction"]):
+            return send_node(node, app, args, kwargs, without(options, "transaction"))
     if isinstance(node, Leaf):
         leaf = with_links(node, options)
         assert isinstance(leaf, Leaf)
@@ -143,6 +147,8 @@ async def aapply_node(
     """Send a workflow like `send_node`, without blocking the event loop. Concurrent sends are published together."""
     if app.conf["task_always_eager"]:
         return await run_in_thread(lambda: send_node(node, app, args, kwargs, options))
+    if "transaction" in options:  # the caller's connection must stay on the caller's thread
+        return send_node(node, app, args, kwargs, options)
     if isinstance(node, Leaf):
         if resolve_options_by_name(app, node.task).policy.unique is not None:
             return await run_in_thread(lambda: send_node(node, app, args, kwargs, options))

@@ -18,8 +18,10 @@ from typing import TYPE_CHECKING, TypeVar
 from celeriac.client.retry_policy import NO_RETRIES, RETRY_CUTOFF_FRACTION, PublishRetries, publish_retries
 from celeriac.model.blobs import Outlet
 from celeriac.model.context import TASK_SCOPED
+from celeriac.model.errors import BrokerRejected
 from celeriac.model.message import Message
 from celeriac.model.ports import Broker
+from celeriac.model.server import Transactional
 from celeriac.model.shield import shield
 from celeriac.runtime.fork import after_fork, after_fork_each
 
@@ -40,8 +42,10 @@ class Batch:
     Threads and coroutines started inside the block add to the batch while it is open. Afterwards they publish at once.
     """
 
-    def __init__(self, sender: MessageProducer, outer: Batch | None) -> None:
+    def __init__(self, sender: MessageProducer, outer: Batch | None, transaction: object = None) -> None:
         self.sender = sender
+        self.transaction = transaction
+        """The caller's database transaction in which the messages are stored, if any."""
         self.outer = outer
         self.retries = NO_RETRIES
         self.on_published: list[Callable[[], None]] = []
@@ -99,11 +103,12 @@ class BatchBlock:
     """The context manager behind ``with app.batch():`` and ``async with app.batch():``.
 
     Messages that the thread or coroutine sends inside the block are published together at its end. If the block raises,
-    nothing is sent. A nested batch joins the outer one.
+    nothing is sent. A nested batch joins the outer one, unless it has a `transaction`.
     """
 
-    def __init__(self, sender: MessageProducer) -> None:
+    def __init__(self, sender: MessageProducer, transaction: object = None) -> None:
         self._sender = sender
+        self._transaction = transaction
         self._entered: list[tuple[Batch, Token[Batch | None]] | None] = []
 
     def _end(self, error: object) -> Batch | None:
@@ -118,7 +123,7 @@ class BatchBlock:
         return batch
 
     def __enter__(self) -> None:
-        self._entered.append(self._sender.begin_batch())
+        self._entered.append(self._sender.begin_batch(self._transaction))
 
     def __exit__(self, kind: object, error: object, trace: object) -> None:
         batch = self._end(error)
@@ -243,6 +248,11 @@ class MessageProducer:
 
     def send_now(self, message: Message, retries: PublishRetries) -> None:
         """Publish a message at once, even inside a batch. Raises as `send` does."""
+        batch = self._own_batch()
+        if batch is not None and batch.is_open and batch.transaction is not None:
+            raise BrokerRejected(
+                f"transaction: {message.task} has unique_for, which a rollback cannot undo; send it after the commit"
+            )
         self._publish([message], retries)
 
     async def asend(self, message: Message, retries: PublishRetries) -> None:
@@ -303,25 +313,31 @@ class MessageProducer:
         batch = self._own_batch()
         return batch is not None and batch.holds(task_ids)
 
-    def begin_batch(self) -> tuple[Batch, Token[Batch | None]] | None:
+    def begin_batch(self, transaction: object = None) -> tuple[Batch, Token[Batch | None]] | None:
         """Start collecting the caller's messages. Return the batch and its context token, or None if one is open."""
         batch = self._own_batch()
-        if batch is not None and batch.is_open:
+        if batch is not None and batch.is_open and transaction is None:
             return None
-        batch = Batch(self, _batch.get())
+        batch = Batch(self, _batch.get(), transaction)
         return batch, _batch.set(batch)
 
     def send_batch(self, batch: Batch) -> None:
         """Close a batch and publish its messages."""
         messages = batch.end()
-        if messages:
+        if not messages:
+            return
+        if batch.transaction is None:
             self._publish(messages, batch.retries)
-            _call_all(batch.on_published)
+        else:
+            self._publish_in(batch.transaction, messages)
+        _call_all(batch.on_published)
 
     async def asend_batch(self, batch: Batch) -> None:
         """Close a batch and publish its messages without blocking the event loop."""
         messages = batch.end()
-        if messages:
+        if batch.transaction is not None:
+            self.send_batch(batch)  # the caller's connection must stay on the caller's thread
+        elif messages:
             await (self._async_producer or self._make_async_producer()).send(messages, batch.retries)
             _call_all(batch.on_published)
 
@@ -347,6 +363,19 @@ class MessageProducer:
             self._attempt(messages)
         except retries.errors as exc:
             self._retry_publish(messages, retries, exc, began_at)
+
+    def _publish_in(self, transaction: object, messages: Sequence[Message]) -> None:
+        """Store messages in the caller's transaction. There are no retries, because an error aborts a transaction."""
+        broker = self.broker()
+        if not isinstance(broker, Transactional):
+            raise BrokerRejected(
+                f"transaction: the {broker.facts.name} broker cannot join a database transaction; set broker_url to "
+                "your PostgreSQL or MySQL database, or send the task after the commit"
+            )
+        if self.on_sending is not None:
+            self.on_sending()
+        broker.publish_in(transaction, messages if self.offload_bodies is None else self.offload_bodies(messages))
+        self._notify_sent(messages)
 
     def _attempt(self, messages: list[Message]) -> None:
         """Publish once, shielded from time limits, which could leave a broker half open or a lock held forever."""

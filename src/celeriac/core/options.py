@@ -31,6 +31,7 @@ CALL_OPTIONS: frozenset[str] = frozenset(
         "headers",
         "retry",
         "retry_policy",
+        "transaction",
         "ignore_result",
         "time_limit",
         "soft_time_limit",

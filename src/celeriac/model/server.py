@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Protocol, runtime_checkable
+from typing import Any, Protocol, runtime_checkable
 
 from celeriac.model.entities import Exchange, Queue
 from celeriac.model.message import Message, Receipt
@@ -121,6 +121,20 @@ class Deduplicating(Protocol):
         """Publish the messages that follow from a delivery, marked so that those of a repeated run are recognised.
 
         Publishes nothing if the receipt is stale. Raises as `Broker.publish`.
+        """
+        ...
+
+
+@runtime_checkable
+class Transactional(Protocol):
+    """A broker in a database that callers also use for their own data. Optional."""
+
+    def publish_in(self, transaction: Any, messages: Sequence[Message]) -> None:
+        """Store messages in the caller's transaction, which the caller commits or rolls back.
+
+        Raises:
+            BrokerRejected: `transaction` does not belong to the broker's database, or a message is refused.
+            BrokerUnavailable: The transaction has failed. The caller must roll it back.
         """
         ...
 

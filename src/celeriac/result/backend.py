@@ -11,10 +11,11 @@ import warnings
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, ClassVar
 
+from celeriac.adapters.table import backend_row
 from celeriac.client.protocols import AppLike
 from celeriac.model import states
 from celeriac.model.context import Context, get_current_run
-from celeriac.model.errors import NoEffectWarning, TaskRevokedError
+from celeriac.model.errors import DecodeError, NoEffectWarning, TaskRevokedError
 from celeriac.model.message import Record
 from celeriac.model.ports import Backend
 from celeriac.model.shield import shielded
@@ -55,7 +56,7 @@ def write_state(
         record = encode_state(head, state, meta, time.time(), traceback)
     backend = app.result_consumer.backend()
     if run is not None and run.started is not None:
-        if run.started.is_followed or not _is_written(backend, run.started.record):
+        if run.started.is_followed or not _is_written(app, backend, run.started.record):
             # Use the same channel as STARTED, which preserves the order. A time limit must not interrupt the write.
             run.started.is_followed = True
             shielded(run.started.write)(record)
@@ -68,17 +69,25 @@ def _is_exception(meta: Any) -> bool:
     return isinstance(meta, BaseException) or (isinstance(meta, Mapping) and "exc_type" in meta)
 
 
-def _is_written(backend: Backend, started: Record) -> bool:
+def _is_written(app: AppLike, backend: Backend, started: Record) -> bool:
     """Wait briefly for STARTED to be stored, and return True if it is. A later write would replace the user's state."""
     if backend.facts.addressed:  # only the client that waits for the result can read it
         return False
     end = time.monotonic() + _START_WAIT_S
     while time.monotonic() < end:
         found = backend.read([started.id])[0]
-        if found is not None and found.payload == started.payload:
+        # A store with one column per field returns the same fields in other bytes.
+        if found is not None and (found.payload == started.payload or _same_result(app, found, started)):
             return True
         time.sleep(_START_POLL_S)
     return False
+
+
+def _same_result(app: AppLike, one: Record, other: Record) -> bool:
+    try:
+        return one.state == other.state and bool(app.decode_result(one).result == app.decode_result(other).result)
+    except DecodeError:
+        return False
 
 
 def make_record_head(app: AppLike, task_id: str, request: Context | None) -> RecordHead:
@@ -336,6 +345,17 @@ class ResultStore(MissingAttributeHints):
 
 class DisabledBackend(ResultStore):
     """The `app.backend` of an app that stores no results. Programs detect this case with `isinstance`."""
+
+
+STORE_CLASSES: dict[str, type[ResultStore]] = {}
+"""By adapter name, the class of `app.backend`. The ``celery`` shim adds Celery's classes when they are imported."""
+
+
+def store_class(app: AppLike) -> type[ResultStore]:
+    """Return the class of an app's `backend`."""
+    if not app.result_consumer.keeps_results():
+        return DisabledBackend
+    return STORE_CLASSES.get(backend_row(backend_url(app.conf)).name, ResultStore) if STORE_CLASSES else ResultStore
 
 
 def _warn_of_workflow(request: Context | None) -> None:

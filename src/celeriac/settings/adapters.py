@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
@@ -48,6 +49,10 @@ DEFAULT_URL = "sqlite:///celeriac.db"
 """The broker and result backend of an unconfigured app: a file in the working directory."""
 
 
+_SQLALCHEMY_SQLITE = re.compile(r"^(?:sqla|sqlalchemy)\+sqlite(?:\+pysqlite)?:", re.IGNORECASE)
+"""Celery's scheme for a queue in a SQLite file, which the embedded broker serves."""
+
+
 def broker_url(conf: Settings, for_writing: bool = False) -> str:
     """Return the broker URL for consuming or, with `for_writing`, for publishing."""
     url = conf["broker_write_url" if for_writing else "broker_read_url"] or conf["broker_url"] or DEFAULT_URL
@@ -59,7 +64,7 @@ def broker_url(conf: Settings, for_writing: bool = False) -> str:
         if len(urls) != 1:
             raise BrokerMisconfigured("broker_url: several URLs (failover) are planned for a later version; give one")
         url = urls[0]
-    return str(url)
+    return _SQLALCHEMY_SQLITE.sub("sqlite:", str(url))
 
 
 def backend_url(conf: Settings) -> Any:
@@ -76,13 +81,15 @@ def backend_url(conf: Settings) -> Any:
 
 def make_broker(conf: Settings, for_writing: bool = False, url: str | None = None) -> Broker:
     """Return a new, unopened broker for `url` or the configured URL. Raises BrokerMisconfigured."""
-    url = broker_url(conf, for_writing) if url is None else url
+    url = broker_url(conf, for_writing) if url is None else _SQLALCHEMY_SQLITE.sub("sqlite:", url)
     row = broker_row(url)
     options = _broker_options(conf, row)
     results = backend_url(conf)
     if row.name and row.name == backend_row(results).name:
         # On the same server, broker and backend may share transactions.
         options["result_backend"] = {"url": results, "options": _backend_options(conf)}
+    elif row.name == "sql":
+        options["result_backend"] = None  # it would otherwise create the result tables
     if row.exchanges:
         options["entities"] = lambda: conf.derived(make_entities)
     if row.needs_state:
@@ -143,6 +150,8 @@ def make_state_store(conf: Settings, needed_by: str) -> Backend:
 def _own_options(conf: Settings) -> dict[str, Any]:
     """Return the options of a store on the broker's server."""
     given = conf["broker_transport_options"]
+    if broker_row(broker_url(conf)).name == "sql":
+        return {**_options(conf), **given}
     names = [name for name in given if name in (*_CONNECTION_OPTIONS, "global_keyprefix") or name.startswith("ssl")]
     return {**_options(conf), **_tls(conf["broker_use_ssl"]), **{name: given[name] for name in names}}
 
@@ -213,6 +222,11 @@ def _redis_backend_options(conf: Settings) -> dict[str, Any]:
     return options | _tls(conf["redis_backend_use_ssl"])
 
 
+def _sql_backend_options(conf: Settings) -> dict[str, Any]:
+    """A backend that defaults to the broker's database also connects like the broker."""
+    return dict(conf["broker_transport_options"]) if conf["result_backend"] is None else {}
+
+
 def _rpc_options(conf: Settings) -> dict[str, Any]:
     """Return the options of a backend that sends results through the broker."""
     broker = {"url": broker_url(conf), "options": _broker_options(conf, broker_row("amqp"))}
@@ -232,6 +246,7 @@ _BROKER_OPTIONS: Mapping[str, Callable[[Settings], dict[str, Any]]] = {"amqp": _
 _BACKEND_OPTIONS: Mapping[str, Callable[[Settings], dict[str, Any]]] = {
     "redis": _redis_backend_options,
     "rpc": _rpc_options,
+    "sql": _sql_backend_options,
 }
 """By adapter name, options that are computed from the settings. `Adapter.settings` covers those that are copied."""
 

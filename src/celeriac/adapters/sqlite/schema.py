@@ -110,7 +110,10 @@ def version_of(conn: sqlite3.Connection) -> int:
     if application_id == APPLICATION_ID:
         row = conn.execute("select value from meta where name='schema'").fetchone()
         return int(row[0]) if row else 0
-    (tables,) = conn.execute("select count(*) from sqlite_master").fetchone()
+    # Celery's sqla+sqlite transport may have used the file before. Its tables are left for `celeriac migrate`.
+    (tables,) = conn.execute(
+        "select count(*) from sqlite_master where tbl_name not in ('kombu_queue', 'kombu_message', 'sqlite_sequence')"
+    ).fetchone()
     if tables:
         raise StoreMisconfigured("the database belongs to another program; give the queue a file of its own")
     return 0

@@ -43,7 +43,10 @@ from celeriac.testing.chaos.workers import COMMAND, ChaosCluster, ChaosError, Ch
 from celeriac.wire.records import decode_record
 
 _REDIS = frozenset({"redis", "rediss", "valkey", "valkeys", "redis+socket", "unix"})
-SUPPORTED_SCHEMES = frozenset({"sqlite"}) | _REDIS | frozenset(AMQP_SCHEMES)
+_POSTGRESQL = frozenset(
+    f"{prefix}postgresql{driver}" for prefix in ("", "sqla+", "sqlalchemy+") for driver in ("", "+psycopg", "+psycopg2")
+)
+SUPPORTED_SCHEMES = frozenset({"sqlite"}) | _POSTGRESQL | _REDIS | frozenset(AMQP_SCHEMES)
 """URL schemes of the stores that have an audit log, which the chaos test needs."""
 _BATCH = 500
 """Tasks per `app.batch()`, typical of a busy client."""
@@ -275,6 +278,10 @@ def _make_audit_log(url: str, mark: str, ids: Sequence[str]) -> tuple[str, Audit
     if scheme == "sqlite":
         path = str(Path(database_path(url)).absolute())
         return f"sqlite:///{path}", SqliteAuditLog(path, mark, id_length)
+    if scheme in _POSTGRESQL:
+        from celeriac.adapters.sql.audit import SqlAuditLog  # loads SQLAlchemy
+
+        return url, SqlAuditLog(url, mark)
     if scheme in _REDIS:
         from celeriac.adapters.redis.audit import RedisAuditLog  # loads the driver
 
@@ -283,7 +290,9 @@ def _make_audit_log(url: str, mark: str, ids: Sequence[str]) -> tuple[str, Audit
         from celeriac.adapters.amqp.audit import AmqpAuditLog  # loads the codec
 
         return url, AmqpAuditLog(url, mark, len(ids))
-    raise ChaosError(f"chaos cannot detect duplicate completions on {scheme}; use SQLite, Redis or RabbitMQ")
+    raise ChaosError(
+        f"chaos cannot detect duplicate completions on {scheme}; use SQLite, PostgreSQL, Redis or RabbitMQ"
+    )
 
 
 def _worker_options(plan: ChaosPlan) -> tuple[str, ...]:

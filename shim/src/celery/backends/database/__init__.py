@@ -1,0 +1,69 @@
+"""The SQL result backend as programs see it that read its tables themselves, such as Airflow."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from typing import Any, TypeVar
+
+import sqlalchemy as sa
+from sqlalchemy import orm
+
+from celeriac import states
+from celeriac.result.backend import STORE_CLASSES, ResultStore
+from celeriac.wire.exceptions import exception_from
+from celery.backends.database.models import Row, Task, TaskSet
+
+__all__ = ["DatabaseBackend", "Task", "TaskSet", "retry", "session_cleanup"]
+
+T = TypeVar("T")
+
+
+@contextmanager
+def session_cleanup(session: orm.Session) -> Iterator[None]:
+    """Close the session at the end of the block, which rolls back whatever was not committed."""
+    with session:
+        yield
+
+
+def retry(function: Callable[..., T]) -> Callable[..., T]:
+    """Decorate a function to be tried up to ``max_retries`` times (a keyword argument, default 3) on database errors."""
+
+    @functools.wraps(function)
+    def retrying(*args: Any, max_retries: int = 3, **kwargs: Any) -> T:
+        for _ in range(max_retries - 1):
+            with suppress(sa.exc.DBAPIError, sa.exc.InvalidRequestError, orm.exc.StaleDataError):
+                return function(*args, **kwargs)
+        return function(*args, **kwargs)
+
+    return retrying
+
+
+class DatabaseBackend(ResultStore):
+    """The class of `app.backend` if results are in a SQL database."""
+
+    def ResultSession(self) -> orm.Session:  # noqa: N802 - Celery's public name
+        """Return a new session on the result database, whose tables then exist."""
+        engine = self.app.result_consumer.backend().database.check_open()
+        level = "SERIALIZABLE" if engine.name == "sqlite" else "READ COMMITTED"
+        return orm.Session(engine.execution_options(isolation_level=level))
+
+    @functools.cached_property
+    def task_cls(self) -> type[Any]:
+        """The model of the table that `database_table_names` and `database_table_schemas` select."""
+        table = self.app.result_consumer.backend().results.tasks.table
+        if table.fullname == Task.__tablename__:
+            return Task
+        model = type("Task", (), {"to_dict": Row.to_dict})
+        orm.registry().map_imperatively(model, Task.__table__.to_metadata(sa.MetaData(), table.schema, name=table.name))
+        return model
+
+    def meta_from_decoded(self, meta: dict[str, Any]) -> dict[str, Any]:
+        """Return `meta`, in which the description of an exception is replaced by the exception."""
+        if meta["status"] in states.EXCEPTION_STATES and isinstance(meta.get("result"), Mapping):
+            meta["result"] = exception_from(meta["result"])
+        return meta
+
+
+STORE_CLASSES["sql"] = DatabaseBackend

@@ -1,0 +1,1 @@
+"""The broker and result backend for SQL databases, built on SQLAlchemy Core."""

@@ -1,0 +1,111 @@
+"""Queue administration in SQL tables. Each function runs on the caller's connection."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from typing import Any
+
+import sqlalchemy as sa
+
+from celeriac.adapters.sql.database import batches, put
+from celeriac.adapters.sql.dialects import NOW
+from celeriac.adapters.sql.messages import decode_message, in_state, m, notify_queues
+from celeriac.adapters.sql.schema import CLAIMED, DEAD, DELAYED, PARKED, READY, cancellation, message, paused_queue
+from celeriac.model.message import DeadLetter, Depth, Waiting, WaitingState
+
+_IS_DUE = in_state(DELAYED) & (m.due_at <= NOW)
+"""Such a message counts as ready, although only a consumer changes its state."""
+_IS_BURIED = m.state.in_((DEAD, PARKED))
+_LISTED = sa.select(m.data, m.due_at, m.attempt, m.crashes)
+_VIEWS: dict[WaitingState, Any] = {
+    "ready": _LISTED.where(in_state(READY) | _IS_DUE).order_by(m.precedence, m.id),
+    "delayed": _LISTED.where(in_state(DELAYED), ~_IS_DUE).order_by(m.due_at, m.id),
+    "claimed": _LISTED.where(in_state(CLAIMED)).order_by(m.id),
+}
+
+
+def depth(conn: sa.Connection, queues: Sequence[str]) -> list[Depth]:
+    """Return the message counts of the named queues, or of all that have messages or are paused, sorted by name."""
+    query = sa.select(m.queue, m.state, sa.func.count(), sa.func.count(sa.case((_IS_DUE, 1))))
+    if queues:
+        query = query.where(m.state.in_(range(PARKED + 1)), m.queue.in_(queues))
+    counts = Counter[tuple[str, int]]()
+    for queue, state, total, due in conn.execute(query.group_by(m.state, m.queue)):
+        counts[queue, state] += total - due
+        counts[queue, READY] += due
+    paused = set(conn.scalars(sa.select(paused_queue.c.queue)))
+    return [
+        Depth(
+            q, counts[q, READY], counts[q, DELAYED], counts[q, CLAIMED], counts[q, DEAD], counts[q, PARKED], q in paused
+        )
+        for q in sorted(set(queues) or paused.union(queue for queue, _ in counts))
+    ]
+
+
+def peek(conn: sa.Connection, queue: str, limit: int, state: WaitingState | None) -> list[Waiting]:
+    """Return the next messages in delivery order, optionally only those in `state`."""
+    found: list[Waiting] = []
+    for name, view in _VIEWS.items():
+        if state in {None, name} and len(found) < limit:
+            for data, due_at, attempt, crashes in conn.execute(view.where(m.queue == queue).limit(limit - len(found))):
+                found.append(
+                    Waiting(decode_message(data), name, due_at if name == "delayed" else None, attempt, crashes)
+                )
+    return found
+
+
+def purge(conn: sa.Connection, queue: str) -> int:
+    """Delete the ready and delayed messages of a queue and return their number."""
+    return conn.execute(message.delete().where(m.state.in_((READY, DELAYED)), m.queue == queue)).rowcount
+
+
+def dead(conn: sa.Connection, queue: str | None, limit: int) -> list[DeadLetter]:
+    """Return dead letters, including parked ones, newest first."""
+    query = message.select().where(_IS_BURIED, sa.true() if queue is None else m.queue == queue)
+    return [
+        DeadLetter(decode_message(row.data), row.reason.decode(), row.due_at, row.crashes, row.state == PARKED)
+        for row in conn.execute(query.order_by(m.due_at.desc(), m.id.desc()).limit(max(limit, 0)))
+    ]
+
+
+def parked_tasks(conn: sa.Connection) -> set[str]:
+    """Return the task names of the parked messages."""
+    return set(conn.scalars(sa.select(m.task).where(in_state(PARKED)).distinct()))
+
+
+def revive(conn: sa.Connection, ids: Sequence[str], tasks: Sequence[str]) -> list[str]:
+    """Requeue the dead letters with these task ids and the parked messages of these tasks. Return their task ids."""
+    conditions = [_IS_BURIED & m.task_id.in_(some) for some in batches(ids)]
+    conditions += [in_state(PARKED) & m.task.in_(some) for some in batches(tasks)]
+    return [task_id for condition in conditions for task_id in _requeue(conn, condition)]
+
+
+def drop(conn: sa.Connection, ids: Sequence[str]) -> int:
+    """Delete dead letters and return their number."""
+    return sum(conn.execute(message.delete().where(_IS_BURIED, m.task_id.in_(some))).rowcount for some in batches(ids))
+
+
+def pause(conn: sa.Connection, queue: str, paused: bool) -> None:
+    """Pause or resume deliveries from a queue."""
+    conn.execute(paused_queue.delete().where(paused_queue.c.queue == queue))
+    if paused:
+        conn.execute(paused_queue.insert().values(queue=queue))
+    else:
+        notify_queues(conn, [queue])
+
+
+def cancel(conn: sa.Connection, ids: Sequence[str], keep_s: float) -> None:
+    """Mark tasks as cancelled and requeue their parked messages."""
+    for task_id in sorted(set(ids)):
+        put(conn, cancellation.c.task_id, task_id, keep_s=keep_s, expires_at=NOW + float(keep_s))
+    for some in batches(ids):
+        _requeue(conn, in_state(PARKED) & m.task_id.in_(some))
+
+
+def _requeue(conn: sa.Connection, condition: sa.ColumnElement[bool]) -> list[str]:
+    rows = conn.execute(sa.select(m.id, m.queue, m.task_id).where(condition).with_for_update()).all()
+    for keys in batches([row.id for row in rows]):
+        conn.execute(message.update().where(m.id.in_(keys)).values(state=READY, due_at=None, crashes=0, reason=None))
+    notify_queues(conn, (row.queue for row in rows))
+    return [row.task_id for row in rows]

@@ -1,0 +1,205 @@
+"""The result backend in a SQL database: ``db+postgresql://``, ``db+mysql://``, ``db+sqlite://``, ``db+oracle://``."""
+
+from __future__ import annotations
+
+import math
+import pkgutil
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import closing, suppress
+from typing import Any, TypeVar
+
+from celeriac.adapters.base.errors import STORE_ERRORS, StoreMisconfigured, StoreRejected
+from celeriac.adapters.base.kv import check_entry, check_key, check_swap, check_ttl
+from celeriac.adapters.sql import chords, kv, schema
+from celeriac.adapters.sql.database import BATCH_ROWS, Database
+from celeriac.adapters.sql.dialects import POSTGRESQL
+from celeriac.adapters.sql.listener import Listener
+from celeriac.adapters.sql.results import Results, result_channel
+from celeriac.adapters.sql.watch import SqlWatch
+from celeriac.model.chords import Header, Part, Whole
+from celeriac.model.facts import BackendFacts
+from celeriac.model.ids import random_id
+from celeriac.model.message import Record
+from celeriac.model.states import READY_STATES
+from celeriac.model.watch import Watch
+from celeriac.runtime.fork import after_fork_each
+
+T = TypeVar("T")
+
+_CLEAN_EACH_S = 60.0
+
+
+def backend_database(url: str, options: Mapping[str, Any]) -> tuple[Database, dict[str, Any]]:
+    """Return the unopened database of a result backend, and its options with the ``database_*`` settings applied."""
+    if url.lower() in {"db", "database", "db://", "database://"}:
+        url = options.get("database_url") or ""
+        if not url:
+            raise StoreMisconfigured("result_backend names no database; write db+URL, or set database_url")
+    callback = options.get("database_engine_callback")
+    try:
+        callback = pkgutil.resolve_name(callback) if isinstance(callback, str) else callback
+    except (ImportError, AttributeError, ValueError) as exc:
+        raise StoreMisconfigured(f"database_engine_callback: cannot import {callback!r}: {exc}") from exc
+    if callback is not None and not callable(callback):
+        raise StoreMisconfigured(f"database_engine_callback={callback!r} must be a function or its dotted path")
+    engine_options = {**(options.get("database_engine_options") or {}), **(options.get("engine_options") or {})}
+    merged = {"engine_callback": callback, **options, "engine_options": engine_options}
+    return Database(url, merged), merged
+
+
+class SqlBackend:
+    """The SQL result backend. Implements `Backend`, `Waiter`, `Joins` and `KvAtomic`.
+
+    Args:
+        url: A SQLAlchemy URL, optionally after ``db+``.
+        options: The ``database_*`` settings, and the options of `Database`, `Results` and `Listener`.
+    """
+
+    def __init__(self, url: str, options: Mapping[str, Any]) -> None:
+        self.database, options = backend_database(url, options)
+        self.results = Results(self.database, options)
+        self._may_create = options.get("create_tables", True)
+        self._listener = Listener(self.database, lambda: result_channel(self.address), options)
+        self._clean_at = -math.inf
+        self.renew_address()
+        _backends.add(self)
+        self._facts = BackendFacts(
+            name=self.database.family,
+            shared=self.database.is_shared,
+            durability="power" if self.database.is_shared else "none",
+            expires=True,
+            pushes=self._listener.is_possible,
+            store_id=self.database.store_id,
+        )
+
+    @property
+    def facts(self) -> BackendFacts:
+        """The capabilities of this backend."""
+        return self._facts
+
+    @property
+    def address(self) -> str:
+        """The `reply_to` value with which this process is notified of results. It differs in a forked child."""
+        return self._address
+
+    def renew_address(self) -> None:
+        """Choose a new address."""
+        self._address = random_id()
+
+    def open(self) -> None:
+        """Connect, and create the tables that are missing. Idempotent."""
+        self.database.open(self._prepare)
+
+    def _prepare(self) -> None:
+        self.results.prepare()
+        schema.prepare(self.database, schema.RESULTS, self._may_create)
+
+    def close(self) -> None:
+        """Close all connections. Idempotent."""
+        self.database.close()
+        self._listener.close()
+
+    def write(self, records: Sequence[Record]) -> None:
+        """Store records. The last record of an id wins, but a SUCCESS is never replaced."""
+        db = self.database
+        try:
+            (db.execute if db.family == POSTGRESQL else db.write)(self.results.write, records)
+        except StoreRejected as exc:
+            if len(records) == 1:
+                self.results.record_rejection(records, exc)
+            raise
+        self.results.clean_if_due()
+
+    def read(self, ids: Sequence[str]) -> Sequence[Record | None]:
+        """Return the records in the order of `ids`, with None for unknown or expired ones."""
+        return self.database.read(self.results.read, ids)
+
+    def forget(self, ids: Sequence[str]) -> None:
+        """Delete records; unknown ids are ignored."""
+        self.database.write(self.results.forget, ids)
+
+    def wait(self, ids: Sequence[str], wait_s: float, final: bool = False) -> Sequence[Record]:
+        """Block until one of `ids` has a record (with `final`, in a ready state). Return nothing after about `wait_s`."""
+        deadline = time.monotonic() + wait_s
+        with closing(self.watch()) as watch:
+            watch.add(ids)
+            while True:
+                found = watch.wait(deadline - time.monotonic())
+                found = [record for record in found if not final or record.state in READY_STATES]
+                if found or time.monotonic() >= deadline:
+                    return found
+
+    def watch(self) -> Watch:
+        """Return a new watch, a long-lived wait for many results."""
+        self.database.check_open()
+        return SqlWatch(self.read, self._listener)
+
+    def _write(self, body: Callable[..., T], *args: Any) -> T:
+        """Run a transaction on keys or chords. Once a minute, also delete a batch of those that have expired."""
+        result = self.database.write(body, *args)
+        now = time.monotonic()
+        if now >= self._clean_at:
+            self._clean_at = now + _CLEAN_EACH_S
+            with suppress(*STORE_ERRORS):  # the caller's own work has succeeded, and the rows can wait
+                if BATCH_ROWS in map(self.database.write, (kv.delete_expired, chords.delete_expired)):
+                    self._clean_at = now
+        return result
+
+    # ---------------------------------------------------------------- Joins
+
+    def expect(self, headers: Sequence[Header]) -> None:
+        """Record the sizes of these chords."""
+        self._write(chords.expect, headers)
+
+    def enlarge(self, group_id: str, task_id: str, expires_s: float | None) -> None:
+        """Add one task to the header of a chord."""
+        self._write(chords.enlarge, group_id, task_id, expires_s)
+
+    def join(self, part: Part) -> Whole | None:
+        """Count a header result. Return all header results if this task completed the chord, else None."""
+        return self.database.read(chords.read_results, part.group_id) if self._write(chords.join, part) else None
+
+    # ---------------------------------------------------------------- KvAtomic
+
+    def get_many(self, keys: Sequence[str]) -> Sequence[bytes | None]:
+        """Return the values in the order of `keys`, with None for missing keys."""
+        return self.database.read(kv.get_many, keys)
+
+    def set(self, key: str, value: bytes, ttl_s: float | None) -> None:
+        """Set the value and lifetime of `key`, replacing any existing ones."""
+        check_entry(key, value, ttl_s)
+        self._write(kv.set_value, key, value, ttl_s)
+
+    def delete_many(self, keys: Sequence[str]) -> None:
+        """Delete `keys`."""
+        self.database.write(kv.delete_many, keys)
+
+    def scan(self, prefix: str) -> Iterator[str]:
+        """Yield the keys that start with `prefix`, in order, reading them in batches."""
+        last: str | None = None
+        while True:
+            keys = self.database.read(kv.scan_after, prefix, last)
+            yield from keys
+            if len(keys) < BATCH_ROWS:
+                return
+            last = keys[-1]
+
+    def add_if_absent(self, key: str, value: bytes, ttl_s: float | None) -> bool:
+        """Set `key` unless it exists, and return whether it was set."""
+        check_entry(key, value, ttl_s)
+        return self._write(kv.compare_and_set, key, None, value, ttl_s)
+
+    def incr(self, key: str, by: int, ttl_s: float | None) -> int:
+        """Add `by` to the counter at `key` and return the new value. Only the first increment sets the lifetime."""
+        check_key(key)
+        check_ttl(key, ttl_s)
+        return self._write(kv.incr, key, by, ttl_s)
+
+    def compare_and_set(self, key: str, old: bytes | None, new: bytes | None, ttl_s: float | None) -> bool:
+        """Set `key` to `new` if its value is `old`, and return whether it was. None means a missing key."""
+        check_swap(key, new, ttl_s)
+        return self._write(kv.compare_and_set, key, old, new, ttl_s)
+
+
+_backends = after_fork_each(SqlBackend.renew_address)

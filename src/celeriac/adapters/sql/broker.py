@@ -1,0 +1,337 @@
+"""The broker in a SQL database: ``postgresql://``, ``mysql://``, ``mariadb://``, ``sqla+URL``, ``sqlalchemy+URL``."""
+
+from __future__ import annotations
+
+import itertools
+import math
+import threading
+import time
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import sqlalchemy as sa
+
+from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected, StoreUnavailable
+from celeriac.adapters.base.options import parse_seconds_option, reject_misspelled_options
+from celeriac.adapters.sql import admin, bus, leases, schema
+from celeriac.adapters.sql.backend import backend_database
+from celeriac.adapters.sql.database import BATCH_ROWS, ENGINE_OPTIONS, Database, Row
+from celeriac.adapters.sql.dialects import ORACLE, POSTGRESQL
+from celeriac.adapters.sql.listener import Listener
+from celeriac.adapters.sql.messages import (
+    CHANNEL,
+    NEW_DELAY,
+    Messages,
+    next_due_s,
+    promote,
+    queue_payload,
+    ready_queues,
+    rows_of,
+)
+from celeriac.adapters.sql.results import Results
+from celeriac.adapters.sql.transactions import CallerTransactions
+from celeriac.model.facts import BrokerFacts
+from celeriac.model.ids import random_id
+from celeriac.model.message import (
+    Ack,
+    Claim,
+    DeadLetter,
+    Delivery,
+    Depth,
+    Message,
+    Receipt,
+    Release,
+    Settled,
+    Settlement,
+    Waiting,
+    WaitingState,
+)
+from celeriac.model.ports import Subscription
+from celeriac.runtime.fork import after_fork_each
+
+_DAY_S = 86400.0
+_CLEAN_EACH_S = 30.0
+_DUE_CHECK_S = 0.5
+"""The longest time between two lookups of the next delayed message."""
+_LOCKED_RETRY_S = 0.01
+_OPTIONS = ("schema", "create_tables", "engine_options", "engine_callback", "listen_url", "polling_interval")
+
+
+class _StaleReceiptError(Exception):
+    """Rolls back a batch of acknowledgements, which is then settled one by one."""
+
+
+class SqlBroker:
+    """The SQL broker. Implements `Broker`, `BrokerAdmin`, `Bus`, `Swept`, `Running` and `Transactional`.
+
+    Args:
+        url: A SQLAlchemy URL, optionally after ``sqla+`` or ``sqlalchemy+``.
+        options: ``lease_s``, ``dead_expires_s``, ``create_tables``, and the options of `Database` and `Listener`.
+            ``result_backend`` is the ``url`` and ``options`` of the app's SQL result backend, or None if it has none;
+            by default they are those of the broker.
+    """
+
+    def __init__(self, url: str, options: Mapping[str, Any]) -> None:
+        reject_misspelled_options(options, _OPTIONS + ENGINE_OPTIONS, "SQL")
+        self.database = db = Database(url, options)
+        if db.family == ORACLE:
+            raise StoreMisconfigured("broker_url: Oracle can store results only; use PostgreSQL, MySQL or MariaDB")
+        self._results: Results | None = None
+        if backend := options.get("result_backend", {"url": url, "options": options}):
+            theirs, their_options = backend_database(backend["url"], backend["options"])
+            self._results = Results(db, their_options) if theirs.store_id == db.store_id else None
+        self._may_create = options.get("create_tables", True)
+        self._lease_s = parse_seconds_option(options, ("lease_s",), 6.0)
+        self._dead_expires_s = options.get("dead_expires_s", 30 * _DAY_S)
+        self._messages = Messages(db)
+        self._listener = Listener(db, lambda: CHANNEL, options)
+        self._callers = CallerTransactions(db)
+        self._write_once = db.execute if db.family == POSTGRESQL else db.write
+        """Runs a body that is a single statement on PostgreSQL."""
+        self._turn = itertools.count()
+        self._check_due_at = self._clean_at = self._recover_at = -math.inf
+        self.become_new_owner()
+        _brokers.add(self)
+        self._facts = BrokerFacts(
+            name=db.family,
+            lease="timed",
+            durability="power" if db.is_shared else "none",
+            shared=db.is_shared,
+            ordered=True,
+            priorities=10,
+            delays=True,
+            batch_is_atomic=True,
+            atomic_commit=True,
+            claims_in_settle=True,
+            counts_crashes=True,
+            cancels=True,
+            store_id=db.store_id,
+        )
+
+    def become_new_owner(self) -> None:
+        """Take a new identity that holds no claims."""
+        self._owner = random_id()
+        self._held: set[Receipt] = set()
+
+    @property
+    def facts(self) -> BrokerFacts:
+        """The capabilities of this broker."""
+        return self._facts
+
+    def open(self) -> None:
+        """Connect, and create or upgrade the tables. Idempotent."""
+        self.database.open(self._prepare)
+
+    def _prepare(self) -> None:
+        schema.prepare(self.database, schema.BROKER, self._may_create)
+        if self._results is not None:
+            self._results.prepare()
+
+    def close(self) -> None:
+        """Close all connections. Claims remain until their lease expires. Idempotent."""
+        self.database.close()
+        self._listener.close()
+
+    def publish(self, messages: Sequence[Message]) -> None:
+        """Store all of `messages` in one transaction, or raise and store none."""
+        if messages:
+            self._write_once(self._messages.insert, rows_of(messages))
+            if any(each.eta_at is not None for each in messages):
+                self._check_due_at = -math.inf
+
+    def publish_in(self, transaction: Any, messages: Sequence[Message]) -> None:
+        """Store `messages` in the caller's transaction: a SQLAlchemy session or connection, or a DB-API connection."""
+        self._callers.publish(transaction, rows_of(messages))
+
+    def take(self, queues: Sequence[str], limit: int, wait_s: float) -> Sequence[Delivery]:
+        """Claim up to `limit` messages. Return as soon as there is one, or nothing after about `wait_s`."""
+        claim = Claim(tuple(queues), limit)
+        if wait_s <= 0:
+            return self._take_once(claim)
+        deadline, notified = time.monotonic() + wait_s, threading.Event()
+        payloads = {None, NEW_DELAY, *map(queue_payload, queues)}
+
+        def on_notification(payload: str | None) -> None:
+            if payload == NEW_DELAY:
+                self._check_due_at = -math.inf
+            if payload in payloads:
+                notified.set()
+
+        self._listener.add(on_notification)
+        try:
+            while not (deliveries := self._take_once(claim)) and (now := time.monotonic()) < deadline:
+                notified.wait(min(deadline - now, self._check_due_at - now, self._listener.poll_s))
+                notified.clear()
+            return deliveries
+        finally:
+            self._listener.remove(on_notification)
+
+    def _take_once(self, claim: Claim) -> Sequence[Delivery]:
+        self._promote_if_due()
+        claim = self._rotated(claim)
+        if claim.limit <= 0:
+            return ()
+        if len(claim.queues) != 1 or not self._messages.claims_in_one_statement:
+            claim = Claim(tuple(self.database.read(ready_queues, claim.queues)), claim.limit)
+        if not claim.queues:
+            return ()
+        run = self._write_once if len(claim.queues) == 1 else self.database.write
+        deliveries = run(self._messages.claim, self._owner, self._lease_s, claim)
+        self._held.update(each.receipt for each in deliveries)
+        return deliveries
+
+    def _rotated(self, claim: Claim) -> Claim:
+        """Start with another queue each time, so that a busy queue never starves the others."""
+        start = next(self._turn) % max(len(claim.queues), 1)
+        return Claim(claim.queues[start:] + claim.queues[:start], claim.limit) if start else claim
+
+    def _promote_if_due(self) -> None:
+        """Make the delayed messages of all queues ready if they are due. Most calls do nothing."""
+        now = time.monotonic()
+        if now < self._check_due_at:
+            return
+        self._check_due_at = now + _DUE_CHECK_S
+        due_s = self.database.read(next_due_s)
+        if due_s is not None and due_s <= 0:
+            due_s = 0.0 if self.database.write(promote) else _LOCKED_RETRY_S
+        if due_s is not None:
+            self._check_due_at = min(self._check_due_at, time.monotonic() + due_s)
+
+    def settle(self, settlements: Sequence[Settlement], then_take: Claim | None = None) -> Settled:
+        """Apply verdicts, write records, publish follow-ups and make the next claim, in one transaction."""
+        if self._results is None and any(each.records for each in settlements):
+            raise StoreRejected("the result backend is not in the broker's database, so results cannot be committed")
+        follow_ups = [rows_of(each.follow_ups) if each.follow_ups else [] for each in settlements]
+        claim = self._rotated(then_take) if then_take is not None and then_take.limit > 0 else None
+        if claim is not None:
+            self._promote_if_due()
+        only_acks = all(type(each.verdict) is Ack for each in settlements)
+        try:
+            settled = self.database.write(self._settle, settlements, follow_ups, claim, only_acks)
+        except _StaleReceiptError:
+            settled = self.database.write(self._settle, settlements, follow_ups, claim, False)
+        except StoreRejected as exc:
+            if self._results is not None and len(settlements) == 1 and claim is None:
+                self._results.record_rejection(settlements[0].records, exc)
+            raise
+        self._held.difference_update([each.receipt for each in settlements])
+        self._held.update(each.receipt for each in settled.deliveries)
+        if any(row["due_at"] for rows in follow_ups for row in rows) or (
+            not only_acks and any(isinstance(each.verdict, Release) and each.verdict.after_s for each in settlements)
+        ):
+            self._check_due_at = -math.inf
+        if self._results is not None:
+            self._results.clean_if_due()  # sweeps alone would not keep up with a busy worker
+        return settled
+
+    def _settle(
+        self,
+        conn: sa.Connection,
+        settlements: Sequence[Settlement],
+        follow_ups: Sequence[list[Row]],
+        claim: Claim | None,
+        only_acks: bool,
+    ) -> Settled:
+        verdicts = [(each.receipt, each.verdict) for each in settlements if each.receipt is not None]
+        if not only_acks:
+            were_held = self._messages.apply(conn, self._owner, verdicts)
+        elif self._messages.acknowledge(conn, self._owner, [receipt for receipt, _ in verdicts]):
+            were_held = [True] * len(verdicts)
+        else:
+            raise _StaleReceiptError
+        in_turn = iter(were_held)
+        effective = [index for index, each in enumerate(settlements) if each.receipt is None or next(in_turn)]
+        if self._results is not None:
+            self._results.write(conn, [record for index in effective for record in settlements[index].records])
+        if rows := [row for index in effective for row in follow_ups[index]]:
+            self._messages.insert(conn, rows)
+        if claim is not None and len(claim.queues) > 1:
+            claim = Claim(tuple(ready_queues(conn, claim.queues)), claim.limit)
+        deliveries = () if claim is None else self._messages.claim(conn, self._owner, self._lease_s, claim)
+        stale = [receipt for (receipt, _), was_held in zip(verdicts, were_held, strict=True) if not was_held]
+        return Settled(tuple(stale), tuple(deliveries))
+
+    def extend(self, receipts: Sequence[Receipt], lease_s: float) -> Sequence[Receipt]:
+        """Renew the lease on all of this broker's claims and return the receipts that it no longer holds."""
+        held = self.database.write(leases.renew, self._owner, lease_s, self._held)
+        lost = [receipt for receipt in receipts if receipt not in held]
+        self._held.difference_update(lost)
+        return lost
+
+    def note_running(self, keys: Sequence[int]) -> None:
+        """Record which messages are running, so that only those count a crash if this process dies."""
+        self.database.write(leases.note_running, self._owner, keys)
+
+    def sweep(self) -> int:
+        """Requeue the claims of dead owners and delete expired rows. Return the number of messages requeued."""
+        db, now = self.database, time.monotonic()
+        try:
+            has_lost, has_ended = db.read(leases.needs_sweep)
+        except StoreUnavailable:
+            # No owner can renew its lease during an outage. Give them time before they are taken for dead.
+            self._recover_at = time.monotonic() + self._lease_s
+            raise
+        count = db.write(leases.recover) if has_lost and now >= self._recover_at else 0
+        if has_ended:
+            db.write(leases.expire_cancellations)
+        if now >= self._clean_at:
+            is_done = db.write(leases.delete_expired, self._dead_expires_s) < BATCH_ROWS
+            self._clean_at = now + _CLEAN_EACH_S if is_done else now
+        if self._results is not None:
+            self._results.clean_if_due()
+        return count
+
+    # ---------------------------------------------------------------- BrokerAdmin
+
+    def depth(self, queues: Sequence[str] = ()) -> Sequence[Depth]:
+        """Return the message counts per queue, sorted by name."""
+        return self.database.read(admin.depth, queues)
+
+    def peek(self, queue: str, limit: int, state: WaitingState | None = None) -> Sequence[Waiting]:
+        """Return the next messages in delivery order, optionally only those in `state`."""
+        return self.database.read(admin.peek, queue, limit, state)
+
+    def purge(self, queue: str) -> int:
+        """Delete the ready and delayed messages of a queue and return their number."""
+        return self.database.write(admin.purge, queue)
+
+    def dead(self, queue: str | None, limit: int) -> Sequence[DeadLetter]:
+        """Return dead letters, including parked ones, newest first."""
+        return self.database.read(admin.dead, queue, limit)
+
+    def revive(self, ids: Sequence[str] = (), *, parked_tasks: Sequence[str] = ()) -> int:
+        """Requeue dead letters, clearing their crash counts and failure results. Return their number."""
+        tasks = sorted(self.database.read(admin.parked_tasks).intersection(parked_tasks)) if parked_tasks else []
+
+        def revive(conn: sa.Connection) -> int:
+            revived = admin.revive(conn, ids, tasks)
+            if self._results is not None:
+                self._results.tasks.delete(conn, revived, keep_success=True)
+            return len(revived)
+
+        return self.database.write(revive) if ids or tasks else 0
+
+    def drop(self, ids: Sequence[str]) -> int:
+        """Delete dead letters permanently and return their number."""
+        return self.database.write(admin.drop, ids)
+
+    def pause(self, queue: str, paused: bool) -> None:
+        """Pause or resume deliveries from a queue."""
+        self.database.write(admin.pause, queue, paused)
+
+    def cancel(self, ids: Sequence[str], keep_s: float = _DAY_S) -> None:
+        """Mark tasks as cancelled and requeue their parked messages."""
+        self.database.write(admin.cancel, ids, keep_s)
+
+    # ---------------------------------------------------------------- Bus
+
+    def publish_topic(self, topic: str, data: bytes) -> int:
+        """Send `data` to the current subscribers of `topic` and return their number."""
+        return self.database.execute(bus.publish_topic, topic, data)
+
+    def subscribe(self, topics: Sequence[str]) -> Subscription:
+        """Return a subscription to the messages published to `topics` from now on."""
+        return bus.SqlSubscription(self.database, self._listener, topics)
+
+
+_brokers = after_fork_each(SqlBroker.become_new_owner)

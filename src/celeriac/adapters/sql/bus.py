@@ -1,0 +1,127 @@
+"""Broadcasts in SQL tables, for remote control and events.
+
+Publishing writes one row per matching subscriber, which deletes the row when it has read it. Nothing is written while
+nobody subscribes, and a transaction that commits late cannot be skipped, as it could with a shared cursor.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+
+import sqlalchemy as sa
+
+from celeriac.adapters.base.errors import STORE_ERRORS
+from celeriac.adapters.sql.database import BATCH_ROWS, Database, notify
+from celeriac.adapters.sql.dialects import BYTES, NOW
+from celeriac.adapters.sql.listener import Listener
+from celeriac.adapters.sql.messages import CHANNEL
+from celeriac.adapters.sql.schema import broadcast, subscription
+from celeriac.model.ids import random_id
+
+_KEEP_S = 60.0
+"""The lifetime of a subscription that is not read, and of an unread broadcast."""
+_PAYLOAD = "topic "
+
+_TOPIC = sa.bindparam("name", type_=sa.String)
+_SUBSCRIBERS = (
+    sa.select(subscription.c.subscriber)
+    .where(
+        subscription.c.expires_at > NOW,
+        (subscription.c.topic == _TOPIC)
+        | (
+            (subscription.c.is_prefix == 1)
+            & (subscription.c.topic == sa.func.substr(_TOPIC, 1, sa.func.char_length(subscription.c.topic)))
+        ),
+    )
+    .distinct()
+    .subquery()
+)
+_PUBLISH = (
+    broadcast.insert()
+    .from_select(
+        ["subscriber", "topic", "data", "expires_at"],
+        sa.select(_SUBSCRIBERS.c.subscriber, _TOPIC, sa.bindparam("body", type_=BYTES), NOW + _KEEP_S),
+    )
+    .execution_options(preserve_rowcount=True)
+)
+_RECEIVE = (
+    sa.select(broadcast.c.id, broadcast.c.topic, broadcast.c.data)
+    .where(broadcast.c.subscriber == sa.bindparam("me"))
+    .order_by(broadcast.c.id)
+    .limit(BATCH_ROWS)
+)
+
+
+def publish_topic(conn: sa.Connection, topic: str, data: bytes) -> int:
+    """Send `data` to the current subscribers of `topic` and return their number. Needs no transaction."""
+    count = conn.execute(_PUBLISH, {"name": topic, "body": data}).rowcount
+    if count:
+        notify(conn, [(CHANNEL, _PAYLOAD + topic)])
+    return count
+
+
+class SqlSubscription:
+    """A subscription to a set of topics."""
+
+    def __init__(self, db: Database, listener: Listener, topics: Sequence[str]) -> None:
+        self._db = db
+        self._listener = listener
+        self._id = random_id()
+        self._topics = set(topics)
+        self._payloads = tuple(_PAYLOAD + topic.removesuffix("*") for topic in topics)
+        self._notified = threading.Event()
+        self._is_closed = False
+        self._renew()
+        listener.add(self._on_notification)
+
+    def _on_notification(self, payload: str | None) -> None:
+        if payload is None or payload.startswith(self._payloads):
+            self._notified.set()
+
+    def _renew(self) -> None:
+        self._db.write(self._register)
+        self._renew_at = time.monotonic() + _KEEP_S / 3
+
+    def _register(self, conn: sa.Connection) -> None:
+        conn.execute(subscription.delete().where(subscription.c.subscriber == self._id))
+        insert = subscription.insert().values(subscriber=self._id, expires_at=NOW + _KEEP_S)
+        for topic in self._topics:
+            conn.execute(insert, {"topic": topic.removesuffix("*"), "is_prefix": int(topic.endswith("*"))})
+
+    def receive(self, wait_s: float) -> Sequence[tuple[str, bytes]]:
+        """Return new (topic, data) pairs in publishing order, or nothing after about `wait_s` or when closed."""
+        deadline = time.monotonic() + wait_s
+        while True:
+            self._notified.clear()
+            if self._is_closed:
+                return ()
+            if time.monotonic() >= self._renew_at:
+                self._renew()
+            found = self._db.read(self._take)
+            left_s = deadline - time.monotonic()
+            if found or left_s <= 0:
+                return found
+            self._notified.wait(min(left_s, self._listener.poll_s))
+
+    def _take(self, conn: sa.Connection) -> list[tuple[str, bytes]]:
+        rows = conn.execute(_RECEIVE, {"me": self._id}).all()
+        if rows:
+            conn.execute(broadcast.delete().where(broadcast.c.id.in_([row.id for row in rows])))
+        return [(row.topic, row.data) for row in rows]
+
+    def close(self) -> None:
+        """Unsubscribe. Idempotent."""
+        if self._is_closed:
+            return
+        self._is_closed = True
+        self._listener.remove(self._on_notification)
+        self._notified.set()
+        with suppress(*STORE_ERRORS):  # the rows expire
+            self._db.write(self._unregister)
+
+    def _unregister(self, conn: sa.Connection) -> None:
+        for table in (subscription, broadcast):
+            conn.execute(table.delete().where(table.c.subscriber == self._id))

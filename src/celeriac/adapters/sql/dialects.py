@@ -1,0 +1,213 @@
+"""What differs between SQL databases: URLs, drivers, column types, the clock and error codes."""
+
+from __future__ import annotations
+
+import importlib.util
+import math
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import sqlalchemy as sa
+from sqlalchemy.dialects import mysql, oracle
+from sqlalchemy.ext.compiler import compiles
+from sqlalchemy.sql.functions import FunctionElement
+from sqlalchemy.types import TypeEngine
+
+from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected, StoreUnavailable
+from celeriac.model.urls import mask_url
+
+POSTGRESQL, MYSQL, SQLITE, ORACLE = "postgresql", "mysql", "sqlite", "oracle"
+_FAMILIES = {POSTGRESQL: POSTGRESQL, MYSQL: MYSQL, "mariadb": MYSQL, SQLITE: SQLITE, ORACLE: ORACLE}
+_PORTS = {POSTGRESQL: 5432, MYSQL: 3306, ORACLE: 1521}
+_DRIVERS = {
+    POSTGRESQL: {"psycopg": "psycopg", "psycopg2": "psycopg2"},
+    MYSQL: {"mysqldb": "MySQLdb", "pymysql": "pymysql"},
+    ORACLE: {"oracledb": "oracledb", "cx_oracle": "cx_Oracle"},
+}
+"""For URLs that name no driver: SQLAlchemy's name of each driver and its module, in order of preference."""
+INSTALL = {
+    POSTGRESQL: "pip install 'celeriac[postgresql]'",
+    MYSQL: "pip install 'celeriac[mysql]'",
+    ORACLE: "pip install oracledb",
+    SQLITE: "use a Python with the sqlite3 module",
+}
+
+STALL_S = 30
+"""Seconds after which a silent connection, a wait for a lock or an abandoned transaction is given up."""
+
+BEGIN = {
+    # A process that freezes inside a transaction must not keep its rows locked.
+    POSTGRESQL: "BEGIN ISOLATION LEVEL READ COMMITTED; "
+    f"SET LOCAL idle_in_transaction_session_timeout = '{STALL_S}s'; SET LOCAL lock_timeout = '{STALL_S}s'",
+    MYSQL: "BEGIN",
+    SQLITE: "BEGIN IMMEDIATE",
+}
+"""The statement that starts a transaction on a connection in autocommit mode. Oracle has none."""
+
+
+# ---------------------------------------------------------------- URLs
+
+
+def parse_database_url(text: str, base_dir: str = "") -> tuple[str, sa.URL]:
+    """Return the database family and the SQLAlchemy URL, with an installed driver and an absolute SQLite path.
+
+    Raises:
+        StoreMisconfigured: The URL is malformed or names an unsupported database.
+    """
+    prefix, _, rest = text.partition("+")
+    try:
+        url = sa.make_url(rest if prefix.lower() in {"db", "database", "sqla", "sqlalchemy"} else text)
+    except (sa.exc.ArgumentError, ValueError):
+        raise StoreMisconfigured(
+            f"{mask_url(text)} is not a database URL; write it as db+postgresql://user:password@host/database"
+        ) from None
+    name, _, driver = url.drivername.lower().partition("+")
+    name = POSTGRESQL if name == "postgres" else name
+    family = _FAMILIES.get(name)
+    if family is None:
+        raise StoreMisconfigured(f"{mask_url(text)}: {name} is not supported; use one of {', '.join(_FAMILIES)}")
+    if not driver and family in _DRIVERS:
+        installed = (each for each, module in _DRIVERS[family].items() if importlib.util.find_spec(module))
+        driver = next(installed, next(iter(_DRIVERS[family])))
+    if family == SQLITE and not is_in_memory(family, url) and "uri" not in url.query:
+        url = url.set(database=str(Path(base_dir, url.database or "").absolute()))
+    return family, url.set(drivername=f"{name}+{driver}" if driver else name)
+
+
+def family_of(dialect: str) -> str:
+    """Return the family of a SQLAlchemy dialect; MariaDB counts as MySQL."""
+    return _FAMILIES.get(dialect, dialect)
+
+
+def is_in_memory(family: str, url: sa.URL) -> bool:
+    """Return whether the URL names a SQLite database that exists only inside one connection."""
+    return family == SQLITE and url.database in {None, "", ":memory:"}
+
+
+def store_id(family: str, url: sa.URL, schema: str | None) -> str:
+    """Return a text that is equal for URLs that reach the same tables with the same rights. It has no password."""
+    where = {name: url.query[name] for name in ("host", "port", "options", "unix_socket") if name in url.query}
+    same = sa.URL.create(family, url.username, None, url.host, url.port or _PORTS.get(family), url.database, where)
+    return f"{same}#{schema}" if schema else str(same)
+
+
+def connect_arguments(url: sa.URL, timeout_s: float) -> dict[str, Any]:
+    """Return driver arguments that bound every wait. Those that the URL sets are left out."""
+    seconds = math.ceil(timeout_s)
+    libpq = {"connect_timeout": seconds, "keepalives_idle": STALL_S, "tcp_user_timeout": STALL_S * 1000}
+    of_mysql = {"connect_timeout": seconds, "read_timeout": 2 * STALL_S, "write_timeout": STALL_S, "charset": "utf8mb4"}
+    by_driver: dict[str, Mapping[str, Any]] = {
+        # Prepared statements do not work through PgBouncer, and keep the plans that were made for an empty queue.
+        "psycopg": {**libpq, "prepare_threshold": None},
+        "psycopg2": libpq,
+        "pymysql": of_mysql,
+        "mysqldb": of_mysql,
+        "pysqlite": {"timeout": STALL_S, "check_same_thread": False},
+    }
+    return {name: value for name, value in by_driver.get(url.get_driver_name(), {}).items() if name not in url.query}
+
+
+# ---------------------------------------------------------------- types and the clock
+
+BYTES = sa.LargeBinary().with_variant(mysql.LONGBLOB(), "mysql", "mariadb")
+TEXT = sa.Text().with_variant(mysql.LONGTEXT(charset="utf8mb4"), "mysql", "mariadb")
+KEY = sa.LargeBinary().with_variant(sa.VARBINARY(1000), "mysql", "mariadb").with_variant(oracle.RAW(1000), "oracle")
+SERIAL = sa.BigInteger().with_variant(sa.Integer(), "sqlite")
+SECONDS: sa.Double[float] = sa.Double(asdecimal=False)
+MOMENT = sa.DateTime().with_variant(mysql.DATETIME(fsp=6), "mysql", "mariadb")
+
+NEVER = 1e18
+"""The expiry time of a row that does not expire."""
+
+
+def name_type(length: int = 255) -> TypeEngine[str]:
+    """Return the type of a name or id. It is case-sensitive also on MySQL."""
+    exact = mysql.VARCHAR(length, charset="utf8mb4", collation="utf8mb4_bin")
+    return sa.String(length).with_variant(exact, "mysql", "mariadb")
+
+
+class _Now(FunctionElement[float]):
+    type = SECONDS
+    inherit_cache = True
+
+
+_NOW = {
+    POSTGRESQL: "date_part('epoch', statement_timestamp())",
+    MYSQL: "(timestampdiff(MICROSECOND, '1970-01-01', utc_timestamp(6)) / 1e6)",
+    SQLITE: "((julianday('now') - 2440587.5) * 86400)",
+    ORACLE: "((cast(sys_extract_utc(systimestamp) AS DATE) - DATE '1970-01-01') * 86400"
+    " + mod(extract(SECOND FROM systimestamp), 1))",
+}
+
+
+def _compile_now(_element: _Now, compiler: Any, **_: Any) -> str:
+    return _NOW[family_of(compiler.dialect.name)]
+
+
+compiles(_Now)(_compile_now)
+
+NOW = _Now()
+"""The database's clock in POSIX seconds. Leases, delays and lifetimes use it, so that all machines agree."""
+
+
+def expiry(ttl_s: float | None) -> Any:
+    """Return the SQL value of the time `ttl_s` seconds from now, or `NEVER` for None."""
+    return NEVER if ttl_s is None else NOW + float(ttl_s)
+
+
+# ---------------------------------------------------------------- errors
+
+_CONFLICTS = {"40001", "40P01", 1213}
+_TOO_LARGE = {"54000", 1118, 1153, 1301, 1366, 1406}
+_FIXES: tuple[tuple[set[object], tuple[str, ...], str], ...] = (
+    (
+        {"42501", 1044, 1142, 1143, 1227},
+        ("readonly database", "ORA-01031"),
+        "grant SELECT, INSERT, UPDATE and DELETE on the tables and USAGE on their sequences, or CREATE if they are new",
+    ),
+    (
+        {"42P01", "42703", 1054, 1146},
+        ("no such table", "no such column", "ORA-00942"),
+        "restart the process so that it creates the tables, or create them if the option create_tables is off",
+    ),
+    (
+        {"3F000", 1046, 1049},
+        ("does not exist", "no such database", "unable to open database file", "not a database"),
+        "create the database, schema and user that the URL names, or correct the URL",
+    ),
+    (
+        {"28000", "28P01", 1045, 1698},
+        ("authentication failed", "no password supplied", "pg_hba.conf", "ORA-01017"),
+        "check the user name and password in the URL",
+    ),
+)
+"""Error codes, parts of messages that come without a code, and the fix."""
+
+
+def _code(error: BaseException) -> object:
+    """Return the error number of a MySQL error, the SQLSTATE of a PostgreSQL error, or None."""
+    if error.args and isinstance(error.args[0], int):
+        return error.args[0]
+    return getattr(error, "sqlstate", None) or getattr(error, "pgcode", None)
+
+
+def is_conflict(exc: Exception) -> bool:
+    """Return whether a transaction lost a race, by a deadlock or a duplicate key, and can be repeated."""
+    return isinstance(exc, sa.exc.IntegrityError) or _code(getattr(exc, "orig", None) or exc) in _CONFLICTS
+
+
+def translate(exc: Exception, where: str) -> Exception:
+    """Return the store error for an error of SQLAlchemy or a driver. `where` names the database."""
+    error: BaseException = getattr(exc, "orig", None) or exc
+    code, text = _code(error), str(error).strip().partition("\n")[0][:300]
+    if code in _TOO_LARGE or isinstance(exc, (sa.exc.DataError, sa.exc.IntegrityError, ValueError)):
+        return StoreRejected(f"{where} refuses a value: {text}; store less, or enlarge the column that it names")
+    for codes, parts, fix in _FIXES:
+        if code in codes or (code is None and any(part in text for part in parts)):
+            return StoreMisconfigured(f"{where}: {text}; {fix}")
+    if isinstance(exc, (sa.exc.ProgrammingError, sa.exc.NotSupportedError)):
+        return StoreMisconfigured(f"{where}: {text}; check the URL's options and the server's version")
+    if code in _CONFLICTS:
+        return StoreUnavailable(f"{where}: {text}; other transactions use the same rows, try again")
+    return StoreUnavailable(f"{where} is unavailable: {text}; check that the server is running and reachable")

@@ -1,0 +1,89 @@
+"""Keys with lifetimes in a SQL table. Each function runs on the caller's connection."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import sqlalchemy as sa
+
+from celeriac.adapters.base.kv import add_to_counter
+from celeriac.adapters.sql.database import BATCH_ROWS, batches, delete_some, put
+from celeriac.adapters.sql.dialects import NOW, expiry
+from celeriac.adapters.sql.schema import kv
+
+_IS_ALIVE = kv.c.expires_at > NOW
+
+
+def get_many(conn: sa.Connection, keys: Sequence[str]) -> list[bytes | None]:
+    """Return the values in the order of `keys`, with None for missing keys."""
+    names = [key.encode() for key in keys]
+    found: dict[bytes, bytes] = {}
+    for some in batches(names):
+        rows = conn.execute(sa.select(kv.c.name, kv.c.data).where(kv.c.name.in_(some), _IS_ALIVE))
+        found |= {row.name: row.data or b"" for row in rows}  # Oracle stores an empty value as NULL
+    return [found.get(name) for name in names]
+
+
+def set_value(conn: sa.Connection, key: str, value: bytes, ttl_s: float | None) -> None:
+    """Set the value and lifetime of a key."""
+    put(conn, kv.c.name, key.encode(), data=value, expires_at=expiry(ttl_s))
+
+
+def delete_many(conn: sa.Connection, keys: Sequence[str]) -> None:
+    """Delete keys."""
+    for some in batches([key.encode() for key in keys]):
+        conn.execute(kv.delete().where(kv.c.name.in_(some)))
+
+
+def scan_after(conn: sa.Connection, prefix: str, last: str | None) -> list[str]:
+    """Return the next batch of keys with this prefix, in order."""
+    start = kv.c.name >= prefix.encode() if last is None else kv.c.name > last.encode()
+    end = kv.c.name < prefix.encode() + b"\xff"  # this byte does not occur in UTF-8
+    query = sa.select(kv.c.name).where(start, end, _IS_ALIVE).order_by(kv.c.name).limit(BATCH_ROWS)
+    return [name.decode() for name in conn.scalars(query)]
+
+
+def compare_and_set(conn: sa.Connection, key: str, old: bytes | None, new: bytes | None, ttl_s: float | None) -> bool:
+    """Set a key to `new` if its value is `old`, and return whether it was. None means a missing key."""
+    if _lock(conn, key) != old:
+        return False
+    if old is None and new is not None:
+        _insert(conn, key, new, ttl_s)
+    elif new is not None:
+        set_value(conn, key, new, ttl_s)
+    elif old is not None:
+        delete_many(conn, [key])
+    return True
+
+
+def incr(conn: sa.Connection, key: str, by: int, ttl_s: float | None) -> int:
+    """Add to a counter and return its new value."""
+    value = _lock(conn, key)
+    total = add_to_counter(key, value, by)
+    if value is None:
+        _insert(conn, key, b"%d" % total, ttl_s)
+    else:
+        conn.execute(kv.update().where(kv.c.name == key.encode()).values(data=b"%d" % total))
+    return total
+
+
+def delete_expired(conn: sa.Connection) -> int:
+    """Delete one batch of expired keys and return their number."""
+    return delete_some(conn, kv.c.name, ~_IS_ALIVE)
+
+
+def _lock(conn: sa.Connection, key: str) -> bytes | None:
+    """Lock a key and return its value, or return None after making sure that it has no row."""
+    query = sa.select(kv.c.data, (kv.c.expires_at - NOW).label("left_s")).where(kv.c.name == key.encode())
+    row = conn.execute(query.with_for_update()).first()
+    if row is None:
+        return None
+    if row.left_s <= 0:
+        delete_many(conn, [key])
+        return None
+    return bytes(row.data or b"")
+
+
+def _insert(conn: sa.Connection, key: str, value: bytes, ttl_s: float | None) -> None:
+    """Add a key. If another transaction was first, this one fails and is repeated."""
+    conn.execute(kv.insert().values(name=key.encode(), data=value, expires_at=expiry(ttl_s)))

@@ -1,0 +1,83 @@
+"""Leases, the recovery of a dead owner's messages, and the removal of expired rows.
+
+A claim is valid for one lease period by itself, and after that for as long as its owner's row in ``celeriac_lease`` has
+not expired. So a claim needs no second write, and one write renews any number of claims.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Collection, Sequence
+
+import sqlalchemy as sa
+
+from celeriac.adapters.sql.database import BATCH_ROWS, delete_some, put
+from celeriac.adapters.sql.dialects import NOW
+from celeriac.adapters.sql.messages import give_back, in_state, m
+from celeriac.adapters.sql.schema import CLAIMED, DEAD, broadcast, cancellation, lease, subscription
+from celeriac.model.history import Cause
+from celeriac.model.message import Receipt, Release
+
+_LEASE_KEEP_S = 3600.0
+
+_RETURNED = sa.select(m.id, m.queue, m.crashes, m.history, m.owner)
+_IS_LOST = (in_state(CLAIMED), m.due_at < NOW, ~sa.exists().where(lease.c.owner == m.owner, lease.c.expires_at > NOW))
+_CLAIMS = sa.select(m.id, m.attempt, m.due_at < NOW).where(
+    in_state(CLAIMED), m.due_at.is_not(None), m.owner == sa.bindparam("me")
+)
+_CANCELLATION_ENDED = cancellation.c.expires_at < NOW
+_NEEDS_SWEEP = sa.select(sa.exists().where(*_IS_LOST), sa.exists().where(_CANCELLATION_ENDED))
+
+
+def renew(conn: sa.Connection, owner: str, lease_s: float, known: Collection[Receipt]) -> set[Receipt]:
+    """Renew an owner's lease and return the receipts that it holds.
+
+    An old claim that is not in `known` is released: its commit succeeded, but the reply never reached the owner.
+    """
+    put(conn, lease.c.owner, owner, expires_at=NOW + lease_s)
+    claims = {Receipt(key, attempt): is_old for key, attempt, is_old in conn.execute(_CLAIMS, {"me": owner})}
+    unknown = [receipt for receipt, is_old in claims.items() if is_old and receipt not in known][:BATCH_ROWS]
+    if unknown:
+        query = _RETURNED.where(m.owner == owner, sa.tuple_(m.id, m.attempt).in_(unknown))
+        give_back(conn, [(row, Release()) for row in conn.execute(query.with_for_update(skip_locked=True))])
+    return set(claims).difference(unknown)
+
+
+def note_running(conn: sa.Connection, owner: str, keys: Sequence[int]) -> None:
+    """Record which messages an owner is running."""
+    put(conn, lease.c.owner, owner, running=json.dumps(list(keys)).encode())
+
+
+def needs_sweep(conn: sa.Connection) -> tuple[bool, bool]:
+    """Return whether there are lost claims, and whether there are cancellations to expire."""
+    has_lost, has_ended = conn.execute(_NEEDS_SWEEP).one()
+    return bool(has_lost), bool(has_ended)
+
+
+def recover(conn: sa.Connection) -> int:
+    """Requeue one batch of the claims of dead owners and return their number. Only running tasks count a crash."""
+    rows = conn.execute(_RETURNED.where(*_IS_LOST).limit(BATCH_ROWS).with_for_update(skip_locked=True)).all()
+    owners = conn.execute(sa.select(lease.c.owner, lease.c.running).where(lease.c.owner.in_({r.owner for r in rows})))
+    running = {(owner, key) for owner, keys in owners for key in json.loads(keys or b"[]")}
+    crashed, held = Release(crashed=True, cause=Cause.WORKER_LOST), Release(cause=Cause.HELD_BY_LOST_WORKER)
+    give_back(conn, [(row, crashed if (row.owner, row.id) in running else held) for row in rows])
+    return len(rows)
+
+
+def expire_cancellations(conn: sa.Connection) -> None:
+    """Delete the cancellations that have ended, except that one whose message still exists is renewed."""
+    has_message = sa.exists().where(m.task_id == cancellation.c.task_id)
+    renewal = cancellation.update().values(expires_at=NOW + cancellation.c.keep_s)
+    conn.execute(renewal.where(_CANCELLATION_ENDED, has_message))
+    delete_some(conn, cancellation.c.task_id, _CANCELLATION_ENDED, ~has_message)
+
+
+def delete_expired(conn: sa.Connection, dead_expires_s: float | None) -> int:
+    """Delete a batch of each kind of row that is no longer needed, and return the size of the largest batch."""
+    holds_nothing = ~sa.exists().where(in_state(CLAIMED), m.owner == lease.c.owner)
+    return max(
+        delete_some(conn, m.id, in_state(DEAD), m.due_at < NOW - dead_expires_s) if dead_expires_s else 0,
+        delete_some(conn, broadcast.c.id, broadcast.c.expires_at < NOW),
+        delete_some(conn, subscription.c.subscriber, subscription.c.expires_at < NOW),
+        delete_some(conn, lease.c.owner, lease.c.expires_at < NOW - _LEASE_KEEP_S, holds_nothing),
+    )

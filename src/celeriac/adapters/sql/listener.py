@@ -1,0 +1,134 @@
+"""Wakeups by PostgreSQL's LISTEN and NOTIFY. They only shorten waits: whoever waits also polls."""
+
+from __future__ import annotations
+
+import logging
+import select
+import threading
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from celeriac.adapters.base.options import parse_seconds_option
+from celeriac.adapters.sql.database import Database
+from celeriac.runtime.backoff import Backoff
+from celeriac.runtime.fork import after_fork_each
+from celeriac.runtime.wakeup import Wakeup
+
+log = logging.getLogger("celeriac.sql")
+
+Callback = Callable[[str | None], None]
+"""Receives the payload of a notification, or None if notifications may have been missed."""
+
+_STOP_S = 1.0
+_POLL_S = 0.1
+_POLL_WHILE_LISTENING_S = 1.0
+
+
+class Listener:
+    """A thread that listens to one channel on a connection of its own. It starts when the first callback is added.
+
+    Args:
+        channel: Returns the name of the channel, which may differ in a forked child.
+        options: Those of the database, ``polling_interval`` in seconds, and ``listen_url``, a URL of the same database
+            that bypasses a pooler.
+    """
+
+    def __init__(self, db: Database, channel: Callable[[], str], options: Mapping[str, Any]) -> None:
+        direct = options.get("listen_url")
+        self._db = Database(direct, options) if direct else db
+        self._owns_db = bool(direct)
+        self._channel = channel
+        self._poll_s = parse_seconds_option(options, ("polling_interval",), _POLL_S)
+        self.is_possible = self._db.url.get_driver_name() == "psycopg"
+        self._reset()
+        _listeners.add(self)
+
+    def _reset(self) -> None:
+        self._lock = threading.Lock()
+        self._callbacks: tuple[Callback, ...] = ()
+        self._running: tuple[threading.Thread, Wakeup] | None = None
+        self.is_listening = False
+
+    @property
+    def poll_s(self) -> float:
+        """The seconds between two polls of a waiter. Polls are rare while notifications arrive."""
+        return max(self._poll_s, _POLL_WHILE_LISTENING_S) if self.is_listening else self._poll_s
+
+    def add(self, callback: Callback) -> None:
+        """Call `callback` on the listener's thread for each notification. It must not block or raise."""
+        with self._lock:
+            self._callbacks += (callback,)
+            if self.is_possible and self._running is None:
+                stop = Wakeup()
+                thread = threading.Thread(target=self._run, args=(stop,), name="sql-listener", daemon=True)
+                self._running = (thread, stop)
+                thread.start()
+
+    def remove(self, callback: Callback) -> None:
+        """Stop calling `callback`. Idempotent."""
+        with self._lock:
+            self._callbacks = tuple(each for each in self._callbacks if each != callback)
+
+    def close(self) -> None:
+        """Stop the thread, and call every callback so that waiters notice. Idempotent."""
+        with self._lock:
+            running, self._running = self._running, None
+            if running is not None:
+                running[1].notify()
+        if running is not None:
+            running[0].join(_STOP_S)
+        self._dispatch(None)
+
+    def _dispatch(self, payload: str | None) -> None:
+        for callback in self._callbacks:
+            callback(payload)
+
+    def _run(self, stop: Wakeup) -> None:
+        backoff = Backoff(0.1, 5.0)
+        while True:
+            try:
+                self._listen(stop, backoff)
+                break
+            except Exception as exc:  # noqa: BLE001 - the polls report an outage to their callers
+                log.debug("cannot listen for notifications, polling meanwhile: %s", exc)
+            self._dispatch(None)
+            if _readable([stop.fileno()], backoff.next_delay()):
+                break
+        if self._owns_db:
+            self._db.close()
+        with self._lock:
+            stop.close()
+
+    def _listen(self, stop: Wakeup, backoff: Backoff) -> None:
+        """Dispatch notifications until `stop` is readable. Return at once if the connection goes through a pooler."""
+        if self._owns_db:
+            self._db.open(lambda: None)
+        pooled = self._db.check_open().raw_connection()
+        conn: Any = pooled.driver_connection
+        pooled.detach()
+        try:
+            # A pooler reports a process id of its own. It would accept LISTEN and give the notifications to others.
+            if conn.execute("SELECT pg_backend_pid()").fetchone()[0] != conn.info.backend_pid:
+                return
+            conn.execute(f'LISTEN "{self._channel()}"')
+            self.is_listening = True
+            backoff.reset()
+            self._dispatch(None)
+            while stop.fileno() not in _readable([stop.fileno(), conn.fileno()], None):
+                conn.pgconn.consume_input()
+                while (notification := conn.pgconn.notifies()) is not None:
+                    self._dispatch(notification.extra.decode("utf-8", "replace"))
+        finally:
+            self.is_listening = False
+            conn.close()
+            pooled.invalidate()
+
+
+_listeners = after_fork_each(Listener._reset)  # noqa: SLF001 - our own class
+
+
+def _readable(descriptors: list[int], wait_s: float | None) -> list[int]:
+    poll = select.poll()
+    for descriptor in descriptors:
+        poll.register(descriptor, select.POLLIN)
+    return [descriptor for descriptor, _ in poll.poll(None if wait_s is None else wait_s * 1000)]

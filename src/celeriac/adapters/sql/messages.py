@@ -1,0 +1,223 @@
+"""The statements that publish, claim and settle messages. Each method runs on the caller's connection.
+
+A message is one row from its publication until it is acknowledged. A claim locks rows with SKIP LOCKED only for the
+moment in which it marks them; after that, the lease protects them.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+from functools import lru_cache
+from typing import Any
+
+import msgspec
+import sqlalchemy as sa
+
+from celeriac.adapters.base.priorities import LEVELS, validate_message
+from celeriac.adapters.sql.database import BATCH_ROWS, BulkInsert, Database, Row, batches, notify
+from celeriac.adapters.sql.dialects import NOW, POSTGRESQL, SECONDS
+from celeriac.adapters.sql.schema import CLAIMED, DEAD, DELAYED, PARKED, READY, cancellation, message, paused_queue
+from celeriac.model.errors import BrokerRejected
+from celeriac.model.history import after
+from celeriac.model.message import Ack, Bury, Claim, Delivery, Message, Receipt, Release, Verdict
+
+CHANNEL = "celeriac"
+"""The channel of all notifications of brokers. A payload is one of the following, a queue's or a topic's."""
+NEW_DELAY = "delay"
+"""The payload that announces a delayed message, so that consumers look up when the next one is due."""
+ROW_COLUMNS = ("state", "queue", "precedence", "due_at", "task_id", "task", "data")
+_NAME_CHARS_MAX = 255
+
+_encode = msgspec.msgpack.Encoder().encode
+decode_message = msgspec.msgpack.Decoder(Message).decode
+m = message.c
+
+
+def queue_payload(queue: str) -> str:
+    """Return the payload of the notification that a queue has a ready message."""
+    return f"queue {queue}"
+
+
+def notify_queues(conn: sa.Connection, queues: Iterable[str]) -> None:
+    """Wake the consumers of these queues when the transaction commits."""
+    notify(conn, [(CHANNEL, queue_payload(queue)) for queue in set(queues)])
+
+
+def rows_of(messages: Iterable[Message]) -> list[Row]:
+    """Return the rows for new messages. Raises BrokerRejected, naming the field, if one cannot be stored."""
+    now, rows = time.time(), []
+    for each in messages:
+        level = validate_message(each)
+        for field, text in (("queue", each.queue), ("id", each.id), ("task", each.task)):
+            if len(text) > _NAME_CHARS_MAX or "\0" in text:
+                raise BrokerRejected(
+                    f"message {each.id[:60]!r}: {field} has a zero byte or more than {_NAME_CHARS_MAX} characters"
+                )
+        try:
+            data = _encode(each)
+        except UnicodeEncodeError as exc:
+            raise BrokerRejected(f"message {each.id!r}: {exc.object!r} is not valid text") from exc
+        due_at = float(each.eta_at) if each.eta_at is not None and each.eta_at > now else None
+        values = (
+            READY if due_at is None else DELAYED,
+            each.queue,
+            LEVELS - 1 - level,
+            due_at,
+            each.id,
+            each.task,
+            data,
+        )
+        rows.append(dict(zip(ROW_COLUMNS, values, strict=True)))
+    return rows
+
+
+def notifications_of(rows: Iterable[Row]) -> list[tuple[str, str]]:
+    """Return the notifications that announce new rows."""
+    payloads = {queue_payload(row["queue"]) if row["state"] == READY else NEW_DELAY for row in rows}
+    return [(CHANNEL, payload) for payload in payloads]
+
+
+def in_state(state: int) -> sa.ColumnElement[bool]:
+    """Return the condition that a message is in this state."""
+    return m.state == sa.literal_column(str(state))
+
+
+def _next_ready(queue: Any) -> sa.Select[Any]:
+    is_paused = sa.exists().where(paused_queue.c.queue == queue)
+    return sa.select(m.id).where(in_state(READY), m.queue == queue, ~is_paused).order_by(m.precedence, m.id)
+
+
+@lru_cache(maxsize=16)
+def _first_ready(queues: tuple[str, ...]) -> sa.Select[Any]:
+    return sa.select(*(_next_ready(sa.literal(queue)).limit(1).scalar_subquery() for queue in queues))
+
+
+def ready_queues(conn: sa.Connection, queues: tuple[str, ...]) -> list[str]:
+    """Return those of `queues` from which a message can be claimed, with one statement for a thousand queues."""
+    found = [key for some in batches(queues) for key in conn.execute(_first_ready(tuple(some))).one()]
+    return [queue for queue, key in zip(queues, found, strict=True) if key is not None]
+
+
+_NEXT_DUE_S = sa.select(sa.func.min(m.due_at) - NOW).where(in_state(DELAYED), m.due_at.is_not(None))
+
+
+def next_due_s(conn: sa.Connection) -> float | None:
+    """Return the seconds until the next delayed message of any queue is due, or None if there is none."""
+    due_s: float | None = conn.scalar(_NEXT_DUE_S)
+    return due_s
+
+
+def promote(conn: sa.Connection) -> int:
+    """Make one batch of the delayed messages that are due ready, and return their number."""
+    due = sa.select(m.id, m.queue).where(in_state(DELAYED), m.due_at <= NOW).order_by(m.due_at)
+    rows = conn.execute(due.limit(BATCH_ROWS).with_for_update(skip_locked=True)).all()
+    if rows:
+        conn.execute(message.update().where(m.id.in_([row.id for row in rows])).values(state=READY, due_at=None))
+        notify_queues(conn, (row.queue for row in rows))
+    return len(rows)
+
+
+class Messages:
+    """The statements that differ between databases or that every task passes through."""
+
+    def __init__(self, db: Database) -> None:
+        self.claims_in_one_statement = db.family == POSTGRESQL
+        self._insert = BulkInsert(db.family, message, ROW_COLUMNS)
+        is_cancelled = sa.exists().where(cancellation.c.task_id == m.task_id).correlate(message)
+        delivered = (m.precedence, m.id, m.attempt, m.crashes, m.history, is_cancelled.label("is_cancelled"), m.data)
+        limit = sa.bindparam("limit", type_=sa.Integer)
+        self._next = _next_ready(sa.bindparam("name")).limit(limit).with_for_update(skip_locked=True)
+        mark = message.update().values(
+            state=CLAIMED,
+            owner=sa.bindparam("me"),
+            attempt=m.attempt + 1,
+            due_at=NOW + sa.bindparam("lease_s", type_=SECONDS),
+        )
+        # ARRAY makes the server run the subquery once; with IN, a plan may repeat it and exceed the limit.
+        chosen = sa.func.array(self._next.correlate(None).scalar_subquery())
+        self._claim = mark.where(m.id == sa.any_(chosen)).returning(*delivered)
+        self._mark = mark.where(db.among(m.id, "ids"))
+        self._delivered = sa.select(*delivered).where(db.among(m.id, "ids"))
+        mine = (db.among(m.id, "ids"), m.owner == sa.bindparam("me"))
+        self._held = sa.select(m.id, m.attempt, m.queue, m.crashes, m.history).where(*mine).with_for_update()
+        self._delete = message.delete().where(*mine, m.attempt == sa.bindparam("number"))
+
+    def insert(self, conn: sa.Connection, rows: Sequence[Row]) -> None:
+        """Add the rows of new messages and wake their consumers."""
+        self._insert(conn, rows, notifications_of(rows))
+
+    def claim(self, conn: sa.Connection, owner: str, lease_s: float, claim: Claim) -> list[Delivery]:
+        """Claim messages from the queues in their given order."""
+        deliveries: list[Delivery] = []
+        for queue in claim.queues:
+            values = {"name": queue, "limit": claim.limit - len(deliveries), "me": owner, "lease_s": lease_s}
+            if self.claims_in_one_statement:
+                rows: Sequence[Any] = conn.execute(self._claim, values).all()
+            elif ids := conn.scalars(self._next, values).all():
+                conn.execute(self._mark, {"ids": ids, "me": owner, "lease_s": lease_s})
+                rows = conn.execute(self._delivered, {"ids": ids}).all()
+            else:
+                continue
+            deliveries += [
+                Delivery(decode_message(data), Receipt(key, attempt), crashes, attempt > 1, bool(flag), False, history)
+                for _, key, attempt, crashes, history, flag, data in sorted(map(tuple, rows))
+            ]
+            if len(deliveries) >= claim.limit:
+                break
+        return deliveries
+
+    def acknowledge(self, conn: sa.Connection, owner: str, receipts: Sequence[Receipt]) -> bool:
+        """Delete claimed messages. Return False if a receipt is stale; the caller must then roll back."""
+        by_attempt: dict[int, list[int | str]] = defaultdict(list)
+        for key, attempt in receipts:
+            by_attempt[attempt].append(key)
+        return len(receipts) == sum(
+            conn.execute(self._delete, {"ids": ids, "me": owner, "number": attempt}).rowcount
+            for attempt, keys in by_attempt.items()
+            for ids in batches(keys)
+        )
+
+    def apply(self, conn: sa.Connection, owner: str, verdicts: Sequence[tuple[Receipt, Verdict]]) -> list[bool]:
+        """Apply verdicts, and return for each whether its receipt was still held."""
+        found = (conn.execute(self._held, {"ids": ids, "me": owner}) for ids in batches([r.key for r, _ in verdicts]))
+        held = {Receipt(row.id, row.attempt): row for rows in found for row in rows}
+        rows = [held.pop(receipt, None) for receipt, _ in verdicts]
+        acked: list[Receipt] = []
+        returned: list[tuple[Any, Release | Bury]] = []
+        for row, (receipt, verdict) in zip(rows, verdicts, strict=True):
+            if row is not None and isinstance(verdict, Ack):
+                acked.append(receipt)
+            elif row is not None and not isinstance(verdict, Ack):
+                returned.append((row, verdict))
+        self.acknowledge(conn, owner, acked)
+        give_back(conn, returned)
+        return [row is not None for row in rows]
+
+
+_GIVE_BACK = (
+    message.update()
+    .where(m.id == sa.bindparam("key"))
+    .values(owner=None, due_at=NOW + sa.bindparam("after_s", type_=SECONDS))
+)
+
+
+def give_back(conn: sa.Connection, verdicts: Sequence[tuple[Any, Release | Bury]]) -> None:
+    """Release or bury locked messages. Each row has ``id``, ``queue``, ``crashes`` and ``history``."""
+    changes: list[Row] = []
+    woken: list[Row] = []
+    after_s: float | None
+    for row, verdict in verdicts:
+        if isinstance(verdict, Bury):
+            state, after_s = PARKED if verdict.parked else DEAD, 0.0
+            history, reason = row.history if verdict.parked else 0, verdict.reason.encode("utf-8", "backslashreplace")
+        else:
+            state, after_s = (DELAYED, verdict.after_s) if verdict.after_s > 0 else (READY, None)
+            history, reason = after(row.history, verdict.interruption), None
+            woken.append({"queue": row.queue, "state": state})
+        values = {"state": state, "crashes": row.crashes + verdict.crashed, "history": history, "reason": reason}
+        changes.append({"key": row.id, "after_s": after_s, **values})
+    if changes:
+        conn.execute(_GIVE_BACK, changes)
+        notify(conn, notifications_of(woken))

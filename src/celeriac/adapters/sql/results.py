@@ -1,0 +1,250 @@
+"""Task results and saved groups in Celery's two tables.
+
+Existing tables are used as they are, whichever release of Celery created them. Tables that Celeriac creates have larger
+types and one more column, ``expires_at``, with which each row expires at its own time. A row without it expires
+``result_expires`` after it was written.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+import time
+from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
+from datetime import datetime, timezone
+from typing import Any
+
+import sqlalchemy as sa
+from sqlalchemy.dialects import postgresql
+
+from celeriac.adapters.base.errors import STORE_ERRORS, StoreMisconfigured
+from celeriac.adapters.sql import schema
+from celeriac.adapters.sql.database import BATCH_ROWS, BulkInsert, Database, Row, batches, delete_some
+from celeriac.adapters.sql.dialects import BYTES, MOMENT, NEVER, POSTGRESQL, SECONDS, SERIAL, TEXT, name_type
+from celeriac.adapters.sql.rows import columns_of, record_of
+from celeriac.model.errors import BackendRejected
+from celeriac.model.message import Record
+from celeriac.model.states import PENDING, READY_STATES, SUCCESS
+from celeriac.wire.records import SAVED_GROUP, RecordHead, encode_failure
+from celeriac.wire.result_formats import JSON_ONLY
+from celeriac.wire.serialization.serializers import serializer_named
+
+_CLEAN_EACH_S = 60.0
+_GROUP_STATE = "GROUP"
+_ADDRESS = re.compile(r"[0-9a-f-]{32,36}")
+
+
+def result_channel(reply_to: str) -> str:
+    """Return the channel on which the process with this address is told the ids of its new results."""
+    return f"celeriac_{reply_to}"
+
+
+def task_table(name: str = "celery_taskmeta", schema_name: str | None = None) -> sa.Table:
+    """Return the definition of the table of task results."""
+    return _table(
+        name,
+        schema_name,
+        "task",
+        sa.Column("status", sa.String(50)),
+        sa.Column("traceback", TEXT),
+        *(sa.Column(each, BYTES) for each in ("children", "args", "kwargs", "stamps")),
+        *(sa.Column(each, name_type(155)) for each in ("name", "worker", "queue")),
+        sa.Column("retries", sa.Integer),
+    )
+
+
+def group_table(name: str = "celery_tasksetmeta", schema_name: str | None = None) -> sa.Table:
+    """Return the definition of the table of saved groups."""
+    return _table(name, schema_name, "taskset")
+
+
+def _table(name: str, schema_name: str | None, kind: str, *columns: sa.Column[Any]) -> sa.Table:
+    return sa.Table(
+        name,
+        sa.MetaData(),
+        sa.Column("id", SERIAL, sa.Sequence(f"{kind}_id_sequence", schema=schema_name), primary_key=True),
+        sa.Column(f"{kind}_id", name_type(155), unique=True),
+        sa.Column("result", BYTES),
+        sa.Column("date_done", MOMENT, index=True),
+        *columns,
+        sa.Column("expires_at", SECONDS),
+        schema=schema_name,
+        sqlite_autoincrement=True,
+    )
+
+
+class ResultTable:
+    """The statements for one of the two tables.
+
+    Args:
+        present: The names of the columns that the table has in the database.
+    """
+
+    def __init__(self, db: Database, table: sa.Table, present: Collection[str]) -> None:
+        self.table = table
+        self._key = key = table.c["task_id" if "task_id" in table.c else "taskset_id"]
+        self._names = [each.name for each in table.c if each.name in present and each.name != "id"]
+        self._upserts = db.family == POSTGRESQL
+        now = sa.bindparam("now", type_=SECONDS)
+        self._is_expired: sa.ColumnElement[bool] = sa.false()
+        if "expires_at" in present:
+            self._is_expired = sa.func.coalesce(table.c.expires_at, NEVER) <= now
+        replaceable = table.c.status.is_distinct_from(SUCCESS) | self._is_expired if "status" in table.c else sa.true()
+        named = db.among(key, "ids")
+        self._read = sa.select(*(table.c[name] for name in self._names)).where(named, ~self._is_expired)
+        self._lock = sa.select(key).where(named).with_for_update()
+        self._update = table.update().where(key == sa.bindparam("record_id"), replaceable)
+        self._delete = table.delete().where(named)
+        self._delete_replaceable = self._delete.where(replaceable)
+
+        def upsert(insert: postgresql.Insert) -> postgresql.Insert:
+            values = {name: insert.excluded[name] for name in self._names if name != key.name}
+            return insert.on_conflict_do_update(index_elements=[key], set_=values, where=replaceable)
+
+        self._insert = BulkInsert(db.family, table, self._names, upsert)
+
+    def write(self, conn: sa.Connection, rows: Mapping[str, Row], notifications: Sequence[tuple[str, str]]) -> None:
+        """Insert or replace rows, which are given by their ids. A SUCCESS is not replaced."""
+        now = time.time()
+        # Sorted, so that concurrent writers lock in the same order.
+        new = {key: {name: rows[key].get(name) for name in self._names} | {self._key.name: key} for key in sorted(rows)}
+        if not self._upserts:
+            found = [key for ids in batches(list(new)) for key in conn.scalars(self._lock, {"ids": ids}) if key in new]
+            if found:
+                conn.execute(self._update, [new.pop(key) | {"record_id": key, "now": now} for key in found])
+        if new:
+            self._insert(conn, list(new.values()), notifications, now=now)
+
+    def read(self, conn: sa.Connection, ids: Sequence[str]) -> dict[str, sa.RowMapping]:
+        """Return the unexpired rows with these ids."""
+        found = (conn.execute(self._read, {"ids": some, "now": time.time()}).mappings() for some in batches(ids))
+        return {row[self._key.name]: row for rows in found for row in rows}
+
+    def delete(self, conn: sa.Connection, ids: Sequence[str], keep_success: bool = False) -> None:
+        """Delete the rows with these ids."""
+        for some in batches(ids):
+            conn.execute(self._delete_replaceable if keep_success else self._delete, {"ids": some, "now": time.time()})
+
+    def delete_expired(self, conn: sa.Connection, expires_s: float) -> int:
+        """Delete one batch of the rows that are older than `expires_s` and have no later expiry of their own."""
+        table, now = self.table, time.time()
+        conditions = [table.c.date_done < _naive_utc(max(0.0, now - expires_s))]
+        if "expires_at" in self._names:
+            conditions.append(sa.func.coalesce(table.c.expires_at, 0) <= now)
+        return delete_some(conn, table.c.id, *conditions)
+
+
+class Results:
+    """The results in one database, for the backend and for a broker that commits them with its acknowledgements.
+
+    Args:
+        options: ``result_formats``, ``result_expires_s``, ``create_tables``, and ``database_table_names`` and
+            ``database_table_schemas`` with the keys ``task`` and ``group``.
+    """
+
+    tasks: ResultTable
+    groups: ResultTable
+
+    def __init__(self, db: Database, options: Mapping[str, Any]) -> None:
+        self._db = db
+        self._formats = options.get("result_formats", JSON_ONLY)
+        self._expires_s: float | None = options.get("result_expires_s")
+        self._may_create = options.get("create_tables", True)
+        names, schemas = options.get("database_table_names") or {}, options.get("database_table_schemas") or {}
+        if not isinstance(names, Mapping) or not isinstance(schemas, Mapping):
+            raise StoreMisconfigured(
+                "database_table_names and database_table_schemas must be dictionaries with the keys 'task' and 'group'"
+            )
+        self.tables = (
+            task_table(names.get("task") or "celery_taskmeta", schemas.get("task")),
+            group_table(names.get("group") or "celery_tasksetmeta", schemas.get("group")),
+        )
+        self._clean_at = -math.inf
+
+    def prepare(self) -> None:
+        """Create the tables that are missing, and find out which columns they have."""
+        db = self._db
+        missing = [table for table in self.tables if not db.read(schema.has_table, table)]
+        if missing and self._may_create:
+            schema.change_schema(db, schema.create_tables, missing)
+        self.tasks, self.groups = (ResultTable(db, table, db.read(_column_names, table)) for table in self.tables)
+
+    def write(self, conn: sa.Connection, records: Sequence[Record]) -> None:
+        """Store records and notify the processes that wait for them."""
+        now = time.time()
+        done = _naive_utc(now)
+        tasks: dict[str, Row] = {}
+        groups: dict[str, Row] = {}
+        for record in records:
+            rows = groups if record.id.startswith(SAVED_GROUP) else tasks
+            key = record.id.removeprefix(SAVED_GROUP)
+            if key not in rows or rows[key]["status"] != SUCCESS:
+                expires_at = NEVER if record.expires_s is None else now + record.expires_s
+                rows[key] = columns_of(record) | {"status": record.state, "date_done": done, "expires_at": expires_at}
+        if tasks:
+            addressed = [each for each in records if _ADDRESS.fullmatch(each.reply_to)]
+            self.tasks.write(conn, tasks, [(result_channel(each.reply_to), each.id) for each in addressed])
+        if groups:
+            self.groups.write(conn, groups, ())
+
+    def record_rejection(self, records: Sequence[Record], error: Exception) -> None:
+        """Store a FAILURE in place of final records that the database has refused, so that nobody waits for them."""
+        serializer = serializer_named(self._formats.written)
+        failures = [
+            encode_failure(
+                RecordHead(each.id, expires_s=each.expires_s, reply_to=each.reply_to, serializer=serializer),
+                BackendRejected(str(error)),
+                None,
+                time.time(),
+            )
+            for each in records
+            if each.state in READY_STATES
+        ]
+        with suppress(*STORE_ERRORS):  # the caller raises the first error
+            self._db.write(self.write, failures)
+
+    def read(self, conn: sa.Connection, ids: Sequence[str]) -> list[Record | None]:
+        """Return the records in the order of `ids`, with None for unknown or expired ones."""
+        task_ids, group_ids = _by_table(ids)
+        found = {
+            key: record_of(key, row["status"], row, self._formats)
+            for key, row in self.tasks.read(conn, task_ids).items()
+            if row["status"] is not None and (row["status"] != PENDING or row["result"] is not None)
+        }
+        for key, row in self.groups.read(conn, group_ids).items():
+            found[SAVED_GROUP + key] = record_of(SAVED_GROUP + key, _GROUP_STATE, row, self._formats)
+        return [found.get(each) for each in ids]
+
+    def forget(self, conn: sa.Connection, ids: Sequence[str]) -> None:
+        """Delete records."""
+        task_ids, group_ids = _by_table(ids)
+        self.tasks.delete(conn, task_ids)
+        self.groups.delete(conn, group_ids)
+
+    def clean_if_due(self) -> None:
+        """Delete a batch of expired results once a minute, or at every call while more are waiting."""
+        now = time.monotonic()
+        if not self._expires_s or now < self._clean_at:
+            return
+        self._clean_at = now + _CLEAN_EACH_S
+        with suppress(*STORE_ERRORS):  # the caller's own work has succeeded, and the rows can wait
+            for table in (self.tasks, self.groups):
+                if self._db.write(table.delete_expired, self._expires_s) == BATCH_ROWS:
+                    self._clean_at = now
+
+
+def _by_table(ids: Sequence[str]) -> tuple[list[str], list[str]]:
+    return (
+        [each for each in ids if not each.startswith(SAVED_GROUP)],
+        [each.removeprefix(SAVED_GROUP) for each in ids if each.startswith(SAVED_GROUP)],
+    )
+
+
+def _column_names(conn: sa.Connection, table: sa.Table) -> set[str]:
+    with conn.execute(sa.select(sa.text("*")).select_from(table).where(sa.false())) as result:
+        return {name.lower() for name in result.keys()}  # noqa: SIM118 - a result iterates over its rows
+
+
+def _naive_utc(at: float) -> datetime:
+    return datetime.fromtimestamp(at, timezone.utc).replace(tzinfo=None)

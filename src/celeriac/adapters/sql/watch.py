@@ -1,0 +1,86 @@
+"""Waiting for results in a SQL database, by notifications where there are any and by polling."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Sequence
+
+from celeriac.adapters.base.watch import WatchState
+from celeriac.adapters.sql.listener import Listener
+from celeriac.model.message import Record
+from celeriac.runtime.backoff import Backoff
+
+_POLL_FIRST_S = 0.01
+_POLL_MAX_S = 0.1
+_PAUSE_PER_READ = 3
+"""A pause lasts at least this many times as long as the reads before it, which limits the load of a large watch."""
+
+
+class SqlWatch:
+    """A `Watch` that looks up each id that it is notified of, and all of its ids at a growing interval."""
+
+    def __init__(self, read: Callable[[Sequence[str]], Sequence[Record | None]], listener: Listener) -> None:
+        self._read = read
+        self._listener = listener
+        self._changed = threading.Condition()
+        self._wanted = WatchState()
+        self._backoff = Backoff(_POLL_FIRST_S, _POLL_MAX_S)
+        self._poll_at = time.monotonic() + _POLL_FIRST_S
+        listener.add(self._on_notification)
+
+    def _on_notification(self, task_id: str | None) -> None:
+        with self._changed:
+            if task_id is not None:
+                self._wanted.schedule_fetch(task_id)
+            if self._wanted.has_unseen():
+                self._changed.notify_all()
+
+    def add(self, ids: Sequence[str]) -> None:
+        """Start watching these task ids."""
+        with self._changed:
+            self._wanted.add(ids)
+            self._backoff.reset()
+            self._changed.notify_all()
+
+    def discard(self, ids: Sequence[str]) -> None:
+        """Stop watching these task ids."""
+        with self._changed:
+            self._wanted.discard(ids)
+
+    def wait(self, wait_s: float) -> list[Record]:
+        """Return the changed records, each change once, or none after about `wait_s` or after `wake`."""
+        wanted, deadline = self._wanted, time.monotonic() + wait_s
+        while True:
+            began_at = time.monotonic()
+            with self._changed:
+                is_poll = began_at >= self._poll_at
+                if is_poll:
+                    wanted.schedule_recheck()
+                ids = [each for some in iter(lambda: wanted.unseen() or None, None) for each in some]
+            records = self._read(list(dict.fromkeys(ids))) if ids else ()
+            now = time.monotonic()
+            with self._changed:
+                for record in filter(None, records):
+                    wanted.offer(record)
+                found = wanted.pop_updates()
+                if is_poll:
+                    if found:
+                        self._backoff.reset()
+                    self._poll_at = now + max(self._backoff.next_delay(), _PAUSE_PER_READ * (now - began_at))
+                if found or wanted.woken or now >= deadline:
+                    wanted.woken = False
+                    return found
+                if not wanted.has_unseen():
+                    self._changed.wait((min(self._poll_at, deadline) if len(wanted) else deadline) - now)
+
+    def wake(self) -> None:
+        """Make a blocked `wait` return."""
+        with self._changed:
+            self._wanted.woken = True
+            self._changed.notify_all()
+
+    def close(self) -> None:
+        """Stop watching. Idempotent."""
+        self._listener.remove(self._on_notification)
+        self.wake()

@@ -1,0 +1,52 @@
+"""Tasks for the tests on SQL databases. The environment names the broker and the result backend."""
+
+import os
+import time
+from pathlib import Path
+
+from celeriac import Celeriac
+
+app = Celeriac("sql_jobs")
+
+
+@app.task(name="add")
+def add(x, y):
+    return x + y
+
+
+@app.task(name="total")
+def total(numbers):
+    with Path("totals").open("a") as file:
+        file.write(f"{numbers}\n")
+    return sum(numbers)
+
+
+@app.task(name="fail")
+def fail():
+    raise ValueError("boom", 42)
+
+
+@app.task(name="report")
+def report(request, exc, traceback):
+    Path("reported").write_text(repr(exc))
+
+
+@app.task(name="text")
+def text(size):
+    return "x" * size
+
+
+@app.task(name="second_try", bind=True)
+def second_try(self):
+    if not self.request.retries:
+        raise self.retry(countdown=0.05)
+    return self.request.retries
+
+
+@app.task(name="hold", bind=True, track_started=True)
+def hold(self, name):
+    """Run until the file `name` exists."""
+    self.update_state(state="HOLDING", meta={"pid": os.getpid()})
+    while not Path(name).exists():
+        time.sleep(0.02)
+    return os.getpid()

@@ -1,0 +1,211 @@
+"""Lost connections, deadlocks, missing rights and drivers, schema versions and cleanup."""
+
+import os
+import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+import sqlalchemy as sa
+
+from celeriac.adapters.sql import schema
+from celeriac.adapters.sql.backend import SqlBackend
+from celeriac.adapters.sql.broker import SqlBroker
+from celeriac.adapters.sql.database import Database
+from celeriac.exceptions import BrokerMisconfigured, BrokerRejected, BrokerUnavailable
+from celeriac.model.chords import Header, Part
+from celeriac.model.message import Ack, Bury, Message, Record, Settlement
+from integration.sql.conftest import WAIT_S, new_url, variants
+from servers.process import free_port
+from servers.sql import sql
+from waiting import eventually
+
+
+def message(name="a"):
+    return Message(name, "add", "q", b"{}", b"[]")
+
+
+@pytest.fixture(params=variants("mariadb"))
+def url(request, tmp_path):
+    return new_url(request, request.param, tmp_path)
+
+
+@pytest.fixture
+def opened():
+    adapters = []
+
+    def open_adapter(url, kind=SqlBroker, **options):
+        adapters.append(adapter := kind(url, {"lease_s": 600, **options}))
+        adapter.open()
+        return adapter
+
+    yield open_adapter
+    for adapter in adapters:
+        adapter.close()
+
+
+def end_connections(url):
+    name = url.rpartition("/")[2]
+    if url.startswith("postgresql"):
+        others = f"FROM pg_stat_activity WHERE datname = '{name}' AND pid <> pg_backend_pid()"
+        sql(url, f"SELECT pg_terminate_backend(pid, 10000) {others}")
+        return
+    for (number,) in sql(
+        url, "SELECT id FROM information_schema.processlist WHERE db = :db AND id <> connection_id()", db=name
+    ):
+        sql(url, f"KILL {number}")
+
+
+def test_a_lost_connection_is_replaced_and_claims_stay_held(url, opened):
+    broker = opened(url)
+    broker.publish([message()])
+    (delivery,) = broker.take(["q"], 1, 0)
+    end_connections(url)
+    assert not broker.settle([Settlement(delivery.receipt, Ack(), (), (message("next"),))]).stale
+    assert [each.message.id for each in broker.peek("q", 9)] == ["next"]
+
+
+def test_a_claim_whose_reply_was_lost_is_released(url, opened):
+    broker = opened(url)
+    broker.publish([message("known"), message("lost")])
+    (known,) = broker.take(["q"], 1, 0)
+    sql(url, "UPDATE celeriac_message SET state = 2, attempt = 1, due_at = 0, owner = :me", me=broker._owner)
+    assert broker.extend([known.receipt], 600) == []
+    assert [each.message.id for each in broker.take(["q"], 9, 0)] == ["lost"]
+
+
+def test_the_loser_of_a_deadlock_is_repeated(url, opened):
+    backend = opened(url, SqlBackend)
+    backend.set("a", b"", None)
+    backend.set("b", b"", None)
+    both_locked, runs = threading.Barrier(2, timeout=WAIT_S), []
+
+    def lock(conn, first, second):
+        if conn.dialect.name == "postgresql":
+            conn.exec_driver_sql("SET LOCAL deadlock_timeout = '50ms'")
+        runs.append(first)
+        conn.execute(schema.kv.update().where(schema.kv.c.name == first).values(data=first))
+        if runs.count(first) == 1:
+            both_locked.wait()
+        conn.execute(schema.kv.update().where(schema.kv.c.name == second).values(data=first))
+
+    with ThreadPoolExecutor() as pool:
+        list(pool.map(lambda keys: backend.database.write(lock, *keys), [(b"a", b"b"), (b"b", b"a")]))
+    assert len(runs) > 2
+    assert len(set(backend.get_many(["a", "b"]))) == 1
+
+
+def test_processes_that_start_together_all_find_the_tables(url, opened):
+    with ThreadPoolExecutor() as pool:
+        for broker in pool.map(opened, [url] * 4):
+            broker.publish([message()])
+
+
+def test_missing_rights_are_named_and_data_rights_suffice_once_the_tables_exist(postgres_server, opened):
+    url = postgres_server.new_database()
+    sql(url, "CREATE USER limited")
+    limited = url.replace("test@", "limited@")
+    with pytest.raises(BrokerMisconfigured, match=r"permission denied.*CREATE"):
+        opened(limited)
+    opened(url)
+    with pytest.raises(BrokerMisconfigured, match=r"permission denied.*grant SELECT"):
+        opened(limited)
+    sql(url, "GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA public TO limited")
+    sql(url, "GRANT USAGE ON ALL SEQUENCES IN SCHEMA public TO limited")
+    opened(limited).settle([Settlement(None, Ack(), (Record("a", "SUCCESS", b"1"),), (message(),))])
+
+
+def test_errors_of_the_url_name_the_fix_and_hide_the_password(postgres_server, opened, monkeypatch):
+    address = postgres_server.root.partition("@")[2]
+    monkeypatch.setitem(sys.modules, "pymysql", None)
+    for url, kind, fix in (
+        (f"postgresql://guarded:hunter2@{address}", BrokerMisconfigured, "user name and password"),
+        (f"postgresql://test:hunter2@{address}_not", BrokerMisconfigured, "create the database"),
+        (f"postgresql://test:hunter2@127.0.0.1:{free_port()}/a", BrokerUnavailable, "server is running"),
+        ("mysql+pymysql://test:hunter2@localhost/a", BrokerMisconfigured, r"celeriac\[mysql\]"),
+        ("sqla+oracle://test:hunter2@localhost/a", BrokerMisconfigured, "results only"),
+    ):
+        with pytest.raises(kind, match=fix) as raised:
+            opened(url)
+        assert "hunter2" not in str(raised.value)
+
+
+def test_a_name_that_does_not_fit_is_rejected(postgres_server, opened):
+    with pytest.raises(BrokerRejected, match=r"id has .* 255 characters"):
+        opened(postgres_server.new_schema()).publish([message("x" * 256)])
+
+
+def test_older_tables_are_upgraded_and_newer_ones_are_refused(url, opened):
+    with pytest.raises(BrokerMisconfigured, match="create_tables"):
+        opened(url, create_tables=False)
+    db: Database = opened(url).database
+    upgrade = schema.BROKER._replace(upgrades=(lambda conn: conn.execute(sa.text("CREATE TABLE added (a int)")),))
+    for _ in range(2):
+        schema.prepare(db, upgrade, True)
+    assert sql(url, "SELECT * FROM added") == []
+    with pytest.raises(BrokerMisconfigured, match="version 2"):
+        opened(url)
+
+
+def test_expired_rows_are_deleted_from_every_table(url, opened):
+    broker, backend = opened(url), opened(url, SqlBackend)
+    broker.publish([message()])
+    broker.settle([Settlement(broker.take(["q"], 1, 0)[0].receipt, Bury("why"))])
+    broker.extend([], 1)
+    broker.cancel(["other"])
+    broker.subscribe(["topic"])
+    broker.publish_topic("topic", b"")
+    backend.set("key", b"", 60)
+    backend.expect([Header("group", 2, expires_s=60)])
+    backend.join(Part("group", "task", 0, b""))
+    tables = [table for table in schema.METADATA.tables.values() if "expires_at" in table.c]
+    for table in tables:
+        sql(url, f"UPDATE {table.name} SET expires_at = 1")
+    sql(url, "UPDATE celeriac_message SET due_at = 1")
+    opened(url).sweep()
+    opened(url, SqlBackend).compare_and_set("absent", b"", None, None)
+    names = [table.name for table in (*tables, schema.message, schema.chord_part)]
+    assert {name for name in names if sql(url, f"SELECT * FROM {name}")} == set()
+
+
+def test_a_forked_child_leaves_the_parents_connection_alone(url, opened):
+    broker = opened(url)
+    broker.publish([message("before")])
+    if not (pid := os.fork()):
+        try:
+            broker.publish([message("child")])
+            broker.close()
+        finally:
+            os._exit(0)
+    os.waitpid(pid, 0)
+    broker.publish([message("after")])
+    assert [each.message.id for each in broker.peek("q", 9)] == ["before", "child", "after"]
+
+
+def test_a_waiting_consumer_is_notified_also_after_its_connection_was_lost(postgres_server, opened):
+    url = postgres_server.new_database()
+    broker = opened(url, polling_interval=3600)
+    subscription = broker.subscribe(["topic"])
+    listening = "SELECT pid FROM pg_stat_activity WHERE query LIKE 'LISTEN%' AND datname = current_database()"
+    eventually(lambda: sql(url, listening))
+    end_connections(url)
+    eventually(lambda: sql(url, listening))
+    subscription.receive(0)
+    with ThreadPoolExecutor() as pool:
+        received = pool.submit(subscription.receive, 3600)
+        try:
+            opened(url).publish_topic("topic", b"1")
+            assert received.result(WAIT_S) == [("topic", b"1")]
+        finally:
+            subscription.close()
+
+
+@pytest.mark.proof
+def test_nothing_listens_through_a_pooler_unless_a_direct_url_is_given(pgbouncer_server, opened):
+    url = pgbouncer_server.new_database()
+    direct = url.replace(str(pgbouncer_server.port), str(pgbouncer_server.postgres.port), 1)
+    listening = "SELECT pid FROM pg_stat_activity WHERE query LIKE 'LISTEN%' AND datname = current_database()"
+    opened(url).take(["q"], 1, 0.5)
+    assert sql(direct, listening) == []
+    opened(url, listen_url=direct).take(["q"], 1, 0.01)
+    eventually(lambda: sql(direct, listening))

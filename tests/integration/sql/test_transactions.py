@@ -1,0 +1,170 @@
+"""Sending tasks inside the caller's database transaction."""
+
+import asyncio
+import signal
+import subprocess
+import sys
+
+import psycopg
+import pytest
+import sqlalchemy as sa
+from sqlalchemy import orm
+
+from celeriac import chord
+from celeriac.adapters.sql.broker import SqlBroker
+from celeriac.adapters.sql.dialects import parse_database_url
+from celeriac.exceptions import BrokerRejected
+from celeriac.model.message import Message
+from integration.sql.conftest import WAIT_S, new_url, variants
+
+
+def engine_of(url):
+    return sa.create_engine(parse_database_url(url)[1], poolclass=sa.NullPool, connect_args=unprepared(url))
+
+
+def unprepared(url):
+    """Return the argument that every psycopg connection through PgBouncer needs."""
+    return {"prepare_threshold": None} if url.startswith("postgresql") else {}
+
+
+def queued(app):
+    return [each.message.id for each in app.producer.broker().peek("celery", 100)]
+
+
+@pytest.fixture(scope="module", params=variants("mariadb", "pgbouncer"))
+def url(request, tmp_path_factory):
+    return new_url(request, request.param, tmp_path_factory.getbasetemp())
+
+
+@pytest.fixture
+def app(url, make_app):
+    app = make_app(url)
+    app.task(name="add")(lambda x, y: x + y)
+    app.producer.broker().purge("celery")
+    return app
+
+
+OPENERS = {
+    "session": lambda url: orm.Session(engine_of(url)),
+    "connection": lambda url: engine_of(url).connect(),
+    "driver": lambda url: engine_of(url).dialect.loaded_dbapi.connect(**connect_arguments(url)),
+}
+
+
+def connect_arguments(url):
+    engine = engine_of(url)
+    return engine.dialect.create_connect_args(engine.url)[1] | unprepared(url)
+
+
+@pytest.mark.parametrize("kind", OPENERS)
+def test_a_task_exists_after_a_commit_and_not_before_or_after_a_rollback(app, url, kind):
+    with OPENERS[kind](url) as transaction:
+        app.tasks["add"].apply_async((1, 2), transaction=transaction)
+        transaction.rollback()
+        result = app.tasks["add"].apply_async((3, 4), transaction=transaction)
+        assert queued(app) == []
+        transaction.commit()
+    assert queued(app) == [result.id]
+
+
+def test_every_way_of_sending_joins_the_transaction(app, url):
+    add = app.tasks["add"]
+    with orm.Session(engine_of(url)) as session:
+        app.send_task("add", (1, 1), transaction=session)
+        add.s(1, 1).apply_async(transaction=session)
+        (add.s(1, 1) | add.s(1)).apply_async(transaction=session)
+        chord((add.s(n, n) for n in range(2)), add.s(1)).apply_async(transaction=session)
+        asyncio.run(add.aapply_async((1, 1), transaction=session))
+        with app.batch(transaction=session):
+            add.delay(1, 1)
+            add.apply_async((1, 1), countdown=60)
+        assert queued(app) == []
+        session.commit()
+    assert len(queued(app)) == 8
+
+
+def test_a_savepoint_that_is_rolled_back_takes_its_task_with_it(app, url):
+    with orm.Session(engine_of(url)) as session, session.begin():
+        kept = app.send_task("add", transaction=session)
+        savepoint = session.begin_nested()
+        app.send_task("add", transaction=session)
+        savepoint.rollback()
+    assert queued(app) == [kept.id]
+
+
+def test_a_connection_to_another_database_is_refused_and_stays_usable(app, url):
+    other = "postgres" if url.startswith("postgresql") else "mysql"
+    with engine_of(f"{url.rpartition('/')[0]}/{other}").connect() as connection:
+        with pytest.raises(BrokerRejected, match="another database"):
+            app.send_task("add", transaction=connection)
+        assert connection.scalar(sa.select(1)) == 1
+    with engine_of("sqlite://").connect() as connection, pytest.raises(BrokerRejected, match="connected to sqlite"):
+        app.send_task("add", transaction=connection)
+    with pytest.raises(BrokerRejected, match="transaction is a Engine"):
+        app.send_task("add", transaction=engine_of(url))
+    assert queued(app) == []
+
+
+def test_a_unique_task_is_refused_because_its_key_would_outlive_a_rollback(app, url):
+    once = app.task(name="once", unique_for=60)(lambda: None)
+    with orm.Session(engine_of(url)) as session, pytest.raises(BrokerRejected, match="unique_for"):
+        once.apply_async(transaction=session)
+    assert queued(app) == []
+    assert once.delay().id == once.delay().id
+
+
+def test_other_brokers_refuse_a_transaction(make_app):
+    with engine_of("sqlite://").connect() as connection, pytest.raises(BrokerRejected, match="memory broker"):
+        make_app().send_task("add", transaction=connection)
+
+
+def test_an_asynchronous_session_sends_through_run_sync(postgres_server, make_app):
+    from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+
+    app = make_app(postgres_server.new_schema())
+
+    async def send():
+        engine = create_async_engine(parse_database_url(postgres_server.root)[1], poolclass=sa.NullPool)
+        async with AsyncSession(engine) as session, session.begin():
+            with pytest.raises(BrokerRejected, match="run_sync"):
+                app.send_task("add", transaction=session)
+            return await session.run_sync(lambda sync: app.send_task("add", transaction=sync))
+
+    result = asyncio.run(send())
+    assert queued(app) == [result.id]
+
+
+def test_a_committed_task_survives_the_death_of_its_sender(postgres_server, make_app):
+    url = postgres_server.new_schema()
+    program = f"""
+import os, psycopg, celeriac
+connection = psycopg.connect({postgres_server.root!r}, row_factory=psycopg.rows.dict_row)
+app = celeriac.Celeriac(broker={url!r})
+app.send_task("add", task_id="committed", transaction=connection)
+connection.commit()
+app.send_task("add", task_id="uncommitted", transaction=connection)
+os.kill(os.getpid(), 9)
+"""
+    assert subprocess.run([sys.executable, "-c", program], check=False).returncode == -signal.SIGKILL
+    assert queued(make_app(url)) == ["committed"]
+
+
+def test_a_commit_notifies_the_consumers(postgres_server, make_app):
+    app = make_app(postgres_server.new_schema())
+    with psycopg.connect(postgres_server.root, autocommit=True) as listener:
+        listener.execute("LISTEN celeriac")
+        with psycopg.connect(postgres_server.root) as connection:
+            app.send_task("add", queue="mail", transaction=connection)
+        assert [each.payload for each in listener.notifies(timeout=WAIT_S, stop_after=1)] == ["queue mail"]
+
+
+def test_the_sql_broker_joins_a_transaction_on_sqlite_too(tmp_path):
+    url = f"sqlite:///{tmp_path}/site.db"
+    broker = SqlBroker(url, {})
+    broker.open()
+    with engine_of(url).connect() as connection:
+        for name, end in (("dropped", connection.rollback), ("kept", connection.commit)):
+            broker.publish_in(connection, [Message(name, "add", "q", b"{}", b"")])
+            end()
+    assert [each.message.id for each in broker.peek("q", 9)] == ["kept"]
+    broker.close()

@@ -1,0 +1,41 @@
+"""Celery and Celeriac on the same SQL result tables."""
+
+import json
+import os
+import subprocess
+
+import pytest
+
+from celeriac import Celeriac
+from celeriac.result import GroupResult
+from integration.sql.conftest import WAIT_S, new_url, variants, working
+from integration.worker.conftest import lines
+from interop.stage import PROGRAMS, celery_python
+
+
+@pytest.mark.parametrize("database", variants("sqlite"))
+def test_each_reads_the_others_results_and_celerys_chords_complete(request, database, redis_url, tmp_path):
+    backend = "db+" + new_url(request, database, tmp_path)
+    app = Celeriac("client", broker=redis_url, backend=backend, set_as_current=False)
+    request.addfinalizer(app.close)
+    with subprocess.Popen(
+        [celery_python(), PROGRAMS / "sql_client.py", str(WAIT_S)],
+        env={**os.environ, "CELERY_BROKER_URL": redis_url, "CELERY_RESULT_BACKEND": backend},
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        text=True,
+    ) as client:
+        assert client.stdout.readline()
+        assert GroupResult.restore("their-group", app=app).get(WAIT_S) == [{"a": [1]}]
+        failed = app.AsyncResult("theirs-failed")
+        assert (repr(failed.result), failed.traceback) == ("KeyError('gone')", "the traceback")
+        app.backend.store_result("ours", [1.5, "é"], "SUCCESS")
+        app.GroupResult("our-group", [app.AsyncResult("ours")]).save()
+        with working(tmp_path, redis_url, backend):
+            seen = json.loads(client.communicate("\n")[0])
+    assert seen["chord"] == 16
+    assert lines(tmp_path / "totals") == ["[2, 4]"]
+    assert seen["failed chord"].startswith("ChordError")
+    assert "raised ValueError" in (tmp_path / "reported").read_text()
+    assert seen["failure"] == ["ValueError('boom', 42)", True]
+    assert seen["group"] == [[1.5, "é"]]

@@ -1,0 +1,137 @@
+"""PostgreSQL, MariaDB and PgBouncer from the system's packages, on free ports."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import signal
+import subprocess
+import tempfile
+import uuid
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import sqlalchemy as sa
+
+from servers.process import Process, free_port, needs
+
+_NOBODY = 65534
+_AS_NOBODY = ["setpriv", f"--reuid={_NOBODY}", f"--regid={_NOBODY}", "--clear-groups"] if os.getuid() == 0 else []
+"""These servers refuse to run as root."""
+
+
+def sql(url: str, statement: str, **parameters: Any) -> list[tuple[Any, ...]]:
+    """Run one statement on a connection of its own, commit it and return its rows."""
+    url = url.removeprefix("db+").removeprefix("sqla+")
+    url = url.replace("mysql:", "mysql+pymysql:", 1).replace("postgresql:", "postgresql+psycopg:", 1)
+    with sa.create_engine(url, poolclass=sa.NullPool, isolation_level="AUTOCOMMIT").connect() as conn:
+        result = conn.execute(sa.text(statement), parameters)
+        return [tuple(row) for row in result] if result.returns_rows else []
+
+
+def _program(name: str) -> str:
+    found = sorted(Path("/usr/lib/postgresql").glob(f"*/bin/{name}")) or list(Path("/usr/sbin").glob(name))
+    return str(found[-1]) if found else needs(name)
+
+
+def _folder() -> Path:
+    """Return a folder that the server's user can reach, which those of pytest are not."""
+    folder = Path(tempfile.mkdtemp(prefix="celeriac-sql-"))
+    if _AS_NOBODY:
+        os.chown(folder, _NOBODY, _NOBODY)
+    return folder
+
+
+class SqlServer(Process):
+    """A database server. Use it as a context manager, which starts it and removes it with its files."""
+
+    root = ""
+    """The URL of a database that always exists, with all rights."""
+
+    def _set_up(self, folder: Path, name: str, command: Sequence[str], prepare: Sequence[str] = ()) -> None:
+        if prepare:
+            subprocess.run([*_AS_NOBODY, *prepare], cwd=folder, check=True, capture_output=True)
+        Process.__init__(self, folder, name, [*_AS_NOBODY, *command], lambda: sql(self.root, "SELECT 1"))
+
+    def __enter__(self):
+        self.start()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.kill()
+        shutil.rmtree(self.folder, ignore_errors=True)
+
+    def new_database(self) -> str:
+        """Create an empty database and return its URL."""
+        name = f"test_{uuid.uuid4().hex}"
+        sql(self.root, f"CREATE DATABASE {name}")
+        return f"{self.root.rpartition('/')[0]}/{name}"
+
+
+class PostgresServer(SqlServer):
+    """PostgreSQL. Only the user ``guarded`` needs a password.
+
+    Args:
+        durable: Whether commits wait for the disk.
+    """
+
+    def __init__(self, durable: bool = False) -> None:
+        server, initdb = _program("postgres"), _program("initdb")
+        folder, self.port = _folder(), free_port()
+        self.root = f"postgresql://test@127.0.0.1:{self.port}/postgres"
+        (folder / "hba.conf").write_text("host all guarded all scram-sha-256\nhost all all all trust\n")
+        settings = [f"fsync={'on' if durable else 'off'}", f"hba_file={folder}/hba.conf", "unix_socket_directories="]
+        self._set_up(
+            folder,
+            "postgres",
+            [server, "-D", "data", "-h", "127.0.0.1", "-p", str(self.port), *(f"--{each}" for each in settings)],
+            [initdb, "-D", "data", "-U", "test", "-E", "UTF8", "--no-locale", "--no-sync"],
+        )
+
+    def new_schema(self) -> str:
+        """Create an empty schema and return its URL. This is much cheaper than a database."""
+        name = f"test_{uuid.uuid4().hex}"
+        sql(self.root, f"CREATE SCHEMA {name}")
+        return f"{self.root}?schema={name}"
+
+    def kill(self) -> None:
+        """End it at once, as in a crash. SIGKILL would leave its other processes and shared memory behind."""
+        self._end(signal.SIGQUIT)
+
+
+class MariaDbServer(SqlServer):
+    """MariaDB, with its default limits."""
+
+    def __init__(self) -> None:
+        server, install = _program("mariadbd"), _program("mariadb-install-db")
+        folder, self.port = _folder(), free_port()
+        self.root = f"mysql://root@127.0.0.1:{self.port}/mysql"
+        shared = ["--no-defaults", f"--datadir={folder}/data", "--innodb-log-file-size=64M"]
+        fast = ["--innodb-flush-log-at-trx-commit=2", "--innodb-file-per-table=0", "--debug-no-sync"]
+        self._set_up(
+            folder,
+            "mariadb",
+            [server, *shared, *fast, f"--port={self.port}", "--bind-address=127.0.0.1", f"--socket={folder}/socket"],
+            [install, *shared, "--auth-root-authentication-method=normal", "--skip-test-db"],
+        )
+
+
+class PgBouncer(SqlServer):
+    """PgBouncer in transaction mode, in front of all databases of a server."""
+
+    def __init__(self, postgres: PostgresServer) -> None:
+        server = _program("pgbouncer")
+        folder, self.port, self.postgres = _folder(), free_port(), postgres
+        self.root = f"postgresql://test@127.0.0.1:{self.port}/postgres"
+        (folder / "users").write_text('"test" ""\n')
+        (folder / "pgbouncer.ini").write_text(
+            f"[databases]\n* = host=127.0.0.1 port={postgres.port}\n"
+            f"[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {self.port}\nunix_socket_dir =\n"
+            "pool_mode = transaction\nserver_round_robin = 1\nauth_type = trust\nauth_file = users\n"
+        )
+        self._set_up(folder, "pgbouncer", [server, "pgbouncer.ini"])
+
+    def new_schema(self) -> str:
+        """Create an empty schema and return its URL."""
+        return self.postgres.new_schema().replace(self.postgres.root, self.root)
