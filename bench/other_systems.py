@@ -1,6 +1,6 @@
 """Celeriac and Celery on the further systems, in the same run: the worker's rate, and its requests to SQS.
 
-Usage: .venvs/adapters/bin/python bench/other_systems.py memcached|sqs [TASKS] [ROUNDS]
+Usage: .venvs/adapters/bin/python bench/other_systems.py memcached|mongodb_broker|mongodb_store|sqs [TASKS] [ROUNDS]
 
 A backlog is sent first. The time runs from the first result to the last, so that startup is not counted.
 """
@@ -31,7 +31,10 @@ def measure(system, library, tasks, more):
     """Return the tasks per second, and the worker's requests to moto per task."""
     with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
         settings = {"result_backend": Path(folder).as_uri(), "worker_enable_remote_control": False, **more}
-        stage = harness.Stage(Path(folder), settings | system.fresh(Path(folder)), stack)
+        settings |= system.fresh(Path(folder))
+        if (system.server, system.role) == ("mongodb", "broker"):
+            settings["result_backend"] = settings["broker_url"]
+        stage = harness.Stage(Path(folder), settings, stack)
         with stage.app.batch():
             results = [stage.task("add", number, 1).delay() for number in range(tasks)]
         before = requests_so_far()

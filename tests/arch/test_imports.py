@@ -62,6 +62,8 @@ OPTIONAL = {
     ("django", "celeriac.contrib.django"),
     ("django_tasks", "celeriac.contrib.django"),
     ("ephem", "celeriac.schedules.sun"),
+    ("pymongo", "celeriac.adapters.mongodb"),
+    ("bson", "celeriac.adapters.mongodb"),
     ("pymemcache", "celeriac.adapters.memcached"),
     ("sqlalchemy", "celeriac.adapters.sql"),
     ("pytest", "celeriac.testing"),

@@ -60,6 +60,7 @@ BROKERS: tuple[Adapter, ...] = (
     ),
     Adapter("filesystem", ("filesystem",), "filesystem.broker:FileBroker", needs_state=True),
     Adapter("memory", ("memory",), "memory.broker:MemoryBroker", keeps_results=True),
+    Adapter("mongodb", ("mongodb", "mongodb+srv"), "mongodb.broker:MongoBroker", "mongodb", needs_state=True),
     Adapter(
         "redis",
         REDIS_SCHEMES,
@@ -86,6 +87,9 @@ BACKENDS: tuple[Adapter, ...] = (
         ("cache_backend_options",),
     ),
     Adapter("memory", ("memory", "cache+memory"), "memory.backend:MemoryBackend"),
+    Adapter(
+        "mongodb", ("mongodb", "mongodb+srv"), "mongodb.backend:MongoBackend", "mongodb", ("mongodb_backend_settings",)
+    ),
     Adapter("redis", REDIS_SCHEMES, "redis.backend:RedisBackend", "redis"),
     Adapter("rpc", ("rpc",), "amqp.rpc.backend:RpcBackend"),
     Adapter(

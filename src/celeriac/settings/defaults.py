@@ -165,7 +165,7 @@ _ROWS: tuple[Setting, ...] = (
     Setting("gcs_project", "any?", None, "GCS_PROJECT", _LATER, "project"),
     Setting("gcs_ttl", "number?", 0, "GCS_TTL", _LATER, "object lifetime in seconds; 0: unlimited"),
     # mongodb
-    Setting("mongodb_backend_settings", "any?", None, "CELERY_MONGODB_BACKEND_SETTINGS", _LATER, "dict database, taskmeta_collection, groupmeta_collection, host, port, user, password, options"),
+    Setting("mongodb_backend_settings", "any?", None, "CELERY_MONGODB_BACKEND_SETTINGS", _USED, "dict database, taskmeta_collection, groupmeta_collection, host, port, user, password, options"),
     # redis
     Setting("redis_backend_use_ssl", "any?", None, "CELERY_REDIS_BACKEND_USE_SSL", _USED, "dict of TLS options for a Redis result backend, as in broker_use_ssl"),
     Setting("redis_db", "any?", None, "CELERY_REDIS_DB", _USED, "database number of a Redis result backend, if its URL has none"),

@@ -1,0 +1,1 @@
+"""The MongoDB broker and result backend, on PyMongo."""
