@@ -38,7 +38,8 @@ class MongoBackend(AtomicKeyValueBackend):
         tasks = given.pop("taskmeta_collection", "celery_taskmeta")
         self._names = tasks, given.pop("groupmeta_collection", "celery_groupmeta"), "celeriac_kv"
         renamed = {"user": "username", "mongo_host": "host", "max_pool_size": "maxPoolSize"}
-        self._arguments = {renamed.get(name, name): value for name, value in (given.pop("options", {}) | given).items()}
+        arguments: dict[str, Any] = given.pop("options", {}) | given
+        self._arguments = {renamed.get(name, name): value for name, value in arguments.items()}
         self._client: Any = None
         self._tasks: Any = None
         self._groups: Any = None
