@@ -7,10 +7,12 @@ import subprocess
 import pytest
 
 from celeriac import Celeriac
+from celeriac.contrib.migrate import migrate_tasks
 from celeriac.result import GroupResult
 from integration.sql.conftest import WAIT_S, new_url, variants, working
 from integration.worker.conftest import lines
 from interop.stage import PROGRAMS, celery_python
+from servers.sql import sql
 
 
 @pytest.mark.parametrize("database", variants("sqlite"))
@@ -39,3 +41,17 @@ def test_each_reads_the_others_results_and_celerys_chords_complete(request, data
     assert "raised ValueError" in (tmp_path / "reported").read_text()
     assert seen["failure"] == ["ValueError('boom', 42)", True]
     assert seen["group"] == [[1.5, "é"]]
+
+
+@pytest.mark.parametrize("database", variants("sqlite"))
+def test_migrate_empties_kombus_tables_into_ours_in_the_same_database(request, database, tmp_path):
+    plain = new_url(request, database, tmp_path)
+    url = f"sqla+{plain}"
+    send = f"import celery; app = celery.Celery(broker={url!r}); "
+    send += "app.send_task('add', (1, 2), task_id='now'); app.send_task('add', task_id='later', countdown=3600)"
+    subprocess.run([celery_python(), "-c", send], check=True)
+    with Celeriac("client", broker=url, set_as_current=False) as app:
+        assert migrate_tasks(url, url, app=app, ack_messages=True, timeout=0).count == 2
+        waiting = app.producer.broker().peek("celery", 9)
+    assert [(each.message.id, each.state) for each in waiting] == [("now", "ready"), ("later", "delayed")]
+    assert sql(plain, "SELECT * FROM kombu_message") == []

@@ -82,6 +82,19 @@ def _new_backend(cls: Any, url: str, options: Mapping[str, Any], app: object) ->
     return made
 
 
+def find_kombu_tables(url: str, options: Mapping[str, Any]) -> Broker | None:
+    """Return an unopened reader of the tables of Celery's ``sqla+`` transport, or None if the URL has none."""
+    if not url.lower().startswith(("sqla+", "sqlalchemy+")):
+        return None
+    row = broker_row(url)._replace(path="sql.kombu_tables:KombuTables")
+    tables = _load(row, url, BrokerMisconfigured)(url, options)
+    tables.open()
+    try:
+        return tables if tables.exist() else None
+    finally:
+        tables.close()
+
+
 def open_blob_folder(path: str, clock: Clock) -> Shelf:
     """Return a blob store that keeps large bodies in a directory."""
     from celeriac.adapters.base.blob_folder import BlobFolder  # imported lazily: rarely needed

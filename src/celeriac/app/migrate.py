@@ -17,6 +17,8 @@ from typing import TYPE_CHECKING, Any, cast
 from msgspec.structs import replace
 
 from celeriac._state import get_current_app
+from celeriac.adapters.registry import find_kombu_tables
+from celeriac.app.connection import Connection
 from celeriac.model.entities import DIRECT
 from celeriac.model.errors import CeleriacError, DecodeError
 from celeriac.model.message import Ack, Message, Receipt, Release, Settlement, Verdict
@@ -26,7 +28,6 @@ from celeriac.wire.protocol2 import decode_request
 
 if TYPE_CHECKING:
     from celeriac.app.base import Celeriac
-    from celeriac.app.connection import Connection
 
 _BATCH = 100
 _LEASE_S = 60.0
@@ -267,7 +268,10 @@ def migrate_tasks(
     """
     app = cast("Celeriac", app or get_current_app())
     renamed, names = _queue_map(queues), _source_queues(app, kwargs.get("consume_from") or queues)
-    with _connected(app, source) as reader, _connected(app, dest) as writer:
+    options = {"base_dir": app.conf.resolve_path(), **app.conf["broker_transport_options"]}
+    kombu = find_kombu_tables(source, options) if isinstance(source, str) else None
+    reading = _connected(app, source) if kombu is None else Connection(kombu, kombu.facts.store_id)
+    with reading as reader, _connected(app, dest) as writer:
         broker = reader.broker
         if broker.facts.store_id == writer.broker.facts.store_id and any(renamed.get(n, n) in names for n in names):
             raise ValueError("source and destination are the same; give another broker, or rename the queue as OLD:NEW")

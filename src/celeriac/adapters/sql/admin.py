@@ -48,7 +48,8 @@ def peek(conn: sa.Connection, queue: str, limit: int, state: WaitingState | None
     found: list[Waiting] = []
     for name, view in _VIEWS.items():
         if state in {None, name} and len(found) < limit:
-            for data, due_at, attempt, crashes in conn.execute(view.where(m.queue == queue).limit(limit - len(found))):
+            rows: Any = conn.execute(view.where(m.queue == queue).limit(limit - len(found)))
+            for data, due_at, attempt, crashes in rows:
                 found.append(
                     Waiting(decode_message(data), name, due_at if name == "delayed" else None, attempt, crashes)
                 )

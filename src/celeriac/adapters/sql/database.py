@@ -9,6 +9,8 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Literal, TypeVar
 
 import sqlalchemy as sa
+from sqlalchemy import event
+from sqlalchemy import exc as sa_exc
 from sqlalchemy.dialects import postgresql
 
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected, StoreUnavailable
@@ -109,13 +111,13 @@ class Database:
             engine = sa.create_engine(self.url, **{"hide_parameters": True, **given})
         except ImportError as exc:
             raise StoreMisconfigured(f"{self._where} needs a driver ({exc}); {dialects.INSTALL[self.family]}") from exc
-        except (TypeError, ValueError, sa.exc.ArgumentError) as exc:
+        except (TypeError, ValueError, sa_exc.ArgumentError) as exc:
             raise StoreMisconfigured(f"{self._where}: {exc}; check the URL and the engine options") from exc
         if engine.dialect.is_async:
             raise StoreMisconfigured(f"{self._where}: {engine.driver} is an asyncio driver; leave it out of the URL")
         if self.family == MYSQL:
-            sa.event.listen(engine, "connect", _prepare_mysql_session)
-            sa.event.listen(engine, "before_cursor_execute", _fit_mysql_packet, retval=True)
+            event.listen(engine, "connect", _prepare_mysql_session)
+            event.listen(engine, "before_cursor_execute", _fit_mysql_packet, retval=True)
         if self._options.get("engine_callback"):
             self._options["engine_callback"](engine)
         return engine
@@ -161,7 +163,7 @@ class Database:
                     finally:
                         if self._engine is not engine:
                             conn.invalidate()
-            except (sa.exc.SQLAlchemyError, ValueError) as exc:
+            except (sa_exc.SQLAlchemyError, ValueError) as exc:
                 is_lost = getattr(exc, "connection_invalidated", False)
                 if is_lost and attempt == 1 and not maybe_done:
                     continue
@@ -278,7 +280,7 @@ def _roll_back(conn: sa.Connection) -> None:
     if not conn.invalidated:
         try:
             conn.exec_driver_sql("ROLLBACK")
-        except sa.exc.SQLAlchemyError:
+        except sa_exc.SQLAlchemyError:
             conn.invalidate()
 
 

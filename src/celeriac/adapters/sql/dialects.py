@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import sqlalchemy as sa
+from sqlalchemy import exc as sa_exc
 from sqlalchemy.dialects import mysql, oracle
 from sqlalchemy.ext.compiler import compiles
 from sqlalchemy.sql.functions import FunctionElement
@@ -58,7 +59,7 @@ def parse_database_url(text: str, base_dir: str = "") -> tuple[str, sa.URL]:
     prefix, _, rest = text.partition("+")
     try:
         url = sa.make_url(rest if prefix.lower() in {"db", "database", "sqla", "sqlalchemy"} else text)
-    except (sa.exc.ArgumentError, ValueError):
+    except (sa_exc.ArgumentError, ValueError):
         raise StoreMisconfigured(
             f"{mask_url(text)} is not a database URL; write it as db+postgresql://user:password@host/database"
         ) from None
@@ -194,19 +195,19 @@ def _code(error: BaseException) -> object:
 
 def is_conflict(exc: Exception) -> bool:
     """Return whether a transaction lost a race, by a deadlock or a duplicate key, and can be repeated."""
-    return isinstance(exc, sa.exc.IntegrityError) or _code(getattr(exc, "orig", None) or exc) in _CONFLICTS
+    return isinstance(exc, sa_exc.IntegrityError) or _code(getattr(exc, "orig", None) or exc) in _CONFLICTS
 
 
 def translate(exc: Exception, where: str) -> Exception:
     """Return the store error for an error of SQLAlchemy or a driver. `where` names the database."""
     error: BaseException = getattr(exc, "orig", None) or exc
     code, text = _code(error), str(error).strip().partition("\n")[0][:300]
-    if code in _TOO_LARGE or isinstance(exc, (sa.exc.DataError, sa.exc.IntegrityError, ValueError)):
+    if code in _TOO_LARGE or isinstance(exc, (sa_exc.DataError, sa_exc.IntegrityError, ValueError)):
         return StoreRejected(f"{where} refuses a value: {text}; store less, or enlarge the column that it names")
     for codes, parts, fix in _FIXES:
         if code in codes or (code is None and any(part in text for part in parts)):
             return StoreMisconfigured(f"{where}: {text}; {fix}")
-    if isinstance(exc, (sa.exc.ProgrammingError, sa.exc.NotSupportedError)):
+    if isinstance(exc, (sa_exc.ProgrammingError, sa_exc.NotSupportedError)):
         return StoreMisconfigured(f"{where}: {text}; check the URL's options and the server's version")
     if code in _CONFLICTS:
         return StoreUnavailable(f"{where}: {text}; other transactions use the same rows, try again")

@@ -48,7 +48,7 @@ def _split(record: Record) -> dict[str, Any]:
     payload, method = record.payload, ""
     if payload.startswith(COMPRESSED_MARK):
         payload, method = decompress_record(payload), payload[len(COMPRESSED_MARK) :].partition(b"\0")[0].decode()
-    columns = _split_json(payload) if record.content_type == JSON.content_type else None
+    columns: dict[str, Any] | None = _split_json(payload) if record.content_type == JSON.content_type else None
     if columns is None:
         serializer = by_content_type(record.content_type)
         meta = serializer.loads(payload)

@@ -8,6 +8,7 @@ from contextlib import closing
 from typing import Any
 
 import sqlalchemy as sa
+from sqlalchemy import exc as sa_exc
 
 from celeriac.adapters.base.errors import StoreRejected
 from celeriac.adapters.sql.database import Database, Row, fit_mysql_row
@@ -62,7 +63,7 @@ class CallerTransactions:
                 for notification in notifications_of(rows) if db.family == POSTGRESQL else ():
                     cursor.execute("SELECT pg_notify(%s, %s)", notification)
         except Exception as exc:
-            if isinstance(exc, sa.exc.SQLAlchemyError) or _driver_family(exc):
+            if isinstance(exc, sa_exc.SQLAlchemyError) or _driver_family(exc):
                 raise db.error(exc) from exc
             raise
 
