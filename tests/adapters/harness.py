@@ -307,8 +307,6 @@ class StoreEndToEnd(EndToEnd):
                 running.task("sized", limit).delay().get(WAIT_S)
 
     def test_a_celery_client_reads_our_results_and_we_run_its_chord(self, mixed):
-        if "celery.chord_unlock" not in mixed.app.tasks:
-            pytest.skip("needs the task celery.chord_unlock")
         mixed.worker()
         code = f"chord([add.s(1, 2), add.s(3, 4)], total.s()).delay().get({WAIT_S}, interval=0.05)"
         assert mixed.celery(code) == 10

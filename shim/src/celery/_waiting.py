@@ -28,6 +28,7 @@ INSIDE: dict[str, tuple[str, str]] = {
         "amqp beat call control events graph list logtool migrate multi purge result shell upgrade worker",
         "use app.worker_main(), or celery.bin.celery.main()",
     ),
+    "celery.concurrency": ("asynpool", "select a pool with -P, or subclass celery.concurrency.base.BasePool"),
     "celery.contrib.testing": ("manager mocks", "use start_worker and the fixtures"),
     "celery.events": ("cursesmon dumper event", "use app.events, or the command `celery events`"),
     "celery.security": ("certificate key serialization utils", "use app.setup_security()"),

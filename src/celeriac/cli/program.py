@@ -52,9 +52,9 @@ _WARN_NO_EFFECT = ("worker", "beat", "report")
 """Commands that warn about settings without effect. Frequently used commands do not repeat the warnings."""
 
 _UNSUPPORTED: dict[str, str] = {
-    "amqp": "",
+    "amqp": "Use `celeriac queues`, `celeriac purge` and `celeriac list bindings`, or RabbitMQ's rabbitmqadmin.",
 }
-"""Celery commands that are not supported yet, with a workaround if there is one."""
+"""Celery commands that Celeriac does not provide, with the alternative."""
 
 _EXAMPLES = """
 \b
@@ -93,8 +93,7 @@ class _LazyGroup(GlobalOptionHint, click.Group):
     ) -> tuple[str | None, click.Command | None, list[str]]:
         name = args[0]
         if name in _UNSUPPORTED:
-            hint = _UNSUPPORTED[name] or f"Available commands: {', '.join(COMMANDS)}."
-            raise CommandError(f"`celeriac {name}` is not supported yet.", hint, EXIT_USAGE)
+            raise CommandError(f"`celeriac {name}` is not supported.", _UNSUPPORTED[name], EXIT_USAGE)
         if name not in {*COMMANDS, *_HIDDEN}:
             check_command(name, self.list_commands(ctx))
         return super().resolve_command(ctx, args)

@@ -61,7 +61,7 @@ def test_version(capsys: pytest.CaptureFixture[str]):
     [
         (["workr"], "Did you mean `worker`?"),
         (["frobnicate"], "Available commands: worker, beat"),
-        (["amqp"], "not supported yet"),
+        (["amqp"], "rabbitmqadmin"),
         (["queues", "pek", "q"], "Did you mean `peek`?"),
     ],
 )

@@ -88,7 +88,7 @@ def test_in_settings_of_django_only_names_with_celery_in_front_count(capsys):
     assert found == {
         "CELERY_BROKER_URL": "used",
         "CELERY_TIMEZONE": "used",
-        "CELERY_BROKER_CONNECTION_RETRY_ON_STARTUP": "moot",
+        "CELERY_BROKER_CONNECTION_RETRY_ON_STARTUP": "used",
     }
     _, found = verdicts(capsys, "mysite/settings.py", "--namespace", "")
     assert found["SECRET_KEY"] == "own"
