@@ -199,7 +199,7 @@ _DECLARED = (
     Command(
         "pool_restart",
         "control",
-        "Restart the worker gracefully with its current code; needs worker_pool_restarts.",
+        "Restart the worker gracefully; needs worker_pool_restarts.",
         (
             Argument("modules", "texts", "Modules to import."),
             Argument("reload", "flag", "Celery workers: also reload imported modules.", False, is_option=True),

@@ -281,7 +281,8 @@ class Settings(MutableMapping[str, Any]):
     def _added_defaults(self) -> dict[str, Any]:
         merged: dict[str, Any] = {}
         for layer in self.__dict__["_added"]:
-            merged.update({OLD_NAMES.get(key, key): value for key, value in layer().items()})
+            given: Mapping[str, Any] = layer()
+            merged.update({OLD_NAMES.get(key, key): value for key, value in given.items()})
         return merged
 
     def _touch(self) -> None:

@@ -9,7 +9,7 @@ import pytest
 
 from celeriac import Celeriac, bootsteps, signals
 from celeriac.cli import main
-from celeriac.worker.control import inspect_command
+from celeriac.worker.control import custom, inspect_command
 
 
 @pytest.fixture
@@ -91,7 +91,9 @@ def test_a_broken_installed_command_is_reported_and_replaces_no_other(app, capsy
     assert main(["graph", "bootsteps"], app=app) == 0
 
 
-def test_a_custom_command_is_listed_and_its_words_are_checked(app, capsys):
+def test_a_custom_command_is_listed_and_its_words_are_checked(app, capsys, request):
+    request.addfinalizer(lambda: custom._registered.pop("shelf_count"))
+
     @inspect_command(args=[("shelf", int)])
     def shelf_count(state, shelf):
         return shelf
