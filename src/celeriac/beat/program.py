@@ -17,11 +17,13 @@ from celeriac.beat.scheduler import logger
 from celeriac.beat.service import Service, scheduler_class
 from celeriac.model.urls import mask_url
 from celeriac.runtime.backoff import Backoff
+from celeriac.runtime.restart import restart_process
 from celeriac.runtime.system import die_with_parent, name_process
 from celeriac.settings.adapters import broker_url
 from celeriac.worker.config import WorkerConfig
 from celeriac.worker.ipc import exit_status
 from celeriac.worker.log.configure import setup_logging
+from celeriac.worker.main_signals import has_terminal
 from celeriac.worker.process import fork, run_and_exit, try_reap
 
 _INTERRUPT_AFTER_S = 3
@@ -49,10 +51,15 @@ class Beat:
         self.service = Service(app, get("max_interval"), filename, cls)
 
     def run(self) -> None:
-        """Set up logging and run the scheduler until SIGTERM or SIGINT. Call it on the main thread."""
+        """Set up logging and run the scheduler until SIGTERM or SIGINT. Call it on the main thread.
+
+        After SIGHUP this does not return: the process runs its command line again, unless its terminal was closed.
+        """
         get = self._options.get
         node = get("hostname") or f"celerybeat@{os.uname().nodename}"
-        stop_on_signals(self.service, signal.SIGTERM, signal.SIGINT)
+        had_terminal = has_terminal()
+        received = stop_on_signals(self.service, signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGHUP])  # a restart blocks it
         self.app.load_schedule()  # first, because task modules connect to the logging signals
         config = self.app.worker_config(hostname=node, loglevel=get("loglevel"), logfile=get("logfile"))
         setup_logging(config, "MainProcess")
@@ -66,8 +73,14 @@ class Beat:
             PingResponder(self.service, node).start()
         try:
             self.service.start()
+        except SystemExit:
+            if not received:
+                raise
         finally:
             signal.alarm(0)
+        if set(received) == {signal.SIGHUP} and (not had_terminal or has_terminal()):
+            logger.warning("The scheduler restarts after SIGHUP", extra={"action": "restart"})
+            restart_process(runs_exit_handlers=True)
 
     def banner(self) -> str:
         """Create the scheduler and return the text that is shown at startup."""
@@ -82,17 +95,25 @@ class Beat:
         return "\n".join(line for line in lines if line)
 
 
-def stop_on_signals(service: Service, *signums: int) -> None:
-    """Stop the service after its current tick at the first signal, and interrupt it at the second or after a while."""
+def stop_on_signals(service: Service, *signums: int) -> list[int]:
+    """Stop the service after its current tick at the first signal, and interrupt it at the second or after a while.
 
-    def stop(_signum: int, _frame: FrameType | None) -> None:
-        for signum in (*signums, signal.SIGALRM):
-            signal.signal(signum, _exit)
+    Returns:
+        A list to which the signals are added as they arrive.
+    """
+    received: list[int] = []
+
+    def stop(signum: int, frame: FrameType | None) -> None:
+        received.append(signum)
+        if len(received) > 1:
+            _exit(signum, frame)
+        signal.signal(signal.SIGALRM, _exit)
         signal.alarm(_INTERRUPT_AFTER_S)
         service.stop()
 
     for signum in signums:
         signal.signal(signum, stop)
+    return received
 
 
 def _exit(_signum: int, _frame: FrameType | None) -> NoReturn:

@@ -211,6 +211,9 @@ def next_runs(invocation: Invocation, /, name: str | None, count: int) -> None:
             names = [each for _, each in first[:count]]
         else:
             names = [name]
+            entry = schedules.get(name).entry
+            if entry is not None and not entry.enabled:
+                click.echo(f"{name} is paused. If it were resumed now, it would run at these times:")
         runs = [(at.timestamp(), each, at) for each in names for at in schedules.next(each, count)]
     for _, each, at in sorted(runs)[:count]:
         own = "" if at.utcoffset() == at.astimezone().utcoffset() else f"  ({at:{_TIME_FORMAT}})"

@@ -25,7 +25,7 @@ def request_warm_stop(main_pid: int) -> None:
     os.kill(main_pid, _WARM_STOP if _is_term_remapped() else signal.SIGTERM)
 
 
-def _has_terminal() -> bool:
+def has_terminal() -> bool:
     """Return whether a standard stream is a terminal, and this process has not lost its controlling terminal."""
     try:
         os.close(os.open("/dev/tty", os.O_RDONLY | os.O_NONBLOCK))
@@ -52,14 +52,14 @@ class MainSignals:
         self._is_remapped = _is_term_remapped()
         self.handled = (*STOP_SIGNALS, signal.SIGHUP, *([_WARM_STOP] if self._is_remapped else []))
         """The signals to pass to `translate`."""
-        self._had_terminal = _has_terminal()
+        self._had_terminal = has_terminal()
         self._is_stopping = False
         self._wants_restart = False
 
     @property
     def restarts(self) -> bool:
         """Whether the worker starts again after its shutdown. A closed terminal also sends SIGHUP; that ends it."""
-        return self._wants_restart and (not self._had_terminal or _has_terminal())
+        return self._wants_restart and (not self._had_terminal or has_terminal())
 
     def translate(self, signum: int) -> str | None:
         """Return the name of the shutdown signal to report to the node, or None if there is nothing to report."""

@@ -96,6 +96,9 @@ def test_a_run_that_is_sent_again_after_a_scheduler_was_killed_runs_once(site, b
     beat = here.beat("--pidfile", "beat.pid", "--enable-remote-control", "-n", "beat@here")
     eventually(lambda: here.app.schedules.get("once").total_run_count)
     eventually(lambda: here.app.control.ping(["beat@here"], timeout=0.5) == [{"beat@here": {"ok": "pong"}}])
+    starts = len(here.lines("signals"))
+    beat.send_signal(signal.SIGHUP)
+    eventually(lambda: len(here.lines("signals")) > starts)
     assert here.lines("beat.pid") == [str(beat.pid)]
     worker = here.worker("-c", "2")
     eventually(lambda: "has sent this run twice" in worker.output() and "succeeded" in worker.output())

@@ -147,6 +147,7 @@ def test_the_command_line_manages_entries_and_shows_local_time(world, command):
     command("edit", "report", "--expires", "5m")
     command("pause", "poll")
     assert "paused" in command()
+    assert command("next", "poll").startswith("poll is paused.")
     poll, report = json.loads(command("list", "--json"))
     assert (poll["schedule"], poll["enabled"], poll["missed"], poll["args"]) == ("every 12h", False, "skip", ["x"])
     assert report["options"] == {"queue": "slow", "expires": 300}

@@ -57,12 +57,15 @@ def broken_at(line: int, call: Callable[[], Any]) -> bool:
     gc.disable()  # what other tests have left is finalized by whoever comes along, and no part of this call
     sys.settrace(breaker)
     try:
-        call()
+        # A trace function that raises in an `except` clause leaves that exception as the one being handled, and later
+        # tests would see it as the context of theirs. A generator has an exception state of its own, which ends with it.
+        list(call() for _ in range(1))  # noqa: C400
     except (SoftTimeLimitExceeded, exceptions.TimeoutError):
         pass
     finally:
         sys.settrace(before)
         gc.enable()
+    assert sys.exc_info() == (None, None, None)
     assert shield.mine.inside == 0
     shield.mine.close()
     return breaker.lines >= line
