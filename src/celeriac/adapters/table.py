@@ -58,6 +58,7 @@ BROKERS: tuple[Adapter, ...] = (
         needs_state=True,
         priority_max=255,
     ),
+    Adapter("django", ("django",), "sql.django:DjangoBroker", "django,sqlalchemy", keeps_results=True),
     Adapter("filesystem", ("filesystem",), "filesystem.broker:FileBroker", needs_state=True),
     Adapter("memory", ("memory",), "memory.broker:MemoryBroker", keeps_results=True),
     Adapter("mongodb", ("mongodb", "mongodb+srv"), "mongodb.broker:MongoBroker", "mongodb", needs_state=True),
@@ -77,6 +78,7 @@ BROKERS: tuple[Adapter, ...] = (
 """The built-in brokers, sorted by name."""
 
 BACKENDS: tuple[Adapter, ...] = (
+    Adapter("django", ("django",), "sql.django:DjangoBackend", "django,sqlalchemy"),
     Adapter("django-cache", ("django-cache",), "django_cache:DjangoCacheBackend", "django", ("cache_backend",)),
     Adapter("file", ("file",), "filesystem.backend:FileBackend"),
     Adapter(

@@ -247,6 +247,7 @@ _BACKEND_OPTIONS: Mapping[str, Callable[[Settings], dict[str, Any]]] = {
     "redis": _redis_backend_options,
     "rpc": _rpc_options,
     "sql": _sql_backend_options,
+    "django": _sql_backend_options,
 }
 """By adapter name, options that are computed from the settings. `Adapter.settings` covers those that are copied."""
 

@@ -43,7 +43,8 @@ class Database:
     Args:
         url: A SQLAlchemy URL, optionally after ``db+``, ``sqla+`` or ``sqlalchemy+``.
         options: ``connect_timeout_s``, ``base_dir``, ``schema`` (also accepted in the URL), ``engine_options`` for
-            `sqlalchemy.create_engine`, and ``engine_callback``, which is called with each new engine.
+            `sqlalchemy.create_engine`, and ``engine_callback``, which is called with each new engine. ``join_caller``
+            is called before each write, and may return a context manager with the connection to use for it.
     """
 
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
@@ -138,6 +139,13 @@ class Database:
 
     @shielded
     def _run(self, body: Callable[..., T], args: Sequence[Any], mode: Literal["read", "execute", "write"]) -> T:
+        join = self._options.get("join_caller")
+        if join is not None and mode != "read" and (joined := join()) is not None:
+            try:
+                with joined as conn:
+                    return body(conn, *args)
+            except (sa_exc.SQLAlchemyError, ValueError) as exc:
+                raise self.error(exc) from exc
         attempt = 0
         while True:
             attempt += 1
