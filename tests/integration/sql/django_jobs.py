@@ -8,10 +8,17 @@ from celeriac import Celeriac, chord
 
 SECRET_KEY = "test"
 INSTALLED_APPS = ["celeriac.contrib.django"]
-DATABASES = {"default": {**json.loads(os.environ["SITE_DATABASE"]), "CONN_MAX_AGE": 600}}
+DATABASES = {"default": {"CONN_MAX_AGE": 600, **json.loads(os.environ["SITE_DATABASE"])}}
+TASKS = {"default": {"BACKEND": "celeriac.contrib.django.backend.CeleriacBackend"}}
 WAIT_S = 120
 
 app = Celeriac("site", broker="django://")
+if DATABASES["default"]["ENGINE"].endswith("mysql"):
+    import pymysql
+
+    pymysql.install_as_MySQLdb()
+if "SITE_REUSE_MAX" in os.environ:
+    app.conf.CELERY_DB_REUSE_MAX = int(os.environ["SITE_REUSE_MAX"])
 
 
 def query(statement):
@@ -48,7 +55,9 @@ def send_and_retry(self):
 def is_connected():
     from django.db import connection
 
-    return connection.connection is not None
+    was_connected = connection.connection is not None
+    query("SELECT 1")
+    return was_connected
 
 
 def transactions():
@@ -70,7 +79,20 @@ def transactions():
     assert app.AsyncResult(send_and_retry.delay().get(WAIT_S)).get(WAIT_S) == "try 1"
     assert sorted(query("SELECT note FROM notes")) == ["a", "b", "kept", "try 1"]
     assert dropped.state == "PENDING"
-    assert is_connected.delay().get(WAIT_S), "CONN_MAX_AGE keeps the connection of the previous task"
+    assert is_connected.delay().get(WAIT_S) == bool(DATABASES["default"]["CONN_MAX_AGE"])
+
+
+def reuse_and_task_api():
+    from django.db import transaction
+    from django_api_jobs import own_id
+
+    assert [is_connected.delay().get(WAIT_S) for _ in range(4)] == [False, True, False, True]
+    with transaction.atomic():  # the worker sees all three at once
+        sent = [own_id.using(priority=priority).enqueue() for priority in (-5, 0, 5)]
+    for each in sent:
+        assert app.AsyncResult(each.id).get(WAIT_S) == each.id
+        each.refresh()
+    assert sent[2].started_at < sent[1].started_at < sent[0].started_at
 
 
 def in_a_test_case():
