@@ -27,6 +27,7 @@ from celeriac.model.message import Message
 
 _DJANGO_ONLY = frozenset({"context", "conv", "cursor_factory", "prepare_threshold"})
 """Connection arguments with which Django changes how the driver converts values and runs statements."""
+_atomic: Callable[[str], Any] = transaction.atomic
 
 
 class DjangoBroker(SqlBroker):
@@ -51,7 +52,7 @@ class DjangoBroker(SqlBroker):
         """Store all of `messages` or none. Inside Django's transaction, they are committed or rolled back with it."""
         # On SQLite, every write joins the transaction; see `_join_on_sqlite`.
         if messages and self.database.family != SQLITE and _in_transaction(self._alias):
-            with transaction.atomic(self._alias):  # a savepoint, so that a failed send leaves the transaction usable
+            with _atomic(self._alias):  # a savepoint, so that a failed send leaves the transaction usable
                 self.publish_in(connections[self._alias].connection, messages)
         else:
             super().publish(messages)
@@ -122,7 +123,7 @@ def _server(connection: Any) -> tuple[sa.URL, dict[str, Any]]:
     """Return the URL and the engine options for PostgreSQL or MySQL. The URL only identifies the database."""
     settings = connection.settings_dict
     host, port = settings["HOST"] or None, str(settings["PORT"])
-    query = {}
+    query: dict[str, Any] = {}
     if host and host.startswith("/"):
         host, query = None, {"host" if connection.vendor == POSTGRESQL else "unix_socket": host}
     driver = f"{connection.vendor}+{connection.Database.__name__.lower()}"
@@ -162,7 +163,7 @@ def _join_on_sqlite(alias: str) -> AbstractContextManager[sa.Connection] | None:
 
 @contextmanager
 def _savepoint(alias: str) -> Iterator[sa.Connection]:
-    with transaction.atomic(alias), _borrowing_engine(alias).connect() as conn:
+    with _atomic(alias), _borrowing_engine(alias).connect() as conn:
         yield conn
 
 

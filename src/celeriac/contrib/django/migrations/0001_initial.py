@@ -16,7 +16,8 @@ def create_tables(_apps: Any, schema_editor: Any) -> None:
     if connection.vendor not in {"postgresql", "mysql", "sqlite"}:
         return  # a project may have further databases of other kinds
     url, options = f"django://{connection.alias}", {"create_tables": True}
-    for store in filter(None, (open_broker_class(url, options), open_backend_class(url, options, {}))):
+    stores: list[Any] = [open_broker_class(url, options), open_backend_class(url, options, {})]
+    for store in stores:
         with closing(store):
             store.open()
 
