@@ -578,3 +578,10 @@ class OfAddresseesLooksTwice(_OfAddressees):
     def read(self, ids):
         super().read(ids)
         return super().read(ids)
+
+
+@caught_by("test_a_result_over_the_limit_is_rejected_and_recorded_as_a_failure")
+class DeclaresALimitThatItDoesNotEnforce(Backend):
+    def __init__(self, *args, **kwargs):
+        super().__init__(*args, **kwargs)
+        self._facts = replace(self._facts, value_bytes_max=1000)

@@ -70,7 +70,8 @@ FATES = {
     "task-succeeded": ("add", [2, 3], {}),
     "task-failed": ("fail", ["builtins", "ValueError", ["for the events"]], {}),
     "task-retried": ("flaky", [1], {}),
-    "task-revoked": ("add", [1, 1], {"expires": -5}),
+    # Not the option `expires`: with it, RabbitMQ drops the message unless a consumer can take it at that instant.
+    "task-revoked": ("add", [1, 1], {"headers": {"expires": "2020-01-01T00:00:00+00:00"}}),
     "task-rejected": ("rejected", [], {}),
 }
 
