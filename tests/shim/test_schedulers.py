@@ -21,6 +21,6 @@ def test_django_celery_beat_follows_its_tables_and_its_admin_works(project, opti
     site = project("django_beat")
     site.run("python", "-m", "django", "migrate", "--skip-checks", "--settings", "site_settings")
     printed = site.run_with_worker("jobs", "python", "client.py", options=("-B", *options))
-    assert printed.splitlines() == ["True", "30 3 * * * (m/h/dM/MY/d) UTC False"]
+    assert printed.splitlines() == ["True", "30 3 * * * (m/h/dM/MY/d) Europe/Oslo False"]
     assert "Traceback" not in site.log
     assert (site.folder / "ran-subclass").exists() == bool(options)

@@ -20,6 +20,7 @@ MIDDLEWARE = [
 ]
 TEMPLATES = [{"BACKEND": "django.template.backends.django.DjangoTemplates", "APP_DIRS": True}]
 USE_TZ = True
+TIME_ZONE = "Europe/Oslo"
 
 CELERY_BEAT_SCHEDULER = "django"
 CELERY_BEAT_MAX_LOOP_INTERVAL = 0.2
