@@ -54,6 +54,13 @@ OPTIONAL = {
     ("pydantic", "celeriac.wire.converters"),
     ("pydantic_core", "celeriac.wire.serialization.models"),
     ("annotationlib", "celeriac.model.introspection"),  # in the standard library from Python 3.14 on
+    ("arango", "celeriac.adapters.arangodb"),
+    ("azure", "celeriac.adapters"),
+    ("cassandra", "celeriac.adapters.cassandra"),
+    ("couchbase", "celeriac.adapters.couchbase"),
+    ("google", "celeriac.adapters"),
+    ("httpx", "celeriac.adapters"),
+    ("pymemcache", "celeriac.adapters.tyrant"),
     ("boto3", "celeriac.adapters"),
     ("botocore", "celeriac.adapters"),
     ("asgiref", "celeriac.app.django"),

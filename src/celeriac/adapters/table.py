@@ -77,10 +77,41 @@ BROKERS: tuple[Adapter, ...] = (
 )
 """The built-in brokers, sorted by name."""
 
+_AZUREBLOCKBLOB_SETTINGS = (
+    "azureblockblob_base_path", "azureblockblob_connection_timeout", "azureblockblob_container_name",
+    "azureblockblob_read_timeout", "azureblockblob_retry_increment_base", "azureblockblob_retry_initial_backoff_sec",
+    "azureblockblob_retry_max_attempts",
+)  # fmt: skip
+_CASSANDRA_SETTINGS = (
+    "cassandra_auth_kwargs", "cassandra_auth_provider", "cassandra_entry_ttl", "cassandra_keyspace",
+    "cassandra_options", "cassandra_port", "cassandra_read_consistency", "cassandra_servers", "cassandra_table",
+    "cassandra_write_consistency", "cassandra_secure_bundle_path",
+)  # fmt: skip
+_COSMOSDB_SETTINGS = (
+    "cosmosdbsql_collection_name", "cosmosdbsql_consistency_level", "cosmosdbsql_database_name",
+    "cosmosdbsql_max_retry_attempts", "cosmosdbsql_max_retry_wait_time",
+)  # fmt: skip
+_GCS_SETTINGS = (
+    "gcs_base_path", "gcs_bucket", "gcs_project", "gcs_ttl",
+)  # fmt: skip
+_S3_SETTINGS = (
+    "s3_access_key_id", "s3_base_path", "s3_bucket", "s3_endpoint_url", "s3_region", "s3_secret_access_key",
+)  # fmt: skip
+
 BACKENDS: tuple[Adapter, ...] = (
     Adapter("django", ("django",), "sql.django:DjangoBackend", "django,sqlalchemy"),
+    Adapter("arangodb", ("arangodb",), "arangodb:ArangoBackend", "arangodb", ("arangodb_backend_settings",)),
+    Adapter(
+        "azureblockblob", ("azureblockblob",), "azure_blob:AzureBlobBackend", "azureblockblob", _AZUREBLOCKBLOB_SETTINGS
+    ),
+    Adapter("cassandra", ("cassandra",), "cassandra:CassandraBackend", "cassandra", _CASSANDRA_SETTINGS),
+    Adapter("cosmosdb", ("cosmosdbsql",), "cosmosdb:CosmosBackend", "cosmosdbsql", _COSMOSDB_SETTINGS),
+    Adapter("couchbase", ("couchbase",), "couchbase:CouchbaseBackend", "couchbase", ("couchbase_backend_settings",)),
     Adapter("django-cache", ("django-cache",), "django_cache:DjangoCacheBackend", "django", ("cache_backend",)),
+    Adapter("dynamodb", ("dynamodb",), "dynamodb:DynamoBackend", "dynamodb", ("dynamodb_endpoint_url",)),
     Adapter("file", ("file",), "filesystem.backend:FileBackend"),
+    Adapter("gcs", ("gs",), "gcs:GcsBackend", "gcs", _GCS_SETTINGS),
+    Adapter("ironcache", ("ironcache",), "ironcache:IronCacheBackend", "ironcache"),
     Adapter(
         "memcached",
         ("cache+memcached", "cache+memcache", "cache+pymemcache", "cache+pylibmc"),
@@ -93,7 +124,9 @@ BACKENDS: tuple[Adapter, ...] = (
         "mongodb", ("mongodb", "mongodb+srv"), "mongodb.backend:MongoBackend", "mongodb", ("mongodb_backend_settings",)
     ),
     Adapter("redis", REDIS_SCHEMES, "redis.backend:RedisBackend", "redis"),
+    Adapter("riak", ("riak",), "riak:RiakBackend", "riak"),
     Adapter("rpc", ("rpc",), "amqp.rpc.backend:RpcBackend"),
+    Adapter("s3", ("s3",), "s3:S3Backend", "s3", _S3_SETTINGS),
     Adapter(
         "sql",
         ("db", "db+*", "database", "database+*", *SQL_SCHEMES),
@@ -102,6 +135,7 @@ BACKENDS: tuple[Adapter, ...] = (
         _SQL_SETTINGS,
     ),
     Adapter("sqlite", ("sqlite",), "sqlite.backend:SqliteBackend"),
+    Adapter("tyrant", ("tyrant",), "tyrant:TyrantBackend", "tyrant"),
 )
 """The built-in result backends, sorted by name."""
 

@@ -1,0 +1,17 @@
+from adapters import harness
+
+
+def settings(place):
+    return {
+        "result_backend": "cassandra://",
+        "cassandra_servers": ["127.0.0.1"],
+        "cassandra_port": place.port,
+        "cassandra_keyspace": "tasks",
+        "cassandra_table": place.name,
+    }
+
+
+SYSTEM = harness.System(
+    "Cassandra", "store", settings, server="cassandra", driver="cassandra", no_celery="the table is not Celery's"
+)
+globals().update(harness.tests_of(SYSTEM))

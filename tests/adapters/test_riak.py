@@ -1,0 +1,14 @@
+import pytest
+
+from adapters import harness
+
+
+def settings(place):
+    return {"result_backend": f"riak://127.0.0.1:{place.port}/{place.name}"}
+
+
+SYSTEM = harness.System(
+    "Riak", "store", settings, server="riak", driver="httpx", no_celery="Celery 5.7 has no such backend"
+)
+globals().update(harness.tests_of(SYSTEM))
+pytestmark = pytest.mark.proof  # keeps these out of `make test`, which may have the driver

@@ -1,0 +1,40 @@
+import pytest
+
+from adapters import harness
+from celeriac.model.errors import BackendMisconfigured
+
+
+def settings(place):
+    return {
+        "result_backend": "s3://",
+        "s3_endpoint_url": f"http://127.0.0.1:{place.port}",
+        "s3_bucket": place.name,
+        "s3_base_path": "results/",
+        "s3_region": "us-east-1",
+        "s3_access_key_id": "minioadmin",
+        "s3_secret_access_key": "minioadmin",
+    }
+
+
+def prepare(place):
+    boto3 = pytest.importorskip("boto3")
+    keys = {"aws_access_key_id": "minioadmin", "aws_secret_access_key": "minioadmin"}
+    boto3.client("s3", endpoint_url=f"http://127.0.0.1:{place.port}", **keys).create_bucket(Bucket=place.name)
+
+
+SYSTEM = harness.System(
+    "Amazon S3",
+    "store",
+    settings,
+    server="minio",
+    driver="boto3",
+    prepare=prepare,
+    tested_on="compatible server (MinIO)",
+)
+globals().update(harness.tests_of(SYSTEM))
+
+
+@pytest.mark.parametrize("name", ["s3_secret_access_key", "s3_access_key_id", "s3_bucket"])
+def test_a_wrong_setting_gives_a_typed_error(tmp_path, name):
+    with pytest.raises(BackendMisconfigured):
+        SYSTEM.adapter({**SYSTEM.fresh(tmp_path), name: "wrong"}).open()

@@ -1,0 +1,6 @@
+from typing import NamedTuple
+
+
+class PasswordAuthenticator(NamedTuple):
+    username: str
+    password: str
