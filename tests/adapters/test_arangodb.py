@@ -1,6 +1,6 @@
 import pytest
 
-from adapters import harness
+from adapters import harness, limits
 from celeriac.model.errors import BackendMisconfigured
 
 
@@ -15,6 +15,7 @@ SYSTEM = harness.System(
     server="arangodb",
     driver="arango",
     no_celery="the stand-in does not run Celery's AQL",
+    skips=limits.EXPIRES_BY_CLEANUP,
 )
 globals().update(harness.tests_of(SYSTEM))
 

@@ -1,6 +1,6 @@
 import pytest
 
-from adapters import harness
+from adapters import harness, limits
 from celeriac.model.errors import BackendMisconfigured
 
 # The published key of the emulator's development account.
@@ -8,15 +8,23 @@ KEY = "Eby8vdM02xNOcqFlqUwJPLlmEtlCDXJ1OUzFT50uSRZ6IFsuFq2UVErCz4I6tq/K1SZFPTOtr
 
 
 def settings(place):
-    account = f"DefaultEndpointsProtocol=http;AccountName=devstoreaccount1;AccountKey={KEY}"
+    account = f"DefaultEndpointsProtocol=http;AccountName=devstoreaccount1;Test={place.name}"
     return {
-        "result_backend": f"azureblockblob://{account};BlobEndpoint=http://127.0.0.1:{place.port}/devstoreaccount1;",
+        "result_backend": f"azureblockblob://{account};BlobEndpoint=http://127.0.0.1:{place.port}/devstoreaccount1"
+        f";AccountKey={KEY}",
         "azureblockblob_container_name": place.name,
         "azureblockblob_base_path": "results/",
     }
 
 
-SYSTEM = harness.System("Azure Block Blob", "store", settings, server="azurite", driver="azure.storage.blob")
+SYSTEM = harness.System(
+    "Azure Block Blob",
+    "store",
+    settings,
+    server="azurite",
+    driver="azure.storage.blob",
+    skips=limits.EXPIRES_BY_CLEANUP,
+)
 globals().update(harness.tests_of(SYSTEM))
 
 

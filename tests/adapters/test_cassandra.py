@@ -1,3 +1,6 @@
+import importlib
+import warnings
+
 from adapters import harness
 
 
@@ -15,3 +18,8 @@ SYSTEM = harness.System(
     "Cassandra", "store", settings, server="cassandra", driver="cassandra", no_celery="the table is not Celery's"
 )
 globals().update(harness.tests_of(SYSTEM))
+
+if SYSTEM.has_driver():
+    with warnings.catch_warnings():  # the driver imports eventlet if it is installed, which warns
+        warnings.simplefilter("ignore")
+        importlib.import_module("cassandra.cluster")

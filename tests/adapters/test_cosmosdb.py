@@ -3,7 +3,7 @@ from adapters import harness
 
 def settings(place):
     return {
-        "result_backend": f"cosmosdbsql://:a2V5/2tleQ==@127.0.0.1:{place.port}",
+        "result_backend": f"cosmosdbsql://:a2V5%2F2tleQ==@127.0.0.1:{place.port}",
         "cosmosdbsql_database_name": place.name,
     }
 

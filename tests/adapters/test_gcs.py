@@ -1,4 +1,4 @@
-from adapters import harness
+from adapters import harness, limits
 
 
 def settings(place):
@@ -15,5 +15,6 @@ SYSTEM = harness.System(
     server="gcs",
     driver="google.cloud.storage",
     no_celery="Celery's backend also needs Firestore",
+    skips=limits.EXPIRES_BY_CLEANUP,
 )
 globals().update(harness.tests_of(SYSTEM))

@@ -1,6 +1,6 @@
 import pytest
 
-from adapters import harness
+from adapters import harness, limits
 from celeriac.model.errors import BackendMisconfigured
 
 
@@ -12,7 +12,13 @@ def settings(place):
 
 
 SYSTEM = harness.System(
-    "IronCache", "store", settings, server="ironcache", driver="httpx", no_celery="Celery 5.7 has no such backend"
+    "IronCache",
+    "store",
+    settings,
+    server="ironcache",
+    driver="httpx",
+    no_celery="Celery 5.7 has no such backend",
+    skips=limits.NOT_ATOMIC,
 )
 globals().update(harness.tests_of(SYSTEM))
 pytestmark = pytest.mark.proof  # keeps these out of `make test`, which may have the driver

@@ -1,6 +1,6 @@
 import pytest
 
-from adapters import harness
+from adapters import harness, limits
 
 
 def settings(place):
@@ -8,7 +8,13 @@ def settings(place):
 
 
 SYSTEM = harness.System(
-    "Riak", "store", settings, server="riak", driver="httpx", no_celery="Celery 5.7 has no such backend"
+    "Riak",
+    "store",
+    settings,
+    server="riak",
+    driver="httpx",
+    no_celery="Celery 5.7 has no such backend",
+    skips=limits.EXPIRES_BY_CLEANUP | limits.NOT_ATOMIC,
 )
 globals().update(harness.tests_of(SYSTEM))
 pytestmark = pytest.mark.proof  # keeps these out of `make test`, which may have the driver

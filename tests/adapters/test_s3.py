@@ -1,6 +1,6 @@
 import pytest
 
-from adapters import harness
+from adapters import harness, limits
 from celeriac.model.errors import BackendMisconfigured
 
 
@@ -30,6 +30,7 @@ SYSTEM = harness.System(
     driver="boto3",
     prepare=prepare,
     tested_on="compatible server (MinIO)",
+    skips=limits.EXPIRES_BY_CLEANUP,
 )
 globals().update(harness.tests_of(SYSTEM))
 

@@ -1,6 +1,6 @@
 import pytest
 
-from adapters import harness
+from adapters import harness, limits
 
 
 def settings(place):
@@ -18,6 +18,7 @@ SYSTEM = harness.System(
     driver="pymemcache",
     no_celery="Celery 5.7 has no such backend",
     tested_on="stand-in (memcached)",
+    skips=limits.EXPIRES_BY_CLEANUP | limits.NOT_ATOMIC,
 )
 globals().update(harness.tests_of(SYSTEM))
 pytestmark = pytest.mark.proof  # keeps these out of `make test`, which may have the driver

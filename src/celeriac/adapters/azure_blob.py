@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
+import importlib
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from typing import Any
 
-from azure import identity  # pyright: ignore[reportMissingImports]
 from azure.core import MatchConditions, exceptions  # pyright: ignore[reportMissingImports]
 from azure.storage.blob import ContainerClient  # pyright: ignore[reportMissingImports]
 
@@ -48,6 +48,7 @@ class AzureBlobBackend(AtomicKeyValueBackend):
         credential, _, account_url = target.partition("@")
         try:
             if credential in {"DefaultAzureCredential", "ManagedIdentityCredential"}:
+                identity = importlib.import_module("azure.identity")  # slow to import
                 return ContainerClient(account_url, container, getattr(identity, credential)(), **given)
             return ContainerClient.from_connection_string(target, container, **given)
         except ValueError:

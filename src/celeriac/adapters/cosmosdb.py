@@ -37,9 +37,7 @@ class CosmosBackend(AtomicKeyValueBackend):
 
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
         super().__init__(url, options)
-        # Azure shows keys in base64, and users paste them without escaping the slashes.
-        credentials, _, address = url.partition("://")[2].rpartition("@")
-        parsed = parse_url(f"cosmosdbsql://{credentials.replace('/', '%2F')}@{address}")
+        parsed = parse_url(url)
         if not (parsed.host and parsed.password):
             raise StoreMisconfigured("result_backend: write cosmosdbsql://:KEY@host:443")
         self._key, port = parsed.password, parsed.port or 443
@@ -78,7 +76,7 @@ class CosmosBackend(AtomicKeyValueBackend):
         self._items = database.get_container_client(self._name)
 
     def _disconnect(self) -> None:
-        self._client.__exit__()
+        self._client.close()
 
     def _translate(self, exc: Exception) -> type[CeleriacError]:
         return error_of_status(getattr(exc, "status_code", None))

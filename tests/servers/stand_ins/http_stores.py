@@ -109,7 +109,7 @@ def gcs(method, path, query, headers, body):
     if method == "DELETE":
         del items[rest[1]]
         return 204, b""
-    return 200, content if query.get("alt") == "media" else about
+    return 200, content if query.get("alt") == "media" else about, {"X-Goog-Generation": about["generation"]}
 
 
 class Handler(BaseHTTPRequestHandler):
