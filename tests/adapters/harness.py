@@ -248,12 +248,13 @@ class EndToEnd(SystemTests):
         first = stage.worker()
         header = [stage.task("add", 1, 2), stage.task("wait_for", "gate") | stage.task("add", 0, 4).set(immutable=True)]
         result = chord(header, stage.task("total"), app=stage.app).delay()
-        eventually((stage.folder / "gate.starts").exists, 30)
+        starts = stage.folder / "gate.starts"
+        eventually(lambda: starts.exists() and starts.read_text(), 30)
         kill(first)
         (stage.folder / "gate").touch()
         stage.worker()
         assert result.get(WAIT_S) == 7
-        assert len((stage.folder / "gate.starts").read_text().split()) >= 2
+        assert len(starts.read_text().split()) >= 2
 
     def test_a_server_that_is_down_gives_a_typed_error(self, tmp_path):
         if not (self.system.server and self.system.has_driver()):

@@ -11,7 +11,7 @@ def settings(place):
     account = f"DefaultEndpointsProtocol=http;AccountName=devstoreaccount1;Test={place.name}"
     return {
         "result_backend": f"azureblockblob://{account};BlobEndpoint=http://127.0.0.1:{place.port}/devstoreaccount1"
-        f";AccountKey={KEY}",
+        f";AccountKey={KEY};EndpointSuffix=core.windows.net",
         "azureblockblob_container_name": place.name,
         "azureblockblob_base_path": "results/",
     }

@@ -147,6 +147,8 @@ def _entry_points(group: str) -> list[_EntryPoint]:
 
 def _scheme(url: str, error: _Misconfigured) -> str:
     """Return the scheme of the first URL in `url`. Raises `error` if any of them is malformed."""
+    if url.lower().startswith("azureblockblob://"):  # the rest is a connection string, not a URL
+        return "azureblockblob"
     try:
         return parse_url(url).scheme
     except ImproperlyConfigured as exc:

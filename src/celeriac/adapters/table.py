@@ -99,7 +99,6 @@ _S3_SETTINGS = (
 )  # fmt: skip
 
 BACKENDS: tuple[Adapter, ...] = (
-    Adapter("django", ("django",), "sql.django:DjangoBackend", "django,sqlalchemy"),
     Adapter("arangodb", ("arangodb",), "arangodb:ArangoBackend", "arangodb", ("arangodb_backend_settings",)),
     Adapter(
         "azureblockblob", ("azureblockblob",), "azure_blob:AzureBlobBackend", "azureblockblob", _AZUREBLOCKBLOB_SETTINGS
@@ -107,6 +106,7 @@ BACKENDS: tuple[Adapter, ...] = (
     Adapter("cassandra", ("cassandra",), "cassandra:CassandraBackend", "cassandra", _CASSANDRA_SETTINGS),
     Adapter("cosmosdb", ("cosmosdbsql",), "cosmosdb:CosmosBackend", "cosmosdbsql", _COSMOSDB_SETTINGS),
     Adapter("couchbase", ("couchbase",), "couchbase:CouchbaseBackend", "couchbase", ("couchbase_backend_settings",)),
+    Adapter("django", ("django",), "sql.django:DjangoBackend", "django,sqlalchemy"),
     Adapter("django-cache", ("django-cache",), "django_cache:DjangoCacheBackend", "django", ("cache_backend",)),
     Adapter("dynamodb", ("dynamodb",), "dynamodb:DynamoBackend", "dynamodb", ("dynamodb_endpoint_url",)),
     Adapter("file", ("file",), "filesystem.backend:FileBackend"),
