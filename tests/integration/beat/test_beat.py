@@ -79,7 +79,7 @@ def test_a_worker_with_beat_runs_periodic_tasks_and_restarts_its_scheduler(site,
     os.kill(int(pid), signal.SIGKILL)
     eventually(lambda: len(here.lines("signals")) == 4)
     worker.process.send_signal(signal.SIGHUP)
-    eventually(lambda: len(here.lines("signals")) == 6 and worker.output().count(" ready") == 2)
+    eventually(lambda: len(here.lines("signals")) == 6 and worker.output().count("ready for tasks") == 2)
     assert not is_alive(int(here.lines("signals")[2].split()[1]))
     assert worker.stop() == 0
     assert not is_alive(int(here.lines("signals")[-1].split()[1]))
