@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import email
 import email.policy
 import socket
@@ -64,6 +65,19 @@ class Inbox(list[Any]):
         return "250 OK"
 
 
+async def drop_connections() -> None:
+    """Close the server's connections. `Controller.stop` leaves them open, and they would warn in some later test."""
+    transports = asyncio.get_running_loop()._transports
+    while True:
+        for _ in range(5):  # accepting and closing each take a few turns of the loop
+            await asyncio.sleep(0)
+        still_open = [each for each in transports.values() if each.get_extra_info("socket").fileno() >= 0]
+        if not still_open:
+            return
+        for transport in still_open:
+            transport.abort()
+
+
 @contextmanager
 def smtp_server(**options: Any) -> Iterator[tuple[int, Inbox]]:
     with socket.create_server(("127.0.0.1", 0)) as free:
@@ -74,6 +88,7 @@ def smtp_server(**options: Any) -> Iterator[tuple[int, Inbox]]:
     try:
         yield port, inbox
     finally:
+        asyncio.run_coroutine_threadsafe(drop_connections(), controller.loop).result(WAIT_S)
         controller.stop()
 
 
