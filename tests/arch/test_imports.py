@@ -23,7 +23,7 @@ LAYERS = (
     {"beat"},
     {"app"},
     {"public"},
-    {"testing"},
+    {"testing", "web"},
     {"cli", "contrib"},
 )
 """A package may import only packages of earlier layers, also inside functions and under ``TYPE_CHECKING``."""
@@ -68,6 +68,9 @@ OPTIONAL = {
     ("django", "celeriac.app"),
     ("django", "celeriac.contrib.django"),
     ("django_tasks", "celeriac.contrib.django"),
+    ("starlette", "celeriac.web"),
+    ("uvicorn", "celeriac.web"),
+    ("httpx", "celeriac.web"),
     ("ephem", "celeriac.schedules.sun"),
     ("pymongo", "celeriac.adapters.mongodb"),
     ("bson", "celeriac.adapters.mongodb"),

@@ -1,0 +1,54 @@
+"""The options that the commands with an HTTP server share."""
+
+from __future__ import annotations
+
+import importlib.util
+from collections.abc import Callable, Mapping
+from typing import Any, TypeVar
+
+import click
+
+from celeriac.cli.failure import EXIT_USAGE, CommandError
+from celeriac.web.security import Access
+
+_Command = TypeVar("_Command", bound=Callable[..., Any])
+
+
+def server_options(default_port: int) -> Callable[[_Command], _Command]:
+    """Return a decorator that adds ``host``, ``port``, and the options that `read_access` reads."""
+    options = (
+        click.option("--host", default="127.0.0.1", show_default=True, help="Address to listen on."),
+        click.option(
+            "--port", type=click.IntRange(0, 65535), default=default_port, show_default=True, help="Port to listen on."
+        ),
+        click.option(
+            "--token",
+            "--password",
+            "token",
+            metavar="SECRET",
+            help="Secret that clients must send. Required unless --host is a loopback address.",
+        ),
+        click.option(
+            "--allow-host", metavar="NAME", multiple=True, help="Host name that clients use. May be repeated."
+        ),
+        click.option("--read-only", is_flag=True, help="Refuse every request that would change something."),
+    )
+
+    def decorate(command: _Command) -> _Command:
+        for option in reversed(options):
+            command = option(command)
+        return command
+
+    return decorate
+
+
+def read_access(params: Mapping[str, Any]) -> Access:
+    """Return the access rules that the options describe. Call it before importing Starlette.
+
+    Raises:
+        CommandError: The ``web`` extra is not installed.
+    """
+    for package in ("starlette", "uvicorn"):
+        if importlib.util.find_spec(package) is None:
+            raise CommandError(f"This command needs {package}.", "Run: pip install 'celeriac[web]'", EXIT_USAGE)
+    return Access(token=params["token"], allowed_hosts=params["allow_host"], read_only=params["read_only"])

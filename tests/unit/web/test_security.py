@@ -1,0 +1,89 @@
+"""The checks that the gateway and the console share."""
+
+import asyncio
+
+import httpx
+import pytest
+from starlette.applications import Starlette
+from starlette.middleware import Middleware
+from starlette.responses import PlainTextResponse
+from starlette.routing import Route
+
+from celeriac.exceptions import ImproperlyConfigured
+from celeriac.web.security import Access, AccessMiddleware, RequestError, serve
+
+TOKEN = Access(token="s3cret")
+REMOTE = "192.0.2.7"
+
+
+async def hello(request):
+    if "bad" in request.query_params:
+        raise RequestError("bad", "leave it out")
+    return PlainTextResponse("hello")
+
+
+def ask(access, method="GET", path="/", client="127.0.0.1", **options):
+    app = Starlette(
+        routes=[Route("/", hello, methods=["GET", "POST"])], middleware=[Middleware(AccessMiddleware, access=access)]
+    )
+
+    async def request():
+        transport = httpx.ASGITransport(app, client=(client, 4000))
+        async with httpx.AsyncClient(transport=transport, base_url="http://localhost:5555") as http:
+            return await http.request(method, path, **options)
+
+    return asyncio.run(request())
+
+
+@pytest.mark.parametrize(
+    ("access", "options"),
+    [
+        (Access(), {}),
+        (Access(), {"client": "::ffff:127.0.0.1", "headers": {"host": "[::1]:5555"}}),
+        (Access(), {"method": "POST", "headers": {"origin": "http://localhost:5555"}}),
+        (Access(allowed_hosts=["Tasks.example"]), {"headers": {"host": "tasks.example:80"}}),
+        (Access(allowed_hosts="tasks.example"), {"headers": {"origin": "https://tasks.example"}}),
+        (Access(authenticated_elsewhere=True), {"client": REMOTE}),
+        (Access(read_only=True), {}),
+        (TOKEN, {"client": REMOTE, "headers": {"authorization": "Bearer s3cret"}}),
+        (TOKEN, {"client": REMOTE, "auth": ("anyone", "s3cret")}),
+    ],
+)
+def test_an_allowed_request_is_served(access, options):
+    response = ask(access, **options)
+    assert (response.status_code, response.text) == (200, "hello")
+    assert response.headers["x-content-type-options"] == "nosniff"
+
+
+@pytest.mark.parametrize(
+    ("access", "options", "status", "field"),
+    [
+        (Access(), {"headers": {"host": "other.example"}}, 400, "Host"),
+        (Access(), {"headers": {"host": "["}}, 400, "Host"),
+        (Access(), {"headers": {"origin": "http://other.example"}}, 403, "Origin"),
+        (Access(), {"headers": {"origin": "http://localhost:3000"}}, 403, "Origin"),
+        (Access(), {"headers": {"origin": "null"}}, 403, "Origin"),
+        (Access(), {"client": REMOTE}, 403, "Authorization"),
+        (Access(), {"path": "/?bad=1"}, 400, "bad"),
+        (Access(read_only=True), {"method": "POST"}, 403, "method"),
+        (TOKEN, {}, 401, "Authorization"),
+        (TOKEN, {"headers": {"authorization": "Bearer wrong"}}, 401, "Authorization"),
+        (TOKEN, {"headers": {"authorization": "Basic !"}}, 401, "Authorization"),
+        (TOKEN, {"auth": ("s3cret", "")}, 401, "Authorization"),
+    ],
+)
+def test_a_refusal_names_the_field(access, options, status, field):
+    response = ask(access, **options)
+    assert (response.status_code, response.json()["field"]) == (status, field)
+    assert ("www-authenticate" in response.headers) == (status == 401)
+
+
+@pytest.mark.parametrize("host", ["0.0.0.0", "::", "", REMOTE])
+def test_an_outside_address_needs_a_token(host):
+    with pytest.raises(ImproperlyConfigured, match="needs a token"):
+        serve(Starlette(), host, access=Access())
+
+
+def test_an_empty_token_is_refused():
+    with pytest.raises(ImproperlyConfigured, match="token"):
+        Access(token="")
