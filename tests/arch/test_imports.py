@@ -72,6 +72,7 @@ OPTIONAL = {
     ("uvicorn", "celeriac.web"),
     ("httpx", "celeriac.web"),
     ("ephem", "celeriac.schedules.sun"),
+    ("tblib", "celeriac.result.remote_tracebacks"),
     ("pymongo", "celeriac.adapters.mongodb"),
     ("bson", "celeriac.adapters.mongodb"),
     ("pymemcache", "celeriac.adapters.memcached"),

@@ -47,6 +47,11 @@ def test_a_custom_exception_that_both_sides_can_import_comes_back_as_itself(clie
     assert (ended["type"], ended["module"], ended["args"]) == ("OwnError", "jobs", ["text", 7])
 
 
+def test_task_remote_tracebacks_adds_the_frames_of_the_worker(client: Client) -> None:
+    assert client.play("remote_frames", enabled=True) == ["fail"]
+    assert client.play("remote_frames", enabled=False) == []
+
+
 def test_an_exception_that_the_client_has_not_imported_keeps_its_name(client: Client) -> None:
     ended = ending(client, "fail_oddly")
     assert ended["state"] == "FAILURE"

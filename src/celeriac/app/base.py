@@ -76,6 +76,7 @@ from celeriac.result import ResultBase
 from celeriac.result import ResultSet as Results
 from celeriac.result.backend import ResultStore, store_class
 from celeriac.result.groups import BoundGroupResult
+from celeriac.result.remote_tracebacks import attach_frames
 from celeriac.runtime.dispatch import Signal
 from celeriac.runtime.fork import after_fork_each
 from celeriac.runtime.signals import import_modules
@@ -707,7 +708,10 @@ class Celeriac(MissingAttributeHints):
         if version != self.conf.version:
             accept = result_formats(self.conf).accepted
             self._accepted = (self.conf.version, accept)
-        return decode_record(record, accept)
+        meta = decode_record(record, accept)
+        if meta.traceback and self.conf["task_remote_tracebacks"]:
+            attach_frames(meta)
+        return meta
 
     def make_backend(self) -> Backend | None:
         """Return a new, unopened result backend for the current settings, or None if results are disabled."""

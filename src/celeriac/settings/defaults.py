@@ -241,7 +241,7 @@ _ROWS: tuple[Setting, ...] = (
     Setting("task_queues", "any?", None, "CELERY_QUEUES", _USED, "queue declarations; workers consume from all of them by default"),
     Setting("task_reject_on_worker_lost", "flag?", None, "CELERY_REJECT_ON_WORKER_LOST", _USED, "requeue a task whose child process died"),
     Setting("task_retry_on_worker_lost", "flag", False, "CELERY_RETRY_ON_WORKER_LOST", _MOOT, "a task whose process died is run again, up to task_crash_limit"),
-    Setting("task_remote_tracebacks", "flag", False, "CELERY_REMOTE_TRACEBACKS", _MOOT, "errors raised by get() carry the worker's traceback as text"),
+    Setting("task_remote_tracebacks", "flag", False, "CELERY_REMOTE_TRACEBACKS", _USED, "the exception of a failed task has the worker's stack frames in its traceback; needs the extra tblib"),
     Setting("task_repr_maxlevels", "count?", 3, "CELERY_REPR_MAXLEVELS", _MOOT, "arguments in events and logs are bounded in length and depth"),
     Setting("task_routes", "any?", None, "CELERY_ROUTES", _USED, "rules that route tasks to queues: a mapping, a router function, or a list of those"),
     Setting("task_send_sent_event", "flag", False, "CELERY_SEND_TASK_SENT_EVENT", _USED, "send a task-sent event for each published task; read when the broker connection is opened"),

@@ -4,6 +4,7 @@ import datetime as dt
 import decimal
 import importlib
 import time
+import traceback
 import uuid
 
 import jobs  # also so that its exceptions are known here
@@ -107,6 +108,17 @@ def ending_of(side, task_id, within_s=WITHIN_S):
             raise
         return {"state": handle.state, "traceback": bool(handle.traceback), **_seen(side, exc)}
     return {"state": handle.state, "gave": gave}
+
+
+def remote_frames(side, enabled):
+    """The functions of `jobs` in the traceback of the exception that `get` raises."""
+    side.app.conf.task_remote_tracebacks = enabled
+    try:
+        send_to(side, "fail", ["builtins", "KeyError", ["k"]], None, None).get(timeout=WITHIN_S)
+    except KeyError as exc:
+        return [frame.name for frame in traceback.extract_tb(exc.__traceback__) if frame.filename.endswith("jobs.py")]
+    finally:
+        side.app.conf.task_remote_tracebacks = False
 
 
 def typed_values(side):
