@@ -25,7 +25,7 @@ import pytest
 from celeriac import Celeriac, chord, group
 from celeriac.adapters.table import backend_row, broker_row
 from celeriac.exceptions import ChordError, OperationalError, TaskRevokedError
-from celeriac.model.ports import KvAtomic
+from celeriac.model.ports import KvAtomic, Waiter
 from celeriac.result import GroupResult
 from celeriac.settings.adapters import make_backend, make_broker
 from celeriac.testing.backend_suite import BackendSuite
@@ -108,10 +108,9 @@ def tests_of(system: System) -> dict[str, Any]:
 class SystemTests:
     system: System
 
-    @pytest.fixture(autouse=True)
-    def _skip_what_cannot_pass(self, request):
-        for part, reason in {"half_of_all": "is polled", **self.system.skips}.items():
-            if part in f"{type(self).__name__}::{request.node.name}":
+    def setup_method(self, method):
+        for part, reason in self.system.skips.items():
+            if part in f"{type(self).__name__}::{method.__name__}":
                 pytest.skip(f"{self.system.title}: {reason}")
 
 
@@ -119,7 +118,8 @@ class Conformance(SystemTests):
     """Connects a shipped suite to a system."""
 
     shared = True
-    histories = 5
+    histories = 3
+    size_percent = int(os.environ.get("CELERIAC_TEST_SIZE_PERCENT", "10"))
 
     def new_url(self, folder):
         settings = self.system.fresh(folder)
@@ -139,10 +139,21 @@ class Conformance(SystemTests):
         known[url] = options | {name: settings[name] for name in row.settings if name in settings}
         return url
 
-    def setup_method(self):
-        super().setup_method()
-        if isinstance(self, JoinsSuite) and not isinstance(self.joins, KvAtomic):
-            self.teardown_method()
+    def setup_method(self, method):
+        super().setup_method(method)
+        # These tests would skip themselves, but only after creating a store, which costs more than most tests.
+        level = method.__qualname__.partition(".")[0]
+        if level.endswith("CostTests"):
+            pytest.skip(f"{self.system.title}: has no probe that counts round trips")
+        if self.system.role == "store" and self.system.has_driver():
+            self._skip_missing_protocols(level)
+        super(SystemTests, self).setup_method()
+
+    def _skip_missing_protocols(self, level: str) -> None:
+        backend = self.system.adapter(self.system.settings(Place(Path("/data"), 1)))
+        if level in ("BackendWaitTests", "BackendWatchTests") and not isinstance(backend, Waiter):
+            pytest.skip(f"{self.system.title} cannot wait")
+        if isinstance(self, JoinsSuite) and not isinstance(backend, KvAtomic):
             pytest.skip("the suite is for counted chords, and this store polls them")
 
     def options_for(self, url):

@@ -49,6 +49,8 @@ class StoreTestBase:
     """Use the same random histories on every run and do not shrink failures. For testing the suite itself."""
     histories: ClassVar[int] = 50
     """Number of random histories if ``CELERIAC_TEST_EXAMPLES`` is not set. Lower it if operations are slow."""
+    size_percent: ClassVar[int] = 100
+    """Scales the numbers of messages, records and repetitions in bulk and concurrency tests. For slow emulators."""
     bad_urls: ClassVar[Sequence[str]] = ()
     """URLs that the adapter must refuse. ``{folder}`` is replaced with the test's temporary folder."""
 
@@ -75,6 +77,10 @@ class StoreTestBase:
     def teardown_method(self) -> None:
         """Close everything that the test opened, in reverse order."""
         self._stack.close()
+
+    def sized(self, count: int, least: int = 4) -> int:
+        """Return `count` scaled by `size_percent`, but at least `least`."""
+        return max(least, count * self.size_percent // 100)
 
     def fresh_url(self) -> str:
         """Return the URL of another fresh store."""

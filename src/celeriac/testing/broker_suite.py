@@ -12,6 +12,7 @@ Subclass the suite in a test file and run it with pytest::
 The suite checks the adapter's declared facts, in both directions where possible: a declared feature must work, and a
 denied feature must be absent. For readable failures, add ``pytest.register_assert_rewrite("celeriac.testing")`` to
 your ``conftest.py``. On slow machines, set ``CELERIAC_TEST_SCALE`` above 1; every time limit is multiplied by it.
+For a slow emulator, set the class attribute ``size_percent`` below 100; every test still runs, with fewer messages.
 
 The suite has five levels, each a base class of `BrokerSuite`. To run only some levels, inherit from those classes. An
 adapter is *supported* if it passes the first four and *first-class* if it also passes the fifth. The fifth needs a

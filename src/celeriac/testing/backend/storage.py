@@ -56,7 +56,7 @@ class BackendStorageTests(BackendTestBase):
         assert [each and each.id for each in found] == ["c", None, "a", "c", "b"]
 
     def test_many_records_are_read_at_once_in_order(self) -> None:
-        names = [f"id-{number}" for number in range(1500)]
+        names = [f"id-{number}" for number in range(self.sized(1500))]
         self.write_all([Record(name, "SUCCESS", name.encode()) for name in names])
         found = self.backend.read(list(reversed(names)))
         assert [each and each.id for each in found] == list(reversed(names))

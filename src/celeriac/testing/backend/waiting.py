@@ -180,12 +180,12 @@ class BackendConcurrencyTests(BackendTestBase):
         calls = [BackgroundCall(partial(self._write_many, number)) for number in range(_THREADS)]
         for call in calls:
             call.result(LONG_WAIT_S * scale())
-        names = [f"{number}-{index}" for number in range(_THREADS) for index in range(_EACH)]
+        names = [f"{number}-{index}" for number in range(_THREADS) for index in range(self.sized(_EACH))]
         found = self.backend.read(names)
         assert [each and each.payload for each in found] == [name.encode() for name in names]
 
     def _write_many(self, number: int) -> None:
-        for index in range(_EACH):
+        for index in range(self.sized(_EACH)):
             name = f"{number}-{index}"
             self.write(name, payload=name.encode())
             assert self.payload(name) == name.encode(), "a thread did not read back its own write"
@@ -216,7 +216,7 @@ class BackendConcurrencyTests(BackendTestBase):
         for number, client in enumerate(clients):
             client.ready().ask("write_on", f"p{number}", self.reply_to)
         self._write_many(0)
-        confirmed = [name for client in clients for _ in range(30) for name in client.confirmed()]
+        confirmed = [name for client in clients for _ in range(self.sized(30)) for name in client.confirmed()]
         for client in clients:
             client.kill()
         wait_until(

@@ -126,16 +126,17 @@ class BackendWatchTests(BackendTestBase):
         assert self.collect_changes(watch, 1) == [("a", "SUCCESS")]
 
     def test_a_watch_for_many_is_told_all_of_them(self) -> None:
-        names = [f"id-{number:04}" for number in range(_MANY)]
+        half = self.sized(_MANY // 2)
+        names = [f"id-{number:04}" for number in range(2 * half)]
         self.write_all([Record(name, "SUCCESS", b"1") for name in names[::2]])
         watch = self.watch(*names)
-        assert self.collect_changes(watch, _MANY // 2) == [(name, "SUCCESS") for name in names[::2]]
+        assert self.collect_changes(watch, half) == [(name, "SUCCESS") for name in names[::2]]
         address = self.waiter.address
-        for start in range(0, _MANY, 100):
+        for start in range(0, half, 100):
             self.backend.write(
                 [Record(name, "FAILURE", b"1", None, address) for name in names[1::2][start : start + 100]]
             )
-        assert self.collect_changes(watch, _MANY // 2) == [(name, "FAILURE") for name in names[1::2]]
+        assert self.collect_changes(watch, half) == [(name, "FAILURE") for name in names[1::2]]
 
     def test_a_success_that_was_told_stays_one(self) -> None:
         watch = self.watch("a")

@@ -70,8 +70,13 @@ class _Ledger:
 class BrokerConcurrencyTests(BrokerTestBase):
     """Level 3 of the broker suite: concurrency."""
 
+    @property
+    def _each(self) -> int:
+        """The number of messages per publisher, which sends them in batches of four."""
+        return 4 * self.sized(_EACH // 4, least=3)
+
     def test_many_threads_lose_nothing_and_hold_nothing_twice(self) -> None:
-        ledger = _Ledger(_PUBLISHERS * _EACH)
+        ledger = _Ledger(_PUBLISHERS * self._each)
         takers = [BackgroundCall(lambda: self._consume(ledger)) for _ in range(_TAKERS)]
         publishers = [BackgroundCall(partial(self._produce, number)) for number in range(_PUBLISHERS)]
         for call in publishers:
@@ -84,7 +89,7 @@ class BrokerConcurrencyTests(BrokerTestBase):
         self.assert_none(because="everything was acknowledged")
 
     def _produce(self, prefix: int) -> None:
-        for number in range(0, _EACH, 4):
+        for number in range(0, self._each, 4):
             self.publish(*(f"{prefix}-{number + index}" for index in range(4)))
 
     def _consume(self, ledger: _Ledger) -> None:
@@ -108,7 +113,7 @@ class BrokerConcurrencyTests(BrokerTestBase):
             client.ready()
         for client in clients:
             client.ask("churn", ["q"], 1.0 * scale())
-        ids = {f"m{number}" for number in range(_PUBLISHERS * _EACH)}
+        ids = {f"m{number}" for number in range(_PUBLISHERS * self._each)}
         for name in sorted(ids):
             self.publish(name)
         done: Counter[str] = Counter()
@@ -127,11 +132,11 @@ class BrokerConcurrencyTests(BrokerTestBase):
         client = self.client().ready()
         client.ask("publish_on", "q", "theirs", 3)
         calls = [BackgroundCall(partial(self._produce, number)) for number in range(_PUBLISHERS)]
-        confirmed = [name for _ in range(20) for name in client.confirmed()]
+        confirmed = [name for _ in range(self.sized(20)) for name in client.confirmed()]
         client.kill()
         for call in calls:
             call.result(_BOUND_S * scale())
-        confirmed += [f"{prefix}-{number}" for prefix in range(_PUBLISHERS) for number in range(_EACH)]
+        confirmed += [f"{prefix}-{number}" for prefix in range(_PUBLISHERS) for number in range(self._each)]
         seen: list[str] = []
 
         def all_there() -> bool:

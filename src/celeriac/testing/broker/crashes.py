@@ -157,7 +157,7 @@ class BrokerCrashTests(BrokerTestBase):
         client = self.client().ready()
         client.ask("publish_on", "q", "m", _BATCH)
         confirmed: list[str] = []
-        for _ in range(_CONFIRMED_FIRST):
+        for _ in range(self.sized(_CONFIRMED_FIRST)):
             confirmed.extend(client.confirmed())
         client.kill()
         confirmed.extend(client.remaining_confirmed())
@@ -206,7 +206,7 @@ class BrokerCrashTests(BrokerTestBase):
 
     def test_deaths_of_busy_takers_lose_nothing(self) -> None:
         self.needs(self.facts.shared, "is not shared")
-        ids = {f"m{number}" for number in range(200)}
+        ids = {f"m{number}" for number in range(self.sized(200, least=40))}
         clients = [self.client(SHORT_LEASE_S * scale()).ready() for _ in range(3)]
         self.publish(*sorted(ids))
         for client in clients:

@@ -94,11 +94,12 @@ class BrokerDeliveryTests(BrokerTestBase):
 
     def test_messages_of_one_queue_come_in_the_order_of_publishing(self) -> None:
         self.needs(self.facts.ordered, "does not keep publishing order")
-        ids = [f"m{number:03}" for number in range(120)]
-        self.publish(*ids[:60])
-        for one in ids[60:]:
+        half = self.sized(60, least=15)
+        ids = [f"m{number:03}" for number in range(2 * half)]
+        self.publish(*ids[:half])
+        for one in ids[half:]:
             self.publish(one)
-        assert ids_of(self.take_all(120, limit=50)) == ids
+        assert ids_of(self.take_all(2 * half, limit=half * 5 // 6)) == ids
 
     def test_a_message_that_came_back_is_delivered_before_those_published_after_it(self) -> None:
         self.needs(self.facts.ordered, "does not keep publishing order")
@@ -243,7 +244,7 @@ class BrokerDeliveryTests(BrokerTestBase):
 
     def test_many_delayed_messages_become_due_together(self) -> None:
         self.needs(self.facts.delays, "does not support delayed messages")
-        count = 600
+        count = self.sized(600)
         due_at = time.time() + 0.2
         self.broker.publish([self.message(f"m{number}", eta_at=due_at) for number in range(count)])
         got = [*self.take(wait_s=0.2 + prompt_s())]

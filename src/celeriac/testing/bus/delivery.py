@@ -199,11 +199,11 @@ class BusDeliveryTests(BusTestBase):
         for call in calls:
             call.result(LONG_WAIT_S * scale())
         for subscription in subscriptions:
-            got = [data for _, data in self.receive_exactly(subscription, _THREADS * _EACH)]
+            got = [data for _, data in self.receive_exactly(subscription, _THREADS * self.sized(_EACH))]
             for number in range(_THREADS):
                 prefix = f"{number}-".encode()
                 mine = [data for data in got if data.startswith(prefix)]
-                assert mine == [f"{number}-{index}".encode() for index in range(_EACH)]
+                assert mine == [f"{number}-{index}".encode() for index in range(self.sized(_EACH))]
 
     def test_other_processes_are_heard_if_and_only_if_the_bus_is_shared(self) -> None:
         subscription = self.subscribe("t")
@@ -229,5 +229,5 @@ class BusDeliveryTests(BusTestBase):
         assert [data for _, data in self.receive_exactly(subscription, 6)] == [b"0", b"1", b"2", b"3", b"4", b"end"]
 
     def _publish_many(self, number: int) -> None:
-        for index in range(_EACH):
+        for index in range(self.sized(_EACH)):
             self.bus.publish_topic("t", f"{number}-{index}".encode())

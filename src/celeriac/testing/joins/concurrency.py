@@ -27,7 +27,7 @@ class JoinsConcurrencyTests(JoinsTestBase):
 
     def begin(self, prefix: str) -> list[str]:
         """Register chords whose ids start with `prefix` and return the ids."""
-        groups = [f"{prefix}{number}" for number in range(_CHORDS)]
+        groups = [f"{prefix}{number}" for number in range(self.sized(_CHORDS, least=2))]
         self.joins.expect([Header(group, _SIZE, b"", HOUR_S) for group in groups])
         return groups
 

@@ -211,21 +211,29 @@ class KvAtomicTests(KvTestBase):
 class KvConcurrencyTests(KvTestBase):
     """Tests that concurrent users cannot interleave between an operation's check and its write."""
 
+    @property
+    def _each(self) -> int:
+        return self.sized(_EACH)
+
+    @property
+    def _locks(self) -> int:
+        return self.sized(_EACH // 5, least=2)
+
     def test_of_many_threads_one_adds_each_key(self) -> None:
-        won = self._threads(lambda number: win_on(self.atomic, "k", str(number), _EACH))
+        won = self._threads(lambda number: win_on(self.atomic, "k", str(number), self._each))
         self._check_winners({str(number): keys for number, keys in enumerate(won)})
 
     def test_additions_of_many_threads_are_all_counted_once(self) -> None:
-        sums = [total for each in self._threads(lambda _: add_on(self.atomic, "n", _EACH)) for total in each]
-        assert sorted(sums) == list(range(1, _THREADS * _EACH + 1))
+        sums = [total for each in self._threads(lambda _: add_on(self.atomic, "n", self._each)) for total in each]
+        assert sorted(sums) == list(range(1, _THREADS * self._each + 1))
 
     def test_swaps_of_many_threads_lose_none(self) -> None:
-        self._threads(lambda _: swap_on(self.atomic, "n", _EACH))
-        assert self.value("n") == b"%d" % (_THREADS * _EACH)
+        self._threads(lambda _: swap_on(self.atomic, "n", self._each))
+        assert self.value("n") == b"%d" % (_THREADS * self._each)
 
     def test_a_lock_keeps_threads_apart(self) -> None:
-        self._threads(lambda number: lock_on(self.atomic, "l", str(number), _EACH // 5))
-        assert self.value("l:value") == b"%d" % (_THREADS * (_EACH // 5))
+        self._threads(lambda number: lock_on(self.atomic, "l", str(number), self._locks))
+        assert self.value("l:value") == b"%d" % (_THREADS * self._locks)
 
     def test_users_in_many_processes_are_kept_apart_too(self) -> None:
         self.needs(self.facts.shared, "is not shared")
@@ -234,14 +242,14 @@ class KvConcurrencyTests(KvTestBase):
         for client in clients:
             client.ready()
         for number, client in enumerate(clients):
-            client.ask("win_on", "k", str(number), _EACH)
-            client.ask("add_on", "n", _EACH)
-            client.ask("swap_on", "s", _EACH)
-            client.ask("lock_on", "l", str(number), _EACH // 5)
-        won = {"own": win_on(kv, "k", "own", _EACH)}
-        sums = add_on(kv, "n", _EACH)
-        swap_on(kv, "s", _EACH)
-        lock_on(kv, "l", "own", _EACH // 5)
+            client.ask("win_on", "k", str(number), self._each)
+            client.ask("add_on", "n", self._each)
+            client.ask("swap_on", "s", self._each)
+            client.ask("lock_on", "l", str(number), self._locks)
+        won = {"own": win_on(kv, "k", "own", self._each)}
+        sums = add_on(kv, "n", self._each)
+        swap_on(kv, "s", self._each)
+        lock_on(kv, "l", "own", self._locks)
         for number, client in enumerate(clients):
             won[str(number)] = client.answer(LONG_WAIT_S)
             sums += client.answer(LONG_WAIT_S)
@@ -249,9 +257,9 @@ class KvConcurrencyTests(KvTestBase):
             client.answer(LONG_WAIT_S)
         self._check_winners(won)
         users = _CLIENTS + 1
-        assert sorted(sums) == list(range(1, users * _EACH + 1))
-        assert self.value("s") == b"%d" % (users * _EACH)
-        assert self.value("l:value") == b"%d" % (users * (_EACH // 5))
+        assert sorted(sums) == list(range(1, users * self._each + 1))
+        assert self.value("s") == b"%d" % (users * self._each)
+        assert self.value("l:value") == b"%d" % (users * self._locks)
 
     def test_the_lock_of_a_process_that_died_is_free_after_its_lifetime(self) -> None:
         self.needs(self.facts.shared, "is not shared")
@@ -272,6 +280,6 @@ class KvConcurrencyTests(KvTestBase):
     def _check_winners(self, won: dict[str, list[str]]) -> None:
         """Assert that each key was added by exactly one user and has that user's value."""
         counts = Counter(key for keys in won.values() for key in keys)
-        assert counts == Counter({f"k{number}": 1 for number in range(_EACH)})
+        assert counts == Counter({f"k{number}": 1 for number in range(self._each)})
         for own, keys in won.items():
             assert all(value == own.encode() for value in self.kv.get_many(keys)), "a loser's value is kept"

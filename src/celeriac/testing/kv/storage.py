@@ -39,7 +39,7 @@ class KvStorageTests(KvTestBase):
         assert list(self.kv.get_many([])) == []
 
     def test_many_values_are_read_at_once(self) -> None:
-        keys = [f"k{number}" for number in range(1000)]
+        keys = [f"k{number}" for number in range(self.sized(1000))]
         for key in keys:
             self.kv.set(key, key.encode(), None)
         assert list(self.kv.get_many(keys[::-1])) == [key.encode() for key in keys[::-1]]
@@ -123,7 +123,7 @@ class KvStorageTests(KvTestBase):
             assert sorted(self.scan(prefix)) == expected
 
     def test_a_scan_of_thousands_sees_all_that_stays_whatever_comes_and_goes(self) -> None:
-        keys = {f"k{number:05}" for number in range(1500)}
+        keys = {f"k{number:05}" for number in range(self.sized(1500))}
         for key in keys:
             self.kv.set(key, b"", None)
         seen: list[str] = []
@@ -205,10 +205,11 @@ class KvStorageTests(KvTestBase):
 
     def test_what_is_over_is_removed_by_and_by_without_anybodys_help(self) -> None:
         """Check that the store keeps working after many keys expire. Their removal cannot be observed directly."""
-        for number in range(300):
+        count = self.sized(300)
+        for number in range(count):
             self.kv.set(f"k{number}", bytes(100), 0.02)
         sleep_for(0.05)
-        for number in range(300):
+        for number in range(count):
             self.kv.set("other", b"%d" % number, None)
         assert list(self.scan("k")) == []
-        assert self.value("other") == b"299"
+        assert self.value("other") == b"%d" % (count - 1)
