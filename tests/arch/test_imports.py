@@ -12,7 +12,7 @@ from arch.source import Module, imports, modules, names, package_of
 LAYERS = (
     {"model"},
     {"runtime", "core", "wire"},
-    {"adapters", "pools", "control", "events"},
+    {"adapters", "pools", "control", "events", "history"},
     {"worker"},
     {"utils", "settings"},
     {"_state", "security"},

@@ -101,6 +101,7 @@ if TYPE_CHECKING:
     from celeriac.app.worker import AppWorker
     from celeriac.beat import Schedules
     from celeriac.beat.program import Beat as BeatProgram
+    from celeriac.history import TaskHistory
     from celeriac.worker.config import WorkerConfig
 
 P = ParamSpec("P")
@@ -761,6 +762,13 @@ class Celeriac(MissingAttributeHints):
         from celeriac.app.events import Events  # imported lazily: rarely needed
 
         return Events(self)
+
+    @property
+    def history(self) -> TaskHistory:
+        """The interface for searching the runs that workers have recorded (`worker_task_history`)."""
+        from celeriac.history import TaskHistory  # imported lazily: rarely needed
+
+        return TaskHistory(self.state_store.open)
 
     # Broker connections
 

@@ -17,7 +17,7 @@ from celeriac.model.run import ResultPolicy
 from celeriac.settings import Settings
 from celeriac.settings.pools import PoolSelection, autoscaler_path
 from celeriac.wire.serialization.compression import get_compression
-from celeriac.worker.config import EventOptions, WorkerConfig
+from celeriac.worker.config import EventOptions, HistoryOptions, WorkerConfig
 from celeriac.worker.mail import mail_options
 
 _SHOWN_MAX = 80
@@ -79,6 +79,7 @@ def worker_config(
         "state_db": str(others.pop("statedb", None) or conf["worker_state_db"] or ""),
         "logfile": logfile or None,
         "events": _event_options(conf, others),
+        "history": _history_options(conf, others.pop("task_history", None)),
         "control_name": (conf["control_exchange"] or CONTROL_NAME) if conf["worker_enable_remote_control"] else None,
         "mails_failures": mail_options(conf) is not None,
         **_lifetime_fields(conf, grace_s),
@@ -113,6 +114,12 @@ def _event_options(conf: Settings, others: dict[str, Any]) -> EventOptions:
         mingle=bool(others.pop("mingle", None)),
         version=sys.modules["celeriac"].__version__,  # the package imports this module
     )
+
+
+def _history_options(conf: Settings, is_on: bool | None) -> HistoryOptions | None:
+    if not _first(is_on, conf["worker_task_history"]):
+        return None
+    return HistoryOptions(conf.seconds("task_history_expires_s"), conf["task_history_runs_max"])
 
 
 def _hostname(name: str) -> str:

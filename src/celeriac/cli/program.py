@@ -27,6 +27,7 @@ COMMANDS: dict[str, str] = {
     "schedule": "List and change periodic tasks.",
     "call": "Send a task and print its id or result.",
     "result": "Print the result of a task.",
+    "why": "Explain why a task has not finished.",
     "status": "List the nodes that are online.",
     "inspect": "Query workers: ping, active, stats, ...",
     "control": "Remote control: revoke, shutdown, ...",

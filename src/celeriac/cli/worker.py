@@ -138,6 +138,7 @@ def _celery_options(command: Any) -> Any:
     default=None,
     help="Send task events, for monitors such as `celeriac events`.",
 )
+@click.option("--task-history", is_flag=True, default=None, help="Record finished runs, for `celeriac console`.")
 @click.option("--without-heartbeat", is_flag=True, default=None, help="Do not send heartbeat events.")
 @click.option("--heartbeat-interval", type=_SECONDS, metavar="SECONDS", help="Time between heartbeats. [default: 2]")
 @click.option("--gossip", is_flag=True, default=None, help="Subscribe to events from other workers.")
@@ -308,6 +309,7 @@ _FORWARDED_OPTIONS = (
     "max_tasks_per_child",
     "max_memory_per_child",
     "task_events",
+    "task_history",
     "without_heartbeat",
     "heartbeat_interval",
     "gossip",

@@ -1,34 +1,140 @@
-"""Diagnosis of why a task has no result yet, for the message of a TimeoutError.
+"""Why a task has no result yet: for the message of a TimeoutError, ``celeriac why`` and the console.
 
-The broker is queried only when the message is first read, so a loop that catches the error pays nothing. The lookup
-runs in a thread with its own connection, which bounds the wait for it whatever the broker does.
+For a TimeoutError, the broker is queried only when the message is first read, so a loop that catches the error pays
+nothing. That lookup runs in a thread with its own connection, which bounds the wait for it whatever the broker does.
 """
 
 from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import closing, suppress
 from datetime import datetime, timezone
+from functools import partial
+from typing import TYPE_CHECKING, Any, Literal
 from weakref import WeakKeyDictionary
 
+from msgspec import Struct
+
 from celeriac.client.protocols import AppLike
-from celeriac.model.message import Depth, Waiting, WaitingState
+from celeriac.client.results import ResultConsumer
+from celeriac.model.errors import CeleriacError
+from celeriac.model.message import DeadLetter, Depth, Message, Waiting, WaitingState
 from celeriac.model.ports import Broker, BrokerAdmin, Bus, CountsConsumers
+from celeriac.model.states import FAILURE, READY_STATES
 from celeriac.model.urls import mask_url
+from celeriac.wire.protocol2 import decode_head, decode_request
+
+if TYPE_CHECKING:
+    from celeriac.history import WorkflowStep
 
 WAIT_S = 1.0
 """Longest time that reading the message of an error waits for the lookup."""
 REPLY_TIMEOUT_S = 0.5
-"""How long to wait for workers to report which queues they consume."""
+"""How long to wait for workers to report which queues they consume and what they run."""
 LOOKUPS_BURST = 10
 LOOKUP_INTERVAL_S = 10.0
 """After a burst, an app makes one lookup in this time, so that logging every timeout does not load the broker."""
+DATA_FORMATS = frozenset({"json", "msgpack"})
+"""The serializers that are decoded in order to inspect a task. Decoding others may run the sender's code."""
 _MESSAGES_MAX = 200
-"""Messages read per queue and state."""
 _QUEUES_MAX = 10
-"""Queues searched for a task whose queue is not known."""
+"""For a TimeoutError: the messages read per queue and state, and the queues searched if the task's is not known."""
+_THOROUGH_FACTOR = 25
+"""How many times more `why` reads."""
+_WORKFLOW_SEARCH_S = 2.0
+"""The time spent on decoding messages in search of an earlier step."""
+
+Kind = Literal[
+    "finished", "running", "reserved", "queued", "not_due", "paused", "limited", "no_worker", "unknown_task",
+    "earlier_step", "dead_letter", "not_found",
+]  # fmt: skip
+
+
+class Reason(Struct, frozen=True):
+    """Why a task has no result, or that it has one."""
+
+    kind: Kind
+    text: str
+    """A clause such as "it is not due until 2030-01-01T09:00:00+00:00". Empty if nothing is known."""
+    message: Message | None = None
+    """The task's message or, for ``earlier_step``, that of the step it waits for. None if it was not found."""
+
+    @property
+    def sentence(self) -> str:
+        """The text as a sentence."""
+        return self.text and f"{self.text[0].upper()}{self.text[1:]}."
+
+
+def why(app: AppLike, task_id: str, results: ResultConsumer) -> Reason:
+    """Explain why a task has not finished, from `results`, the broker, the workers and the task history.
+
+    Raises:
+        OperationalError: The broker or the result store cannot be reached.
+    """
+    broker = app.producer.broker()
+    reason, state = Reason("not_found", ""), _final_state(app, results, task_id)
+    if isinstance(broker, BrokerAdmin) and state in {None, FAILURE}:  # a failed task may be a dead letter
+        explainer = _Explainer(app, broker, (task_id,), (), is_thorough=True)
+        reason = explainer.explain(None, None) if state is None else explainer.find_message() or reason
+    if reason.message is not None:
+        return reason
+    state = state or _final_state(app, results, task_id)  # it may have finished during the search
+    if state is not None:
+        return Reason("finished", f"it is not waiting: it has finished with the state {state}")
+    if reason.kind == "running":
+        return reason
+    if reason.text:
+        return Reason(reason.kind, f"its message is not among those that could be searched, but {reason.text}")
+    text = "it has no result, and its message was not found: the id is wrong, or its result is ignored or has expired"
+    if not (isinstance(broker, BrokerAdmin) and broker.facts.sees_inside):
+        text += f", or it is in a queue, which cannot be searched on the {broker.facts.name} broker"
+    return Reason("not_found", text)
+
+
+def _final_state(app: AppLike, results: ResultConsumer, task_id: str) -> str | None:
+    """Return the state in which a task has finished, without decoding its result."""
+    from celeriac.history import TaskHistory  # few programs need it
+
+    facts = results.facts()
+    record = None if facts is None or facts.addressed else results.backend().read([task_id])[0]
+    if record is not None:
+        return record.state if record.state in READY_STATES else None
+    with suppress(CeleriacError):  # the history is optional
+        for run in TaskHistory(app.state_store.open).runs(task_id)[-1:]:
+            return run.state if run.state in {*READY_STATES, "IGNORED"} else None
+    return None
+
+
+def ask_workers(app: AppLike, broker: Broker, command: str, **arguments: Any) -> tuple[dict[str, Any], bool]:
+    """Return the workers' answers by node name, and whether all have answered. Pickled replies are not read."""
+    from celeriac.client.control import make_control_channel
+    from celeriac.control.client import ControlChannel, request_replies  # few programs use remote control
+    from celeriac.control.messages import Request
+    from celeriac.worker.config import RUNS_CODE
+
+    if not isinstance(broker, Bus) or not app.conf["worker_enable_remote_control"]:
+        return {}, False
+    usual = make_control_channel(app, broker)
+    accept = frozenset(usual.accept) - RUNS_CODE
+    if not accept:
+        return {}, False
+    channel = ControlChannel(broker, usual.clock, usual.name, accept)
+    answers = request_replies(channel, Request(command, arguments), REPLY_TIMEOUT_S)
+    return {reply.node: reply.answer for reply in answers.replies}, len(answers.replies) >= (answers.listeners or 0)
+
+
+def steps_after(app: AppLike, message: Message) -> Sequence[WorkflowStep]:
+    """Return the tasks that follow a message, or none if the message cannot be read safely."""
+    from celeriac.history.steps import following_steps  # few programs need it
+
+    try:
+        if not decode_head(message, DATA_FORMATS).linked:
+            return ()
+        return following_steps(decode_request(message, DATA_FORMATS), app.result_consumer.plans, DATA_FORMATS)
+    except (CeleriacError, NotImplementedError):
+        return ()
 
 
 class _RateLimit:
@@ -93,87 +199,163 @@ class Diagnosis:
             with closing(self._app.make_broker()) as broker:
                 if isinstance(broker, BrokerAdmin):
                     broker.open()
-                    self._reason = self._explain(broker, broker)
+                    explainer = _Explainer(self._app, broker, self._ids, self._before)
+                    self._reason = explainer.explain(*self._destination).text
         except Exception as exc:  # noqa: BLE001 - nothing may replace the TimeoutError
             self._reason = self._reason or f"the broker could not be asked why ({type(exc).__name__}: {exc})"
 
-    def _explain(self, broker: Broker, admin: BrokerAdmin) -> str:
-        queue, eta_at = self._destination
-        wanted = {*self._ids, *self._before}
-        depths = admin.depth([queue] if queue else ())
-        used = [depth for depth in depths if depth.ready or depth.delayed or depth.claimed or depth.parked]
-        for depth in used[:_QUEUES_MAX]:
-            for entry in admin.dead(depth.queue, _MESSAGES_MAX) if depth.parked else ():
-                if entry.parked and entry.message.id in wanted:
-                    return (
-                        f"{self._subject(entry.message.id)} is parked in queue {depth.queue!r}: the worker that received "
-                        f"it has no task named {entry.message.task!r}"
-                    )
-            # On RabbitMQ, looking at a message would mark it as redelivered.
-            found = _find(admin, depth, wanted) if broker.facts.sees_inside else None
-            if found is not None:
-                return self._describe(broker, depth, found)
+
+class _Explainer:
+    """One search of a broker. The arguments are those of `Diagnosis`; `is_thorough` allows it to take longer."""
+
+    def __init__(
+        self, app: AppLike, broker: Any, ids: Collection[str], before: Collection[str], is_thorough: bool = False
+    ) -> None:
+        self._app = app
+        self._broker: Broker = broker
+        self._admin: BrokerAdmin = broker
+        self._ids = ids
+        self._wanted = {*ids, *before}
+        self._is_thorough = is_thorough
+        self._messages_max = _MESSAGES_MAX * (_THOROUGH_FACTOR if is_thorough else 1)
+        self._queues_max = _QUEUES_MAX * (_THOROUGH_FACTOR if is_thorough else 1)
+        self._depths: Sequence[Depth] = ()
+        self._others: list[tuple[Message, Callable[[], Reason]]] = []
+        """The other messages that the search has seen, each with a function that describes it."""
+
+    def explain(self, queue: str | None, eta_at: float | None) -> Reason:
+        """Return the reason, given the queue and the ETA of the task if they are known."""
+        found = self.find_message(queue) or (None if queue else self._find_earlier_step())
+        if found is not None:
+            return found
         if eta_at is not None and eta_at > time.time():
-            return f"it is not due until {_format_timestamp(eta_at)}"
-        unsearched = [depth for depth in depths if not broker.facts.sees_inside or depth.ready > _MESSAGES_MAX]
+            return Reason("not_due", f"it is not due until {_format_timestamp(eta_at)}")
+        sees_inside = self._broker.facts.sees_inside
+        if self._is_thorough and not sees_inside and (node := self._node_running(self._ids)[0]):
+            return Reason("running", f"it is running on {node}")
+        unsearched = [depth for depth in self._depths if not sees_inside or depth.ready > self._messages_max]
         if queue:
-            return self._describe_queue(broker, depths[0], may_hold_it=bool(unsearched))
+            sent = f"it was sent to queue {queue!r}, which has {self._depths[0].ready} ready messages"
+            return self._obstacle(unsearched) or Reason("queued", sent)
         # The task may be in any queue that could not be searched.
-        return self._obstacle(broker, [depth for depth in unsearched if depth.ready])
+        return self._obstacle([depth for depth in unsearched if depth.ready]) or Reason("not_found", "")
 
-    def _subject(self, task_id: str) -> str:
-        if task_id not in self._ids:
-            return f"task {task_id}, which has to finish first,"
-        return "it" if len(self._ids) == 1 else f"task {task_id}"
+    def find_message(self, queue: str | None = None) -> Reason | None:
+        """Describe the message of a wanted task, if one is found."""
+        self._depths = self._admin.depth([queue] if queue else ())
+        for message, describe in self._messages():
+            if message.id in self._wanted:
+                return self._about(message, describe())
+            self._others.append((message, describe))
+        return None
 
-    def _describe(self, broker: Broker, depth: Depth, found: Waiting) -> str:
-        subject = self._subject(found.message.id)
-        if found.state == "delayed" and found.due_at is not None:
-            return f"{subject} is not due until {_format_timestamp(found.due_at)}"
+    def _messages(self) -> Iterator[tuple[Message, Callable[[], Reason]]]:
+        used = [each for each in self._depths if each.ready or each.delayed or each.claimed or each.parked or each.dead]
+        for depth in used[: self._queues_max]:
+            # In the order in which a message passes through them, so that one that moves on meanwhile is still found.
+            states: tuple[WaitingState, ...] = ("delayed", "ready", "claimed")
+            # On RabbitMQ, looking at a message would mark it as redelivered.
+            for state in states if self._broker.facts.sees_inside else ():
+                for view in self._admin.peek(depth.queue, self._messages_max, state):
+                    yield view.message, partial(self._describe, depth, view)
+            for letter in self._admin.dead(depth.queue, self._messages_max) if depth.parked or depth.dead else ():
+                yield letter.message, partial(_describe_dead, letter)
+
+    def _find_earlier_step(self) -> Reason | None:
+        """Describe a message that names a wanted task as a later step of its workflow."""
+        ends_at = time.monotonic() + _WORKFLOW_SEARCH_S
+        for message, describe in self._others:
+            if any(step.id in self._wanted for step in steps_after(self._app, message)):
+                return self._about(message, describe())
+            if time.monotonic() > ends_at:
+                break
+        return None
+
+    def _about(self, message: Message, reason: Reason) -> Reason:
+        """Put the subject before the description of a message."""
+        if message.id not in self._ids:
+            return Reason("earlier_step", f"task {message.id}, which has to finish first, {reason.text}", message)
+        subject = "it" if len(self._ids) == 1 else f"task {message.id}"
+        return Reason(reason.kind, f"{subject} {reason.text}", message)
+
+    def _describe(self, depth: Depth, found: Waiting) -> Reason:
         if found.state == "claimed":
-            if self._unconsumed(broker, [depth.queue]):
-                return f"{subject} was taken by a worker, but no worker consumes queue {depth.queue!r} now"
-            return f"{subject} is running, or reserved by a worker"
-        obstacle = self._obstacle(broker, [depth])
-        return f"{subject} is waiting in queue {depth.queue!r} ({depth.ready} ready){obstacle and ', and '}{obstacle}"
+            return self._describe_claimed(depth.queue, found.message)
+        if found.state == "delayed" and found.due_at is not None:
+            due = _format_timestamp(found.due_at)
+            if found.crashes:
+                return Reason("not_due", f"is not due until {due}, because the process of its last run died")
+            if not found.attempt:
+                return Reason("not_due", f"is not due until {due}{_retry_note(found.message)}")
+            limit = self._limit_of(found.message) or "a rate limit or concurrency limit"
+            return Reason("limited", f"is held back by {limit}; a worker looks at it again at {due}")
+        waiting, obstacle = f"is waiting in queue {depth.queue!r} ({depth.ready} ready)", self._obstacle([depth])
+        return Reason(obstacle.kind, f"{waiting}, and {obstacle.text}") if obstacle else Reason("queued", waiting)
 
-    def _describe_queue(self, broker: Broker, depth: Depth, *, may_hold_it: bool) -> str:
-        """Describe the queue that a task was sent to, when its message was not found there."""
-        obstacle = self._obstacle(broker, [depth]) if may_hold_it else ""
-        return obstacle or f"it was sent to queue {depth.queue!r}, which has {depth.ready} ready messages"
+    def _describe_claimed(self, queue: str, message: Message) -> Reason:
+        node, is_known = self._node_running([message.id])
+        if node:
+            return Reason("running", f"is running on {node}")
+        if self._unconsumed([queue]):
+            return Reason("no_worker", f"was taken by a worker, but no worker consumes queue {queue!r} now")
+        if not is_known:
+            return Reason("reserved", "is running, or reserved by a worker")
+        if limit := self._limit_of(message):
+            return Reason("limited", f"is held back by {limit}; a worker has reserved it")
+        return Reason("reserved", "is reserved by a worker, and starts when a slot is free")
 
-    def _obstacle(self, broker: Broker, depths: Sequence[Depth]) -> str:
-        """Return the reason why one of these queues is not being consumed, or an empty string."""
+    def _limit_of(self, message: Message) -> str:
+        """Name the limits that this app declares for the task of a message, or return an empty string."""
+        task = self._app.tasks.get(message.task)
+        limits = None if task is None else task.policy.limits
+        if limits is None:
+            return ""
+        rate = f"its rate limit (one start in {round(limits.interval_s, 3):g} s)" if limits.interval_s else ""
+        concurrency = f"its concurrency limit ({limits.concurrency_max} at a time)" if limits.concurrency_max else ""
+        return " or ".join(filter(None, (rate, concurrency)))
+
+    def _node_running(self, ids: Collection[str]) -> tuple[str, bool]:
+        """Return the node that runs one of the tasks or an empty string, and whether all workers were asked."""
+        answers, is_complete = ask_workers(self._app, self._broker, "active", safe=True)
+        lists = {node: answer for node, answer in answers.items() if isinstance(answer, list)}
+        nodes = (node for node, tasks in lists.items() for task in tasks if task.get("id") in ids)
+        return next(nodes, ""), is_complete and len(lists) == len(answers)
+
+    def _obstacle(self, depths: Sequence[Depth]) -> Reason | None:
+        """Return the reason why one of these queues is not being consumed, if there is one."""
         for depth in depths:
             if depth.paused:
-                return f"queue {depth.queue!r} is paused"
-        for queue in self._unconsumed(broker, (depth.queue for depth in depths[:_QUEUES_MAX])):
-            return f"no worker consumes queue {queue!r} in {mask_url(broker.facts.store_id)}"
-        return ""
+                return Reason("paused", f"queue {depth.queue!r} is paused")
+        for queue in self._unconsumed(depth.queue for depth in depths[: self._queues_max]):
+            return Reason("no_worker", f"no worker consumes queue {queue!r} in {mask_url(self._broker.facts.store_id)}")
+        return None
 
-    def _unconsumed(self, broker: Broker, queues: Iterable[str]) -> list[str]:
+    def _unconsumed(self, queues: Iterable[str]) -> list[str]:
         """Return the queues that no worker consumes; none if that cannot be known."""
-        from celeriac.client.control import make_control_channel
-        from celeriac.control.client import request_replies  # few programs use remote control
-        from celeriac.control.messages import Request
-
+        broker = self._broker
         # No consumer proves nothing: a worker without a free slot may have cancelled its consumer.
         unsure = [queue for queue in queues if not (isinstance(broker, CountsConsumers) and broker.consumers(queue))]
-        if not unsure or not isinstance(broker, Bus) or not self._app.conf["worker_enable_remote_control"]:
+        answers, is_complete = ask_workers(self._app, broker, "active_queues") if unsure else ({}, False)
+        if not is_complete or not all(isinstance(answer, list) for answer in answers.values()):
             return []
-        answers = request_replies(make_control_channel(self._app, broker), Request("active_queues"), REPLY_TIMEOUT_S)
-        lists = [reply.answer for reply in answers.replies if isinstance(reply.answer, list)]
-        if len(lists) < (answers.listeners or 0):
-            return []
-        consumed = {record.get("name") for records in lists for record in records}
+        consumed = {record.get("name") for records in answers.values() for record in records}
         return [queue for queue in unsure if queue not in consumed]
 
 
-def _find(admin: BrokerAdmin, depth: Depth, ids: Collection[str]) -> Waiting | None:
-    # In the order in which a message passes through them, so that one that moves on meanwhile is still found.
-    states: tuple[WaitingState, ...] = ("delayed", "ready", "claimed")
-    views = (view for state in states for view in admin.peek(depth.queue, _MESSAGES_MAX, state))
-    return next((view for view in views if view.message.id in ids), None)
+def _describe_dead(letter: DeadLetter) -> Reason:
+    queue, task = letter.message.queue, letter.message.task
+    if letter.parked:
+        text = f"is parked in queue {queue!r}: the worker that received it has no task named {task!r}"
+        return Reason("unknown_task", text)
+    return Reason("dead_letter", f"is a dead letter of queue {queue!r}: {letter.reason}")
+
+
+def _retry_note(message: Message) -> str:
+    try:
+        retries = decode_head(message, DATA_FORMATS).retries
+    except CeleriacError:
+        return ""
+    return f" (retry {retries})" if retries else ""
 
 
 def _format_timestamp(at: float) -> str:

@@ -37,6 +37,13 @@ class EventOptions(Struct, frozen=True):
     """The software version reported in events."""
 
 
+class HistoryOptions(Struct, frozen=True):
+    """The limits of the task history."""
+
+    expires_s: float | None
+    runs_max: int | None
+
+
 class WorkerConfig(Struct, frozen=True):
     """The resolved options of one worker, built once from the settings and the command line."""
 
@@ -46,6 +53,8 @@ class WorkerConfig(Struct, frozen=True):
     policy: EnginePolicy
     results: ResultPolicy
     events: EventOptions = EventOptions()
+    history: HistoryOptions | None = None
+    """None if the worker does not record the task history."""
     adds_pools: bool = False
     """True if the user chose no pools, so that `with_pools_of` adds those that tasks request."""
     added_threads: int = 1

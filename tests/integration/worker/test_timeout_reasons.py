@@ -98,7 +98,7 @@ def test_each_reason_is_named(settings, tmp_path, monkeypatch):
             if is_rabbitmq:
                 eventually(lambda: "it was sent to queue 'celery', which has" in str(timeout_of(waiting)), WAIT_S)
             else:
-                assert str(timeout_of(running)).endswith("it is running, or reserved by a worker")
+                assert str(timeout_of(running)).endswith(f"it is running on celery@{socket.gethostname()}")
                 eventually(
                     lambda: str(timeout_of(waiting)).endswith("it is waiting in queue 'celery' (3 ready)"), WAIT_S
                 )
@@ -144,6 +144,13 @@ def test_a_task_whose_worker_is_gone_is_not_called_running(app):
 def test_no_worker_is_not_claimed_where_workers_cannot_be_asked(app):
     app.conf.worker_enable_remote_control = False
     assert str(timeout_of(app.send_task("any"))).endswith("it is waiting in queue 'celery' (1 ready)")
+
+
+def test_a_claimed_task_is_not_called_running_where_workers_cannot_be_asked(app):
+    app.conf.worker_enable_remote_control = False
+    result = app.send_task("any")
+    assert app.producer.broker().take(["celery"], 1, 0)
+    assert str(timeout_of(result)).endswith("it is running, or reserved by a worker")
 
 
 def test_the_command_line_gives_the_reason(app, capsys):

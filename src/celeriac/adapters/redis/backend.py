@@ -19,10 +19,12 @@ from celeriac.adapters.redis.client.shared import SharedRedisConnection
 from celeriac.adapters.redis.kv import RedisKv
 from celeriac.adapters.redis.listener import RedisResultListener
 from celeriac.adapters.redis.results import RecordLayout, RedisResults
+from celeriac.adapters.redis.sorted_keys import RedisSortedKeys
 from celeriac.model.chords import Header, Part, Whole
 from celeriac.model.errors import BackendUnavailable
 from celeriac.model.facts import BackendFacts
 from celeriac.model.message import Record
+from celeriac.model.sorted_store import KeyRange
 from celeriac.model.states import READY_STATES
 from celeriac.model.watch import Watch
 
@@ -39,6 +41,7 @@ class RedisResultStore:
         self.shared = SharedRedisConnection(layout.address, "celeriac-backend")
         self.results = RedisResults(self.shared, layout)
         self.kv = RedisKv(self.shared, layout.prefix)
+        self.sorted_keys = RedisSortedKeys(self.shared, layout.prefix)
         self.mailbox = ResultMailbox(lambda wanted, on_record: RedisResultListener(layout, wanted, on_record))
         self.joins = RedisChordStore(self.shared, layout, layout.ordered_chords)
         self._users: set[int] = set()
@@ -79,7 +82,7 @@ def _close_connections(shared: SharedRedisConnection, mailbox: ResultMailbox[Red
 
 
 class RedisBackend:
-    """A result backend on one Redis server. Implements `Backend`, `Waiter`, `KvAtomic` and `Joins`.
+    """A result backend on one Redis server. Implements `Backend`, `Waiter`, `KvAtomic`, `SortedStore` and `Joins`.
 
     Args:
         url: The backend URL.
@@ -170,6 +173,23 @@ class RedisBackend:
         """Record one header result. Return all results if it completed the chord, otherwise None."""
         self._check_open()
         return self._store.joins.join(part)
+
+    # ---------------------------------------------------------------- SortedStore
+
+    def write_sorted(self, entries: Mapping[bytes, bytes], delete: Sequence[bytes] = ()) -> None:
+        """Add or replace `entries` and delete the keys in `delete`, in one transaction."""
+        self._check_open()
+        self._store.sorted_keys.write(entries, delete)
+
+    def read_sorted(self, keys: Sequence[bytes]) -> Sequence[bytes | None]:
+        """Return the values in the order of `keys`, with None for missing keys."""
+        self._check_open()
+        return self._store.sorted_keys.read(keys)
+
+    def scan_sorted(self, span: KeyRange, limit: int, reverse: bool = False) -> Sequence[bytes]:
+        """Return up to `limit` keys from the start of a range or, with `reverse`, from its end."""
+        self._check_open()
+        return self._store.sorted_keys.scan(span, limit, reverse)
 
     # ---------------------------------------------------------------- KvAtomic
 

@@ -11,8 +11,8 @@ from typing import Any, TypeVar
 
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreMisconfigured, StoreRejected
 from celeriac.adapters.base.kv import check_entry, check_key, check_swap, check_ttl
-from celeriac.adapters.sql import chords, kv, schema
-from celeriac.adapters.sql.database import BATCH_ROWS, Database
+from celeriac.adapters.sql import chords, kv, schema, sorted_keys
+from celeriac.adapters.sql.database import BATCH_ROWS, BulkInsert, Database
 from celeriac.adapters.sql.dialects import POSTGRESQL
 from celeriac.adapters.sql.listener import Listener
 from celeriac.adapters.sql.results import Results, result_channel
@@ -21,6 +21,7 @@ from celeriac.model.chords import Header, Part, Whole
 from celeriac.model.facts import BackendFacts
 from celeriac.model.ids import random_id
 from celeriac.model.message import Record
+from celeriac.model.sorted_store import KeyRange
 from celeriac.model.states import READY_STATES
 from celeriac.model.watch import Watch
 from celeriac.runtime.fork import after_fork_each
@@ -49,7 +50,7 @@ def backend_database(url: str, options: Mapping[str, Any]) -> tuple[Database, di
 
 
 class SqlBackend:
-    """The SQL result backend. Implements `Backend`, `Waiter`, `Joins` and `KvAtomic`.
+    """The SQL result backend. Implements `Backend`, `Waiter`, `Joins`, `KvAtomic` and `SortedStore`.
 
     Args:
         url: A SQLAlchemy URL, optionally after ``db+``.
@@ -62,6 +63,7 @@ class SqlBackend:
         self._may_create = options.get("create_tables", True)
         self._listener = Listener(self.database, lambda: result_channel(self.address), options)
         self._clean_at = -math.inf
+        self._insert_sorted: BulkInsert | None = None
         self.renew_address()
         _backends.add(self)
         self._facts = BackendFacts(
@@ -159,6 +161,29 @@ class SqlBackend:
     def join(self, part: Part) -> Whole | None:
         """Count a header result. Return all header results if this task completed the chord, else None."""
         return self.database.read(chords.read_results, part.group_id) if self._write(chords.join, part) else None
+
+    # ---------------------------------------------------------------- SortedStore
+
+    def prepare_history(self) -> BulkInsert:
+        """Check or create the table of the task history on first use, and return the statement that fills it."""
+        if self._insert_sorted is None:
+            schema.prepare(self.database, schema.HISTORY, self._may_create)
+            self._insert_sorted = BulkInsert(self.database.family, schema.task_history, ("name", "data"))
+        return self._insert_sorted
+
+    def write_sorted(self, entries: Mapping[bytes, bytes], delete: Sequence[bytes] = ()) -> None:
+        """Add or replace `entries` and delete the keys in `delete`, in one transaction."""
+        self.database.write(sorted_keys.write, self.prepare_history(), entries, delete)
+
+    def read_sorted(self, keys: Sequence[bytes]) -> Sequence[bytes | None]:
+        """Return the values in the order of `keys`, with None for missing keys."""
+        self.prepare_history()
+        return self.database.read(sorted_keys.read, keys)
+
+    def scan_sorted(self, span: KeyRange, limit: int, reverse: bool = False) -> Sequence[bytes]:
+        """Return up to `limit` keys from the start of a range or, with `reverse`, from its end."""
+        self.prepare_history()
+        return self.database.read(sorted_keys.scan, span, limit, reverse)
 
     # ---------------------------------------------------------------- KvAtomic
 

@@ -59,6 +59,10 @@ chord_part = sa.Table(
     sa.Column("entry", BYTES),
 )
 
+task_history = sa.Table(
+    "celeriac_task_history", METADATA, sa.Column("name", KEY, primary_key=True), sa.Column("data", BYTES)
+)
+
 READY, DELAYED, CLAIMED, DEAD, PARKED = range(5)
 """The values of ``celeriac_message.state``."""
 
@@ -135,6 +139,7 @@ class Component(NamedTuple):
 
 
 RESULTS = Component("results", (kv, chord, chord_part))
+HISTORY = Component("history", (task_history,))
 BROKER = Component("broker", (message, lease, paused_queue, cancellation, subscription, broadcast))
 
 

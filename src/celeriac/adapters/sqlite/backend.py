@@ -6,13 +6,14 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from celeriac.adapters.base.kv import check_entry, check_key, check_swap, check_ttl
-from celeriac.adapters.sqlite import chords, kv, results
+from celeriac.adapters.sqlite import chords, kv, results, sorted_keys
 from celeriac.adapters.sqlite.connection import database_path
 from celeriac.adapters.sqlite.store import get_sqlite_store
 from celeriac.model.chords import Header, Part, Whole
 from celeriac.model.errors import BackendMisconfigured, BackendUnavailable
 from celeriac.model.facts import BackendFacts
 from celeriac.model.message import Record
+from celeriac.model.sorted_store import KeyRange
 from celeriac.model.watch import Watch
 
 DEFAULT_TIMEOUT_S = 4.0
@@ -20,7 +21,7 @@ _DURABILITIES = ("process", "power")
 
 
 class SqliteBackend:
-    """The SQLite result backend. Implements `Backend`, `Waiter`, `Joins` and `KvAtomic` on one file.
+    """The SQLite result backend. Implements `Backend`, `Waiter`, `Joins`, `KvAtomic` and `SortedStore` on one file.
 
     Args:
         url: A ``sqlite:///`` URL.
@@ -110,6 +111,23 @@ class SqliteBackend:
         key = self._store.main.write(chords.join, part)
         # Read outside the write transaction: there may be many results, and they no longer change.
         return None if key is None else self._store.main.read(chords.read_results, key)
+
+    # ---------------------------------------------------------------- SortedStore
+
+    def write_sorted(self, entries: Mapping[bytes, bytes], delete: Sequence[bytes] = ()) -> None:
+        """Add or replace `entries` and delete the keys in `delete`, in one transaction."""
+        self._check_open()
+        self._store.main.write(sorted_keys.write, entries, delete)
+
+    def read_sorted(self, keys: Sequence[bytes]) -> Sequence[bytes | None]:
+        """Return the values in the order of `keys`, with None for missing keys."""
+        self._check_open()
+        return self._store.main.read(sorted_keys.read, keys)
+
+    def scan_sorted(self, span: KeyRange, limit: int, reverse: bool = False) -> Sequence[bytes]:
+        """Return up to `limit` keys from the start of a range or, with `reverse`, from its end."""
+        self._check_open()
+        return self._store.main.read(sorted_keys.scan, span, limit, reverse)
 
     # ---------------------------------------------------------------- KvAtomic
 

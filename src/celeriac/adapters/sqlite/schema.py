@@ -100,7 +100,18 @@ def _add_history(conn: sqlite3.Connection) -> None:
     conn.execute("alter table message add column history int not null default 0")
 
 
-MIGRATIONS: tuple[Migration, ...] = (_create, _add_kv, _drop_result_expiry_index, _add_chords, _add_history)
+def _add_task_history(conn: sqlite3.Connection) -> None:
+    conn.execute("create table task_history(key blob not null unique, value blob not null)")
+
+
+MIGRATIONS: tuple[Migration, ...] = (
+    _create,
+    _add_kv,
+    _drop_result_expiry_index,
+    _add_chords,
+    _add_history,
+    _add_task_history,
+)
 """Entry n migrates version n to n + 1. Never change a released migration; add a new one."""
 
 

@@ -18,6 +18,7 @@ from celeriac.worker.config import UNREACHABLE, UNREACHABLE_HINT
 from celeriac.worker.control.handlers import CommandHandlers
 from celeriac.worker.control.service import make_control_service
 from celeriac.worker.events.gossip import make_emitter
+from celeriac.worker.history import start_recorder
 from celeriac.worker.mail import FailureMailer
 from celeriac.worker.node.loop import Node
 from celeriac.worker.node.permits import require_state_store
@@ -79,6 +80,9 @@ def build_node(worker: WorkController, tasks: Mapping[str, Runnable], host: Node
             settings = app.conf.table(with_defaults=True, censored=False)
             node.mailer = FailureMailer(config.hostname, tasks, settings)
             stores.callback(node.mailer.close)
+        node.history = start_recorder(config, app)
+        if node.history is not None:
+            stores.callback(node.history.close)
         if host.give_up is not None:
             node.set_give_up(host.give_up)
         components = UserComponents(worker, node, commands, emitter, host.end_worker)

@@ -49,6 +49,7 @@ from celeriac.worker.control.service import ControlService
 from celeriac.worker.control.snapshot import NodeSnapshot, take_snapshot
 from celeriac.worker.events.emitter import EventEmitter
 from celeriac.worker.events.tasks import TaskEventPublisher
+from celeriac.worker.history import HistoryRecorder
 from celeriac.worker.log import tasks as log_tasks
 from celeriac.worker.log.errors import log_server_error
 from celeriac.worker.log.pools import log_engine_message
@@ -185,6 +186,7 @@ class Node:
         self._revoked = RevokedTasks(keeps_ids=not self._broker.facts.cancels)
         self._totals = dict.fromkeys(tasks, 0)
         self.mailer: FailureMailer | None = None
+        self.history: HistoryRecorder | None = None
         self._publisher: TaskEventPublisher | None = None
         self._task_events: TaskEventPublisher | None = None  # the publisher, while task events are enabled
         self._notifies: TaskNotifier | None = None  # the notifier, while user code listens
@@ -377,6 +379,8 @@ class Node:
                     totals[in_flight_job.head.task] += 1
                 if self.mailer is not None and in_flight_job is not None:
                     self.mailer.on_finished(in_flight_job, frame)
+                if self.history is not None and in_flight_job is not None:
+                    self.history.on_finished(in_flight_job, frame)
                 if task_events is not None and in_flight_job is not None:
                     task_events.on_finished(in_flight_job, frame)
                 if self._notifies is not None and in_flight_job is not None:
@@ -466,7 +470,7 @@ class Node:
 
     def _apply(self, effects: Sequence[fx.Effect]) -> None:
         has_hooks = self.hooks.notifier is not None and bool(self.hooks.notifier.hooked)
-        is_watched = has_hooks or self.mailer is not None or self._task_events is not None
+        is_watched = has_hooks or self.mailer is not None or self.history is not None or self._task_events is not None
         for effect in effects:
             if isinstance(effect, fx.RunJobs):
                 frames: list[JobFrame] = []
@@ -527,6 +531,8 @@ class Node:
         confirm: list[Receipt] = []
         if self.mailer is not None:
             self.mailer.on_settled(effect.items)
+        if self.history is not None:
+            self.history.on_settled(effect.items, self._held)
         if self._task_events is not None:
             self._task_events.on_settled(effect.items)
         is_reported = self._log_received or self._task_events is not None or self._notifies is not None

@@ -1,0 +1,57 @@
+"""The `SortedStore` on Redis: a sorted set of the keys, all with score 0, and a hash of the values that are not empty."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from celeriac.adapters.redis.client.connection import Command
+from celeriac.adapters.redis.client.errors import ServerError, translate_error
+from celeriac.adapters.redis.client.shared import SharedRedisConnection
+from celeriac.model.sorted_store import KeyRange
+
+
+class RedisSortedKeys:
+    """The `SortedStore` operations over a shared connection."""
+
+    def __init__(self, shared: SharedRedisConnection, prefix: str) -> None:
+        self._shared = shared
+        self._keys = f"{prefix}celeriac:1:history:keys"
+        self._values = f"{prefix}celeriac:1:history:values"
+
+    def write(self, entries: Mapping[bytes, bytes], delete: Sequence[bytes]) -> None:
+        """Add or replace `entries` and delete the keys in `delete`."""
+        scored = [part for key in entries for part in (b"0", key)]
+        filled = [part for entry in entries.items() if entry[1] for part in entry]
+        emptied = [*delete, *(key for key, value in entries.items() if not value)]
+        commands: list[Command] = [
+            (b"ZADD", self._keys, *scored),
+            (b"HSET", self._values, *filled),
+            (b"HDEL", self._values, *emptied),
+            (b"ZREM", self._keys, *delete),
+        ]
+        _raise_errors(self._run([("MULTI",), *(each for each in commands if len(each) > 2), ("EXEC",)])[-1])
+
+    def read(self, keys: Sequence[bytes]) -> list[bytes | None]:
+        """Return the values in the order of `keys`, with None for missing keys."""
+        if not keys:
+            return []
+        values, scores = self._run([(b"HMGET", self._values, *keys), (b"ZMSCORE", self._keys, *keys)])
+        return [None if score is None else value or b"" for value, score in zip(values, scores, strict=True)]
+
+    def scan(self, span: KeyRange, limit: int, reverse: bool) -> list[bytes]:
+        """Return up to `limit` keys from one end of a range."""
+        low, high = b"[" + span[0], b"(" + span[1]
+        command = (b"ZREVRANGEBYLEX", self._keys, high, low) if reverse else (b"ZRANGEBYLEX", self._keys, low, high)
+        return list(self._shared.call(*command, b"LIMIT", 0, limit))
+
+    def _run(self, commands: Sequence[Command]) -> list[Any]:
+        replies = self._shared.run(commands)
+        _raise_errors(replies)
+        return replies
+
+
+def _raise_errors(replies: Sequence[object]) -> None:
+    for reply in replies:
+        if isinstance(reply, ServerError):
+            raise translate_error(reply)

@@ -1,0 +1,57 @@
+"""The ``celeriac why`` command, which explains why a task has not finished."""
+
+from __future__ import annotations
+
+import shlex
+from contextlib import closing
+
+import click
+
+from celeriac.cli import as_data
+from celeriac.cli.command import CliCommand
+from celeriac.cli.failure import EXIT_FAILED
+from celeriac.cli.find_app import cwd_in_path
+from celeriac.cli.invocation import Invocation, load_app, load_tasks, suggest_command
+from celeriac.result import diagnosis
+
+_EPILOG = """
+\b
+Examples:
+  celeriac -A proj why ID
+  celeriac -A proj why ID --json
+
+\b
+Exit code: 0 the task was found, 1 nothing is known about it.
+"""
+
+_REMEDIES = {
+    "paused": ("Resume the queue with", "queues resume {queue}"),
+    "no_worker": ("Start one with", "worker -Q {queue}"),
+    "dead_letter": ("Requeue it with", "queues revive {id}"),
+    "earlier_step": ("Ask about that task with", "why {id}"),
+}
+"""By kind of reason: an introduction and a command, which is filled in from the message that was found."""
+
+
+@click.command(cls=CliCommand, epilog=_EPILOG)
+@click.argument("task_id", metavar="ID")
+@click.option("--json", "wants_json", is_flag=True, help="Print the reason as a JSON object.")
+@click.pass_obj
+def why(invocation: Invocation, /, task_id: str, wants_json: bool) -> int:
+    """Explain why the task ID has not finished.
+
+    It may be running, not due, in a paused queue, held back by a limit, without a worker, unknown to the workers, a dead
+    letter, or waiting for an earlier step of its workflow.
+    """
+    with closing(load_app(invocation)) as app, cwd_in_path():
+        load_tasks(app)  # for their limits
+        reason = diagnosis.why(app, task_id, app.result_consumer)
+    if wants_json:
+        click.echo(as_data.dump({"id": task_id, "kind": reason.kind, "reason": reason.sentence}))
+    else:
+        click.echo(reason.sentence)
+        if reason.message is not None and reason.kind in _REMEDIES:
+            introduction, command = _REMEDIES[reason.kind]
+            command = command.format(queue=shlex.quote(reason.message.queue), id=shlex.quote(reason.message.id))
+            click.echo(f"{introduction}: {suggest_command(command)}", err=True)
+    return EXIT_FAILED if reason.kind == "not_found" else 0

@@ -1,0 +1,227 @@
+"""Recording of a node's finished runs in the task history.
+
+The node only appends to a list. A separate thread writes twice a second, so the history never delays or fails a task.
+It is not part of the task's commit: a node that is killed loses the runs that it has not written yet.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from collections import deque
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from typing import Any
+
+from msgspec.structs import replace
+
+from celeriac.core.engine.effects import FinalState, SettleItem
+from celeriac.core.engine.state import InFlightJob
+from celeriac.history.runs import INTERRUPTED, TaskRun, WorkflowStep
+from celeriac.history.search import as_history_store
+from celeriac.history.steps import following_steps
+from celeriac.history.writer import HistoryWriter
+from celeriac.model.errors import CeleriacError, ImproperlyConfigured
+from celeriac.model.history import Cause
+from celeriac.model.message import Bury, Delivery, Head, Message, Receipt, Release
+from celeriac.model.run import OutcomeSummary
+from celeriac.model.states import FAILURE, RETRY, SUCCESS
+from celeriac.runtime.throttle import LogOnce
+from celeriac.wire.ipc import DoneFrame
+from celeriac.wire.protocol2 import decode_head, decode_request
+from celeriac.wire.saferepr import saferepr
+from celeriac.worker.child.failures import exception_of
+from celeriac.worker.config import HistoryOptions, WorkerApp, WorkerConfig
+from celeriac.worker.log.errors import log_server_error
+from celeriac.worker.request import safe_formats
+
+log = logging.getLogger("celeriac.worker")
+
+_FLUSH_S = 0.5
+_TRIM_S = 10.0
+_STOP_S = 5.0
+_WAITING_MAX = 100_000
+"""The number of runs that wait while the store is unavailable. Beyond it, the oldest are dropped."""
+_RUNS_PER_WRITE = 5000
+_TEXT_CHARS_MAX = 2048
+_STEPS_MAX = 200
+_NO_SUMMARY = OutcomeSummary()
+
+CAUSE_TEXTS = {
+    Cause.WORKER_LOST: "its worker was lost",
+    Cause.HELD_BY_LOST_WORKER: "the worker that held it was lost",
+    Cause.REDELIVERED: "its message was delivered again",
+    Cause.PROCESS_DIED: "its process died",
+    Cause.SHUTDOWN: "its worker was shut down",
+    Cause.NEIGHBOUR: "its process was killed to stop another task",
+    Cause.TIME_LIMIT: "it exceeded its time limit",
+    Cause.REQUEUED: "it was rejected and requeued",
+    Cause.NOT_STORED: "its outcome could not be stored",
+    Cause.UNREADABLE: "the output of its process was unreadable",
+    Cause.SENT_TWICE: "it may have been sent twice",
+}
+"""Why a run had no outcome."""
+
+
+class HistoryRecorder:
+    """The recorder of one node. Call the ``on_...`` methods on the node's thread, and `close` at the end.
+
+    Args:
+        store: The state store, which is not yet open.
+    """
+
+    def __init__(self, config: WorkerConfig, options: HistoryOptions, store: Any) -> None:
+        self._hostname = config.hostname
+        self._accept = safe_formats(config)
+        self._options = options
+        self._store = store
+        self._writer = HistoryWriter(store)
+        self._runs: deque[TaskRun] = deque(maxlen=_WAITING_MAX)
+        self._linked: deque[tuple[TaskRun, Message, Sequence[Message]]] = deque(maxlen=_WAITING_MAX)
+        """Runs whose workflow the thread has to read, with their message and the messages that they sent."""
+        self._is_flushed = True
+        self._trim_at = 0.0
+        self._log_once = LogOnce(log_server_error)
+        self._stopping = threading.Event()
+        self._thread = threading.Thread(target=self._run, name="history", daemon=True)
+        self._thread.start()
+
+    def close(self) -> None:
+        """Write the remaining runs, waiting at most `_STOP_S` seconds."""
+        self._stopping.set()
+        self._thread.join(_STOP_S)
+
+    def on_finished(self, job: InFlightJob, done: DoneFrame) -> None:
+        """Record the outcome that a child has reported."""
+        state, delivery, said = done.state, job.arrival.delivery, done.said or _NO_SUMMARY
+        if job.lost or job.confirming or type(done.verdict) is Release:
+            return
+        if job.final is not None:
+            if job.concluding:
+                self._record_final(job.head, delivery, job.final)
+                return
+            if job.broken and state in (FAILURE, RETRY):
+                return  # it is recorded later, with the cause of the interruption
+        if state == FAILURE and said.text is None and isinstance(done.verdict, Bury):
+            said = OutcomeSummary(done.verdict.reason)
+        self._record(job.head, delivery, state, done.runtime_s, said, done.follow_ups)
+
+    def on_settled(self, items: Sequence[SettleItem], held: Mapping[Receipt, Delivery]) -> None:
+        """Record the runs that ended without an outcome from a child."""
+        for item in items:
+            if item.ended is None and type(item.verdict) is not Release:
+                continue
+            delivery = None if item.receipt is None else held.get(item.receipt)
+            if item.ended is not None and item.head is not None:
+                self._record_final(item.head, delivery, item.ended)
+            elif isinstance(item.verdict, Release) and item.verdict.interruption and delivery is not None:
+                with suppress(CeleriacError):  # it was decoded before its run
+                    said = OutcomeSummary(CAUSE_TEXTS[item.verdict.interruption])
+                    self._record(decode_head(delivery.message, self._accept), delivery, INTERRUPTED, None, said, ())
+
+    def _record_final(self, head: Head, delivery: Delivery | None, final: FinalState) -> None:
+        self._record(head, delivery, final.state, None, OutcomeSummary(saferepr(exception_of(final))), ())
+
+    def _record(
+        self,
+        head: Head,
+        delivery: Delivery | None,
+        state: str,
+        runtime_s: float | None,
+        said: OutcomeSummary,
+        sent: Sequence[Message],
+    ) -> None:
+        root_id = head.root_id
+        run = TaskRun(
+            time.time(),
+            head.id,
+            head.shadow or head.task,
+            state,
+            "" if delivery is None else delivery.message.queue,
+            self._hostname,
+            runtime_s,
+            head.argsrepr[:_TEXT_CHARS_MAX],
+            head.kwargsrepr[:_TEXT_CHARS_MAX],
+            said.text,
+            said.traceback,
+            head.retries,
+            0 if delivery is None else delivery.history or 0,
+            None if root_id == head.id else root_id,
+            head.parent_id,
+            head.group,
+        )
+        if delivery is not None and (sent or (head.linked and state != SUCCESS)):
+            self._linked.append((run, delivery.message, sent))
+        else:
+            self._runs.append(run)
+
+    # The history thread.
+
+    def _run(self) -> None:
+        is_stopping = False
+        while not is_stopping:
+            is_stopping = self._stopping.wait(_FLUSH_S)
+            try:
+                self._read_workflows()
+                self._store.open()
+                self._write()
+                self._trim()
+            except Exception as exc:  # noqa: BLE001 - the history must not end the node
+                self._log_once("history_not_written", f"the task history cannot be written, trying again: {exc}")
+            else:
+                self._log_once.clear("history_not_written")
+        with suppress(CeleriacError):  # the node is exiting
+            self._store.close()
+
+    def _read_workflows(self) -> None:
+        for _ in range(len(self._linked)):
+            run, message, sent = self._linked.popleft()
+            self._runs.append(replace(run, steps=self._steps(run, message, sent)))
+
+    def _write(self) -> None:
+        left = len(self._runs)
+        while left or not self._is_flushed:
+            if self._is_flushed:
+                count, take = min(left, _RUNS_PER_WRITE), self._runs.popleft
+                self._writer.add_runs([take() for _ in range(count)])
+                left, self._is_flushed = left - count, False
+            self._writer.flush()
+            self._is_flushed = True
+
+    def _trim(self) -> None:
+        if time.monotonic() >= self._trim_at:
+            options, ends_at = self._options, time.monotonic() + _FLUSH_S
+            while self._writer.trim(time.time(), options.expires_s, options.runs_max):
+                if time.monotonic() >= ends_at:
+                    return  # it goes on after the next write
+            self._trim_at = time.monotonic() + _TRIM_S
+
+    def _steps(self, run: TaskRun, message: Message, sent: Sequence[Message]) -> tuple[WorkflowStep, ...]:
+        """Return the later tasks of a run's workflow. The message is decoded only where it adds to the other runs."""
+        after, planned = (run.id,), []
+        callbacks: Sequence[Any] = ()
+        if run.state != SUCCESS or run.group_id or not run.parent_id:
+            with suppress(CeleriacError):  # pickled, stored as a blob, or invalid
+                request = decode_request(message, self._accept)
+                if request.chord is not None and run.group_id and run.state == SUCCESS:
+                    after, callbacks = (run.group_id,), [each.get("task") for each in request.callbacks or ()]
+                planned = following_steps(request, None, self._accept)
+        steps = [
+            WorkflowStep(each.id, each.task, (run.id,) if each.task in callbacks else after)
+            for each in sent[:_STEPS_MAX]
+            if each.id != run.id
+        ]
+        return tuple(dict.fromkeys([*steps, *planned[:_STEPS_MAX]]))
+
+
+def start_recorder(config: WorkerConfig, app: WorkerApp) -> HistoryRecorder | None:
+    """Return a running recorder, or None if the history is off. A store that cannot hold it causes a warning."""
+    if config.history is None:
+        return None
+    try:
+        store = as_history_store(app.make_state_store("worker_task_history"))
+    except ImproperlyConfigured as exc:
+        log.warning("No task history is recorded: %s", exc, extra={"action": "history_unavailable"})
+        return None
+    return HistoryRecorder(config, config.history, store)

@@ -1,0 +1,136 @@
+"""What a real worker records in the task history, and what `celeriac why` says of its tasks."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+from celeriac import Celeriac, chain, chord
+from celeriac.cli import main
+from celeriac.result.diagnosis import Reason, why
+from integration.worker.conftest import Worker
+from waiting import eventually
+
+from .conftest import NODE, WAIT_S, runs_of, shop_on
+
+
+def reason_of(app: Celeriac, task_id: str, kind: str) -> Reason:
+    """Wait until the reason is of this kind, and return it."""
+    seen: list[Reason] = []
+
+    def has_kind() -> bool:
+        seen[:] = [why(app, task_id, app.result_consumer)]
+        return seen[0].kind == kind
+
+    try:
+        eventually(has_kind, WAIT_S)
+    except AssertionError as error:
+        raise AssertionError(f"expected {kind}, got {seen[0].kind}: {seen[0].text}") from error
+    return seen[0]
+
+
+def test_each_way_in_which_a_run_ends_is_recorded(shop):
+    added, failed = shop.send_task("add", (2,), {"y": 3}), shop.send_task("fail", ("no stock",))
+    quiet, flaky, died = (shop.send_task(name) for name in ("quiet", "flaky", "die"))
+    expired = shop.send_task("add", (1, 1), expires=-1)
+
+    (run,) = runs_of(shop, added.id)
+    assert (run.name, run.state, run.queue, run.worker) == ("add", "SUCCESS", "celery", NODE)
+    assert (run.args, run.kwargs, run.outcome) == ("(2,)", "{'y': 3}", "5")
+    assert run.runtime_s >= 0
+    (run,) = runs_of(shop, failed.id)
+    assert (run.state, run.outcome) == ("FAILURE", "ValueError('no stock')")
+    assert "raise ValueError(text)" in run.traceback
+    assert runs_of(shop, quiet.id)[0].outcome == "'not stored'"
+    assert [(run.state, run.retries) for run in runs_of(shop, flaky.id, 2)] == [("RETRY", 0), ("SUCCESS", 1)]
+    assert [(run.state, run.runtime_s) for run in runs_of(shop, expired.id)] == [("REVOKED", None)]
+    first, last = runs_of(shop, died.id, 2)
+    assert (first.state, first.outcome, last.state) == ("INTERRUPTED", "its process died", "FAILURE")
+    assert "WorkerLostError" in last.outcome
+    assert [run.id for run in shop.history.search(state="FAILURE", text="NO STOCK").runs] == [failed.id]
+
+    assert "is a dead letter of queue 'celery'" in reason_of(shop, died.id, "dead_letter").text
+    assert reason_of(shop, quiet.id, "finished").text.endswith("SUCCESS")
+
+
+def test_arguments_that_the_sender_hides_stay_hidden(shop):
+    result = shop.send_task("quiet", ("secret",), argsrepr="(<hidden>)")
+    (run,) = runs_of(shop, result.id)
+    assert run.args == "(<hidden>)"
+    assert "secret" not in repr(run)
+
+
+def check_reasons(app: Celeriac, gate: str) -> None:
+    app.producer.broker().pause("held", True)
+    hourly = [app.send_task("hourly") for _ in range(2)]
+    expected = {
+        "not_due": (app.send_task("add", (1, 2), countdown=3600), "it is not due until 2"),
+        "paused": (app.send_task("add", (1, 2), queue="held"), "queue 'held' is paused"),
+        "no_worker": (app.send_task("add", (1, 2), queue="nobody"), "no worker consumes queue 'nobody'"),
+        "unknown_task": (app.send_task("misspelt"), "has no task named 'misspelt'"),
+        "limited": (hourly[1], "is held back by its rate limit (one start in 3600 s)"),
+        "finished": (hourly[0], "finished with the state SUCCESS"),
+        "not_found": (app.AsyncResult("never-sent"), "its message was not found"),
+    }
+    for kind, (result, text) in expected.items():
+        assert text in reason_of(app, result.id, kind).text
+    retried = app.send_task("flaky", (3600,))
+    assert reason_of(app, retried.id, "not_due").text.endswith("(retry 1)")
+
+    step, hold = app.signature("add", (1,)), app.signature("hold", (gate,))
+    for length in (2, 20):  # the second is stored as a plan on SQLite
+        last = chain(app.signature("add", (0, 0), queue="held"), *(step.clone() for _ in range(length))).delay()
+        assert "which has to finish first, is waiting in queue 'held'" in reason_of(app, last.id, "earlier_step").text
+    body = chord([hold], app.signature("total")).delay()
+    held = body.parent.results[0].id
+    assert reason_of(app, held, "running").text == f"it is running on {NODE}"
+    assert (
+        reason_of(app, body.id, "earlier_step").text == f"task {held}, which has to finish first, is running on {NODE}"
+    )
+
+
+def test_why_names_each_cause(shop, tmp_path):
+    check_reasons(shop, str(tmp_path / "gate"))
+    (tmp_path / "gate").touch()
+
+
+def test_the_command_prints_the_reason_and_a_remedy(shop, capsys):
+    result = shop.send_task("add", (1, 2), queue="unserved")
+    assert main(["why", result.id], app=shop) == 0
+    printed = capsys.readouterr()
+    assert printed.out.startswith("It is waiting in queue 'unserved' (1 ready), and no worker consumes")
+    assert printed.err.endswith("worker -Q unserved\n")
+    assert main(["why", "never-sent", "--json"], app=shop) == 1
+    assert json.loads(capsys.readouterr().out)["kind"] == "not_found"
+
+
+@pytest.mark.parametrize("store", ["redis", pytest.param("postgres", marks=pytest.mark.proof)])
+def test_reasons_and_the_last_runs_before_a_shutdown_on_a_server(store, request, tmp_path):
+    with shop_on(tmp_path, request.getfixturevalue(f"{store}_url")) as (app, worker):
+        check_reasons(app, str(tmp_path / "gate"))
+        (tmp_path / "gate").touch()
+        result = app.send_task("add", (1, 2))
+        result.get(WAIT_S)
+        assert worker.stop() == 0
+        assert [run.outcome for run in app.history.runs(result.id)] == ["3"]
+
+
+@pytest.mark.proof
+def test_on_rabbitmq_the_history_is_in_the_result_store_and_workers_are_asked(rabbit_url, tmp_path):
+    with shop_on(tmp_path, rabbit_url, f"sqlite:///{tmp_path}/results.db") as (app, _):
+        assert runs_of(app, app.send_task("add", (1, 2)).id)[0].outcome == "3"
+        reason_of(app, app.send_task("hold", (str(tmp_path / "gate"),)).id, "running")
+        reason_of(app, app.send_task("misspelt").id, "unknown_task")
+        assert "cannot be searched" in reason_of(app, "never-sent", "not_found").text
+        reason_of(app, app.send_task("add", (1, 2), queue="nobody").id, "no_worker")
+
+
+def test_a_worker_whose_store_cannot_hold_the_history_warns_and_works(tmp_path):
+    settings = {"state_backend": "disabled", "worker_task_history": True}
+    (tmp_path / "plain.py").write_text(f"from celeriac import Celeriac\napp = Celeriac(**{settings!r})")
+    worker = Worker(tmp_path, "-P", "solo", app="plain")
+    try:
+        assert "No task history is recorded: worker_task_history needs a store" in worker.ready().output()
+    finally:
+        worker.kill_all()
