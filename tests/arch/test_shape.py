@@ -28,6 +28,7 @@ CELERY_NAMED_PACKAGES = {"public", "app", "beat", "canvas", "result", "client", 
 """Where signatures are Celery's."""
 
 SHARED_CLASS_NAMES = {
+    "Migration": {f"celeriac.contrib.django.migrations.{name}" for name in ("0001_initial", "0002_task_history")},
     "Request": {"celeriac.control.messages", "celeriac.worker.request"},
     "Task": {"celeriac.app.task", "celeriac.events.task_state"},
 }
