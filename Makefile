@@ -103,6 +103,10 @@ test-adapters: adapter-venvs ## all further brokers and result stores, on their 
 	-scripts/servers install
 	.venvs/adapters/bin/python -m pytest -q -n $(JOBS) --dist loadfile -m '' tests/adapters $(if $(ONLY),-k '$(ONLY)')
 
+.PHONY: test-ecosystem
+test-ecosystem: $(STAMP) ## other projects' packages with ours, each installed in an environment of its own (ONLY=tryton for some)
+	$(PYTEST) -n $(JOBS) --dist loadfile -m '' tests/ecosystem $(if $(ONLY),-k '$(ONLY)')
+
 .PHONY: adapter-table
 adapter-table: adapter-venvs ## rewrite the tables of docs/guides/other-systems.md from the adapters' facts
 	CELERIAC_WRITE_DOCS=1 .venvs/adapters/bin/python -m pytest -q tests/adapters/test_table.py

@@ -28,6 +28,7 @@ RUN_S = 50 * SCALE
 
 _BLOCK = re.compile(r"^```(\w*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 _FILE = re.compile(r"# (\w+\.py)\n")
+_APP = re.compile(r'app = (Celer|\w+\.extensions\["celery"\])')
 _PRINTS = re.compile(r"^\s*print\(.*\)\s+# (.+)$", re.MULTILINE)
 _SHOWN = re.compile(r"^\$ python \w+\.py\n(.+?)(?=^[$`])", re.MULTILINE | re.DOTALL)
 _LINK = re.compile(r"\]\(([^)#\s]*)(?:#([^)]*))?\)")
@@ -52,7 +53,7 @@ class Page:
     @property
     def app_module(self) -> str | None:
         """The module that has the page's app."""
-        return next((name[:-3] for name, text in self.modules.items() if "app = Celer" in text), None)
+        return next((name[:-3] for name, text in self.modules.items() if _APP.search(text)), None)
 
 
 def _read(path: Path) -> Page:

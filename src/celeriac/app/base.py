@@ -38,6 +38,7 @@ from celeriac._state import (
 from celeriac.adapters.table import backend_row
 from celeriac.app.connection import Connection, ConnectionPool
 from celeriac.app.decorators import BoundTaskDecorator, TaskDecorator, check_task_options, task_class, warn_if_duplicate
+from celeriac.app.integration import Integration
 from celeriac.app.loader import (
     AppLoader,
     TaskDiscovery,
@@ -147,6 +148,8 @@ class Celeriac(MissingAttributeHints):
     """
 
     instead: ClassVar[Mapping[str, str]] = _ALTERNATIVES
+    integration: Integration | None = None
+    """The web framework in whose context tasks run. The modules of `celeriac.contrib` set it."""
 
     def __init__(
         self,

@@ -12,6 +12,7 @@ import sys
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from contextvars import Token
 from datetime import datetime
+from functools import partial
 from types import CoroutineType
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar
 from uuid import UUID
@@ -62,12 +63,6 @@ R = TypeVar("R")
 C = TypeVar("C")
 
 
-def _on_commit(send: Callable[[], object]) -> None:
-    from django.db import transaction  # imported lazily: an optional dependency
-
-    transaction.on_commit(send)
-
-
 class TaskBase(TaskOptions, Generic[P, C, R]):
     """The base of all tasks, generic in the body's parameters `P`, its return type `C` and the task's result `R`.
 
@@ -114,7 +109,11 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         context = Context(args=args, kwargs=kwargs)
         token = enter_run(Run(self, context))
         try:
-            return self.run(*args, **kwargs)
+            app: Celeriac | None = getattr(self, "app", None)  # a task need not be registered to be called
+            if app is None or app.integration is None:
+                return self.run(*args, **kwargs)
+            value: C = app.integration.perform(self, partial(self.run, *args, **kwargs))
+            return value
         finally:
             leave_run(token)
 
@@ -238,17 +237,28 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         return await self.app.producer.sending(lambda: self.apply_async(args, kwargs, *more, **options))
 
     def delay_on_commit(self, *args: P.args, **kwargs: P.kwargs) -> None:
-        """Call `delay` when Django's current transaction commits. See `apply_async_on_commit`."""
+        """Call `delay` when the current transaction commits. See `apply_async_on_commit`."""
         self.check_call_arguments(args, kwargs)
-        _on_commit(lambda: self.delay(*args, **kwargs))
+        self._on_commit(lambda: self.delay(*args, **kwargs))
 
     def apply_async_on_commit(self, *args: Any, **options: Any) -> None:
-        """Call `apply_async` when the transaction on Django's default database commits, or now if there is none.
+        """Call `apply_async` when the current transaction commits, or now if there is none.
 
+        The transaction is that of the app's `integration`, such as Pyramid's, or else of Django's default database.
         Nothing is sent after a rollback. No result is returned; pass ``task_id`` if you need the id. The task is lost if
         the process dies between the commit and the send, which cannot happen with the broker ``django://``.
         """
-        _on_commit(lambda: self.apply_async(*args, **options))
+        self._on_commit(lambda: self.apply_async(*args, **options))
+
+    def _on_commit(self, send: Callable[[], object]) -> None:
+        if self.app.integration is None:
+            from django.db import transaction  # imported lazily: an optional dependency
+
+            transaction.on_commit(send)
+        elif self.resolved().always_eager:
+            send()  # the task runs in the caller's transaction, because none can begin while that one commits
+        else:
+            self.app.integration.on_commit(send)
 
     def apply(
         self,
@@ -563,10 +573,14 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
 
     def perform(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
         """Run the body with automatic retries applied. A coroutine function's coroutine is returned unawaited."""
-        if not self._autoretry_for:
+        integration = self.app.integration
+        if not self._autoretry_for and integration is None:
             return self._body(*args, **kwargs)
         try:
-            value = self._body(*args, **kwargs)
+            if integration is None:
+                value = self._body(*args, **kwargs)
+            else:
+                value = integration.perform(self, partial(self._body, *args, **kwargs))
         except self._autoretry_for as exc:
             again = self._retry_automatically(exc)
             if again is exc:

@@ -1,0 +1,66 @@
+"""The integration with Flask: settings from the Flask configuration, and an application context for every task."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import AbstractContextManager, nullcontext
+from typing import Any
+
+from flask import Flask, has_app_context
+
+from celeriac.app.base import Celeriac
+from celeriac.app.integration import Integration
+from celeriac.model.context import Context
+from celeriac.model.errors import ImproperlyConfigured
+from celeriac.settings.sources import read_source
+
+__all__ = ["init_app"]
+
+
+def init_app(flask_app: Flask, app: Celeriac | None = None) -> Celeriac:
+    """Configure a Celeriac app from a Flask app, and run each of its tasks in a new application context.
+
+    Settings are read from the configuration keys that start with ``CELERY_``, and from the mapping under the key
+    ``CELERY``, which takes precedence. The app becomes the current app, so that `shared_task` uses it.
+
+    Args:
+        flask_app: The Flask app, with its configuration loaded.
+        app: An existing Celeriac app, which may already have tasks. By default a new one is created.
+
+    Returns:
+        The Celeriac app, which is also stored as ``flask_app.extensions["celery"]``.
+
+    Raises:
+        ImproperlyConfigured: A setting is misspelled or has an invalid value.
+    """
+    section = flask_app.config.get("CELERY") or {}
+    if not isinstance(section, Mapping):
+        raise ImproperlyConfigured(f"Flask's CELERY must be a mapping of settings, not {type(section).__name__}")
+    if app is None:
+        app = Celeriac(flask_app.name)
+    app.conf.update({**read_source(flask_app.config, "CELERY"), **read_source(section)})
+    app.integration = FlaskIntegration(flask_app)
+    app.set_current()
+    flask_app.extensions["celery"] = app
+    return app
+
+
+class FlaskIntegration(Integration):
+    """Runs each task in an application context of its own, so ``g`` is empty and teardown functions are called."""
+
+    def __init__(self, flask_app: Flask) -> None:
+        self.flask_app = flask_app
+
+    def run(self, request: Context, body: Callable[[], Any]) -> Any:
+        """Call `body` in an application context."""
+        with self._context(request):
+            return body()
+
+    async def arun(self, request: Context, body: Callable[[], Awaitable[Any]]) -> Any:
+        """Await `body` in an application context."""
+        with self._context(request):
+            return await body()
+
+    def _context(self, request: Context) -> AbstractContextManager[Any]:
+        """Return a new application context, except for a plain call that already has one."""
+        return nullcontext() if request.called_directly and has_app_context() else self.flask_app.app_context()

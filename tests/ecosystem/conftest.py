@@ -1,0 +1,72 @@
+"""Other projects' packages, run against this one. Only `make test-ecosystem` runs these tests.
+
+Each file covers one subject and installs its pinned packages with `install_python` or `install_npm`. The environments
+are kept in ``.venvs/ecosystem`` and are made again when the pins change. Where a package cannot be installed, the tests
+are skipped with the reason; with ``CELERIAC_REQUIRE_SERVERS=1`` they fail.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import shutil
+import subprocess
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).parents[2]
+PROJECTS = Path(__file__).parent / "projects"
+ENVIRONMENTS = ROOT / ".venvs" / "ecosystem"
+_INSTALL_TIMEOUT_S = 900
+
+collect_ignore = ["projects"]
+
+
+def unavailable(reason: str) -> None:
+    """Skip the test, or fail it if everything is required to be there."""
+    (pytest.fail if os.environ.get("CELERIAC_REQUIRE_SERVERS") == "1" else pytest.skip)(reason)
+
+
+def require_program(name: str, package: str) -> None:
+    """Skip the test unless this program is on the path."""
+    if shutil.which(name) is None:
+        unavailable(f"{name} is missing (on Debian and Ubuntu: apt-get install {package})")
+
+
+def install_python(name: str, *requirements: str) -> Path:
+    """Return the interpreter of an environment with this checkout and these arguments of ``pip install``."""
+    folder = ENVIRONMENTS / name
+    python = folder / "bin" / "python"
+    pip = [sys.executable, "-m", "pip", "--python", str(python), "install", "--quiet", "--no-compile"]
+    _install(
+        folder, [sys.executable, "-m", "venv", "--without-pip", str(folder)], [*pip, "-e", str(ROOT), *requirements]
+    )
+    return python
+
+
+def install_npm(name: str, *packages: str) -> Path:
+    """Return a ``node_modules`` folder with these packages, for the variable ``NODE_PATH``."""
+    require_program("npm", "npm")
+    folder = ENVIRONMENTS / name
+    _install(folder, ["npm", "install", "--prefix", str(folder), "--ignore-scripts", "--no-audit", *packages])
+    return folder / "node_modules"
+
+
+def _install(folder: Path, *commands: Sequence[str]) -> None:
+    """Run the commands in an empty folder, unless the same ones have already filled it."""
+    stamp = folder / ".installed"
+    folder.parent.mkdir(parents=True, exist_ok=True)
+    with (folder.parent / f"{folder.name}.lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if stamp.exists() and stamp.read_text() == repr(commands):
+            return
+        shutil.rmtree(folder, ignore_errors=True)
+        folder.mkdir()
+        for command in commands:
+            done = subprocess.run(command, capture_output=True, text=True, timeout=_INSTALL_TIMEOUT_S, check=False)
+            if done.returncode:
+                unavailable(f"the environment {folder.name} could not be installed: {done.stderr[-1000:]}")
+        stamp.write_text(repr(commands))
