@@ -82,6 +82,8 @@ OPTIONAL = {
     ("gluon", "celeriac.contrib.web2py"),
     ("pydal", "celeriac.contrib.web2py"),
     ("trytond", "celeriac.contrib.tryton"),
+    ("sphinx", "celeriac.contrib.sphinx"),
+    ("docutils", "celeriac.contrib.sphinx"),
     ("ephem", "celeriac.schedules.sun"),
     ("tblib", "celeriac.result.remote_tracebacks"),
     ("pymongo", "celeriac.adapters.mongodb"),

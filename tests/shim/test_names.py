@@ -221,7 +221,8 @@ for name in json.load(open({str(names_of_celery)!r})):
     try:
         importlib.import_module(name)
     except ImportError as exc:
-        if type(exc).__name__ != "NotThereYet":
+        needs_sphinx = name == "celery.contrib.sphinx" and exc.name in ("sphinx", "docutils")  # as with Celery
+        if type(exc).__name__ != "NotThereYet" and not needs_sphinx:
             print(name, repr(exc))
 """
     assert say(program) == []

@@ -13,7 +13,6 @@ WAITING: dict[str, str] = {
     "celery.app.amqp": "replacements for the sending of messages are",
     "celery.app.log.Logging": "replacements for the set-up of logs are",
     "celery.loaders": "loaders are",
-    "celery.contrib.sphinx": "parts for Sphinx are",
 }
 """Unsupported modules and names, each with the start of the sentence that explains its import error."""
 

@@ -1,0 +1,3 @@
+"""An alias of `celeriac.contrib.sphinx`."""
+
+from celeriac.contrib.sphinx import *  # noqa: F403
