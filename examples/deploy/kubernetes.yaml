@@ -19,6 +19,9 @@ spec:
           image: registry.example.com/proj:1.0
           # The default concurrency follows the machine's cores, not the pod's share of them.
           command: ["celeriac", "-A", "proj", "worker", "--concurrency=2", "--loglevel=info", "--log-json", "--grace=60"]
+          args: ["--http-host=0.0.0.0", "--http-port=9100"]
+          ports:
+            - {name: probes, containerPort: 9100}  # also serves /metrics
           env:
             - name: CELERY_BROKER_URL
               valueFrom:
@@ -26,10 +29,16 @@ spec:
           resources:
             requests: {cpu: "2", memory: 512Mi}
             limits: {memory: 1Gi}
-          # A rollout continues once the new worker answers. As a liveness probe, this would restart every worker
-          # during an outage of the broker.
+          # Gives the app two minutes to import.
+          startupProbe:
+            httpGet: {path: /healthz, port: probes}
+            periodSeconds: 2
+            failureThreshold: 60
+          # A rollout continues once the new worker has reached the broker.
           readinessProbe:
-            exec:
-              command: ["sh", "-c", "celeriac -A proj inspect ping -d celery@$(hostname) -t 10"]
-            periodSeconds: 30
-            timeoutSeconds: 20
+            httpGet: {path: /readyz, port: probes}
+            timeoutSeconds: 5
+          # Restarts a worker that has stalled, but not one that is busy or waits for the broker.
+          livenessProbe:
+            httpGet: {path: /healthz, port: probes}
+            timeoutSeconds: 5

@@ -50,6 +50,7 @@ from celeriac.model.kv import KvAtomic
 from celeriac.model.message import Message, Record
 from celeriac.model.plans import PlanBuilder, Plans
 from celeriac.model.policy import TaskPolicy
+from celeriac.model.progress import Progress, is_amount
 from celeriac.result import AsyncResult as Result
 from celeriac.result import EagerResult
 from celeriac.wire.arguments import TaskModels, may_name_models
@@ -458,6 +459,25 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         self.app.backend.store_result(
             target, meta, state or "PROGRESS", kwargs.get("traceback"), request if target == request.id else None
         )
+
+    def progress(self, done: float, total: float | None = None, message: str = "") -> None:
+        """Store the state ``PROGRESS``, which the status views and ``celeriac result --follow`` show.
+
+        Each call writes to the result store. Nothing is stored if the task was called as a plain function.
+
+        Args:
+            done: The finished amount of work, in any unit.
+            total: The whole amount, or None if it is not known.
+            message: What the task is doing.
+
+        Raises:
+            ValueError: `done` or `total` is not an int or float, or is negative.
+            BackendUnavailable: The result backend cannot be reached.
+        """
+        if not is_amount(done) or not (total is None or is_amount(total)):
+            raise ValueError(f"{self.name}: progress() needs numbers from 0 up, not done={done!r}, total={total!r}")
+        if self.request.id is not None:
+            self.update_state(meta=Progress(done, total, str(message)).as_meta())
 
     def send_event(self, type_: str, retry: bool = True, retry_policy: Any = None, **fields: Any) -> None:
         """Send a custom monitoring event for this run. If the broker cannot take it, it is logged and dropped.

@@ -17,7 +17,7 @@ from celeriac.model.run import ResultPolicy
 from celeriac.settings import Settings
 from celeriac.settings.pools import PoolSelection, autoscaler_path
 from celeriac.wire.serialization.compression import get_compression
-from celeriac.worker.config import EventOptions, HistoryOptions, WorkerConfig
+from celeriac.worker.config import EventOptions, HistoryOptions, ProbeOptions, WorkerConfig
 from celeriac.worker.mail import mail_options
 
 _SHOWN_MAX = 80
@@ -49,7 +49,7 @@ def worker_config(
 ) -> WorkerConfig:
     """Build a worker's configuration. Each option overrides its setting, unless it is None or an empty string.
 
-    `others` are fields of `WorkerConfig`, or the options that `_event_options` reads.
+    `others` are fields of `WorkerConfig`, or the options that `_event_options` and `_probe_options` read.
 
     Raises:
         ImproperlyConfigured: An option is invalid.
@@ -82,6 +82,7 @@ def worker_config(
         "history": _history_options(conf, others.pop("task_history", None)),
         "control_name": (conf["control_exchange"] or CONTROL_NAME) if conf["worker_enable_remote_control"] else None,
         "mails_failures": mail_options(conf) is not None,
+        "probes": _probe_options(conf, others),
         **_lifetime_fields(conf, grace_s),
         **_log_fields(conf, log_json),
     }
@@ -129,6 +130,13 @@ def _hostname(name: str) -> str:
             f"the node name (-n, --hostname) {name[:_SHOWN_MAX]!r} has characters that cannot be printed; remove them"
         )
     return name
+
+
+def _probe_options(conf: Settings, others: dict[str, Any]) -> ProbeOptions | None:
+    """Pop http_host and http_port from `others` and combine them with the settings."""
+    host = _first(others.pop("http_host", None), conf["worker_http_host"])
+    port = _first(others.pop("http_port", None), conf["worker_http_port"])
+    return None if port is None else ProbeOptions(host or "", port, conf.seconds("worker_http_stall_s") or 30.0)
 
 
 def _lifetime_fields(conf: Settings, grace_s: float | None) -> dict[str, Any]:

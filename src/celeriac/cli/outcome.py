@@ -13,6 +13,7 @@ from msgspec import Struct
 from celeriac.cli.failure import EXIT_FAILED, EXIT_NOT_YET
 from celeriac.cli.invocation import suggest_command
 from celeriac.model.errors import TimeoutError as ResultTimeoutError
+from celeriac.model.progress import Progress
 from celeriac.model.states import PENDING, READY_STATES, SUCCESS
 from celeriac.result.diagnosis import Diagnosis
 
@@ -20,6 +21,7 @@ if TYPE_CHECKING:
     from celeriac.result import AsyncResult
 
 _DIAGNOSIS_WAIT_S = 5.0
+_BAR_CHARS = 20
 
 
 class ResultSnapshot(Struct, frozen=True):
@@ -90,6 +92,16 @@ def format_state(state: str, value: Any) -> str:
     if value is None:
         return state
     return f"{state}  {_format_error(value) if isinstance(value, BaseException) else repr(value)}"
+
+
+def format_progress(progress: Progress) -> str:
+    """Format progress as one line, with a bar if the total is known."""
+    message = "".join(char if char.isprintable() else " " for char in progress.message)
+    if progress.percent is None:
+        return f"{progress.done:.12g}  {message}".rstrip()
+    bar = "#" * int(progress.percent * _BAR_CHARS / 100)
+    counts = f"{progress.done:.12g}/{progress.total:.12g}"
+    return f"[{bar:-<{_BAR_CHARS}}] {int(progress.percent):3}%  {counts}  {message}".rstrip()
 
 
 def _format_error(error: Any) -> str:

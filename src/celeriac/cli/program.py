@@ -28,6 +28,7 @@ COMMANDS: dict[str, str] = {
     "call": "Send a task and print its id or result.",
     "result": "Print the result of a task.",
     "why": "Explain why a task has not finished.",
+    "gateway": "Serve an HTTP interface for calling tasks.",
     "status": "List the nodes that are online.",
     "inspect": "Query workers: ping, active, stats, ...",
     "control": "Remote control: revoke, shutdown, ...",

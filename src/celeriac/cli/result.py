@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import shutil
+import sys
 import time
 from contextlib import suppress
 from typing import Any
@@ -12,9 +14,20 @@ from celeriac.cli.command import CliCommand
 from celeriac.cli.dead_letters import find_dead_letter
 from celeriac.cli.failure import EXIT_CONFIG, CommandError
 from celeriac.cli.invocation import Invocation, load_app, suggest_command
-from celeriac.cli.outcome import ResultSnapshot, as_json, format_state, print_result, read_result, reason_for_delay
+from celeriac.cli.outcome import (
+    ResultSnapshot,
+    as_json,
+    format_progress,
+    format_state,
+    print_result,
+    read_result,
+    reason_for_delay,
+)
 from celeriac.model.errors import TimeoutError as ResultTimeoutError
+from celeriac.model.progress import progress_of
 from celeriac.model.states import PENDING, READY_STATES
+
+_CLEAR_LINE = "\r\x1b[K"
 
 _EPILOG = """
 \b
@@ -37,7 +50,7 @@ Exit code: 0 success, 1 the task failed, 75 there is no result (yet), 130 stoppe
 @click.option(
     "--wait", "wait_s", type=click.FloatRange(min=0), metavar="SECONDS", help="Wait this long for the result."
 )
-@click.option("-f", "--follow", is_flag=True, help="Print each state and progress update until the task finishes.")
+@click.option("-f", "--follow", is_flag=True, help="Print each state, or a progress bar, until the task finishes.")
 @click.option("--json", "wants_json", is_flag=True, help="Print the result as a JSON object.")
 @click.pass_obj
 def result(invocation: Invocation, /, **params: Any) -> int:
@@ -67,23 +80,40 @@ def _require_stored_results(app: Any) -> None:
 
 
 def _follow(handle: Any, wait_s: float | None, wants_json: bool) -> ResultSnapshot:
-    """Print each state change, and return the result when the task finishes or `wait_s` has passed."""
+    """Print each state change, and return the result when the task finishes or `wait_s` has passed.
+
+    On a terminal, progress is one bar that is redrawn in place.
+    """
+    redraws = sys.stderr.isatty()
+    has_bar = False
 
     def print_update(state: str, value: Any, traceback: str | None) -> None:
+        nonlocal has_bar
         if state in READY_STATES:
             return  # printed by the caller, as without --follow
         if wants_json:
             click.echo(as_json(ResultSnapshot(handle.id, state, value, traceback, None)))
-        else:
-            click.echo(f"{time.strftime('%H:%M:%S')}  {format_state(state, value)}", err=True)
+            return
+        progress = progress_of(value)
+        line = f"{time.strftime('%H:%M:%S')}  {format_state(state, value)}"
+        if progress is not None and (redraws or value == progress.as_meta()):
+            line = f"{time.strftime('%H:%M:%S')}  {state}  {format_progress(progress)}"
+        clear, has_bar = _CLEAR_LINE if has_bar else "", redraws and progress is not None
+        if has_bar:
+            line = line[: shutil.get_terminal_size().columns - 1]  # a wrapped line could not be redrawn
+        click.echo(clear + line, err=True, nl=not has_bar, color=redraws)
 
     def on_message(meta: dict[str, Any]) -> None:
         print_update(meta["status"], meta["result"], meta.get("traceback"))
 
     if handle.state == PENDING:
         print_update(PENDING, None, None)
-    with suppress(ResultTimeoutError):
-        handle.get(timeout=wait_s, propagate=False, on_message=on_message)
+    try:
+        with suppress(ResultTimeoutError):
+            handle.get(timeout=wait_s, propagate=False, on_message=on_message)
+    finally:
+        if has_bar:
+            click.echo(err=True)
     return read_result(handle)
 
 

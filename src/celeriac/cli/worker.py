@@ -146,6 +146,10 @@ def _celery_options(command: Any) -> Any:
 @click.option("-B", "--beat", is_flag=True, default=None, help="Also send periodic tasks, as `celeriac beat` does.")
 @click.option("--scheduler", metavar="CLASS", help="With -B: the scheduler class.")
 @click.option("-s", "--schedule-filename", "--schedule", metavar="FILE", help="With -B: the scheduler's state file.")
+@click.option(
+    "--http-port", type=click.IntRange(0, 65535), metavar="PORT", help="Serve /healthz, /readyz and /metrics here."
+)
+@click.option("--http-host", metavar="ADDRESS", help="With --http-port: the address. [default: 127.0.0.1]")
 @click.option("--purge", "--discard", is_flag=True, help="Delete all waiting messages before starting.")
 @click.option("-S", "--statedb", metavar="FILE", help="Keep revoked ids here, if the broker does not.")
 @daemon_options
@@ -315,6 +319,8 @@ _FORWARDED_OPTIONS = (
     "gossip",
     "mingle",
     "statedb",
+    "http_port",
+    "http_host",
     "beat",
     "scheduler",
     "schedule_filename",

@@ -15,6 +15,8 @@ from typing import Any
 
 _TICKS_PER_MS = 4096
 _RANDOM_DIGITS = 15
+_AGE_MAX_S = 365 * 86400
+"""An id that appears to be older than this only happens to have the format."""
 
 
 class TimeOrderedIds:
@@ -65,6 +67,17 @@ new_id = TimeOrderedIds()
 # A forked child must not reuse its parent's random bits.
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=new_id._reset)  # noqa: SLF001 - our own object
+
+
+def created_at(task_id: str) -> float | None:
+    """Return the POSIX time at which Celeriac generated an id, or None for any other id."""
+    if len(task_id) != 36 or task_id[14] not in "78":  # version 8 ids start like the id that they are derived from
+        return None
+    try:
+        at = int(task_id[:8] + task_id[9:13], 16) / 1000
+    except ValueError:
+        return None
+    return at if abs(time.time() - at) < _AGE_MAX_S else None
 
 
 def random_id() -> str:

@@ -97,9 +97,10 @@ def make_broker(conf: Settings, for_writing: bool = False, url: str | None = Non
     return open_broker_class(url, options)
 
 
-def make_backend(conf: Settings) -> Backend | None:
+def make_backend(conf: Settings, **overrides: Any) -> Backend | None:
     """Return a new, unopened result backend, or None if results are disabled. Raises BackendMisconfigured."""
-    return open_backend_class(backend_url(conf), _backend_options(conf), conf["override_backends"] or {}, conf.owner)
+    options = {**_backend_options(conf), **overrides}
+    return open_backend_class(backend_url(conf), options, conf["override_backends"] or {}, conf.owner)
 
 
 def make_state(conf: Settings) -> Backend | None:

@@ -44,6 +44,14 @@ class HistoryOptions(Struct, frozen=True):
     runs_max: int | None
 
 
+class ProbeOptions(Struct, frozen=True):
+    """Options for the HTTP server with a worker's probes and metrics."""
+
+    host: str
+    port: int
+    stall_s: float
+
+
 class WorkerConfig(Struct, frozen=True):
     """The resolved options of one worker, built once from the settings and the command line."""
 
@@ -100,6 +108,8 @@ class WorkerConfig(Struct, frozen=True):
     hijack_root_logger: bool = True
     mails_failures: bool = False
     """Whether failures are mailed. The server is not named here, because children started by exec get a copy."""
+    probes: ProbeOptions | None = None
+    """None if the worker has no HTTP port."""
     quiet: bool = False
     banner: str = ""
     """Text built by the command line, which the main process prints once the node is ready."""

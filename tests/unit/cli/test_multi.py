@@ -69,7 +69,7 @@ def example_commands() -> list[list[str]]:
     commands = [shlex.split(line) for line in re.findall(r"bin/celeriac (.*)", text)]
     commands += [yaml.safe_load(words)[1:] for words in re.findall(r'\["celeriac".*\]', text)]
     (container,) = yaml.safe_load((EXAMPLES / "kubernetes.yaml").read_text())["spec"]["template"]["spec"]["containers"]
-    return [*commands, shlex.split(container["readinessProbe"]["exec"]["command"][2])[1:]]
+    return [*commands, [*container["command"][1:], *container["args"]]]
 
 
 @pytest.mark.parametrize("words", example_commands(), ids=" ".join)

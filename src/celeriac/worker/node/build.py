@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Generator, Mapping
-from contextlib import ExitStack, contextmanager
-from typing import Any
+from contextlib import ExitStack, closing, contextmanager
+from typing import TYPE_CHECKING, Any
 
 from msgspec import Struct
 
@@ -14,7 +14,7 @@ from celeriac.model.errors import ImproperlyConfigured
 from celeriac.model.policy import TaskPolicy
 from celeriac.model.run import Runnable
 from celeriac.pools.pool import HostedPool
-from celeriac.worker.config import UNREACHABLE, UNREACHABLE_HINT
+from celeriac.worker.config import UNREACHABLE, UNREACHABLE_HINT, ProbeOptions
 from celeriac.worker.control.handlers import CommandHandlers
 from celeriac.worker.control.service import make_control_service
 from celeriac.worker.events.gossip import make_emitter
@@ -25,6 +25,9 @@ from celeriac.worker.node.permits import require_state_store
 from celeriac.worker.node.startup import log_broker_notices, open_stores, retry_until_available, revive_known
 from celeriac.worker.steps.controller import WorkController
 from celeriac.worker.steps.lifecycle import UserComponents
+
+if TYPE_CHECKING:
+    from celeriac.worker.probes import ProbeServer
 
 
 class NodeHost(Struct, frozen=True):
@@ -61,6 +64,7 @@ def build_node(worker: WorkController, tasks: Mapping[str, Runnable], host: Node
     if not (broker.facts.shared or config.is_solo):
         raise ImproperlyConfigured(f"{UNREACHABLE}. {UNREACHABLE_HINT}")
     with ExitStack() as user_code, ExitStack() as stores:
+        probes = None if config.probes is None else user_code.enter_context(_serve_probes(config.probes, tasks))
         if backend is not None:
             stores.callback(backend.close)
         stores.callback(broker.close)
@@ -88,6 +92,10 @@ def build_node(worker: WorkController, tasks: Mapping[str, Runnable], host: Node
         components = UserComponents(worker, node, commands, emitter, host.end_worker)
         if control is not None:
             control.set_user_code(components)
+        if probes is not None:
+            node.metrics = probes.metrics
+            probes.watch(node.status, broker)
+            stores.callback(probes.stop_watching)
         stopping = threading.Event()
         stores.callback(stopping.set)
         node.scaling.start(worker, stopping)
@@ -96,3 +104,9 @@ def build_node(worker: WorkController, tasks: Mapping[str, Runnable], host: Node
         user_code.callback(components.stop)
         components.start()
         yield node
+
+
+def _serve_probes(options: ProbeOptions, tasks: Mapping[str, Runnable]) -> closing[ProbeServer]:
+    from celeriac.worker.probes import ProbeServer  # imported lazily: http.server is slow to import
+
+    return closing(ProbeServer(options, tasks))

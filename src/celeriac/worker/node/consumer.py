@@ -19,6 +19,7 @@ from celeriac.model.message import Ack, Bury, Claim, Delivery, Receipt, Settled,
 from celeriac.model.ports import Backend, Broker, Clock, Kv
 from celeriac.model.server import Deduplicating, Fenced, Securing
 from celeriac.runtime.backoff import Backoff
+from celeriac.worker.health import ConsumerStatus
 from celeriac.worker.log import tasks
 
 
@@ -250,7 +251,7 @@ class BrokerConsumer:
         self._want = 0
         self._drained = False
         """True if the last take returned less than requested, so that only a wakeup or a change justifies another."""
-        self._poll_at = 0.0
+        self._poll_at = self._delivered_at = 0.0
         self._backoff = Backoff(_RETRY_FIRST_S, _RETRY_MAX_S)
         self._retry_at = 0.0
         self._logged_error = self._logged_rejection = ""
@@ -267,6 +268,10 @@ class BrokerConsumer:
     def pending(self) -> int:
         """The number of settlements not yet committed."""
         return len(self._pending) + len(self._rejected)
+
+    def status(self) -> ConsumerStatus:
+        """Return what the consumer is doing. This may be called from any thread."""
+        return ConsumerStatus(self._queues, self._want > 0, self._delivered_at, is_connected=not self._retry_at)
 
     def want(self, limit: int) -> None:
         """Set how many messages the node wants."""
@@ -393,6 +398,7 @@ class BrokerConsumer:
             self._poll_at = now + _POLL_S
         if deliveries:
             self._want, self._drained = 0, self._drained and len(deliveries) < limit
+            self._delivered_at = now
             news.append(Arrived(tuple(deliveries)))
         due_at = inf if not self._want or not self._queues else self._poll_at if self._drained else 0.0
         self.due_at = min(due_at, self._rejected_retry_at)

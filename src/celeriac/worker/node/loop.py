@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
 from math import inf
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -49,6 +49,7 @@ from celeriac.worker.control.service import ControlService
 from celeriac.worker.control.snapshot import NodeSnapshot, take_snapshot
 from celeriac.worker.events.emitter import EventEmitter
 from celeriac.worker.events.tasks import TaskEventPublisher
+from celeriac.worker.health import NodeStatus
 from celeriac.worker.history import HistoryRecorder
 from celeriac.worker.log import tasks as log_tasks
 from celeriac.worker.log.errors import log_server_error
@@ -61,6 +62,9 @@ from celeriac.worker.node.start_failures import StartFailures
 from celeriac.worker.node.startup import revive_known
 from celeriac.worker.node.threads import LeaseRenewer, Mailbox
 from celeriac.worker.steps.notifier import NODE_SIGNALS, TaskNotifier
+
+if TYPE_CHECKING:
+    from celeriac.worker.metrics import WorkerMetrics
 
 GATHER_S = 0.0007
 """Seconds to let outcomes accumulate for one commit while every child is busy. A child finishes dozens of small tasks
@@ -191,6 +195,7 @@ class Node:
         self._task_events: TaskEventPublisher | None = None  # the publisher, while task events are enabled
         self._notifies: TaskNotifier | None = None  # the notifier, while user code listens
         self._is_running = False
+        self.metrics: WorkerMetrics | None = None
         self.hooks = NodeHooks()
 
     def post(self, event: object) -> None:
@@ -204,6 +209,11 @@ class Node:
         asked: Future[NodeSnapshot] = Future()
         self.post(asked)
         return asked.result(_SNAPSHOT_S)
+
+    def status(self) -> NodeStatus | None:
+        """Return what the probes need, without waiting for the node's thread, or None if the node is not running."""
+        overdue_s = self._clock.monotonic() - self._moved_at - _WAIT_MAX_S
+        return NodeStatus(self._state, self._consumer.status(), overdue_s) if self._is_running else None
 
     def _take_snapshot(self) -> NodeSnapshot:
         now = ev.Now(self._clock.monotonic(), self._clock.wall())
@@ -383,6 +393,8 @@ class Node:
                     self.history.on_finished(in_flight_job, frame)
                 if task_events is not None and in_flight_job is not None:
                     task_events.on_finished(in_flight_job, frame)
+                if self.metrics is not None and in_flight_job is not None:
+                    self.metrics.on_finished(in_flight_job, frame)
                 if self._notifies is not None and in_flight_job is not None:
                     self._notifies.on_finished(in_flight_job, frame, lambda: self._pool.pids().get(child))
                 events.append(
@@ -535,6 +547,8 @@ class Node:
             self.history.on_settled(effect.items, self._held)
         if self._task_events is not None:
             self._task_events.on_settled(effect.items)
+        if self.metrics is not None:
+            self.metrics.on_settled(effect.items)
         is_reported = self._log_received or self._task_events is not None or self._notifies is not None
         for item in effect.items:
             receipt, records = item.receipt, item.records

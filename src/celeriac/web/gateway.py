@@ -1,0 +1,223 @@
+"""The gateway: an ASGI application that sends tasks, reads results and revokes tasks for clients that speak JSON."""
+
+from __future__ import annotations
+
+import inspect
+import re
+from collections.abc import Iterable
+from contextlib import suppress
+from fnmatch import fnmatchcase
+from typing import Any, TypeVar
+
+import msgspec
+from starlette.applications import Starlette
+from starlette.concurrency import run_in_threadpool
+from starlette.exceptions import HTTPException
+from starlette.middleware import Middleware
+from starlette.requests import ClientDisconnect, Request
+from starlette.responses import Response
+from starlette.routing import Route
+
+from celeriac.app.base import Celeriac
+from celeriac.app.task import Task
+from celeriac.client.async_results import wait_for_record
+from celeriac.model.errors import BrokerRejected, EncodeError, ImproperlyConfigured
+from celeriac.model.states import PENDING
+from celeriac.result import AsyncResult, EagerResult
+from celeriac.web.asgi import json_response
+from celeriac.web.openapi import WAIT_MAX_S, CallBody, RevokeBody, openapi_document
+from celeriac.web.security import Access, AccessMiddleware, RequestError
+from celeriac.web.status import (
+    check_id,
+    describe_record,
+    describe_state,
+    read_status,
+    results_without_pickle,
+    server_errors,
+)
+
+_Body = TypeVar("_Body")
+
+_BUILT_IN = ("celery.", "celeriac.")
+"""Patterns never match these tasks, because some of them call any other task."""
+_OPTIONS = ("countdown", "eta", "expires", "priority")
+_FIELD = re.compile(r"at `\$\.(\w+)|unknown field `([^`]{1,100})")
+"""Finds the JSON key in an error message of msgspec."""
+
+
+def gateway_app(
+    app: Celeriac,
+    expose: Iterable[str],
+    *,
+    access: Access | None = None,
+    tracebacks: bool = False,
+    body_bytes_max: int = 1024 * 1024,
+) -> Starlette:
+    """Return the gateway as an ASGI application, which can be served or mounted in another one.
+
+    Args:
+        app: The app that sends the tasks. Its task modules are imported.
+        expose: The tasks that clients may call, as names or patterns such as ``shop.*``.
+        access: Who may use the gateway. By default, only clients on this machine.
+        tracebacks: Include the traceback of an exception in results.
+        body_bytes_max: The size limit of a request body.
+
+    Raises:
+        ImproperlyConfigured: An entry of `expose` matches no task.
+    """
+    gateway = _Gateway(app, exposed_tasks(app, expose), tracebacks, body_bytes_max)
+    return Starlette(
+        routes=[
+            Route("/", gateway.describe),
+            Route("/openapi.json", gateway.describe),
+            Route("/tasks", gateway.list_tasks),
+            Route("/tasks/{name:path}", gateway.call, methods=["POST"]),
+            Route("/results/{task_id}", gateway.read),
+            Route("/results/{task_id}/revoke", gateway.revoke, methods=["POST"]),
+        ],
+        middleware=[Middleware(AccessMiddleware, access=access)],
+        exception_handlers={HTTPException: _no_route},
+    )
+
+
+def exposed_tasks(app: Celeriac, expose: Iterable[str]) -> dict[str, Task[Any, Any]]:
+    """Return the tasks that the names and patterns select, sorted by name. Raises ImproperlyConfigured."""
+    known = app.load_tasks()
+    own = [name for name in known if not name.startswith(_BUILT_IN)]
+    names: set[str] = set()
+    for pattern in [expose] if isinstance(expose, str) else expose:
+        found = [pattern] if pattern in known else [name for name in own if fnmatchcase(name, pattern)]
+        if not found:
+            raise ImproperlyConfigured(f"expose: {pattern!r} matches no task of the app; use the task's full name")
+        names.update(found)
+    return {name: app.tasks[name] for name in sorted(names)}
+
+
+class _Gateway:
+    """The endpoints. `celeriac.web.openapi` documents them."""
+
+    def __init__(self, app: Celeriac, tasks: dict[str, Task[Any, Any]], tracebacks: bool, body_bytes_max: int) -> None:
+        self._app = app
+        self._tasks = tasks
+        self._tracebacks = tracebacks
+        self._body_bytes_max = body_bytes_max
+
+    async def describe(self, request: Request) -> Response:
+        """Return the OpenAPI document."""
+        document = openapi_document(
+            f"Tasks of {self._app.main or 'the app'}",
+            list(self._tasks),
+            base_path=request.scope.get("root_path", ""),
+            has_token=request.scope["celeriac.access"].token is not None,
+        )
+        return json_response(document)
+
+    async def list_tasks(self, request: Request) -> Response:
+        """Return the exposed tasks."""
+        listed = [
+            {
+                "name": name,
+                "parameters": list(inspect.signature(task.run).parameters),
+                "description": inspect.cleandoc(task.__doc__ or "").partition("\n\n")[0],
+            }
+            for name, task in self._tasks.items()
+        ]
+        return json_response({"tasks": listed})
+
+    async def call(self, request: Request) -> Response:
+        """Send a task, and wait for it if the request says so."""
+        name = request.path_params["name"]
+        if name not in self._tasks:
+            raise RequestError("name", f"{name[:100]!r} is not exposed; GET /tasks lists the tasks that are", 404)
+        wait_s = _read_wait(request)
+        result = await _send(self._tasks[name], await self._read_body(request, CallBody))
+        status = describe_state(result.id, PENDING)
+        if isinstance(result, EagerResult):
+            status = describe_state(result.id, result.state, result.result)
+        elif wait_s and not result.ignored:
+            with suppress(RequestError):  # the task was sent, and an error would make the client send it again
+                status = await self._wait(result.id, wait_s)
+        response = json_response(status, 200 if status["ready"] else 202)
+        response.headers["Location"] = f"{request.scope.get('root_path', '')}/results/{result.id}"
+        return response
+
+    async def read(self, request: Request) -> Response:
+        """Return the state of a task or group, and wait for a task if the request says so."""
+        task_id, wait_s = request.path_params["task_id"], _read_wait(request)
+        status = await self._read(task_id)
+        if wait_s and not status["ready"] and "total" not in status:
+            status = await self._wait(task_id, wait_s)
+        return json_response(status)
+
+    async def revoke(self, request: Request) -> Response:
+        """Revoke a task."""
+        task_id = request.path_params["task_id"]
+        check_id(task_id)
+        _check_query(request)
+        body = await self._read_body(request, RevokeBody)
+        with server_errors("broker_url"):
+            await run_in_threadpool(self._app.revoke, task_id, terminate=body.terminate)
+        return json_response({"id": task_id}, 202)
+
+    async def _read(self, task_id: str) -> dict[str, Any]:
+        return await run_in_threadpool(read_status, self._app, task_id, tracebacks=self._tracebacks)
+
+    async def _wait(self, task_id: str, wait_s: float) -> dict[str, Any]:
+        with server_errors("result_backend"):
+            record, _ = await wait_for_record(results_without_pickle(self._app).listener, task_id, wait_s)
+            if record is None:
+                return await self._read(task_id)
+            return await run_in_threadpool(describe_record, self._app, task_id, record, tracebacks=self._tracebacks)
+
+    async def _read_body(self, request: Request, kind: type[_Body]) -> _Body:
+        data = bytearray()
+        try:
+            async for chunk in request.stream():
+                data += chunk
+                if len(data) > self._body_bytes_max:
+                    raise RequestError("body", f"it is larger than {self._body_bytes_max} bytes", 413)
+            return msgspec.json.decode(data or b"{}", type=kind)
+        except msgspec.ValidationError as exc:
+            named = _FIELD.search(str(exc))
+            raise RequestError(named[1] or named[2] if named else "body", str(exc)[:300]) from None
+        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError, ClientDisconnect) as exc:
+            raise RequestError("body", f"expected a JSON object in UTF-8: {exc}") from None
+
+
+async def _send(task: Task[Any, Any], body: CallBody) -> AsyncResult[Any]:
+    options = {name: value for name in _OPTIONS if (value := getattr(body, name)) is not None}
+    if "eta" in options and "countdown" in options:
+        raise RequestError("countdown", "it cannot be combined with eta")
+    with server_errors("broker_url"):
+        try:
+            return await task.aapply_async(body.args, body.kwargs, **options)
+        except (TypeError, ValueError, OverflowError, EncodeError, BrokerRejected) as exc:
+            text = str(exc)
+            field = next((name for name in options if text.startswith(name)), None)
+            raise RequestError(field or ("kwargs" if body.kwargs else "args"), text[:500]) from None
+
+
+def _check_query(request: Request, *known: str) -> None:
+    for name in request.query_params:
+        if name not in known:
+            raise RequestError(name[:100], "unknown query parameter; arguments and options go into the JSON body")
+
+
+def _read_wait(request: Request) -> float:
+    _check_query(request, "wait")
+    with suppress(ValueError):
+        wait_s = float(request.query_params.get("wait", "0"))
+        if 0 <= wait_s <= WAIT_MAX_S:
+            return wait_s
+    raise RequestError("wait", f"expected a number of seconds from 0 to {WAIT_MAX_S}")
+
+
+async def _no_route(request: Request, error: Exception) -> Response:
+    assert isinstance(error, HTTPException)
+    if error.status_code == 405:
+        refusal = RequestError("method", f"{request.method} is not allowed here; see /openapi.json")
+    else:
+        refusal = RequestError("path", "there is no such endpoint; see /openapi.json")
+    response = json_response(refusal.as_json(), error.status_code)
+    response.headers.update(error.headers or {})
+    return response

@@ -1,0 +1,125 @@
+"""A worker's Prometheus metrics. This module is imported only by a worker that has an HTTP port."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
+
+from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, generate_latest
+
+from celeriac.core.engine.effects import SettleItem
+from celeriac.core.engine.state import EngineState, InFlightJob
+from celeriac.model.errors import DecodeError
+from celeriac.model.ids import created_at
+from celeriac.model.message import Depth, Head, Message, Waiting, history_of
+from celeriac.model.states import FAILURE, RETRY
+from celeriac.wire.ipc import DoneFrame
+from celeriac.wire.protocol2 import decode_head
+
+_BUCKETS_S = (0.005, 0.025, 0.1, 0.25, 1, 2.5, 10, 30, 60, 300, 900, 3600)
+_MESSAGE_STATES = ("ready", "delayed", "claimed", "dead", "parked")
+
+
+def ready_at(message: Message, head: Head) -> float | None:
+    """Return the POSIX time from which a message could run, or None if the message does not tell.
+
+    Messages have no send time, but the ids that Celeriac generates do. The id of a retry, or of a step that follows
+    another task, is older than its message.
+    """
+    sent_at = None if head.retries or head.parent_id else created_at(head.id)
+    return max((at for at in (sent_at, message.eta_at) if at is not None), default=None)
+
+
+class WorkerMetrics:
+    """The metrics of one node. `on_finished` and `on_settled` are called on the node's thread.
+
+    Args:
+        tasks: The registered task names. Other names share one label, so that messages cannot add series.
+    """
+
+    content_type = "text/plain; version=0.0.4; charset=utf-8"
+
+    def __init__(self, tasks: Collection[str]) -> None:
+        self._tasks = tasks
+        self._registry = registry = CollectorRegistry()
+        self._outcomes = Counter("celeriac_tasks", "Task runs by outcome.", ("task", "state"), registry=registry)
+        self._run_s, self._wait_s = (
+            Histogram(name, text, ("task", "queue"), buckets=_BUCKETS_S, registry=registry)
+            for name, text in (
+                ("celeriac_task_run_seconds", "Time from the start of a run to its end."),
+                ("celeriac_task_wait_seconds", "Time from when a task could run to its start."),
+            )
+        )
+        self._messages, self._age_s, self._paused, self._slots, self._busy = (
+            Gauge(name, text, labels, registry=registry)
+            for name, text, labels in (
+                ("celeriac_queue_messages", "Messages in a queue, for all workers.", ("queue", "state")),
+                ("celeriac_queue_age_seconds", "Age of the oldest message at the front of a queue.", ("queue",)),
+                ("celeriac_queue_paused", "1 if the queue is paused.", ("queue",)),
+                ("celeriac_slots", "Tasks that a pool can run at once.", ("pool",)),
+                ("celeriac_slots_busy", "Slots of a pool that have a task.", ("pool",)),
+            )
+        )
+        self._ready = Gauge("celeriac_worker_ready", "1 if /readyz succeeds.", registry=registry)
+        self._ready_at: dict[str, dict[str, float]] = {}
+        """By queue and task id, since when each of the first messages has been waiting."""
+
+    def on_finished(self, job: InFlightJob, done: DoneFrame) -> None:
+        """Count a job that has finished in its child."""
+        if job.lost or job.confirming:
+            return
+        head, delivery = job.head, job.arrival.delivery
+        if job.concluding:
+            if job.final is not None:
+                self._count(head.task, job.final.state)
+            return
+        self._run_s.labels(head.task, delivery.message.queue).observe(done.runtime_s)
+        since = None if history_of(delivery) else ready_at(delivery.message, head)
+        if since is not None:
+            wait_s = max(0.0, time.time() - done.runtime_s - since)
+            self._wait_s.labels(head.task, delivery.message.queue).observe(wait_s)
+        # An interrupted job is counted later, with the state that the engine gives it.
+        if not (job.broken and job.final is not None and done.state in (FAILURE, RETRY)):
+            self._count(head.task, done.state)
+
+    def on_settled(self, items: Sequence[SettleItem]) -> None:
+        """Count the final states that the engine has decided, such as REVOKED."""
+        for item in items:
+            if item.ended is not None and item.head is not None:
+                self._count(item.head.task, item.ended.state)
+
+    def _count(self, task: str, state: str) -> None:
+        self._outcomes.labels(task if task in self._tasks else "unregistered", state).inc()
+
+    def note_fronts(self, fronts: Mapping[str, Sequence[Waiting]]) -> None:
+        """Remember the first ready messages of each queue. One without a known time is aged from now on."""
+        now, found = time.time(), {}
+        for queue, views in fronts.items():
+            known = self._ready_at.get(queue, {})
+            found[queue] = {view.message.id: known.get(view.message.id) or _since(view, now) for view in views}
+        self._ready_at = found
+
+    def render(self, engine: EngineState | None, depths: Sequence[Depth], *, is_ready: bool) -> bytes:
+        """Return all metrics in Prometheus' text format. Calls must not overlap."""
+        for gauge in (self._messages, self._age_s, self._paused):
+            gauge.clear()
+        for depth in depths:
+            for state in _MESSAGE_STATES:
+                self._messages.labels(depth.queue, state).set(getattr(depth, state))
+            self._paused.labels(depth.queue).set(depth.paused)
+        now = time.time()
+        for queue, times in self._ready_at.items():
+            self._age_s.labels(queue).set(max(0.0, now - min(times.values(), default=now)))
+        for pool in () if engine is None else engine.pools.values():
+            children = [child for child in (*pool.hosts, *pool.spares, *pool.alone) if child.up]
+            self._slots.labels(pool.name).set(sum(child.slots for child in children))
+            self._busy.labels(pool.name).set(sum(min(len(child.in_flight), child.slots) for child in children))
+        self._ready.set(is_ready)
+        return generate_latest(self._registry)
+
+
+def _since(view: Waiting, now: float) -> float:
+    with suppress(DecodeError):  # the node reports a malformed message when it arrives
+        return ready_at(view.message, decode_head(view.message, ("json",))) or now
+    return now

@@ -1,0 +1,180 @@
+"""The HTTP server of a worker (``--http-port``): ``/healthz``, ``/readyz`` and ``/metrics``.
+
+It runs on threads of the node, where no task runs. Requests read only memory: one thread samples the broker, so that an
+unresponsive broker cannot delay an answer and requests cannot load the broker.
+"""
+
+from __future__ import annotations
+
+import logging
+import socket
+import socketserver
+import sys
+import threading
+import time
+from collections.abc import Callable, Collection, Sequence
+from http.server import BaseHTTPRequestHandler
+from typing import TYPE_CHECKING, Any
+
+from celeriac.model.errors import BrokerUnavailable, ImproperlyConfigured
+from celeriac.model.message import Depth
+from celeriac.model.ports import Broker, BrokerAdmin
+from celeriac.runtime.throttle import LogOnce
+from celeriac.worker.config import ProbeOptions
+from celeriac.worker.health import NodeStatus, StallDetector
+from celeriac.worker.log.errors import log_server_error
+
+if TYPE_CHECKING:
+    from celeriac.worker.metrics import WorkerMetrics
+
+log = logging.getLogger("celeriac.worker")
+
+_SAMPLE_MAX_S = 5.0
+_SAMPLES_PER_STALL = 6
+_FRONT_MESSAGES = 5
+"""How many messages of each queue are read to find its age."""
+_CLIENT_TIMEOUT_S = 10.0
+_STOP_POLL_S = 0.2
+_TEXT = "text/plain; charset=utf-8"
+
+
+class ProbeServer:
+    """The server. It listens from construction until `close`, so that it answers while the node waits for its broker.
+
+    Raises:
+        ImproperlyConfigured: The address cannot be bound.
+    """
+
+    def __init__(self, options: ProbeOptions, tasks: Collection[str]) -> None:
+        self.metrics = _make_metrics(tasks)
+        """None if prometheus-client is not installed."""
+        self._interval_s = min(_SAMPLE_MAX_S, options.stall_s / _SAMPLES_PER_STALL)
+        self._detector = StallDetector(options.stall_s)
+        self._status: Callable[[], NodeStatus | None] = lambda: None
+        self._depths: Sequence[Depth] = ()
+        self._is_broker_away = False
+        self._report = LogOnce(log_server_error)
+        self._rendering = threading.Lock()
+        self._stopping = threading.Event()
+        self._sampler: threading.Thread | None = None
+        try:
+            self._server = _Server(options, self.respond)
+        except (OSError, OverflowError) as exc:
+            raise ImproperlyConfigured(
+                f"cannot listen on {options.host}:{options.port}: {exc}; choose another --http-port or --http-host"
+            ) from exc
+        threading.Thread(target=self._server.serve_forever, args=(_STOP_POLL_S,), name="probes", daemon=True).start()
+        port = self._server.server_address[1]
+        log.info("probes and metrics at http://%s:%d", options.host, port, extra={"action": "probes_listening"})
+
+    def watch(self, status: Callable[[], NodeStatus | None], broker: Broker) -> None:
+        """Start reporting on a node. `status` returns None while the node is not running."""
+        self._status = status
+        self._sampler = threading.Thread(target=self._sample, args=(broker,), name="probe-sampler", daemon=True)
+        self._sampler.start()
+
+    def stop_watching(self) -> None:
+        """Stop using the broker. Call this before closing it."""
+        self._stopping.set()
+        if self._sampler is not None:
+            self._sampler.join(1.0)
+
+    def close(self) -> None:
+        """Stop listening."""
+        self._server.shutdown()
+        self._server.server_close()
+
+    def respond(self, path: str) -> tuple[int, str, bytes]:
+        """Return the status code, content type and body for a path."""
+        status = self._status()
+        if path in {"/healthz", "/readyz"}:
+            problem = self._unready(status) if path == "/readyz" else status and self._detector.stall(status)
+            return (503 if problem else 200), _TEXT, f"{problem or 'ok'}\n".encode()
+        if path != "/metrics":
+            return 404, _TEXT, b"path: expected /healthz, /readyz or /metrics\n"
+        if self.metrics is None:
+            return 501, _TEXT, b"metrics need prometheus-client: pip install 'celeriac[web]'\n"
+        with self._rendering:
+            engine, is_ready = None if status is None else status.engine, self._unready(status) is None
+            return 200, self.metrics.content_type, self.metrics.render(engine, self._depths, is_ready=is_ready)
+
+    def _unready(self, status: NodeStatus | None) -> str | None:
+        if self._stopping.is_set() or (status is not None and status.engine.stopping):
+            return "the worker is shutting down"
+        if status is None:
+            return "the worker is starting, or waiting for the broker"
+        if self._is_broker_away or not status.consumer.is_connected:
+            return "the broker or the result store is unavailable"
+        return self._detector.stall(status)
+
+    def _sample(self, broker: Broker) -> None:
+        while True:
+            status = self._status()
+            if status is not None:
+                self._read_queues(broker, status.consumer.queues)
+                self._detector.observe(status, self._depths, time.monotonic())
+            if self._stopping.wait(_STOP_POLL_S if status is None else self._interval_s):
+                return
+
+    def _read_queues(self, broker: Broker, queues: Sequence[str]) -> None:
+        admin: object = broker
+        if not isinstance(admin, BrokerAdmin):
+            return
+        depths: Sequence[Depth] = ()
+        fronts = {}
+        try:
+            depths = admin.depth(queues) if queues else ()
+            # Where the broker has no view inside a queue, as on RabbitMQ, peeking would redeliver messages.
+            for depth in depths if self.metrics is not None and broker.facts.sees_inside and broker.facts.peeks else ():
+                fronts[depth.queue] = admin.peek(depth.queue, _FRONT_MESSAGES, "ready") if depth.ready else ()
+        except Exception as exc:  # noqa: BLE001 - the next sample may work, whatever the error
+            self._is_broker_away = isinstance(exc, BrokerUnavailable)
+            self._report("queues_not_sampled", f"could not count the messages for the probes, trying again: {exc}")
+        else:
+            self._is_broker_away = False
+            self._report.clear("queues_not_sampled")
+        self._depths = depths
+        if self.metrics is not None:
+            self.metrics.note_fronts(fronts)
+
+
+def _make_metrics(tasks: Collection[str]) -> WorkerMetrics | None:
+    try:
+        from celeriac.worker.metrics import WorkerMetrics
+    except ModuleNotFoundError as exc:
+        if exc.name != "prometheus_client":
+            raise
+        return None
+    return WorkerMetrics(tasks)
+
+
+class _Server(socketserver.ThreadingTCPServer):
+    allow_reuse_address = True  # a restarted node binds the same port at once
+    daemon_threads = True
+
+    def __init__(self, options: ProbeOptions, respond: Callable[[str], tuple[int, str, bytes]]) -> None:
+        self.address_family = socket.AF_INET6 if ":" in options.host else socket.AF_INET
+        self.respond = respond
+        super().__init__((options.host, options.port), _Handler)
+
+    def handle_error(self, request: Any, client_address: Any) -> None:
+        log.debug("a request to the probes failed: %r", sys.exc_info()[1])  # usually a client that has hung up
+
+
+class _Handler(BaseHTTPRequestHandler):
+    timeout = _CLIENT_TIMEOUT_S
+
+    def do_GET(self) -> None:
+        assert isinstance(self.server, _Server)
+        code, content_type, body = self.server.respond(self.path.partition("?")[0])
+        self.send_response(code)
+        self.send_header("Content-Type", content_type)
+        self.send_header("Content-Length", str(len(body)))
+        self.end_headers()
+        if self.command == "GET":
+            self.wfile.write(body)
+
+    do_HEAD = do_GET  # noqa: N815 - the name that http.server looks for
+
+    def log_message(self, format: str, *args: Any) -> None:  # noqa: A002 - the base class's name
+        """Log nothing: probes arrive every few seconds."""

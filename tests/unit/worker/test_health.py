@@ -1,0 +1,51 @@
+"""What counts as a stalled worker."""
+
+import pytest
+
+from celeriac.core.engine.state import ChildState, EngineState
+from celeriac.model.message import Depth
+from celeriac.model.policy import EnginePolicy, PoolPolicy
+from celeriac.worker.health import ConsumerStatus, NodeStatus, StallDetector
+
+BACKLOG = [Depth("celery", ready=5)]
+
+
+def node(overdue_s=-5.0, **consumer):
+    engine = EngineState(EnginePolicy(pools=(PoolPolicy("prefork"),)), {})
+    child = ChildState(1, engine.default_pool, 0)
+    child.up = True
+    engine.default_pool.hosts.append(child)
+    idle = ConsumerStatus(("celery",), wants_messages=True, delivered_at=0.0, is_connected=True)
+    return NodeStatus(engine, idle._replace(**consumer), overdue_s)
+
+
+def stall_after(samples, depths):
+    """Return the verdict after samples that are ten seconds apart."""
+    detector = StallDetector(30.0)
+    for number, status in enumerate(samples):
+        detector.observe(status, depths, 10.0 * number)
+    return detector.stall(samples[-1])
+
+
+def test_messages_that_do_not_reach_a_free_slot_are_a_stall_after_the_limit():
+    assert stall_after([node()] * 3, BACKLOG) is None
+    assert "queue 'celery' has messages" in stall_after([node()] * 4, BACKLOG)
+
+
+def test_a_blocked_event_loop_is_a_stall():
+    assert "event loop" in stall_after([node(overdue_s=31)], [])
+
+
+@pytest.mark.parametrize(
+    ("samples", "depths"),
+    [
+        pytest.param([node()] * 9, [Depth("celery", delayed=5)], id="idle"),
+        pytest.param([node()] * 9, [Depth("celery", ready=5, paused=True)], id="paused"),
+        pytest.param([node(wants_messages=False)] * 9, BACKLOG, id="busy"),
+        pytest.param([node(is_connected=False)] * 9, BACKLOG, id="outage"),
+        pytest.param([node(delivered_at=at) for at in range(9)], BACKLOG, id="consuming"),
+        pytest.param([*[node()] * 9, node(delivered_at=1)], BACKLOG, id="recovered"),
+    ],
+)
+def test_these_are_not_stalls(samples, depths):
+    assert stall_after(samples, depths) is None
