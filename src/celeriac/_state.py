@@ -117,7 +117,8 @@ class Proxy:
     @property
     def __class__(self) -> type:
         """The target's class, so that `isinstance` checks the target."""
-        return type(self._get_current_object())
+        cls: type = self._get_current_object().__class__  # the target may be a proxy too
+        return cls
 
     @__class__.setter
     def __class__(self, cls: type) -> None:

@@ -6,7 +6,9 @@ only when a test requests one of the fixtures.
 
 from __future__ import annotations
 
+import importlib
 import os
+import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from typing import TYPE_CHECKING, Any
@@ -84,7 +86,9 @@ def _app(
 ) -> Iterator[Celeriac]:
     from celeriac.contrib.testing.app import TestApp, setup_default_app
 
-    app = TestApp(config=config, enable_logging=enable_logging, **parameters)
+    is_shim = getattr(sys.modules.get("celery"), "SERIES", "") == "celeriac"
+    cls = importlib.import_module("celery.contrib.testing.app").TestApp if is_shim else TestApp
+    app = cls(config=config, enable_logging=enable_logging, **parameters)
     try:
         with setup_default_app(app, use_trap=use_trap):
             yield app

@@ -14,3 +14,19 @@ def test_steps_consumers_requests_and_commands_run_as_in_celery(everywhere):
         "{'ok': 8, 'app': 'depot'}",
     ]
     assert printed == dict.fromkeys(printed, expected)
+
+
+def test_replaced_components_a_late_base_class_and_a_tracer_work_as_in_celery(everywhere):
+    printed = everywhere("customized", "portal", "client.py")
+    expected = [
+        "late base",
+        "['late base', 'acme', True, 'portal: %(message)s', ['is a Worker: True', 'task init', 'worker init']]",
+        "3",
+        "[2, 4, 7]",
+        (
+            "KeyError('gone') ['portal.flaky try 0 of acme', 'portal.flaky raised Retry', 'portal.flaky try 1 of acme', "
+            "'portal.flaky raised KeyError']"
+        ),
+        "[['extra', 'portal'], 4, True]",
+    ]
+    assert printed == dict.fromkeys(printed, expected)

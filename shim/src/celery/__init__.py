@@ -1,4 +1,4 @@
-"""The `celery` package, provided by Celeriac: the same objects under Celery's names.
+"""The `celery` package, provided by Celeriac: Celeriac's objects under Celery's names.
 
 Submodules are imported on first use, through either ``import celery.result`` or the attribute ``celery.result``.
 """
@@ -9,7 +9,6 @@ import logging
 from typing import Any, NamedTuple
 
 from celeriac import (
-    Celery,
     Signature,
     Task,
     bugreport,
@@ -28,9 +27,11 @@ from celeriac import (
     xmap,
     xstarmap,
 )
-from celeriac._state import register_app_callback
-from celery import _codecs, _kin, _waiting
+from celeriac._state import set_default_app_factory
+from celeriac.model.tolerance import tolerate_mistakes
+from celery import _codecs, _kin, _signatures, _state, _tasks, _waiting  # noqa: F401 - `_state` connects a receiver
 from celery._submodules import submodule
+from celery.app.base import Celery, default_app
 
 
 class version_info_t(NamedTuple):  # noqa: N801 - Celery's name
@@ -48,9 +49,6 @@ VERSION = version_info = version_info_t(5, 7, 0, "", "")
 __version__ = "5.7.0"
 SERIES = "celeriac"
 VERSION_BANNER = f"{__version__} ({SERIES})"
-
-DEFAULTS = {"task_unknown": "fail"}
-"""Celery's defaults for settings where Celeriac differs. Importing `celery` applies them to every app."""
 
 __all__ = [
     "SERIES",
@@ -78,16 +76,27 @@ __all__ = [
     "xstarmap",
 ]
 
-# Third-party packages that extend `Task` call this method.
-Task._get_app = lambda self: self.app  # type: ignore[attr-defined]  # noqa: SLF001
+_tasks.install()
+_signatures.install()
 _kin.install()
 _codecs.install()
 _waiting.install()
-register_app_callback(lambda app: app.add_defaults(DEFAULTS))
+tolerate_mistakes()
+set_default_app_factory(default_app)
 # Propagate Celeriac's log records to handlers that are attached to Celery's logger names.
 logging.getLogger("celeriac").parent = logging.getLogger("celery")
 logging.getLogger("celeriac.beat").parent = logging.getLogger("celery.beat")
 logging.getLogger("celeriac.task").parent = logging.getLogger("celery.task")
+
+
+def _has_level_for(record: logging.LogRecord) -> bool:
+    """Apply the level of the logger on which Celery writes this line about a task, if that has a level of its own."""
+    is_received = getattr(record, "action", "") == "task.received"
+    return record.levelno >= (_strategy_logger if is_received else _trace_logger).level
+
+
+_strategy_logger, _trace_logger = logging.getLogger("celery.worker.strategy"), logging.getLogger("celery.app.trace")
+logging.getLogger("celeriac.worker.task").addFilter(_has_level_for)
 
 
 def __getattr__(name: str) -> Any:

@@ -7,9 +7,19 @@ from celeriac._state import Proxy
 __all__ = ["PromiseProxy", "Proxy", "maybe_evaluate"]
 
 
-class PromiseProxy(Proxy):
-    """A proxy that resolves its target once and caches it."""
+class _Forwarded(str):  # noqa: SLOT000 - it has the attribute `name`
+    """A class's ``__doc__`` or ``__module__`` that an instance reads from its target."""
 
+    def __set_name__(self, owner: type, name: str) -> None:
+        self.name = name
+
+    def __get__(self, proxy: Any, owner: type | None = None) -> Any:
+        return str(self) if proxy is None else getattr(proxy._get_current_object(), self.name)  # noqa: SLF001
+
+
+class PromiseProxy(Proxy):  # noqa: D101 - assigned below
+    __doc__ = _Forwarded("A proxy that resolves its target once and caches it.")
+    __module__ = _Forwarded(__name__)
     __slots__ = ("_found",)
 
     def _get_current_object(self) -> Any:

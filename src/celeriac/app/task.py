@@ -202,7 +202,9 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         if blocking_detector.is_on:
             warn_if_send_blocks()
         if resolved.always_eager:
-            return self.apply(args, kwargs, **options)
+            from celeriac.canvas.eager import arguments_as_sent
+
+            return self.apply(*arguments_as_sent(self, args, kwargs, options), **options)
         if resolved.own_send_task:
             if resolved.models is not None:
                 resolved.models.plain(args, kwargs, options.get("serializer") or resolved.serializer.name)  # raises

@@ -21,7 +21,7 @@ from celeriac.client.resolved import ResolvedOptions
 from celeriac.core.execute import execute, raised_outcome
 from celeriac.core.prepare import prepare
 from celeriac.model import states
-from celeriac.model.call import RequestFields
+from celeriac.model.call import Call, RequestFields
 from celeriac.model.chords import Header, Part, Whole
 from celeriac.model.clock import SystemClock
 from celeriac.model.context import LINKS, Run, RunEnvironment, amend_fields, context_of, get_worker_run
@@ -59,7 +59,28 @@ def run_eagerly(
     Raises:
         NotRegistered: A later task is not registered in this process.
     """
-    app, resolved = task.app, task.resolved()
+    call = _prepare_call(task, args, kwargs, options)
+    if retries:
+        call = structs.replace(call, retries=retries)
+    session = _EagerSession(task.app)
+    session.run([session.fields_of(call)])
+    session.raise_if(throw)
+    return EagerResult.of(session.metas[call.id], task.name, task.app, session.metas)
+
+
+def arguments_as_sent(
+    task: TaskLike, args: Sequence[Any], kwargs: Mapping[str, Any], options: dict[str, Any]
+) -> tuple[Sequence[Any], Mapping[str, Any]]:
+    """Return the arguments for an eager `apply_async`, which serializes them even if `run_eagerly` does not."""
+    if task.app.conf["task_eager_serializes"]:
+        return args, kwargs
+    call = _prepare_call(task, args, kwargs, options)
+    fields = decode_request(encode_call(call), {call.serializer})
+    return fields.args, fields.kwargs
+
+
+def _prepare_call(task: TaskLike, args: Sequence[Any], kwargs: Mapping[str, Any], options: dict[str, Any]) -> Call:
+    resolved = task.resolved()
     send, parent = resolved.send, get_worker_run()
     call = prepare(
         send,
@@ -70,13 +91,7 @@ def run_eagerly(
         time.time(),
         new_id,
     )
-    call = with_models(app, resolved, call)
-    if retries:
-        call = structs.replace(call, retries=retries)
-    session = _EagerSession(app)
-    session.run([encode_call(call)])
-    session.raise_if(throw)
-    return EagerResult.of(session.metas[call.id], task.name, app, session.metas)
+    return with_models(task.app, resolved, call)
 
 
 def run_all_eagerly(
@@ -149,18 +164,27 @@ class _EagerSession:
         self.counter = _counter.get() or _ChordCounter()
         self.environment = RunEnvironment(hostname=app.producer.origin)
         self.accept = frozenset(conf["accept_content"])
+        self.serializes = bool(conf["task_eager_serializes"])
         self.serializer = serializer_named(conf["result_serializer"])
         self.results = ResultPolicy(
             expires_s=conf.seconds("result_expires"), body_bytes_max=conf["task_body_bytes_max"]
         )
 
-    def run(self, messages: Sequence[Message]) -> None:
+    def fields_of(self, call: Call) -> RequestFields:
+        """Return a call as a task receives it. Without `task_eager_serializes`, it keeps its argument objects."""
+        if self.serializes:
+            return decode_request(encode_call(call), self.accept)
+        fields = decode_request(encode_call(structs.replace(call, args=(), kwargs={})), {call.serializer})
+        return structs.replace(fields, args=call.args, kwargs=call.kwargs)
+
+    def run(self, messages: Sequence[Message | RequestFields]) -> None:
         """Run the messages, and the messages that they produce, until none are left."""
         waiting = deque(messages)
         token = _counter.set(self.counter)
         try:
             while waiting:
-                fields = decode_request(waiting.popleft(), self.accept)
+                given = waiting.popleft()
+                fields = decode_request(given, self.accept) if isinstance(given, Message) else given
                 waiting.extend(self._run_task(self.app.tasks[fields.task], fields))
         finally:
             _counter.reset(token)
@@ -178,7 +202,7 @@ class _EagerSession:
             run, outcome, workflow = self._run_once(task, resolved, fields)
             if not run.retry_calls:
                 break
-            fields = decode_request(encode_call(run.retry_calls[-1]), self.accept)
+            fields = self.fields_of(run.retry_calls[-1])
         if isinstance(outcome.raised, Replaced):
             self.counter.expect(outcome.raised.headers)
             return outcome.raised.messages
@@ -229,7 +253,7 @@ class _EagerSession:
 
     def _sealed(self, run: Run, outcome: Outcome) -> Outcome:
         """Round-trip the return value through the result serializer. A value that cannot be encoded fails the task."""
-        if outcome.state != states.SUCCESS:
+        if outcome.state != states.SUCCESS or not self.serializes:
             return outcome
         value = tuple_if_handle(outcome.value)
         try:

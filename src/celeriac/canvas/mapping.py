@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, ClassVar, NoReturn, TypeVar, cast
 
 from celeriac.canvas.options import ObservedDict
@@ -210,6 +210,10 @@ class NodeMapping(dict[str, Any]):
         return self.node.options.get("root_id")
 
 
+REPAIR_HOOKS: list[Callable[[Any, TypeError], Node]] = []
+"""The function that returns a node for an invalid signature, if the ``celery`` compatibility package is imported."""
+
+
 def as_node(signature: Any) -> Node:
     """Return the node of a signature or of its dictionary form.
 
@@ -219,7 +223,10 @@ def as_node(signature: Any) -> Node:
     try:
         return node_of(signature)
     except DecodeError as exc:
-        raise TypeError(f"not a signature: {exc}; create one with task.s()") from None
+        error = TypeError(f"not a signature: {exc}; create one with task.s()")
+    if not REPAIR_HOOKS:
+        raise error
+    return REPAIR_HOOKS[0](signature, error)
 
 
 def signature_if_task(part: Any) -> Any:

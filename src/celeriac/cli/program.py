@@ -229,6 +229,7 @@ def _export(params: dict[str, Any]) -> None:
         ("broker", "CELERY_BROKER_URL"),
         ("result_backend", "CELERY_RESULT_BACKEND"),
         ("config", "CELERY_CONFIG_MODULE"),
+        ("loader", "CELERY_LOADER"),
     ):
         if params[param]:
             os.environ[variable] = params[param]

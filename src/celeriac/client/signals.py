@@ -95,7 +95,7 @@ def before_publish(
 def _with_properties(call: Call, properties: Mapping[str, Any], priority_max: int) -> Call:
     priority = properties.get("priority")
     if priority is not None and priority != call.priority:
-        check_priority("priority", priority, priority_max)
+        priority = check_priority("priority", priority, priority_max)
     others = {
         name: value for name, value in properties.items() if name not in _OWN_PROPERTIES or name in call.properties
     }

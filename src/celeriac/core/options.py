@@ -11,6 +11,7 @@ from celeriac.model.canvas import NODES, as_signatures
 from celeriac.model.errors import UnknownOption
 from celeriac.model.iso import parse_iso
 from celeriac.model.message import PRIORITY_MAX
+from celeriac.model.tolerance import refuse_or_warn
 
 CALL_OPTIONS: frozenset[str] = frozenset(
     {
@@ -149,7 +150,9 @@ def merge_options(base: Mapping[str, Any], options: Mapping[str, Any]) -> dict[s
     for name, value in options.items():
         if name not in CALL_OPTIONS and name not in stamped:
             check_name(name, CALL_OPTIONS, "call option")
-        if value is not None:
+        if name == "queue" and value == "":
+            refuse_or_warn(TypeError("queue: '' is not a queue; give its name"), "it is ignored")
+        elif value is not None:
             check = _CHECKS.get(name)
             if check is not None:
                 check(name, value)
@@ -158,8 +161,8 @@ def merge_options(base: Mapping[str, Any], options: Mapping[str, Any]) -> dict[s
             chosen.pop(name, None)
     if chosen.get("eta") is not None and chosen.get("countdown"):
         if options.get("eta") is not None and options.get("countdown"):
-            raise TypeError("eta and countdown are both given; give one of them")
-        chosen.pop("countdown" if options.get("eta") is not None else "eta")
+            refuse_or_warn(TypeError("eta and countdown are both given; give one of them"), "countdown is used")
+        chosen.pop("countdown" if options.get("eta") is not None and not options.get("countdown") else "eta")
     return chosen
 
 
@@ -194,7 +197,7 @@ def check_name(name: str, known: frozenset[str], what: str) -> None:
     if name not in known:
         meant = _nearest_of(name, known)
         if meant is not None:
-            raise UnknownOption(f"unknown {what} {name!r}: did you mean {meant!r}?")
+            refuse_or_warn(UnknownOption(f"unknown {what} {name!r}: did you mean {meant!r}?"), "it has no effect")
 
 
 def properties_of(chosen: Mapping[str, Any]) -> Mapping[str, Any]:
@@ -309,17 +312,22 @@ def _check_expires(name: str, value: Any) -> None:
         raise TypeError(f"{name}={value!r} is neither a number of seconds nor a datetime")
 
 
-def check_priority(name: str, value: Any, most: int = PRIORITY_MAX) -> None:
-    """Raise TypeError or ValueError unless `value` is a priority name or a number from 0 to `most`."""
+def check_priority(name: str, value: Any, most: int = PRIORITY_MAX) -> Any:
+    """Return the priority to send. Raises TypeError or ValueError unless `value` is a name or from 0 to `most`."""
     if isinstance(value, str):
         if value not in {"low", "normal", "high"}:
-            raise ValueError(f"{name}={value!r} is not one of 'low', 'normal', 'high'")
+            error = ValueError(f"{name}={value!r} is not one of 'low', 'normal', 'high'")
+            if not value.isdecimal():
+                raise error
+            refuse_or_warn(error, "it is read as a number")
+            return check_priority(name, int(value), most)
     elif not isinstance(value, int) or isinstance(value, bool):
         raise TypeError(f"{name}={value!r} is neither a whole number from 0 to 9 nor 'low', 'normal' or 'high'")
     elif not 0 <= value <= most:
-        raise ValueError(
-            f"{name}={value} is outside the range 0 to {most}; names mean the same on every broker: low, normal, high"
-        )
+        hint = "names mean the same on every broker: low, normal, high"
+        refuse_or_warn(ValueError(f"{name}={value} is outside the range 0 to {most}; {hint}"), "the nearest is used")
+        return min(max(value, 0), most)
+    return value
 
 
 def _check_text(name: str, value: Any) -> None:

@@ -108,7 +108,7 @@ def prepare(
         if priority is None and defaults.inherit_priority:
             priority = (parent.delivery_info or _NONE).get("priority")
     if priority:
-        check_priority("priority", priority, defaults.router.priority_max)
+        priority = check_priority("priority", priority, defaults.router.priority_max)
     address = defaults.router.address_of(chosen) if options else defaults.address
     links = _links(chosen) if options and not _OF_WORKFLOWS.isdisjoint(chosen) else _NO_LINKS
     return Call(

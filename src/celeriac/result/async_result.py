@@ -93,6 +93,10 @@ class AsyncResult(ResultBase, Generic[R_co]):
         """The result backend of the app, `app.backend`."""
         return self.app.backend
 
+    @backend.setter
+    def backend(self, backend: Any) -> None:
+        self._app = backend.app
+
     @property
     def task_id(self) -> str:
         """The id of the task. This is an alias of `id`."""

@@ -52,6 +52,8 @@ DEFAULT_URL = "sqlite:///celeriac.db"
 _SQLALCHEMY_SQLITE = re.compile(r"^(?:sqla|sqlalchemy)\+sqlite(?:\+pysqlite)?:", re.IGNORECASE)
 """Celery's scheme for a queue in a SQLite file, which the embedded broker serves."""
 
+_CLASS_PATH = re.compile(r"[\w.]+[.:]\w*Transport\w*")
+
 
 def broker_url(conf: Settings, for_writing: bool = False) -> str:
     """Return the broker URL for consuming or, with `for_writing`, for publishing."""
@@ -76,12 +78,18 @@ def backend_url(conf: Settings) -> Any:
     if backend is not None:
         return backend
     url = broker_url(conf)
-    return url if can_keep_results(url) else "disabled"
+    return url if conf["result_in_broker"] and can_keep_results(url) else "disabled"
 
 
 def make_broker(conf: Settings, for_writing: bool = False, url: str | None = None) -> Broker:
     """Return a new, unopened broker for `url` or the configured URL. Raises BrokerMisconfigured."""
     url = broker_url(conf, for_writing) if url is None else _SQLALCHEMY_SQLITE.sub("sqlite:", url)
+    for name in (conf["broker_transport"], url.partition("://")[0].partition("+")[0]):
+        if name is not None and (not isinstance(name, str) or _CLASS_PATH.fullmatch(name)):
+            raise BrokerMisconfigured(
+                f"the kombu transport class {name} cannot be used; use a built-in broker URL, or port the class as "
+                "docs/guides/write-a-broker.md describes"
+            )
     row = broker_row(url)
     options = _broker_options(conf, row)
     results = backend_url(conf)

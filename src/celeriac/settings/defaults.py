@@ -190,6 +190,7 @@ _ROWS: tuple[Setting, ...] = (
     # result
     Setting("result_accept_content", "texts?", None, "RESULT_ACCEPT_CONTENT", _USED, "content types or serializer names accepted for results; None: accept_content"),
     Setting("result_backend", "any?", None, "CELERY_RESULT_BACKEND", _USED, 'URL of the result backend; None: broker_url, if that broker can store results; "disabled": store no results'),
+    Setting("result_in_broker", "flag", True, "", _USED, "without result_backend, store results on the broker's server; False: store none"),
     Setting("result_backend_always_retry", "flag", False, "CELERY_RESULT_BACKEND_ALWAYS_RETRY", _MOOT, "the worker retries until a result is stored; readers get an error at once if the backend is unavailable"),
     Setting("result_backend_base_sleep_between_retries_ms", "number?", 10, "CELERY_RESULT_BACKEND_BASE_SLEEP_BETWEEN_RETRIES_MS", _MOOT, "the worker retries until a result is stored; readers get an error at once if the backend is unavailable"),
     Setting("result_backend_max_retries", "any?", None, "CELERY_RESULT_BACKEND_MAX_RETRIES", _MOOT, "the worker retries until a result is stored; readers get an error at once if the backend is unavailable"),
@@ -240,6 +241,7 @@ _ROWS: tuple[Setting, ...] = (
     Setting("task_default_queue_type", ("classic", "quorum"), "classic", "CELERY_DEFAULT_QUEUE_TYPE", _USED, "RabbitMQ: type of the default queue, if task_queues is empty"),
     Setting("task_default_rate_limit", "rate?", None, "CELERY_DEFAULT_RATE_LIMIT", _USED, "rate limit of tasks that specify none"),
     Setting("task_default_routing_key", "text?", None, "CELERY_DEFAULT_ROUTING_KEY", _USED, "Redis and RabbitMQ: routing key of queues that specify none; None: the default queue's name"),
+    Setting("task_eager_serializes", "flag", True, "", _USED, "pass the arguments of apply() and all eager results through the serializer, as in a worker"),
     Setting("task_eager_propagates", "flag", False, "CELERY_EAGER_PROPAGATES_EXCEPTIONS", _USED, "raise the exceptions of eagerly run tasks in the caller"),
     Setting("task_ignore_result", "flag", False, "CELERY_IGNORE_RESULT", _USED, "do not store results"),
     Setting("task_inherit_parent_priority", "flag", False, "CELERY_INHERIT_PARENT_PRIORITY", _USED, "tasks sent from a task inherit its priority"),

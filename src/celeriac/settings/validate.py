@@ -12,6 +12,7 @@ from celeriac.core.limits import rate_interval_s
 from celeriac.core.options import nearest
 from celeriac.model.errors import ImproperlyConfigured
 from celeriac.model.message import PRIORITY_MAX
+from celeriac.model.tolerance import refuse_or_warn
 from celeriac.model.urls import mask_url
 from celeriac.settings.defaults import OLD_NAMES, SETTINGS
 
@@ -142,6 +143,5 @@ def check_name(name: str) -> None:
         return
     meant = nearest(name, OLD_NAMES if name.isupper() else SETTINGS)
     if meant is not None:
-        raise ImproperlyConfigured(
-            f"unknown setting {name}: did you mean {meant}? (If this is a custom setting, choose a less similar name.)"
-        )
+        hint = "(If this is a custom setting, choose a less similar name.)"
+        refuse_or_warn(ImproperlyConfigured(f"unknown setting {name}: did you mean {meant}? {hint}"), "it is kept")

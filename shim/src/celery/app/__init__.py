@@ -2,9 +2,10 @@
 
 from typing import Any
 
-from celeriac import Celery, bugreport, current_app, shared_task
+from celeriac import bugreport, current_app, shared_task
 from celeriac._state import get_current_app
 from celery._submodules import submodule
+from celery.app.base import Celery
 
 default_app = current_app
 

@@ -1,5 +1,283 @@
-"""The application class."""
+"""The application class: `celeriac.Celeriac` with Celery's defaults and replaceable components."""
 
-from celeriac import Celery
+from __future__ import annotations
+
+import os
+import sys
+import threading
+from collections.abc import Callable, Mapping, Sequence
+from functools import cached_property, partial
+from typing import Any, ClassVar
+from uuid import NAMESPACE_OID, uuid3
+
+import celeriac
+from celeriac.adapters.table import backend_row
+from celeriac.app.decorators import check_task_options
+from celeriac.settings.adapters import backend_url
+from celeriac.settings.sources import read_source, resolve
+from celery._bound import bound_class
+from celery.local import PromiseProxy
 
 __all__ = ["Celery"]
+
+DEFAULTS = {
+    "result_in_broker": False,
+    "task_eager_serializes": False,
+    "task_unknown": "fail",
+    "worker_shutdown_grace_s": None,
+}
+"""The settings that give an app Celery's behaviour where Celeriac's default could break a running program."""
+
+_DEFAULT_AMQP = "celery.app.amqp:AMQP"
+_DEFAULT_LOADER = "celery.loaders.app:AppLoader"
+_DEFAULT_LOG = "celery.app.log:Logging"
+
+_shared: dict[tuple[int, Any], tuple[Callable[..., Any], dict[str, Any]]] = {}
+"""The functions and options given to ``@app.task``. As in Celery, an app that is finalized later gets these tasks too."""
+
+
+class Celery(celeriac.Celeriac):
+    """An application. It takes the arguments of `celeriac.Celeriac`, and Celery's for replacing components.
+
+    A task is created when it is first used or when the app is finalized, so `Task` may be assigned after the decorator
+    has run. Each component is a class or its dotted name, given as an argument or as the attribute ``<name>_cls``.
+    """
+
+    instead: ClassVar[Mapping[str, str]] = {}
+    IS_WINDOWS, IS_macOS = False, sys.platform == "darwin"
+
+    amqp_cls: Any = _DEFAULT_AMQP
+    control_cls: Any = "celery.app.control:Control"
+    events_cls: Any = "celery.app.events:Events"
+    loader_cls: Any = None
+    log_cls: Any = _DEFAULT_LOG
+    registry_cls: Any = "celeriac.app.registry:TaskRegistry"
+    task_cls: Any = None
+
+    def __init__(
+        self,
+        main: str | None = None,
+        loader: Any = None,
+        backend: Any = None,
+        amqp: Any = None,
+        events: Any = None,
+        log: Any = None,
+        control: Any = None,
+        set_as_current: bool = True,
+        tasks: Any = None,
+        *,
+        fixups: Sequence[Any] | None = None,
+        task_cls: Any = None,
+        **options: Any,
+    ) -> None:
+        self.amqp_cls = amqp or self.amqp_cls
+        self.control_cls = control or self.control_cls
+        self.events_cls = events or self.events_cls
+        self.log_cls = log or self.log_cls
+        self.loader_cls = loader or os.environ.get("CELERY_LOADER") or self.loader_cls or _DEFAULT_LOADER
+        self.task_cls = task_cls or self.task_cls
+        self._pending: dict[tuple[Any, Any], PromiseProxy] = {}
+        self._creating = threading.RLock()
+        self._is_creating_all = False
+        super().__init__(main, backend=backend, set_as_current=set_as_current, **options)
+        self.add_defaults(DEFAULTS)
+        registry = tasks if hasattr(tasks, "register") else resolve(self.registry_cls)(tasks or {})
+        registry.update(self._tasks)
+        self._tasks = registry
+        if self.amqp_cls != _DEFAULT_AMQP:
+            resolve("celery.app.amqp:send_through_amqp")(self)
+        if self.log_cls != _DEFAULT_LOG:
+            resolve("celery.app.log:call_overrides")(self)
+        self.fixups = set(fixups or ())
+        self._fixups = [resolve(fixup)(self) for fixup in self.fixups]
+        self.on_init()
+
+    def on_init(self) -> None:
+        """Called at the end of the constructor. Does nothing unless overridden."""
+
+    # Tasks
+
+    @property
+    def Task(self) -> Any:  # noqa: N802 - Celery's public name
+        """The base class of the tasks that have not been created yet."""
+        return resolve(self.task_cls or celeriac.Task)
+
+    @Task.setter
+    def Task(self, cls: Any) -> None:  # noqa: N802 - Celery's public name
+        self.task_cls = cls
+
+    def create_task_cls(self) -> Any:
+        """Return a new subclass of `Task`."""
+        return self.subclass_with_self(self.Task)
+
+    def task(self, *args: Any, shared: bool = True, lazy: bool = True, **options: Any) -> Any:
+        """Turn a function into a task, as `Celeriac.task` does. Before `finalize`, return a proxy for the task."""
+        if len(args) > 1 or (args and not callable(args[0])):
+            return super().task(*args)  # raises
+        check_task_options(options)
+
+        def declare(function: Callable[..., Any]) -> Any:
+            create = partial(self._create_task, function, options)
+            if self.finalized or not lazy:
+                return create()
+            # A shared task is declared again each time that it is used.
+            key = (id(function), options.get("name"))
+            if key not in self._pending:
+                self._pending[key] = PromiseProxy(create)
+                if shared and "schedule" not in options:
+                    _shared[key] = (function, options)
+            return self._pending[key]
+
+        return declare(args[0]) if args else declare
+
+    def _create_task(self, function: Callable[..., Any], options: Mapping[str, Any]) -> Any:
+        with self._creating:
+            return self._task_from_function(function, **options)
+
+    def finalize(self, auto: bool = False) -> None:
+        """Create the declared tasks, then finish as `Celeriac.finalize` does."""
+        with self._creating:
+            if self._is_creating_all:  # a task's `on_bound` reads `tasks`
+                return
+            if not self.finalized and (self.autofinalize or not auto):
+                self._is_creating_all = True
+                try:
+                    self._create_declared_tasks()
+                finally:
+                    self._is_creating_all = False
+        super().finalize(auto)
+
+    def _create_declared_tasks(self) -> None:
+        self._create_pending_tasks()
+        for function, options in tuple(_shared.values()):
+            name = options.get("name") or self.gen_task_name(getattr(function, "__name__", "task"), function.__module__)
+            if name not in self._tasks:
+                self._create_task(function, options)
+        self._create_pending_tasks()
+
+    def _create_pending_tasks(self) -> None:
+        while self._pending:  # importing a base class may declare more
+            key = next(iter(self._pending))
+            self._pending[key].__evaluate__()
+            del self._pending[key]
+
+    def load_tasks(self) -> Any:
+        """Import the task modules through `loader`, and return all tasks by name."""
+        self.loader.import_default_modules()
+        return self.tasks
+
+    # Components
+
+    @cached_property
+    def amqp(self) -> Any:
+        """The queues, the router and the construction of task messages."""
+        return resolve(self.amqp_cls)(app=self)
+
+    @cached_property
+    def control(self) -> Any:
+        """The remote control interface to the workers."""
+        return resolve(self.control_cls)(app=self)
+
+    @cached_property
+    def events(self) -> Any:
+        """The interface for receiving and sending monitoring events."""
+        return resolve(self.events_cls)(app=self)
+
+    @cached_property
+    def loader(self) -> Any:
+        """The object that reads the default configuration and imports the task modules."""
+        return resolve("celery.loaders:get_loader_cls")(self.loader_cls)(app=self)
+
+    @cached_property
+    def log(self) -> Any:
+        """The logging setup."""
+        return resolve(self.log_cls)(app=self)
+
+    def _load_configuration(self, silent: bool = False) -> Mapping[str, Any]:
+        settings = super()._load_configuration(silent)
+        if self._config_source is None and self.loader_cls != _DEFAULT_LOADER:
+            return read_source(self.loader.read_configuration() or {}, self.namespace)
+        return settings
+
+    # Results
+
+    @cached_property
+    def AsyncResult(self) -> Any:  # noqa: N802 - Celery's public name
+        """The class of results, with this app as the default."""
+        return bound_class(celeriac.AsyncResult, self)
+
+    @cached_property
+    def GroupResult(self) -> Any:  # noqa: N802 - Celery's public name
+        """The class of group results, with this app as the default."""
+        return bound_class(celeriac.GroupResult, self)
+
+    @cached_property
+    def ResultSet(self) -> Any:  # noqa: N802 - Celery's public name
+        """The class of result sets, with this app as the default."""
+        return bound_class(celeriac.ResultSet, self)
+
+    @property
+    def backend(self) -> Any:
+        """The result store. On Redis, it is a `celery.backends.redis.RedisBackend`."""
+        if "celery.backends.redis" not in sys.modules and backend_row(backend_url(self.conf)).name == "redis":
+            resolve("celery.backends.redis")
+        return super().backend
+
+    # Broker connections
+
+    def connection_for_read(self, url: str | None = None, **options: Any) -> Any:
+        """Return an unopened connection to the broker that workers consume from. See `connection_for_write`."""
+        return resolve("celery._connection:connect")(self, url, False, options)
+
+    def connection_for_write(self, url: str | None = None, **options: Any) -> Any:
+        """Return an unopened connection. On Redis and RabbitMQ it is kombu's, which takes the `options`."""
+        return resolve("celery._connection:connect")(self, url, True, options)
+
+    def connection(self, hostname: str | None = None, **options: Any) -> Any:
+        """Return `connection_for_write` for the URL `hostname`, or for the configured broker."""
+        return self.connection_for_write(hostname, **options)
+
+    broker_connection = connection
+
+    @property
+    def producer_pool(self) -> Any:
+        """The source of producers, as in ``with app.producer_pool.acquire(block=True) as producer:``."""
+        return resolve("celery._connection:ProducerPool")(self)
+
+    # Other attributes of Celery's app
+
+    def start(self, argv: Sequence[str] | None = None) -> int:
+        """Run the command line for this app. If the command fails, end the program with its exit code."""
+        code = super().start(argv)
+        if code:
+            raise SystemExit(code)
+        return code
+
+    @property
+    def configured(self) -> bool:
+        """Whether the configuration has been read."""
+        return self.conf.is_loaded
+
+    @property
+    def oid(self) -> str:
+        """An id of this app in this process."""
+        return str(uuid3(NAMESPACE_OID, f"{self.producer.origin}-{id(self)}"))
+
+    @property
+    def thread_oid(self) -> str:
+        """An id of this app in this thread."""
+        return str(uuid3(NAMESPACE_OID, f"{self.oid}-{threading.get_ident()}"))
+
+    def either(self, default_key: str, *values: Any) -> Any:
+        """Return the first of `values` that is not None, else the setting `default_key`."""
+        return next((value for value in values if value is not None), self.conf.get(default_key))
+
+    def subclass_with_self(self, Class: Any, name: str | None = None, attribute: str = "app", **_: Any) -> Any:  # noqa: N803
+        """Return a subclass of `Class`, a class or its dotted name, that has this app as `attribute`."""
+        base = resolve(Class)
+        return type(name or base.__name__, (base,), {attribute: self, "__module__": base.__module__})
+
+
+def default_app() -> Celery:
+    """Create the app of a program that creates none. It reads ``CELERY_CONFIG_MODULE`` or ``celeryconfig``."""
+    return Celery("default", os.environ.get("CELERY_LOADER") or "default", set_as_current=False)

@@ -1,17 +1,10 @@
 """The default values of settings. They are Celeriac's defaults, which can differ from Celery's."""
 
-from typing import Any
-
 from celeriac.settings.defaults import SETTINGS
 from celeriac.worker.log.format import FORMAT as DEFAULT_PROCESS_LOG_FMT
 from celeriac.worker.log.format import TASK_FORMAT as DEFAULT_TASK_LOG_FMT
-from celery._waiting import missing
 
 DEFAULTS = {name: setting.default for name, setting in SETTINGS.items()}
 SETTING_KEYS = frozenset(SETTINGS)
 
 __all__ = ["DEFAULTS", "DEFAULT_PROCESS_LOG_FMT", "DEFAULT_TASK_LOG_FMT", "SETTING_KEYS"]
-
-
-def __getattr__(name: str) -> Any:
-    raise missing(__name__, name)

@@ -1,5 +1,18 @@
 """The class behind ``app.events``."""
 
-from celeriac.app.events import Events
+from typing import Any
+
+from celeriac.app import events
+from celery.events.state import State
 
 __all__ = ["Events"]
+
+
+class Events(events.Events):
+    """The event interface of an app."""
+
+    State = State
+
+    def __init__(self, app: Any) -> None:
+        super().__init__(app)
+        self.app = app

@@ -8,8 +8,9 @@ from celeriac.events.dispatcher import Dispatcher
 from celeriac.events.receiver import Receiver
 from celery._submodules import submodule
 from celery.app import app_or_default
+from celery.events.event import Event, group_from
 
-__all__ = ["EventDispatcher", "EventReceiver"]
+__all__ = ["Event", "EventDispatcher", "EventReceiver", "group_from"]
 
 
 class EventReceiver(Receiver):

@@ -1,5 +1,51 @@
-"""The cluster state built from events."""
+"""The cluster state built from events, with the attributes that monitors such as Flower use."""
 
-from celeriac.app.events import State, Task, Worker
+from __future__ import annotations
+
+from collections import OrderedDict
+from typing import Any
+
+from celeriac.events import state
+from celeriac.events.state import Task, Worker
 
 __all__ = ["State", "Task", "Worker"]
+
+Worker._fields = (
+    "hostname", "pid", "freq", "heartbeats", "clock", "active", "processed", "loadavg", "sw_ident", "sw_ver", "sw_sys",
+)  # fmt: skip
+Task._fields = tuple(vars(Task()))
+
+
+class _Limited(OrderedDict[str, Any]):
+    """A mapping whose `update` drops the oldest entries beyond `limit`."""
+
+    limit: int | None = None
+
+    def update(self, *args: Any, **kwargs: Any) -> None:
+        super().update(*args, **kwargs)
+        while self.limit and len(self) > self.limit:
+            self.popitem(last=False)
+
+
+class State(state.State):
+    """The workers and tasks of a cluster. It can be pickled, without its callbacks."""
+
+    Task, Worker = Task, Worker
+
+    def __init__(
+        self, callback: Any = None, workers: Any = None, tasks: Any = None, taskheap: Any = None, *args: Any, **kw: Any
+    ) -> None:
+        super().__init__(callback, *args, **kw)
+        self.workers, self.tasks = _Limited(workers or ()), _Limited(tasks or ())
+        self.workers.limit, self.tasks.limit = self.max_workers_in_memory, self.max_tasks_in_memory
+
+    def clear_tasks(self, ready: bool = True) -> None:
+        """Remove finished tasks, or all tasks if ``ready=False``."""
+        self._clear_tasks(ready)
+
+    def _clear_tasks(self, ready: bool = True) -> None:
+        super().clear_tasks(ready)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        given = (None, dict(self.workers), dict(self.tasks), None, self.max_workers_in_memory, self.max_tasks_in_memory)
+        return type(self), given, {"event_count": self.event_count, "task_count": self.task_count}

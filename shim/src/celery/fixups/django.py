@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from typing import Any
 
 from celeriac.app.django import install
@@ -22,3 +23,8 @@ class DjangoFixup:
 
 def _install(**_: Any) -> None:
     install()
+
+
+def fixup(app: Any) -> DjangoFixup | None:
+    """Install the integration if ``DJANGO_SETTINGS_MODULE`` is set. Name this function in ``Celery(fixups=...)``."""
+    return DjangoFixup(app).install() if os.environ.get("DJANGO_SETTINGS_MODULE") else None

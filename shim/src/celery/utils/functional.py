@@ -16,6 +16,7 @@ from kombu.utils.functional import (
     memoize,
 )
 
+from celeriac.core.prepare import ArgumentCheck
 from celeriac.model.introspection import signature_of
 
 T = TypeVar("T")
@@ -27,6 +28,7 @@ __all__ = [
     "first",
     "firstmethod",
     "fun_accepts_kwargs",
+    "head_from_fun",
     "is_list",
     "lazy",
     "lookahead",
@@ -106,3 +108,9 @@ def regen(values: Iterable[T]) -> list[T] | tuple[T, ...]:
 def fun_accepts_kwargs(function: Callable[..., Any]) -> bool:
     """Return whether a function accepts arbitrary keyword arguments."""
     return any(one.kind is one.VAR_KEYWORD for one in signature_of(function).parameters.values())
+
+
+def head_from_fun(fun: Callable[..., Any], bound: bool = False) -> Callable[..., None]:
+    """Return a function that raises TypeError for arguments that `fun` refuses. `bound` skips its first parameter."""
+    check = ArgumentCheck(fun, getattr(fun, "__name__", "function"), skip_first=bound)
+    return lambda *args, **kwargs: check(args, kwargs)

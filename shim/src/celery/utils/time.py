@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import random
+import time
+from collections.abc import Callable
 from datetime import datetime, timedelta, tzinfo
 from datetime import timezone as _fixed
 from typing import Any
@@ -13,6 +15,7 @@ from celeriac.core.schedule.interval import next_rounded
 from celeriac.wire.headers import parse_iso
 
 __all__ = [
+    "adjust_timestamp",
     "get_exponential_backoff_interval",
     "humanize_seconds",
     "is_naive",
@@ -25,6 +28,8 @@ __all__ = [
     "remaining",
     "timezone",
     "to_utc",
+    "utcoffset",
+    "weekday",
 ]
 
 _SECONDS = {"s": 1, "m": 60, "h": 3600}
@@ -56,6 +61,10 @@ class _Zones:
     def to_local(self, moment: datetime, local: tzinfo | None = None, orig: tzinfo | None = None) -> datetime:
         """Convert a datetime to the zone `local`. A naive one is taken to be in `orig`, or else in UTC."""
         return maybe_make_aware(moment, orig or self.utc).astimezone(local or self.local)
+
+    def to_system(self, moment: datetime) -> datetime:
+        """Convert a datetime to the local time zone."""
+        return moment.astimezone()
 
 
 timezone = _Zones()
@@ -131,3 +140,18 @@ def get_exponential_backoff_interval(factor: int, retries: int, maximum: int, fu
     With `full_jitter`, return a random delay up to that value.
     """
     return backoff_s(factor, retries, maximum, random.random() if full_jitter else None)
+
+
+def utcoffset() -> int:
+    """Return the hours that local time is behind UTC, as in the field ``utcoffset`` of an event."""
+    return -time.localtime().tm_gmtoff // 3600
+
+
+def adjust_timestamp(ts: float, offset: float, here: Callable[[], float] = utcoffset) -> float:
+    """Shift a timestamp by the difference between the sender's `utcoffset` and the local one."""
+    return ts + (here() - offset) * 3600
+
+
+def weekday(name: str) -> int:
+    """Return the number of a weekday, from 0 for Sunday. Raises KeyError for an unknown name."""
+    return dict(zip(("sun", "mon", "tue", "wed", "thu", "fri", "sat"), range(7), strict=True))[name[:3].lower()]

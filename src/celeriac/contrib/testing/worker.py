@@ -66,7 +66,7 @@ def start_worker(
         worker.pop(name, None)
     worker.setdefault("grace_s", shutdown_timeout * _GRACE_PART)
     worker.setdefault("without_heartbeat", True)
-    worker.setdefault("hostname", "celery@test")
+    worker.setdefault("hostname", app.producer.origin)
     with use_as_current(app), _logging(app, loglevel):
         test_worker_starting.send(app)
         tasks = app.load_tasks()

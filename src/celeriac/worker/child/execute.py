@@ -65,6 +65,9 @@ from celeriac.worker.log import tasks as log_tasks
 _UNAVAILABLE_DELAY_S = 5.0
 """The delay before a message is redelivered when the blob store or result store is unavailable."""
 
+RUN_WRAPPERS: list[Callable[[Run, Callable[[], JobResult]], JobResult]] = []
+"""The function that encloses each synchronous run, if ``celery.app.trace`` is imported. It calls its second argument once."""
+
 
 def perform(
     tasks: Mapping[str, Runnable],
@@ -82,6 +85,12 @@ def perform(
     builder = _begin(tasks, message, slot, redelivered, history, conclude)
     if isinstance(builder, JobResult):
         return builder
+    if RUN_WRAPPERS:
+        return RUN_WRAPPERS[0](builder.run, partial(_run, tasks, message, slot, builder))
+    return _run(tasks, message, slot, builder)
+
+
+def _run(tasks: Mapping[str, Runnable], message: Message, slot: ExecutionSlot, builder: OutcomeBuilder) -> JobResult:
     run, fields = builder.run, builder.fields
     run.guard = slot.guard
     slot.run = run

@@ -1,0 +1,153 @@
+"""The connections and producers of an app: kombu's on Redis and RabbitMQ, and look-alikes on other brokers."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import cached_property
+from importlib.util import find_spec
+from types import SimpleNamespace
+from typing import Any, NamedTuple
+
+import kombu
+
+from celeriac.adapters.table import broker_row
+from celeriac.app.connection import Connection
+from celeriac.client.messages import Producer
+from celeriac.model.errors import BrokerUnavailable, OperationalError
+from celeriac.model.urls import mask_url
+from celeriac.settings.adapters import broker_url, make_broker
+
+_KOMBU_SCHEMES = {"amqp": "amqp", "amqps": "amqp", "pyamqp": "amqp"}
+_KOMBU_SCHEMES |= dict.fromkeys(("redis", "rediss", "redis+socket", "sentinel"), "redis")
+"""The schemes for which kombu reads and writes the same queues as Celeriac, with the driver that it needs."""
+
+
+def connect(app: Any, url: str | None, for_writing: bool, options: Mapping[str, Any]) -> Any:
+    """Return an unopened connection to `url`, or to the app's broker."""
+    conf = app.conf
+    url = url or broker_url(conf, for_writing)
+    driver = _KOMBU_SCHEMES.get(url.partition("://")[0])
+    if driver is None or find_spec(driver) is None or conf["broker_transport_options"].get("cluster"):
+        return AdapterConnection(make_broker(conf, for_writing, url), url)
+    given = {name: value for name, value in options.items() if value is not None}
+    defaults = {
+        "ssl": conf["broker_use_ssl"],
+        "connect_timeout": conf["broker_connection_timeout"],
+        "login_method": conf["broker_login_method"],
+        "failover_strategy": conf["broker_failover_strategy"] or "round-robin",
+    }
+    given["transport_options"] = {**conf["broker_transport_options"], **given.get("transport_options", {})}
+    connection = KombuConnection(url, **{**defaults, **given})
+    connection.make_own = lambda: Connection(make_broker(conf, for_writing, url), mask_url(url))
+    return connection
+
+
+class KombuConnection(kombu.Connection):
+    """A kombu connection that Celeriac's functions also accept, such as those of `celery.contrib.migrate`."""
+
+    make_own: Any
+
+    @cached_property
+    def _own(self) -> Connection:
+        return self.make_own()
+
+    @property
+    def broker(self) -> Any:
+        """Celeriac's open adapter for the same broker."""
+        return self._own.broker
+
+    def _reraise_as_library_errors(self, **_: Any) -> Any:
+        # Celeriac's class extends kombu's, so it can be caught by either name.
+        return super()._reraise_as_library_errors(OperationalError, OperationalError)
+
+    def release(self) -> None:
+        """Close the connection."""
+        if "_own" in vars(self):
+            self._own.release()
+        super().release()
+
+    close = release
+
+
+class QueueInfo(NamedTuple):
+    """The reply of ``queue_declare``."""
+
+    queue: str
+    message_count: int
+    consumer_count: int
+
+
+class AdapterConnection(Connection):
+    """A connection with the parts of kombu's API that health checks and monitors use. It is its own channel."""
+
+    connection_errors = recoverable_connection_errors = (BrokerUnavailable,)
+    channel_errors = recoverable_channel_errors = ()
+    instead = dict.fromkeys(
+        ("SimpleQueue", "Producer", "Consumer", "client", "drain_events"),
+        "kombu is used only on RabbitMQ, and on Redis with celery[redis]; publish with app.producer_or_acquire()",
+    )
+
+    def __init__(self, broker: Any, url: str) -> None:
+        super().__init__(broker, mask_url(url))
+        self._url = url
+        self.transport_cls = name = broker_row(url).name or url.partition("://")[0]
+        self.transport = SimpleNamespace(driver_type=name, driver_name="celeriac")
+
+    def as_uri(self, include_password: bool = False) -> str:
+        """Return the broker's URL, with the password masked unless `include_password` is true."""
+        return self._url if include_password else super().as_uri()
+
+    def info(self) -> dict[str, Any]:
+        """Return the name of the transport."""
+        return {"transport": self.transport_cls}
+
+    def channel(self) -> AdapterConnection:
+        """Open the connection and return it."""
+        self.connect()
+        return self
+
+    default_channel = property(channel)
+
+    def queue_declare(self, queue: str, passive: bool = False, **_: Any) -> QueueInfo:
+        """Return the number of messages that are ready in a queue. Consumers are not counted."""
+        return QueueInfo(queue, sum(depth.ready for depth in self.broker.depth([queue])), 0)
+
+    def queue_purge(self, queue: str, **_: Any) -> int:
+        """Delete the waiting messages of a queue and return their number."""
+        return self.broker.purge(queue)
+
+
+class ProducerPool:
+    """The type of ``app.producer_pool``. It has no size limit, so `acquire` never blocks."""
+
+    def __init__(self, app: Any) -> None:
+        self._app = app
+
+    def acquire(self, block: bool = False, timeout: float | None = None) -> Any:
+        """Return a new producer. Use it in a ``with`` block or release it."""
+        connection = self._app.connection_for_write()
+        if isinstance(connection, KombuConnection):
+            return _KombuProducer(connection, auto_declare=False)
+        return _AdapterProducer(self._app.conf, self._app.producer)
+
+    def release(self, producer: Any) -> None:
+        """Close a producer returned by `acquire`."""
+        producer.release()
+
+
+class _KombuProducer(kombu.Producer):
+    def release(self) -> None:
+        self.__connection__.release()
+
+    close = release
+
+
+class _AdapterProducer(Producer):
+    def release(self) -> None:
+        """Do nothing, because the connection is the process's shared one."""
+
+    def __enter__(self) -> Any:
+        return self
+
+    def __exit__(self, *exc_info: object) -> None:
+        self.release()

@@ -1,0 +1,5 @@
+"""The class of ``app.amqp.router``."""
+
+from celery.app.amqp import Router
+
+__all__ = ["Router"]

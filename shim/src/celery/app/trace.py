@@ -1,0 +1,152 @@
+"""The functions through which Celery runs a task, which monitoring agents such as Sentry's replace.
+
+If `build_tracer` has been replaced, a worker builds a tracer for each task and runs the task inside it. Coroutine tasks
+are not traced. Called in any other way, a tracer runs its task eagerly.
+"""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import logging
+import time
+from collections.abc import Callable
+from contextvars import ContextVar
+from typing import Any, NamedTuple
+
+from celeriac import Task, states
+from celeriac.canvas.eager import run_eagerly
+from celeriac.model.context import Run
+from celeriac.model.run import ExceptionInfo, JobResult
+from celeriac.worker.child.execute import RUN_WRAPPERS
+
+__all__ = ["TraceInfo", "build_tracer", "reset_worker_optimizations", "setup_worker_optimizations", "trace_task"]
+
+logger = logging.getLogger(__name__)
+
+_REQUEST_FIELDS = (
+    "id", "task", "args", "kwargs", "retries", "root_id", "parent_id", "group", "hostname", "delivery_info", "eta",
+    "expires", "reply_to", "correlation_id", "origin", "properties",
+)  # fmt: skip
+_worker_run: ContextVar[Callable[[], JobResult] | None] = ContextVar("celery_traced_run", default=None)
+"""The run that the next call of a tracer carries out."""
+
+
+class TraceInfo(NamedTuple):
+    """The state and the exception of a run that did not succeed."""
+
+    state: str
+    retval: Any = None
+
+
+class trace_ok_t(NamedTuple):  # noqa: N801 - Celery's name
+    """What a tracer returns. In a worker, `retval` is None, because the result is already encoded."""
+
+    retval: Any
+    info: TraceInfo | None
+    runtime: float | None
+    retstr: str | None
+
+
+def task_has_custom(task: Any, attr: str) -> bool:
+    """Return whether the task's class overrides this attribute of `Task`."""
+    return any(attr in vars(cls) for cls in task.__class__.__mro__ if cls not in Task.__mro__)
+
+
+def build_tracer(name: str, task: Any, *_args: Any, propagate: bool = False, **_options: Any) -> Callable[..., Any]:  # noqa: ARG001
+    """Return the function ``(uuid, args, kwargs, request)`` that runs `task`. With `propagate`, an eager run raises."""
+
+    def trace(uuid: str, args: Any, kwargs: Any, request: Any = None) -> trace_ok_t:
+        run = _worker_run.get()
+        if run is not None:
+            _worker_run.set(None)
+            job = run()
+            return trace_ok_t(None, None if job.state == states.SUCCESS else TraceInfo(job.state), job.runtime_s, None)
+        given, started = request or {}, time.monotonic()
+        options = {"task_id": uuid, "headers": given.get("headers"), "ignore_result": given.get("ignore_result")}
+        options.update(link=given.get("callbacks"), link_error=given.get("errbacks"))
+        done = run_eagerly(task, tuple(args or ()), dict(kwargs or {}), options, given.get("retries") or 0, propagate)
+        if done.state == states.SUCCESS:
+            return trace_ok_t(done.result, None, time.monotonic() - started, None)
+        value = ExceptionInfo(done.result, done.traceback) if done.traceback else done.result
+        return trace_ok_t(value, TraceInfo(done.state, done.result), None, None)
+
+    return trace
+
+
+def trace_task(task: Any, uuid: str, args: Any, kwargs: Any, request: Any = None, **options: Any) -> trace_ok_t:
+    """Run a task eagerly inside its tracer."""
+    return build_tracer(task.name, task, **options)(uuid, args, kwargs, request or {})
+
+
+def setup_worker_optimizations(app: Any, hostname: str | None = None) -> None:
+    """Do nothing, because a worker needs no such setup."""
+
+
+def reset_worker_optimizations(app: Any = None) -> None:
+    """Do nothing, as `setup_worker_optimizations` does."""
+
+
+_original_build_tracer = build_tracer
+
+
+def _tracer_of(task: Any) -> Callable[..., Any]:
+    """Return the task's tracer, which is built again if `build_tracer` has been replaced since."""
+    builder, tracer = vars(task).get("_tracer", (None, None))
+    if builder is not build_tracer:
+        if builder is None and task.autoretry_for and not task_has_custom(task, "__call__"):
+            task.run = _retrying(task, task.run)
+        tracer = build_tracer(task.name, task, task.app.loader, app=task.app)
+        if task_has_custom(task, "__call__"):  # an agent may have wrapped it in the class
+            task._body = task._first_body(task.__call__)  # noqa: SLF001 - the task keeps the method that it calls
+        task._tracer = (build_tracer, tracer)  # noqa: SLF001 - this module's own attribute
+    return tracer
+
+
+def _retrying(task: Any, body: Callable[..., Any]) -> Callable[..., Any]:
+    """Apply `autoretry_for` inside `run`, so that an agent which wraps `run` sees a retry and not a failure."""
+
+    @functools.wraps(body)
+    def run(*args: Any, **kwargs: Any) -> Any:
+        try:
+            return body(*args, **kwargs)
+        except Exception as error:
+            again = task._retry_automatically(error)  # noqa: SLF001 - the decision that the task itself would make
+            if again is error:
+                raise
+            raise again from error
+
+    return run
+
+
+def _run_traced(run: Run, perform: Callable[[], JobResult]) -> JobResult:
+    """Carry out a worker's run exactly once, whatever the tracer does."""
+    task, context = run.task, run.context
+    if build_tracer is _original_build_tracer or inspect.iscoroutinefunction(task.run):
+        return perform()
+    ended: list[JobResult | BaseException] = []
+
+    def perform_and_keep() -> JobResult:
+        try:
+            ended.append(perform())
+        except BaseException as error:
+            ended.append(error)
+            raise
+        return ended[0]
+
+    headers = dict(context.headers or {})
+    request = {**headers, **{name: context.get(name) for name in _REQUEST_FIELDS}, "headers": headers}
+    token = _worker_run.set(perform_and_keep)
+    try:
+        _tracer_of(task)(context.id, context.args, context.kwargs, request)
+    except Exception as error:
+        if error not in ended:
+            logger.exception("The tracer of task %s[%s] failed", task.name, context.id)
+    finally:
+        _worker_run.reset(token)
+    if ended and isinstance(ended[0], BaseException):
+        raise ended[0]
+    return ended[0] if ended else perform()
+
+
+RUN_WRAPPERS[:] = [_run_traced]

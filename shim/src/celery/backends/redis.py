@@ -1,0 +1,112 @@
+"""The Redis result backend as a class that programs extend, or whose client they use. It needs ``celery[redis]``."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import cached_property
+from typing import Any
+
+from celeriac.adapters.base.records import record_of
+from celeriac.result.backend import STORE_CLASSES, ResultStore
+from celeriac.result.outcomes import as_dict
+from celeriac.settings.adapters import backend_url, result_formats
+from celery.backends.base import KeyValueStoreBackend
+
+__all__ = ["RedisBackend"]
+
+
+class RedisBackend(KeyValueStoreBackend):
+    """A result backend on redis-py. Clients poll a subclass for results, so the built-in ``redis://`` is faster."""
+
+    supports_autoexpire = True
+
+    def __init__(self, app: Any, url: str | None = None, **options: Any) -> None:
+        super().__init__(app, url=url, expires_type=int, **options)
+
+    @property
+    def redis(self) -> Any:
+        """The module ``redis``."""
+        import redis
+
+        return redis
+
+    @cached_property
+    def connparams(self) -> dict[str, Any]:
+        """The arguments of the client's connection pool."""
+        conf = self.app.conf
+        names = ("host", "port", "db", "username", "password", "socket_timeout", "socket_connect_timeout")
+        params = {name: conf[f"redis_{name}"] for name in names if conf[f"redis_{name}"] is not None}
+        if conf["redis_backend_use_ssl"]:
+            params.update(conf["redis_backend_use_ssl"], connection_class=self.redis.SSLConnection)
+        return self._params_from_url(self.url, params) if self.url else params
+
+    def _params_from_url(self, url: str, defaults: dict[str, Any]) -> dict[str, Any]:
+        scheme, _, rest = url.partition("://")
+        scheme = {"rediss": "rediss", "valkeys": "rediss", "socket": "unix", "redis+socket": "unix"}.get(
+            scheme, "redis"
+        )
+        params = {**defaults, **self.redis.connection.parse_url(f"{scheme}://{rest}")}
+        if isinstance(params.get("ssl_cert_reqs"), str):
+            params["ssl_cert_reqs"] = params["ssl_cert_reqs"].lower().removeprefix("cert_")
+        if "virtual_host" in params:
+            params["db"] = int(params.pop("virtual_host"))
+        return params
+
+    @cached_property
+    def client(self) -> Any:
+        """A redis-py client for the result database."""
+        return self.redis.Redis(connection_pool=self.redis.ConnectionPool(**self.connparams))
+
+    def get(self, key: Any) -> bytes | None:
+        """Return the value of a key, or None."""
+        return self.client.get(key)
+
+    def mget(self, keys: Sequence[Any]) -> list[bytes | None]:
+        """Return the values of several keys, with None for missing ones."""
+        return self.client.mget(keys)
+
+    def set(self, key: Any, value: Any) -> None:
+        """Store a value for `result_expires`, and notify the clients that wait for it."""
+        self.client.pipeline().set(key, value, ex=self.expires or None).publish(key, value).execute()
+
+    def delete(self, key: Any) -> None:
+        """Delete a key."""
+        self.client.delete(key)
+
+    def incr(self, key: Any) -> int:
+        """Add one to a counter and return its value."""
+        return self.client.incr(key)
+
+    def expire(self, key: Any, value: int) -> Any:
+        """Delete a key after `value` seconds."""
+        return self.client.expire(key, value)
+
+
+class BuiltInRedisBackend(RedisBackend):
+    """The class of ``app.backend`` for a Redis URL. Celeriac's adapter handles results; `client` opens on first use."""
+
+    def __init__(self, app: Any) -> None:
+        super().__init__(app, str(backend_url(app.conf)))
+
+    store_result, get_task_meta, forget = ResultStore.store_result, ResultStore.get_task_meta, ResultStore.forget
+    save_group, restore_group = ResultStore.save_group, ResultStore.restore_group
+    delete_group, as_uri = ResultStore.delete_group, ResultStore.as_uri
+
+    def decode_result(self, payload: Any) -> Any:
+        """Deserialize the record of a task, which may be compressed or refer to the blob store."""
+        data = payload.encode() if isinstance(payload, str) else payload
+        return as_dict(self.app.decode_result(record_of("", data, result_formats(self.app.conf))))
+
+    @cached_property
+    def client(self) -> Any:
+        """A redis-py client for the result database, or for the master that the sentinels name."""
+        if not self.url.startswith("sentinel://"):
+            return super().client
+        options = self.app.conf["result_backend_transport_options"]
+        nodes = [self._params_from_url(url, {}) for url in self.url.split(";")]
+        addresses = [(node.pop("host"), node.pop("port", 26379)) for node in nodes]
+        sentinel = self.redis.Sentinel(addresses, sentinel_kwargs=options.get("sentinel_kwargs"), **nodes[0])
+        return sentinel.master_for(options["master_name"])
+
+
+STORE_CLASSES["redis"] = BuiltInRedisBackend

@@ -1,0 +1,19 @@
+"""Loaders, which read an app's default configuration and import its task modules."""
+
+from typing import Any
+
+from celeriac.settings.sources import resolve
+from celery._submodules import submodule
+
+__all__ = ["get_loader_cls"]
+
+LOADER_ALIASES = {"app": "celery.loaders.app:AppLoader", "default": "celery.loaders.default:Loader"}
+
+
+def get_loader_cls(loader: Any) -> Any:
+    """Return the class for an alias or a dotted name. A class is returned unchanged."""
+    return resolve(LOADER_ALIASES.get(loader, loader))
+
+
+def __getattr__(name: str) -> Any:
+    return submodule(__name__, name)
