@@ -8,7 +8,7 @@ import threading
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
-from celeriac.adapters.table import AMQP_SCHEMES, BACKENDS, BROKERS, Adapter, broker_row, find_row
+from celeriac.adapters.table import BACKENDS, BROKERS, Adapter, broker_row, find_row
 from celeriac.model.blobs import Shelf
 from celeriac.model.errors import BackendMisconfigured, BrokerMisconfigured, ImproperlyConfigured
 from celeriac.model.ports import Backend, Broker, Clock
@@ -191,10 +191,7 @@ def _unknown_scheme_message(field: str, url: str, known: tuple[Adapter, ...], gr
     available = [f"{name}://" for name in sorted(name for row in known for name in row.schemes)] + [
         f"{each.scheme}:// ({each.distribution})" for each in _entry_points(group)
     ]
-    if scheme in AMQP_SCHEMES:
-        advice = "use rpc:// to send results over RabbitMQ"
-    else:
-        advice = f"another distribution may add it (entry point {group})"
+    advice = f"another distribution may add it (entry point {group})"
     return (
         f"{field}: no installed adapter supports {scheme}:// ({mask_url(url)}); "
         f"available: {', '.join(available)}; {advice}"

@@ -23,7 +23,7 @@ class Adapter(NamedTuple):
     several_urls: bool = False
     """Whether the broker accepts several URLs, which it receives joined by semicolons."""
     exchanges: bool = False
-    """Whether the broker routes by exchanges. The option ``entities`` then returns the declarations."""
+    """Whether the broker routes by exchanges. With this or `needs_state`, the option ``entities`` returns the queues."""
     needs_state: bool = False
     """Whether the broker receives the option ``state``: the unopened store of ``state_backend``, or None."""
     priority_max: int = 9
@@ -62,6 +62,7 @@ BROKERS: tuple[Adapter, ...] = (
     Adapter("filesystem", ("filesystem",), "filesystem.broker:FileBroker", needs_state=True),
     Adapter("memory", ("memory",), "memory.broker:MemoryBroker", keeps_results=True),
     Adapter("mongodb", ("mongodb", "mongodb+srv"), "mongodb.broker:MongoBroker", "mongodb", needs_state=True),
+    Adapter("qpid", ("qpid",), "qpid:QpidBroker", "qpid", several_urls=True, needs_state=True),
     Adapter(
         "redis",
         REDIS_SCHEMES,
@@ -74,6 +75,8 @@ BROKERS: tuple[Adapter, ...] = (
     Adapter("sql", SQL_SCHEMES, "sql.broker:SqlBroker", "sqlalchemy", keeps_results=True),
     Adapter("sqlite", ("sqlite",), "sqlite.broker:SqliteBroker", keeps_results=True),
     Adapter("sqs", ("sqs",), "sqs:SqsBroker", "sqs", needs_state=True),
+    Adapter("stomp", ("stomp", "stomp+ssl"), "stomp:StompBroker", "stomp", several_urls=True, needs_state=True),
+    Adapter("zookeeper", ("zookeeper",), "zookeeper:ZooKeeperBroker", "zookeeper", several_urls=True, needs_state=True),
 )
 """The built-in brokers, sorted by name."""
 
@@ -99,6 +102,8 @@ _S3_SETTINGS = (
 )  # fmt: skip
 
 BACKENDS: tuple[Adapter, ...] = (
+    # Not named as the broker, because the two share no transactions and it must not hold the broker's state.
+    Adapter("amqp-results", AMQP_SCHEMES, "amqp.backend:AmqpBackend"),
     Adapter("arangodb", ("arangodb",), "arangodb:ArangoBackend", "arangodb", ("arangodb_backend_settings",)),
     Adapter(
         "azureblockblob", ("azureblockblob",), "azure_blob:AzureBlobBackend", "azureblockblob", _AZUREBLOCKBLOB_SETTINGS

@@ -98,7 +98,7 @@ def make_broker(conf: Settings, for_writing: bool = False, url: str | None = Non
         options["result_backend"] = {"url": results, "options": _backend_options(conf)}
     elif row.name == "sql":
         options["result_backend"] = None  # it would otherwise create the result tables
-    if row.exchanges:
+    if row.exchanges or row.needs_state:
         options["entities"] = lambda: conf.derived(make_entities)
     if row.needs_state:
         options["state"] = make_state(conf)
@@ -253,6 +253,7 @@ def _amqp_options(conf: Settings) -> dict[str, Any]:
 
 _BROKER_OPTIONS: Mapping[str, Callable[[Settings], dict[str, Any]]] = {"amqp": _amqp_options}
 _BACKEND_OPTIONS: Mapping[str, Callable[[Settings], dict[str, Any]]] = {
+    "amqp-results": _rpc_options,
     "redis": _redis_backend_options,
     "rpc": _rpc_options,
     "sql": _sql_backend_options,

@@ -8,7 +8,7 @@ import pytest
 
 from celeriac import Celeriac, _state, current_app
 from celeriac.app.worker import AppWorker
-from celeriac.exceptions import BackendMisconfigured, BrokerUnavailable
+from celeriac.exceptions import BrokerUnavailable
 
 
 def test_an_app_runs_the_command_line_on_itself(tmp_path, peek):
@@ -97,10 +97,11 @@ def test_a_result_backend_and_a_connection_say_what_to_use_for_methods_of_celery
         _ = app.connection().default_channel
 
 
-def test_results_over_rabbitmq_are_named_rpc():
-    app = Celeriac("old", broker="amqp://", backend="amqp://", set_as_current=False)
-    with pytest.raises(BackendMisconfigured, match="use rpc:// to send results over RabbitMQ"):
-        app.make_backend()
+@pytest.mark.parametrize("backend", ["amqp", "amqp://", "librabbitmq://box/shop"])
+def test_the_amqp_result_backend_is_on_the_brokers_server_and_does_not_hold_its_state(backend):
+    app = Celeriac("old", broker="amqp://box/shop", backend=backend, set_as_current=False)
+    assert app.make_backend().facts.store_id.startswith("amqp://box:5672/shop#")
+    assert not app.make_broker().facts.pauses
 
 
 def test_what_goes_wrong_inside_an_attribute_is_not_taken_for_its_absence():

@@ -123,7 +123,8 @@ class SimpleBroker(QueueHooks):
             sees_inside=False,
             pauses=self.state.has_store,
             counts_all=traits.counts_all,
-            purges_delayed=kind._purge is not QueueHooks._purge,  # noqa: SLF001 - our own class
+            # Without native delays, a delayed message is an ordinary one until a worker receives it.
+            purges_delayed=kind._purge is not QueueHooks._purge or not traits.delay_max_s,  # noqa: SLF001 - our own class
             peeks=kind._peek is not QueueHooks._peek,  # noqa: SLF001 - our own class
         )
 
@@ -455,7 +456,11 @@ class SimpleBroker(QueueHooks):
     def purge(self, queue: str) -> int:
         """Delete the ready messages, and the delayed ones if `facts.purges_delayed`. Return their number."""
         with self._calling():
-            return sum(self._purge(source) for source in self._sources(queue))
+            with self._lock:
+                held = [each for each in self._undelivered.values() if each.envelope.message.queue == queue]
+                self._drop(held)
+            count = len(held) - len(self._apply(held, self._ack))
+            return count + sum(self._purge(source) for source in self._sources(queue))
 
     def dead(self, queue: str | None, limit: int) -> Sequence[DeadLetter]:
         """List dead letters, newest first."""

@@ -29,6 +29,8 @@ class BrokerTestBase(StoreTestBase):
     """Whether a larger numeric priority is delivered first."""
     unset_stands: ClassVar[Literal["normal", "first", "last"]] = "normal"
     """Rank of a message without a priority: equal to ``normal``, equal to ``high`` ("first"), or below all ("last")."""
+    marks_unseen_redelivered: ClassVar[bool] = False
+    """Whether prefetching or counting can mark a message as redelivered before `take` has returned it."""
 
     def setup_method(self) -> None:
         """Open a broker on a fresh store."""

@@ -51,7 +51,9 @@ class BrokerMachine(RuleBasedStateMachine):
         self.broker: Broker = self.suite.make(self.suite.fresh_url())
         self.broker.open()
         suite = self.suite
-        self.model = ReferenceBroker(self.broker.facts, suite.larger_goes_first, suite.unset_stands)
+        self.model = ReferenceBroker(
+            self.broker.facts, suite.larger_goes_first, suite.unset_stands, suite.marks_unseen_redelivered
+        )
         self._count = 0
 
     def teardown(self) -> None:

@@ -47,6 +47,7 @@ class ReferenceBroker:
     """Whether a larger numeric priority is delivered first."""
     unset_stands: Literal["normal", "first", "last"] = "normal"
     """Rank of messages without a priority."""
+    marks_unseen_redelivered: bool = False
     entries: dict[str, ReferenceMessage] = field(default_factory=dict)
     paused: set[str] = field(default_factory=set)
     cancelled: set[str] = field(default_factory=set)
@@ -98,7 +99,7 @@ class ReferenceBroker:
         assert delivery.crashes == entry.crashes, f"{name} shows {delivery.crashes} crashes, not {entry.crashes}"
         assert delivery.cancelled == (self.facts.cancels and name in self.cancelled), f"{name}: wrong cancellation"
         if old is None:
-            assert not delivery.redelivered, f"{name} was never delivered before"
+            assert self.marks_unseen_redelivered or not delivery.redelivered, f"{name} was never delivered before"
         elif not entry.unordered:
             assert delivery.redelivered, f"{name} was delivered before"
         entry.receipt = delivery.receipt

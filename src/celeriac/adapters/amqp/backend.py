@@ -1,0 +1,227 @@
+"""The ``amqp://`` result backend: one RabbitMQ queue per result, whose last message is the value.
+
+A message can only be read by taking it. Each operation therefore locks the queue by becoming its exclusive consumer,
+and ends by closing its channel, which requeues the value and releases the lock in one step, also after a crash.
+"""
+
+from __future__ import annotations
+
+import math
+import random
+import re
+import time
+import uuid
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from typing import Any, TypeVar
+
+from celeriac.adapters.amqp.client.channel import ChannelEnded, ChannelEvent, PendingReply
+from celeriac.adapters.amqp.client.errors import NOT_FOUND, PRECONDITION_FAILED, ChannelRefused, copy_error
+from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
+from celeriac.adapters.amqp.codec import methods, replies
+from celeriac.adapters.amqp.codec.fields import encode_table
+from celeriac.adapters.amqp.codec.frames import Deliver, Method, PublisherConfirm
+from celeriac.adapters.amqp.codec.properties import Properties, decode_properties, encode_properties
+from celeriac.adapters.amqp.codec.publishing import publish_frames
+from celeriac.adapters.amqp.rpc.backend import ReplyLayout
+from celeriac.adapters.base.errors import StoreMisconfigured, StoreUnavailable
+from celeriac.adapters.base.key_value import AtomicKeyValueBackend, Stored
+from celeriac.model.facts import BackendFacts
+from celeriac.runtime.backoff import Backoff
+
+_T = TypeVar("_T")
+
+_VALUE_BYTES_MAX = 16 * 1024 * 1024
+"""The default ``max_message_size`` of RabbitMQ 4."""
+_DAY_S = 86400.0
+_EXPIRES_S_MAX = 3650 * _DAY_S
+"""The longest ``x-expires`` that the server accepts."""
+_FENCE = "celeriac.fence"
+_OF_HEADER_TASK = re.compile(r"celeriac-kv-chord:.*:(?:slot|result):")
+
+
+class _Busy(Exception):
+    """Another process has locked the queue, or has just deleted it."""
+
+
+class _Operation:
+    """The channel of one operation on one queue."""
+
+    def __init__(self, connection: SharedAmqpConnection, queue: str) -> None:
+        self._connection, self._queue = connection, queue
+        self._awaited = PendingReply()
+        self._fence_id = uuid.uuid4().hex
+        self._last_tag = 0
+        self._fence_tags: list[int] = []
+        self._values: list[tuple[int, Stored]] = []
+        self._is_deleted = False
+        self.channel = connection.open_channel(self._on_event)
+
+    def _on_event(self, event: ChannelEvent) -> None:
+        if isinstance(event, ChannelEnded):
+            self._awaited.resolve(error=event.error)
+        elif isinstance(event, PublisherConfirm):
+            refusal = StoreUnavailable(f"RabbitMQ refused a message for the queue {self._queue}")
+            self._awaited.resolve(error=None if event.ok else refusal)
+        elif isinstance(event, Method):  # the consumer is cancelled
+            self._is_deleted = True
+            self._awaited.resolve()
+        elif isinstance(event, Deliver) and not self._last_tag:
+            _, properties = decode_properties(event.header)
+            if properties.type != _FENCE:
+                stored = Stored(event.body, properties.message_id, properties.table().get("expires_at"))
+                self._values.append((event.delivery_tag, stored))
+            elif properties.message_id == self._fence_id:
+                self._last_tag = event.delivery_tag
+                self._awaited.resolve()
+            if properties.type == _FENCE:
+                self._fence_tags.append(event.delivery_tag)
+
+    def _publish(self, properties: Properties, body: bytes) -> None:
+        """Publish to the queue, and wait for the event that answers it."""
+        connection, number = self._connection, self.channel.number
+        self._awaited = awaited = PendingReply()
+        if not self._is_deleted:
+            encoded = encode_properties(properties)
+            self.channel.send(publish_frames(number, "", self._queue, encoded, body, connection.frame_max, False))
+            timeout_s = connection.timeouts.reply_timeout_s(time.monotonic())
+            connection.wait_for_reply(awaited, time.monotonic() + timeout_s, timeout_s)
+        if awaited.error is not None:
+            raise copy_error(awaited.error)
+
+    def declare(self, arguments: Mapping[str, Any] | None) -> replies.DeclareOk:
+        """Create the queue or, without `arguments`, only look at it."""
+        number = self.channel.number
+        if arguments is None:
+            frames = methods.queue_inspect(number, self._queue)
+        else:
+            frames = methods.queue_declare(number, self._queue, arguments=arguments)
+        reply = self.channel.call(frames, replies.QUEUE_DECLARE_OK)
+        assert isinstance(reply, Method)
+        declared = replies.read_method(reply)
+        assert isinstance(declared, replies.DeclareOk)
+        return declared
+
+    def lock(self) -> Stored | None:
+        """Lock the queue and return its value. A fence, which is an empty message, marks the end of the queue."""
+        try:
+            consume = methods.basic_consume(self.channel.number, self._queue, "lock", exclusive=True)
+            self.channel.call(consume, replies.BASIC_CONSUME_OK)
+        except (StoreMisconfigured, ChannelRefused) as exc:
+            if "exclusive use" in str(exc) or getattr(exc, "code", 0) == NOT_FOUND:
+                raise _Busy from exc
+            raise
+        self._publish(Properties(type=_FENCE, message_id=self._fence_id), b"")
+        if self._is_deleted:
+            raise _Busy
+        # More than one value, or another's fence, is left by a process that died.
+        self._ack([*self._fence_tags, *(tag for tag, _ in self._values[:-1])])
+        return self._values[-1][1] if self._values else None
+
+    def replace(self, value: bytes, ttl_s: float | None) -> None:
+        """Store a value in the locked queue, and only then delete the old one."""
+        self.channel.call(methods.confirm_select(self.channel.number), replies.CONFIRM_SELECT_OK)
+        headers = encode_table({} if ttl_s is None else {"expires_at": time.time() + ttl_s})
+        self._publish(Properties(headers=headers, delivery_mode=2, message_id=uuid.uuid4().hex), value)
+        self._ack([tag for tag, _ in self._values[-1:]])
+
+    def _ack(self, tags: list[int]) -> None:
+        if tags:
+            self.channel.send(b"".join(methods.basic_ack(self.channel.number, tag) for tag in tags))
+
+
+class AmqpBackend(AtomicKeyValueBackend):
+    """Results in RabbitMQ, readable by every process. A URL without a host means the broker's server."""
+
+    def __init__(self, url: str, options: Mapping[str, Any]) -> None:
+        super().__init__(url, options)
+        layout = ReplyLayout.of(url, options)
+        self._expires_s = layout.expires_s
+        self._connection = SharedAmqpConnection(layout.address, "results")
+        self.facts = BackendFacts(
+            "amqp",
+            shared=True,
+            durability="power",
+            expires=True,
+            pushes=False,
+            store_id=f"{layout.address.store_id}#results/{self.prefix}",
+            value_bytes_max=_VALUE_BYTES_MAX,
+        )
+
+    def _connect(self) -> None:
+        self._connection.open()
+
+    def _disconnect(self) -> None:
+        self._connection.close()
+
+    @contextmanager
+    def _operation(self, key: str) -> Iterator[_Operation]:
+        operation = _Operation(self._connection, key)
+        try:
+            yield operation
+        finally:
+            operation.channel.close()
+
+    def _arguments(self, key: str, ttl_s: float | None) -> dict[str, Any]:
+        """Return the arguments of a new queue. The server deletes it when it has not been used for ``x-expires``."""
+        if self._is_result(key):
+            ttl_s = self._expires_s
+        elif ttl_s is not None:
+            if _OF_HEADER_TASK.search(key):  # a chord has too many of these to keep them for its whole lifetime
+                ttl_s = min(ttl_s, self._expires_s or ttl_s)
+            ttl_s = math.ceil(ttl_s / _DAY_S) * _DAY_S  # later declarations must have the same arguments
+        expires = {} if ttl_s is None or ttl_s > _EXPIRES_S_MAX else {"x-expires": math.ceil(ttl_s * 1000)}
+        return {"x-queue-type": "classic", **expires}
+
+    def _is_result(self, key: str) -> bool:
+        return key.startswith(f"{self.prefix}celery-")
+
+    def _on_queue(self, key: str, wanted: Mapping[str, Any] | None, act: Callable[[_Operation, int], _T]) -> _T | None:
+        """Call `act` with the number of messages when the queue is not locked. Return None if there is no queue.
+
+        A missing queue is created with the arguments `wanted`, unless they are None.
+        """
+        arguments, backoff = wanted, Backoff(0.002, 0.05)
+        deadline = time.monotonic() + 2 * self.timeout_s
+        while time.monotonic() < deadline:
+            with self._operation(key) as operation:
+                try:
+                    declared = operation.declare(arguments)
+                except ChannelRefused as exc:
+                    if exc.code == NOT_FOUND and wanted is None:
+                        return None
+                    if exc.code != (NOT_FOUND if arguments is None else PRECONDITION_FAILED):
+                        raise
+                    arguments = wanted if arguments is None else None  # the queue may have another lifetime
+                    continue
+                try:
+                    if not declared.consumers:
+                        return act(operation, declared.messages)
+                except _Busy:
+                    pass  # as if the declaration had shown the other consumer
+            time.sleep(random.uniform(0, backoff.next_delay()))
+        raise StoreUnavailable(f"the queue {key} is still locked by another consumer; try again")
+
+    def _get(self, key: str) -> Stored | None:
+        # The server logs an error for each look at a missing queue, so polling a result creates its queue.
+        wanted = self._arguments(key, None) if self._is_result(key) else None
+        return self._on_queue(key, wanted, lambda operation, count: operation.lock() if count else None)
+
+    def _set(self, key: str, value: bytes, ttl_s: float | None) -> None:
+        self._replace(key, value, ttl_s, lambda _: True)
+
+    def _set_if(self, key: str, value: bytes, ttl_s: float | None, version: Any) -> bool:
+        return self._replace(key, value, ttl_s, lambda old: (None if old is None else old.version) == version)
+
+    def _replace(self, key: str, value: bytes, ttl_s: float | None, allows: Callable[[Stored | None], bool]) -> bool:
+        def act(operation: _Operation, _count: int) -> bool:
+            is_allowed = allows(operation.lock())
+            if is_allowed:
+                operation.replace(value, ttl_s)
+            return is_allowed
+
+        return bool(self._on_queue(key, self._arguments(key, ttl_s), act))
+
+    def _delete(self, key: str) -> None:
+        with self._operation(key) as operation:
+            operation.channel.call(methods.queue_delete(operation.channel.number, key), replies.QUEUE_DELETE_OK)
