@@ -60,6 +60,8 @@ OPTIONAL = {
     ("couchbase", "celeriac.adapters.couchbase"),
     ("google", "celeriac.adapters"),
     ("httpx", "celeriac.adapters"),
+    ("Pyro5", "celeriac.adapters.remote.pyro"),
+    ("zmq", "celeriac.adapters.remote.zeromq"),
     ("pymemcache", "celeriac.adapters.tyrant"),
     ("boto3", "celeriac.adapters"),
     ("botocore", "celeriac.adapters"),

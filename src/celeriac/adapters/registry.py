@@ -6,9 +6,11 @@ import importlib
 import os
 import threading
 from collections.abc import Mapping
+from pathlib import Path
 from typing import Any, NamedTuple
+from urllib.parse import quote
 
-from celeriac.adapters.table import BACKENDS, BROKERS, Adapter, broker_row, find_row
+from celeriac.adapters.table import BACKENDS, BROKERS, Adapter, backend_row, broker_row, find_row
 from celeriac.model.blobs import Shelf
 from celeriac.model.errors import BackendMisconfigured, BrokerMisconfigured, ImproperlyConfigured
 from celeriac.model.ports import Backend, Broker, Clock
@@ -93,6 +95,26 @@ def find_kombu_tables(url: str, options: Mapping[str, Any]) -> Broker | None:
         return tables if tables.exist() else None
     finally:
         tables.close()
+
+
+def open_server(url: str, directory: Path, any_name: bool) -> Any:
+    """Return the bound `StoreServer` of ``celeriac serve``. Raises BrokerMisconfigured or OSError."""
+    row = broker_row(_scheme(url, BrokerMisconfigured))
+    if not row.path.startswith("remote."):
+        raise BrokerMisconfigured(f"{mask_url(url)} is not a zeromq:// or pyro:// URL")
+    listener = _load(row._replace(path=f"remote.{row.name}:Listener"), url, BrokerMisconfigured)
+    server = _load(row._replace(path="remote.server:StoreServer"), url, BrokerMisconfigured)
+    return server(url, listener, directory, any_name)
+
+
+def open_served_store(path: Path, options: Mapping[str, Any]) -> tuple[Any, Any]:
+    """Return the open `ServedBroker` and SQLite backend for one client of ``celeriac serve``."""
+    url = f"sqlite:///{quote(str(path))}"
+    broker = _load("celeriac.adapters.sqlite.served:ServedBroker", url, BrokerMisconfigured)(url, options)
+    backend = _load(backend_row(url), url, BackendMisconfigured)(url, options)
+    broker.open()
+    backend.open()
+    return broker, backend
 
 
 def open_blob_folder(path: str, clock: Clock) -> Shelf:

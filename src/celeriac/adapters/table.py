@@ -32,6 +32,7 @@ class Adapter(NamedTuple):
 
 REDIS_SCHEMES = ("redis", "rediss", "valkey", "valkeys", "redis+socket", "socket", "unix", "sentinel")
 AMQP_SCHEMES = ("amqp", "amqps", "pyamqp", "librabbitmq")
+_ZEROMQ_SCHEMES = ("zeromq", "zmq", "zmq+tcp")
 
 _AMQP_SETTINGS = (
     "event_exchange", "event_queue_prefix", "event_queue_expires", "event_queue_ttl", "control_queue_expires",
@@ -60,8 +61,10 @@ BROKERS: tuple[Adapter, ...] = (
     ),
     Adapter("django", ("django",), "sql.django:DjangoBroker", "django,sqlalchemy", keeps_results=True),
     Adapter("filesystem", ("filesystem",), "filesystem.broker:FileBroker", needs_state=True),
+    Adapter("ironmq", ("ironmq",), "ironmq:IronMqBroker", "ironmq", needs_state=True),
     Adapter("memory", ("memory",), "memory.broker:MemoryBroker", keeps_results=True),
     Adapter("mongodb", ("mongodb", "mongodb+srv"), "mongodb.broker:MongoBroker", "mongodb", needs_state=True),
+    Adapter("pyro", ("pyro",), "remote.pyro:PyroBroker", "pyro", keeps_results=True),
     Adapter("qpid", ("qpid",), "qpid:QpidBroker", "qpid", several_urls=True, needs_state=True),
     Adapter(
         "redis",
@@ -72,10 +75,12 @@ BROKERS: tuple[Adapter, ...] = (
         several_urls=True,
         exchanges=True,
     ),
+    Adapter("slmq", ("slmq",), "slmq:SlmqBroker", "slmq", needs_state=True),
     Adapter("sql", SQL_SCHEMES, "sql.broker:SqlBroker", "sqlalchemy", keeps_results=True),
     Adapter("sqlite", ("sqlite",), "sqlite.broker:SqliteBroker", keeps_results=True),
     Adapter("sqs", ("sqs",), "sqs:SqsBroker", "sqs", needs_state=True),
     Adapter("stomp", ("stomp", "stomp+ssl"), "stomp:StompBroker", "stomp", several_urls=True, needs_state=True),
+    Adapter("zeromq", _ZEROMQ_SCHEMES, "remote.zeromq:ZeromqBroker", "zeromq", keeps_results=True),
     Adapter("zookeeper", ("zookeeper",), "zookeeper:ZooKeeperBroker", "zookeeper", several_urls=True, needs_state=True),
 )
 """The built-in brokers, sorted by name."""
@@ -128,6 +133,7 @@ BACKENDS: tuple[Adapter, ...] = (
     Adapter(
         "mongodb", ("mongodb", "mongodb+srv"), "mongodb.backend:MongoBackend", "mongodb", ("mongodb_backend_settings",)
     ),
+    Adapter("pyro", ("pyro",), "remote.pyro:PyroBackend", "pyro"),
     Adapter("redis", REDIS_SCHEMES, "redis.backend:RedisBackend", "redis"),
     Adapter("riak", ("riak",), "riak:RiakBackend", "riak"),
     Adapter("rpc", ("rpc",), "amqp.rpc.backend:RpcBackend"),
@@ -141,6 +147,7 @@ BACKENDS: tuple[Adapter, ...] = (
     ),
     Adapter("sqlite", ("sqlite",), "sqlite.backend:SqliteBackend"),
     Adapter("tyrant", ("tyrant",), "tyrant:TyrantBackend", "tyrant"),
+    Adapter("zeromq", _ZEROMQ_SCHEMES, "remote.zeromq:ZeromqBackend", "zeromq"),
 )
 """The built-in result backends, sorted by name."""
 

@@ -120,7 +120,9 @@ class Handler(BaseHTTPRequestHandler):
         url, sent = urlsplit(self.path), self.rfile.read(int(self.headers.get("Content-Length", 0)))
         path = [unquote(part) for part in url.path.split("/")[1:]]
         with LOCK:
-            status, body, *more = SERVICE(self.command, path, dict(parse_qsl(url.query)), self.headers, sent)
+            status, body, *more = self.server.service(
+                self.command, path, dict(parse_qsl(url.query)), self.headers, sent
+            )
         body = body if isinstance(body, bytes) else json.dumps(body).encode()
         self.send_response(status)
         for name, value in dict(*more, **{"Content-Length": len(body)}).items():
@@ -132,9 +134,14 @@ class Handler(BaseHTTPRequestHandler):
         pass
 
 
-if __name__ == "__main__":
-    SERVICE = {each.__name__: each for each in (arangodb, gcs, ironcache, riak)}[sys.argv[1]]
+def serve(service, port):
     for verb in ("GET", "PUT", "POST", "DELETE"):
         setattr(Handler, f"do_{verb}", Handler.answer)
     ThreadingHTTPServer.request_queue_size = 128
-    ThreadingHTTPServer(("127.0.0.1", int(sys.argv[2])), Handler).serve_forever()
+    server = ThreadingHTTPServer(("127.0.0.1", port), Handler)
+    server.service = service
+    server.serve_forever()
+
+
+if __name__ == "__main__":
+    serve({each.__name__: each for each in (arangodb, gcs, ironcache, riak)}[sys.argv[1]], int(sys.argv[2]))

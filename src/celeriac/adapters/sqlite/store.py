@@ -293,15 +293,19 @@ class SqliteStore:
         return Settled(tuple(transaction.stale), tuple(got))
 
     def extend(self, owner: SqliteLeaseOwner, receipts: Sequence[Receipt], lease_s: float) -> list[Receipt]:
-        """Renew the owner's lease on the renewal connection and return the receipts it no longer holds."""
+        """Renew the owner's lease and return the receipts it no longer holds."""
+        held = self.renew(owner, lease_s)
+        return [receipt for receipt in receipts if receipt not in held]
+
+    def renew(self, owner: SqliteLeaseOwner, lease_s: float) -> set[tuple[int, int]]:
+        """Renew the owner's lease on the renewal connection and return the key and attempt of each of its claims."""
 
         def work(conn: sqlite3.Connection) -> set[tuple[int, int]]:
             if owner.node:
                 owner.renew(conn, lease_s)
             return set(conn.execute("select key, attempt from claimed where node=?", (owner.node,)).fetchall())
 
-        held = self.renewal.write(work)
-        return [receipt for receipt in receipts if receipt not in held]
+        return self.renewal.write(work)
 
     def data_version(self) -> int:
         """Return a number that changes whenever another connection commits."""

@@ -5,6 +5,7 @@ One process sweeps at a time.
 
 from __future__ import annotations
 
+import json
 import os
 import socket
 import sqlite3
@@ -13,6 +14,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 
+from celeriac.adapters.sqlite import kv
 from celeriac.adapters.sqlite import messages as messages_sql
 from celeriac.adapters.sqlite.leases import (
     BOOT_ID,
@@ -110,7 +112,7 @@ class SqliteSweeper:
             for node, region, units, is_dead in find_lost_owners(conn, fd, self._store.path):
                 if not is_dead and (waited or node not in reclaimable):
                     continue
-                running = running_keys(fd, region, units) if region is not None else set[int]()
+                running = running_keys(fd, region, units) if region is not None else _pop_running(conn, node)
                 rows = conn.execute("select distinct queue from claimed where node=?", (node,)).fetchall()
                 queues.update(messages_sql.queue_name(conn, queue) for (queue,) in rows)
                 back += _return_claims(conn, node, running)
@@ -173,6 +175,17 @@ class SqliteSweeper:
                 if is_stale:
                     path.unlink(missing_ok=True)
         remove_orphaned_dirs(folder)
+
+
+def running_key(node: int) -> str:
+    """Return the key under which a lease owner without a slot table may list its running messages, as JSON."""
+    return f"celeriac-running:{node}"
+
+
+def _pop_running(conn: sqlite3.Connection, node: int) -> set[int]:
+    (listed,) = kv.get_many(conn, [running_key(node)])
+    kv.delete_many(conn, [running_key(node)])
+    return set(json.loads(listed or b"[]"))
 
 
 def _return_claims(conn: sqlite3.Connection, node: int, running: set[int]) -> int:

@@ -1,0 +1,1 @@
+"""An embedded store on another machine: the server of ``celeriac serve``, its clients, and their two transports."""

@@ -1,0 +1,324 @@
+"""The broker and the result backend whose store is in ``celeriac serve``. A transport supplies `Connection`."""
+# ruff: noqa: D102 - the ports document these methods
+
+from __future__ import annotations
+
+import threading
+import time
+import uuid
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from typing import Any, ClassVar, TypeVar, cast
+
+import msgspec
+from msgspec.structs import replace
+
+from celeriac.adapters.base.adapter import BaseAdapter
+from celeriac.adapters.base.errors import STORE_ERRORS, StoreMisconfigured, StoreRejected, StoreUnavailable
+from celeriac.adapters.base.kv import check_entry, check_swap
+from celeriac.adapters.base.options import parse_seconds_option
+from celeriac.adapters.base.priorities import validate_message
+from celeriac.adapters.remote import calls
+from celeriac.model.chords import Header, Part, Whole
+from celeriac.model.facts import BackendFacts, BrokerFacts
+from celeriac.model.message import (
+    Bury,
+    Claim,
+    DeadLetter,
+    Delivery,
+    Depth,
+    Message,
+    Receipt,
+    Record,
+    Release,
+    Settled,
+    Settlement,
+    Waiting,
+    WaitingState,
+)
+from celeriac.model.urls import mask_url
+
+T = TypeVar("T")
+
+_REPLY_S = 10.0
+"""Added to the connect timeout for a reply. The server itself waits up to 4 seconds for its database."""
+_IDLE_CONNECTIONS_MAX = 8
+_ERRORS = {"unavailable": StoreUnavailable, "rejected": StoreRejected, "misconfigured": StoreMisconfigured}
+_decode_reply = msgspec.msgpack.Decoder(calls.Reply).decode
+
+
+class RemoteStore(BaseAdapter):
+    """A session with the server, and a pool of connections so that no call waits for another."""
+
+    name: ClassVar[str]
+    default_port: ClassVar[int]
+    connection_class: ClassVar[type[calls.Connection]]
+
+    def __init__(self, url: str, options: Mapping[str, Any]) -> None:
+        super().__init__(url, options)
+        self._address = calls.parse_address(url, self.default_port)
+        self._store_id = f"{self.name}://{self._address.location}/{self._address.store}"
+        self._durability = options.get("durability", "process")
+        self._new_session()
+
+    def _new_session(self) -> None:
+        lease_s, keep_s = parse_seconds_option(self.options, ("lease_s",), 6.0), self.options.get("dead_expires_s")
+        self._session = calls.Session(uuid.uuid4().hex, self._address.store, lease_s, self._durability, keep_s)
+        self._idle: list[calls.Connection] = []
+
+    def _after_fork(self) -> None:
+        super()._after_fork()
+        self._new_session()
+
+    def _connect(self) -> None:
+        try:
+            self._request("ping", ())
+        except BaseException:
+            self._disconnect()
+            raise
+
+    def _disconnect(self) -> None:
+        with suppress(IndexError):
+            while True:
+                self._idle.pop().close()
+
+    def _connection(self) -> calls.Connection:
+        with suppress(IndexError):
+            while not (connection := self._idle.pop()).is_usable():
+                connection.close()
+            return connection
+        return self.connection_class(self._address, self.timeout_s)
+
+    def _request(self, method: str, arguments: tuple[Any, ...]) -> Any:
+        try:
+            request = calls.Request(calls.VERSION, self._session, method, calls.to_raw(arguments))
+        except (TypeError, ValueError, OverflowError) as exc:
+            raise StoreRejected(f"the arguments of {method} cannot be sent: {exc}") from exc
+        connection = self._connection()
+        try:
+            reply = _decode_reply(connection.call(msgspec.msgpack.encode(request), self.timeout_s + _REPLY_S))
+        except BaseException:
+            connection.close()
+            raise
+        if len(self._idle) < _IDLE_CONNECTIONS_MAX and (self._is_open or method == "ping"):
+            self._idle.append(connection)
+        else:
+            connection.close()
+        if reply.failure is not None:
+            raise _ERRORS[reply.failure](f"{mask_url(self.url)}: {msgspec.msgpack.decode(reply.value)}")
+        return calls.signature_of(method).decode_result(reply.value)
+
+    def _call(self, method: str, *arguments: Any) -> Any:
+        with self._calling():
+            return self._request(method, arguments)
+
+    def _wait(self, call: Callable[[float], Sequence[T]], wait_s: float, has_ended: Callable[[], bool]) -> Sequence[T]:
+        """Repeat a call, which takes its wait in seconds, until it returns something."""
+        deadline = time.monotonic() + wait_s
+        while True:
+            got = call(min(max(0.0, deadline - time.monotonic()), calls.WAIT_S_MAX))
+            if got or time.monotonic() >= deadline or has_ended() or not self._is_open:
+                return got
+
+
+class RemoteBroker(RemoteStore):
+    """Implements `Broker`, `BrokerAdmin`, `Bus`, `Running` and `Swept` with the guarantees of the SQLite broker."""
+
+    def __init__(self, url: str, options: Mapping[str, Any]) -> None:
+        super().__init__(url, options)
+        self.facts = BrokerFacts(
+            name=self.name,
+            lease="timed",
+            durability=self._durability,
+            shared=True,
+            ordered=True,
+            priorities=10,
+            delays=True,
+            batch_is_atomic=True,
+            atomic_commit=True,
+            claims_in_settle=True,
+            counts_crashes=True,
+            cancels=True,
+            store_id=self._store_id,
+        )
+
+    def _new_session(self) -> None:
+        super()._new_session()
+        self._lock = threading.Lock()
+        self._held: set[Receipt] = set()
+        """The claims that this object has received and not settled."""
+        self._claiming: set[object] = set()
+        """The calls in progress that may return claims."""
+        self._unknown: set[Receipt] = set()
+        self._awaited: set[object] = set()
+        """Claims that the server listed but were not received, and the calls that may still bring them."""
+
+    @contextmanager
+    def _receiving(self) -> Iterator[None]:
+        token = object()
+        with self._lock:
+            self._claiming.add(token)
+        try:
+            yield
+        finally:
+            with self._lock:
+                self._claiming.discard(token)
+
+    def _hold(self, deliveries: Sequence[Delivery]) -> Sequence[Delivery]:
+        with self._lock:
+            self._held.update(each.receipt for each in deliveries)
+        return deliveries
+
+    def publish(self, messages: Sequence[Message]) -> None:
+        for message in messages:
+            validate_message(message)
+        self._call("publish", list(messages))
+
+    def take(self, queues: Sequence[str], limit: int, wait_s: float) -> Sequence[Delivery]:
+        def take_once(wait_s: float) -> Sequence[Delivery]:
+            with self._receiving():
+                return self._hold(self._call("take", list(queues), limit, wait_s))
+
+        return self._wait(take_once, wait_s, lambda: False)
+
+    def settle(self, settlements: Sequence[Settlement], then_take: Claim | None = None) -> Settled:
+        with self._receiving():
+            settled: Settled = self._call("settle", [_for_sending(each) for each in settlements], then_take)
+            self._hold(settled.deliveries)
+        with self._lock:
+            self._held.difference_update(each.receipt for each in settlements)
+        return settled
+
+    def extend(self, receipts: Sequence[Receipt], lease_s: float) -> Sequence[Receipt]:
+        """Renew the lease, and release the claims whose reply was lost: the lease would keep them for ever."""
+        with self._lock:
+            held_before = set(self._held)
+        claims = set(self._call("renew", lease_s))
+        with self._lock:
+            self._held -= held_before - claims
+            unknown, strays = claims - self._held, set[Receipt]()
+            if not self._awaited & self._claiming:
+                strays = self._unknown & unknown
+                self._unknown, self._awaited = unknown, set(self._claiming)
+        if strays:
+            self._call("settle", [Settlement(receipt, Release()) for receipt in sorted(strays)], None)
+        return [receipt for receipt in receipts if receipt not in claims]
+
+    def note_running(self, keys: Sequence[int]) -> None:
+        self._call("note_running", list(keys))
+
+    def sweep(self) -> int:
+        return cast("int", self._call("sweep"))
+
+    def depth(self, queues: Sequence[str] = ()) -> Sequence[Depth]:
+        return list(self._call("depth", list(queues)))
+
+    def peek(self, queue: str, limit: int, state: WaitingState | None = None) -> Sequence[Waiting]:
+        return list(self._call("peek", queue, limit, state))
+
+    def purge(self, queue: str) -> int:
+        return cast("int", self._call("purge", queue))
+
+    def dead(self, queue: str | None, limit: int) -> Sequence[DeadLetter]:
+        return list(self._call("dead", queue, limit))
+
+    def revive(self, ids: Sequence[str] = (), *, parked_tasks: Sequence[str] = ()) -> int:
+        return cast("int", self._call("revive", list(ids), list(parked_tasks)))
+
+    def drop(self, ids: Sequence[str]) -> int:
+        return cast("int", self._call("drop", list(ids)))
+
+    def pause(self, queue: str, paused: bool) -> None:
+        self._call("pause", queue, paused)
+
+    def cancel(self, ids: Sequence[str], keep_s: float = 86400.0) -> None:
+        self._call("cancel", list(ids), keep_s)
+
+    def publish_topic(self, topic: str, data: bytes) -> None:
+        """Send `data` to the subscribers. They are not counted, because the server notices a dead one only later."""
+        self._call("broadcast", topic, data)
+
+    def subscribe(self, topics: Sequence[str]) -> RemoteSubscription:
+        return RemoteSubscription(self, topics)
+
+
+def _for_sending(settlement: Settlement) -> Settlement:
+    """Drop the fields that brokers ignore, and make the reason of a dead letter valid UTF-8."""
+    verdict = settlement.verdict
+    if isinstance(verdict, Bury):
+        verdict = replace(verdict, reason=verdict.reason.encode(errors="backslashreplace").decode())
+    return Settlement(settlement.receipt, verdict, settlement.records, settlement.follow_ups)
+
+
+class RemoteSubscription:
+    """A subscription that the server keeps while this object calls `receive` at least once per minute."""
+
+    def __init__(self, broker: RemoteBroker, topics: Sequence[str]) -> None:
+        self._call, self._wait = broker._call, broker._wait  # noqa: SLF001 - a part of the broker
+        self._name, self._topics = uuid.uuid4().hex, list(topics)
+        self._is_closed = False
+        self._call("subscribe", self._name, self._topics)
+
+    def receive(self, wait_s: float) -> Sequence[tuple[str, bytes]]:
+        def receive_once(wait_s: float) -> Sequence[tuple[str, bytes]]:
+            return [] if self._is_closed else self._call("receive", self._name, self._topics, wait_s)
+
+        return self._wait(receive_once, wait_s, lambda: self._is_closed)
+
+    def close(self) -> None:
+        if not self._is_closed:
+            self._is_closed = True
+            with suppress(*STORE_ERRORS):  # it expires
+                self._call("unsubscribe", self._name)
+
+
+class RemoteBackend(RemoteStore):
+    """Implements `Backend`, `Joins` and `KvAtomic`. Clients poll for results."""
+
+    def __init__(self, url: str, options: Mapping[str, Any]) -> None:
+        super().__init__(url, options)
+        self.facts = BackendFacts(
+            self.name, shared=True, durability=self._durability, expires=True, pushes=False, store_id=self._store_id
+        )
+
+    def write(self, records: Sequence[Record]) -> None:
+        self._call("write", list(records))
+
+    def read(self, ids: Sequence[str]) -> Sequence[Record | None]:
+        return list(self._call("read", list(ids)))
+
+    def forget(self, ids: Sequence[str]) -> None:
+        self._call("forget", list(ids))
+
+    def expect(self, headers: Sequence[Header]) -> None:
+        self._call("expect", list(headers))
+
+    def enlarge(self, group_id: str, task_id: str, expires_s: float | None) -> None:
+        self._call("enlarge", group_id, task_id, expires_s)
+
+    def join(self, part: Part) -> Whole | None:
+        return cast("Whole | None", self._call("join", part))
+
+    def get_many(self, keys: Sequence[str]) -> Sequence[bytes | None]:
+        return list(self._call("get_many", list(keys)))
+
+    def set(self, key: str, value: bytes, ttl_s: float | None) -> None:
+        check_entry(key, value, ttl_s)
+        self._call("set", key, value, ttl_s)
+
+    def delete_many(self, keys: Sequence[str]) -> None:
+        self._call("delete_many", list(keys))
+
+    def scan(self, prefix: str) -> Iterator[str]:
+        yield from self._call("keys", prefix)
+
+    def add_if_absent(self, key: str, value: bytes, ttl_s: float | None) -> bool:
+        check_entry(key, value, ttl_s)
+        return bool(self._call("add_if_absent", key, value, ttl_s))
+
+    def incr(self, key: str, by: int, ttl_s: float | None) -> int:
+        return cast("int", self._call("incr", key, by, ttl_s))
+
+    def compare_and_set(self, key: str, old: bytes | None, new: bytes | None, ttl_s: float | None) -> bool:
+        check_swap(key, new, ttl_s)
+        return bool(self._call("compare_and_set", key, old, new, ttl_s))

@@ -1,0 +1,62 @@
+"""The SQLite broker as ``celeriac serve`` uses it: a lease owner in another process, whose lease outlives the server."""
+
+from __future__ import annotations
+
+import json
+import sqlite3
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from celeriac.adapters.sqlite import kv
+from celeriac.adapters.sqlite.broker import SqliteBroker
+from celeriac.adapters.sqlite.leases import BOOT_ID, lease_now
+from celeriac.adapters.sqlite.sweep import running_key
+from celeriac.model.message import Receipt
+
+_PREFIX = "session-"
+_RUNNING_S = 30 * 86400.0
+
+
+class ServedBroker(SqliteBroker):
+    """A broker that holds the claims of one client. Implements `Running`.
+
+    Args:
+        url: A ``sqlite:///`` URL.
+        options: Those of `SqliteBroker`, and ``session``. Brokers with the same session are the same lease owner.
+    """
+
+    def __init__(self, url: str, options: Mapping[str, Any]) -> None:
+        super().__init__(url, {name: value for name, value in options.items() if value is not None})
+        self._owner.oid = _PREFIX + options["session"]
+
+    def open(self) -> None:
+        """Open the file, and take over the claims that the session has there."""
+        super().open()
+        query = "select ifnull(max(id), 0) from node where oid=?"
+        (self._owner.node,) = self._store.main.read(lambda conn: conn.execute(query, (self._owner.oid,)).fetchone())
+
+    def renew(self, lease_s: float) -> Sequence[Receipt]:
+        """Renew the lease and return all claims of the session."""
+        self._check_open()
+        return [Receipt(*claim) for claim in self._store.renew(self._owner, lease_s)]
+
+    def note_running(self, keys: Sequence[int]) -> None:
+        """Record which messages count a crash if the lease ends."""
+
+        def work(conn: sqlite3.Connection) -> None:
+            if keys:
+                kv.put(conn, running_key(self._owner.node), json.dumps(keys).encode(), _RUNNING_S)
+            else:
+                kv.delete_many(conn, [running_key(self._owner.node)])
+
+        self._check_open()
+        self._store.main.write(work)
+
+    def prolong_sessions(self, lease_s: float) -> None:
+        """Restart the leases of all sessions, which could not renew them while the server was down."""
+        update = (
+            "update node set boot_id=:boot, lease_until=:until "
+            "where oid like :sessions and (boot_id<>:boot or lease_until<:until)"
+        )
+        values = {"boot": BOOT_ID, "until": lease_now() + lease_s, "sessions": f"{_PREFIX}%"}
+        self._store.main.write(lambda conn: conn.execute(update, values).rowcount)
