@@ -22,9 +22,12 @@ from adapters import harness
 from servers import catalog
 
 
-def requests_so_far():
+def requests_so_far(system):
+    if system.server != "moto":
+        return 0
     logs = Path(tempfile.gettempdir()).glob("celeriac-moto-*/server.log")
-    return sum(log.read_text().count("POST /") for log in logs)
+    address = f"127.0.0.1:{catalog.port_of('moto')}"
+    return sum(text.count("POST /") for text in map(Path.read_text, logs) if address in text)
 
 
 def measure(system, library, tasks, more):
@@ -37,7 +40,7 @@ def measure(system, library, tasks, more):
         stage = harness.Stage(Path(folder), settings, stack)
         with stage.app.batch():
             results = [stage.task("add", number, 1).delay() for number in range(tasks)]
-        before = requests_so_far()
+        before = requests_so_far(system)
         python = harness.celery_python() if library == "celery" else sys.executable
         worker = subprocess.Popen(
             [python, "-m", library, "-A", "jobs", "worker", "-c", "2"],
@@ -46,10 +49,10 @@ def measure(system, library, tasks, more):
             stdout=subprocess.DEVNULL,
         )
         stack.callback(harness.kill, worker)
-        results[0].get(20, interval=0.005)
+        results[0].get(60, interval=0.005)
         began = time.monotonic()
         results[-1].get(200, interval=0.02)
-        return tasks / (time.monotonic() - began), (requests_so_far() - before) / tasks
+        return tasks / (time.monotonic() - began), (requests_so_far(system) - before) / tasks
 
 
 def main():

@@ -23,7 +23,7 @@ SYSTEM = harness.System(
     settings,
     server="azurite",
     driver="azure.storage.blob",
-    skips=limits.EXPIRES_BY_CLEANUP | {"closing_releases": "some descriptors outlive close()"},
+    skips=limits.EXPIRES_BY_CLEANUP,
 )
 globals().update(harness.tests_of(SYSTEM))
 

@@ -14,9 +14,7 @@ def settings(place):
     }
 
 
-SYSTEM = harness.System(
-    "Cassandra", "store", settings, server="cassandra", driver="cassandra", no_celery="the table is not Celery's"
-)
+SYSTEM = harness.System("Cassandra", "store", settings, server="cassandra", driver="cassandra")
 globals().update(harness.tests_of(SYSTEM))
 
 if SYSTEM.has_driver():

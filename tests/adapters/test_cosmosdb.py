@@ -15,6 +15,5 @@ SYSTEM = harness.System(
     server="cosmosdb",
     driver="azure.cosmos",
     no_celery="Celery's driver, pydocumentdb, does not work with the emulator",
-    skips={"closing_releases": "some threads outlive close()"},
 )
 globals().update(harness.tests_of(SYSTEM))

@@ -1,3 +1,6 @@
+import functools
+from contextlib import closing, suppress
+
 import pytest
 
 from adapters import harness, limits
@@ -8,18 +11,21 @@ def settings(place):
     return {
         "result_backend": "s3://",
         "s3_endpoint_url": f"http://127.0.0.1:{place.port}",
-        "s3_bucket": place.name,
-        "s3_base_path": "results/",
+        "s3_bucket": "results",
+        "s3_base_path": f"{place.name}/",
         "s3_region": "us-east-1",
         "s3_access_key_id": "minioadmin",
         "s3_secret_access_key": "minioadmin",
     }
 
 
-def prepare(place):
+@functools.cache
+def create_bucket(port):
     boto3 = pytest.importorskip("boto3")
     keys = {"aws_access_key_id": "minioadmin", "aws_secret_access_key": "minioadmin"}
-    boto3.client("s3", endpoint_url=f"http://127.0.0.1:{place.port}", **keys).create_bucket(Bucket=place.name)
+    client = boto3.client("s3", endpoint_url=f"http://127.0.0.1:{port}", **keys)
+    with closing(client), suppress(client.exceptions.BucketAlreadyOwnedByYou):
+        client.create_bucket(Bucket="results")
 
 
 SYSTEM = harness.System(
@@ -28,7 +34,7 @@ SYSTEM = harness.System(
     settings,
     server="minio",
     driver="boto3",
-    prepare=prepare,
+    prepare=lambda place: create_bucket(place.port),
     tested_on="compatible server (MinIO)",
     skips=limits.EXPIRES_BY_CLEANUP,
 )

@@ -8,6 +8,7 @@ from contextlib import suppress
 from typing import Any
 
 from azure.core import MatchConditions, exceptions  # pyright: ignore[reportMissingImports]
+from azure.core.pipeline.transport import RequestsTransport  # pyright: ignore[reportMissingImports]
 from azure.storage.blob import ContainerClient  # pyright: ignore[reportMissingImports]
 
 from celeriac.adapters.base.errors import StoreMisconfigured
@@ -35,6 +36,7 @@ class AzureBlobBackend(AtomicKeyValueBackend):
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
         super().__init__(url, options)
         self.prefix = options.get("azureblockblob_base_path", "") + self.prefix
+        self._transport: Any = None
         self._client = self._new_client()
         store_id = f"azureblockblob://{self._client.url.partition('?')[0]}/{self.prefix}"
         self.facts = BackendFacts(
@@ -44,6 +46,11 @@ class AzureBlobBackend(AtomicKeyValueBackend):
     def _new_client(self) -> Any:
         container = self.options.get("azureblockblob_container_name", "celery")
         given = {name: self.options[setting] for name, setting in _CLIENT_OPTIONS.items() if setting in self.options}
+        timeouts = {
+            "connection_timeout": given.get("connection_timeout", 20),
+            "read_timeout": given.get("read_timeout", 60),
+        }
+        given["transport"] = self._transport = RequestsTransport(**timeouts)
         target = self.url.partition("://")[2]
         credential, _, account_url = target.partition("@")
         try:
@@ -64,6 +71,11 @@ class AzureBlobBackend(AtomicKeyValueBackend):
                     self._client.create_container()
 
     def _disconnect(self) -> None:
+        # Closing the client only drops its pools. Those that a traceback refers to stay open until garbage collection.
+        for adapter in self._transport.session.adapters.values():
+            pools = adapter.poolmanager.pools
+            for key in pools.keys():  # noqa: SIM118 - this container cannot be iterated
+                pools[key].close()
         self._client.close()
 
     def _translate(self, exc: Exception) -> type[CeleriacError]:

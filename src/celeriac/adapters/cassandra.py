@@ -1,15 +1,20 @@
 """The Cassandra result backend: ``cassandra://`` with the ``cassandra_*`` settings, on cassandra-driver.
 
-Celery's table has a row for each state of a task, so no conditional write can protect a SUCCESS, and it has no place
-for groups. Results are therefore kept in a table of keys and values beside it, ``TABLE_celeriac``.
+Results are read from and written to Celery's table. That has a row for each state of a task, so no conditional write can
+protect a SUCCESS, and it has no place for groups, chords or extended fields. A table of keys and values beside it,
+``TABLE_celeriac``, holds those and decides which state is current. Its version of a value starts with the time in
+milliseconds that the copy in Celery's table has as ``date_done``. A later row there was written by Celery.
 """
 
 from __future__ import annotations
 
 import math
 import re
+import time
 import uuid
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from datetime import datetime, timedelta, timezone
 from typing import Any
 
 import cassandra  # pyright: ignore[reportMissingImports]
@@ -19,24 +24,53 @@ from cassandra.query import SimpleStatement  # pyright: ignore[reportMissingImpo
 
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreUnavailable
 from celeriac.adapters.base.key_value import AtomicKeyValueBackend, Stored
+from celeriac.adapters.base.records import record_of
 from celeriac.model.errors import CeleriacError
 from celeriac.model.facts import BackendFacts
+from celeriac.model.message import Record
+from celeriac.model.states import FAILURE, READY_STATES, SUCCESS
+from celeriac.wire.records import COMPRESSED_MARK, SAVED_GROUP, decompress_record
+from celeriac.wire.serialization.registry import find_serializer
+from celeriac.wire.serialization.serializers import JSON
 
 _TTL_S_MAX = 10 * 365 * 86400
 """Before version 5, Cassandra refuses an expiry after January 2038. A longer lifetime is stored as unlimited."""
 _VALUE_BYTES_MAX = 7 * 1024 * 1024
 """A request has at most 16 MiB by default, and values are sent in hexadecimal."""
+_EPOCH = datetime(1970, 1, 1, tzinfo=timezone.utc)
+_BLOBS = ("result", "traceback", "children")
+_TABLES = (
+    "{keys} (id text PRIMARY KEY, value blob, version text)",
+    (
+        "{tasks} (task_id text, status text, result blob, date_done timestamp, traceback blob, children blob, "
+        "PRIMARY KEY ((task_id), date_done)) WITH CLUSTERING ORDER BY (date_done DESC)"
+    ),
+)
+
+
+def _done_at(row: Any) -> datetime:
+    done_at: datetime = row.date_done
+    return done_at.replace(tzinfo=timezone.utc)
+
+
+def _row_ms(row: Any) -> int:
+    return round((_done_at(row) - _EPOCH) / timedelta(milliseconds=1))
+
+
+def _version_ms(version: str | None) -> int:
+    return int(version.partition("-")[0]) if version else 0
 
 
 class CassandraBackend(AtomicKeyValueBackend):
-    """Results in an existing keyspace. Every write is a lightweight transaction, as mixing in others is unsafe."""
+    """Results in an existing keyspace. Keys are only written by lightweight transactions; a mix is unsafe."""
 
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
         super().__init__(url, options)
         for name in ("cassandra_keyspace", "cassandra_table"):
             if not re.fullmatch(r"[A-Za-z]\w*", str(options.get(name, "")), re.ASCII):
                 raise StoreMisconfigured(f"{name} must be set to a name of letters, digits and underscores")
-        self._table = f"{options['cassandra_keyspace']}.{options['cassandra_table']}_celeriac"
+        self._table = f"{options['cassandra_keyspace']}.{options['cassandra_table']}"
+        self._serializer = find_serializer(self.formats.written) or JSON
         servers, bundle = options.get("cassandra_servers"), options.get("cassandra_secure_bundle_path")
         if bool(servers) == bool(bundle):
             raise StoreMisconfigured("set either cassandra_servers or cassandra_secure_bundle_path")
@@ -73,8 +107,10 @@ class CassandraBackend(AtomicKeyValueBackend):
             self._session = cluster.connect()
             try:
                 self._get("celeriac-probe")
+                self._last_row("celeriac-probe")
             except cassandra.InvalidRequest:
-                self._run("CREATE TABLE IF NOT EXISTS {} (id text PRIMARY KEY, value blob, version text)")
+                for table in _TABLES:
+                    self._run(f"CREATE TABLE IF NOT EXISTS {table}")
         except Exception:
             cluster.shutdown()
             raise
@@ -89,10 +125,85 @@ class CassandraBackend(AtomicKeyValueBackend):
 
     def _run(self, query: str, *values: Any) -> Any:
         level = self._reads if query.startswith("SELECT") else self._writes
-        return self._session.execute(SimpleStatement(query.format(self._table), consistency_level=level), values)
+        query = query.format(tasks=self._table, keys=f"{self._table}_celeriac")
+        return self._session.execute(SimpleStatement(query, consistency_level=level), values)
+
+    # ---------------------------------------------------------------- Celery's table
+
+    def _last_row(self, task_id: str) -> Any:
+        if task_id.startswith(SAVED_GROUP):
+            return None
+        query = "SELECT status, result, date_done, traceback, children FROM {tasks} WHERE task_id = %s LIMIT 1"
+        return self._run(query, task_id).one()
+
+    def _write(self, record: Record) -> None:
+        with self._calling():
+            last = self._last_row(record.id)
+            if last is not None and last.status == SUCCESS:
+                return
+            super()._write(record)
+            if record.id.startswith(SAVED_GROUP):
+                return
+            # Copy the state that won. This also completes an earlier write that was interrupted here.
+            query = "SELECT value, version, TTL(version) AS ttl FROM {keys} WHERE id = %s"
+            current = self._run(query, self._record_key(record.id)).one()
+            if current is None:
+                return
+            record, at_ms = record_of(record.id, bytes(current.value), self.formats), _version_ms(current.version)
+            query = (
+                "INSERT INTO {tasks} (task_id, status, result, traceback, children, date_done) "
+                "VALUES (%s, %s, %s, %s, %s, %s) USING TTL %s"
+            )
+            ttl = 0 if current.ttl is None else max(1, current.ttl)
+            self._run(query, record.id, record.state, *self._blobs(record), at_ms, ttl)
+            if last is not None:
+                # An older row would reappear if it outlived this one, and a worker's clock may be ahead of ours.
+                self._run("DELETE FROM {tasks} WHERE task_id = %s AND date_done < %s", record.id, at_ms)
+                if _row_ms(last) > at_ms:
+                    self._run("DELETE FROM {tasks} WHERE task_id = %s AND date_done = %s", record.id, _row_ms(last))
+
+    def _loads(self, data: bytes) -> Any:
+        return self._serializer.loads(decompress_record(data) if data.startswith(COMPRESSED_MARK) else data)
+
+    def _blobs(self, record: Record) -> list[bytes]:
+        """Return the serialized columns. Celery reads None for a record of another serializer."""
+        with suppress(CeleriacError, AttributeError):
+            if record.content_type == self._serializer.content_type:
+                meta = self._loads(record.payload)
+                return [self._serializer.dumps(meta.get(name)) for name in _BLOBS]
+        return [self._serializer.dumps(None)] * len(_BLOBS)
+
+    def read(self, ids: Sequence[str]) -> Sequence[Record | None]:
+        """Return the records in the order of `ids`, with None for unknown or expired ones."""
+        with self._calling():
+            return [self._read(task_id) for task_id in ids]
+
+    def _read(self, task_id: str) -> Record | None:
+        # In this order, a row that Celeriac has copied is never newer than the value that is read.
+        row, stored = self._last_row(task_id), self._get(self._record_key(task_id))
+        own = self._record(task_id, stored)
+        if row is None or (own is not None and own.state == SUCCESS):
+            return own
+        if stored is not None and row.status != SUCCESS and _row_ms(row) <= _version_ms(stored.version):
+            return own
+        try:
+            meta = {"status": row.status} | {name: self._loads(bytes(getattr(row, name) or b"")) for name in _BLOBS}
+            meta |= {"task_id": task_id, "date_done": _done_at(row).isoformat() if row.status in READY_STATES else None}
+            return Record(task_id, row.status, self._serializer.dumps(meta), content_type=self._serializer.content_type)
+        except CeleriacError:
+            return Record(task_id, FAILURE, b"")  # decoding it reports the problem, so that callers stop waiting
+
+    def forget(self, ids: Sequence[str]) -> None:
+        """Delete records; unknown ids are ignored."""
+        with self._calling():
+            for task_id in ids:
+                self._run("DELETE FROM {tasks} WHERE task_id = %s", task_id)
+        super().forget(ids)
+
+    # ---------------------------------------------------------------- keys
 
     def _get(self, key: str) -> Stored | None:
-        row = self._run("SELECT value, version FROM {} WHERE id = %s", key).one()
+        row = self._run("SELECT value, version FROM {keys} WHERE id = %s", key).one()
         return None if row is None else Stored(bytes(row.value), row.version)
 
     def _set(self, key: str, value: bytes, ttl_s: float | None) -> None:
@@ -101,10 +212,11 @@ class CassandraBackend(AtomicKeyValueBackend):
     def _set_if(self, key: str, value: bytes, ttl_s: float | None, version: Any) -> bool:
         if key.startswith(f"{self.prefix}celery-"):
             ttl_s = self.options.get("cassandra_entry_ttl") or ttl_s
-        ttl, new = 0 if ttl_s is None or ttl_s > _TTL_S_MAX else math.ceil(ttl_s) + 1, uuid.uuid4().hex
+        ttl = 0 if ttl_s is None or ttl_s > _TTL_S_MAX else math.ceil(ttl_s) + 1
+        new = f"{max(time.time_ns() // 10**6, _version_ms(version) + 1)}-{uuid.uuid4().hex}"
         # An INSERT would leave a row marker with a lifetime of its own. "IF version = NULL" matches a missing row.
-        query = "UPDATE {} USING TTL %s SET value = %s, version = %s WHERE id = %s IF version = %s"
+        query = "UPDATE {keys} USING TTL %s SET value = %s, version = %s WHERE id = %s IF version = %s"
         return bool(self._run(query, ttl, value, new, key, version).was_applied)
 
     def _delete(self, key: str) -> None:
-        self._run("DELETE FROM {} WHERE id = %s IF EXISTS", key)
+        self._run("DELETE FROM {keys} WHERE id = %s IF EXISTS", key)

@@ -76,6 +76,11 @@ class CosmosBackend(AtomicKeyValueBackend):
         self._items = database.get_container_client(self._name)
 
     def _disconnect(self) -> None:
+        # The client's close() leaves the threads of its health checks running, and it has no public way to stop them.
+        with suppress(AttributeError):
+            endpoints = self._client.client_connection._global_endpoint_manager  # noqa: SLF001
+            endpoints._refresh_thread.join(self.timeout_s)  # noqa: SLF001
+            endpoints.executor.shutdown(wait=False)
         self._client.close()
 
     def _translate(self, exc: Exception) -> type[CeleriacError]:

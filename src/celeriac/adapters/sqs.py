@@ -16,10 +16,10 @@ import uuid
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
-import boto3  # pyright: ignore[reportMissingImports]
 from botocore import exceptions  # pyright: ignore[reportMissingImports]
 from botocore.config import Config  # pyright: ignore[reportMissingImports]
 
+from celeriac.adapters.base.aws import error_code, make_session
 from celeriac.adapters.base.dead_letters import DEAD_QUEUE, PARKED_QUEUE
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected, StoreUnavailable
 from celeriac.adapters.base.queues import QueueItem, Received, Traits
@@ -31,6 +31,7 @@ from celeriac.model.urls import parse_url
 _BYTES_MAX = 1024 * 1024
 """The limit of one message, and of all messages in a batch."""
 _BATCH = 10
+_RECEIVE_S_MAX = 1.0
 _RETENTION_S = 14 * 86400
 _TRAITS = Traits("sqs", "replicas", delay_max_s=900.0, message_bytes_max=_BYTES_MAX, long_polls=True, poll_s=1.0)
 _MISCONFIGURED = re.compile(
@@ -40,10 +41,6 @@ _REJECTED = re.compile(r"InvalidParameterValue|InvalidMessageContents|BatchReque
 _NO_QUEUE = re.compile(r"NonExistentQueue|QueueDoesNotExist")
 _NOT_ALLOWED = re.compile("[\x00-\x08\x0b\x0c\x0e-\x1f\ufffe\uffff]")
 _COUNTS = ("ApproximateNumberOfMessages", "ApproximateNumberOfMessagesDelayed", "ApproximateNumberOfMessagesNotVisible")
-
-
-def _code(exc: Exception) -> str:
-    return str(getattr(exc, "response", {}).get("Error", {}).get("Code", ""))
 
 
 class SqsBroker(SimpleBroker):
@@ -60,7 +57,7 @@ class SqsBroker(SimpleBroker):
             port, is_secure = parsed.port or options.get("port"), options.get("is_secure")
             scheme = "https" if is_secure or (is_secure is None and port in {None, 443}) else "http"
             self._endpoint = f"{scheme}://{parsed.host}{f':{port}' if port else ''}"
-        self._region = options.get("region") or boto3.Session().region_name or "us-east-1"
+        self._region = options.get("region") or make_session().region_name or "us-east-1"
         self._prefix = str(options.get("queue_name_prefix") or "")
         self._predefined: Mapping[str, Mapping[str, Any]] = options.get("predefined_queues") or {}
         self._urls: dict[str, str] = {}
@@ -80,11 +77,11 @@ class SqsBroker(SimpleBroker):
     def _translate(self, exc: Exception) -> type[CeleriacError]:
         if isinstance(exc, (exceptions.NoCredentialsError, exceptions.PartialCredentialsError)):
             return StoreMisconfigured
-        if _NO_QUEUE.search(_code(exc)):
+        if _NO_QUEUE.search(error_code(exc)):
             self._urls.clear()  # it was deleted, so the retry creates it
-        if _MISCONFIGURED.search(_code(exc)):
+        if _MISCONFIGURED.search(error_code(exc)):
             return StoreMisconfigured
-        return StoreRejected if _REJECTED.search(_code(exc)) else StoreUnavailable
+        return StoreRejected if _REJECTED.search(error_code(exc)) else StoreUnavailable
 
     def notices(self) -> Sequence[str]:
         """Return the notices to log when a worker starts."""
@@ -122,13 +119,18 @@ class SqsBroker(SimpleBroker):
         """Return a client, and the monotonic time at which it needs new credentials."""
         limits = {"connect_timeout": self.timeout_s, "read_timeout": self.timeout_s + 5}
         config = Config(**{**limits, "retries": {"max_attempts": 1}, **self.options.get("client-config", {})})
-        session, until = boto3.Session(region_name=region, **keys), math.inf
+        session, until = make_session(region_name=region, **keys), math.inf
         if role := self.options.get("sts_role_arn"):
             life_s = int(self.options.get("sts_token_timeout", 900))
             until = time.monotonic() + life_s - max(60, self.options.get("sts_token_buffer_time", 0))
             sts = session.client("sts", config=config)
             got = sts.assume_role(RoleArn=role, RoleSessionName="Celery", DurationSeconds=life_s)["Credentials"]
-            session = boto3.Session(got["AccessKeyId"], got["SecretAccessKey"], got["SessionToken"], region)
+            session = make_session(
+                aws_access_key_id=got["AccessKeyId"],
+                aws_secret_access_key=got["SecretAccessKey"],
+                aws_session_token=got["SessionToken"],
+                region_name=region,
+            )
         return session.client("sqs", endpoint_url=self._endpoint, config=config), until
 
     def _find(self, queue: str) -> str | None:
@@ -139,7 +141,7 @@ class SqsBroker(SimpleBroker):
             try:
                 self._urls[queue] = self._client(queue).get_queue_url(QueueName=self._name(queue))["QueueUrl"]
             except exceptions.ClientError as exc:
-                if not _NO_QUEUE.search(_code(exc)):
+                if not _NO_QUEUE.search(error_code(exc)):
                     raise
         return self._urls.get(queue)
 
@@ -184,10 +186,22 @@ class SqsBroker(SimpleBroker):
                 raise error(f"SQS refused a message for {queue!r}: {failed['Code']}: {failed.get('Message', '')}")
 
     def _receive(self, queue: str, limit: int, lease_s: float, wait_s: float) -> Sequence[Received]:
+        # A worker takes a short answer to mean that the queue is empty, and then waits for one message at a time.
+        got = last = self._receive_batch(queue, min(limit, _BATCH), lease_s, wait_s)
+        until = time.monotonic() + min(_RECEIVE_S_MAX, lease_s / 4)
+        while len(last) == _BATCH and len(got) < limit and time.monotonic() < until:
+            try:
+                last = self._receive_batch(queue, min(limit - len(got), _BATCH), lease_s, 0.0)
+            except (exceptions.BotoCoreError, exceptions.ClientError):
+                break  # the others are claimed already; the next call raises the error
+            got = [*got, *last]
+        return got
+
+    def _receive_batch(self, queue: str, limit: int, lease_s: float, wait_s: float) -> list[Received]:
         # SQS waits in whole seconds. Even the shortest wait asks all its servers, whereas no wait asks only some.
         reply = self._client(queue).receive_message(
             QueueUrl=self._url(queue),
-            MaxNumberOfMessages=min(limit, _BATCH),
+            MaxNumberOfMessages=limit,
             VisibilityTimeout=math.ceil(lease_s),
             WaitTimeSeconds=round(wait_s),
             AttributeNames=["ApproximateReceiveCount"],

@@ -1,10 +1,12 @@
 """A stand-in for one Cassandra node: ``python cql.py PORT``.
 
-It speaks version 4 of the native protocol, and knows only the driver's first queries and the adapter's statements.
+It speaks version 4 of the native protocol, and knows only the driver's first queries and the statements of the adapter
+and of Celery. All keyspaces are one.
 """
 
 import asyncio
 import math
+import operator
 import re
 import struct
 import sys
@@ -12,7 +14,7 @@ import time
 from contextlib import suppress
 
 ERROR, READY, OPTIONS, SUPPORTED, QUERY, RESULT = 0, 2, 5, 6, 7, 8
-BLOB, BOOLEAN, UUID, TEXT, INET = 3, 4, 12, 13, 16
+BLOB, BOOLEAN, INT, TIMESTAMP, UUID, TEXT, INET = 3, 4, 9, 11, 12, 13, 16
 PROTOCOL_ERROR, SYNTAX_ERROR, INVALID = 0xA, 0x2000, 0x2200
 VOID = RESULT, struct.pack(">i", 1)
 NODE = {
@@ -25,6 +27,7 @@ NODE = {
     "schema_version": (UUID, b"s" * 16),
     "rpc_address": (INET, bytes([127, 0, 0, 1])),
 }
+COMPARE = {"<": operator.lt, "=": operator.eq}
 TABLES = {}
 
 
@@ -40,34 +43,85 @@ def rows(columns, count=1):
     """Return a result of one row or none. `columns` maps each name to its type and value."""
     head = struct.pack(">iii", 2, 1, len(columns)) + string("keyspace") + string("table")
     head += b"".join(string(name) + struct.pack(">H", kind) for name, (kind, _) in columns.items())
-    row = b"".join(struct.pack(">i", len(value)) + value for _, value in columns.values())
+    row = b"".join(
+        struct.pack(">i", -1 if value is None else len(value)) + (value or b"") for _, value in columns.values()
+    )
     return RESULT, head + struct.pack(">i", count) + row * count
 
 
-def execute(query):
-    if " FROM system." in query:
-        return rows(NODE, int("system.local" in query))
-    name = re.search(r"\w+\.\w+", query)[0]
-    if query.startswith("CREATE TABLE IF NOT EXISTS"):
-        TABLES.setdefault(name, {})
+def literals(text):
+    """Return the strings, blobs and numbers in a list of values."""
+    found = re.findall(r"'((?:[^']|'')*)'|(0x\w*)|(\d+)", text)
+    return [bytes.fromhex(blob[2:]) if blob else int(n) if n else s.replace("''", "'") for s, blob, n in found]
+
+
+def end_of(ttl):
+    """Return when a value expires. Cassandra counts whole seconds."""
+    return int(time.time()) + int(ttl) if int(ttl or 0) else math.inf
+
+
+def on_tasks(table, query):
+    """Run a statement on Celery's table, which maps a task id and a time to a row."""
+    if found := re.fullmatch(r"INSERT INTO \S+ \((.*?)\) VALUES \((.*)\)(?: USING TTL (\d+))?", query):
+        row = dict(zip(found[1].replace(" ", "").split(","), literals(found[2]), strict=True))
+        table.setdefault(row["task_id"], {})[row["date_done"]] = row | {"end": end_of(found[3])}
         return VOID
-    if name not in TABLES:
-        return error(INVALID, f"table {name} does not exist")
-    table, key = TABLES[name], re.search(r"WHERE id = '([^']*)'", query)[1]
+    where = r" FROM \S+ WHERE task_id ?= ?('(?:[^']|'')*')"
+    if found := re.fullmatch(rf"DELETE{where}(?: AND date_done ([<=]) (\d+))?", query):
+        states = table.get(literals(found[1])[0], {})
+        for at in [at for at in states if not found[2] or COMPARE[found[2]](at, int(found[3]))]:
+            del states[at]
+        return VOID
+    if found := re.fullmatch(rf"SELECT status, result, date_done, traceback, children{where} LIMIT 1", query):
+        states = table.get(literals(found[1])[0], {})
+        live = [states[at] for at in sorted(states) if states[at]["end"] > time.time()]
+        row = live[-1] if live else {}
+        columns = {
+            "status": (TEXT, row.get("status", "").encode()),
+            "result": (BLOB, row.get("result")),
+            "date_done": (TIMESTAMP, struct.pack(">q", row.get("date_done", 0))),
+            "traceback": (BLOB, row.get("traceback")),
+            "children": (BLOB, row.get("children")),
+        }
+        return rows(columns, len(live[-1:]))
+    return error(SYNTAX_ERROR, "unknown statement")
+
+
+def on_keys(table, query):
+    """Run a statement on the table of keys and values."""
+    key = re.search(r"WHERE id = '([^']*)'", query)[1]
     if key in table and table[key][2] <= time.time():
         del table[key]
-    value, version, _ = table.get(key, (b"", "", 0))
-    if query.startswith("SELECT value, version FROM"):
-        return rows({"value": (BLOB, value), "version": (TEXT, version.encode())}, int(key in table))
+    value, version, end = table.get(key, (b"", "", math.inf))
+    if query.startswith("SELECT value, version"):
+        columns = {"value": (BLOB, value), "version": (TEXT, version.encode())}
+        if "TTL(version) AS ttl" in query:
+            columns["ttl"] = INT, None if end == math.inf else struct.pack(">i", end - int(time.time()))
+        return rows(columns, int(key in table))
     if query.startswith("DELETE FROM"):
         return rows({"[applied]": (BOOLEAN, bytes([table.pop(key, None) is not None]))})
-    update = r"UPDATE \S+ USING TTL (\d+) SET value = 0x(\w*), version = '(\w+)' WHERE .* IF version = (?:NULL|'(\w+)')"
+    update = r"UPDATE \S+ USING TTL (\d+) SET value = 0x(\w*), version = '(\S+)' WHERE .* IF version = (?:NULL|'(\S+)')"
     if (found := re.fullmatch(update, query)) is None:
         return error(SYNTAX_ERROR, "unknown statement")
     is_applied = (found[4] or "") == version
     if is_applied:
-        table[key] = bytes.fromhex(found[2]), found[3], time.time() + (int(found[1]) or math.inf)
+        table[key] = bytes.fromhex(found[2]), found[3], end_of(found[1])
     return rows({"[applied]": (BOOLEAN, bytes([is_applied]))})
+
+
+def execute(query):
+    query = " ".join(query.split()).rstrip("; ")
+    if re.match(r"(?i)SELECT .*? FROM system", query):
+        return rows(NODE, int("system.local" in query))
+    if query.startswith("USE "):
+        return RESULT, struct.pack(">i", 3) + string(query[4:].strip('"'))
+    name = re.search(r"(?:FROM|INTO|UPDATE|TABLE(?: IF NOT EXISTS)?) (?:\w+\.)?(\w+)", query)[1]
+    if query.startswith("CREATE TABLE"):
+        TABLES.setdefault(name, {})
+        return VOID
+    if name not in TABLES:
+        return error(INVALID, f"table {name} does not exist")
+    return (on_keys if name.endswith("_celeriac") else on_tasks)(TABLES[name], query)
 
 
 def answer(version, operation, body):

@@ -42,7 +42,7 @@ class BaseAdapter:
         raise NotImplementedError
 
     def _disconnect(self) -> None:
-        """Release the client. Errors are ignored."""
+        """Release the client, also after `_connect` has failed. Errors are ignored."""
 
     def _translate(self, exc: Exception) -> type[CeleriacError]:
         """Classify a driver's exception as StoreUnavailable (the default), StoreRejected or StoreMisconfigured."""
@@ -52,7 +52,13 @@ class BaseAdapter:
         """Connect. Idempotent. Raises StoreUnavailable or StoreMisconfigured."""
         with self._opening, self._translating():
             if not self._is_connected:
-                self._connect()
+                try:
+                    self._connect()
+                except Exception:
+                    if not self._is_open:  # otherwise this is a forked child, and the client may be its parent's
+                        with suppress(Exception):
+                            self._disconnect()
+                    raise
             self._is_open = self._is_connected = True
 
     def close(self) -> None:

@@ -1,4 +1,4 @@
-"""The boto3 client and its errors, for the S3 and DynamoDB result backends."""
+"""The boto3 client and its errors, for the adapters of Amazon's services."""
 
 from __future__ import annotations
 
@@ -6,7 +6,8 @@ import re
 from typing import Any
 
 import boto3  # pyright: ignore[reportMissingImports]
-from botocore import exceptions  # pyright: ignore[reportMissingImports]
+import botocore.session  # pyright: ignore[reportMissingImports]
+from botocore import exceptions, loaders  # pyright: ignore[reportMissingImports]
 from botocore.config import Config  # pyright: ignore[reportMissingImports]
 
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected, StoreUnavailable
@@ -14,12 +15,22 @@ from celeriac.model.errors import CeleriacError
 
 _MISCONFIGURED = re.compile(r"AccessDenied|InvalidAccessKeyId|Signature|UnrecognizedClient|NoSuchBucket|NotImplemented")
 _REJECTED = re.compile(r"ValidationException|EntityTooLarge|KeyTooLong")
+_LOADER = loaders.create_loader()
+"""Caches the descriptions of the services. Parsing them takes most of the time of creating a client."""
+
+
+def make_session(**arguments: str | None) -> Any:
+    """Return a session, which is not thread-safe. boto3 finds the `arguments` that are None."""
+    core = botocore.session.get_session()
+    session = boto3.Session(botocore_session=core, **arguments)
+    core.register_component("data_loader", _LOADER)
+    return session
 
 
 def make_client(service: str, endpoint: str | None, timeout_s: float, **session: str | None) -> Any:
     """Return a thread-safe client. `session` holds arguments of `boto3.Session`, which finds those that are None."""
     config = Config(connect_timeout=timeout_s, read_timeout=timeout_s + 20, retries={"max_attempts": 1})
-    return boto3.Session(**session).client(service, endpoint_url=endpoint, config=config)
+    return make_session(**session).client(service, endpoint_url=endpoint, config=config)
 
 
 def error_code(exc: Exception) -> str:

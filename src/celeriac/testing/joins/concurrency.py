@@ -53,7 +53,7 @@ class JoinsConcurrencyTests(JoinsTestBase):
         self,
     ) -> None:
         self.needs(self.facts.shared, "is not shared")
-        for death in range(_DEATHS):
+        for death in range(_DEATHS - self.sized(_DEATHS, least=1), _DEATHS):
             groups = self.begin(f"{death}-")
             client = self.client().ready()
             client.ask("tell_on", groups, 0, _SIZE, 1)
