@@ -319,6 +319,7 @@ class StoreEndToEnd(EndToEnd):
                 running.task("sized", limit).delay().get(WAIT_S)
 
     def test_a_celery_client_reads_our_results_and_we_run_its_chord(self, mixed):
+        assert mixed.app.AsyncResult("none").state == "PENDING"  # creates tables, which a Celery client may expect
         mixed.worker()
         code = f"chord([add.s(1, 2), add.s(3, 4)], total.s()).delay().get({WAIT_S}, interval=0.05)"
         assert mixed.celery(code) == 10
