@@ -6,7 +6,9 @@
 from __future__ import annotations
 
 import os
+import signal
 import socket
+import threading
 from collections.abc import Callable, Iterable
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -21,6 +23,7 @@ if TYPE_CHECKING:
     from celeriac.app.base import Celeriac
     from celeriac.beat.program import EmbeddedBeat
     from celeriac.worker.config import WorkerConfig
+    from celeriac.worker.embedded import EmbeddedWorker
 
 _USUAL_OPTIONS = ("concurrency", "pool", "queues", "exclude_queues", "loglevel", "logfile", "prefetch_multiplier")
 """Keys that the `options` of `celeryd_init` always has."""
@@ -41,13 +44,18 @@ class AppWorker(WorkController):
 
     app: Celeriac
 
-    def __init__(self, app: Celeriac, include: Iterable[str] = (), **options: Any) -> None:
-        if include:
-            app.conf["include"] = (*app.conf["include"], *include)
+    def __init__(self, app: Celeriac, include: Iterable[str] | str = (), **options: Any) -> None:
         hostname = options.get("hostname") or f"celery@{socket.gethostname()}"
         super().__init__(app, hostname, {**dict.fromkeys(_USUAL_OPTIONS), **options})
         self.exitcode: int | None = None
         """The worker's exit code, or None until it has stopped."""
+        self._main_pid = 0
+        self._embedded: EmbeddedWorker | None = None
+        self._stop_signal: signal.Signals | None = None
+        """The last request to stop, which a worker that is still starting on another thread must not miss."""
+        self.on_before_init(**options)
+        if include:
+            self.setup_includes(include)
         app.load_tasks()  # task modules connect receivers too
         celeryd_init.send(self.hostname, instance=self, conf=app.conf, options=self.options)
         beat, filename, scheduler = (options.pop(name, None) for name in ("beat", "schedule_filename", "scheduler"))
@@ -59,17 +67,61 @@ class AppWorker(WorkController):
         own = {option.name for command in ("worker", "preload") for option in app.user_options[command]}
         self.config = app.worker_config(**{name: value for name, value in options.items() if name not in own})
         worker_init.send(self)
+        self.on_after_init(**options)
+
+    def on_before_init(self, **options: Any) -> None:
+        """Hook for subclasses: called before the task modules are imported."""
+
+    def on_after_init(self, **options: Any) -> None:
+        """Hook for subclasses: called when the worker has been created."""
+
+    def on_start(self) -> None:
+        """Hook for subclasses: called by `start`, before any process or thread of the worker exists."""
+
+    def on_stopped(self) -> None:
+        """Hook for subclasses: called by `start` after the worker has stopped."""
+
+    def setup_includes(self, includes: Iterable[str] | str) -> None:
+        """Add task modules, given as names or as one comma-separated string. Call this before `start`."""
+        names = includes.split(",") if isinstance(includes, str) else includes
+        self.app.conf["include"] = (*self.app.conf["include"], *names)
+
+    def setup_queues(self, include: Iterable[str] | str | None, exclude: Iterable[str] | str | None = None) -> None:
+        """Consume only from the queues `include`, and not from `exclude`. Call this before `start`."""
+        self.app.queue_selection.select(include)
+        self.app.queue_selection.deselect(exclude)
 
     def start(self, banner: Callable[[WorkerConfig], str] | None = None) -> None:
-        """Run tasks until stopped by a signal or by `stop`. Call it on the main thread, because it handles signals.
+        """Run tasks until stopped by a signal, `stop` or `terminate`.
+
+        On another thread than the main one, the worker cannot handle signals or fork safely. It then runs its tasks
+        on threads of this process, whichever pool was chosen, and leaves logging as it is.
 
         Args:
             banner: Returns the text to print once the worker is ready, given its final configuration.
         """
         from celeriac.worker.supervisor import run_worker  # imported lazily: producers do not need it
 
-        beat = None if self.beat is None else self.beat.running(self.config)
-        self.exitcode = run_worker(self, partial(self._after_logging_setup, banner), beat)
+        self.on_start()
+        if threading.current_thread() is threading.main_thread():
+            beat = None if self.beat is None else self.beat.running(self.config)
+            self._main_pid = os.getpid()
+            self.exitcode = (
+                0 if self._stop_signal else run_worker(self, partial(self._after_logging_setup, banner), beat)
+            )
+        else:
+            self.exitcode = self._run_embedded()
+        self.on_stopped()
+
+    def _run_embedded(self) -> int:
+        from celeriac.worker.embedded import EmbeddedWorker
+
+        if self.beat is not None:
+            raise ImproperlyConfigured("beat=True needs a worker that is started on the main thread")
+        embedded = self._embedded = EmbeddedWorker(self, self._after_logging_setup(None), self.concurrency)
+        if self._stop_signal is not None:
+            embedded.signal(self._stop_signal.name)
+        return embedded.run()
 
     def _after_logging_setup(self, banner: Callable[[WorkerConfig], str] | None) -> WorkerConfig:
         celeryd_after_setup.send(self.hostname, instance=self, conf=self.app.conf)
@@ -83,9 +135,24 @@ class AppWorker(WorkController):
 
     def stop(self) -> None:
         """Start a warm shutdown, as SIGTERM does. Running tasks get a grace period; reserved tasks are requeued."""
-        from celeriac.worker.main_signals import request_warm_stop
-
         if self.node is None:
-            request_warm_stop(os.getpid())
+            self._request_stop(signal.SIGTERM)
         else:
             self.node.end_worker()
+
+    def terminate(self) -> None:
+        """Start a cold shutdown, as SIGQUIT does. Running tasks are interrupted and requeued."""
+        self._request_stop(signal.SIGQUIT)
+
+    def _request_stop(self, signum: signal.Signals) -> None:
+        from celeriac.worker.main_signals import request_warm_stop
+
+        self._stop_signal = signum
+        if self.exitcode is not None:
+            return
+        if self._embedded is not None:
+            self._embedded.signal(signum.name)
+        elif self._main_pid and signum == signal.SIGTERM:
+            request_warm_stop(self._main_pid)
+        elif self._main_pid:
+            os.kill(self._main_pid, signum)

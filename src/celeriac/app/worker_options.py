@@ -22,6 +22,7 @@ from celeriac.worker.mail import mail_options
 
 _SHOWN_MAX = 80
 """The most characters of an invalid value that an error message shows."""
+_RETRY_PAUSE_MAX_S = 30
 
 
 def worker_config(
@@ -140,11 +141,22 @@ def _probe_options(conf: Settings, others: dict[str, Any]) -> ProbeOptions | Non
 
 
 def _lifetime_fields(conf: Settings, grace_s: float | None) -> dict[str, Any]:
+    retries, on_startup = conf["broker_connection_retry"], conf["broker_connection_retry_on_startup"]
+    outage_s = _retries_last_s(conf["broker_connection_max_retries"])
     return {
-        "waits_for_broker": conf["broker_connection_retry_on_startup"] is not False,
+        "startup_outage_max_s": outage_s if _first(on_startup, retries) else 0.0,
+        "outage_max_s": outage_s if retries else 0.0,
         "grace_s": _grace_s(conf, grace_s),
         "soft_grace_s": conf.seconds("worker_soft_shutdown_timeout") or 0.0,
     }
+
+
+def _retries_last_s(retries: float | None) -> float | None:
+    """Return how long Celery takes for this many connection retries: it pauses 2, 4, ... and at most 30 seconds."""
+    if not retries:
+        return None
+    growing = min(retries, _RETRY_PAUSE_MAX_S / 2)
+    return growing * (growing + 1) + (retries - growing) * _RETRY_PAUSE_MAX_S
 
 
 def _log_fields(conf: Settings, as_json: bool | None) -> dict[str, Any]:

@@ -96,9 +96,9 @@ _ROWS: tuple[Setting, ...] = (
     Setting("beat_sync_every", "number?", 0, "CELERYBEAT_SYNC_EVERY", _USED, "other schedulers than the default: number of tasks after which they save their state; 0: every three minutes"),
     # broker
     Setting("broker_channel_error_retry", "flag", False, "BROKER_CHANNEL_ERROR_RETRY", _MOOT, "the worker always reconnects after an error"),
-    Setting("broker_connection_max_retries", "number?", 100, "BROKER_CONNECTION_MAX_RETRIES", _MOOT, "the worker retries until the broker is available, at startup and after a lost connection"),
-    Setting("broker_connection_retry", "flag", True, "BROKER_CONNECTION_RETRY", _MOOT, "the worker retries until the broker is available, at startup and after a lost connection"),
-    Setting("broker_connection_retry_on_startup", "flag?", None, "BROKER_CONNECTION_RETRY_ON_STARTUP", _USED, "False: a worker exits if the broker is unavailable at startup; otherwise it waits"),
+    Setting("broker_connection_max_retries", "number?", None, "BROKER_CONNECTION_MAX_RETRIES", _USED, "a worker exits after a broker outage as long as this many of Celery's retries (2, 4, ... 30 s apart); 0 or None: never"),
+    Setting("broker_connection_retry", "flag", True, "BROKER_CONNECTION_RETRY", _USED, "False: a worker exits when it loses the broker"),
+    Setting("broker_connection_retry_on_startup", "flag?", None, "BROKER_CONNECTION_RETRY_ON_STARTUP", _USED, "False: a worker exits if the broker is unavailable at startup; None: as broker_connection_retry"),
     Setting("broker_connection_timeout", "secs", 4, "BROKER_CONNECTION_TIMEOUT", _USED, "seconds to wait for the broker before raising an error"),
     Setting("broker_failover_strategy", "any?", None, "BROKER_FAILOVER_STRATEGY", _USED, "RabbitMQ: order in which several servers are tried: round-robin, shuffle, or a function of the list; None: round-robin"),
     Setting("broker_heartbeat", "number?", 10, "BROKER_HEARTBEAT", _USED, "RabbitMQ: seconds between connection heartbeats, of which two may be missed; 0 or None: no heartbeats"),

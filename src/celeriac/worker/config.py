@@ -91,8 +91,10 @@ class WorkerConfig(Struct, frozen=True):
     memory_per_child_max_kib: int | None = None
     state_db: str = ""
     """The file in which revoked ids are kept, or empty for none. Like `logfile`, it may have placeholders."""
-    waits_for_broker: bool = True
-    """Whether startup waits for an unavailable broker instead of failing."""
+    startup_outage_max_s: float | None = None
+    """Seconds that startup waits for an unavailable broker before it fails, or None for no limit."""
+    outage_max_s: float | None = None
+    """Seconds after which a running worker that has lost its broker exits, or None for no limit."""
     loglevel: str = "WARNING"
     logfile: str | None = None
     log_format: str = ""

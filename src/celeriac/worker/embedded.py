@@ -17,9 +17,11 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from functools import partial
 
+from msgspec.structs import replace
+
 from celeriac.model.errors import SoftTimeLimitExceeded, Terminated, TimeLimitExceeded
 from celeriac.model.facts import PoolFacts
-from celeriac.model.policy import TaskPolicy
+from celeriac.model.policy import PoolPolicy, TaskPolicy
 from celeriac.model.run import Runnable
 from celeriac.model.shield import shield
 from celeriac.pools.pool import HostedPool
@@ -163,16 +165,16 @@ class EmbeddedWorker:
     """A worker that runs on threads of the current process.
 
     Args:
-        config: The worker's options. It must have one pool, whose children run one task each.
+        worker: The object that bootsteps get.
+        config: The worker's options. Its pools are replaced by `concurrency` threads.
     """
 
-    def __init__(self, app: WorkerApp, config: WorkerConfig, tasks: Mapping[str, Runnable]) -> None:
-        self.app = app
+    def __init__(self, worker: WorkController, config: WorkerConfig, concurrency: int) -> None:
+        self.app: WorkerApp = worker.app
         self.hostname = config.hostname
-        self.config = config
-        worker = WorkController(app, config.hostname)
+        pool, tasks = PoolPolicy("solo", children=concurrency, kills=False), self.app.load_tasks()
+        self.config = config = replace(config, policy=replace(config.policy, pools=(pool,)))
         worker.create_steps(config, tasks)
-        pool = config.policy.pools[0]
         records = pool.children * _ENTRIES_PER_CHILD + config.policy.extra_max
         slot_table = SlotTable(mmap.mmap(-1, records * RECORD_BYTES), records)
         self._spawner = _ThreadSpawner(config, tasks, slot_table)
@@ -182,7 +184,6 @@ class EmbeddedWorker:
             policies=LivePolicies(tasks),
             end_worker=partial(self._spawner.signalled, "SIGTERM"),
             give_up=lambda: log.critical("the embedded worker has given up"),
-            waits_for_broker=False,
         )
         with ExitStack() as resources:
             resources.callback(self._spawner.close)
@@ -205,10 +206,17 @@ class EmbeddedWorker:
         self._thread.join(timeout_s)
         return not self._thread.is_alive()
 
+    def signal(self, name: str) -> None:
+        """Start the shutdown that the signal `name` stands for, such as ``SIGQUIT``."""
+        self._spawner.signalled(name)
+
+    def run(self) -> int:
+        """Run the worker on the calling thread until it is stopped, and return its exit code."""
+        with self._resources:
+            return self._node.run()
+
     def _run(self) -> None:
         try:
-            self._node.run()
+            self.run()
         except BaseException as exc:  # noqa: BLE001 - the caller of stop() reads it from `error`
             self.error = exc
-        finally:
-            self._resources.close()

@@ -301,7 +301,7 @@ class _Solo:
         code = self._node.wait()
         if not self._is_ready:
             return code if code >= 0 else 1
-        if self._is_stopping and code in (0, 1):
+        if (self._is_stopping and code in (0, 1)) or code == os.EX_UNAVAILABLE:
             return code
         log.error("the node ended with status %d", code, extra={"action": "node_died"})
         return None

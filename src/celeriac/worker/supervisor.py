@@ -79,7 +79,7 @@ _STARTING_S = 1.0
 _REAP_S = 1.0
 _EXIT_NO_PROCESS = 71
 """Exit code when the first node cannot be forked (EX_OSERR in sysexits.h)."""
-_DELIBERATE_EXITS = (0, 1)
+_DELIBERATE_EXITS = (0, 1, os.EX_UNAVAILABLE)
 """Node exit codes that end the worker. Other codes end it only if no node has been ready yet: a worker that was running
 keeps restarting its node until an operator fixes the problem.
 """

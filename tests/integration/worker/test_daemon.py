@@ -12,6 +12,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -107,6 +108,37 @@ def test_a_worker_that_may_not_wait_for_its_broker_exits(folder: Path) -> None:
         settings = ("broker_connection_retry_on_startup=false", "broker_connection_timeout=0.2")
         done = celeriac(folder, "-b", url, "worker", "--", *settings)
     assert (done.returncode, "broker_connection_retry_on_startup" in done.stderr) == (69, True)
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        ("-c1", "--", "broker_connection_retry=false"),
+        pytest.param(("-Psolo", "--", "broker_connection_max_retries=1"), marks=pytest.mark.proof),
+    ],
+)
+def test_a_worker_gives_up_a_lost_broker_if_told_to(folder: Path, make_redis: Any, options: tuple[str, ...]) -> None:
+    server = make_redis()
+    command = [
+        sys.executable,
+        "-m",
+        "celeriac",
+        "-A",
+        "process_jobs",
+        "-b",
+        server.url(),
+        "worker",
+        "-linfo",
+        "-fw.log",
+    ]
+    with subprocess.Popen([*command, *options], cwd=folder) as worker:
+        try:
+            eventually(lambda: any(" ready." in line for line in lines(folder / "w.log")), 20)
+            server.kill()
+            assert worker.wait(WAIT_S) == 69
+        finally:
+            worker.kill()
+    assert "giving up (see broker_connection_retry and" in (folder / "w.log").read_text()
 
 
 def test_multi_starts_restarts_and_stops_workers(folder: Path, client: Celeriac) -> None:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import os
 import sys
+import threading
 
 import pytest
 
@@ -29,6 +31,60 @@ def test_a_worker_is_made_with_the_options_of_the_command_line(app):
     assert isinstance(worker, AppWorker)
     assert (worker.config.hostname, worker.config.queues, worker.exitcode) == ("w1@here", ("a", "b"), None)
     assert app.conf.include == ("json",)
+
+
+@pytest.mark.parametrize(
+    ("settings", "at_startup_s", "later_s"),
+    [
+        ({}, None, None),
+        ({"broker_connection_max_retries": 0}, None, None),
+        ({"broker_connection_max_retries": 10}, 110, 110),
+        ({"broker_connection_max_retries": 100, "broker_connection_retry_on_startup": False}, 0, 2790),
+        ({"broker_connection_retry": False}, 0, 0),
+        ({"broker_connection_retry": False, "broker_connection_retry_on_startup": True}, None, 0),
+    ],
+)
+def test_the_retry_settings_give_the_longest_outage(app, settings, at_startup_s, later_s):
+    app.conf.update(settings)
+    config = app.worker_config()
+    assert (config.startup_outage_max_s, config.outage_max_s) == (at_startup_s, later_s)
+
+
+@pytest.mark.parametrize(("how", "exitcode"), [("stop", 0), ("terminate", 1)])
+def test_a_worker_runs_on_a_thread_and_calls_its_hooks(tmp_path, how, exitcode):
+    seen = []
+
+    class Watched(AppWorker):
+        def on_start(self):
+            seen.append("start")
+
+        def on_consumer_ready(self, consumer):
+            seen.append(consumer.hostname)
+
+        def on_stopped(self):
+            seen.append("stopped")
+
+    with Celeriac("own", broker=f"sqlite:///{tmp_path}/own.db", set_as_current=False) as app:
+        answer = app.task(lambda: 42, name="answer", shared=False)
+        worker = Watched(app, hostname="w@here", concurrency=2)
+        worker.setup_queues("urgent")
+        thread = threading.Thread(target=worker.start, daemon=True)
+        thread.start()
+        assert answer.apply_async(queue="urgent").get(timeout=60) == 42
+        assert (worker.info()["pid"], worker.rusage()["maxrss"] > 0) == (os.getpid(), True)
+        getattr(worker, how)()
+        thread.join(60)
+    assert (seen, worker.exitcode) == (["start", "w@here", "stopped"], exitcode)
+
+
+def test_a_worker_that_is_stopped_before_it_has_started_does_not_keep_running(tmp_path):
+    with Celeriac("own", broker=f"sqlite:///{tmp_path}/own.db", set_as_current=False) as app:
+        worker = app.Worker(concurrency=1)
+        worker.stop()
+        thread = threading.Thread(target=worker.start, daemon=True)
+        thread.start()
+        thread.join(60)
+    assert worker.exitcode == 0
 
 
 def test_a_connection_tells_whether_the_broker_is_there(app):

@@ -8,15 +8,13 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from msgspec.structs import replace
-
 from celeriac._state import use_as_current
 from celeriac.app.base import Celeriac
-from celeriac.model.policy import PoolPolicy
 from celeriac.result.in_tasks import allow_join_result
 from celeriac.runtime.dispatch import Signal
 from celeriac.runtime.signals import worker_init, worker_process_init
 from celeriac.worker.embedded import EmbeddedWorker
+from celeriac.worker.steps.controller import WorkController
 
 test_worker_starting = Signal(name="test_worker_starting")
 """A test worker is about to be created. The sender of all three signals is the app."""
@@ -69,11 +67,9 @@ def start_worker(
     worker.setdefault("hostname", app.producer.origin)
     with use_as_current(app), _logging(app, loglevel):
         test_worker_starting.send(app)
-        tasks = app.load_tasks()
-        config = app.worker_config(pool="solo", logfile=logfile, **worker)
-        threads = PoolPolicy("solo", children=concurrency, kills=False)
-        config = replace(config, policy=replace(config.policy, pools=(threads,)))
-        embedded = EmbeddedWorker(app, config, tasks)
+        app.load_tasks()
+        config = app.worker_config(pool="solo", logfile=logfile, startup_outage_max_s=0.0, **worker)
+        embedded = EmbeddedWorker(WorkController(app, config.hostname), config, concurrency)
         worker_init.send(embedded)
         worker_process_init.send(config.hostname)
         embedded.start()

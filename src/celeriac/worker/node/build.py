@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Generator, Mapping
 from contextlib import ExitStack, closing, contextmanager
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from msgspec import Struct
@@ -41,8 +42,6 @@ class NodeHost(Struct, frozen=True):
     """Starts a warm shutdown of the whole worker."""
     give_up: Callable[[], object] | None = None
     """Ends a node that cannot continue. By default, its process exits."""
-    waits_for_broker: bool = True
-    """Whether startup waits for an unavailable broker instead of raising."""
 
 
 @contextmanager
@@ -54,10 +53,10 @@ def build_node(worker: WorkController, tasks: Mapping[str, Runnable], host: Node
     Raises:
         ImproperlyConfigured: A store is misconfigured, or the worker's other processes could not reach it, or a
             bootstep raised.
-        OperationalError: A store is unavailable and `host.waits_for_broker` is false.
+        OperationalError: A store is unavailable for longer than `startup_outage_max_s`.
     """
-    attempt: Callable[[Callable[[], Any]], Any] = retry_until_available if host.waits_for_broker else lambda act: act()
     app, config = worker.app, worker.config
+    attempt: Callable[[Callable[[], Any]], Any] = partial(retry_until_available, config.startup_outage_max_s)
     require_state_store(app, tasks)
     broker: Any = app.make_broker()
     backend = app.make_backend()

@@ -14,7 +14,14 @@ from typing import Any, NamedTuple, Protocol, Union
 
 from msgspec import Struct
 
-from celeriac.model.errors import BackendRejected, BrokerRejected, ImproperlyConfigured, OperationalError
+from celeriac.model.errors import (
+    BackendRejected,
+    BrokerMisconfigured,
+    BrokerRejected,
+    BrokerUnavailable,
+    ImproperlyConfigured,
+    OperationalError,
+)
 from celeriac.model.message import Ack, Bury, Claim, Delivery, Receipt, Settled, Settlement
 from celeriac.model.ports import Backend, Broker, Clock, Kv
 from celeriac.model.server import Deduplicating, Fenced, Securing
@@ -263,6 +270,8 @@ class BrokerConsumer:
         """True once the lack of a wakeup descriptor has been logged."""
         self.due_at = inf
         """The monotonic time before which `step` has nothing to do."""
+        self.lost_at: float | None = None
+        """The monotonic time at which the current outage of the broker began, or None if there is none."""
 
     @property
     def pending(self) -> int:
@@ -387,7 +396,7 @@ class BrokerConsumer:
                 return news
         if self._retry_at:
             self._report("broker_back", "the broker answers again")
-            self._retry_at = 0.0
+            self._retry_at, self.lost_at = 0.0, None
             self._backoff.reset()
             self._logged_error = ""
         if claims and len(deliveries) < limit:
@@ -462,6 +471,8 @@ class BrokerConsumer:
             self._broker.listen(())
 
     def _back_off(self, now: float, exc: Exception) -> None:
+        if self.lost_at is None and isinstance(exc, (BrokerUnavailable, BrokerMisconfigured)):
+            self.lost_at = now
         text = str(exc)
         if text != self._logged_error:
             self._logged_error = text

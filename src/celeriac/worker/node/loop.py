@@ -8,6 +8,7 @@ applies the effects and commits, and repeats the last three while the commit pro
 from __future__ import annotations
 
 import logging
+import os
 import selectors
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -104,6 +105,11 @@ class StopSignals:
         self._grace_s = grace_s
         self._count = 0
         self.is_cold = False
+
+    def begin(self) -> bool:
+        """Count a shutdown that no signal caused. Return False if one is already under way."""
+        self._count, is_first = self._count or 1, not self._count
+        return is_first
 
     def on_signal(self, signalled: Signalled) -> StopRequested:
         """Return the stop request for a signal: warm for TERM and INT, cold for QUIT and for any second signal."""
@@ -299,6 +305,8 @@ class Node:
             if state.wake_at is not None and state.wake_at <= now:
                 events += self._poll_started()
                 events.append(ev.Tick())
+            if consumer.lost_at is not None:
+                events += self._stop_after_outage(now - consumer.lost_at)
             if self._records:
                 # Write these before the next commit, so that STARTED cannot overwrite a task's final state.
                 self._write_records()
@@ -332,6 +340,17 @@ class Node:
                 self._task_events.emitter.flush()
 
     # Events.
+
+    def _stop_after_outage(self, outage_s: float) -> list[ev.Event]:
+        """Return a request to stop if the broker has been unavailable for longer than the settings allow."""
+        limit_s = self._config.outage_max_s
+        if limit_s is None or outage_s < limit_s or not self._stops.begin():
+            return []
+        text = "the broker is unavailable; giving up (see broker_connection_retry and broker_connection_max_retries)"
+        log.critical(text, extra={"action": "broker_away"})
+        request = StopRequested(self._config.grace_s, os.EX_UNAVAILABLE)
+        self.hooks.on_stop("SIGTERM", request, False)
+        return [request]
 
     def _poll_started(self) -> list[ev.Event]:
         """Poll the slot table for jobs that have started. Children do not report starts."""

@@ -74,9 +74,7 @@ def run_node(
     spawner = SupervisorSpawner(sock)
     policies = {name: task.policy for name, task in tasks.items()}
     config = worker.config
-    host = NodeHost(
-        partial(_make_pool, config, spawner), policies, partial(_end_worker, main_pid), give_up, config.waits_for_broker
-    )
+    host = NodeHost(partial(_make_pool, config, spawner), policies, partial(_end_worker, main_pid), give_up)
     with ExitStack() as stack:
         try:
             node = stack.enter_context(build_node(worker, tasks, host))
@@ -84,7 +82,7 @@ def run_node(
             log.critical("%s", exc, extra={"action": "misconfigured"})
             return EXIT_FATAL
         except OperationalError as exc:
-            text = "%s; not waiting, because broker_connection_retry_on_startup is False"
+            text = "%s; giving up (see broker_connection_retry_on_startup and broker_connection_max_retries)"
             log.critical(text, exc, extra={"action": "broker_away"})
             return os.EX_UNAVAILABLE
         spawner.ready()

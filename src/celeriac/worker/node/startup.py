@@ -20,16 +20,19 @@ _RETRY_FIRST_S = 0.1
 _RETRY_MAX_S = 2.0
 
 
-def retry_until_available(act: Callable[[], T]) -> T:
-    """Call `act`, retrying for as long as it raises OperationalError. Other errors propagate at once.
+def retry_until_available(timeout_s: float | None, act: Callable[[], T]) -> T:
+    """Call `act`, retrying for up to `timeout_s` while it raises OperationalError. Other errors propagate at once.
 
-    There is no timeout, because a shutdown kills the waiting process.
+    The timeout may be None, because a shutdown kills the waiting process.
     """
+    started_at = time.monotonic()
     backoff, logged = Backoff(_RETRY_FIRST_S, _RETRY_MAX_S), ""
     while True:
         try:
             return act()
         except OperationalError as exc:
+            if timeout_s is not None and time.monotonic() - started_at >= timeout_s:
+                raise
             if str(exc) != logged:
                 logged = str(exc)
                 log.warning("cannot start yet, trying again: %s", logged, extra={"action": "broker_away"})

@@ -12,7 +12,7 @@ from celeriac.model.unsupported import MissingAttributeHints
 from celeriac.worker.autoreload import Reloader
 from celeriac.worker.autoscale import Autoscaler, PoolScaling, PoolSize
 from celeriac.worker.config import WorkerApp, WorkerConfig
-from celeriac.worker.control.snapshot import HeldTask, NodeSnapshot
+from celeriac.worker.control.snapshot import HeldTask, NodeSnapshot, usage
 from celeriac.worker.request import Request
 from celeriac.worker.steps.blueprint import Blueprint, built_in_name, requirements_of
 from celeriac.worker.steps.hub import Hub
@@ -59,6 +59,8 @@ class WorkController(MissingAttributeHints):
 
     instead: ClassVar[Mapping[str, str]] = {
         "statedb": "keep your own state in a file or a database",
+        "process_task": "send the task, or call task.apply() to run it in this process",
+        "reload": "use the remote command pool_restart, or send SIGHUP",
     }
 
     def __init__(self, app: WorkerApp, hostname: str, options: Mapping[str, Any] | None = None) -> None:
@@ -124,6 +126,18 @@ class WorkController(MissingAttributeHints):
         """Return what ``inspect stats`` shows, without the entries of steps."""
         stats: dict[str, Any] = self.running_node().command("stats")
         return stats
+
+    def info(self) -> dict[str, Any]:
+        """Return the entries ``total``, ``pid``, ``clock`` and ``uptime`` of `stats`."""
+        stats = self.stats()
+        return {key: stats[key] for key in ("total", "pid", "clock", "uptime")}
+
+    def rusage(self) -> dict[str, Any]:
+        """Return the resource usage of this process, with the field names of getrusage(2) less ``ru_``."""
+        return usage()
+
+    def on_consumer_ready(self, consumer: WorkerConsumer) -> None:
+        """Hook for subclasses: called in the node when it begins to take tasks, before `worker_ready` is sent."""
 
     def stop(self) -> None:
         """Start a warm shutdown of the worker, as SIGTERM does."""

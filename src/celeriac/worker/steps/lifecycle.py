@@ -139,6 +139,7 @@ class UserComponents:
     # On the node's other threads.
 
     def _on_ready(self) -> None:
+        self._hub.call_soon(self._worker.on_consumer_ready, self._consumer)
         self._hub.call_soon(worker_ready.send, self._consumer)
 
     def _on_stop(self, signal_name: str, request: StopRequested, is_cold: bool) -> None:
