@@ -11,7 +11,9 @@ from waiting import eventually
 pytestmark = pytest.mark.proof
 
 
-@pytest.mark.parametrize("name", ["arangodb", "azure_blob", "gcs", "riak", "s3", "tyrant"])
+@pytest.mark.parametrize(
+    "name", ["arangodb", "azure_blob", "consul_store", "couchdb_store", "elasticsearch", "gcs", "riak", "s3", "tyrant"]
+)
 def test_an_expired_result_is_hidden_and_then_deleted(name, tmp_path):
     system = importlib.import_module(f"adapters.test_{name}").SYSTEM
     with closing(system.adapter(system.fresh(tmp_path))) as store:

@@ -58,6 +58,7 @@ OPTIONAL = {
     ("azure", "celeriac.adapters"),
     ("cassandra", "celeriac.adapters.cassandra"),
     ("couchbase", "celeriac.adapters.couchbase"),
+    ("elastic_transport", "celeriac.adapters.elasticsearch"),
     ("google", "celeriac.adapters"),
     ("httpx", "celeriac.adapters"),
     ("Pyro5", "celeriac.adapters.remote.pyro"),

@@ -8,12 +8,9 @@ from collections.abc import Mapping
 from typing import Any
 from urllib.parse import quote
 
-import httpx  # pyright: ignore[reportMissingImports]
-
 from celeriac.adapters.base.errors import StoreMisconfigured
+from celeriac.adapters.base.http import HttpClient
 from celeriac.adapters.base.key_value import KeyValueBackend, Stored
-from celeriac.adapters.base.stored_fields import error_of_status
-from celeriac.model.errors import CeleriacError
 from celeriac.model.facts import BackendFacts
 from celeriac.model.urls import parse_url
 
@@ -51,28 +48,22 @@ class IronCacheBackend(KeyValueBackend):
         )
 
     def _connect(self) -> None:
-        headers, timeout = {"Authorization": f"OAuth {self._token}"}, httpx.Timeout(30, connect=self.timeout_s)
-        self._client = httpx.Client(base_url=self._base, headers=headers, timeout=timeout)
+        self._client = HttpClient(self._base, {"Authorization": f"OAuth {self._token}"}, self.timeout_s)
         self._get("celeriac-probe")
 
     def _disconnect(self) -> None:
         self._client.close()
 
-    def _translate(self, exc: Exception) -> type[CeleriacError]:
-        return error_of_status(getattr(getattr(exc, "response", None), "status_code", None))
-
     def _get(self, key: str) -> Stored | None:
-        found = self._client.get(quote(key, safe=""))
-        return None if found.status_code == 404 else Stored(found.raise_for_status().json()["value"].encode("latin-1"))
+        found = self._client.request("GET", quote(key, safe=""), {404})
+        return None if found.status_code == 404 else Stored(found.json()["value"].encode("latin-1"))
 
     def _set(self, key: str, value: bytes, ttl_s: float | None) -> None:
         # Values are text. Latin-1 maps every byte to a character and leaves JSON results readable.
         item: dict[str, Any] = {"value": value.decode("latin-1")}
         if ttl_s is not None and ttl_s <= _TTL_S_MAX:
             item["expires_in"] = math.ceil(ttl_s)
-        self._client.put(quote(key, safe=""), json=item).raise_for_status()
+        self._client.request("PUT", quote(key, safe=""), json=item)
 
     def _delete(self, key: str) -> None:
-        answer = self._client.delete(quote(key, safe=""))
-        if answer.status_code != 404:
-            answer.raise_for_status()
+        self._client.request("DELETE", quote(key, safe=""), {404})

@@ -6,12 +6,10 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 from urllib.parse import quote
 
-import httpx  # pyright: ignore[reportMissingImports]
-
 from celeriac.adapters.base.errors import StoreMisconfigured
+from celeriac.adapters.base.http import HttpClient
 from celeriac.adapters.base.key_value import KeyValueBackend, Stored
-from celeriac.adapters.base.stored_fields import EXPIRY, error_of_status, expiry_fields
-from celeriac.model.errors import CeleriacError
+from celeriac.adapters.base.stored_fields import EXPIRY, expiry_fields
 from celeriac.model.facts import BackendFacts
 from celeriac.model.urls import parse_url
 
@@ -34,33 +32,28 @@ class RiakBackend(KeyValueBackend):
         )
 
     def _connect(self) -> None:
-        self._client = httpx.Client(base_url=self._base, timeout=httpx.Timeout(60, connect=self.timeout_s))
-        if self._client.get("props").raise_for_status().json()["props"].get("allow_mult"):
+        self._client = HttpClient(self._base, {}, self.timeout_s)
+        if self._client.request("GET", "props").json()["props"].get("allow_mult"):
             raise StoreMisconfigured(f"{self._base} keeps siblings; set its property allow_mult to false")
 
     def _disconnect(self) -> None:
         self._client.close()
 
-    def _translate(self, exc: Exception) -> type[CeleriacError]:
-        return error_of_status(getattr(getattr(exc, "response", None), "status_code", None))
-
     def _get(self, key: str) -> Stored | None:
-        found = self._client.get(_path(key))
+        found = self._client.request("GET", _path(key), {404})
         if found.status_code == 404:
             return None
-        expiry = found.raise_for_status().headers.get(f"X-Riak-Meta-{EXPIRY}")
+        expiry = found.headers.get(f"X-Riak-Meta-{EXPIRY}")
         return Stored(found.content, None, float(expiry) if expiry else None)
 
     def _set(self, key: str, value: bytes, ttl_s: float | None) -> None:
         headers = {f"X-Riak-Meta-{name}": text for name, text in expiry_fields(ttl_s).items()}
         headers["Content-Type"] = "application/octet-stream"
-        self._client.put(_path(key), content=value, headers=headers).raise_for_status()
+        self._client.request("PUT", _path(key), content=value, headers=headers)
 
     def _delete(self, key: str) -> None:
-        answer = self._client.delete(_path(key))
-        if answer.status_code != 404:
-            answer.raise_for_status()
+        self._client.request("DELETE", _path(key), {404})
 
     def _keys(self, prefix: str) -> Iterable[str]:
-        keys = self._client.get("keys", params={"keys": "true"}).raise_for_status().json()["keys"]
+        keys = self._client.request("GET", "keys", params={"keys": "true"}).json()["keys"]
         return (key for key in keys if key.startswith(prefix))

@@ -46,6 +46,8 @@ _SQL_SETTINGS = (
     "database_url", "database_engine_options", "database_engine_callback", "database_table_names",
     "database_table_schemas",
 )  # fmt: skip
+_CONSUL_SCHEMES = ("consul", "consul+http", "consul+https")
+_COUCHDB_SCHEMES = ("couchdb", "couchdb+http", "couchdb+https")
 
 BROKERS: tuple[Adapter, ...] = (
     Adapter(
@@ -59,6 +61,8 @@ BROKERS: tuple[Adapter, ...] = (
         needs_state=True,
         priority_max=255,
     ),
+    Adapter("consul", _CONSUL_SCHEMES, "consul.broker:ConsulBroker", "consul", needs_state=True),
+    Adapter("couchdb", _COUCHDB_SCHEMES, "couchdb.broker:CouchBroker", "couchdb", needs_state=True),
     Adapter("django", ("django",), "sql.django:DjangoBroker", "django,sqlalchemy", keeps_results=True),
     Adapter("filesystem", ("filesystem",), "filesystem.broker:FileBroker", needs_state=True),
     Adapter("ironmq", ("ironmq",), "ironmq:IronMqBroker", "ironmq", needs_state=True),
@@ -99,6 +103,13 @@ _COSMOSDB_SETTINGS = (
     "cosmosdbsql_collection_name", "cosmosdbsql_consistency_level", "cosmosdbsql_database_name",
     "cosmosdbsql_max_retry_attempts", "cosmosdbsql_max_retry_wait_time",
 )  # fmt: skip
+_ELASTICSEARCH_SCHEMES = (
+    "elasticsearch", "elasticsearch+http", "elasticsearch+https", "opensearch", "opensearch+http", "opensearch+https",
+)  # fmt: skip
+_ELASTICSEARCH_SETTINGS = (
+    "elasticsearch_max_retries", "elasticsearch_retry_on_timeout", "elasticsearch_save_meta_as_text",
+    "elasticsearch_timeout",
+)  # fmt: skip
 _GCS_SETTINGS = (
     "gcs_base_path", "gcs_bucket", "gcs_project", "gcs_ttl",
 )  # fmt: skip
@@ -114,11 +125,20 @@ BACKENDS: tuple[Adapter, ...] = (
         "azureblockblob", ("azureblockblob",), "azure_blob:AzureBlobBackend", "azureblockblob", _AZUREBLOCKBLOB_SETTINGS
     ),
     Adapter("cassandra", ("cassandra",), "cassandra:CassandraBackend", "cassandra", _CASSANDRA_SETTINGS),
+    Adapter("consul", _CONSUL_SCHEMES, "consul.backend:ConsulBackend", "consul"),
     Adapter("cosmosdb", ("cosmosdbsql",), "cosmosdb:CosmosBackend", "cosmosdbsql", _COSMOSDB_SETTINGS),
     Adapter("couchbase", ("couchbase",), "couchbase:CouchbaseBackend", "couchbase", ("couchbase_backend_settings",)),
+    Adapter("couchdb", _COUCHDB_SCHEMES, "couchdb.backend:CouchBackend", "couchdb"),
     Adapter("django", ("django",), "sql.django:DjangoBackend", "django,sqlalchemy"),
     Adapter("django-cache", ("django-cache",), "django_cache:DjangoCacheBackend", "django", ("cache_backend",)),
     Adapter("dynamodb", ("dynamodb",), "dynamodb:DynamoBackend", "dynamodb", ("dynamodb_endpoint_url",)),
+    Adapter(
+        "elasticsearch",
+        _ELASTICSEARCH_SCHEMES,
+        "elasticsearch:ElasticsearchBackend",
+        "elasticsearch",
+        _ELASTICSEARCH_SETTINGS,
+    ),
     Adapter("file", ("file",), "filesystem.backend:FileBackend"),
     Adapter("gcs", ("gs",), "gcs:GcsBackend", "gcs", _GCS_SETTINGS),
     Adapter("ironcache", ("ironcache",), "ironcache:IronCacheBackend", "ironcache"),

@@ -156,10 +156,10 @@ _ROWS: tuple[Setting, ...] = (
     Setting("database_table_schemas", "any?", None, "DATABASE_TABLE_SCHEMAS", _USED, "schemas of the result tables, under the keys task and group"),
     Setting("database_url", "any?", None, "CELERY_RESULT_DBURI", _USED, "SQLAlchemy URL of the result backend if result_backend is database"),
     # elasticsearch
-    Setting("elasticsearch_max_retries", "any?", None, "CELERY_ELASTICSEARCH_MAX_RETRIES", _LATER, "maximum number of client retries; None: 3"),
-    Setting("elasticsearch_retry_on_timeout", "any?", None, "CELERY_ELASTICSEARCH_RETRY_ON_TIMEOUT", _LATER, "retry on timeout"),
-    Setting("elasticsearch_save_meta_as_text", "flag", True, "CELERY_ELASTICSEARCH_SAVE_META_AS_TEXT", _LATER, "store meta as text not as object"),
-    Setting("elasticsearch_timeout", "any?", None, "CELERY_ELASTICSEARCH_TIMEOUT", _LATER, "timeout in seconds; None: 10"),
+    Setting("elasticsearch_max_retries", "any?", None, "CELERY_ELASTICSEARCH_MAX_RETRIES", _USED, "maximum number of client retries; None: 3"),
+    Setting("elasticsearch_retry_on_timeout", "any?", None, "CELERY_ELASTICSEARCH_RETRY_ON_TIMEOUT", _USED, "retry on timeout"),
+    Setting("elasticsearch_save_meta_as_text", "flag", True, "CELERY_ELASTICSEARCH_SAVE_META_AS_TEXT", _USED, "store meta as text not as object"),
+    Setting("elasticsearch_timeout", "any?", None, "CELERY_ELASTICSEARCH_TIMEOUT", _USED, "timeout in seconds; None: 10"),
     # event
     Setting("event_exchange", "text?", "celeryev", "CELERY_EVENT_EXCHANGE", _USED, "name of the exchange that events are published to"),
     Setting("event_queue_durable", "flag", False, "CELERY_EVENT_QUEUE_DURABLE", _LATER, "durable event queue"),

@@ -19,8 +19,9 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import dataclass
+from http.client import HTTPConnection, HTTPException
 from pathlib import Path
 from typing import Literal
 
@@ -49,6 +50,18 @@ def accepts(run: Run) -> bool:
     with suppress(OSError), socket.create_connection(("127.0.0.1", run.port), 1):
         return True
     return False
+
+
+def answers(path: str, *also: int) -> Callable[[Run], bool]:
+    """Return a check that an HTTP server answers a GET request with status 200 or one of `also`."""
+
+    def is_ready(run: Run) -> bool:
+        with suppress(OSError, HTTPException), closing(HTTPConnection("127.0.0.1", run.port, timeout=5)) as connection:
+            connection.request("GET", path)
+            return connection.getresponse().status in {200, *also}
+        return False
+
+    return is_ready
 
 
 @dataclass(frozen=True)

@@ -29,7 +29,7 @@ from celeriac.wire.records import SAVED_GROUP
 from celeriac.wire.result_formats import JSON_ONLY, ResultFormats
 
 _TASK = "celery-task-meta-"
-_KV = "celeriac-kv-"
+KV_PREFIX = "celeriac-kv-"
 _NAME_CHARS_MAX = 180
 """With its prefixes, a key of this length fits in a file name and in a memcached key."""
 _SWAPS_MAX = 200
@@ -140,8 +140,8 @@ class KeyValueBackend(BaseAdapter):
         with self._calling():
             for key in self._keys(f"{self.prefix}celer"):
                 name = key.removeprefix(self.prefix)
-                stored = self._get(key) if name.startswith((_TASK, SAVED_GROUP, _KV)) else None
-                if stored is not None and _is_expired(_unwrap(stored) if name.startswith(_KV) else stored):
+                stored = self._get(key) if name.startswith((_TASK, SAVED_GROUP, KV_PREFIX)) else None
+                if stored is not None and _is_expired(_unwrap(stored) if name.startswith(KV_PREFIX) else stored):
                     self._delete(key)
 
     def _record_key(self, task_id: str) -> str:
@@ -190,14 +190,14 @@ class KeyValueBackend(BaseAdapter):
 
     def scan(self, prefix: str) -> Iterator[str]:
         """Iterate over the keys that start with `prefix`. Raises NotImplementedError if the store cannot list keys."""
-        start = self.prefix + _KV
+        start = self.prefix + KV_PREFIX
         with self._calling():
             keys = [unquote(key.removeprefix(start)) for key in self._keys(start + self._escape(prefix))]
         return (key for key, value in zip(keys, self.get_many(keys), strict=True) if value is not None)
 
     def _kv_key(self, key: str) -> str:
         check_key(key)
-        return f"{self.prefix}{_KV}{self._escape(key)}"
+        return f"{self.prefix}{KV_PREFIX}{self._escape(key)}"
 
     def _wrap(self, key: str, value: bytes, ttl_s: float | None) -> tuple[bytes, float | None]:
         """Return the bytes and the lifetime to store for a `Kv` value."""

@@ -301,8 +301,10 @@ class SimpleBroker(QueueHooks):
         with self._store.session() as kv:
             for key in self._running.symmetric_difference(keys):
                 claim = self._claims.get(key)
-                if claim is not None:
-                    kv.set(self._runs_key(claim), b"%d" % (claim.lost_runs + (key in keys)), _RUNS_S)
+                if claim is not None and (count := claim.lost_runs + (key in keys)):
+                    kv.set(self._runs_key(claim), b"%d" % count, _RUNS_S)
+                elif claim is not None:  # on a store without expiry, every task would leave a key
+                    kv.delete_many([self._runs_key(claim)])
         self._running = set(keys)
 
     # ---------------------------------------------------------------- leases and settlement

@@ -8,68 +8,39 @@ ends at the time in the new name, or at the file's modification time if that is 
 from __future__ import annotations
 
 import fcntl
-import math
 import os
 import re
 import shutil
-import threading
 import time
 import uuid
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 from urllib.parse import unquote
 
+from celeriac.adapters.base.documents import DocumentBroker, Entry, after_ms, document_traits, escape_queue
 from celeriac.adapters.base.errors import StoreMisconfigured
-from celeriac.adapters.base.queues import QueueItem, Received, Traits
-from celeriac.adapters.base.simple_broker import SimpleBroker
+from celeriac.adapters.base.queues import QueueItem, Received
 from celeriac.adapters.filesystem.backend import FileBackend
 from celeriac.adapters.filesystem.files import classify, write_atomically
 from celeriac.model.errors import CeleriacError
-from celeriac.model.message import Depth
 from celeriac.model.urls import parse_url
 
-_TRAITS = Traits(
-    "filesystem", "process", ordered=True, priorities=True, delay_max_s=math.inf, detects_lost_leases=True, poll_s=0.1
-)
-_NAME = re.compile(r"(?P<stem>[^.]+?)(?:-p(?P<level>\d)-d(?P<due>\d+)-n(?P<deliveries>\d+))?\.(?P<queue>.+)\.msg")
+_TRAITS = document_traits("filesystem", "process", poll_s=0.1)
+_NAME = re.compile(r"[^.]+\.(?P<queue>.+)\.msg")
 _CLAIM = re.compile(r"(?P<until>\d+)~\w+~(?P<name>.+)")
-_BACKLOG = 1000
-_BACKLOG_S = 1.0
-"""A listing with more than `_BACKLOG` ready messages is used for this long, because listing is then the main cost."""
+_NEVER_MS = 2**63
+"""A claimed file is never due. When its lease has ended, it is moved back to the queue's folder."""
 _UNWRITTEN_S = 10.0
 """An empty file that is younger than this is still being written by Celery."""
 
 
-class _File(NamedTuple):
-    """The parts of a file name, in the order of delivery."""
-
-    rank: int
-    stem: str
-    due_ms: int
-    deliveries: int
-    queue: str
-    name: str
-
-    @classmethod
-    def parse(cls, name: str) -> _File | None:
-        found = _NAME.fullmatch(name)
-        if found is None:
-            return None
-        level, due_ms, deliveries = int(found["level"] or 5), int(found["due"] or 0), int(found["deliveries"] or 0)
-        return cls(-level, found["stem"], due_ms, deliveries, found["queue"], name)
+def _name(entry: Entry, queue: str) -> str:
+    return f"{entry.name}.{escape_queue(queue)}.msg"
 
 
-def _name(stem: str, level: int, due_ms: int, deliveries: int, queue: str) -> str:
-    return f"{stem}-p{level}-d{due_ms}-n{deliveries}.{queue}.msg"
-
-
-def _escape(queue: str) -> str:
-    return re.sub(r"[%/\0\n]", lambda found: f"%{ord(found[0]):02X}", queue)
-
-
-class FileBroker(SimpleBroker):
+class FileBroker(DocumentBroker):
     """Queues in folders, which are created if necessary. Machines that share them need synchronized clocks.
 
     Messages are taken from ``data_folder_in`` and published to ``data_folder_out``. With ``store_processed``, finished
@@ -87,8 +58,6 @@ class FileBroker(SimpleBroker):
         self._processed = (
             base / options.get("processed_folder", "processed") if options.get("store_processed") else None
         )
-        self._backlogs: dict[str, tuple[float, list[_File]]] = {}
-        self._stamp_ns, self._stamping = 0, threading.Lock()
         # A producer and its consumer may have the two folders swapped, and machines may mount them elsewhere.
         home, namespace = min(self._in, self._out), ""
         if options.get("state") is None:
@@ -96,7 +65,6 @@ class FileBroker(SimpleBroker):
         super().__init__(url, options, _TRAITS, f"filesystem://{home}", namespace)
 
     def _connect(self) -> None:
-        self._stamping = threading.Lock()
         for folder in (self._claimed, self._out, self._processed):
             if folder is not None:
                 folder.mkdir(parents=True, exist_ok=True)
@@ -105,11 +73,7 @@ class FileBroker(SimpleBroker):
         return classify(exc)
 
     def _write(self, folder: Path, queue: str, message: QueueItem) -> None:
-        with self._stamping:
-            now_ns = self._stamp_ns = max(time.time_ns(), self._stamp_ns + 1)
-        due_ms = math.ceil(now_ns / 1e6 + message.delay_s * 1000) if message.delay_s else 0
-        stem = f"{now_ns // 10**6}_{now_ns % 10**6:06}{uuid.uuid4().hex[:16]}"
-        write_atomically(folder / _name(stem, message.level, due_ms, 0, _escape(queue)), message.data)
+        write_atomically(folder / _name(self._new_entry(message), queue), message.data)
 
     def _send(self, queue: str, messages: Sequence[QueueItem]) -> None:
         for message in messages:
@@ -122,40 +86,33 @@ class FileBroker(SimpleBroker):
         (self._claimed / handle).unlink(missing_ok=True)
         return True
 
-    def _waiting(self, queue: str) -> list[_File]:
-        escaped = _escape(queue)
-        ending = f".{escaped}.msg"
-        files = (_File.parse(name) for name in os.listdir(self._in) if name.endswith(ending))
-        return sorted(file for file in files if file is not None and file.queue == escaped)
+    def _list(self, queue: str) -> Iterable[Entry]:
+        ending, entries = f"{escape_queue(queue)}.msg", list[Entry]()
+        for claim in map(_CLAIM.fullmatch, os.listdir(self._claimed)):
+            if claim and claim["name"].partition(".")[2] == ending:
+                with suppress(FileNotFoundError):  # its owner or another consumer was faster
+                    until_ms = max(int(claim["until"]), int((self._claimed / claim[0]).stat().st_mtime * 1000))
+                    if until_ms < after_ms(0):
+                        self._release(queue, [claim[0]])
+                    else:
+                        entries.append(Entry(0, claim[0], _NEVER_MS, is_claimed=True))
+        for name in os.listdir(self._in):
+            first, _, rest = name.partition(".")
+            if first and rest == ending:
+                entries.append(Entry.parse(first, name))
+        return entries
 
-    def _ready(self, queue: str) -> list[_File]:
-        now_ms = time.time() * 1000
-        return [file for file in self._waiting(queue) if file.due_ms <= now_ms]
-
-    def _claims_in(self, queue: str) -> list[re.Match[str]]:
-        found = (_CLAIM.fullmatch(name) for name in os.listdir(self._claimed))
-        return [each for each in found if each and each["name"].partition(".")[2] == f"{_escape(queue)}.msg"]
-
-    def _receive(self, queue: str, limit: int, lease_s: float, wait_s: float) -> Sequence[Received]:
-        now = time.time()
-        for claim in self._claims_in(queue):
-            with suppress(FileNotFoundError):  # its owner or another consumer was faster
-                if int(claim["until"]) < now * 1000 and (self._claimed / claim[0]).stat().st_mtime < now:
-                    self._release(queue, [claim[0]])
-        listed_at, files = self._backlogs.pop(queue, (0.0, []))
-        if len(files) < _BACKLOG or time.monotonic() > listed_at + _BACKLOG_S:
-            listed_at, files = time.monotonic(), self._ready(queue)[::-1]
+    def _claim(self, queue: str, entries: Sequence[Entry], lease_s: float) -> Sequence[Received]:
         got: list[Received] = []
-        while files and len(got) < limit:
+        for entry in entries:
             with suppress(FileNotFoundError):  # another consumer was faster
-                got += self._claim(files.pop(), lease_s)
-        self._backlogs[queue] = listed_at, files
+                got += self._claim_file(queue, entry, lease_s)
         return got
 
-    def _claim(self, file: _File, lease_s: float) -> list[Received]:
-        path = self._in / file.name
+    def _claim_file(self, queue: str, entry: Entry, lease_s: float) -> list[Received]:
+        path = self._in / entry.place
         with path.open("rb") as opened:
-            if file.name.startswith(f"{file.stem}."):  # Celery writes in place, under a lock
+            if path.name.startswith(f"{entry.stem}."):  # Celery writes in place, under a lock
                 try:
                     fcntl.flock(opened, fcntl.LOCK_SH | fcntl.LOCK_NB)
                 except BlockingIOError:
@@ -163,10 +120,10 @@ class FileBroker(SimpleBroker):
             data = opened.read()
         if not data and time.time() < path.stat().st_mtime + _UNWRITTEN_S:
             return []
-        name = _name(file.stem, -file.rank, 0, file.deliveries + 1, file.queue)
-        handle = f"{math.ceil((time.time() + lease_s) * 1000)}~{uuid.uuid4().hex[:8]}~{name}"
+        held = entry.claimed(lease_s)
+        handle = f"{held.due_ms}~{uuid.uuid4().hex[:8]}~{_name(held._replace(due_ms=0), queue)}"
         path.rename(self._claimed / handle)
-        return [Received(handle, data, file.deliveries + 1)]
+        return [Received(handle, data, held.deliveries)]
 
     def _ack(self, queue: str, handles: Sequence[Any]) -> Collection[Any]:
         lost: list[Any] = []
@@ -197,26 +154,21 @@ class FileBroker(SimpleBroker):
             with suppress(FileNotFoundError):
                 (self._claimed / handle).rename(self._in / handle.split("~", 2)[2])
 
-    def _count(self, queue: str) -> Depth:
-        now_ms, waiting = time.time() * 1000, self._waiting(queue)
-        delayed = sum(file.due_ms > now_ms for file in waiting)
-        return Depth(queue, len(waiting) - delayed, delayed, len(self._claims_in(queue)))
-
-    def _purge(self, queue: str) -> int:
+    def _discard(self, queue: str, entries: Sequence[Entry]) -> int:
         count = 0
-        for file in self._waiting(queue):
+        for entry in entries:
             with suppress(FileNotFoundError):
-                (self._in / file.name).unlink()
+                (self._in / entry.place).unlink()
                 count += 1
         return count
 
-    def _peek(self, queue: str, limit: int) -> Sequence[bytes]:
+    def _read(self, queue: str, entries: Sequence[Entry]) -> Sequence[bytes]:
         found: list[bytes] = []
-        for file in self._ready(queue)[:limit]:
+        for entry in entries:
             with suppress(FileNotFoundError):
-                found.append((self._in / file.name).read_bytes())
+                found.append((self._in / entry.place).read_bytes())
         return found
 
     def _queues(self) -> Iterable[str]:
         names = [*os.listdir(self._in), *os.listdir(self._claimed)]
-        return {unquote(file.queue) for file in map(_File.parse, names) if file is not None}
+        return {unquote(found["queue"]) for found in map(_NAME.fullmatch, names) if found}

@@ -7,7 +7,6 @@ of the lease. ``home`` keeps the name of the queue.
 
 from __future__ import annotations
 
-import math
 import os
 import time
 from collections.abc import Collection, Iterable, Mapping, Sequence
@@ -15,7 +14,8 @@ from typing import Any
 
 from bson import ObjectId  # pyright: ignore[reportMissingImports]
 
-from celeriac.adapters.base.queues import QueueItem, Received, Traits
+from celeriac.adapters.base.documents import document_traits
+from celeriac.adapters.base.queues import QueueItem, Received
 from celeriac.adapters.base.simple_broker import SimpleBroker
 from celeriac.adapters.mongodb.backend import MongoBackend
 from celeriac.adapters.mongodb.client import VALUE_BYTES_MAX, classify, connect, ensure_index, hosts_of, journaled
@@ -23,15 +23,7 @@ from celeriac.model.errors import CeleriacError
 from celeriac.model.message import Depth
 from celeriac.model.urls import parse_url
 
-_TRAITS = Traits(
-    "mongodb",
-    "power",
-    ordered=True,
-    priorities=True,
-    delay_max_s=math.inf,
-    message_bytes_max=VALUE_BYTES_MAX,
-    detects_lost_leases=True,
-)
+_TRAITS = document_traits("mongodb", "power", message_bytes_max=VALUE_BYTES_MAX)
 _ORDER = [("priority", 1), ("_id", 1)]
 
 

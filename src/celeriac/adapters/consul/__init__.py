@@ -1,0 +1,1 @@
+"""Consul's key-value store as a broker and as a result backend."""

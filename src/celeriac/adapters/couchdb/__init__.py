@@ -1,0 +1,1 @@
+"""CouchDB as a broker and as a result backend."""
