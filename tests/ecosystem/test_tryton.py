@@ -17,6 +17,7 @@ def site(tmp_path_factory):
     folder = tmp_path_factory.mktemp("tryton")
     (folder / "shop.sqlite").touch()
     (folder / "password").write_text(PASSWORD)
+    (folder / "trytond.conf").write_text(f"[database]\nuri = sqlite://\npath = {folder}\n")
     environment = {"TRYTOND_CONFIG": "trytond.conf", "TRYTONPASSFILE": "password"}
     with Site(PROJECTS / "tryton", folder, python, environment) as site:
         options = ["--database=shop", "--update=shop", "--activate-dependencies", "--email=admin@example.com"]
@@ -46,9 +47,14 @@ def test_a_task_is_sent_after_the_commit_with_the_user_and_context_of_the_call(s
     assert site.app.AsyncResult("refused").state == "PENDING"
 
 
-def test_retries_and_later_steps_keep_the_user_and_context(site, call_order):
+def test_retries_later_steps_and_error_callbacks_keep_the_user_and_context(site, call_order):
     task_id = call_order("place_in_steps", "desk")["result"]
     assert site.value(task_id) == {"orders": 0, "user": 1, "language": "fr", "due": None}
+    assert site.value("after-error") == site.value(task_id)
+
+
+def test_a_plain_call_and_an_eager_run_use_the_callers_transaction(call_order):
+    assert call_order("place_locally", "bed")["result"] == [1, 1]
 
 
 def test_a_task_from_outside_runs_as_root_in_the_default_database(site):

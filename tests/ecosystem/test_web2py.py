@@ -22,7 +22,7 @@ def site(tmp_path_factory):
 
 def test_a_controller_sends_only_after_its_commit(site):
     site.post("/shop/default/place/refused", {}, status=500)
-    assert site.post("/shop/default/place/lamp", {}) == "placed"
+    assert site.post("/shop/default/place/lamp", {}) == "1 1"
     assert site.value("lamp") == 1
     assert site.app.AsyncResult("refused").state == "PENDING"
 

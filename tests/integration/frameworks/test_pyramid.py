@@ -40,6 +40,10 @@ def test_a_task_commits_only_if_it_succeeds(site, ending, commits):
     assert site.app.AsyncResult(f"after-{ending}").state == ("SUCCESS" if commits else "PENDING")
 
 
+def test_an_eager_run_and_a_plain_call_use_the_callers_request(site):
+    assert site.post("/eager") == ["seen", "seen"]
+
+
 def test_the_worker_logs_as_the_ini_file_says(site):
     site.call("shop_tasks.report")
     site.wait_for(lambda: "from the ini file: Task shop_tasks.report" in site.log("worker"))
@@ -67,3 +71,18 @@ def test_children_that_are_not_forked_load_the_ini_file(tmp_path):
 def test_other_commands_take_the_ini_file(site):
     task_id = site.run("-m", "celeriac", "-A", APP, "call", "shop_tasks.describe", *INI).split()[-1]
     assert site.value(task_id) == DESCRIPTION
+
+
+@pytest.mark.proof
+def test_the_schedule_comes_from_the_ini_file(site):
+    assert "yearly" in site.run("-m", "celeriac", "-A", APP, "schedule", *INI, "list")
+
+
+@pytest.mark.proof
+def test_the_settings_can_come_from_celeryconfig(tmp_path):
+    with Site(Path(__file__).parent / "projects/pyramid", tmp_path) as site:
+        ini = tmp_path / "site.ini"
+        ini.write_text(ini.read_text().replace("[celery]", "[celery]\nuse_celeryconfig = true"))
+        (tmp_path / "celeryconfig.py").write_text("imports = ['shop_tasks']\ntask_acks_late = True")
+        site.start_worker(APP, *INI)
+        assert site.call("shop_tasks.describe")["acks_late"] is True

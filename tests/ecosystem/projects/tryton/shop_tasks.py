@@ -26,6 +26,11 @@ def flaky(self):
         raise self.retry()
 
 
+@app.task
+def on_error(request, exc, traceback):
+    describe.apply_async_on_commit(["none"], task_id="after-error")
+
+
 @app.task(bind=True)
 def write(self, name):
     from trytond import backend

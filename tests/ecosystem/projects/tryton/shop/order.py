@@ -14,7 +14,9 @@ class Order(ModelSQL):
     @classmethod
     def __setup__(cls):
         super().__setup__()
-        cls.__rpc__.update(place=RPC(readonly=False), place_in_steps=RPC(readonly=False))
+        cls.__rpc__.update(
+            place=RPC(readonly=False), place_in_steps=RPC(readonly=False), place_locally=RPC(readonly=False)
+        )
 
     @classmethod
     def place(cls, name):
@@ -26,7 +28,13 @@ class Order(ModelSQL):
 
     @classmethod
     def place_in_steps(cls, name):
+        shop_tasks.write.apply_async(["raise"], link_error=shop_tasks.on_error.s())
         return (shop_tasks.flaky.si() | shop_tasks.describe.si(name)).delay().id
+
+    @classmethod
+    def place_locally(cls, name):
+        cls.create([{"name": name}])
+        return [shop_tasks.describe(name)["orders"], shop_tasks.describe.apply([name]).get()["orders"]]
 
     @classmethod
     def rename(cls, orders, name):

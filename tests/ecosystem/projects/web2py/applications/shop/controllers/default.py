@@ -8,4 +8,4 @@ def place():
     shop_tasks.count.apply_async_on_commit([name], task_id=name)
     if name == "refused":
         raise ValueError("out of stock")
-    return "placed"
+    return f"{shop_tasks.count(name)} {shop_tasks.count.apply([name]).get()}"  # both see the uncommitted row
