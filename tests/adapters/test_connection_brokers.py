@@ -61,6 +61,14 @@ def test_a_server_that_is_down_is_passed_over(system, tmp_path):
 
 
 @each_system
+def test_priority_queues_give_three_levels(system, tmp_path):
+    with opened(system, system.fresh(tmp_path), priority_queues=True) as broker:
+        broker.publish([message(name, priority=name) for name in ("low", "normal", "high")])
+        assert [(each.queue, each.ready) for each in broker.depth() if each.ready] == [("q", 3)]
+        assert [take_one(broker).message.id for _ in range(3)] == ["high", "normal", "low"]
+
+
+@each_system
 def test_a_lost_connection_ends_its_claims_and_is_replaced(system, tmp_path):
     given = system.fresh(tmp_path)
     with FaultyProxy(address(given)) as proxy, opened(system, given, proxy.port) as broker:
