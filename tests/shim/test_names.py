@@ -81,7 +81,7 @@ Celery(broker="memory://").task(lambda: 1 / 0).apply()
 def test_what_waits_says_so_at_its_import_and_what_never_was_is_missing_as_usual():
     program = """
 for line in ("import celery.worker.loops",
-             "from celery.app import builtins", "import celery; celery.contrib.sphinx", "import celery.backends.rpc",
+             "from celery.app import builtins", "import celery; celery.worker.pidbox", "import celery.backends.rpc",
              "from celery import nothing", "import celery.nothing", "import celery; celery.nothing"):
     try:
         exec(line)
@@ -91,7 +91,7 @@ for line in ("import celery.worker.loops",
     assert say(program) == [
         "NotThereYet celery.worker.loops",
         "NotThereYet celery.app.builtins",
-        "NotThereYet celery.contrib.sphinx",
+        "NotThereYet celery.worker.pidbox",
         "NotThereYet celery.backends.rpc",
         "ImportError False",
         "ModuleNotFoundError False",
