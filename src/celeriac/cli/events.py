@@ -32,7 +32,7 @@ Examples:
   celeriac -A proj events --camera proj.Camera -F 10
 
 Workers always send worker events. They send task events when started with -E, or after
-`celeriac control enable_events`. Press Ctrl-C to exit.
+`celeriac control enable_events`. The live table lists its keys. Press Ctrl-C to exit.
 """
 
 
@@ -128,9 +128,10 @@ def _camera_class(path: str) -> Any:
 def _show(invocation: Invocation, app: Celeriac, params: dict[str, Any]) -> None:
     if not sys.stdout.isatty():
         raise CommandError("The live table needs a terminal.", "Use --dump to print one line per event.", EXIT_USAGE)
+    from celeriac.cli.event_keys import KeyCommands
     from celeriac.cli.show_events import live
 
     state = app.events.State()
     receiver = app.events.Receiver(handlers={"*": state.event}, routing_key=params["only"])
-    with live(invocation, state, params["freq"]):
+    with live(invocation, state, params["freq"], KeyCommands(app, state, receiver.stop)):
         receiver.capture()

@@ -11,6 +11,7 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
+from celeriac.cli.event_keys import KeyCommands, reading_keys
 from celeriac.cli.invocation import Invocation
 from celeriac.cli.show import count, format_duration, make_display, shorten, table
 from celeriac.events.dumper import one_line
@@ -18,21 +19,37 @@ from celeriac.events.state import State, Task
 from celeriac.model.states import FAILURE, RETRY, REVOKED, STARTED, SUCCESS
 
 _STYLES = {SUCCESS: "green", STARTED: "cyan", FAILURE: "red", RETRY: "yellow", REVOKED: "magenta"}
-_AROUND = 6
+_AROUND = 7
 """Number of screen lines not available for task and worker rows."""
 
 
 @contextmanager
-def live(invocation: Invocation, state: State, freq_s: float) -> Iterator[None]:
+def live(invocation: Invocation, state: State, freq_s: float, keys: KeyCommands) -> Iterator[None]:
     """Show workers and recent tasks until the block exits. A thread redraws them every `freq_s` seconds."""
     console = make_display(invocation, time.time()).console
 
     def draw() -> Group:
         rows_max = max(1, console.height - len(state.workers) - _AROUND)
-        return Group(_workers(state), Text(), _tasks(state, rows_max), Text(_sum(state), style="dim"))
+        footer, details = Text(_printable(keys.footer())), keys.details()
+        if details is not None:
+            lines = Text(_printable(details)).wrap(console, console.width)
+            # Keep the title and the end, where a traceback says the most.
+            return Group(*lines[:2], *lines[2:][-max(1, console.height - 4) :], Text(), footer)
+        tasks = _tasks(state, rows_max, keys.selected)
+        return Group(_workers(state), Text(), tasks, Text(_sum(state), style="dim"), footer)
 
-    with Live(console=console, screen=True, refresh_per_second=1 / freq_s, get_renderable=draw):
+    def on_key(key: str) -> None:
+        keys.press(key)
+        screen.refresh()
+
+    screen = Live(console=console, screen=True, refresh_per_second=1 / freq_s, get_renderable=draw)
+    with screen, reading_keys(on_key):
         yield
+
+
+def _printable(text: str) -> str:
+    """Escape control characters other than line breaks, so that task data cannot command the terminal."""
+    return "".join(char if char.isprintable() or char == "\n" else ascii(char)[1:-1] for char in text)
 
 
 def _sum(state: State) -> str:
@@ -59,15 +76,18 @@ def _workers(state: State) -> Table:
     return rows
 
 
-def _tasks(state: State, rows_max: int) -> Table:
+def _tasks(state: State, rows_max: int, selected: Task | None) -> Table:
     rows = table(("task", False), ("id", False), ("state", False), ("node", False), ("result", False))
-    for _, task in state.tasks_by_time(limit=rows_max):
+    tasks = [task for _, task in state.tasks_by_time()]
+    end = max(rows_max, next((index + 1 for index, task in enumerate(tasks) if task is selected), 0))
+    for task in tasks[end - rows_max : end]:
         rows.add_row(
             Text(shorten(task.name or "?"), overflow="ellipsis", no_wrap=True),
             Text(str(task.uuid), no_wrap=True),
             Text(task.state.lower(), style=_STYLES.get(task.state, "")),
             Text(shorten(task.worker.hostname) if task.worker is not None else "-", no_wrap=True),
             Text(_outcome(task), overflow="ellipsis", no_wrap=True),
+            style="reverse" if task is selected else None,
         )
     return rows
 

@@ -6,6 +6,7 @@ import inspect
 import re
 from collections.abc import Iterable
 from contextlib import suppress
+from datetime import datetime
 from fnmatch import fnmatchcase
 from typing import Any, TypeVar
 
@@ -188,6 +189,9 @@ async def _send(task: Task[Any, Any], body: CallBody) -> AsyncResult[Any]:
     options = {name: value for name in _OPTIONS if (value := getattr(body, name)) is not None}
     if "eta" in options and "countdown" in options:
         raise RequestError("countdown", "it cannot be combined with eta")
+    for name, value in options.items():
+        if isinstance(value, datetime) and not 1970 <= value.year < 9999:  # another time zone must be able to hold it
+            raise RequestError(name, "expected a year from 1970 to 9998")
     with server_errors("broker_url"):
         try:
             return await task.aapply_async(body.args, body.kwargs, **options)

@@ -18,7 +18,7 @@ from celeriac import Celeriac
 from celeriac.exceptions import ImproperlyConfigured
 from celeriac.web.gateway import exposed_tasks, gateway_app
 from celeriac.web.security import Access
-from integration.web.conftest import WAIT_S
+from integration.web.conftest import WAIT_S, probed_worker
 from waiting import eventually
 
 TOKEN = "test-token"
@@ -115,6 +115,7 @@ def test_a_running_task_is_terminated(gateway, held):
         ("/tasks/shop.add", '{"args": [1, 2], "priority": 200}', 400, "priority"),
         ("/tasks/shop.add", '{"args": [1, 2], "eta": "2099-01-01T00:00:00"}', 400, "eta"),
         ("/tasks/shop.add", '{"args": [1, 2], "eta": "2099-01-01T00:00:00Z", "countdown": 1}', 400, "countdown"),
+        ("/tasks/shop.add", '{"args": [1, 2], "expires": "1900-01-01T00:00:00Z"}', 400, "expires"),
         ("/tasks/shop.add?wait=nan", '{"args": [1, 2]}', 400, "wait"),
         ("/tasks/shop.add?x=1", "", 400, "x"),
         ("/results/some-id/revoke", '{"terminate": "yes"}', 400, "terminate"),
@@ -150,7 +151,7 @@ def test_the_command_refuses_an_outside_address_without_a_token(site):
 
 def small_app(broker="memory://", **settings):
     app = Celeriac("small", broker=broker, set_as_current=False, **settings)
-    app.task(name="small.one", shared=False)(lambda: 1)
+    app.task(name="small.one")(lambda: 1)
     return app
 
 
@@ -175,6 +176,22 @@ def test_a_mounted_gateway_knows_its_prefix():
 )
 def test_a_read_only_gateway_only_reads(method, path, status):
     assert ask_mounted(small_app(), method, path, access=Access(read_only=True)).status_code == status
+
+
+@pytest.mark.proof
+@pytest.mark.parametrize("server", ["redis", "rabbit"])
+def test_a_result_is_awaited_and_read_again_on_other_brokers(tmp_path, request, server):
+    async def ask(app):
+        transport = httpx.ASGITransport(gateway_app(app, ["shop.add"]))
+        async with httpx.AsyncClient(transport=transport, base_url="http://localhost") as http:
+            waited = await http.post("/tasks/shop.add", params=WAIT, json={"args": [1, 2]})
+            later = (await http.post("/tasks/shop.add", json={"args": [3, 4]})).headers["location"]
+            again = await http.get(waited.headers["location"])
+            return [answer.json()["result"] for answer in (waited, again, await http.get(later, params=WAIT))]
+
+    with probed_worker(tmp_path, url=request.getfixturevalue(f"{server}_url")) as site:
+        site.app.task(name="shop.add")(lambda x, y: None)
+        assert asyncio.run(ask(site.app)) == [3, 3, 7]
 
 
 def test_an_unavailable_broker_is_a_503():

@@ -10,12 +10,15 @@ import shutil
 import signal
 import subprocess
 import sys
+import termios
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
 from types import ModuleType
 
 import pytest
+
+from celeriac.control.messages import control_topic, decode_request
 
 from .conftest import HERE, eventually
 
@@ -32,6 +35,7 @@ class Watching:
                 [sys.executable, "-m", "celeriac", "-A", "event_jobs", "events", *options],
                 cwd=folder,
                 stdout=log if terminal is None else terminal,
+                stdin=subprocess.DEVNULL if terminal is None else terminal,
                 stderr=subprocess.STDOUT,
             )
 
@@ -123,6 +127,49 @@ def test_a_table_needs_a_terminal(watch: Watch):
     watching = watch()
     assert watching.process.wait(20) == 2
     assert "--dump" in watching.output()
+
+
+def test_keys_select_a_task_and_show_revoke_or_limit_it(tasks: ModuleType, watch: Watch, monkeypatch):
+    monkeypatch.setenv("COLUMNS", "160")
+    monkeypatch.setenv("TERM", "xterm")
+    ours, theirs = pty.openpty()
+    os.set_blocking(ours, False)
+    watching = watch("--freq", "0.2", terminal=theirs)
+    shown = bytearray()
+
+    def shows(text: str) -> bool:
+        with suppress(BlockingIOError):
+            while True:
+                shown.extend(os.read(ours, 65536))
+        return text.encode() in shown
+
+    def press(keys: str, text: str) -> None:
+        os.write(ours, keys.encode())
+        eventually(lambda: shows(text), what=text)
+
+    say_until_seen(tasks, lambda: shows("w1@h"))
+    waiting = tasks.add.delay(2, 3)
+    events = tasks.app.events.Dispatcher(hostname="w1@h")
+    events.send("task-received", uuid=waiting.id, name="event_jobs.add", args="(2, 3)")
+    events.send("task-failed", uuid="failed-id", exception="KeyError()", traceback="line one\nline two")
+    eventually(lambda: shows("failed-id"))
+    press("jt", "line two")
+    press("\x1b[Bi", "args: (2, 3)")
+    press("r", "No result.")
+    with closing(tasks.app.producer.broker().subscribe([control_topic("celery")])) as requests:
+        press("l10/x\x7fm\n", "No worker answered.")
+        ((_, request),) = requests.receive(10)
+    assert decode_request(request, ["json"]).arguments == {"task_name": "event_jobs.add", "rate_limit": "10/m"}
+    press("c", f"Revoke {waiting.id}? (y/n)")
+    assert waiting.state == "PENDING"
+    press("y", f"Revoked {waiting.id}.")
+    assert waiting.state == "REVOKED"
+    os.write(ours, b"q")
+    eventually(lambda: shows("") and watching.process.poll() is not None)
+    assert watching.process.returncode == 0
+    assert termios.tcgetattr(theirs)[3] & termios.ECHO
+    os.close(ours)
+    os.close(theirs)
 
 
 def test_a_table_that_lives(tasks: ModuleType, watch: Watch):
