@@ -12,7 +12,7 @@ import time
 from collections.abc import Iterable, Mapping
 from fnmatch import fnmatchcase
 from functools import cache
-from typing import Any
+from typing import Any, cast
 
 import httpx
 
@@ -246,12 +246,12 @@ class URL:
     def __init__(self, url: str, dispatcher: Task[Any, Any] | None = None, app: Celeriac | None = None) -> None:
         _parse_url(url)
         self.url = url
-        self.dispatcher: Task[Any, Any] = dispatcher or (dispatch if app is None else app.tasks[dispatch.name])
+        self.dispatcher: Any = dispatcher or (dispatch if app is None else app.tasks[dispatch.name])
 
     def get_async(self, /, **kwargs: Any) -> AsyncResult[Any]:
         """Send a task that requests the URL by GET, with the keyword arguments in the query."""
-        return self.dispatcher.delay(self.url, "GET", **kwargs)
+        return cast("AsyncResult[Any]", self.dispatcher.delay(self.url, "GET", **kwargs))
 
     def post_async(self, /, **kwargs: Any) -> AsyncResult[Any]:
         """Send a task that requests the URL by POST, with the keyword arguments as a form."""
-        return self.dispatcher.delay(self.url, "POST", **kwargs)
+        return cast("AsyncResult[Any]", self.dispatcher.delay(self.url, "POST", **kwargs))
