@@ -11,6 +11,8 @@ from typing import Any
 import pytest
 from hypothesis import HealthCheck, settings
 
+from proof_only import is_proof_only
+
 # Fixtures; each makes its servers when a test first asks for one.
 from servers.fixtures import (
     authority,
@@ -78,6 +80,8 @@ def pytest_configure(config: pytest.Config) -> None:
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Choose the tests that share a process under ``--dist loadgroup``, so that what is costly starts only once."""
     for item in items:
+        if is_proof_only(item.nodeid):
+            item.add_marker(pytest.mark.proof)
         item.add_marker(pytest.mark.xdist_group(_group_of(item)))
 
 

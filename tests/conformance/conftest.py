@@ -15,9 +15,11 @@ HERE = Path(__file__).parent
 sys.path.insert(0, str(HERE / "third_party"))
 
 # The model tests run their full number of newly drawn histories in `make proof`, and ten fixed ones otherwise.
+# The bulk tests run at their full size there, and at a quarter of it otherwise.
 if os.environ.get("HYPOTHESIS_PROFILE") != "proof":
     StoreTestBase.same_histories = True
     StoreTestBase.histories = 10
+    StoreTestBase.size_percent = 25
 
 PROOF_TESTS = (
     # These measure latency.
@@ -30,10 +32,13 @@ PROOF_TESTS = (
 """The shipped suites cannot use our marks, which other projects do not register."""
 
 COSTLY_ON_SQL = re.compile(r"(?<!killed_)process|death_of|random_histories|thousands|many_threads|removed_by_and_by")
+QUORUM_SAMPLE = re.compile(r"kill|crash|dead|delay|due|purge|release")
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
     # Each client process and each history costs about a second with SQLAlchemy.
     is_costly = item.path.name == "test_sql.py" and COSTLY_ON_SQL.search(item.name)
-    if item.name in PROOF_TESTS or is_costly:
+    # Quorum queues share their code with classic ones, and each test declares a queue, which takes long.
+    is_variant = "TestQuorumQueues" in item.nodeid and not QUORUM_SAMPLE.search(item.name)
+    if item.name in PROOF_TESTS or is_costly or is_variant:
         item.add_marker(pytest.mark.proof)

@@ -180,7 +180,7 @@ def test_two_nodes_are_shown_asked_and_told(celeriac: Program, node: Node, folde
     assert data(celeriac("inspect", "-j", "-d", "w2@h", "ping")) == {"w2@h": {"ok": "pong"}}
     assert celeriac("inspect", "active", "-d", "w1@h").stdout == "->  w1@h: OK\n    - empty -\n\n1 node online.\n"
     assert on_terminal(folder, "inspect", "active") == "No tasks are running.\n"
-    task_id = celeriac("call", "proj.sleep", "-a", "[60]").stdout.strip()
+    task_id = celeriac("call", "proj.sleep", "-a", "[900]").stdout.strip()
     eventually((folder / "slept").exists, within_s=20, what="the task runs")
     assert task_id in on_terminal(folder, "inspect", "active")
     assert data(celeriac("inspect", "active", "--json"))["w1@h"][0]["id"] == task_id

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from celeriac.core.options import nearest
 from celeriac.model.errors import ImproperlyConfigured
 from celeriac.model.policy import GREEN_POOLS, PoolPolicy
+from celeriac.model.tolerance import refuse_or_warn
 
 if TYPE_CHECKING:
     from celeriac.settings import Settings
@@ -85,7 +86,7 @@ def _parse_pool_name(given: str) -> str:
 
 
 def parse_autoscale(value: str | int | Sequence[int]) -> tuple[int, int]:
-    """Return the maximum and the minimum of ``--autoscale``: two numbers in any order, or the maximum alone.
+    """Return the maximum and the minimum of ``--autoscale``: two numbers, or the maximum alone.
 
     Raises:
         ImproperlyConfigured: The value is anything else.
@@ -96,6 +97,9 @@ def parse_autoscale(value: str | int | Sequence[int]) -> tuple[int, int]:
         raise ImproperlyConfigured(
             f"--autoscale {value}: give the maximum (at least 1) and the minimum, such as --autoscale=10,3"
         )
+    if int(parts[0]) != numbers[-1]:
+        text = f"--autoscale {value}: the minimum is above the maximum; write --autoscale={numbers[1]},{numbers[0]}"
+        refuse_or_warn(ImproperlyConfigured(text), "the larger number is used as the maximum")
     return numbers[-1], numbers[0] if len(numbers) == 2 else 0
 
 

@@ -125,7 +125,7 @@ def test_pool_grow_starts_waiting_tasks_and_pool_shrink_lets_running_ones_finish
 
 @pytest.mark.parametrize("kind", ["threads", pytest.param("gevent", marks=pytest.mark.proof)])
 def test_autoscale_changes_the_slots_of_a_pool_with_one_process(tmp_path, kind):
-    with scaled(tmp_path, "-P", kind, "--autoscale=1,4") as pool:
+    with scaled(tmp_path, "-P", kind, "--autoscale=4,1") as pool:
         results = pool.hold("held", 6)
         eventually(lambda: pool.started("held") == 4)
         assert len(pool.finish("held", results)) == 1
@@ -153,6 +153,7 @@ def test_a_custom_prefork_pool_has_a_process_per_task(tmp_path):
     [
         ({"autoscale": "many"}, {}, "--autoscale many: give the maximum"),
         ({"autoscale": "3,2,1"}, {}, "--autoscale 3,2,1"),
+        ({"autoscale": "3,10"}, {}, "write --autoscale=10,3"),
         ({"autoscale": "0,0"}, {}, "at least 1"),
         ({"autoscale": "3,-1"}, {}, "--autoscale 3,-1"),
         ({"autoscale": "3", "pool": "solo"}, {}, "solo pool runs one task"),
