@@ -1,3 +1,4 @@
+from contextlib import closing
 from dataclasses import replace
 from urllib.request import Request, urlopen
 
@@ -5,6 +6,8 @@ import pytest
 
 from adapters import harness
 from celeriac.adapters.base.errors import StoreMisconfigured
+from celeriac.adapters.base.queues import QueueItem
+from celeriac.model.message import Depth
 
 
 def settings(place):
@@ -30,3 +33,19 @@ def test_a_wrong_token_is_a_configuration_error_that_hides_it(tmp_path):
     with pytest.raises(StoreMisconfigured, match="ACL not found") as caught:
         SYSTEM.adapter({"broker_url": url}).open()
     assert "hunter2" not in str(caught.value)
+
+
+def test_a_message_too_large_for_a_transaction_is_claimed_once_and_moved(tmp_path):
+    with closing(SYSTEM.adapter(SYSTEM.fresh(tmp_path))) as broker:
+        broker.open()
+        large = QueueItem(b"x" * 512 * 1024)
+        broker._send("q", [large])
+        listed = broker._ready("q", 1)
+        (first,) = broker._claim("q", listed, 0.0)
+        expired = broker._ready("q", 1)
+        assert not broker._renew("q", [first.handle], 3600.0)
+        assert not broker._claim("q", [*listed, *expired], 3600.0)
+        assert broker._count("q") == Depth("q", 0, 0, 1)
+        assert [broker._move("q", first.handle, "other", large) for _ in range(2)] == [True, False]
+        assert broker.depth() == [Depth("other", 1, 0, 0)]
+        assert broker._peek("other", 2) == [large.data]

@@ -30,7 +30,7 @@ def own_index(tmp_path, **more):
     """Return the settings for an index that does not exist yet."""
     found = SYSTEM.fresh(tmp_path)
     name = found["result_backend_transport_options"]["global_keyprefix"]
-    return {"result_backend": f"{found['result_backend']}-{name}/doc_type", **more}
+    return {"result_backend": f"{found['result_backend']}-{name}", **more}
 
 
 def test_results_as_objects_can_be_searched_and_are_exchanged_with_celery(tmp_path):
@@ -48,7 +48,7 @@ def test_results_as_objects_can_be_searched_and_are_exchanged_with_celery(tmp_pa
             "éa",
             [{}],
         ]
-    index = given["result_backend"].replace("elasticsearch:", "http:").removesuffix("/doc_type")
+    index = given["result_backend"].replace("elasticsearch:", "http:")
     urlopen(f"{index}/_refresh").close()
     with urlopen(f"{index}/_count?q=result.status:SUCCESS") as answer:
         assert json.load(answer)["count"] == 4
@@ -58,3 +58,9 @@ def test_an_invalid_index_name_is_a_configuration_error(tmp_path):
     url = SYSTEM.fresh(tmp_path)["result_backend"].replace("results", "Results")
     with pytest.raises(StoreMisconfigured, match="lowercase"):
         SYSTEM.adapter({"result_backend": url}).open()
+
+
+def test_a_document_type_after_the_index_is_ignored():
+    pytest.importorskip(SYSTEM.driver)
+    first, second = (SYSTEM.adapter({"result_backend": f"elasticsearch://host/index{end}"}) for end in ("", "/type"))
+    assert first.facts.store_id == second.facts.store_id == "http://host:9200/index/"

@@ -102,7 +102,8 @@ class CouchBroker(DocumentBroker):
         wanted = min(limit, 2**31) + _SPARE
         fresh = list(islice(self._entries(queue, 0, min(wanted, _PAGE)), wanted))
         timed = max(wanted, _DUE_COMPARED)
-        due = islice(self._entries(queue, {"$gt": 0, "$lte": after_ms(0)}, min(timed, _PAGE)), timed)
+        # With "$gt": 0, the server would read every fresh message too.
+        due = islice(self._entries(queue, {"$gte": 1, "$lte": after_ms(0)}, min(timed, _PAGE)), timed)
         return sorted({entry.stem: entry for entry in (*fresh, *due)}.values())[:wanted]
 
     def _claim(self, queue: str, entries: Sequence[Entry], lease_s: float) -> Sequence[Received]:
