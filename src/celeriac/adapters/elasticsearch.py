@@ -19,7 +19,7 @@ from urllib.parse import quote
 
 import elastic_transport  # pyright: ignore[reportMissingImports]
 
-from celeriac.adapters.base.endpoint import Endpoint, basic_authorization
+from celeriac.adapters.base.endpoint import HttpEndpoint, basic_authorization
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreUnavailable
 from celeriac.adapters.base.key_value import KV_PREFIX, AtomicKeyValueBackend, Stored
 from celeriac.adapters.base.options import parse_seconds_option
@@ -47,7 +47,7 @@ class ElasticsearchBackend(AtomicKeyValueBackend):
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
         super().__init__(url, options)
         parsed = parse_url(url)
-        self._endpoint = Endpoint.parse(parsed, options, 9200)
+        self._endpoint = HttpEndpoint.parse(parsed, options, 9200)
         self._headers = {"Accept": "application/json", **basic_authorization(parsed)}
         self._index = "/" + quote(parsed.path.strip("/").partition("/")[0] or "celery", safe="")
         self._request_timeout_s = parse_seconds_option(options, ("elasticsearch_timeout",), 10.0)

@@ -10,7 +10,7 @@ from celeriac.adapters.base.tls import TlsOptions, parse_tls_options
 from celeriac.model.urls import Url
 
 
-class Endpoint(NamedTuple):
+class HttpEndpoint(NamedTuple):
     """A host and port, and the TLS options if HTTPS is used."""
 
     host: str
@@ -18,7 +18,7 @@ class Endpoint(NamedTuple):
     tls: TlsOptions | None
 
     @classmethod
-    def parse(cls, url: Url, options: Mapping[str, Any], default_port: int) -> Endpoint:
+    def parse(cls, url: Url, options: Mapping[str, Any], default_port: int) -> HttpEndpoint:
         """A scheme that ends in ``+https``, or the option ``ssl``, selects HTTPS. Raises StoreMisconfigured."""
         tls = parse_tls_options({**url.query, **options}, wanted=url.scheme.endswith("+https"))
         return cls(url.host or "localhost", url.port or default_port, tls)

@@ -9,7 +9,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 from urllib.parse import quote
 
-from celeriac.adapters.base.endpoint import Endpoint
+from celeriac.adapters.base.endpoint import HttpEndpoint
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreUnavailable
 from celeriac.adapters.base.http import HttpClient
 from celeriac.model.urls import parse_url
@@ -44,7 +44,7 @@ class ConsulClient:
 
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
         parsed = parse_url(url)
-        self.endpoint = Endpoint.parse(parsed, options, 8500)
+        self.endpoint = HttpEndpoint.parse(parsed, options, 8500)
         self._token = parsed.password or os.environ.get("CONSUL_HTTP_TOKEN")
         self._http: Any = None
 

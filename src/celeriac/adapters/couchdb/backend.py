@@ -7,7 +7,7 @@ from typing import Any
 
 from celeriac.adapters.base.key_value import AtomicKeyValueBackend, Stored
 from celeriac.adapters.base.stored_fields import expiry_fields, stored_of, to_json
-from celeriac.adapters.couchdb.client import VALUE_BYTES_MAX, Database, deletion
+from celeriac.adapters.couchdb.client import VALUE_BYTES_MAX, CouchDatabase, deletion
 from celeriac.model.facts import BackendFacts
 
 _PAGE = 1000
@@ -22,7 +22,7 @@ class CouchBackend(AtomicKeyValueBackend):
 
     def __init__(self, url: str, options: Mapping[str, Any], default_database: str = "default") -> None:
         super().__init__(url, options)
-        self._database = Database(url, options, default_database)
+        self._database = CouchDatabase(url, options, default_database)
         self.facts = BackendFacts(
             "couchdb",
             shared=True,

@@ -17,7 +17,7 @@ from celeriac.adapters.base.errors import StoreUnavailable
 from celeriac.adapters.base.queues import QueueItem, Received
 from celeriac.adapters.base.stored_fields import from_json, to_json
 from celeriac.adapters.couchdb.backend import CouchBackend
-from celeriac.adapters.couchdb.client import VALUE_BYTES_MAX, Database, Document, deletion
+from celeriac.adapters.couchdb.client import VALUE_BYTES_MAX, CouchDatabase, Document, deletion
 
 _DEFAULT_DATABASE = "kombu_default"
 _DESIGN = "celeriac-queues"
@@ -46,7 +46,7 @@ class CouchBroker(DocumentBroker):
     """Queues in one database. Without a ``state_backend``, the state is kept in the same database."""
 
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
-        self._database = Database(url, options, _DEFAULT_DATABASE)
+        self._database = CouchDatabase(url, options, _DEFAULT_DATABASE)
         state = options.get("state") or CouchBackend(url, options, _DEFAULT_DATABASE)
         namespace = self._database.name if isinstance(state, CouchBackend) else ""
         limit = int(options.get("value_bytes_max", VALUE_BYTES_MAX))

@@ -6,7 +6,7 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 from urllib.parse import quote
 
-from celeriac.adapters.base.endpoint import Endpoint, basic_authorization
+from celeriac.adapters.base.endpoint import HttpEndpoint, basic_authorization
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreUnavailable
 from celeriac.adapters.base.http import HttpClient
 from celeriac.model.urls import parse_url
@@ -18,12 +18,12 @@ _BATCH = 500
 Document = dict[str, Any]
 
 
-class Database:
+class CouchDatabase:
     """The database of a URL. Thread-safe."""
 
     def __init__(self, url: str, options: Mapping[str, Any], default_name: str) -> None:
         parsed = parse_url(url)
-        self._endpoint = Endpoint.parse(parsed, options, 5984)
+        self._endpoint = HttpEndpoint.parse(parsed, options, 5984)
         self._headers = basic_authorization(parsed)
         self._http: Any = None
         self.name = parsed.path.strip("/") or default_name
@@ -70,5 +70,5 @@ class Database:
 
 
 def deletion(key: str, revision: str) -> Document:
-    """Return what `Database.save` needs to delete a document."""
+    """Return what `CouchDatabase.save` needs to delete a document."""
     return {"_id": key, "_rev": revision, "_deleted": True}
