@@ -43,7 +43,8 @@ def serve(url: str, directory: Path, any_name: bool) -> DeferredRun:
     """Serve queues and results from a SQLite file at a zeromq:// or pyro:// URL."""
     logging.basicConfig(format="[%(asctime)s: %(levelname)s] %(message)s")
     with suppress(ValueError, OSError):  # each client needs several descriptors
-        resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
+        hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+        resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
     try:
         server = open_server(url, directory, any_name)
     except ImproperlyConfigured as exc:

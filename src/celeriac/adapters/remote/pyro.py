@@ -106,7 +106,8 @@ class Listener:
             return "welcome"
 
         # The peer selects the serializer, even before it is authenticated.
-        serializers.serializers_by_id.update(dict.fromkeys(serializers.serializers_by_id, _SERIALIZER))
+        for serializer_id in serializers.serializers_by_id:
+            serializers.serializers_by_id[serializer_id] = _SERIALIZER
         config: Any = api.config
         config.SERVERTYPE, config.THREADPOOL_SIZE, config.SOCK_NODELAY = "thread", 4000, True
         config.COMMTIMEOUT, config.POLLTIMEOUT = 300.0, 0.5
