@@ -140,7 +140,7 @@ class ServerTests:
     def test_only_the_listed_methods_can_be_called(self, served):
         served.start()
         broker = served.broker()
-        unlisted = calls.Request(calls.VERSION, broker._session, "close", calls.to_raw(()))
+        unlisted = calls.RemoteRequest(calls.VERSION, broker._session, "close", calls.to_raw(()))
         with closing(broker._connection()) as connection:
             for request in (b"text", msgspec.msgpack.encode(unlisted)):
                 assert msgspec.msgpack.decode(connection.call(request, WAIT_S))[0] == "misconfigured"

@@ -9,7 +9,7 @@ from typing import Any
 from urllib.parse import quote
 
 from celeriac.adapters.base.errors import StoreMisconfigured
-from celeriac.adapters.base.http_queues import Handle, HttpBroker, failed_handles
+from celeriac.adapters.base.http_queues import HttpBroker, HttpClaim, failed_handles
 from celeriac.adapters.base.options import parse_seconds_option
 from celeriac.adapters.base.queues import QueueItem, Received, Traits
 from celeriac.model.message import Depth
@@ -82,7 +82,7 @@ class IronMqBroker(HttpBroker):
         wanted = {"n": min(limit, _BATCH), "timeout": self._timeout(lease_s)}
         found = (self._request("POST", queue, "/reservations", wanted) or {}).get("messages") or ()
         return [
-            Received(Handle(each), each.pop("body").encode(errors="replace"), each.get("reserved_count") or 1)
+            Received(HttpClaim(each), each.pop("body").encode(errors="replace"), each.get("reserved_count") or 1)
             for each in found
         ]
 

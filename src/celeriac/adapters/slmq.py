@@ -15,7 +15,7 @@ from urllib.parse import quote
 
 from celeriac.adapters.base.dead_letters import DEAD_QUEUE, PARKED_QUEUE
 from celeriac.adapters.base.errors import StoreMisconfigured
-from celeriac.adapters.base.http_queues import Handle, HttpBroker, failed_handles
+from celeriac.adapters.base.http_queues import HttpBroker, HttpClaim, failed_handles
 from celeriac.adapters.base.queues import QueueItem, Received, Traits
 from celeriac.model.message import Depth
 from celeriac.model.urls import parse_url
@@ -102,7 +102,7 @@ class SlmqBroker(HttpBroker):
             count = str((item.get("fields") or {}).get(_COUNT))
             claim = {"id": item["id"], "body": item["body"], "deliveries": 1 + (int(count) if count.isdecimal() else 0)}
             if self._hide(queue, claim, lease_s):
-                received.append(Received(Handle(claim), item["body"].encode(errors="replace"), claim["deliveries"]))
+                received.append(Received(HttpClaim(claim), item["body"].encode(errors="replace"), claim["deliveries"]))
         return received
 
     def _ack(self, queue: str, handles: Sequence[Any]) -> Collection[Any]:

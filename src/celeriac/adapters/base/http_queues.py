@@ -13,7 +13,7 @@ from celeriac.adapters.base.stored_fields import error_of_status
 from celeriac.model.errors import CeleriacError
 
 
-class Handle:
+class HttpClaim:
     """A claim, with the service's current description of it."""
 
     def __init__(self, fields: dict[str, Any]) -> None:
@@ -21,9 +21,9 @@ class Handle:
         self.lock = threading.Lock()
 
 
-def failed_handles(handles: Sequence[Handle], operation: Callable[[dict[str, Any]], bool]) -> list[Handle]:
+def failed_handles(handles: Sequence[HttpClaim], operation: Callable[[dict[str, Any]], bool]) -> list[HttpClaim]:
     """Call `operation` with the fields of each handle, which it may update. Return those for which it is False."""
-    failed: list[Handle] = []
+    failed: list[HttpClaim] = []
     for handle in handles:
         with handle.lock:  # an acknowledgement must not use the id that a renewal is replacing
             if not operation(handle.fields):

@@ -62,7 +62,7 @@ def _derive_key(password: str) -> bytes:
     return hashlib.pbkdf2_hmac("sha512", password.encode(), b"celeriac serve", 20_000)
 
 
-class Connection(Protocol):
+class RemoteConnection(Protocol):
     """A client's connection, which one thread uses at a time. The constructor connects and authenticates."""
 
     def __init__(self, address: Address, timeout_s: float) -> None: ...
@@ -80,7 +80,7 @@ class Connection(Protocol):
         ...
 
 
-class Listener(Protocol):
+class RemoteListener(Protocol):
     """A server's socket. The constructor binds it, or raises OSError. Only authenticated requests reach `handle`."""
 
     default_port: int
@@ -102,7 +102,7 @@ class Session(msgspec.Struct, frozen=True, array_like=True):
     dead_expires_s: float | None
 
 
-class Request(msgspec.Struct, frozen=True, array_like=True):
+class RemoteRequest(msgspec.Struct, frozen=True, array_like=True):
     """A call of `method` with an array of arguments."""
 
     version: int
@@ -114,7 +114,7 @@ class Request(msgspec.Struct, frozen=True, array_like=True):
 Failure = Literal["unavailable", "rejected", "misconfigured"]
 
 
-class Reply(msgspec.Struct, frozen=True, array_like=True):
+class RemoteReply(msgspec.Struct, frozen=True, array_like=True):
     """The result of a call or, with `failure`, the text of its error."""
 
     failure: Failure | None
@@ -173,7 +173,7 @@ METHODS = {name: (target, port) for target, port, names in _PORTS for name in na
 """The only methods that a client can call."""
 
 
-class Signature(NamedTuple):
+class CallSignature(NamedTuple):
     """The parameter names of a method, and the decoders of its arguments and its result."""
 
     names: tuple[str, ...]
@@ -182,13 +182,13 @@ class Signature(NamedTuple):
 
 
 @functools.cache
-def signature_of(method: str) -> Signature:
+def signature_of(method: str) -> CallSignature:
     """Return the signature of one of `METHODS`."""
     function = getattr(METHODS[method][1], method)
     hints, names = get_type_hints(function), tuple(inspect.signature(function).parameters)[1:]
     array: Any = tuple
     arguments = msgspec.msgpack.Decoder(array[tuple(hints[name] for name in names)])
-    return Signature(names, arguments.decode, msgspec.msgpack.Decoder(hints["return"]).decode)
+    return CallSignature(names, arguments.decode, msgspec.msgpack.Decoder(hints["return"]).decode)
 
 
 def to_raw(value: Any) -> msgspec.Raw:

@@ -1,4 +1,4 @@
-"""The broker and the result backend whose store is in ``celeriac serve``. A transport supplies `Connection`."""
+"""The broker and the result backend whose store is in ``celeriac serve``. A transport supplies `RemoteConnection`."""
 # ruff: noqa: D102 - the ports document these methods
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ _REPLY_S = 10.0
 """Added to the connect timeout for a reply. The server itself waits up to 4 seconds for its database."""
 _IDLE_CONNECTIONS_MAX = 8
 _ERRORS = {"unavailable": StoreUnavailable, "rejected": StoreRejected, "misconfigured": StoreMisconfigured}
-_decode_reply = msgspec.msgpack.Decoder(calls.Reply).decode
+_decode_reply = msgspec.msgpack.Decoder(calls.RemoteReply).decode
 
 
 class RemoteStore(BaseAdapter):
@@ -52,7 +52,7 @@ class RemoteStore(BaseAdapter):
 
     name: ClassVar[str]
     default_port: ClassVar[int]
-    connection_class: ClassVar[type[calls.Connection]]
+    connection_class: ClassVar[type[calls.RemoteConnection]]
 
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
         super().__init__(url, options)
@@ -64,7 +64,7 @@ class RemoteStore(BaseAdapter):
     def _new_session(self) -> None:
         lease_s, keep_s = parse_seconds_option(self.options, ("lease_s",), 6.0), self.options.get("dead_expires_s")
         self._session = calls.Session(uuid.uuid4().hex, self._address.store, lease_s, self._durability, keep_s)
-        self._idle: list[calls.Connection] = []
+        self._idle: list[calls.RemoteConnection] = []
 
     def _after_fork(self) -> None:
         super()._after_fork()
@@ -82,7 +82,7 @@ class RemoteStore(BaseAdapter):
             while True:
                 self._idle.pop().close()
 
-    def _connection(self) -> calls.Connection:
+    def _connection(self) -> calls.RemoteConnection:
         with suppress(IndexError):
             while not (connection := self._idle.pop()).is_usable():
                 connection.close()
@@ -91,7 +91,7 @@ class RemoteStore(BaseAdapter):
 
     def _request(self, method: str, arguments: tuple[Any, ...]) -> Any:
         try:
-            request = calls.Request(calls.VERSION, self._session, method, calls.to_raw(arguments))
+            request = calls.RemoteRequest(calls.VERSION, self._session, method, calls.to_raw(arguments))
         except (TypeError, ValueError, OverflowError) as exc:
             raise StoreRejected(f"the arguments of {method} cannot be sent: {exc}") from exc
         connection = self._connection()

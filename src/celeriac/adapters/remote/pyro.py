@@ -94,7 +94,7 @@ class RemoteObject:
         return self._handle(request)
 
 
-class Listener:
+class PyroListener:
     """A Pyro daemon with one thread per connection. It changes Pyro's configuration for the whole process."""
 
     default_port = _PORT

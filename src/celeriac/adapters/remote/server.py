@@ -30,7 +30,7 @@ _IDLE_S = 60.0
 """Sessions and subscriptions that are unused for this long are closed."""
 _RECONNECT_S = 10.0
 """How long workers have after a start of the server to renew their leases and keep their running tasks."""
-_decode_request = msgspec.msgpack.Decoder(calls.Request).decode
+_decode_request = msgspec.msgpack.Decoder(calls.RemoteRequest).decode
 
 
 class _Session:
@@ -92,7 +92,7 @@ class StoreServer:
         OSError: The address cannot be bound.
     """
 
-    def __init__(self, url: str, listener_class: type[calls.Listener], directory: Path, any_name: bool) -> None:
+    def __init__(self, url: str, listener_class: type[calls.RemoteListener], directory: Path, any_name: bool) -> None:
         self.address = calls.parse_address(url, listener_class.default_port)
         if not _is_loopback(self.address.host) and len(parse_url(url).password or "") < _PASSWORD_CHARS_MIN:
             raise StoreMisconfigured(
@@ -121,7 +121,7 @@ class StoreServer:
     def handle(self, data: bytes) -> bytes:
         """Carry out an encoded request and return the encoded reply. Never raises an Exception."""
         try:
-            reply = calls.Reply(None, calls.to_raw(self._carry_out(data)))
+            reply = calls.RemoteReply(None, calls.to_raw(self._carry_out(data)))
         except Exception as exc:
             failure: calls.Failure = "unavailable"
             if isinstance(exc, (BrokerRejected, BackendRejected)):
@@ -130,7 +130,7 @@ class StoreServer:
                 failure = "misconfigured"
             elif not isinstance(exc, OperationalError):
                 log.exception("A request failed")
-            reply = calls.Reply(failure, calls.to_raw(str(exc).encode(errors="replace").decode()))
+            reply = calls.RemoteReply(failure, calls.to_raw(str(exc).encode(errors="replace").decode()))
         return msgspec.msgpack.encode(reply)
 
     def _carry_out(self, data: bytes) -> Any:

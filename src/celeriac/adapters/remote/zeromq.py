@@ -90,7 +90,7 @@ class _OnlyKey:
         return hmac.compare_digest(key, self._key)
 
 
-class Listener:
+class ZeromqListener:
     """A ROUTER socket. Only the thread in `run` uses it."""
 
     default_port = _PORT
