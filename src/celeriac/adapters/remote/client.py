@@ -1,5 +1,4 @@
 """The broker and the result backend whose store is in ``celeriac serve``. A transport supplies `RemoteConnection`."""
-# ruff: noqa: D102 - the ports document these methods
 
 from __future__ import annotations
 
@@ -170,11 +169,14 @@ class RemoteBroker(RemoteStore):
         return deliveries
 
     def publish(self, messages: Sequence[Message]) -> None:
+        """Store all of `messages` in one transaction."""
         for message in messages:
             validate_message(message)
         self._call("publish", list(messages))
 
     def take(self, queues: Sequence[str], limit: int, wait_s: float) -> Sequence[Delivery]:
+        """Claim up to `limit` messages, waiting up to `wait_s` seconds for the first."""
+
         def take_once(wait_s: float) -> Sequence[Delivery]:
             with self._receiving():
                 return self._hold(self._call("take", list(queues), limit, wait_s))
@@ -182,6 +184,7 @@ class RemoteBroker(RemoteStore):
         return self._wait(take_once, wait_s, lambda: False)
 
     def settle(self, settlements: Sequence[Settlement], then_take: Claim | None = None) -> Settled:
+        """Commit verdicts, records and follow-ups and make the next claim, in one transaction."""
         with self._receiving():
             settled: Settled = self._call("settle", [_for_sending(each) for each in settlements], then_take)
             self._hold(settled.deliveries)
@@ -205,33 +208,43 @@ class RemoteBroker(RemoteStore):
         return [receipt for receipt in receipts if receipt not in claims]
 
     def note_running(self, keys: Sequence[int]) -> None:
+        """Record which messages count a crash if this process dies."""
         self._call("note_running", list(keys))
 
     def sweep(self) -> int:
+        """Requeue the claims of dead lease owners and return their number."""
         return cast("int", self._call("sweep"))
 
     def depth(self, queues: Sequence[str] = ()) -> Sequence[Depth]:
+        """Return the message counts per queue, sorted by name."""
         return list(self._call("depth", list(queues)))
 
     def peek(self, queue: str, limit: int, state: WaitingState | None = None) -> Sequence[Waiting]:
+        """Return the next messages in delivery order, optionally only those in `state`."""
         return list(self._call("peek", queue, limit, state))
 
     def purge(self, queue: str) -> int:
+        """Delete the ready and delayed messages of a queue and return their number."""
         return cast("int", self._call("purge", queue))
 
     def dead(self, queue: str | None, limit: int) -> Sequence[DeadLetter]:
+        """Return dead letters, including parked ones, newest first."""
         return list(self._call("dead", queue, limit))
 
     def revive(self, ids: Sequence[str] = (), *, parked_tasks: Sequence[str] = ()) -> int:
+        """Requeue dead letters and return their number."""
         return cast("int", self._call("revive", list(ids), list(parked_tasks)))
 
     def drop(self, ids: Sequence[str]) -> int:
+        """Delete dead letters and return their number."""
         return cast("int", self._call("drop", list(ids)))
 
     def pause(self, queue: str, paused: bool) -> None:
+        """Pause or resume deliveries from a queue."""
         self._call("pause", queue, paused)
 
     def cancel(self, ids: Sequence[str], keep_s: float = 86400.0) -> None:
+        """Flag tasks as cancelled and requeue their parked messages."""
         self._call("cancel", list(ids), keep_s)
 
     def publish_topic(self, topic: str, data: bytes) -> None:
@@ -239,6 +252,7 @@ class RemoteBroker(RemoteStore):
         self._call("broadcast", topic, data)
 
     def subscribe(self, topics: Sequence[str]) -> RemoteSubscription:
+        """Return a subscription to the messages published to `topics` from now on."""
         return RemoteSubscription(self, topics)
 
 
@@ -260,12 +274,15 @@ class RemoteSubscription:
         self._call("subscribe", self._name, self._topics)
 
     def receive(self, wait_s: float) -> Sequence[tuple[str, bytes]]:
+        """Wait up to `wait_s` seconds for messages, and return them as (topic, data)."""
+
         def receive_once(wait_s: float) -> Sequence[tuple[str, bytes]]:
             return [] if self._is_closed else self._call("receive", self._name, self._topics, wait_s)
 
         return self._wait(receive_once, wait_s, lambda: self._is_closed)
 
     def close(self) -> None:
+        """Unsubscribe. Idempotent."""
         if not self._is_closed:
             self._is_closed = True
             with suppress(*STORE_ERRORS):  # it expires
@@ -282,43 +299,56 @@ class RemoteBackend(RemoteStore):
         )
 
     def write(self, records: Sequence[Record]) -> None:
+        """Store records in one transaction. A SUCCESS is never replaced."""
         self._call("write", list(records))
 
     def read(self, ids: Sequence[str]) -> Sequence[Record | None]:
+        """Return the records in the order of `ids`, with None for unknown or expired ones."""
         return list(self._call("read", list(ids)))
 
     def forget(self, ids: Sequence[str]) -> None:
+        """Delete records; unknown ids are ignored."""
         self._call("forget", list(ids))
 
     def expect(self, headers: Sequence[Header]) -> None:
+        """Record the sizes of these chords."""
         self._call("expect", list(headers))
 
     def enlarge(self, group_id: str, task_id: str, expires_s: float | None) -> None:
+        """Add one task to the header of a chord."""
         self._call("enlarge", group_id, task_id, expires_s)
 
     def join(self, part: Part) -> Whole | None:
+        """Count a header result. Return all header results if this task completed the chord, else None."""
         return cast("Whole | None", self._call("join", part))
 
     def get_many(self, keys: Sequence[str]) -> Sequence[bytes | None]:
+        """Return the values in the order of `keys`, with None for missing keys."""
         return list(self._call("get_many", list(keys)))
 
     def set(self, key: str, value: bytes, ttl_s: float | None) -> None:
+        """Set the value and lifetime of `key`."""
         check_entry(key, value, ttl_s)
         self._call("set", key, value, ttl_s)
 
     def delete_many(self, keys: Sequence[str]) -> None:
+        """Delete `keys`."""
         self._call("delete_many", list(keys))
 
     def scan(self, prefix: str) -> Iterator[str]:
+        """Yield the keys that start with `prefix`, which are fetched in one call."""
         yield from self._call("keys", prefix)
 
     def add_if_absent(self, key: str, value: bytes, ttl_s: float | None) -> bool:
+        """Set `key` unless it exists, and return whether it was set."""
         check_entry(key, value, ttl_s)
         return bool(self._call("add_if_absent", key, value, ttl_s))
 
     def incr(self, key: str, by: int, ttl_s: float | None) -> int:
+        """Add `by` to the counter at `key` and return the new value."""
         return cast("int", self._call("incr", key, by, ttl_s))
 
     def compare_and_set(self, key: str, old: bytes | None, new: bytes | None, ttl_s: float | None) -> bool:
+        """Set `key` to `new` if its value is `old`, and return whether it was."""
         check_swap(key, new, ttl_s)
         return bool(self._call("compare_and_set", key, old, new, ttl_s))
