@@ -4,7 +4,7 @@
 setting ``celery_task_prefix`` is the text before a task's name, by default ``(task)``.
 """
 
-# pyright: reportMissingImports=false
+# pyright: reportMissingImports=false, reportMissingModuleSource=false
 
 from __future__ import annotations
 
