@@ -12,6 +12,7 @@ from azure.core.pipeline.transport import RequestsTransport  # pyright: ignore[r
 from azure.storage.blob import ContainerClient  # pyright: ignore[reportMissingImports]
 
 from celeriac.adapters.base.errors import StoreMisconfigured
+from celeriac.adapters.base.http_pools import close_pools
 from celeriac.adapters.base.key_value import AtomicKeyValueBackend, Stored
 from celeriac.adapters.base.stored_fields import error_of_status, expiry_fields, expiry_of
 from celeriac.model.errors import CeleriacError
@@ -71,11 +72,7 @@ class AzureBlobBackend(AtomicKeyValueBackend):
                     self._client.create_container()
 
     def _disconnect(self) -> None:
-        # Closing the client only drops its pools. Those that a traceback refers to stay open until garbage collection.
-        for adapter in self._transport.session.adapters.values():
-            pools = adapter.poolmanager.pools
-            for key in pools.keys():  # noqa: SIM118 - this container cannot be iterated
-                pools[key].close()
+        close_pools(self._transport.session)
         self._client.close()
 
     def _translate(self, exc: Exception) -> type[CeleriacError]:

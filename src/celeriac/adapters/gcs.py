@@ -13,6 +13,7 @@ from google.cloud.storage import Client  # pyright: ignore[reportMissingImports]
 from google.cloud.storage.retry import DEFAULT_RETRY  # pyright: ignore[reportMissingImports]
 
 from celeriac.adapters.base.errors import StoreMisconfigured
+from celeriac.adapters.base.http_pools import close_pools
 from celeriac.adapters.base.key_value import AtomicKeyValueBackend, Stored
 from celeriac.adapters.base.stored_fields import error_of_status, expiry_fields, expiry_of
 from celeriac.model.errors import CeleriacError
@@ -55,6 +56,7 @@ class GcsBackend(AtomicKeyValueBackend):
         next(iter(self._keys(f"{self.prefix}celeriac-probe")), None)
 
     def _disconnect(self) -> None:
+        close_pools(self._bucket.client._http)  # noqa: SLF001 - the client has no public name for its session
         self._bucket.client.close()
 
     def _translate(self, exc: Exception) -> type[CeleriacError]:
