@@ -59,6 +59,10 @@ FOLDER ?=
 demo: $(STAMP) ## a real job: digest, count and name the language of every file below FOLDER (default: Python's own)
 	$(PY) examples/demo.py $(if $(FOLDER),'$(FOLDER)')
 
+.PHONY: console
+console: $(STAMP) ## the web console on the demo's job, at http://127.0.0.1:5555 (PORT=...), until Ctrl-C
+	$(PY) examples/console_demo.py $(if $(PORT),--port $(PORT)) $(if $(FOLDER),'$(FOLDER)')
+
 # ---------------------------------------------------------------- checks
 
 .PHONY: format
@@ -93,6 +97,11 @@ integration: servers peers ## deterministic tests with real workers and servers
 .PHONY: test
 test: $(STAMP) ## check and integration: what CI runs
 	@$(MAKE) --no-print-directory -j2 check integration
+
+.PHONY: test-console
+test-console: $(STAMP) ## the web console in the Chromium that is on the PATH (SCREENSHOTS=folder keeps pictures)
+	$(PY) -m pip install --quiet --disable-pip-version-check -r tests/browser/requirements.txt
+	$(PYTEST) -m proof tests/browser
 
 .PHONY: adapter-venvs
 adapter-venvs: $(STAMP)

@@ -31,7 +31,7 @@ from celeriac.model.ids import new_id, random_id  # noqa: E402
 from servers.redis import RedisServer  # noqa: E402
 from servers.sql import PostgresServer  # noqa: E402
 
-ROUNDS = 5
+ROUNDS = 3
 WORKER = [sys.executable, "-m", "celeriac", "-A", "bench.celeriac_tasks", "worker", "-c", "1"]
 RUNS_PER_S = 1000
 """The rate at which the runs of `pages` ended. A worker writes them twice a second."""

@@ -24,6 +24,7 @@ LAYERS = (
     {"app"},
     {"public"},
     {"testing", "web"},
+    {"console"},
     {"cli", "contrib"},
 )
 """A package may import only packages of earlier layers, also inside functions and under ``TYPE_CHECKING``."""
@@ -72,6 +73,7 @@ OPTIONAL = {
     ("django", "celeriac.contrib.django"),
     ("django_tasks", "celeriac.contrib.django"),
     ("starlette", "celeriac.web"),
+    ("starlette", "celeriac.console"),
     ("uvicorn", "celeriac.web"),
     ("httpx", "celeriac.web"),
     ("flask", "celeriac.contrib.flask"),

@@ -7,6 +7,11 @@ import subprocess
 import sys
 from pathlib import Path
 
+import httpx
+import pytest
+
+from waiting import eventually
+
 ROOT = Path(__file__).resolve().parents[2]
 DEMO = ROOT / "examples" / "demo.py"
 SCALE = float(os.environ.get("CELERIAC_TEST_SCALE", "1"))
@@ -63,3 +68,17 @@ def test_a_difference_from_the_plain_loop_is_noticed(tmp_path: Path):
         [sys.executable, "-c", code], env=environment, capture_output=True, text=True, timeout=RUN_S, check=False
     )
     assert done.returncode == 0, done.stderr
+
+
+@pytest.mark.proof
+def test_the_console_demo_shows_runs_and_ends_cleanly(tmp_path: Path):
+    (tmp_path / "a.py").write_text("def one(): ...\n")
+    command = [sys.executable, str(DEMO.with_name("console_demo.py")), "--port", "0", str(tmp_path)]
+    with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as demo:
+        try:
+            url = demo.stderr.readline().split()[-1]
+            runs = f"{url}/api/runs?name=survey.summarize&state=SUCCESS"
+            eventually(lambda: httpx.get(runs, timeout=RUN_S, trust_env=False).json()["runs"], RUN_S)
+        finally:
+            demo.terminate()
+    assert demo.returncode == 0

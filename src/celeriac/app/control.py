@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from celeriac.client.control import make_control_channel
+from celeriac.client.results import ResultConsumer
 from celeriac.control.client import NO_REPLY_TTL_S, ControlChannel, ControlReplies, request_replies, send_request
 from celeriac.control.messages import Reply, Request
 from celeriac.model import states
@@ -30,7 +31,13 @@ _IDS_PER_REQUEST = 5000
 """The most ids in one control request. Broadcast messages are limited in size, and an id may be about 200 long."""
 
 
-def revoke_tasks(app: Celeriac, task_id: str | Sequence[str], terminate: bool, signal: str | None) -> None:
+def revoke_tasks(
+    app: Celeriac,
+    task_id: str | Sequence[str],
+    terminate: bool,
+    signal: str | None,
+    results: ResultConsumer | None = None,
+) -> None:
     """Revoke tasks and notify all nodes. See `revoke_and_notify` for details and errors."""
     broker: object = app.producer.broker()
     ids = one_or_many(task_id)
@@ -40,15 +47,20 @@ def revoke_tasks(app: Celeriac, task_id: str | Sequence[str], terminate: bool, s
             for request in revoke_requests(app, ids, terminate, signal):
                 send_request(make_control_channel(app, broker), request)
 
-    revoke_and_notify(app, ids, signal, notify_workers)
+    revoke_and_notify(app, ids, signal, notify_workers, results)
 
 
 def revoke_and_notify(
-    app: Celeriac, ids: Sequence[str], signal: str | None, notify_workers: Callable[[], object]
+    app: Celeriac,
+    ids: Sequence[str],
+    signal: str | None,
+    notify_workers: Callable[[], object],
+    results: ResultConsumer | None = None,
 ) -> None:
     """Store the cancellations, call `notify_workers`, and write REVOKED for the tasks that are still waiting.
 
-    The outcome of a task that a node already holds is written by that node.
+    The outcome of a task that a node already holds is written by that node. `results` replaces the app's own access to
+    the result store.
 
     Raises:
         ValueError: `signal` is not a signal.
@@ -70,7 +82,7 @@ def revoke_and_notify(
     broker.cancel(ids)
     notify_workers()
     if can_revoke_waiting(broker):
-        _write_revoked(app, broker, ids)
+        _write_revoked(app, broker, ids, results or app.result_consumer)
 
 
 def revoke_requests(app: Celeriac, ids: Sequence[str], terminate: bool, signal: str | None) -> Iterator[Request]:
@@ -81,10 +93,10 @@ def revoke_requests(app: Celeriac, ids: Sequence[str], terminate: bool, signal: 
         yield Request("revoke", arguments if signal is None else {**arguments, "signal": str(signal)})
 
 
-def _write_revoked(app: Celeriac, broker: BrokerAdmin, ids: Sequence[str]) -> None:
-    if not app.result_consumer.keeps_results():
+def _write_revoked(app: Celeriac, broker: BrokerAdmin, ids: Sequence[str], results: ResultConsumer) -> None:
+    if not results.keeps_results():
         return
-    backend = app.result_consumer.backend()
+    backend = results.backend()
     if backend.facts.addressed:
         return  # the worker that discards the task sends the reply
     error = TaskRevokedError("revoked")

@@ -7,8 +7,10 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from celeriac.app.dead_letters import DEAD_LETTERS_MAX
 from celeriac.cli.banner import database_file
 from celeriac.cli.failure import EXIT_CONFIG, EXIT_UNAVAILABLE, CommandError
+from celeriac.model.message import DeadLetter
 from celeriac.model.ports import BrokerAdmin
 from celeriac.settings.adapters import broker_url
 
@@ -42,6 +44,18 @@ def open_admin(app: Celeriac) -> Iterator[BrokerAdmin]:
         yield admin
     finally:
         broker.close()
+
+
+def find_dead_letter(app: Celeriac, task_id: str) -> DeadLetter | None:
+    """Return a task's dead letter, or None if it has none or the broker cannot be queried."""
+    broker = app.make_broker()
+    if not (broker.facts.shared and isinstance(broker, BrokerAdmin)):
+        return None
+    with open_admin(app) as admin:
+        return next(
+            (dead_letter for dead_letter in admin.dead(None, DEAD_LETTERS_MAX) if dead_letter.message.id == task_id),
+            None,
+        )
 
 
 def missing_database(app: Celeriac) -> str | None:

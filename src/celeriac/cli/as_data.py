@@ -6,7 +6,7 @@ import json
 from datetime import datetime
 from typing import Any
 
-from celeriac.cli.dead_letters import format_arguments
+from celeriac.app.dead_letters import format_arguments
 from celeriac.model.message import DeadLetter, Depth, Waiting
 
 

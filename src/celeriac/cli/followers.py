@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
-from celeriac.cli.dead_letters import batches
+from celeriac.app.dead_letters import batches
 from celeriac.model.errors import DecodeError
 from celeriac.model.message import DeadLetter, Message
 from celeriac.model.states import FAILURE

@@ -33,6 +33,7 @@ COMMANDS: dict[str, str] = {
     "inspect": "Query workers: ping, active, stats, ...",
     "control": "Remote control: revoke, shutdown, ...",
     "events": "Monitor worker and task events.",
+    "console": "Serve the web console.",
     "queues": "Show and manage queues and dead letters.",
     "purge": "Delete waiting messages from the queues.",
     "migrate": "Copy or move waiting messages to another broker.",

@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from celeriac.app.dead_letters import DEAD_LETTERS_MAX, DeadLetterFilter, apply_in_batches, select_dead_letters
 from celeriac.cli import as_data
 from celeriac.cli import params as cli_params
 from celeriac.cli.admin import missing_database, open_admin
 from celeriac.cli.command import CliCommand, CliGroup
 from celeriac.cli.confirm import confirm
-from celeriac.cli.dead_letters import DEAD_LETTERS_MAX, DeadLetterFilter, apply_in_batches, select_dead_letters
 from celeriac.cli.failure import EXIT_FAILED, EXIT_USAGE, CommandError
 from celeriac.cli.followers import forget_failures
 from celeriac.cli.invocation import Invocation, load_app, suggest_command

@@ -10,8 +10,8 @@ from typing import Any
 
 import click
 
+from celeriac.cli.admin import find_dead_letter
 from celeriac.cli.command import CliCommand
-from celeriac.cli.dead_letters import find_dead_letter
 from celeriac.cli.failure import EXIT_CONFIG, CommandError
 from celeriac.cli.invocation import Invocation, load_app, suggest_command
 from celeriac.cli.outcome import (

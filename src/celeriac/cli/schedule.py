@@ -18,8 +18,8 @@ from celeriac.cli.failure import EXIT_DATA, EXIT_FAILED, EXIT_USAGE, CommandErro
 from celeriac.cli.find_app import cwd_in_path
 from celeriac.cli.invocation import Invocation, load_app, load_tasks, notice, suggest_command
 from celeriac.model.iso import parse_iso
-from celeriac.schedules import clocked, crontab, solar
-from celeriac.schedules import schedule as interval
+from celeriac.schedules import solar
+from celeriac.schedules.text import UNITS_S, describe_schedule
 from celeriac.wire.saferepr import saferepr
 
 _EPILOG = """
@@ -35,7 +35,6 @@ Examples:
 Running schedulers follow these changes within a second.
 """
 
-_UNITS_S = {"s": 1, "m": 60, "h": 3600, "d": 86400}
 _CALL_OPTIONS = ("queue", "priority", "expires")
 _TIME_FORMAT = "%a %Y-%m-%d %H:%M:%S %Z"
 
@@ -43,7 +42,7 @@ _TIME_FORMAT = "%a %Y-%m-%d %H:%M:%S %Z"
 def _duration_s(text: str) -> float:
     """Parse seconds, or a number with one of the units s, m, h and d."""
     try:
-        return float(text[:-1]) * _UNITS_S[text[-1]] if text[-1:] in _UNITS_S else float(text)
+        return float(text[:-1]) * UNITS_S[text[-1]] if text[-1:] in UNITS_S else float(text)
     except ValueError:
         raise ValueError(f"{text!r} is not a duration such as 30, 30s, 5m, 2h or 1d") from None
 
@@ -230,18 +229,6 @@ def _confirm(action: str, info: EntryInfo) -> None:
     click.echo(f"{action} {info.name}." + (f" Next run: {_local(info.next_run_at)}" if info.next_run_at else ""))
 
 
-def _describe(of: Any) -> str:
-    """Return a schedule as short text."""
-    if type(of) is interval:
-        unit = next((unit for unit in "dhm" if of.seconds % _UNITS_S[unit] == 0), "s")
-        return f"every {of.seconds / _UNITS_S[unit]:g}{unit}"
-    if type(of) is crontab:
-        return f"{of.to_string()} ({of.tz})"
-    if type(of) is solar:
-        return f"{of.event} at {of.lat},{of.lon}"
-    return f"once at {of.clocked_time.isoformat()}" if type(of) is clocked else repr(of)
-
-
 def _plain(value: Any) -> Any:
     """Return a value as JSON data, with the repr of everything that JSON has no type for."""
     if isinstance(value, Mapping):
@@ -258,7 +245,7 @@ def _as_dict(info: EntryInfo) -> dict[str, Any]:
         entry = info.entry
         data |= {
             "task": entry.task,
-            "schedule": _describe(entry.schedule),
+            "schedule": describe_schedule(entry.schedule),
             "timezone": entry.timezone and str(entry.timezone),
         }
         data |= {name: _plain(getattr(entry, name)) for name in ("args", "kwargs", "options")}
@@ -284,7 +271,7 @@ def _show(invocation: Invocation, infos: Sequence[EntryInfo]) -> None:
             cells = [Text(""), Text(""), Text("invalid", style="red")]
         else:
             coming = Text(_local(info.next_run_at)) if entry.enabled else Text("paused", style="yellow")
-            cells = [Text(entry.task), Text(_describe(entry.schedule)), coming]
+            cells = [Text(entry.task), Text(describe_schedule(entry.schedule)), coming]
         rows.add_row(Text(str(info.name)), *cells, _local(info.last_run_at), count(info.total_run_count), info.source)
     make_display(invocation, time.time()).console.print(rows)
     for info in infos:

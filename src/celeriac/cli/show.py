@@ -11,7 +11,7 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
-from celeriac.cli.dead_letters import format_arguments
+from celeriac.app.dead_letters import format_arguments
 from celeriac.cli.invocation import Invocation
 from celeriac.model.message import DeadLetter, Depth, Message, Waiting
 

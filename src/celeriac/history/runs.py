@@ -4,8 +4,25 @@ from __future__ import annotations
 
 from msgspec import Struct, field
 
+from celeriac.model.history import Cause
+
 INTERRUPTED = "INTERRUPTED"
 """The state of a run that ended without an outcome, after which its message went back to the queue."""
+
+CAUSE_TEXTS = {
+    Cause.WORKER_LOST: "its worker was lost",
+    Cause.HELD_BY_LOST_WORKER: "the worker that held it was lost",
+    Cause.REDELIVERED: "its message was delivered again",
+    Cause.PROCESS_DIED: "its process died",
+    Cause.SHUTDOWN: "its worker was shut down",
+    Cause.NEIGHBOUR: "its process was killed to stop another task",
+    Cause.TIME_LIMIT: "it exceeded its time limit",
+    Cause.REQUEUED: "it was rejected and requeued",
+    Cause.NOT_STORED: "its outcome could not be stored",
+    Cause.UNREADABLE: "the output of its process was unreadable",
+    Cause.SENT_TWICE: "it may have been sent twice",
+}
+"""Why a run had no outcome."""
 
 
 class WorkflowStep(Struct, frozen=True, gc=False, array_like=True):

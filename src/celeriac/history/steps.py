@@ -51,7 +51,9 @@ class _Walk:
         """Collect signatures that run in sequence, and return the ids of the last tasks."""
         for signature in signatures:
             for step in self._expand(signature):
-                after = self._visit(node_of(step), after)
+                node = node_of(step)
+                # The body of a chord carries the steps after it.
+                after = self.follow(list(reversed(node.options.get("chain") or ())), self._visit(node, after))
         return after
 
     def _visit(self, node: Node, after: tuple[str, ...]) -> tuple[str, ...]:
@@ -65,7 +67,7 @@ class _Walk:
             # The last step of a chain in a chord header carries the chord's body.
             body, group_id = node.options.get("chord"), node.options.get("group_id")
             if body is not None:
-                self.follow([body], (task_id, group_id) if isinstance(group_id, str) else (task_id,))
+                self.follow([body], (group_id, task_id) if isinstance(group_id, str) else (task_id,))
             return (task_id,)
         if isinstance(node, Chain):
             for step in node.steps:

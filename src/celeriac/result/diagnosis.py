@@ -107,7 +107,9 @@ def _final_state(app: AppLike, results: ResultConsumer, task_id: str) -> str | N
     return None
 
 
-def ask_workers(app: AppLike, broker: Broker, command: str, **arguments: Any) -> tuple[dict[str, Any], bool]:
+def ask_workers(
+    app: AppLike, broker: Broker, command: str, arguments: dict[str, Any], timeout_s: float
+) -> tuple[dict[str, Any], bool]:
     """Return the workers' answers by node name, and whether all have answered. Pickled replies are not read."""
     from celeriac.client.control import make_control_channel
     from celeriac.control.client import ControlChannel, request_replies  # few programs use remote control
@@ -121,7 +123,7 @@ def ask_workers(app: AppLike, broker: Broker, command: str, **arguments: Any) ->
     if not accept:
         return {}, False
     channel = ControlChannel(broker, usual.clock, usual.name, accept)
-    answers = request_replies(channel, Request(command, arguments), REPLY_TIMEOUT_S)
+    answers = request_replies(channel, Request(command, arguments), timeout_s)
     return {reply.node: reply.answer for reply in answers.replies}, len(answers.replies) >= (answers.listeners or 0)
 
 
@@ -316,7 +318,7 @@ class _Explainer:
 
     def _node_running(self, ids: Collection[str]) -> tuple[str, bool]:
         """Return the node that runs one of the tasks or an empty string, and whether all workers were asked."""
-        answers, is_complete = ask_workers(self._app, self._broker, "active", safe=True)
+        answers, is_complete = ask_workers(self._app, self._broker, "active", {"safe": True}, REPLY_TIMEOUT_S)
         lists = {node: answer for node, answer in answers.items() if isinstance(answer, list)}
         nodes = (node for node, tasks in lists.items() for task in tasks if task.get("id") in ids)
         return next(nodes, ""), is_complete and len(lists) == len(answers)
@@ -335,7 +337,9 @@ class _Explainer:
         broker = self._broker
         # No consumer proves nothing: a worker without a free slot may have cancelled its consumer.
         unsure = [queue for queue in queues if not (isinstance(broker, CountsConsumers) and broker.consumers(queue))]
-        answers, is_complete = ask_workers(self._app, broker, "active_queues") if unsure else ({}, False)
+        if not unsure:
+            return []
+        answers, is_complete = ask_workers(self._app, broker, "active_queues", {}, REPLY_TIMEOUT_S)
         if not is_complete or not all(isinstance(answer, list) for answer in answers.values()):
             return []
         consumed = {record.get("name") for records in answers.values() for record in records}

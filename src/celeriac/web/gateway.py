@@ -3,23 +3,22 @@
 from __future__ import annotations
 
 import inspect
-import re
 from collections.abc import Iterable
 from contextlib import suppress
 from datetime import datetime
 from fnmatch import fnmatchcase
-from typing import Any, TypeVar
+from typing import Any
 
-import msgspec
 from starlette.applications import Starlette
 from starlette.concurrency import run_in_threadpool
 from starlette.exceptions import HTTPException
 from starlette.middleware import Middleware
-from starlette.requests import ClientDisconnect, Request
+from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
 from celeriac.app.base import Celeriac
+from celeriac.app.control import revoke_tasks
 from celeriac.app.task import Task
 from celeriac.client.async_results import wait_for_record
 from celeriac.model.errors import BrokerRejected, EncodeError, ImproperlyConfigured
@@ -27,6 +26,7 @@ from celeriac.model.states import PENDING
 from celeriac.result import AsyncResult, EagerResult
 from celeriac.web.asgi import json_response
 from celeriac.web.openapi import WAIT_MAX_S, CallBody, RevokeBody, openapi_document
+from celeriac.web.parameters import read_body
 from celeriac.web.security import Access, AccessMiddleware, RequestError
 from celeriac.web.status import (
     check_id,
@@ -37,13 +37,9 @@ from celeriac.web.status import (
     server_errors,
 )
 
-_Body = TypeVar("_Body")
-
 _BUILT_IN = ("celery.", "celeriac.")
 """Patterns never match these tasks, because some of them call any other task."""
 _OPTIONS = ("countdown", "eta", "expires", "priority")
-_FIELD = re.compile(r"at `\$\.(\w+)|unknown field `([^`]{1,100})")
-"""Finds the JSON key in an error message of msgspec."""
 
 
 def gateway_app(
@@ -131,7 +127,7 @@ class _Gateway:
         if name not in self._tasks:
             raise RequestError("name", f"{name[:100]!r} is not exposed; GET /tasks lists the tasks that are", 404)
         wait_s = _read_wait(request)
-        result = await _send(self._tasks[name], await self._read_body(request, CallBody))
+        result = await _send(self._tasks[name], await read_body(request, CallBody, self._body_bytes_max))
         status = describe_state(result.id, PENDING)
         if isinstance(result, EagerResult):
             status = describe_state(result.id, result.state, result.result)
@@ -155,9 +151,10 @@ class _Gateway:
         task_id = request.path_params["task_id"]
         check_id(task_id)
         _check_query(request)
-        body = await self._read_body(request, RevokeBody)
+        body = await read_body(request, RevokeBody, self._body_bytes_max)
         with server_errors("broker_url"):
-            await run_in_threadpool(self._app.revoke, task_id, terminate=body.terminate)
+            results = results_without_pickle(self._app)
+            await run_in_threadpool(revoke_tasks, self._app, task_id, body.terminate, None, results)
         return json_response({"id": task_id}, 202)
 
     async def _read(self, task_id: str) -> dict[str, Any]:
@@ -169,20 +166,6 @@ class _Gateway:
             if record is None:
                 return await self._read(task_id)
             return await run_in_threadpool(describe_record, self._app, task_id, record, tracebacks=self._tracebacks)
-
-    async def _read_body(self, request: Request, kind: type[_Body]) -> _Body:
-        data = bytearray()
-        try:
-            async for chunk in request.stream():
-                data += chunk
-                if len(data) > self._body_bytes_max:
-                    raise RequestError("body", f"it is larger than {self._body_bytes_max} bytes", 413)
-            return msgspec.json.decode(data or b"{}", type=kind)
-        except msgspec.ValidationError as exc:
-            named = _FIELD.search(str(exc))
-            raise RequestError(named[1] or named[2] if named else "body", str(exc)[:300]) from None
-        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError, ClientDisconnect) as exc:
-            raise RequestError("body", f"expected a JSON object in UTF-8: {exc}") from None
 
 
 async def _send(task: Task[Any, Any], body: CallBody) -> AsyncResult[Any]:

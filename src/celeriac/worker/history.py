@@ -18,12 +18,11 @@ from msgspec.structs import replace
 
 from celeriac.core.engine.effects import FinalState, SettleItem
 from celeriac.core.engine.state import InFlightJob
-from celeriac.history.runs import INTERRUPTED, TaskRun, WorkflowStep
+from celeriac.history.runs import CAUSE_TEXTS, INTERRUPTED, TaskRun, WorkflowStep
 from celeriac.history.search import as_history_store
 from celeriac.history.steps import following_steps
 from celeriac.history.writer import HistoryWriter
 from celeriac.model.errors import CeleriacError, ImproperlyConfigured
-from celeriac.model.history import Cause
 from celeriac.model.message import Bury, Delivery, Head, Message, Receipt, Release
 from celeriac.model.run import OutcomeSummary
 from celeriac.model.states import FAILURE, RETRY, SUCCESS
@@ -47,21 +46,6 @@ _RUNS_PER_WRITE = 5000
 _TEXT_CHARS_MAX = 2048
 _STEPS_MAX = 200
 _NO_SUMMARY = OutcomeSummary()
-
-CAUSE_TEXTS = {
-    Cause.WORKER_LOST: "its worker was lost",
-    Cause.HELD_BY_LOST_WORKER: "the worker that held it was lost",
-    Cause.REDELIVERED: "its message was delivered again",
-    Cause.PROCESS_DIED: "its process died",
-    Cause.SHUTDOWN: "its worker was shut down",
-    Cause.NEIGHBOUR: "its process was killed to stop another task",
-    Cause.TIME_LIMIT: "it exceeded its time limit",
-    Cause.REQUEUED: "it was rejected and requeued",
-    Cause.NOT_STORED: "its outcome could not be stored",
-    Cause.UNREADABLE: "the output of its process was unreadable",
-    Cause.SENT_TWICE: "it may have been sent twice",
-}
-"""Why a run had no outcome."""
 
 
 class HistoryRecorder:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import signal
 import time
@@ -42,7 +43,7 @@ def make_app(**settings) -> Celeriac:
 
     @app.task(name="hold", bind=True)
     def hold(self, path):
-        self.update_state(state="PROGRESS", meta={"done": 3, "total": 4, "message": "holding"})
+        self.progress(3, 4, "holding")
         while not Path(path).exists():
             time.sleep(0.05)
         return 1
@@ -58,4 +59,4 @@ def make_app(**settings) -> Celeriac:
     return app
 
 
-app = make_app()
+app = make_app(**json.loads(os.environ.get("SHOP_SETTINGS", "{}")))

@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import json
+import time
+from contextlib import suppress
 
 import pytest
 
 from celeriac import Celeriac, chain, chord
 from celeriac.cli import main
+from celeriac.history import TaskRun
+from celeriac.history.writer import HistoryWriter
 from celeriac.result.diagnosis import Reason, why
 from integration.worker.conftest import Worker
 from waiting import eventually
@@ -23,10 +27,9 @@ def reason_of(app: Celeriac, task_id: str, kind: str) -> Reason:
         seen[:] = [why(app, task_id, app.result_consumer)]
         return seen[0].kind == kind
 
-    try:
+    with suppress(pytest.fail.Exception):  # the assertion shows the reason
         eventually(has_kind, WAIT_S)
-    except AssertionError as error:
-        raise AssertionError(f"expected {kind}, got {seen[0].kind}: {seen[0].text}") from error
+    assert seen[0].kind == kind, seen[0].text
     return seen[0]
 
 
@@ -82,8 +85,8 @@ def check_reasons(app: Celeriac, gate: str) -> None:
     for length in (2, 20):  # the second is stored as a plan on SQLite
         last = chain(app.signature("add", (0, 0), queue="held"), *(step.clone() for _ in range(length))).delay()
         assert "which has to finish first, is waiting in queue 'held'" in reason_of(app, last.id, "earlier_step").text
-    body = chord([hold], app.signature("total")).delay()
-    held = body.parent.results[0].id
+    held = hold.freeze().id
+    body = chord([hold], app.signature("total") | step.clone()).delay()
     assert reason_of(app, held, "running").text == f"it is running on {NODE}"
     assert (
         reason_of(app, body.id, "earlier_step").text == f"task {held}, which has to finish first, is running on {NODE}"
@@ -106,8 +109,14 @@ def test_the_command_prints_the_reason_and_a_remedy(shop, capsys):
 
 
 @pytest.mark.parametrize("store", ["redis", pytest.param("postgres", marks=pytest.mark.proof)])
-def test_reasons_and_the_last_runs_before_a_shutdown_on_a_server(store, request, tmp_path):
-    with shop_on(tmp_path, request.getfixturevalue(f"{store}_url")) as (app, worker):
+def test_on_a_server_old_runs_expire_reasons_are_named_and_a_shutdown_writes_the_last_runs(store, request, tmp_path):
+    url = request.getfixturevalue(f"{store}_url")
+    with Celeriac(broker=url, set_as_current=False) as earlier:
+        writer = HistoryWriter(earlier.history.store())
+        writer.add_runs(TaskRun(time.time() - days * 86400, str(days), "old", "SUCCESS", "celery") for days in (6, 8))
+        writer.flush()
+    with shop_on(tmp_path, url) as (app, worker):
+        eventually(lambda: [run.id for run in app.history.search(name="old").runs] == ["6"], WAIT_S)
         check_reasons(app, str(tmp_path / "gate"))
         (tmp_path / "gate").touch()
         result = app.send_task("add", (1, 2))
@@ -118,12 +127,24 @@ def test_reasons_and_the_last_runs_before_a_shutdown_on_a_server(store, request,
 
 @pytest.mark.proof
 def test_on_rabbitmq_the_history_is_in_the_result_store_and_workers_are_asked(rabbit_url, tmp_path):
-    with shop_on(tmp_path, rabbit_url, f"sqlite:///{tmp_path}/results.db") as (app, _):
+    with shop_on(tmp_path, rabbit_url, backend=f"sqlite:///{tmp_path}/results.db") as (app, _):
         assert runs_of(app, app.send_task("add", (1, 2)).id)[0].outcome == "3"
         reason_of(app, app.send_task("hold", (str(tmp_path / "gate"),)).id, "running")
         reason_of(app, app.send_task("misspelt").id, "unknown_task")
         assert "cannot be searched" in reason_of(app, "never-sent", "not_found").text
         reason_of(app, app.send_task("add", (1, 2), queue="nobody").id, "no_worker")
+
+
+@pytest.mark.proof
+def test_tasks_run_while_the_history_store_is_down_and_are_recorded_afterwards(make_redis, tmp_path):
+    server = make_redis()
+    with shop_on(tmp_path, f"sqlite:///{tmp_path}/celeriac.db", state_backend=server.url()) as (app, worker):
+        server.kill()
+        result = app.send_task("add", (1, 2))
+        assert result.get(WAIT_S) == 3
+        eventually(lambda: "the task history cannot be written" in worker.output(), WAIT_S)
+        server.start()
+        assert [run.outcome for run in runs_of(app, result.id)] == ["3"]
 
 
 def test_a_worker_whose_store_cannot_hold_the_history_warns_and_works(tmp_path):

@@ -124,6 +124,7 @@ def migrate():
     except ImproperlyConfigured as exc:
         print(exc)
     call_command("migrate")
+    assert app.history.search().runs == []  # its table was created too
 
 
 if __name__ == "__main__":

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from celeriac import Celeriac, group, signature
-from celeriac.cli.dead_letters import DEAD_LETTERS_MAX
+from celeriac.app.dead_letters import DEAD_LETTERS_MAX
 from celeriac.cli.followers import forget_failures
 from celeriac.exceptions import Reject
 from celeriac.model.call import Call

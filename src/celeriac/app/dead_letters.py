@@ -3,17 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import TYPE_CHECKING
 
 import msgspec
 from msgspec import Struct
 
-from celeriac.cli.admin import open_admin
 from celeriac.model.message import DeadLetter, Message
 from celeriac.model.ports import BrokerAdmin
-
-if TYPE_CHECKING:
-    from celeriac.app.base import Celeriac
 
 DEAD_LETTERS_MAX = 1_000_000
 """Maximum number of dead letters read at once, to bound memory use and output."""
@@ -72,18 +67,6 @@ def select_dead_letters(
     narrows = selection.task is not None or selection.search is not None
     dead_letters = broker.dead(selection.queue, DEAD_LETTERS_MAX if narrows else limit)
     return [dead_letter for dead_letter in dead_letters if selection.matches(dead_letter)][:limit]
-
-
-def find_dead_letter(app: Celeriac, task_id: str) -> DeadLetter | None:
-    """Return a task's dead letter, or None if it has none or the broker cannot be queried."""
-    broker = app.make_broker()
-    if not (broker.facts.shared and isinstance(broker, BrokerAdmin)):
-        return None
-    with open_admin(app) as admin:
-        return next(
-            (dead_letter for dead_letter in admin.dead(None, DEAD_LETTERS_MAX) if dead_letter.message.id == task_id),
-            None,
-        )
 
 
 def batches(ids: Sequence[str]) -> Iterator[Sequence[str]]:

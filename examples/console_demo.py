@@ -1,0 +1,96 @@
+"""The web console on the demo's job: `make console`, or `python examples/console_demo.py [FOLDER]`.
+
+It starts two workers and the console on a temporary SQLite file, and keeps sending them the files below a folder
+(Python's standard library unless you name another) until Ctrl-C. The tasks are in `survey_service.py`.
+"""
+
+from __future__ import annotations
+
+import argparse
+import math
+import os
+import random
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Sequence
+from contextlib import ExitStack, suppress
+from itertools import count, cycle, groupby
+from pathlib import Path
+
+from demo import HERE, STDLIB, files_below, stop_worker
+
+FILES_PER_WORKFLOW_MAX = 40
+WORKERS = (
+    ("-n", "files@demo", "-Q", "files", "-c", "2"),
+    ("-n", "reports@demo", "-Q", "reports", "-P", "threads", "-c", "8", "-B"),
+)
+
+
+def send_work(paths: Sequence[str], console: subprocess.Popen[bytes]) -> None:
+    """Send tasks at a rate that rises and falls, for as long as the console runs."""
+    import survey_service as service
+
+    app = service.app
+    by_folder = groupby(paths, key=lambda path: Path(path).parent)
+    folders = [(str(folder), list(files)[:FILES_PER_WORKFLOW_MAX]) for folder, files in by_folder]
+    random.shuffle(folders)
+    sources = [path for path in paths if path.endswith(".py")] or paths
+    for name in ("CHANGES.txt", "docs/index.rst", "setup.cfg"):
+        service.verify.delay(name)
+    app.send_task("survey.export_csv", ("survey.csv",))  # no worker has this task
+    service.notify.apply_async(("reminder",), countdown=3600)
+    for tick, (name, files) in zip(count(), cycle(folders)):
+        if console.poll() is not None:
+            return
+        with app.batch():
+            for path in random.choices(paths, k=round(14 + 8 * math.sin(tick / 17) + 5 * math.sin(tick / 5))):
+                service.survey.delay(path)
+            service.count_functions.delay(random.choice(sources if random.random() < 0.8 else paths))
+            if tick % 6 == 0:
+                service.survey_folder(name, files)
+            if tick % 25 == 0:
+                service.archive.delay(".")
+            if tick % 70 == 20:  # a backlog for the chart of queue depth
+                for folder, _ in folders[:120]:
+                    service.publish.delay({"folder": folder, "lines": 0})
+        time.sleep(1)
+
+
+def main(arguments: Sequence[str] | None = None) -> int:
+    """Run the workers and the console until Ctrl-C."""
+    parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n\n")[2])
+    parser.add_argument("folder", nargs="?", type=Path, default=STDLIB)
+    parser.add_argument("--port", default="5555")
+    options = parser.parse_args(arguments)
+    paths = [os.path.relpath(path, options.folder) for path in files_below(options.folder)]
+    if not paths:
+        parser.error(f"there is no file below {options.folder}")
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    with tempfile.TemporaryDirectory(prefix="celeriac-demo-") as folder, ExitStack() as running:
+        os.environ["SURVEY_STORE"] = f"sqlite:///{folder}/survey.db"
+        environment = {
+            **os.environ,
+            "PYTHONPATH": str(HERE.parent / "src"),
+            "SURVEY_FOLDER": str(options.folder.absolute()),
+        }
+
+        def start(*words: str, output: int | None = None) -> subprocess.Popen[bytes]:
+            command = [sys.executable, "-m", "celeriac", "-A", "survey_service", *words]
+            process = subprocess.Popen(command, cwd=HERE, env=environment, stdout=output, stderr=output)
+            running.callback(stop_worker, process)
+            return process
+
+        for words in WORKERS:
+            start("worker", *words, output=subprocess.DEVNULL)
+        console = start("console", "--port", options.port)
+        with suppress(KeyboardInterrupt):
+            send_work(paths, console)
+            return console.returncode
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

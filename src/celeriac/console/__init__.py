@@ -1,0 +1,6 @@
+"""The web console: `console_app` returns it as an ASGI application, and ``celeriac console`` serves it."""
+
+from celeriac.console.application import console_app
+from celeriac.web.security import Access
+
+__all__ = ["Access", "console_app"]

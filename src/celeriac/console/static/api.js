@@ -1,0 +1,28 @@
+// Requests to the console's server. All paths are relative, so the console can be mounted anywhere.
+
+let clockOffset = 0;
+
+/** The server's time in POSIX seconds. */
+export const now = () => Date.now() / 1000 + clockOffset;
+
+export function queryString(params) {
+  const given = Object.entries(params).filter(([, value]) => value !== undefined && value !== null && value !== "");
+  return given.length ? `?${new URLSearchParams(given)}` : "";
+}
+
+async function request(path, options) {
+  // Without the user name and password that the address of the page may have, which fetch refuses.
+  const url = new URL(`api/${path}`, location.origin + location.pathname);
+  const response = await fetch(url, options).catch(() => {
+    throw new Error("the console's server does not answer");
+  });
+  const body = await response.json().catch(() => ({ error: `the server answered with status ${response.status}` }));
+  if (!response.ok) throw Object.assign(new Error(body.error), { status: response.status });
+  if (body.now) clockOffset = body.now - Date.now() / 1000;
+  return body;
+}
+
+export const get = (path, params = {}) => request(path + queryString(params));
+
+export const post = (path, body) =>
+  request(path, { method: "POST", headers: { "Content-Type": "application/json" }, body: JSON.stringify(body) });

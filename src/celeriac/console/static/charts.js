@@ -1,0 +1,81 @@
+// Charts over time, as SVG that stretches to its box. The labels are HTML, so that they keep their size.
+
+import { h, update } from "./dom.js";
+import { clock, compact, number, sum } from "./format.js";
+
+/** Return a round number of at least `value` that can be halved. */
+function axisTop(value) {
+  const unit = 10 ** Math.floor(Math.log10(Math.max(value, 2)));
+  return [1, 2, 3, 4, 6, 8, 10].map((factor) => factor * unit).find((top) => top >= value && top % 2 === 0);
+}
+
+function bars(points, series, top) {
+  const bases = points.map(() => 100);
+  return series.map(({ tone, value }) => {
+    const shapes = points.map((point, x) => {
+      const height = value(point) ? Math.max(0.8, (value(point) / top) * 100) : 0;
+      bases[x] -= height;
+      return height ? `M${x + 0.14} ${bases[x]}h.72v${height}h-.72z` : "";
+    });
+    return h("path.bar", { class: tone, d: shapes.join("") });
+  });
+}
+
+/** Draw one series as an area, with gaps where it was not measured. */
+function area(points, [{ tone, value }], top) {
+  const stretches = [[]];
+  points.forEach((point, x) => {
+    if (value(point) === null) stretches.push([]);
+    else stretches.at(-1).push([x, 100 - (value(point) / top) * 100]);
+  });
+  return stretches.filter((stretch) => stretch.length).flatMap((stretch) => {
+    const [[left, first], [last, final]] = [stretch[0], stretch.at(-1)];
+    const line = `M${left} ${first}${stretch.map(([x, y]) => `L${x + 0.5} ${y}`).join("")}L${last + 1} ${final}`;
+    return [h("path.area", { class: tone, d: `${line}V100H${left}z` }), h("path.line", { class: tone, d: line })];
+  });
+}
+
+const tooltip = h("div.tooltip", { hidden: true });
+document.body.append(tooltip);
+addEventListener("hashchange", () => (tooltip.hidden = true));
+
+function showTooltip(event, points, series, step) {
+  const box = event.currentTarget.getBoundingClientRect();
+  const point = points[Math.floor(((event.clientX - box.left) / box.width) * points.length)];
+  tooltip.hidden = !point;
+  if (!point) return;
+  update(tooltip, [
+    h("div.faint", clock(point.at, step)),
+    series.map(({ label, tone, value }) =>
+      h("div.row", h("span.key", { class: tone }, label), h("b", value(point) === null ? "–" : number(value(point)))),
+    ),
+  ]);
+  tooltip.style.left = `${Math.min(event.clientX + 14, innerWidth - tooltip.offsetWidth - 8)}px`;
+  tooltip.style.top = `${event.clientY + 14}px`;
+}
+
+/** Draw `points`, which are `step` seconds apart. A series has a `label`, a `tone` and a function `value` of a point. */
+export function chart({ title, points, step, series, kind = "bars", labels = 4 }) {
+  const top = axisTop(Math.max(...points.map((point) => sum(series.map(({ value }) => value(point))))));
+  const marks = Array.from({ length: labels }, (_, index) => Math.round((index * (points.length - 1)) / (labels - 1)));
+  return h(
+    "div.chart",
+    h("div.y-axis", [top, top / 2, 0].map((value) => h("span", compact(value)))),
+    h(
+      "svg",
+      {
+        viewBox: `0 0 ${points.length} 100`,
+        preserveAspectRatio: "none",
+        role: "img",
+        "aria-label": title,
+        onpointermove: (event) => showTooltip(event, points, series, step),
+        onpointerleave: () => (tooltip.hidden = true),
+      },
+      [0, 50, 100].map((y) => h("line.grid", { x1: 0, x2: points.length, y1: y, y2: y })),
+      (kind === "area" ? area : bars)(points, series, top),
+    ),
+    h("div.x-axis", marks.map((index) => h("span", clock(points[index].at, step)))),
+  );
+}
+
+export const legend = (series) => h("div.legend", series.map(({ label, tone }) => h("span.key", { class: tone }, label)));

@@ -1,0 +1,46 @@
+// Numbers, times and task data as text.
+
+import { now } from "./api.js";
+
+const COMPACT = new Intl.NumberFormat("en", { notation: "compact", maximumFractionDigits: 1 });
+const UNITS = [[86400, "d"], [3600, "h"], [60, "m"], [1, "s"]];
+
+export const sum = (values) => values.reduce((total, value) => total + (value ?? 0), 0);
+export const number = (value) => value.toLocaleString("en", { maximumFractionDigits: value < 100 ? 1 : 0 });
+export const compact = (value) => COMPACT.format(value);
+export const count = (value, noun) => `${number(value)} ${noun}${value === 1 ? "" : "s"}`;
+export const sentence = (text) => text.charAt(0).toUpperCase() + text.slice(1) + (text.endsWith(".") ? "" : ".");
+
+/** A runtime: "0.4 ms", "1.25 s", "3m 20s". */
+export function duration(seconds) {
+  if (seconds === null || seconds === undefined) return "–";
+  if (seconds < 0.00005) return "<0.1 ms";
+  if (seconds < 1) return `${(seconds * 1000).toFixed(seconds < 0.01 ? 1 : 0)} ms`;
+  return seconds < 60 ? `${seconds.toFixed(seconds < 10 ? 2 : 1)} s` : span(seconds);
+}
+
+/** A time span in its two largest units. */
+export function span(seconds) {
+  const index = UNITS.findIndex(([size]) => seconds >= size);
+  if (index < 0) return "0s";
+  const [[size, unit], smaller] = UNITS.slice(index);
+  const rest = smaller && Math.floor((seconds % size) / smaller[0]);
+  return `${Math.floor(seconds / size)}${unit}${rest ? ` ${rest}${smaller[1]}` : ""}`;
+}
+
+export function relative(at) {
+  const seconds = at - now();
+  if (Math.abs(seconds) < 1) return "now";
+  return seconds > 0 ? `in ${span(seconds)}` : `${span(-seconds)} ago`;
+}
+
+const inZone = (at, options) => new Date(at * 1000).toLocaleString(undefined, { hourCycle: "h23", ...options });
+export const dateTime = (at) => inZone(at, { dateStyle: "medium", timeStyle: "medium" });
+export const clock = (at, step) =>
+  inZone(at, { hour: "2-digit", minute: "2-digit", second: step < 60 ? "2-digit" : undefined, weekday: step < 3600 ? undefined : "short" });
+
+/** The arguments of a call, from the reprs of its tuple and its dict. */
+export function callArguments({ args, kwargs }) {
+  const positional = (args ?? "").replace(/^[([]([^]*?),?[)\]]$/, "$1");
+  return [positional, kwargs === "{}" ? "" : kwargs].filter(Boolean).join(", ");
+}

@@ -1,0 +1,142 @@
+// Navigation and refreshing.
+//
+// A page is a module with `title`, `section`, `sources` and `render`, each a function of the `page` object below.
+// `sources` names the requests whose answers `render` reads in `page.data`. They are repeated while "Live" is on.
+// Optionally, `showsErrors` draws it even if its first source fails, `hasMovingRows` keeps it still while the pointer is
+// on a row, and `onDrawn` is called after each drawing.
+
+import { get } from "./api.js";
+import { h, update } from "./dom.js";
+import { compact, sentence, sum } from "./format.js";
+import dead from "./pages/dead.js";
+import overview from "./pages/overview.js";
+import { queue, queues } from "./pages/queues.js";
+import schedules from "./pages/schedules.js";
+import task from "./pages/task.js";
+import tasks from "./pages/tasks.js";
+import workers from "./pages/workers.js";
+import { badge, card, empty, go, icon, searchBox, url } from "./widgets.js";
+
+const PAGES = new Map(Object.entries({ overview, tasks, task, queues, queue, workers, schedules, dead }));
+const SECTIONS = { overview: "Overview", tasks: "Tasks", queues: "Queues", workers: "Workers", schedules: "Schedules", dead: "Dead letters" };
+const REFRESH_MS = 2000;
+
+const byId = (id) => document.getElementById(id);
+let page = null;
+let isLive = true;
+let info = null;
+let depths = [];
+
+function address() {
+  const [, name, query] = location.hash.match(/^#?\/?([^?]*)\??(.*)$/);
+  return { name, params: Object.fromEntries(new URLSearchParams(query)) };
+}
+
+function open() {
+  const { name, params } = address();
+  const view = PAGES.get(name) ?? overview;
+  const opened = { view, name, info, params, data: {}, errors: {}, state: {} };
+  opened.requests = new Map();
+  opened.draw = () => page === opened && draw();
+  opened.refresh = () => load(opened, true);
+  /** The address of this page with some parameters changed. */
+  opened.url = (changes) => url(name, { ...opened.params, ...changes });
+  opened.change = (changes) => go(name, { ...address().params, ...changes }); // the last change may not be drawn yet
+  opened.isNew = page?.view !== view;
+  page = opened;
+  scrollTo(0, 0);
+  if (page.isNew) draw();
+  load(page, true);
+}
+
+/** Request the page's sources, and draw it as each one arrives. Unless `isUrgent`, one that is under way is left alone. */
+function load(loading, isUrgent) {
+  const sources = { queues: ["queues"], ...loading.view.sources(loading) };
+  for (const [name, [path, params]] of Object.entries(sources)) {
+    if (loading.requests.has(name) && !isUrgent) continue;
+    const request = get(path, params).then((data) => ({ data }), (error) => ({ error }));
+    loading.requests.set(name, request);
+    request.then(({ data, error }) => {
+      if (loading.requests.get(name) !== request) return;
+      loading.requests.delete(name);
+      loading.errors[name] = error;
+      loading.data[name] = data ?? loading.data[name];
+      loading.draw();
+    });
+  }
+}
+
+function draw() {
+  const { view, data, errors } = page;
+  depths = data.queues?.queues ?? depths;
+  page.depths = depths;
+  document.title = `${view.title(page)} · ${info.app} · Celeriac`;
+  update(byId("sidebar"), sidebar());
+  update(byId("topbar"), topbar());
+  const outage = Object.values(errors).find((error) => error && (!error.status || error.status > 501));
+  byId("outage").hidden = !outage;
+  update(byId("outage"), outage && `${sentence(outage.message)} What you see may be out of date.`);
+
+  // A page is drawn once its first source has answered. After a change of filter, the old content stays until then.
+  const [first] = Object.keys(view.sources(page));
+  if (first && !data[first] && !errors[first] && !page.isNew) return;
+  let content = h("div.loading", "Loading…");
+  if (!first || data[first] || (errors[first] && view.showsErrors)) content = view.render(page);
+  else if (errors[first]) content = card(null, empty("This page is not available", sentence(errors[first].message)));
+  update(byId("page"), h("div.stack", { "data-key": url(page.name, { id: page.params.id }) }, content));
+  view.onDrawn?.(page);
+}
+
+function sidebar() {
+  const counts = { queues: sum(depths.map((each) => each.ready)), dead: sum(depths.map((each) => each.dead + each.parked)) };
+  return [
+    h("a.brand", { href: url("overview") }, h("img", { src: "static/icon.svg", alt: "" }), "Celeriac"),
+    h(
+      "nav",
+      Object.entries(SECTIONS).map(([name, label]) =>
+        h(
+          "a",
+          { href: url(name), "aria-current": page.view.section === name && "page" },
+          icon(name),
+          label,
+          counts[name] > 0 && h("span.count", { class: name === "dead" && "alarm" }, compact(counts[name])),
+        ),
+      ),
+    ),
+    h("footer", h("b.clip", info.app), h("div.clip", { title: info.broker_url }, info.broker_url), h("div", `Celeriac ${info.version}`)),
+  ];
+}
+
+function topbar() {
+  const find = (id, form) => {
+    form.reset();
+    if (id) go("task", { id });
+  };
+  const toggle = () => {
+    isLive = !isLive;
+    draw();
+  };
+  return [
+    h("h1.clip", page.view.title(page)),
+    info.read_only && badge("Read-only", "muted"),
+    searchBox("Go to a task id", null, find),
+    h("button.live", { onclick: toggle, "aria-pressed": String(isLive), title: "Refresh every two seconds" }, isLive ? "Live" : "Paused"),
+  ];
+}
+
+async function start() {
+  try {
+    info = await get("info");
+  } catch (error) {
+    update(byId("page"), card(null, empty("The console cannot start", sentence(error.message))));
+    return;
+  }
+  addEventListener("hashchange", open);
+  open();
+  setInterval(() => {
+    const isPointedAt = page.view.hasMovingRows && matchMedia("(hover)").matches && document.querySelector("#page tbody:hover");
+    if (isLive && !document.hidden && !isPointedAt) load(page, false);
+  }, REFRESH_MS);
+}
+
+start();

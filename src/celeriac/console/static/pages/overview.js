@@ -1,0 +1,98 @@
+import { chart, legend } from "../charts.js";
+import { h } from "../dom.js";
+import { count, duration, number, sentence, sum } from "../format.js";
+import { amount, badge, card, empty, historyHint, table, tabs, url } from "../widgets.js";
+
+const PERIODS = { "5m": "5 minutes", "1h": "Hour", "24h": "Day", "7d": "Week" };
+const STEPS = { 5: "5 seconds", 60: "minute", 3600: "hour" };
+const TASKS_SHOWN = 10;
+
+const total = (runs) => sum(Object.values(runs));
+const runsIn = (...states) => (point) => sum(states.map((state) => point.runs[state]));
+const SUCCEEDED = { label: "Succeeded", tone: "good", value: runsIn("SUCCESS") };
+const RETRIED = { label: "Retried", tone: "warn", value: runsIn("RETRY", "INTERRUPTED") };
+const FAILED = { label: "Failed", tone: "bad", value: runsIn("FAILURE") };
+const OTHER = { label: "Other", tone: "muted", value: runsIn("REVOKED", "IGNORED") };
+const WAITING = { label: "Ready", tone: "wait", value: (point) => point.waiting };
+
+function stat(label, href, value, note, tone) {
+  const shown = value === undefined ? "–" : number(value);
+  return h("a.card.stat", { href }, h("span.key", { class: tone }, label), h("b", shown), h("span.faint.clip", note || "\u00a0"));
+}
+
+function stats({ data: { activity, workers }, depths }) {
+  const runs = (series) => activity && sum(activity.points.map(series.value));
+  const all = activity && sum(activity.points.map((point) => total(point.runs)));
+  // The rate counts from the first run, so that it is right soon after a start.
+  const first = activity?.points.find((point) => total(point.runs));
+  const rate = first && all / Math.max(activity.step_s, activity.now - first.at);
+  const of = (field) => sum(depths.map((depth) => depth[field]));
+  const slots = (field) => workers && sum(workers.workers.map((worker) => worker[field]));
+  return h(
+    "div.stats",
+    stat("Succeeded", url("tasks", { state: "SUCCESS" }), runs(SUCCEEDED), first && (rate < 1 ? `${number(rate * 60)} runs a minute` : `${number(rate)} runs a second`), "good"),
+    stat("Failed", url("tasks", { state: "FAILURE" }), runs(FAILED), all && `${number((runs(FAILED) / all) * 100)}% of all runs`, "bad"),
+    stat("Running", url("workers"), slots("busy"), workers && `${count(workers.workers.length, "worker")}, ${count(slots("slots"), "slot")}`, "busy"),
+    stat("Ready", url("queues"), of("ready"), "waiting for a worker", "wait"),
+    stat("Scheduled", url("queues"), of("delayed"), "due later", "muted"),
+    stat("Dead letters", url("dead"), of("dead") + of("parked"), `${number(of("parked"))} parked`, "warn"),
+  );
+}
+
+function charts({ points, step_s: step }) {
+  const draw = (title, unit, series, options) =>
+    card([title, h("span.faint", unit)], chart({ title, points, step, series, ...options }), legend(series));
+  return [
+    h("div.wide-chart", draw("Throughput", `runs per ${STEPS[step]}`, [SUCCEEDED, RETRIED, FAILED, OTHER], { labels: 7 })),
+    h(
+      "div.columns",
+      draw("Failures", `per ${STEPS[step]}`, [FAILED, RETRIED]),
+      draw("Queue depth", "all queues", [WAITING], { kind: "area" }),
+    ),
+  ];
+}
+
+function taskTotals(tasks) {
+  const columns = [
+    { title: "Task", cell: ({ name }) => h("a.name.clip", { href: url("tasks", { name }), title: name }, name) },
+    { title: "Runs", class: "number", width: 84, cell: ({ runs }) => number(total(runs)) },
+    {
+      title: "Failed", class: "number", width: 84,
+      cell: ({ name, runs }) => (runs.FAILURE ? h("a.bad.toned", { href: url("tasks", { name, state: "FAILURE" }) }, number(runs.FAILURE)) : amount(0)),
+    },
+    { title: "Mean time", class: "number", width: 110, cell: (task) => duration(task.runtime_s / total(task.runs)) },
+  ];
+  return card("Busiest tasks", tasks.length ? table(columns, tasks.slice(0, TASKS_SHOWN)) : empty("No runs in this period"));
+}
+
+function queueTotals(depths) {
+  const columns = [
+    {
+      title: "Queue",
+      cell: ({ queue, paused }) => h("div.inline", h("a.name.clip", { href: url("queue", { queue }) }, queue), paused && badge("Paused", "warn")),
+    },
+    ...Object.entries({ ready: "Ready", delayed: "Scheduled", claimed: "Taken" }).map(([field, title]) => (
+      { title, class: "number", width: 100, cell: (depth) => amount(depth[field]) }
+    )),
+  ];
+  return card("Queues", table(columns, [...depths].sort((a, b) => b.ready - a.ready).slice(0, TASKS_SHOWN)));
+}
+
+export default {
+  section: "overview",
+  showsErrors: true,
+  title: () => "Overview",
+  sources: ({ params }) => ({ activity: ["activity", { period: params.period }], workers: ["workers"] }),
+  render(page) {
+    const { activity } = page.data;
+    const period = page.params.period ?? "5m";
+    return [
+      h("div.toolbar", tabs(Object.entries(PERIODS).map(([key, label]) => [label, page.url({ period: key }), key === period]))),
+      !activity && h("div.notice.warn", h("b", "There are no charts. "), sentence(page.errors.activity.message)),
+      activity?.has_history === false && h("div.notice.busy", h("b", "No runs have been recorded. "), historyHint()),
+      stats(page),
+      activity && charts(activity),
+      h("div.columns", taskTotals(activity?.tasks ?? []), queueTotals(page.depths)),
+    ];
+  },
+};

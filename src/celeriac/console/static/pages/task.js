@@ -1,0 +1,143 @@
+import { h } from "../dom.js";
+import { count, dateTime, duration, number, relative } from "../format.js";
+import { graph } from "../graph.js";
+import { action, card, empty, idLink, progressBar, queueLink, stateBadge, stateStyle, time, url } from "../widgets.js";
+import { deadLetterActions } from "./dead.js";
+
+/** The heading and the colour for each kind of reason. */
+const REASONS = {
+  running: ["Running", "busy"],
+  reserved: ["Waiting for a free slot", "wait"],
+  queued: ["Waiting in its queue", "wait"],
+  not_due: ["Not due yet", "wait"],
+  paused: ["Its queue is paused", "warn"],
+  limited: ["Held back by a limit", "wait"],
+  no_worker: ["No worker", "warn"],
+  unknown_task: ["Unknown task name", "warn"],
+  earlier_step: ["Waiting for an earlier step", "wait"],
+  dead_letter: ["Dead letter", "bad"],
+  not_found: ["Not found", "muted"],
+};
+
+const ISO_TIME = /\d{4}-\d\d-\d\dT[\d:]{8}\+00:00/g;
+const localTime = (iso) => `${dateTime(Date.parse(iso) / 1000)}, ${relative(Date.parse(iso) / 1000)}`;
+
+function reason({ id, why, progress }) {
+  if (why.kind === "finished") return null;
+  const [title, tone] = REASONS[why.kind];
+  return h(
+    "div.notice.why",
+    { class: tone },
+    h("b", title),
+    h("p", why.text.replace(ISO_TIME, localTime), why.task_id && why.task_id !== id && [" ", h("a", { href: url("task", { id: why.task_id }) }, "Open that task")]),
+    progress && progressBar(progress),
+  );
+}
+
+function actions(page, { id, state, why }) {
+  if (state === "DEAD" || state === "PARKED") return deadLetterActions(page, { ids: [id] }, "this dead letter");
+  if (why.kind === "finished" || (why.kind === "not_found" && page.info.can_peek)) return null;
+  const terminate = state === "RUNNING";
+  return action(page, terminate ? "Terminate" : "Revoke", {
+    path: "task/revoke",
+    body: { id, terminate },
+    confirm: terminate ? ["Terminate this task?", "It is stopped in the middle of its work."] : ["Revoke this task?", "It will not run."],
+    done: () => "The task was revoked.",
+  });
+}
+
+function facts(task) {
+  const last = task.attempts.at(-1);
+  const rows = [
+    ["Queue", task.queue && queueLink(task.queue)],
+    ["Last worker", last?.worker],
+    ["Last run ended", last && dateTime(last.ended_at)],
+    ["Runtime", last && duration(last.runtime_s)],
+    ["Sent by", task.parent_id && idLink(task.parent_id)],
+  ];
+  const shown = rows.filter(([, value]) => value);
+  return shown.length > 0 && h("dl.facts", shown.map(([label, value]) => h("div", h("dt", label), h("dd", value))));
+}
+
+function callAndResult({ args, kwargs, result: stored, attempts, progress }) {
+  const result = progress ? null : stored;
+  const last = attempts.at(-1);
+  const state = result?.state ?? last?.state;
+  const text = result?.text ?? last?.outcome;
+  const given = [args, kwargs].filter((part) => part && part !== "()" && part !== "{}");
+  const missing = result ? `The console does not decode this result (${result.content_type}).` : "There is no result yet.";
+  const isError = state === "FAILURE" || state === "RETRY";
+  return h(
+    "div.columns",
+    card("Arguments", given.length ? h("pre", given.join("\n")) : h("p.note", args === null ? "They are not known." : "There are none.")),
+    card(
+      isError ? "Error" : "Result",
+      text ? h("pre", { class: isError && "toned bad" }, text) : h("p.note", missing),
+    ),
+  );
+}
+
+function workflow({ nodes, states, total, is_complete: isComplete }, id) {
+  const keys = Object.entries(states).map(([state, each]) => {
+    const [label, tone] = stateStyle(state);
+    return h("span.key", { class: tone }, `${number(each)} ${label.toLowerCase()}`);
+  });
+  const size = count(total, "task") + (isComplete ? "" : ", of which the nearest are shown");
+  return card(["Workflow", h("span.faint", size)], graph(nodes, id), h("div.legend", keys));
+}
+
+function attempt(run, index, newestFirst) {
+  // A worker that is killed cannot record its runs, but the message counts them.
+  const isUnrecorded = run.earlier_starts > 0 && !["INTERRUPTED", "FAILURE"].includes(newestFirst[index + 1]?.state);
+  return h(
+    "details.attempt",
+    { "data-key": run.number, open: index === 0 },
+    h(
+      "summary",
+      h("b", `#${run.number}`),
+      h("span", stateBadge(run.state)),
+      h("span.mono.clip", run.outcome),
+      h("span.faint.clip", run.worker),
+      h("span.number", duration(run.runtime_s)),
+      h("span.number", time(run.ended_at)),
+    ),
+    isUnrecorded && h("p.note", `It was started ${count(run.earlier_starts, "time")} before without an outcome: ${run.earlier_cause}.`),
+    h("pre.traceback", run.traceback ?? run.outcome),
+  );
+}
+
+export default {
+  section: "tasks",
+  title: () => "Task",
+  sources({ params: { id }, data }) {
+    // A finished workflow does not change, and a large one takes long to read. The history may be a moment behind.
+    const isOver = data.task?.attempts.length && data.workflow?.total > 20 && Object.keys(data.workflow.states).every((state) => state === "SUCCESS");
+    return { task: ["task", { id }], ...(isOver ? {} : { workflow: ["workflow", { id }] }) };
+  },
+  onDrawn({ state }) {
+    const current = !state.isCentred && document.querySelector(".node[aria-current]");
+    if (!current) return;
+    const box = current.closest(".graph");
+    box.scrollTo(current.offsetLeft - (box.clientWidth - current.offsetWidth) / 2, current.offsetTop - box.clientHeight / 2);
+    state.isCentred = true;
+  },
+  render(page) {
+    const { task, workflow: flow } = page.data;
+    const traceback = !task.attempts.length && task.result?.traceback;
+    return [
+      card(null, [
+        h(
+          "div.heading",
+          h("div", h("div.inline", h("h2.clip", task.name ?? "Unknown name"), stateBadge(task.state)), h("div.mono.faint", task.id)),
+          h("div.actions", actions(page, task)),
+        ),
+        facts(task),
+      ]),
+      reason(task),
+      h("div", { hidden: !(flow?.total > 1) }, flow?.total > 1 && workflow(flow, task.id)),
+      callAndResult(task),
+      traceback && card("Traceback", h("pre.traceback", traceback)),
+      card("Attempts", task.attempts.length ? [...task.attempts].reverse().map(attempt) : empty("No finished run has been recorded")),
+    ];
+  },
+};

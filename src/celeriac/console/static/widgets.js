@@ -1,0 +1,152 @@
+// The parts that several pages use.
+
+import { post, queryString } from "./api.js";
+import { h } from "./dom.js";
+import { callArguments, dateTime, number, relative, sentence } from "./format.js";
+
+const STATES = {
+  SUCCESS: ["Succeeded", "good"],
+  FAILURE: ["Failed", "bad"],
+  RETRY: ["Retried", "warn"],
+  INTERRUPTED: ["Interrupted", "warn"],
+  REVOKED: ["Revoked", "muted"],
+  IGNORED: ["Ignored", "muted"],
+  RUNNING: ["Running", "busy"],
+  RESERVED: ["Reserved", "busy"],
+  QUEUED: ["Queued", "wait"],
+  SCHEDULED: ["Scheduled", "wait"],
+  PENDING: ["Pending", "muted"],
+  PARKED: ["Parked", "warn"],
+  DEAD: ["Dead", "bad"],
+};
+
+const ICONS = {
+  overview: "M3 12h4l3-8 4 16 3-8h4",
+  tasks: "M9 6h12M9 12h12M9 18h12M4 6h.01M4 12h.01M4 18h.01",
+  queues: "M12 3l9 5-9 5-9-5zM3 12.5l9 5 9-5M3 17l9 5 9-5",
+  workers: "M4 4h16v7H4zM4 13h16v7H4zM8 7.5h.01M8 16.5h.01",
+  schedules: "M12 3a9 9 0 1 0 0 18 9 9 0 0 0 0-18zM12 7v5l3 2",
+  dead: "M12 4L2.5 20h19zM12 10v4M12 17h.01",
+  search: "M11 4a7 7 0 1 0 0 14 7 7 0 0 0 0-14zM21 21l-5-5",
+};
+
+export const icon = (name) => h("svg.icon", { viewBox: "0 0 24 24", "aria-hidden": "true" }, h("path", { d: ICONS[name] }));
+
+/** The label and the colour class of a state. Tasks can define their own states. */
+export const stateStyle = (state) => (Object.hasOwn(STATES, state) ? STATES[state] : [state, "busy"]);
+export const badge = (text, tone) => h("span.badge", { class: tone }, text);
+export const stateBadge = (state) => badge(...stateStyle(state));
+
+export const url = (page, params = {}) => `#/${page}${queryString(params)}`;
+export const go = (page, params) => location.assign(url(page, params));
+export const queueLink = (queue) => (queue ? h("a.chip", { href: url("queue", { queue }), title: queue }, queue) : "–");
+export const idLink = (id) => h("a.mono", { href: url("task", { id }) }, id);
+export const time = (at) => (at ? h("time", { title: dateTime(at) }, relative(at)) : "–");
+export const amount = (value) => h("span", { class: value ? null : "zero" }, number(value));
+
+/** A task's name, which links to its page, above its arguments. */
+export function taskCell(task) {
+  const text = callArguments(task);
+  return [
+    h("a.name.clip", { href: url("task", { id: task.id }), title: task.id }, task.name || task.id),
+    text && h("div.mono.faint.clip", { title: text }, text),
+  ];
+}
+
+/** A table. A column has a `title`, a function `cell` of the row, and optionally a `width` in pixels and a `class`. */
+export function table(columns, rows, key) {
+  const shown = columns.filter(Boolean);
+  const head = shown.map((column) => h("th", { class: column.class, style: column.width && { width: `${column.width}px` } }, column.title));
+  const body = rows.map((row) =>
+    h("tr", { "data-key": key?.(row) }, shown.map((column) => h("td", { class: column.class }, [column.cell(row)]))),
+  );
+  return h("div.scroll", h("table", h("thead", h("tr", head)), h("tbody", body)));
+}
+
+export function card(title, content, aside) {
+  return h("section.card", title && h("header", h("h2", title), aside), content);
+}
+
+export const empty = (title, ...text) => h("div.empty", h("strong", title), text.length > 0 && h("p", text));
+
+export const historyHint = () => [
+  "Start the workers with ", h("code", "--task-history"), ", or set ", h("code", "worker_task_history = True"), ".",
+];
+
+/** Links of which one is selected. An option is [label, href, is selected]. */
+export const tabs = (options) =>
+  h("nav.tabs", options.map(([label, href, isSelected]) => h("a", { href, "aria-current": isSelected && "true" }, label)));
+
+export function select(label, value, options, onChange) {
+  const known = options.some(([each]) => each === value) || !value ? options : [...options, [value, value]];
+  return h(
+    "select",
+    { "aria-label": label, onchange: (event) => onChange(event.target.value) },
+    known.map(([each, text]) => h("option", { value: each, selected: each === (value ?? "") }, text)),
+  );
+}
+
+export function searchBox(placeholder, value, onSearch) {
+  const onsubmit = (event) => {
+    event.preventDefault();
+    onSearch(event.target.elements[0].value.trim(), event.target);
+  };
+  return h("form.search", { onsubmit, role: "search" }, icon("search"), h("input", { type: "search", placeholder, "aria-label": placeholder, value }));
+}
+
+export const meter = (share, tone = "busy") =>
+  h("div.meter", { class: tone }, h("div", { style: { width: `${Math.min(100, share * 100)}%` } }));
+
+export function progressBar({ done, total, percent, message }) {
+  const amounts = total === null ? number(done) : `${number(done)} of ${number(total)}`;
+  return h(
+    "div.progress",
+    h("div.row", h("span.clip", { title: message }, message || "Progress"), h("span.faint", amounts)),
+    percent !== null && meter(percent / 100),
+  );
+}
+
+export function toast(content, tone = "good") {
+  const element = h("div.toast", { class: tone }, content);
+  document.getElementById("toasts").append(element);
+  setTimeout(() => element.remove(), tone === "bad" ? 10000 : 5000);
+}
+
+function confirmed(label, [question, consequence]) {
+  return new Promise((resolve) => {
+    const dialog = h(
+      "dialog",
+      h("h2", question),
+      h("p", consequence),
+      h(
+        "div.actions",
+        h("button", { onclick: () => dialog.close() }, "Cancel"),
+        h("button.danger.filled", { onclick: () => dialog.close("yes") }, label),
+      ),
+    );
+    dialog.addEventListener("close", () => {
+      dialog.remove();
+      resolve(dialog.returnValue === "yes");
+    });
+    document.body.append(dialog);
+    dialog.showModal();
+  });
+}
+
+/**
+ * A button that posts `body` to `path`, or nothing in a read-only console.
+ * `done` turns the answer into a notice. With `confirm`, a question and its consequence, the user is asked first.
+ */
+export function action(page, label, { path, body, done, confirm, isHarmless, disabled }) {
+  if (page.info.read_only) return null;
+  const onclick = async () => {
+    if (confirm && !(await confirmed(label, confirm))) return;
+    try {
+      toast(done(await post(path, body)));
+    } catch (error) {
+      toast(sentence(error.message), "bad");
+    }
+    page.refresh();
+  };
+  return h("button", { onclick, disabled, class: confirm && !isHarmless && "danger" }, label);
+}

@@ -1,0 +1,220 @@
+"""The workflow of a task as a graph: finished tasks from the history, and the others from the messages in the broker."""
+
+from __future__ import annotations
+
+import time
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Iterator
+from typing import Any
+
+from msgspec import Struct, field
+
+from celeriac.console.cluster import Cluster
+from celeriac.console.params import TaskParams
+from celeriac.console.tasks import head_of, recorded_runs
+from celeriac.history import WorkflowStep
+from celeriac.model.message import Head, Message
+from celeriac.model.states import PENDING, SUCCESS
+from celeriac.result.diagnosis import steps_after
+
+_MESSAGES_MAX = 500
+"""Messages read for each queue and state."""
+_DECODE_S = 1.0
+"""The time spent on decoding messages in search of a task that has not been sent yet."""
+_ROUNDS_MAX = 6
+"""How often the search goes from tasks to their roots and groups."""
+_TASKS_MAX = 5000
+_SHOWN_MAX = 200
+_SIBLINGS_MAX = 6
+"""If more tasks have the same name and place, the rest is shown as one node."""
+_MESSAGE_STATES = {"ready": "QUEUED", "delayed": "SCHEDULED", "claimed": "RESERVED"}
+
+
+class _Task(Struct):
+    """A node of the graph."""
+
+    id: str
+    name: str = ""
+    state: str = ""
+    runtime_s: float | None = None
+    parent_id: str | None = None
+    group_id: str | None = None
+    after: set[str] = field(default_factory=set[str])
+    """The tasks and groups that have to finish first."""
+    folded: dict[str, int] = field(default_factory=dict[str, int])
+    """For a node that stands for several tasks, their number by state."""
+
+
+def workflow(cluster: Cluster, params: TaskParams) -> dict[str, Any]:
+    """Return the nodes of the workflow that a task belongs to, each with its column and the nodes that it follows."""
+    tasks = _Collector(cluster).collect(params.id)
+    total = len(tasks)
+    tasks = {task.id: task for task in sorted(tasks.values(), key=lambda task: task.id != params.id)[:_TASKS_MAX]}
+    _resolve_edges(tasks)
+    unknown = [task for task in tasks.values() if not task.state]
+    for task, record in zip(unknown, cluster.records([task.id for task in unknown]), strict=True):
+        task.state = PENDING if record is None else record.state
+    states = Counter(task.state for task in tasks.values())
+    nodes, columns = _fold_siblings(tasks, params.id), _columns(tasks)
+    center = columns[params.id]
+    shown = sorted(nodes, key=lambda task: (task.id != params.id, abs(columns[task.id] - center)))[:_SHOWN_MAX]
+    ids, first = {task.id for task in shown}, min(columns[task.id] for task in shown)
+    return {
+        "total": total,
+        "states": dict(states),
+        "is_complete": len(shown) == len(nodes) and total == len(tasks),
+        "nodes": [
+            {
+                **{name: getattr(task, name) for name in ("id", "name", "state", "runtime_s", "folded")},
+                "column": columns[task.id] - first,
+                "after": sorted(task.after & ids),
+            }
+            for task in sorted(shown, key=lambda task: (columns[task.id], bool(task.folded), task.id))
+        ],
+    }
+
+
+class _Collector:
+    """One search for the tasks that share roots or groups with a task."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster = cluster
+        self._tasks: dict[str, _Task] = {}
+        self._keys: set[str] = set()
+        """The task ids, root ids and group ids whose tasks belong to the workflow."""
+
+    def collect(self, task_id: str) -> dict[str, _Task]:
+        messages = [(head_of(message), message, state) for message, state in self._messages()]
+        self._task(task_id)
+        self._keys.add(task_id)
+        if not recorded_runs(self._cluster, self._keys) and all(head.id != task_id for head, _, _ in messages):
+            self._keys.update(self._earlier_steps(task_id, messages))
+        searched: set[str] = set()
+        for _ in range(_ROUNDS_MAX):
+            new = self._keys - searched
+            if not new or len(self._tasks) > _TASKS_MAX:
+                break
+            searched |= new
+            for run in recorded_runs(self._cluster, new):
+                task = self._add(run.id, run.name, run.root_id, run.parent_id, run.group_id, run.steps)
+                task.state, task.runtime_s = run.state, run.runtime_s
+            for head, message, _ in messages:
+                if not new.isdisjoint((head.id, head.root_id, head.group)):
+                    # All members of a large group name the same steps.
+                    steps = steps_after(self._cluster.app, message) if len(self._tasks) < _SHOWN_MAX else ()
+                    self._add(head.id, head.shadow or head.task, head.root_id, head.parent_id, head.group, steps)
+        live = {head.id: state for head, _, state in messages if head.id in self._tasks}
+        if "RESERVED" in live.values() or not all(task.state for task in self._tasks.values()):
+            live |= {str(task.get("id")): "RUNNING" for task in self._cluster.running()}
+        for task in self._tasks.values():
+            if task.state != SUCCESS:
+                task.state = live.get(task.id, task.state)
+        return self._tasks
+
+    def _messages(self) -> Iterator[tuple[Message, str]]:
+        try:
+            admin = self._cluster.admin()
+        except NotImplementedError:
+            return
+        for depth in admin.depth():
+            if (
+                depth.ready or depth.delayed or depth.claimed
+            ) and self._cluster.app.producer.broker().facts.sees_inside:
+                for state in ("delayed", "ready", "claimed"):
+                    views = admin.peek(depth.queue, _MESSAGES_MAX, state)
+                    yield from ((view.message, _MESSAGE_STATES[state]) for view in views)
+            for letter in admin.dead(depth.queue, _MESSAGES_MAX) if depth.dead or depth.parked else ():
+                yield letter.message, "PARKED" if letter.parked else "DEAD"
+
+    def _earlier_steps(self, task_id: str, messages: Iterable[tuple[Head, Message, str]]) -> list[str]:
+        """Return the id of a message that names the task as a later step, if there is one."""
+        ends_at = time.monotonic() + _DECODE_S
+        for head, message, _ in messages:
+            if head.linked and any(step.id == task_id for step in steps_after(self._cluster.app, message)):
+                return [head.id]
+            if time.monotonic() > ends_at:
+                break
+        return []
+
+    def _task(self, task_id: str) -> _Task:
+        return self._tasks.setdefault(task_id, _Task(task_id))
+
+    def _add(
+        self,
+        task_id: str,
+        name: str,
+        root_id: str | None,
+        parent_id: str | None,
+        group_id: str | None,
+        steps: Iterable[WorkflowStep],
+    ) -> _Task:
+        task = self._task(task_id)
+        task.name, task.parent_id, task.group_id = name, parent_id, group_id
+        if parent_id:
+            self._task(parent_id)
+        self._keys.update(filter(None, (root_id, parent_id, group_id)))
+        if not root_id:
+            self._keys.add(task_id)
+        for step in steps:
+            later = self._task(step.id)
+            later.name = later.name or step.name
+            later.after.update(step.after)
+        return task
+
+
+def _resolve_edges(tasks: dict[str, _Task]) -> None:
+    """Make `after` hold only tasks of the graph: the members of its groups, or else the task that sent it."""
+    members: defaultdict[str | None, set[str]] = defaultdict(set)
+    followers: defaultdict[str | None, list[str]] = defaultdict(list)
+    for task in tasks.values():
+        members[task.group_id].add(task.id)
+        for key in (*task.after, task.parent_id):
+            followers[key].append(task.id)
+    for group_id in members.keys() - {None}:
+        # A task in the body of a chord has the group id of the header too, but is no member.
+        later, unvisited = set[str](), list(followers[group_id])
+        while unvisited:
+            if (task_id := unvisited.pop()) not in later:
+                later.add(task_id)
+                unvisited += followers[task_id]
+        members[group_id] -= later
+    for task in tasks.values():
+        after = {each for key in task.after for each in ({key} if key in tasks else members[key])}
+        task.after = (after or ({task.parent_id} if task.parent_id in tasks else set())) - {task.id}
+
+
+def _columns(tasks: dict[str, _Task]) -> dict[str, int]:
+    """Return the length of the longest path to each task. Tasks in a cycle, which reused ids can make, stay early."""
+    followers: defaultdict[str, list[str]] = defaultdict(list)
+    for task in tasks.values():
+        for earlier in task.after:
+            followers[earlier].append(task.id)
+    columns, open_edges = dict.fromkeys(tasks, 0), {task.id: len(task.after) for task in tasks.values()}
+    ready = [task_id for task_id, count in open_edges.items() if not count]
+    while ready:
+        task_id = ready.pop()
+        for later in followers[task_id]:
+            columns[later] = max(columns[later], columns[task_id] + 1)
+            open_edges[later] -= 1
+            if not open_edges[later]:
+                ready.append(later)
+    return columns
+
+
+def _fold_siblings(tasks: dict[str, _Task], kept_id: str) -> list[_Task]:
+    """Return the nodes to draw. Of many equal siblings, the unfinished and failed ones are drawn first."""
+    followers: defaultdict[str, set[str]] = defaultdict(set)
+    for task in tasks.values():
+        for earlier in task.after:
+            followers[earlier].add(task.id)
+    places: defaultdict[object, list[_Task]] = defaultdict(list)
+    for task in tasks.values():
+        places[task.name, frozenset(task.after), frozenset(followers[task.id])].append(task)
+    nodes: list[_Task] = []
+    for siblings in places.values():
+        siblings.sort(key=lambda task: (task.id != kept_id, task.state == SUCCESS, task.state != "RUNNING", task.id))
+        if len(siblings) > _SIBLINGS_MAX:
+            rest = siblings[_SIBLINGS_MAX - 1 :]
+            rest[0].folded = dict(Counter(task.state for task in rest))
+        nodes += siblings[:_SIBLINGS_MAX]
+    return nodes
