@@ -14,6 +14,7 @@ from celeriac import AsyncResult, Celeriac, GroupResult, exceptions
 from celeriac.core.options import CALL_OPTIONS, TASK_OPTIONS
 from celeriac.settings import Settings
 from celeriac.settings.defaults import SETTINGS
+from celeriac.web import webhooks
 
 PAGE = Path(__file__).resolve().parents[3] / "docs" / "features.md"
 STATES = re.compile(r"yes|part|no|waits for \w.*")
@@ -71,6 +72,7 @@ def known(app) -> set[str]:
         GroupResult,
         exceptions,
         Settings,
+        webhooks,
     )
     names = {name for each in objects for name in dir(each)}
     for function in (Celeriac, AsyncResult.get, Celeriac.config_from_object):

@@ -77,20 +77,18 @@ def perform(
     redelivered: bool = False,
     history: int = 0,
     conclude: FinalState | None = None,
+    wrapped: OutcomeBuilder | None = None,
 ) -> JobResult:
     """Run the task of `message`. With `conclude`, skip the body and only run the hooks and record that final state.
 
-    Once the body has started, this raises only the classes in `ProcessEnv.propagates`.
+    Once the body has started, this raises only the classes in `ProcessEnv.propagates`. `wrapped` is the run that has
+    already begun, when one of `RUN_WRAPPERS` calls back.
     """
-    builder = _begin(tasks, message, slot, redelivered, history, conclude)
+    builder = wrapped or _begin(tasks, message, slot, redelivered, history, conclude)
     if isinstance(builder, JobResult):
         return builder
-    if RUN_WRAPPERS:
-        return RUN_WRAPPERS[0](builder.run, partial(_run, tasks, message, slot, builder))
-    return _run(tasks, message, slot, builder)
-
-
-def _run(tasks: Mapping[str, Runnable], message: Message, slot: ExecutionSlot, builder: OutcomeBuilder) -> JobResult:
+    if RUN_WRAPPERS and wrapped is None:
+        return RUN_WRAPPERS[0](builder.run, partial(perform, tasks, message, slot, wrapped=builder))
     run, fields = builder.run, builder.fields
     run.guard = slot.guard
     slot.run = run
