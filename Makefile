@@ -63,6 +63,18 @@ demo: $(STAMP) ## a real job: digest, count and name the language of every file 
 console: $(STAMP) ## the web console on the demo's job, at http://127.0.0.1:5555 (PORT=...), until Ctrl-C
 	$(PY) examples/console_demo.py $(if $(PORT),--port $(PORT)) $(if $(FOLDER),'$(FOLDER)')
 
+# ---------------------------------------------------------------- documentation
+
+$(VENV)/.docs-installed: $(STAMP)
+	$(PY) -m pip install --quiet --disable-pip-version-check -e '.[docs]'
+	@touch $@
+
+SITE ?= out/site
+.PHONY: docs
+docs: $(VENV)/.docs-installed ## build the documentation site into out/site; any warning is an error
+	$(PY) -m mkdocs build --strict --site-dir '$(SITE)'
+	@echo "open $(SITE)/index.html"
+
 # ---------------------------------------------------------------- checks
 
 .PHONY: format

@@ -2,7 +2,8 @@
 
 On each page, a Python block whose first line is a comment with a file name is a module; all other Python blocks are one
 program, run beside a worker on the page's app. Modules named `test_*.py` are passed by pytest. A comment behind a `print` is what it prints. In blocks marked
-`console`, every `$ celeriac` line must exit with 0.
+`console`, every `$ celeriac` line must exit with 0. On a page marked `<!-- examples: sandbox -->`, no worker is
+started, because the program uses the test sandbox.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -133,9 +134,10 @@ def test_the_programs_of_a_page_run_and_print_what_it_says(path: Path, tmp_path:
                 text = text.replace(address, request.getfixturevalue(fixture))  # noqa: PLW2901 - the same text
         (tmp_path / name).write_text(text)
     main = next((name for name, text in page.modules.items() if "__main__" in text), None)
-    (tmp_path / "program.py").write_text(page.program)
     assert page.app_module
-    with _worker(page.app_module, tmp_path):
+    is_sandboxed = "<!-- examples: sandbox -->" in path.read_text(encoding="utf-8")
+    (tmp_path / "program.py").write_text(page.program)
+    with nullcontext() if is_sandboxed else _worker(page.app_module, tmp_path):
         # A page without a program of its own has one in its module.
         name, source = ("program.py", page.program) if page.program else (str(main), page.modules[str(main)])
         printed = _run([sys.executable, name], tmp_path).splitlines()

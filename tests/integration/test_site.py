@@ -1,0 +1,75 @@
+"""The documentation site. Its strict build takes long, so `make test` checks what goes into it, without MkDocs."""
+
+from __future__ import annotations
+
+import os
+import pkgutil
+import re
+import runpy
+import subprocess
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from celeriac.cli.program import COMMANDS
+from celeriac.settings.defaults import SETTINGS
+
+ROOT = Path(__file__).resolve().parents[2]
+
+_CODE = re.compile(r"^(`{3,}).*?^\1$", re.MULTILINE | re.DOTALL)
+_LINK = re.compile(r"\]\(([^)#\s:]*)(?:#([^)]*))?\)")
+
+
+@pytest.fixture(scope="module")
+def site() -> SimpleNamespace:
+    hooks = runpy.run_path(str(ROOT / "scripts/docs_site.py"))
+    return SimpleNamespace(pages=hooks["pages"](), navigation=hooks["navigation"]())
+
+
+def test_the_navigation_has_every_guide_and_reference_once(site):
+    listed = [path for tab in site.navigation[1:] for entries in tab.values() for e in entries for path in e.values()]
+    assert len(listed) == len(set(listed))
+    assert {path for path in site.pages if path.startswith(("guides/", "reference/"))} <= set(listed) <= set(site.pages)
+
+
+def test_every_link_leads_to_a_page_and_a_heading_of_the_site(site):
+    prose = {path: _CODE.sub("", text) for path, text in site.pages.items()}
+    broken = []
+    for path, text in prose.items():
+        for file, anchor in _LINK.findall(text):
+            target = os.path.normpath(Path(path).parent / file) if file else path
+            headings = re.findall(r"(?m)^#+ (.+)$", prose.get(target, ""))
+            anchors = {"", *(re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings)}
+            if anchor not in anchors or not (target in prose or (ROOT / "docs" / target).is_file()):
+                broken.append((path, file, anchor))
+    assert not broken
+
+
+def test_the_references_have_every_setting_and_command(site):
+    assert [name for name in SETTINGS if f"`{name}`" not in site.pages["reference/settings.md"]] == []
+    commands = site.pages["reference/cli.md"]
+    assert [name for name in [*COMMANDS, "queues revive"] if f"Usage: celeriac {name}" not in commands] == []
+
+
+@pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore:pkg_resources")  # from importing Pyramid
+def test_the_api_reference_names_documented_objects(site):
+    names = [name for text in site.pages.values() for name in re.findall(r"(?m)^::: (\S+)$", text)]
+    assert "celeriac.Task" in names
+    assert [name for name in names if not pkgutil.resolve_name(name).__doc__] == []
+
+
+def test_the_page_of_event_types_has_every_event_that_is_sent(site):
+    sources = [*(ROOT / "src/celeriac/worker/events").glob("*.py"), ROOT / "src/celeriac/app/events.py"]
+    sent = {name for path in sources for name in re.findall(r'"((?:task|worker)-[a-z]+)"', path.read_text())}
+    listed = set(re.findall(r"(?m)^\| `(\w+-\w+)` \|", site.pages["guides/event-types.md"]))
+    # Elections are Celery's; a worker with --gossip only acknowledges them.
+    assert listed == sent - {"worker-elect"}
+
+
+@pytest.mark.proof
+@pytest.mark.timeout(1200)
+def test_the_site_builds_without_a_warning(tmp_path: Path):
+    done = subprocess.run(["make", "docs", f"SITE={tmp_path}"], cwd=ROOT, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert 'id="celeriac.Task.apply_async"' in (tmp_path / "reference/tasks.html").read_text(encoding="utf-8")
