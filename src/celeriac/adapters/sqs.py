@@ -33,7 +33,9 @@ _BYTES_MAX = 1024 * 1024
 _BATCH = 10
 _RECEIVE_S_MAX = 1.0
 _RETENTION_S = 14 * 86400
-_TRAITS = Traits("sqs", "replicas", delay_max_s=900.0, message_bytes_max=_BYTES_MAX, long_polls=True, poll_s=1.0)
+_TRAITS = Traits(
+    "sqs", "replicas", delay_max_s=900.0, message_bytes_max=_BYTES_MAX, long_polls=True, poll_s=1.0, prefetch_scale=10.0
+)
 _MISCONFIGURED = re.compile(
     r"AccessDenied|InvalidClientTokenId|SignatureDoesNotMatch|UnrecognizedClient|InvalidSecurity"
 )

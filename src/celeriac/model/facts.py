@@ -82,6 +82,8 @@ class BrokerFacts(Struct, frozen=True):
     """True if `purge` deletes delayed messages even without `sees_inside`."""
     peeks: bool = True
     """False if `peek` cannot list ready messages."""
+    prefetch_scale: float = 1.0
+    """A factor for the work that adaptive prefetch reserves. Above 1 for a broker whose requests are slow or billed."""
 
 
 class BackendFacts(Struct, frozen=True):

@@ -34,6 +34,8 @@ class Traits(NamedTuple):
     """The longest pause between polls of idle queues, unless the option ``polling_interval`` is set."""
     counts_all: bool = True
     """Whether `_count` also counts delayed and claimed messages."""
+    prefetch_scale: float = 1.0
+    """As in `BrokerFacts`."""
 
 
 class QueueItem(NamedTuple):

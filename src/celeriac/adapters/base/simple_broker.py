@@ -123,6 +123,7 @@ class SimpleBroker(QueueHooks):
             sees_inside=False,
             pauses=self.state.has_store,
             counts_all=traits.counts_all,
+            prefetch_scale=traits.prefetch_scale,
             # Without native delays, a delayed message is an ordinary one until a worker receives it.
             purges_delayed=kind._purge is not QueueHooks._purge or not traits.delay_max_s,  # noqa: SLF001 - our own class
             peeks=kind._peek is not QueueHooks._peek,  # noqa: SLF001 - our own class

@@ -9,13 +9,14 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from celeriac.model.clock import SystemClock
 from celeriac.model.errors import ImproperlyConfigured
 from celeriac.model.policy import TaskPolicy
 from celeriac.model.run import Runnable
 from celeriac.pools.pool import HostedPool
-from celeriac.worker.config import UNREACHABLE, UNREACHABLE_HINT, ProbeOptions
+from celeriac.worker.config import UNREACHABLE, UNREACHABLE_HINT, ProbeOptions, WorkerConfig
 from celeriac.worker.control.handlers import CommandHandlers
 from celeriac.worker.control.service import make_control_service
 from celeriac.worker.events.gossip import make_emitter
@@ -74,7 +75,15 @@ def build_node(worker: WorkController, tasks: Mapping[str, Runnable], host: Node
         clock = SystemClock()
         commands = CommandHandlers(config, app, tasks, broker, backend)
         control = make_control_service(config, app, commands, broker, clock, host.end_worker)
-        node = Node(config, broker, backend, host.policies, pool, clock, control)
+        node = Node(
+            _with_prefetch_scale(config, broker.facts.prefetch_scale),
+            broker,
+            backend,
+            host.policies,
+            pool,
+            clock,
+            control,
+        )
         commands.post, commands.scaling, commands.reloader = node.post, node.scaling, worker.reloader
         node.set_state_store(app.make_state_store)
         emitter = make_emitter(config, app, broker, clock, control)
@@ -103,6 +112,13 @@ def build_node(worker: WorkController, tasks: Mapping[str, Runnable], host: Node
         user_code.callback(components.stop)
         components.start()
         yield node
+
+
+def _with_prefetch_scale(config: WorkerConfig, scale: float) -> WorkerConfig:
+    policy = config.policy
+    return replace(
+        config, policy=replace(policy, reserve_s=policy.reserve_s * scale, hand_back_s=policy.hand_back_s * scale)
+    )
 
 
 def _serve_probes(options: ProbeOptions, tasks: Mapping[str, Runnable]) -> closing[ProbeServer]:
