@@ -7,11 +7,13 @@ A backlog is sent first. The time runs from the first result to the last, so tha
 
 import json
 import os
+import re
 import statistics
 import subprocess
 import sys
 import tempfile
 import time
+from collections import Counter
 from contextlib import ExitStack
 from importlib import import_module
 from pathlib import Path
@@ -23,11 +25,14 @@ from servers import catalog
 
 
 def requests_so_far(system):
+    """Return the number of requests to moto, by operation."""
     if system.server != "moto":
-        return 0
+        return Counter()
     logs = Path(tempfile.gettempdir()).glob("celeriac-moto-*/server.log")
     address = f"127.0.0.1:{catalog.port_of('moto')}"
-    return sum(text.count("POST /") for text in map(Path.read_text, logs) if address in text)
+    return Counter(
+        re.findall(r"operation (\w+)", "".join(text for text in map(Path.read_text, logs) if address in text))
+    )
 
 
 def measure(system, library, tasks, more):
@@ -38,6 +43,7 @@ def measure(system, library, tasks, more):
         if (system.server, system.role) == ("mongodb", "broker"):
             settings["result_backend"] = settings["broker_url"]
         stage = harness.Stage(Path(folder), settings, stack)
+        at_first = requests_so_far(system)
         with stage.app.batch():
             results = [stage.task("add", number, 1).delay() for number in range(tasks)]
         before = requests_so_far(system)
@@ -52,7 +58,10 @@ def measure(system, library, tasks, more):
         results[0].get(60, interval=0.005)
         began = time.monotonic()
         results[-1].get(200, interval=0.02)
-        return tasks / (time.monotonic() - began), (requests_so_far(system) - before) / tasks
+        rate, working = tasks / (time.monotonic() - began), requests_so_far(system) - before
+        if working:
+            print(f"{library} worker: {dict(working)}; Celeriac's client, in one batch: {dict(before - at_first)}")
+        return rate, working.total() / tasks
 
 
 def main():

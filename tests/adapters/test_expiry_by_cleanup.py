@@ -8,8 +8,6 @@ import pytest
 from celeriac.model.message import Record
 from waiting import eventually
 
-pytestmark = pytest.mark.proof
-
 
 @pytest.mark.parametrize(
     "name", ["arangodb", "azure_blob", "consul_store", "couchdb_store", "elasticsearch", "gcs", "riak", "s3", "tyrant"]

@@ -21,7 +21,6 @@ SYSTEM = harness.System(
     skips=limits.NOT_ATOMIC,
 )
 globals().update(harness.tests_of(SYSTEM))
-pytestmark = pytest.mark.proof  # keeps these out of `make test`, which may have the driver
 
 
 def test_wrong_credentials_give_a_typed_error(tmp_path):

@@ -1,3 +1,6 @@
+import logging
+from contextlib import closing
+
 import pytest
 
 from adapters import harness
@@ -19,10 +22,16 @@ SYSTEM = harness.System(
     skips={"TestBus": "the bus is in the state store, and is tested with the file system broker"},
 )
 globals().update(harness.tests_of(SYSTEM))
-pytestmark = pytest.mark.proof  # keeps these out of `make test`, which may have the driver
 
 
 def test_wrong_credentials_give_a_typed_error(tmp_path):
     given = SYSTEM.fresh(tmp_path)
     with pytest.raises(BrokerMisconfigured):
         SYSTEM.adapter({**given, "broker_url": given["broker_url"].replace(":key@", ":wrong@")}).open()
+
+
+def test_requests_are_not_logged(tmp_path, caplog):
+    with caplog.at_level(logging.INFO), closing(SYSTEM.adapter(SYSTEM.fresh(tmp_path))) as broker:
+        broker.open()
+        assert not broker.take(["q"], 1, 0.0)
+    assert not caplog.records

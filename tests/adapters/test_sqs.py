@@ -4,8 +4,10 @@ from contextlib import closing
 import pytest
 
 from adapters import harness
+from celeriac import Celeriac
 from celeriac.model.errors import BrokerRejected
 from celeriac.model.message import Ack, Message, Release, Settlement
+from celeriac.settings.adapters import worker_lease_s
 from waiting import eventually
 
 
@@ -36,6 +38,11 @@ def opened(given, **options):
 
 def message(name, queue, **fields):
     return Message(name, "t", queue, b"{}", b"[]", **fields)
+
+
+@pytest.mark.parametrize(("url", "given", "lease_s"), [("sqs://", None, 30), ("sqs://", 4, 4), ("memory://", None, 6)])
+def test_the_default_lease_is_longer_than_on_other_brokers(url, given, lease_s):
+    assert worker_lease_s(Celeriac(broker=url, worker_lease_s=given, set_as_current=False).conf) == lease_s
 
 
 def test_a_fifo_queue_keeps_its_order_and_a_delayed_message_does_not_block_it(tmp_path):

@@ -1,5 +1,3 @@
-import pytest
-
 from adapters import harness, limits
 
 
@@ -21,4 +19,3 @@ SYSTEM = harness.System(
     skips=limits.EXPIRES_BY_CLEANUP | limits.NOT_ATOMIC,
 )
 globals().update(harness.tests_of(SYSTEM))
-pytestmark = pytest.mark.proof  # keeps these out of `make test`, which may have the driver

@@ -9,9 +9,11 @@ from typing import Any
 from urllib.parse import quote
 
 from celeriac.adapters.base.errors import StoreMisconfigured
-from celeriac.adapters.base.http_queues import HttpBroker, HttpClaim, failed_handles
+from celeriac.adapters.base.http import HttpClient
+from celeriac.adapters.base.http_claims import HttpClaim, failed_handles
 from celeriac.adapters.base.options import parse_seconds_option
 from celeriac.adapters.base.queues import QueueItem, Received, Traits
+from celeriac.adapters.base.simple_broker import SimpleBroker
 from celeriac.model.message import Depth
 from celeriac.model.urls import parse_url
 
@@ -27,7 +29,7 @@ _TRAITS = Traits(
 )
 
 
-class IronMqBroker(HttpBroker):
+class IronMqBroker(SimpleBroker):
     """Pull queues. ``IRON_PROJECT_ID`` and ``IRON_TOKEN`` stand in for credentials that the URL lacks.
 
     The transport option ``iron_mq_timeout`` is the shortest lease, by default the service's minimum of 30 seconds.
@@ -44,23 +46,22 @@ class IronMqBroker(HttpBroker):
         address = (parsed.host or "mq-aws-us-east-1-1.iron.io") + (f":{parsed.port}" if parsed.port else "")
         self._base_url = f"{scheme}://{address}/3/projects/{quote(project, safe='')}/"
         self._lease_s_min = parse_seconds_option(options, ("iron_mq_timeout",), 30.0)
+        self._client: Any = None
         super().__init__(url, options, _TRAITS, f"ironmq://{address}/{project}")
 
     def _connect(self) -> None:
-        super()._connect()
-        self._client.headers["Authorization"] = f"OAuth {self._token}"
-        try:
-            self._client.get("queues", params={"per_page": 1}).raise_for_status()
-        except BaseException:
-            self._disconnect()
-            raise
+        self._client = HttpClient(self._base_url, {"Authorization": f"OAuth {self._token}"}, self.timeout_s)
+        self._client.request("GET", "queues", params={"per_page": 1})
+
+    def _disconnect(self) -> None:
+        self._client.close()
 
     def _request(self, method: str, queue: str, path: str, body: Any = None, absent: Collection[int] = (404,)) -> Any:
         """Return the JSON of the answer, or None for one of the statuses `absent`."""
-        answer = self._client.request(method, f"queues/{quote(queue, safe='')}{path}", json=body)
+        answer = self._client.request(method, f"queues/{quote(queue, safe='')}{path}", absent, json=body)
         if answer.status_code in absent:
             return None
-        return answer.raise_for_status().json() if answer.status_code != 204 else {}
+        return answer.json() if answer.status_code != 204 else {}
 
     def _on_claim(self, method: str, queue: str, claim: dict[str, Any], action: str, **body: Any) -> bool:
         """Act on a reserved message, and return False if the reservation has ended."""
@@ -106,7 +107,7 @@ class IronMqBroker(HttpBroker):
         names: list[str] = []
         while True:
             query = {"per_page": _BATCH, "previous": names[-1] if names else ""}
-            page = self._client.get("queues", params=query).raise_for_status().json()["queues"] or ()
+            page = self._client.request("GET", "queues", params=query).json()["queues"] or ()
             names += [each["name"] for each in page]
             if len(page) < _BATCH:
                 return names

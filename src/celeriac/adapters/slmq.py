@@ -15,8 +15,10 @@ from urllib.parse import quote
 
 from celeriac.adapters.base.dead_letters import DEAD_QUEUE, PARKED_QUEUE
 from celeriac.adapters.base.errors import StoreMisconfigured
-from celeriac.adapters.base.http_queues import HttpBroker, HttpClaim, failed_handles
+from celeriac.adapters.base.http import HttpClient
+from celeriac.adapters.base.http_claims import HttpClaim, failed_handles
 from celeriac.adapters.base.queues import QueueItem, Received, Traits
+from celeriac.adapters.base.simple_broker import SimpleBroker
 from celeriac.model.message import Depth
 from celeriac.model.urls import parse_url
 
@@ -28,7 +30,7 @@ _COUNT = "celeriac_deliveries"
 _TRAITS = Traits("slmq", "replicas", delay_max_s=3600.0, message_bytes_max=64 * 1024, poll_s=1.0, counts_all=False)
 
 
-class SlmqBroker(HttpBroker):
+class SlmqBroker(SimpleBroker):
     """Queues with Celery's names and environment variables. The transport option ``secure=False`` selects plain HTTP."""
 
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
@@ -43,26 +45,26 @@ class SlmqBroker(HttpBroker):
         self._credentials = {"X-Auth-User": user, "X-Auth-Key": key}
         self._token = ""
         self._prefix = str(options.get("queue_name_prefix") or "")
+        self._client: Any = None
         super().__init__(url, options, _TRAITS, f"slmq://{address}/{account}/{self._prefix}")
 
     def _connect(self) -> None:
-        super()._connect()
-        try:
-            self._authenticate()
-        except BaseException:
-            self._disconnect()
-            raise
+        self._client = HttpClient(self._base_url, {}, self.timeout_s)
+        self._authenticate()
+
+    def _disconnect(self) -> None:
+        self._client.close()
 
     def _authenticate(self) -> None:
-        self._token = self._client.post("auth", headers=self._credentials).raise_for_status().headers["X-Auth-Token"]
+        self._token = self._client.request("POST", "auth", headers=self._credentials).headers["X-Auth-Token"]
 
-    def _request(self, method: str, path: str, body: Any = None) -> Any:
-        """Return the answer, which is a success or a 404."""
-        answer = self._client.request(method, path, json=body, headers={"X-Auth-Token": self._token})
+    def _request(self, method: str, path: str, body: Any = None, allow: Collection[int] = (404,)) -> Any:
+        """Return the answer, which is a success or has one of the statuses `allow`."""
+        answer = self._client.request(method, path, {401, *allow}, json=body, headers={"X-Auth-Token": self._token})
         if answer.status_code == 401:  # the token has expired
             self._authenticate()
-            answer = self._client.request(method, path, json=body, headers={"X-Auth-Token": self._token})
-        return answer if answer.status_code == 404 else answer.raise_for_status()
+            answer = self._client.request(method, path, allow, json=body, headers={"X-Auth-Token": self._token})
+        return answer
 
     def _name(self, queue: str) -> str:
         return re.sub(r"\W", "_", self._prefix + queue)
@@ -76,8 +78,8 @@ class SlmqBroker(HttpBroker):
         answer = self._request("POST", f"{self._path(queue)}/messages", message)
         if answer.status_code == 404:
             self._request("PUT", self._path(queue), {"visibility_interval": _POP_S, "expiration": _EXPIRATION_S})
-            answer = self._request("POST", f"{self._path(queue)}/messages", message)
-        return str(answer.raise_for_status().json()["id"])
+            answer = self._request("POST", f"{self._path(queue)}/messages", message, allow=())
+        return str(answer.json()["id"])
 
     def _delete(self, queue: str, message_id: str) -> bool:
         return bool(self._request("DELETE", f"{self._path(queue)}/messages/{message_id}").status_code != 404)
@@ -117,5 +119,5 @@ class SlmqBroker(HttpBroker):
 
     def _queues(self) -> Iterable[str]:
         prefix, own = self._name(""), {self._name(queue) for queue in (DEAD_QUEUE, PARKED_QUEUE)}
-        names = [each["name"] for each in self._request("GET", "queues").raise_for_status().json()["items"]]
+        names = [each["name"] for each in self._request("GET", "queues", allow=()).json()["items"]]
         return [name.removeprefix(prefix) for name in names if name.startswith(prefix) and name not in own]

@@ -28,6 +28,8 @@ class Adapter(NamedTuple):
     """Whether the broker receives the option ``state``: the unopened store of ``state_backend``, or None."""
     priority_max: int = 9
     """The highest priority number that the broker accepts."""
+    lease_s: float = 6.0
+    """The default of ``worker_lease_s``."""
 
 
 REDIS_SCHEMES = ("redis", "rediss", "valkey", "valkeys", "redis+socket", "socket", "unix", "sentinel")
@@ -82,7 +84,7 @@ BROKERS: tuple[Adapter, ...] = (
     Adapter("slmq", ("slmq",), "slmq:SlmqBroker", "slmq", needs_state=True),
     Adapter("sql", SQL_SCHEMES, "sql.broker:SqlBroker", "sqlalchemy", keeps_results=True),
     Adapter("sqlite", ("sqlite",), "sqlite.broker:SqliteBroker", keeps_results=True),
-    Adapter("sqs", ("sqs",), "sqs:SqsBroker", "sqs", needs_state=True),
+    Adapter("sqs", ("sqs",), "sqs:SqsBroker", "sqs", needs_state=True, lease_s=30.0),
     Adapter("stomp", ("stomp", "stomp+ssl"), "stomp:StompBroker", "stomp", several_urls=True, needs_state=True),
     Adapter("zeromq", _ZEROMQ_SCHEMES, "remote.zeromq:ZeromqBroker", "zeromq", keeps_results=True),
     Adapter("zookeeper", ("zookeeper",), "zookeeper:ZooKeeperBroker", "zookeeper", several_urls=True, needs_state=True),

@@ -15,6 +15,7 @@ from celeriac.model.errors import EncodeError, ImproperlyConfigured
 from celeriac.model.policy import EnginePolicy
 from celeriac.model.run import ResultPolicy
 from celeriac.settings import Settings
+from celeriac.settings.adapters import worker_lease_s
 from celeriac.settings.pools import PoolSelection, autoscaler_path
 from celeriac.wire.serialization.compression import get_compression
 from celeriac.worker.config import EventOptions, HistoryOptions, ProbeOptions, WorkerConfig
@@ -74,7 +75,7 @@ def worker_config(
         **_pool_fields(conf, chosen),
         "start": start or conf["worker_start"],
         "workdir": conf.resolve_path(),
-        "lease_s": conf.seconds("worker_lease_s") or 6.0,
+        "lease_s": worker_lease_s(conf),
         "tasks_per_child_max": _first(max_tasks_per_child, conf["worker_max_tasks_per_child"]) or None,
         "memory_per_child_max_kib": _first(max_memory_per_child, conf["worker_max_memory_per_child"]) or None,
         "state_db": str(others.pop("statedb", None) or conf["worker_state_db"] or ""),

@@ -81,6 +81,12 @@ def backend_url(conf: Settings) -> Any:
     return url if conf["result_in_broker"] and can_keep_results(url) else "disabled"
 
 
+def worker_lease_s(conf: Settings) -> float:
+    """Return the setting of this name in seconds, or else the default for the broker."""
+    url = conf["broker_read_url"] or conf["broker_url"]
+    return conf.seconds("worker_lease_s") or broker_row(url[0] if url and not isinstance(url, str) else url).lease_s
+
+
 def make_broker(conf: Settings, for_writing: bool = False, url: str | None = None) -> Broker:
     """Return a new, unopened broker for `url` or the configured URL. Raises BrokerMisconfigured."""
     url = broker_url(conf, for_writing) if url is None else _SQLALCHEMY_SQLITE.sub("sqlite:", url)
@@ -269,7 +275,7 @@ def _tls(wanted: bool | Mapping[str, Any] | None) -> dict[str, Any]:
 def _options(conf: Settings) -> dict[str, Any]:
     return {
         "base_dir": conf.resolve_path(),
-        "lease_s": conf.seconds("worker_lease_s"),
+        "lease_s": worker_lease_s(conf),
         "connect_timeout_s": conf.seconds("broker_connection_timeout") or 4.0,
         "durability": conf["broker_durability"],
         "result_expires_s": conf.seconds("result_expires"),

@@ -36,7 +36,7 @@ _MOOT: Status = "moot"
 # fmt: off
 _ROWS: tuple[Setting, ...] = (
     # this package
-    Setting("worker_lease_s", "secs", 6.0, "", _USED, "seconds before the tasks of an unresponsive worker are given to other workers"),
+    Setting("worker_lease_s", "secs?", None, "", _USED, "seconds before the tasks of an unresponsive worker are given to other workers; by default 6, or 30 on SQS"),
     Setting("worker_shutdown_grace_s", "secs?", 25.0, "", _USED, "seconds that a warm shutdown waits for running tasks; None: no limit"),
     Setting("task_crash_limit", "positive", 3, "", _USED, "number of times a task's process may die before the task becomes a dead letter"),
     Setting("task_unknown", ("park", "fail"), "park", "", _USED, "what to do with an unregistered task: park it until a worker registers it, or fail it"),

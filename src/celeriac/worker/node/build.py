@@ -75,15 +75,8 @@ def build_node(worker: WorkController, tasks: Mapping[str, Runnable], host: Node
         clock = SystemClock()
         commands = CommandHandlers(config, app, tasks, broker, backend)
         control = make_control_service(config, app, commands, broker, clock, host.end_worker)
-        node = Node(
-            _with_prefetch_scale(config, broker.facts.prefetch_scale),
-            broker,
-            backend,
-            host.policies,
-            pool,
-            clock,
-            control,
-        )
+        scaled = _with_prefetch_scale(config, broker.facts.prefetch_scale)
+        node = Node(scaled, broker, backend, host.policies, pool, clock, control)
         commands.post, commands.scaling, commands.reloader = node.post, node.scaling, worker.reloader
         node.set_state_store(app.make_state_store)
         emitter = make_emitter(config, app, broker, clock, control)

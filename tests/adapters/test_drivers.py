@@ -1,0 +1,64 @@
+"""A driver is imported only when its URL is used, and a missing one names its extra."""
+
+import json
+import subprocess
+import sys
+
+import pytest
+
+from celeriac.adapters.table import BACKENDS, BROKERS
+
+# RabbitMQ needs no driver, and that of Redis is optional.
+_ROWS = [
+    (role, row.schemes[0], row.extra)
+    for role, rows in (("broker_url", BROKERS), ("result_backend", BACKENDS))
+    for row in rows
+    if row.extra and row.name not in {"amqp", "redis"}
+]
+
+_PROGRAM = """
+import json, sys
+
+asked = []
+
+class NoDrivers:
+    def find_spec(self, name, path, target):
+        top = name.partition(".")[0]  # the module copy looks for Jython's org
+        if top not in {*sys.stdlib_module_names, "celeriac", "msgspec", "typing_extensions", "org"} and top[0] != "_":
+            asked.append(top)
+            raise ModuleNotFoundError(f"No module named {name!r}", name=name)
+
+sys.meta_path.insert(0, NoDrivers())
+
+from celeriac import Celeriac
+from celeriac.exceptions import ImproperlyConfigured
+from celeriac.settings.adapters import make_backend, make_broker
+
+assert Celeriac().send_task("add").state == "PENDING"
+found = {"asked": list(asked)}
+for role, scheme, _ in json.loads(sys.argv[1]):
+    app = Celeriac()
+    app.conf[role] = f"{scheme}://user:secret@host/name"
+    try:
+        (make_broker if role == "broker_url" else make_backend)(app.conf)
+    except ImproperlyConfigured as exc:
+        found[f"{role} {scheme}"] = str(exc)
+print(json.dumps(found))
+"""
+
+
+@pytest.fixture(scope="module")
+def without_drivers(tmp_path_factory):
+    command, folder = [sys.executable, "-c", _PROGRAM, json.dumps(_ROWS)], tmp_path_factory.mktemp("drivers")
+    return json.loads(subprocess.run(command, cwd=folder, stdout=subprocess.PIPE, check=True).stdout)
+
+
+def test_an_app_on_sqlite_imports_no_driver(without_drivers):
+    assert without_drivers["asked"] == []
+
+
+@pytest.mark.parametrize(("role", "scheme", "extra"), _ROWS)
+def test_a_missing_driver_names_the_extra(without_drivers, role, scheme, extra):
+    message = without_drivers[f"{role} {scheme}"]
+    assert f"pip install 'celeriac[{extra}]'" in message
+    assert "secret" not in message
