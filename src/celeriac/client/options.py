@@ -60,14 +60,21 @@ class TaskOptions:
     typing: bool | None = None
     """Whether to check arguments against the signature before sending. None uses the app's `strict_typing`."""
     resultrepr_maxsize: int = 1024
+    """The maximum length of the result's text in logs and events."""
     trail: bool = True
+    """Whether the tasks that a run sends are recorded in its result's `children`."""
     send_events: bool = True
+    """Whether workers that have task events enabled send them for this task."""
     send_error_emails: bool = True
     """Whether failures are mailed to the addresses in the setting `error_mail_to`."""
     time_limit: float | None = None
+    """Seconds after which a run is killed and fails. None uses the worker's limit."""
     soft_time_limit: float | None = None
+    """Seconds after which `SoftTimeLimitExceeded` is raised in a run. None uses the worker's limit."""
     expires: float | None = None
+    """Seconds after sending at which a call that has not started is revoked."""
     queue: str | None = None
+    """The queue of calls that name none. It takes precedence over `task_routes`."""
     pool: str | None = None
     """The pool that runs the task: "prefork", "threads" or "asyncio".
 
@@ -88,18 +95,29 @@ class TaskOptions:
     """A subclass of `celeriac.worker.request.Request`, or its dotted name, whose hooks the worker calls."""
 
     serializer: str
+    """The name of the serializer for the task's messages."""
     compression: str | None
+    """The name of the compression method for the task's messages."""
     rate_limit: str | float | None
     """The maximum rate of starts: a number per second, or text such as ``"10/m"``. 0 means no limit."""
     priority: int | str | None
+    """``"high"``, ``"normal"``, ``"low"``, or a number, whose order depends on the broker."""
     ignore_result: bool
+    """Whether the task's states and result are not stored."""
     track_started: bool | None
+    """Whether the state STARTED is stored when a run begins."""
     acks_late: bool | None
+    """False acknowledges the message before the run (at most once). Otherwise it is acknowledged after the run."""
     acks_on_failure: bool | None
+    """False keeps the message of a failed task as a dead letter."""
     acks_on_timeout: bool | None
+    """False returns the message to its queue when a run exceeds its hard time limit."""
     reject_on_worker_lost: bool | None
+    """False, together with ``acks_late=True``, does not run the task again after its process has died."""
     store_eager_result: bool
+    """Whether the result of an eager run is stored."""
     store_errors_even_if_ignored: bool
+    """Whether failures are stored despite `ignore_result`."""
 
     MaxRetriesExceededError = MaxRetriesExceededError
     OperationalError = OperationalError
