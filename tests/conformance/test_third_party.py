@@ -191,12 +191,12 @@ def test_an_unknown_scheme_names_what_there_is_also_of_others_and_where_more_may
 
 def test_a_scheme_whose_driver_is_an_extra_names_the_extra(tmp_path: Path):
     found = run(
-        "import sys; sys.modules['hiredis'] = None\n"
+        "import sys; sys.modules['pymongo'] = None\n"
         "from celeriac.adapters.registry import open_broker_class\n"
-        "try:\n    open_broker_class('redis://x', {})\nexcept Exception as exc:\n    print(exc)\n",
+        "try:\n    open_broker_class('mongodb://x', {})\nexcept Exception as exc:\n    print(exc)\n",
         tmp_path,
     )
-    assert "pip install 'celeriac[redis]'" in found.stdout, found.stderr
+    assert "pip install 'celeriac[mongodb]'" in found.stdout, found.stderr
 
 
 def test_an_adapter_that_cannot_be_loaded_names_its_distribution(site: Path, tmp_path: Path):

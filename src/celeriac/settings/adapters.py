@@ -61,7 +61,7 @@ def broker_url(conf: Settings, for_writing: bool = False) -> str:
     if isinstance(url, (list, tuple)) or ";" in url:
         urls = list(url) if isinstance(url, (list, tuple)) else url.split(";")
         if broker_row(urls[0]).several_urls:
-            # Sentinels or cluster nodes: several URLs of one broker.
+            # Sentinels, cluster nodes or a failover list.
             return ";".join(urls)
         if len(urls) != 1:
             raise BrokerMisconfigured("broker_url: several URLs (failover) are planned for a later version; give one")
@@ -76,7 +76,7 @@ def backend_url(conf: Settings) -> Any:
         cache = str(conf["cache_backend"])
         return f"cache+{cache}" if "://" in cache else f"cache+{cache}://"
     if backend is not None:
-        return backend
+        return broker_url(conf) if _is_rpc_in_broker(conf) else backend
     url = broker_url(conf)
     return url if conf["result_in_broker"] and can_keep_results(url) else "disabled"
 
@@ -85,6 +85,11 @@ def worker_lease_s(conf: Settings) -> float:
     """Return the setting of this name in seconds, or else the default for the broker."""
     url = conf["broker_read_url"] or conf["broker_url"]
     return conf.seconds("worker_lease_s") or broker_row(url[0] if url and not isinstance(url, str) else url).lease_s
+
+
+def _is_rpc_in_broker(conf: Settings) -> bool:
+    """Return whether ``rpc://``, which sends results over the broker, names a broker that stores them."""
+    return conf["result_backend"] in ("rpc", "rpc://", "rpc:///") and broker_row(broker_url(conf)).keeps_results
 
 
 def make_broker(conf: Settings, for_writing: bool = False, url: str | None = None) -> Broker:
@@ -223,15 +228,16 @@ def _backend_options(conf: Settings) -> dict[str, Any]:
 
 def _redis_backend_options(conf: Settings) -> dict[str, Any]:
     options: dict[str, Any] = {}
-    if conf["result_backend"] is None:
+    is_rpc = _is_rpc_in_broker(conf)
+    if conf["result_backend"] is None or is_rpc:
         # The backend is on the broker's server, so it inherits the broker's connection options.
         broker = conf["broker_transport_options"]
         inherited = {
             name: value for name, value in broker.items() if name in _CONNECTION_OPTIONS or name.startswith("ssl")
         }
         options |= {**_tls(conf["broker_use_ssl"]), **inherited}
-        if broker.get("cluster") and "global_keyprefix" in broker:
-            # The prefix's hash tag selects the cluster node; result keys must be on the same node.
+        if (is_rpc or broker.get("cluster")) and "global_keyprefix" in broker:
+            # Replies belong to the broker's keys. On a cluster, the prefix's hash tag selects the node of all keys.
             options["global_keyprefix"] = broker["global_keyprefix"]
     options |= {name: conf[setting] for setting, name in _REDIS_SETTINGS.items() if conf[setting] is not None}
     return options | _tls(conf["redis_backend_use_ssl"])
@@ -239,7 +245,7 @@ def _redis_backend_options(conf: Settings) -> dict[str, Any]:
 
 def _sql_backend_options(conf: Settings) -> dict[str, Any]:
     """A backend that defaults to the broker's database also connects like the broker."""
-    return dict(conf["broker_transport_options"]) if conf["result_backend"] is None else {}
+    return dict(conf["broker_transport_options"]) if conf["result_backend"] is None or _is_rpc_in_broker(conf) else {}
 
 
 def _rpc_options(conf: Settings) -> dict[str, Any]:

@@ -327,8 +327,8 @@ def test_groups_cannot_be_saved_and_the_error_names_the_setting(rabbit_url: str)
                 call()
 
 
-def test_it_needs_a_broker_on_rabbitmq_and_says_so() -> None:
-    app = Celeriac("t", broker="memory://", backend="rpc://", set_as_current=False)
+def test_a_broker_that_cannot_carry_results_is_refused() -> None:
+    app = Celeriac("t", broker="sqs://", backend="rpc://", set_as_current=False)
     with pytest.raises(BackendMisconfigured, match="result_backend"):
         app.make_backend()
 

@@ -380,7 +380,7 @@ class TestWaiting:
         queues = [f"q{number}" for number in range(20)]
         before = waits(outside)
         taker.listen(queues)
-        assert waits(outside) - before == 32
+        assert waits(outside) - before == 4
         outside.lpush("q19\x06\x169", foreign("a"))
         wait_until(taker.changed, SOON_S, lambda: "it is time to look")
         assert ids(taker.take(queues, 1, 0.0)) == ["a"]

@@ -2,10 +2,6 @@
 
 from __future__ import annotations
 
-import subprocess
-import sys
-from importlib.metadata import metadata
-
 import pytest
 
 from celeriac import Celeriac
@@ -91,9 +87,16 @@ def test_the_wait_for_an_answer_is_bounded_as_that_for_the_server():
     assert _backend_options(conf(broker_connection_timeout=1.5))["connect_timeout_s"] == 1.5
 
 
-def test_several_servers_that_are_no_cluster_are_refused():
-    with pytest.raises(BrokerMisconfigured, match="several servers"):
-        make_broker(conf("redis://one;redis://two"))
+def test_the_servers_of_a_failover_list_must_have_the_same_database_number():
+    assert make_broker(conf("redis://one/1;redis://two/1")).facts.store_id == "redis://one:6379,two:6379/1"
+    with pytest.raises(BrokerMisconfigured, match="same database number"):
+        make_broker(conf("redis://one/1;redis://two/2"))
+
+
+def test_rpc_results_are_stored_with_the_connection_options_and_prefix_of_the_broker():
+    given = {"global_keyprefix": "shop:", "password": "secret"}
+    options = _backend_options(conf(result_backend="rpc://", broker_transport_options=given))
+    assert given.items() <= options.items()
 
 
 def test_a_setting_for_redis_has_its_effect_or_says_what_stands_in_its_place():
@@ -117,27 +120,3 @@ def test_a_setting_for_redis_has_its_effect_or_says_what_stands_in_its_place():
 
     assert set(without) == set(moot)
     assert "in this version yet" not in " ".join(without.values())
-
-
-WITHOUT_DRIVER = """
-import sys
-sys.modules["hiredis"] = None
-from celeriac import Celeriac
-from celeriac.exceptions import BrokerMisconfigured
-try:
-    Celeriac(broker="redis://:secret@box").make_broker()
-except BrokerMisconfigured as exc:
-    print(exc)
-"""
-
-
-def test_without_its_driver_an_address_of_redis_says_what_to_install():
-    done = subprocess.run(
-        [sys.executable, "-c", WITHOUT_DRIVER], check=True, capture_output=True, text=True, timeout=50
-    )
-
-    assert "hiredis" in done.stdout
-    assert "secret" not in done.stdout
-    if "redis" not in (metadata("celeriac").get_all("Provides-Extra") or []):
-        pytest.skip("this environment was set up before the extra was there: make setup")
-    assert "pip install 'celeriac[redis]'" in done.stdout

@@ -6,6 +6,7 @@ consumers, so the claimed counts cover this broker object alone.
 
 from __future__ import annotations
 
+import logging
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
@@ -17,11 +18,23 @@ from celeriac.adapters.amqp.client.errors import NOT_FOUND, ChannelRefused
 from celeriac.adapters.amqp.client.publisher import AmqpPublisher
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
 from celeriac.adapters.amqp.codec import methods, replies
-from celeriac.adapters.amqp.dead_letters import PARKED, DeadLetterQueues, StoredDeadLetter, dead_queue
+from celeriac.adapters.amqp.dead_letters import (
+    PARKED,
+    DeadLetterQueues,
+    DeadLettersRefused,
+    StoredDeadLetter,
+    dead_queue,
+)
 from celeriac.adapters.amqp.topology import Topology
 from celeriac.adapters.base.state import BrokerState
 from celeriac.model.message import DeadLetter, Depth, Message, Waiting, WaitingState
 
+log = logging.getLogger("celeriac.amqp")
+
+_NO_PARKING = (
+    "messages of unknown tasks cannot be parked, and stay unacknowledged in this worker until it stops: %s. Hold "
+    "queues and front queues also need permissions on ^celeriac\\., to count crashes and to outlast consumer_timeout"
+)
 _UNPARK_INTERVAL_S = 60.0
 """How often parked messages are rescanned even though their count has not changed."""
 _UNPARK_REST = 20
@@ -75,6 +88,7 @@ class AmqpAdmin:
         self._broker = broker
         self._browser = QueueBrowser(broker.work, broker.publisher, broker.sending, broker.dead_keep_s)
         # Use the consuming connection, so that a worker needs no second connection to scan.
+        self._is_parking_refused = False
         self._parking = DeadLetterQueues(broker.work, broker.topology)
         self._parked = _NEVER_SCANNED
         self._named: set[str] = set()
@@ -231,7 +245,13 @@ class AmqpAdmin:
         seen, now = self._parked, time.monotonic()
         if now < seen.rest_until:
             return 0
-        self._parking.ensure_parked_queue()
+        try:
+            self._parking.ensure_parked_queue()
+        except DeadLettersRefused as exc:
+            if not self._is_parking_refused:
+                log.warning(_NO_PARKING, exc, extra={"action": "amqp_no_parking"})
+            self._is_parking_refused = True
+            return 0
         to_dead_letter = self._browser.counts([PARKED]).get(PARKED)
         count = 0 if to_dead_letter is None else to_dead_letter.messages
         if not count or (count == seen.letters and tasks == seen.tasks and now < seen.until):

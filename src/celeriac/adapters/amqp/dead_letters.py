@@ -16,17 +16,19 @@ from typing import Any, NamedTuple
 
 from msgspec import Struct, structs
 
+from celeriac.adapters.amqp.client.errors import ChannelRefused, is_not_permitted
 from celeriac.adapters.amqp.client.publisher import Outgoing
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
 from celeriac.adapters.amqp.codec.errors import ProtocolError
 from celeriac.adapters.amqp.codec.properties import decode_properties, encode_properties
-from celeriac.adapters.amqp.declare import DeclareQueue, Declarer
+from celeriac.adapters.amqp.declare import REFUSED_S, DeclareQueue, Declarer
 from celeriac.adapters.amqp.dedupe import revived_copy
 from celeriac.adapters.amqp.header_limit import CONTENT_HEAD
 from celeriac.adapters.amqp.messages.headers import DEATHS
 from celeriac.adapters.amqp.messages.marks import DeliveryMarks
 from celeriac.adapters.amqp.messages.tasks import copy_properties, decode_message, encode_message
 from celeriac.adapters.amqp.topology import Topology
+from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected
 from celeriac.model.errors import DecodeError, EncodeError
 from celeriac.model.message import DeadLetter, Message
 
@@ -199,6 +201,10 @@ def _death_time(table: Mapping[str, Any]) -> float:
 # ------------------------------------------------------------------------------------------------------ dead-letter queues
 
 
+class DeadLettersRefused(StoreRejected):
+    """The user may not declare a dead-letter queue. A worker keeps the message unacknowledged and continues."""
+
+
 class DeadLetterQueues:
     """A cache that declares each dead-letter queue once per connection. Thread-safe."""
 
@@ -209,6 +215,8 @@ class DeadLetterQueues:
         self._lock = threading.Lock()
         self._ready: set[str] = set()
         self._epoch = -1
+        self._refused_until: dict[str, float] = {}
+        """Per queue that the user may not declare, the monotonic time of the next attempt."""
 
     def ready(self, dead_letters: Iterable[tuple[str, bool]]) -> None:
         """Declare the dead-letter queues for (task queue, is parked) pairs.
@@ -252,8 +260,17 @@ class DeadLetterQueues:
         return "quorum" if known is not None and known.kind == "quorum" else "classic"
 
     def _declare(self, queue_name: str, kind: str) -> None:
-        self._declarer.each(
-            [DeclareQueue(queue_name, arguments={"x-queue-type": "quorum"} if kind == "quorum" else {})]
-        )
+        refusal = f"the RabbitMQ user lacks permission for the queue {queue_name}; grant all three permissions on it"
+        if time.monotonic() < self._refused_until.get(queue_name, 0.0):
+            raise DeadLettersRefused(refusal)
+        try:
+            self._declarer.each(
+                [DeclareQueue(queue_name, arguments={"x-queue-type": "quorum"} if kind == "quorum" else {})]
+            )
+        except (ChannelRefused, StoreMisconfigured) as exc:
+            if not is_not_permitted(exc):
+                raise
+            self._refused_until[queue_name] = time.monotonic() + REFUSED_S
+            raise DeadLettersRefused(refusal) from exc
         if kind == "quorum":
             self._declarer.flush_if_new([queue_name])

@@ -176,6 +176,10 @@ _FLAGS = ("durable", "exclusive", "auto_delete")
 _NUMBERS = frozenset({"signedint", "unsignedint", "long", "short", "byte", "unsignedbyte", "unsignedshort"})
 
 
+REFUSED_S = 60.0
+"""How long an optional queue that the user may not declare is done without, before it is declared again."""
+
+
 class KnownQueue(NamedTuple):
     """The actual properties of a queue on the server, regardless of which client declared it."""
 
@@ -198,6 +202,8 @@ class Declarer:
         self._channel: AmqpChannel | None = None
         self._is_restricted = False
         """Whether the user was denied a queue declaration, and so has created no queue."""
+        self._skipped: set[str] = set()
+        """The refused exchanges and bindings that have been logged."""
 
     def declare_all(self, steps: Sequence[Declaration]) -> None:
         """Send all declarations in one write. Raises the server's first refusal; later declarations are then skipped."""
@@ -330,7 +336,11 @@ class Declarer:
                 if step.passive:
                     raise
                 self._is_restricted = True
-                self.declare_all([step._replace(passive=True)])
+                try:
+                    self.declare_all([step._replace(passive=True)])
+                except ChannelRefused as missing:
+                    missing.args = (f"{missing}; the user lacks the permission to declare it",)
+                    raise
                 return step
             except ChannelRefused as refused:
                 if refused.code != PRECONDITION_FAILED or step.passive:
@@ -358,6 +368,9 @@ class Declarer:
         try:
             self.declare_all([step])
         except (ChannelRefused, StoreMisconfigured) as refused:
+            if repr(step) in self._skipped:
+                return
+            self._skipped.add(repr(step))
             log.warning(
                 "the server refused a declaration; the queue is used without it: %s",
                 refused,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import threading
 import time
 import warnings
@@ -9,23 +10,33 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple
 
 from celeriac.adapters.amqp import delays
-from celeriac.adapters.amqp.client.errors import ChannelRefused
+from celeriac.adapters.amqp.client.errors import ChannelRefused, is_not_permitted
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
-from celeriac.adapters.amqp.declare import Declarer, KnownQueue, exchange_steps, queue_names, queue_steps
-from celeriac.adapters.base.errors import StoreMisconfigured
+from celeriac.adapters.amqp.declare import REFUSED_S, Declarer, KnownQueue, exchange_steps, queue_names, queue_steps
+from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected
 from celeriac.model.entities import Entities, Exchange
 from celeriac.model.errors import CeleriacWarning
 from celeriac.model.message import Message
 from celeriac.runtime.fork import after_fork_each
 
-__all__ = ["KnownQueue", "Route", "Topology"]
+__all__ = ["DelaysRefused", "KnownQueue", "Route", "Topology"]
 
+log = logging.getLogger("celeriac.amqp")
+
+_NO_DELAYS = (
+    "delayed tasks of queue %s wait in a worker instead of on the server, because the RabbitMQ user lacks permission "
+    "for the queues and exchanges celery_delayed_*: %s"
+)
 _DELAY_S_MIN = 1.0
 """Shorter delays are left to the worker, because the server counts whole seconds."""
 _BOUND_S = 60.0
 """How often a queue's binding to the delay exchange is renewed. Recreating a queue removes the binding without making
 any publish fail. Quorum delay queues, the default, keep unroutable messages until then.
 """
+
+
+class DelaysRefused(StoreRejected):
+    """The user may not use the server's delay queues. `Topology` has logged this."""
 
 
 class Route(NamedTuple):
@@ -63,6 +74,8 @@ class Topology:
         self._given = entities
         self._connection = connection
         self._warned: set[str] = set()
+        self._undelayed_until: dict[str, float] = {}
+        """Per queue that the user may not bind to the delay queues, the monotonic time of the next attempt."""
         self._reset_state()
         _topologies.add(self)
 
@@ -81,8 +94,12 @@ class Topology:
 
     # publishing
 
-    def routes(self, messages: Sequence[Message], now: float) -> list[Route]:
-        """Return each message's route, declaring whatever it needs. Messages with an ETA go through the delay queues."""
+    def routes(self, messages: Sequence[Message], now: float, *, must_delay: bool = False) -> list[Route]:
+        """Return each message's route, declaring whatever it needs.
+
+        Messages with an ETA go through the delay queues. If the user may not use these, they go directly to their queue
+        and wait in a worker, or with `must_delay`, `DelaysRefused` is raised.
+        """
         ready = self._current_cache().routes
         missing = {m.queue for m in messages if not m.exchange and m.queue not in ready}
         if missing:
@@ -94,7 +111,11 @@ class Topology:
             queue = route.queue
             if queue is not None:
                 if message.eta_at is not None and message.eta_at - now >= _DELAY_S_MIN:
-                    route = self.delay_route(queue.name, message.eta_at - now)
+                    try:
+                        route = self.delay_route(queue.name, message.eta_at - now)
+                    except DelaysRefused:
+                        if must_delay:
+                            raise
                 if message.priority and not queue.max_priority:
                     self._warn_of_priority(queue)
             found.append(route)
@@ -115,7 +136,7 @@ class Topology:
         assert known is not None, queue
         if time.monotonic() >= self._current_cache().delayed.get(known.name, 0.0):
             with self._lock:
-                self._bind_to_delays(known)
+                self._bind_to_delays_if_permitted(known)
         return Route(delays.entry_exchange(delay_s), delays.delay_key(known.name, delay_s), known)
 
     # consuming
@@ -194,6 +215,20 @@ class Topology:
             cache = self._cache = _DeclarationCache(self._connection.epoch)
         return cache
 
+    def _bind_to_delays_if_permitted(self, known: KnownQueue) -> None:
+        if time.monotonic() >= self._undelayed_until.get(known.name, 0.0):
+            try:
+                self._bind_to_delays(known)
+            except (ChannelRefused, StoreMisconfigured) as exc:
+                if not is_not_permitted(exc):
+                    raise
+                if known.name not in self._undelayed_until:
+                    log.warning(_NO_DELAYS, known.name, exc, extra={"action": "amqp_no_delays", "queue": known.name})
+                self._undelayed_until[known.name] = time.monotonic() + REFUSED_S
+            else:
+                return
+        raise DelaysRefused("the RabbitMQ user lacks permission for the queues and exchanges celery_delayed_*")
+
     def _bind_to_delays(self, known: KnownQueue) -> None:
         if not self._current_cache().has_delays:
             self._declare_delays()
@@ -207,7 +242,9 @@ class Topology:
         are_new = self.entities.delay_kind == "quorum" and self._declarer.is_missing(queue_names(steps)[-1])
         try:
             self._declarer.declare_all(steps)
-        except (ChannelRefused, StoreMisconfigured):
+        except (ChannelRefused, StoreMisconfigured) as exc:
+            if is_not_permitted(exc) and self._declarer.is_missing(queue_names(steps)[-1]):
+                raise
             self._declarer.each(steps)
         if are_new:
             self._declarer.flush()

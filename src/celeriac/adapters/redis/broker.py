@@ -29,6 +29,7 @@ from celeriac.adapters.redis.leases import RedisLeases
 from celeriac.adapters.redis.options import (
     build_keys,
     colocated_result_layout,
+    parse_blocking_connections,
     parse_publish_replicas,
     parse_visibility_timeout,
 )
@@ -72,8 +73,9 @@ class RedisBroker:
     Args:
         url: The broker URL.
         options: Celery's transport options, plus ``lease_s``, ``connect_timeout_s``, ``timeout_s``,
-            ``publish_replicas``, ``dead_expires_s``, ``result_backend`` (a mapping with the result backend's ``url``
-            and ``options``) and ``entities`` (a function that returns the app's queues and exchanges).
+            ``publish_replicas``, ``blocking_connections``, ``dead_expires_s``, ``result_backend`` (a mapping with the
+            result backend's ``url`` and ``options``) and ``entities`` (a function that returns the app's queues and
+            exchanges).
 
     Raises:
         BrokerMisconfigured: The URL or an option is invalid.
@@ -90,6 +92,7 @@ class RedisBroker:
         bounded = replace(address, timeout_s=min(STEP_S, address.timeout_s))
         self._maintenance = maintenance = SharedRedisConnection(bounded, "celeriac-beat")
         self._replicas = parse_publish_replicas(options)
+        self._blocking_max = parse_blocking_connections(options)
         # Background traffic uses the maintenance connection, so that it never delays a step.
         self._bus = RedisBus(address, maintenance, keys, options)
         unnamed = Entities()
@@ -199,6 +202,8 @@ class RedisBroker:
         got: Sequence[Delivery] = self._take_buffered(queues, limit)
         if not got:
             got = self._step((), queues, limit).deliveries
+        elif listener is not None:
+            listener.poll_soon()  # this call may be the answer to a wakeup for another list
         if not got and self._claims.owner.held:
             # An owner with an expired lease gets nothing until a sweep has reclaimed its messages.
             self._janitor.sweep_sometimes()
@@ -305,10 +310,13 @@ class RedisBroker:
             or (due_at is not None and due_at <= time.time())
         )
 
+    def _new_listener(self, queues: Sequence[str]) -> RedisQueueListener:
+        return RedisQueueListener(self._claims, self._shared, self._keys, queues, self._blocking_max)
+
     def _spare_listener(self, queues: tuple[str, ...]) -> RedisQueueListener:
         with self._lock:
             spare = self._spare.get(queues)
-            listener = spare.pop() if spare else RedisQueueListener(self._claims, self._shared, self._keys, queues)
+            listener = spare.pop() if spare else self._new_listener(queues)
             self._waiting.add(listener)
             return listener
 
@@ -341,7 +349,7 @@ class RedisBroker:
             if listener is not None:
                 self._stop_listening()
                 listener.close()
-            listener = self._listener = RedisQueueListener(self._claims, self._shared, self._keys, queues)
+            listener = self._listener = self._new_listener(queues)
         # If blocking fails now, the caller polls instead and gets the error then.
         with suppress(*STORE_ERRORS):
             listener.arm(self._demand)

@@ -95,6 +95,8 @@ class RedisClaims:
         self.owner = self._new_owner(0.0)
         self.error_epoch = 0
         """Incremented on every server error or reconnect, after which blocked connections may be dead too."""
+        self.can_unblock: bool | None = None
+        """Whether the server allows CLIENT UNBLOCK, without which no connection may block. None until it is asked."""
         shared.on_connected(self.note_connected)
 
     def note_connected(self, _conn: object) -> None:

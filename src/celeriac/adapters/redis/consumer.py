@@ -4,7 +4,8 @@ Each connection sends two commands in one write: a BLMOVE from the list into an 
 along with any other ready messages. The reply that wakes a node therefore already contains the claimed message.
 
 Lists beyond the limit on blocking connections use pub/sub wakeups instead. Celeriac producers publish a list's name
-when they push to it. Celery producers do not, so these lists are also polled.
+when they push to it. Celery producers do not, so these lists are also polled. On a server that refuses CLIENT UNBLOCK,
+a wait cannot be ended when the node has enough work, so all lists are treated this way.
 """
 
 from __future__ import annotations
@@ -12,14 +13,17 @@ from __future__ import annotations
 import time
 from collections.abc import Collection, Sequence
 from contextlib import suppress
+from math import inf
 from typing import Any
 
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreUnavailable
 from celeriac.adapters.redis.claims import RedisClaims, UnconfirmedClaim
 from celeriac.adapters.redis.client.connection import NOTHING, RedisConnection
-from celeriac.adapters.redis.client.errors import ServerError
+from celeriac.adapters.redis.client.errors import ServerError, translate_error
+from celeriac.adapters.redis.client.scripts import script
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
 from celeriac.adapters.redis.client.url import RedisAddress
+from celeriac.adapters.redis.diagnostics import log, log_bad_keys
 from celeriac.adapters.redis.keys import RedisKeys
 from celeriac.adapters.redis.step import EMPTY, LOST, ClaimDemand, Inbox, RedisLeaseOwner, parse_step_reply
 from celeriac.model.message import Delivery
@@ -29,6 +33,9 @@ from celeriac.runtime.wakeup import Wakeup
 _LISTED_S = 30
 """Seconds for which producers keep sending wakeups after the last registration."""
 _LIST_EACH_S = 10.0
+_LISTS_PER_COMMAND = 500
+_NO_WAKEUPS = "cannot subscribe to wakeups, so queues without a blocking connection are only polled: %s"
+_NO_UNBLOCK = "%s does not allow CLIENT UNBLOCK, so this process waits for wakeups and polls its queues every %g s"
 
 
 class RedisWakeupSubscriber:
@@ -38,37 +45,78 @@ class RedisWakeupSubscriber:
         self._shared = shared
         self._keys = keys
         self._lists = frozenset(each.encode() for each in lists)
-        self._listed_at = 0.0
+        self._register_at = 0.0
+        self._is_subscribed = False
+        self._is_refused = False
+        """Whether the server refused the subscription, so that the lists are only polled."""
         self.conn = RedisConnection(shared.address, "celeriac-bell")
+
+    @property
+    def is_current(self) -> bool:
+        """Whether `subscribe` has nothing to do."""
+        return self._is_refused or (self._is_subscribed and time.monotonic() < self._register_at)
 
     def subscribe(self) -> bool:
         """Register the lists for wakeups and subscribe. Return True if a new connection was opened.
 
         Raises a store error.
         """
-        now = time.monotonic()
-        if not self._listed_at or now - self._listed_at > _LIST_EACH_S:
-            listed = self._keys.listed
-            for reply in self._shared.run((("SADD", listed, *self._lists), ("EXPIRE", listed, _LISTED_S))):
-                if isinstance(reply, ServerError):
-                    raise self._shared.conn.translate_error(reply)
-            self._listed_at = now
-        if self.conn.is_open:
+        if self.is_current:
             return False
-        self.conn.connect()
-        self.conn.send((("SUBSCRIBE", self._keys.wakeup_channel),))
-        return True
+        is_new = not self.conn.is_open
+        if is_new or time.monotonic() >= self._register_at:
+            self._register()
+        if is_new:
+            self.conn.connect()
+        if is_new or not self._is_subscribed:
+            self.conn.send((("SUBSCRIBE", self._keys.wakeup_channel),))
+            self._is_subscribed = True
+        return is_new
+
+    def _register(self) -> None:
+        keys, lists = self._keys, list(self._lists)
+        adds = [
+            keys.even_when_full("SADD", keys.listed, *lists[at : at + _LISTS_PER_COMMAND])
+            for at in range(0, len(lists), _LISTS_PER_COMMAND)
+        ]
+        # The lifetime is set in a script too, because a script that the server must load first runs after other commands.
+        for reply in self._shared.run((*adds, keys.even_when_full("EXPIRE", keys.listed, _LISTED_S))):
+            if isinstance(reply, ServerError):
+                error = self._shared.conn.translate_error(reply)
+                if isinstance(error, StoreUnavailable):
+                    raise error
+                log_bad_keys([f"{keys.listed}\n{reply.text}".encode()])
+        self._register_at = time.monotonic() + _LIST_EACH_S
+
+    def unsubscribe(self) -> None:
+        """Stop the wakeups, but keep the connection for the next `subscribe`."""
+        if self._is_subscribed:
+            self._is_subscribed = False
+            with suppress(StoreUnavailable):  # `subscribe` reconnects
+                self.conn.send((("UNSUBSCRIBE",),))
+
+    def close(self) -> None:
+        """Close the connection. Idempotent."""
+        self._is_subscribed = False
+        self.conn.close()
 
     def was_notified(self) -> bool:
-        """Return whether a wakeup for one of the lists has arrived, without blocking. Raises `StoreUnavailable`."""
+        """Return whether one of the lists may have a new message, without blocking. Raises `StoreUnavailable`."""
         notified = False
         while (reply := self.conn.receive(0.0)) is not NOTHING:
-            notified = notified or (isinstance(reply, list) and reply[0] == b"message" and reply[2] in self._lists)
+            if isinstance(reply, ServerError):
+                self.close()
+                error = self.conn.translate_error(reply)
+                if isinstance(error, StoreUnavailable):
+                    raise error
+                self._is_refused = True
+                log.warning(_NO_WAKEUPS, error, extra={"action": "no_wakeups"})
+                return True
+            # The wakeups that were sent before the subscription began are lost, so its confirmation counts as one.
+            notified = notified or reply[0] == b"subscribe" or (reply[0] == b"message" and reply[2] in self._lists)
         return notified
 
 
-LISTS_MAX = 32
-"""The maximum number of lists with a blocked connection. Further lists are polled."""
 _BLOCK_S = 90
 _LATE_S = 3.0
 """A BLMOVE that overruns its timeout by this much indicates a dead connection."""
@@ -76,7 +124,9 @@ _STOP_S = 2.0
 _ENDS_S = 0.02
 """An unblocked BLMOVE returns within a round trip. If it takes longer, it had not started yet."""
 _POLL_S = 1.0
-"""Polling interval for paused queues and for lists beyond `LISTS_MAX`."""
+"""Polling interval for paused queues and for lists without a blocked connection."""
+_POLL_ALL_S = 0.25
+"""Polling interval if no list has a blocked connection."""
 _REPLIES = 2
 
 
@@ -105,10 +155,16 @@ class RedisQueueListener:
 
     Args:
         shared: The connection that sends CLIENT UNBLOCK to end waits early.
+        blocking_max: The maximum number of lists with a blocked connection. Further lists are polled.
     """
 
     def __init__(
-        self, claims: RedisClaims, shared: SharedRedisConnection, keys: RedisKeys, queues: Sequence[str]
+        self,
+        claims: RedisClaims,
+        shared: SharedRedisConnection,
+        keys: RedisKeys,
+        queues: Sequence[str],
+        blocking_max: int,
     ) -> None:
         self._claims = claims
         self._shared = shared
@@ -116,11 +172,13 @@ class RedisQueueListener:
         self.queues = tuple(queues)
         self._queues = tuple(dict.fromkeys(queues))
         lists = [(step, queue) for step in keys.steps for queue in self._queues]
+        if claims.can_unblock is False:
+            blocking_max = 0
         self._watches = {
             at: _ListWaiter(shared.address, claims.new_slot(), step, queue)
-            for at, (step, queue) in enumerate(lists[:LISTS_MAX])
+            for at, (step, queue) in enumerate(lists[:blocking_max])
         }
-        beyond = [keys.list_of(queue, step) for step, queue in lists[LISTS_MAX:]]
+        beyond = [keys.list_of(queue, step) for step, queue in lists[blocking_max:]]
         self._wakeup = RedisWakeupSubscriber(shared, keys, beyond) if beyond else None
         self._poll = new_poller()
         self._pipe = Wakeup()
@@ -144,6 +202,10 @@ class RedisQueueListener:
         self.poll_requested = True
         self.wake()
 
+    def poll_soon(self) -> None:
+        """Make the next `needs_poll` return True if any list is polled."""
+        self._polled_at = -inf
+
     def wake(self) -> None:
         """Wake the waiting thread without requesting a poll. Thread-safe."""
         with suppress(OSError):
@@ -157,7 +219,9 @@ class RedisQueueListener:
 
     @property
     def is_armed(self) -> bool:
-        """Whether every list that is not paused has a blocked connection, with no server error since."""
+        """Whether every list that is not paused has a blocked connection or wakeups, with no server error since."""
+        if self._wakeup is not None and not self._wakeup.is_current:
+            return False
         return self._seen_error_epoch == self._claims.error_epoch and all(
             watch.is_armed or watch.is_paused for watch in self._watches.values()
         )
@@ -170,6 +234,8 @@ class RedisQueueListener:
         if self._seen_error_epoch != claims.error_epoch:
             self._reset_connections()
         try:
+            if self._watches and not claims.can_unblock:
+                self._check_unblock()
             for watch in self._watches.values():
                 if watch.is_armed and watch.owner is not claims.owner:
                     self._drop(watch)
@@ -181,6 +247,27 @@ class RedisQueueListener:
             # After any failure the caller must poll, or it would never notice that the server has recovered.
             claims.error_epoch += 1
             raise
+
+    def _check_unblock(self) -> None:
+        """Ask the server once whether waits can be ended, and use wakeups for all lists if they cannot."""
+        if self._claims.can_unblock is None:
+            # No connection has the id 0.
+            self._note_unblock(self._shared.run((("CLIENT", "UNBLOCK", 0),), self._claims.step_timeout_s)[0])
+        if not self._claims.can_unblock:
+            self._reset_connections()
+            self._watches = {}
+            lists = [name for queue in self._queues for name in self._keys.lists_of(queue)]
+            self._wakeup = RedisWakeupSubscriber(self._shared, self._keys, lists)
+
+    def _note_unblock(self, reply: Any) -> None:
+        """Record whether the server accepted CLIENT UNBLOCK. Raises `StoreUnavailable` for a temporary error."""
+        is_refused = isinstance(reply, ServerError)
+        if is_refused:
+            error = translate_error(reply, self._shared.conn.where)
+            if isinstance(error, StoreUnavailable):
+                raise error
+            log.info(_NO_UNBLOCK, self._shared.conn.where, _POLL_ALL_S, extra={"action": "no_unblock"})
+        self._claims.can_unblock = not is_refused
 
     def _arm(self, watch: _ListWaiter) -> None:
         claims = self._claims
@@ -221,7 +308,8 @@ class RedisQueueListener:
         replies = conn.run(
             (
                 ("SCRIPT", "LOAD", claims.scripts.step.text),
-                ("HSET", self._keys.node(owner.name), f"i{step}:{queue}", 1),
+                ("SCRIPT", "LOAD", script("when_full").text),
+                self._keys.even_when_full("HSET", self._keys.node(owner.name), f"i{step}:{queue}", 1),
             ),
             claims.step_timeout_s,
         )
@@ -312,7 +400,7 @@ class RedisQueueListener:
                 if watch.owner is not self._claims.owner:
                     return True
         polls = self._wakeup is not None or any(watch.is_paused for watch in self._watches.values())
-        if polls and now - self._polled_at > _POLL_S:
+        if polls and now - self._polled_at > (_POLL_S if self._watches else _POLL_ALL_S):
             self._polled_at = now
             for watch in self._watches.values():
                 watch.is_paused = False
@@ -325,16 +413,17 @@ class RedisQueueListener:
         """End all waits and return the messages that arrived. Never raises; unread claims are requeued later."""
         self.is_on = False
         if self._wakeup is not None:
-            self._wakeup.conn.close()
+            self._wakeup.unsubscribe()
         armed = [watch for watch in self._watches.values() if watch.is_armed]
         got: list[Delivery] = []
         if not armed:
             return got
         deadline = time.monotonic() + _STOP_S
         try:
-            while armed and time.monotonic() < deadline:
+            while armed and self._claims.can_unblock and time.monotonic() < deadline:
                 # CLIENT UNBLOCK has no effect on a BLMOVE that has not started yet, so it is repeated.
-                self._shared.run([("CLIENT", "UNBLOCK", watch.conn.client_id) for watch in armed], _STOP_S)
+                unblocks = [("CLIENT", "UNBLOCK", watch.conn.client_id) for watch in armed]
+                self._note_unblock(self._shared.run(unblocks, _STOP_S)[0])
                 read_timeout_s = _ENDS_S
                 for watch in armed:
                     got += self._read(watch, read_timeout_s)
@@ -352,7 +441,7 @@ class RedisQueueListener:
         for watch in self._watches.values():
             self._drop(watch)
         if self._wakeup is not None:
-            self._wakeup.conn.close()
+            self._wakeup.close()
         if not self._poll.closed:
             self._poll.close()
             self._pipe.close()
@@ -361,7 +450,7 @@ class RedisQueueListener:
         """Drop all connections after a server error, because blocked ones may have died unnoticed."""
         self._seen_error_epoch = self._claims.error_epoch
         if self._wakeup is not None:
-            self._wakeup.conn.close()
+            self._wakeup.close()
         for watch in self._watches.values():
             self._drop(watch)
 

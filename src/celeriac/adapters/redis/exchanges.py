@@ -19,7 +19,6 @@ from msgspec.structs import replace
 
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreRejected, StoreUnavailable
 from celeriac.adapters.redis.bus import RedisBus
-from celeriac.adapters.redis.client.connection import Command
 from celeriac.adapters.redis.client.errors import ServerError
 from celeriac.adapters.redis.client.scripts import script
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
@@ -168,10 +167,10 @@ class RedisExchanges:
             self._generation, self._declared = self._shared.generation, set()
         if exchange not in self._declared:
             self._write(
-                command
+                entry
                 for kind, key, queue in self._entities().bound_to(exchange)
                 if not queue.is_broadcast
-                for command in self._bind(kind, key, queue.name)
+                for entry in self._bind(kind, key, queue.name)
             )
             self._declared.add(exchange)
 
@@ -225,20 +224,19 @@ class RedisExchanges:
         member = encode_binding(key, queue, keys.sep)
         return json.dumps([keys.prefix + queue, keys.binding(exchange), member, queue])
 
-    def _bind(self, exchange: Exchange, key: str, queue: str) -> list[Command]:
+    def _bind(self, exchange: Exchange, key: str, queue: str) -> list[tuple[str, str]]:
+        """Return the key and member of each set entry that stores a binding."""
         keys = self._keys
         member = encode_binding(key, queue, keys.sep, is_topic=exchange.type == "topic")
-        return [
-            ("SADD", binding_key, member)
-            for binding_key in (keys.binding(exchange.name), keys.binding_permanent(exchange.name))
-        ]
+        return [(keys.binding(exchange.name), member), (keys.binding_permanent(exchange.name), member)]
 
-    def _write(self, commands: Iterable[Command]) -> None:
+    def _write(self, entries: Iterable[tuple[str, str]]) -> None:
         """Store bindings. A refusal is only logged, so that work that needs no bindings continues."""
-        asked = list(commands)
-        for (_, key, _), reply in zip(asked, self._shared.run(asked) if asked else (), strict=True):
+        asked = list(entries)
+        commands = [self._keys.even_when_full("SADD", key, member) for key, member in asked]
+        for (key, _), reply in zip(asked, self._shared.run(commands) if asked else (), strict=True):
             if isinstance(reply, ServerError):
                 error = self._shared.conn.translate_error(reply)
                 if isinstance(error, StoreUnavailable):
                     raise error
-                log_bad_keys([f"{key!s}\n{reply.text}".encode()])
+                log_bad_keys([f"{key}\n{reply.text}".encode()])

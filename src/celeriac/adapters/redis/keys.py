@@ -34,6 +34,7 @@ from collections.abc import Sequence
 from functools import lru_cache
 
 from celeriac.adapters.base.errors import StoreRejected
+from celeriac.adapters.redis.client.scripts import script
 
 DEFAULT_SEP = "\x06\x16"
 DEFAULT_STEPS = (0, 3, 6, 9)
@@ -133,6 +134,10 @@ class RedisKeys:
     def due(self, queue: str) -> str:
         """Return the key of the sorted set of a queue's delayed messages."""
         return f"{self.own_prefix}due:{queue}"
+
+    def even_when_full(self, command: str, key: str, *args: str | bytes | int) -> tuple[str | bytes | int, ...]:
+        """Return a form of a small write command that a server at ``maxmemory`` accepts."""
+        return ("EVALSHA", script("when_full").sha, 1, key, self.own_prefix, command, *args)
 
     def sent(self, client: str) -> str:
         """Return the key that holds the number of a publisher's last batch."""

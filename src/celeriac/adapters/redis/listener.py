@@ -11,13 +11,13 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 
-import hiredis
 from msgspec import Struct
 
 from celeriac.adapters.base.errors import StoreUnavailable
 from celeriac.adapters.base.records import record_of
 from celeriac.adapters.redis.client.connection import NOTHING, RedisConnection
 from celeriac.adapters.redis.client.errors import ServerError
+from celeriac.adapters.redis.client.resp import PushNotification
 from celeriac.adapters.redis.results import RecordLayout
 from celeriac.model.message import Record
 from celeriac.model.states import READY_STATES
@@ -182,7 +182,7 @@ class RedisResultListener:
             raise
 
     def _dispatch(self, conn: RedisConnection, reply: object) -> None:
-        if isinstance(reply, hiredis.PushNotification):
+        if isinstance(reply, PushNotification):
             kind, channel, data = reply
             if kind == b"message":
                 task_id = channel[self._key_len :].decode("utf-8", "surrogatepass")

@@ -12,6 +12,8 @@ from celeriac.adapters.redis.keys import DEFAULT_SEP, DEFAULT_STEPS, RedisKeys
 from celeriac.adapters.redis.results import RecordLayout
 
 _VISIBILITY_S = 3600.0
+_BLOCKING_CONNECTIONS = 4
+"""Enough for all priority steps of one queue, or for the default priority of four queues."""
 _NUMBERS = range(10)
 
 
@@ -62,6 +64,18 @@ def parse_publish_replicas(options: Mapping[str, Any]) -> int:
     given = options.get("publish_replicas") or 0
     if not str(given).isdecimal():
         raise StoreMisconfigured(f"publish_replicas={given!r} is not a number of replicas")
+    return int(given)
+
+
+def parse_blocking_connections(options: Mapping[str, Any]) -> int:
+    """Return the maximum number of connections on which a consumer blocks.
+
+    Raises:
+        StoreMisconfigured: `blocking_connections` is not a non-negative integer.
+    """
+    given = options.get("blocking_connections", _BLOCKING_CONNECTIONS)
+    if not str(given).isdecimal():
+        raise StoreMisconfigured(f"blocking_connections={given!r} is not a number of connections")
     return int(given)
 
 

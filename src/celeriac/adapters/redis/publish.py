@@ -11,7 +11,7 @@ from collections.abc import Collection, Sequence
 from contextlib import suppress
 from typing import Any
 
-from celeriac.adapters.base.errors import STORE_ERRORS, StoreUnavailable
+from celeriac.adapters.base.errors import STORE_ERRORS, StoreMisconfigured, StoreUnavailable
 from celeriac.adapters.redis.client.connection import Command
 from celeriac.adapters.redis.client.errors import ServerError, connection_error, translate_error
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
@@ -55,8 +55,9 @@ class RedisPublisher:
         self._number = 0
         self._declared: set[str] = set()
         self._generation = -1
-        self._listed: Collection[bytes] = ()
+        self._listed: frozenset[bytes] = frozenset()
         self._listed_at = 0.0
+        self._can_kill = True
         self._due: dict[str, float] = {}
 
     def publish(self, messages: Sequence[Message]) -> None:
@@ -97,8 +98,6 @@ class RedisPublisher:
                 if not exc.maybe_done:
                     raise
                 self._confirm_or_resend(pushes, number, deadline, exc)
-            if self._listed:
-                self._notify_pollers(pushes)  # best effort: a consumer that misses it polls soon
 
     def encode(self, message: Message) -> tuple[str, bytes]:
         """Return a message's list key and envelope. Raises `BrokerRejected`."""
@@ -188,6 +187,9 @@ class RedisPublisher:
         if fresh:
             commands = [*fresh, *commands]
             at += len(fresh)
+        listed = self._listed
+        if listed:
+            commands += self._wakeups(pushes, listed)  # best effort: a consumer that misses one polls soon
         polls = time.monotonic() - self._listed_at > _LISTED_S
         if polls:
             commands.append(("SMEMBERS", self._keys.listed))
@@ -202,7 +204,11 @@ class RedisPublisher:
             raise
         if polls:
             self._listed_at = time.monotonic()
-            self._listed = frozenset(found) if isinstance(found := replies[-2 if self._replicas else -1], list) else ()
+            found = replies[-2 if self._replicas else -1]
+            self._listed = frozenset(found if isinstance(found, list) else ())
+            if late := self._wakeups(pushes, self._listed - listed):
+                with suppress(*STORE_ERRORS):
+                    self._shared.run(late)
         if self._replicas:
             self._check_replicas(replies[-1])
 
@@ -280,17 +286,16 @@ class RedisPublisher:
 
     def _kill_connection(self, client_id: int, timeout_s: float) -> None:
         """Kill an earlier connection of this publisher. Its name is checked, because a restarted server reuses ids."""
+        if not self._can_kill:
+            return
         (response,) = self._shared.run((("CLIENT", "LIST", "ID", client_id),), timeout_s)
-        # If ACL rules forbid listing or killing clients, a task may be stored twice.
         if isinstance(response, bytes) and f" name={self._shared.conn.name} ".encode() in response:
-            self._shared.run((("CLIENT", "KILL", "ID", client_id),), timeout_s)
+            (response,) = self._shared.run((("CLIENT", "KILL", "ID", client_id),), timeout_s)
+        # If the server does not allow listing or killing clients, a task may be stored twice.
+        if type(response) is ServerError and isinstance(translate_error(response), StoreMisconfigured):
+            self._can_kill = False
 
-    def _notify_pollers(self, pushes: Sequence[Command]) -> None:
-        """Publish wakeups for the lists that consumers poll instead of blocking on."""
-        list_keys = {str(push[1]).encode() for push in pushes}
-        notifications: list[Command] = [
-            ("PUBLISH", self._keys.wakeup_channel, list_key) for list_key in list_keys if list_key in self._listed
-        ]
-        if notifications:
-            with suppress(*STORE_ERRORS):
-                self._shared.run(notifications)
+    def _wakeups(self, pushes: Sequence[Command], listed: Collection[bytes]) -> list[Command]:
+        """Return the commands that wake the consumers of those lists of a batch that are in `listed`."""
+        list_keys = [str(push[1]).encode() for push in pushes]
+        return [("PUBLISH", self._keys.wakeup_channel, list_key) for list_key in list_keys if list_key in listed]

@@ -73,7 +73,7 @@ def log_broker_notices(broker: Any, queues: Collection[str]) -> None:
             try:
                 broker.check_queue(queue)
             except BrokerRejected as exc:
-                log.warning("this queue cannot be consumed. %s", exc, extra={"action": "queue_unusable"})
+                log.warning("queue %s cannot be consumed: %s", queue, exc, extra={"action": "queue_unusable"})
 
 
 def revive_known(broker: Any, tasks: Collection[str]) -> None:

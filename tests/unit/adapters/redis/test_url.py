@@ -159,7 +159,7 @@ def test_slots_are_those_of_the_servers():
         ("redis://box/zero", {}, r"'zero' is not a database number"),
         ("redis://box:port/0", {}, r"not a valid URL"),
         ("redis://box", {"db": "x"}, r"'x' is not a database number"),
-        ("redis://a;redis://b", {}, r"several servers"),
+        ("redis://a/0;redis://b/1", {}, r"same database number"),
         ("redis://a;rediss://b", {}, r"unsupported or mixed with another scheme"),
         ("http://box", {}, r"unsupported or mixed with another scheme"),
         ("sentinel://box", {}, r"master_name"),

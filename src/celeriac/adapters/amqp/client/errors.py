@@ -100,6 +100,11 @@ def is_access_refused(exc: BaseException) -> bool:
     return str(exc).partition("(server reply: ")[2].startswith(f"{ACCESS_REFUSED} ")
 
 
+def is_not_permitted(exc: BaseException) -> bool:
+    """Return whether a declaration failed for lack of permission, perhaps followed by not finding the queue."""
+    return is_access_refused(exc) or (exc.__context__ is not None and is_access_refused(exc.__context__))
+
+
 def copy_error(known: AmqpError) -> AmqpError:
     """Return a copy of an exception for another thread to raise. A shared instance would collect all their tracebacks."""
     if isinstance(known, ChannelRefused):

@@ -13,7 +13,7 @@ import threading
 import time
 from collections.abc import Sequence
 
-from celeriac.adapters.amqp.client.errors import ChannelRefused, InternalServerError
+from celeriac.adapters.amqp.client.errors import ChannelRefused, InternalServerError, is_not_permitted
 from celeriac.adapters.amqp.codec import methods, replies
 from celeriac.adapters.amqp.codec.frames import GetOk
 from celeriac.adapters.amqp.consumer.push import PushConsumer
@@ -81,7 +81,7 @@ class FrontQueues:
             except STORE_ERRORS as exc:
                 if not self._push.connection.is_open:
                     raise
-                why = str(exc)
+                why, pause_s = str(exc), _BACKOFF_MAX_S if is_not_permitted(exc) else pause_s
             self._backoff[task_queue] = (now + pause_s, min(2 * pause_s, _BACKOFF_MAX_S))
         text = "interrupted tasks of queue %s go to the end of the queue for now, because front queue %s cannot be used: %s"
         log.warning(text, task_queue, name, why, extra={"action": "amqp_no_front", "queue": task_queue})

@@ -47,6 +47,8 @@ class CopyRequest(Struct, frozen=True):
     """Whether to route the copy through the front queue, if it is due within a second."""
     cause: Cause = Cause.NONE
     """Why a run that was started ended without an outcome."""
+    only_delays: bool = False
+    """Whether the copy is made only to let the server hold a message that is not due yet."""
 
 
 class Republisher:
@@ -176,7 +178,9 @@ class Republisher:
         if move.by_front and (eta_at is None or eta_at <= now + EARLY_S):
             route = Route("", front_queue_name(task_queue))
         elif not move.to and eta_at is not None and eta_at > now:
-            (route,) = self._topology.routes((replace(_addressed_to_task_queue(held), eta_at=eta_at),), now)
+            # A copy whose only purpose is the delay would come straight back from the task queue.
+            delayed = replace(_addressed_to_task_queue(held), eta_at=eta_at)
+            (route,) = self._topology.routes((delayed,), now, must_delay=move.only_delays)
         try:
             properties = copy_properties(held.header, marks, eta_at=until)
         except (EncodeError, DecodeError):

@@ -17,6 +17,7 @@ from celeriac.adapters.amqp.consumer.republish import CopyRequest, Republisher
 from celeriac.adapters.amqp.consumer.triage import DeliveryTriage, Disposition
 from celeriac.adapters.amqp.consumer.unacked import InboundChannel, UnackedDelivery, UnackedTable, acknowledge
 from celeriac.adapters.amqp.dead_letters import DeadLetterInfo
+from celeriac.adapters.amqp.topology import DelaysRefused
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreRejected
 from celeriac.model.errors import BackendUnavailable, BrokerUnavailable
 from celeriac.model.history import after
@@ -32,6 +33,7 @@ class AmqpSettler:
         self._table = table
         self._triage = triage
         self._copies = copies
+        self._has_kept = False
         self.await_copies: Callable[[Sequence[UnackedDelivery]], object] = len
         """The callback that waits a short, bounded time for in-flight copies of the given deliveries."""
         self.wake_maintenance: Callable[[], object] = lambda: None
@@ -125,7 +127,11 @@ class AmqpSettler:
             if self._table.held.get(held.key) is held:
                 self._triage.keep(held)
         text = "message %s of queue %s waits in this worker until it is due, because the server cannot delay it: %s"
-        log.warning(text, held.message.id, held.consumer.feed.task_queue, why, extra=_NOT_COPIED)
+        # Without permission for delays this applies to every delayed message, so only the first is a warning.
+        is_repeat = isinstance(why, DelaysRefused) and self._has_kept
+        self._has_kept = True
+        level = logging.DEBUG if is_repeat else logging.WARNING
+        log.log(level, text, held.message.id, held.consumer.feed.task_queue, why, extra=_NOT_COPIED)
         return True
 
     def _end(self, held: Sequence[tuple[UnackedDelivery, Verdict]]) -> None:
@@ -237,6 +243,11 @@ def _copy_request(held: UnackedDelivery, verdict: Verdict, has_backlog: bool) ->
     if isinstance(verdict, Release):
         is_urgent = has_backlog and (held.is_suspect or held.needs_copy or bool(verdict.interruption))
         return CopyRequest(
-            held, crashes + verdict.crashed, after_s=verdict.after_s, by_front=is_urgent, cause=verdict.interruption
+            held,
+            crashes + verdict.crashed,
+            after_s=verdict.after_s,
+            by_front=is_urgent,
+            cause=verdict.interruption,
+            only_delays=verdict is _LATER,
         )
     return CopyRequest(held, crashes)

@@ -72,8 +72,8 @@ class ReplyLayout(Struct, frozen=True):
             first = broker_url if isinstance(broker_url, str) else broker_url[0]
             if first.partition(":")[0].lower() not in SCHEMES:
                 raise StoreMisconfigured(
-                    f"result_backend rpc:// sends results over the broker, which must be RabbitMQ, but broker_url is "
-                    f"{mask_url(first)!r}; set result_backend to the URL of a result store, e.g. the broker's URL"
+                    f"result_backend rpc:// sends results over the broker, but the broker {mask_url(first)!r} cannot "
+                    "carry them; set result_backend to the URL of a result store"
                 )
             address = AmqpAddress.parse(broker_url, broker["options"])
         expires_s = options.get("result_expires_s")

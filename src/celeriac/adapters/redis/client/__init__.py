@@ -1,1 +1,1 @@
-"""A small Redis client built on hiredis: URLs, connections, Sentinel, Cluster and scripts."""
+"""A small Redis client: RESP, URLs, connections, Sentinel, Cluster and scripts."""

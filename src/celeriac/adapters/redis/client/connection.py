@@ -1,4 +1,4 @@
-"""A single Redis connection: server discovery (standalone, Sentinel or Cluster), handshake and commands."""
+"""A single Redis connection: server discovery (standalone, failover list, Sentinel or Cluster), handshake and commands."""
 
 from __future__ import annotations
 
@@ -39,6 +39,9 @@ _HANDSHAKE_MIN_S = 0.3
 # Maximum number of cluster redirections. More than this means that the nodes disagree.
 _HOPS_MAX = 4
 
+_in_use: dict[tuple[tuple[str, int], ...], Target] = {}
+"""By failover list, the server that all connections of this process use. Claims are valid on one server only."""
+
 
 class RedisConnection(RedisTransport):
     """A connection that can be opened and closed repeatedly. Not thread-safe. Any socket failure closes it.
@@ -76,6 +79,8 @@ class RedisConnection(RedisTransport):
         try:
             if self.address.master_name:
                 self._connect_master(deadline)
+            elif self.address.is_failover_list:
+                self._connect_listed(deadline)
             elif self.address.unix_path:
                 self._handshake(self.address.unix_path, deadline)
             else:
@@ -117,7 +122,7 @@ class RedisConnection(RedisTransport):
         transport = RedisTransport()
         transport.open_socket(target, min(timeout_s, address.connect_timeout_s), self._tls)
         try:
-            sent = [self._hello_command(), *commands]
+            sent = [self._hello_command(target), *commands]
             self.trips += 1
             return transport.exchange(pack(sent), len(sent), timeout_s)[1:]
         finally:
@@ -135,11 +140,13 @@ class RedisConnection(RedisTransport):
         """Check whether the sentinels name a different master, and if so, use it for the next connect.
 
         One sentinel is queried first. All are queried if that one disagrees or if `thoroughly` is set. Returns None if
-        no sentinel reports a master.
+        no sentinel reports a master. With a failover list, checks whether another connection has changed servers.
         """
         known = self._master
         if known is None:
             return False
+        if self.address.is_failover_list:
+            return known != _in_use[self.address.endpoints]
         if not thoroughly and newest_master(self.address, one=True) == known:
             return False
         newest = newest_master(self.address)
@@ -172,6 +179,23 @@ class RedisConnection(RedisTransport):
             if time.monotonic() + _MASTER_RETRY_S >= deadline:
                 raise last
             time.sleep(_MASTER_RETRY_S)
+
+    def _connect_listed(self, deadline: float) -> None:
+        """Connect to the server of a failover list that is in use, or else to the next one that is not a replica."""
+        endpoints = self.address.endpoints
+        first = endpoints.index(_in_use.get(endpoints, endpoints[0]))
+        errors: list[str] = []
+        for target in (*endpoints[first:], *endpoints[:first]):
+            try:
+                role = self._handshake(target, deadline).role
+            except StoreUnavailable as exc:
+                errors.append(str(exc))
+                continue
+            if role != "replica":
+                self._master = _in_use[endpoints] = target
+                return
+            errors.append(f"{self.where} is a replica")
+        raise connection_error(f"no server of the failover list is available: {'; '.join(errors)}", maybe_done=False)
 
     def _connect_node(self, deadline: float) -> None:
         """Connect to the standalone server, or to the cluster node that holds the app's keys."""
@@ -213,15 +237,17 @@ class RedisConnection(RedisTransport):
             self._handshake(target, deadline)
         raise StoreUnavailable(f"the cluster nodes disagree about the owner of slot {slot}; try again")
 
-    def _hello_command(self) -> Command:
-        return hello_command(*_get_credentials(self.address), self.name)
+    def _hello_command(self, target: Target) -> Command:
+        return hello_command(*_get_credentials(self.address, target), self.name)
 
     def _handshake(self, target: Target, deadline: float) -> HelloReply:
         address = self.address
         # With several endpoints, one dead host must not use up the whole timeout.
         share_s = _remaining(deadline, str(target))
         self.open_socket(target, share_s if len(address.endpoints) < 2 else max(share_s / 2, 0.05), self._tls)
-        commands: list[Command] = [self._hello_command()]
+        if address.is_failover_list:
+            deadline -= _remaining(deadline, self.where) / 2  # nor must a frozen server
+        commands: list[Command] = [self._hello_command(target)]
         if address.db:
             commands.append(("SELECT", address.db))
         try:
@@ -245,9 +271,9 @@ class RedisConnection(RedisTransport):
         return hello
 
 
-def _get_credentials(address: RedisAddress) -> tuple[str, str]:
+def _get_credentials(address: RedisAddress, target: Target) -> tuple[str, str]:
     if address.credentials is None:
-        return address.user, address.password
+        return address.logins[address.endpoints.index(target)] if address.logins else (address.user, address.password)
     try:
         return address.credentials()
     except Exception as exc:

@@ -48,7 +48,7 @@ class SharedRedisConnection:
         self._lock = threading.Lock()
         self._owner = 0
         self._used_at = 0.0
-        self._trust_s = 0.0 if address.master_name else _TRUST_S
+        self._trust_s = 0.0 if address.master_name or address.is_failover_list else _TRUST_S
         self._suspect_until = self._check_at = 0.0
         """The end of the period of frequent Sentinel checks, and the time of the next check (monotonic)."""
         self._hooks: list[Hook] = []
@@ -194,7 +194,7 @@ class SharedRedisConnection:
         The writes that it confirms in that time are lost.
         """
         now = time.monotonic()
-        if now < self._check_at:
+        if now < self._check_at and not self.address.is_failover_list:  # that check needs no request
             return False
         is_suspect = now < self._suspect_until
         changed = self.conn.master_changed(is_suspect)

@@ -12,10 +12,9 @@ from contextlib import suppress
 from enum import Enum
 from typing import Any, Final
 
-import hiredis
-
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected, StoreUnavailable
 from celeriac.adapters.base.tls import TlsOptions
+from celeriac.adapters.redis.client import resp
 from celeriac.adapters.redis.client.errors import ServerError, connection_error, translate_error
 from celeriac.runtime.system import wait_readable
 
@@ -54,7 +53,7 @@ def pack(commands: Sequence[Command]) -> bytes:
     Raises:
         StoreRejected: A string cannot be encoded, for example because it contains a lone surrogate.
     """
-    one = hiredis.pack_command
+    one = resp.pack_command
     try:
         return b"".join([one(tuple(command)) for command in commands])  # type: ignore[arg-type]
     except UnicodeEncodeError as exc:
@@ -195,7 +194,7 @@ class RedisTransport:
 
     def _read_protocol_error(self) -> ServerError | None:
         """Return the protocol error, if any, that the server sent before it closed the connection mid-request."""
-        with suppress(OSError, EOFError, hiredis.HiredisError):
+        with suppress(OSError, EOFError, resp.HiredisError):
             while (found := _as_protocol_error(reply := self._gets())) is None:
                 if reply is NOTHING:
                     self._fill(0.0)
@@ -237,7 +236,7 @@ class RedisTransport:
     def _buffered(self) -> Any:
         try:
             return self._gets()
-        except hiredis.HiredisError as exc:
+        except resp.HiredisError as exc:
             self._fail(exc, 0.0, sent=True)
             raise
 
@@ -321,7 +320,7 @@ class RedisTransport:
             text = f"{self.where} closed the connection"
         elif isinstance(exc, OSError):
             text = f"the connection to {self.where} failed: {exc}"
-        elif isinstance(exc, hiredis.HiredisError):
+        elif isinstance(exc, resp.HiredisError):
             text = f"{self.where} sent an invalid RESP reply: {exc}"
         else:
             return
@@ -339,8 +338,8 @@ class RedisTransport:
             f"{self.where} closed the connection during the TLS handshake: {str(exc) or type(exc).__name__}"
         )
 
-    def _fresh_reader(self) -> hiredis.Reader:
-        return hiredis.Reader(replyError=self._error, notEnoughData=NOTHING)
+    def _fresh_reader(self) -> resp.Reader:
+        return resp.Reader(replyError=self._error, notEnoughData=NOTHING)
 
     def _error(self, text: str) -> ServerError:
         self.errors_seen += 1

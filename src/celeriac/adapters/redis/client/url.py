@@ -41,7 +41,7 @@ _OPTION_NAMES = """
     polling_interval ssl ssl_cert_reqs ssl_ca_certs ssl_ca_path ssl_ca_data ssl_certfile ssl_keyfile
     ssl_keyfile_password ssl_password ssl_check_hostname db virtual_host default_db host port username password protocol
     decode_responses cluster publish_replicas lease_s connect_timeout_s timeout_s durability result_expires_s
-    dead_expires_s result_backend result_formats entities base_dir
+    dead_expires_s result_backend result_formats entities base_dir blocking_connections
 """
 OPTIONS = frozenset(_OPTION_NAMES.split())
 """All known transport options, Celery's and Celeriac's. A misspelling of one of them is an error."""
@@ -54,7 +54,9 @@ class RedisAddress(Struct, frozen=True, kw_only=True):
     """The location of a Redis server (or of its sentinels) and the connection settings. `repr` shows no secrets."""
 
     endpoints: tuple[tuple[str, int], ...] = ()
-    """Host and port of the server, of cluster nodes, or of the sentinels."""
+    """Host and port of the server, of the servers of a failover list, of cluster nodes, or of the sentinels."""
+    logins: tuple[tuple[str, str], ...] = ()
+    """For a failover list, the user and password of each endpoint. Otherwise empty."""
     unix_path: str = ""
     db: int = 0
     user: str = ""
@@ -85,6 +87,11 @@ class RedisAddress(Struct, frozen=True, kw_only=True):
             StoreMisconfigured: The URL or an option is invalid.
         """
         return _parse(url, options)
+
+    @property
+    def is_failover_list(self) -> bool:
+        """Whether the endpoints are alternatives, of which one is used at a time."""
+        return bool(self.logins)
 
     @property
     def server_id(self) -> str:
@@ -176,9 +183,11 @@ def _parse(url: str, options: Mapping[str, Any]) -> RedisAddress:
     if is_sentinel:
         return _with_sentinel(address, merged, url)
     if len(urls) > 1 and not address.is_cluster:
-        raise StoreMisconfigured(
-            f"{mask_url(url)!r} lists several servers, which requires sentinel:// or a cluster (cluster=true)"
-        )
+        if len({_db(each.query, merged, each.path, url) for each in urls if each.path.strip("/")}) > 1:
+            raise StoreMisconfigured(f"{mask_url(url)!r}: use the same database number on all servers of the list")
+        shared = (address.user, address.password)
+        logins = tuple((each.user or "", each.password) if each.password else shared for each in urls)
+        return replace(address, logins=logins)
     if address.is_cluster and address.db:
         raise StoreMisconfigured(f"{mask_url(url)!r}: a cluster has database 0 only; remove the {address.db}")
     return address

@@ -4,6 +4,8 @@
 -- seconds.
 -- Only lists with the same suffix as the likely one are used, and at most LISTS_MAX of them. Otherwise anyone who can
 -- write a binding could make a task queue expire with all its messages.
+--@include full
+also_when_full(ARGV[1] .. 'celeriac:1:')
 local LISTS_MAX = 16
 local ending = string.sub(ARGV[4], #ARGV[3] + 1)
 local lists = {}

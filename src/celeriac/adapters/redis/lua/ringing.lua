@@ -1,4 +1,4 @@
--- Wakeups for consumers that poll a list because they have too many lists to block on.
+-- Wakeups for consumers that poll a list instead of blocking on it.
 
 local any_listed = nil
 
@@ -8,6 +8,6 @@ local function ring(own, list)
     any_listed = redis.call('EXISTS', own .. 'listed') == 1
   end
   if any_listed and redis.pcall('SISMEMBER', own .. 'listed', list) == 1 then
-    redis.call('PUBLISH', own .. 'bell', list)
+    redis.pcall('PUBLISH', own .. 'bell', list) -- ACL rules may forbid the channel
   end
 end
