@@ -45,7 +45,11 @@ class RabbitServer:
         if self.host:
             with contextlib.suppress(urllib.error.HTTPError):
                 self._call("DELETE", f"vhosts/{self.host}")
-        self.host = "bench"
+        self.use_host("bench")
+
+    def use_host(self, name: str) -> None:
+        """Create a virtual host and make it the present one."""
+        self.host = name
         self._call("PUT", f"vhosts/{self.host}")
         self._call("PUT", f"permissions/{self.host}/guest", {"configure": ".*", "write": ".*", "read": ".*"})
 

@@ -9,7 +9,7 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -21,7 +21,7 @@ from bench.stamp import Stamp
 PEERS_VENV = ROOT / ".venvs" / "peers"
 PEERS = (
     *("celery[redis]", "dramatiq[redis,rabbitmq]", "taskiq", "taskiq-redis", "taskiq-aio-pika", "saq[hiredis]"),
-    *("hiredis", "uvloop", "pika", "amqp", "gevent"),
+    *("hiredis", "uvloop", "pika", "amqp", "gevent", "huey"),
 )
 CLIENT_S = 900.0
 """No client command takes longer."""
@@ -219,18 +219,25 @@ _PEER_WORKERS = {
 
 def peers(folder: Path, server: Server, names: tuple[str, ...]) -> list[System]:
     """The peers of these names, all on that server. Raises BenchError when they cannot be installed."""
-    python = _peers_python()
-    code = "import sys; from importlib.metadata import version; print(*map(version, sys.argv[1:]))"
-    told = subprocess.run([python, "-c", code, *names], capture_output=True, text=True, timeout=60, check=True)
     return [
-        System(name, name, python, folder, _PEER_WORKERS[name], version, server.url, server.flush, server.pid)
-        for name, version in zip(names, told.stdout.split(), strict=True)
+        System(name, name, peers_python(), folder, _PEER_WORKERS[name], version, server.url, server.flush, server.pid)
+        for name, version in peer_versions(names).items()
     ]
 
 
-def _peers_python() -> str:
+def peer_versions(names: Sequence[str]) -> dict[str, str]:
+    """Return the installed version of each of these peers."""
+    if not names:
+        return {}
+    code = "import sys; from importlib.metadata import version; print(*map(version, sys.argv[1:]))"
+    told = subprocess.run([peers_python(), "-c", code, *names], capture_output=True, text=True, timeout=60, check=True)
+    return dict(zip(names, told.stdout.split(), strict=True))
+
+
+def peers_python() -> str:
+    """Return the interpreter of the peers' environment, which is installed on first use."""
     python = PEERS_VENV / "bin" / "python"
-    if not (PEERS_VENV / ".installed-3").exists():
+    if not (PEERS_VENV / ".installed-4").exists():
         print(f"installing the peers into {PEERS_VENV}", file=sys.stderr)
         steps = (
             [sys.executable, "-m", "venv", str(PEERS_VENV)],
@@ -240,5 +247,5 @@ def _peers_python() -> str:
             done = subprocess.run(step, capture_output=True, text=True, timeout=600, check=False)
             if done.returncode:
                 raise BenchError(f"the peers cannot be installed: {done.stderr.strip()[-400:]}")
-        (PEERS_VENV / ".installed-3").touch()
+        (PEERS_VENV / ".installed-4").touch()
     return str(python)

@@ -1,0 +1,103 @@
+"""Measure ordinary workloads on Celeriac, an earlier commit and other task queues, in turns, and compare the medians."""
+
+from __future__ import annotations
+
+import argparse
+import os
+import platform
+import statistics
+import subprocess
+import sys
+import tempfile
+from collections import defaultdict
+from contextlib import ExitStack
+from pathlib import Path
+
+from bench.ordinary import report
+from bench.ordinary.measure import WORKERS, Cost, System, demo_ratio
+from bench.rabbit_server import RabbitServer, rabbit_server
+from bench.redis_server import ROOT
+from bench.systems import peer_versions, peers_python
+
+COUNTS = {"order": 600, "chain": 300, "large": 60, "empty": 1500, "chord": 1500, "trip": 100}
+"""The units of each workload per round."""
+_PEER_SHARE = 0.4
+"""The other systems are slower, so they get this share of the units, except in the chord."""
+_POLLING_TRIPS = 5
+"""Dramatiq polls for messages and results, and takes up to a second for a round trip."""
+
+
+def parse() -> argparse.Namespace:
+    """Return the command line's options."""
+    parser = argparse.ArgumentParser(prog="python -m bench.ordinary", description=__doc__)
+    parser.add_argument("--store", action="append", choices=("redis", "sqlite", "rabbitmq"), help="default: redis")
+    parser.add_argument("--only", action="append", choices=(*COUNTS, "demo"), help="default: all workloads")
+    parser.add_argument("--peer", action="append", choices=(*WORKERS, "none"), help="default: all, on Redis only")
+    parser.add_argument("--baseline", default="c728f06", help="the commit to compare with, or 'none'")
+    parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument("--publish", action="store_true", help=f"write the results to {report.PAGE.name}")
+    return parser.parse_args()
+
+
+def take(options: argparse.Namespace, trees: dict[str, Path], store: str, folder: Path) -> report.Medians:
+    """Start all systems on a store, measure them in turns, and return the medians."""
+    peers = [name for name in options.peer or WORKERS if name != "none" and store == "redis"]
+    costs: dict[str, dict[str, list[Cost]]] = defaultdict(lambda: defaultdict(list))
+    with ExitStack() as stack:
+        server: str | RabbitServer = stack.enter_context(rabbit_server(folder)) if store == "rabbitmq" else store
+        systems = {
+            name: System(stack, folder / f"{store}-{name}", "celery", sys.executable, source, server)
+            for name, source in trees.items()
+        }
+        for name, version in peer_versions(peers).items():
+            systems[f"{name.title()} {version}"] = System(stack, folder / name, name, peers_python(), None, server)
+        for system in systems.values():
+            system.warm_up()
+        for number in range(options.rounds):
+            print(f"{store}: round {number + 1} of {options.rounds}", file=sys.stderr)
+            for workload, full in COUNTS.items():
+                for name, system in systems.items():
+                    if workload in system.calls and workload in (options.only or COUNTS):
+                        count = full if system.source or workload == "chord" else int(full * _PEER_SHARE)
+                        if workload == "trip" and name.startswith("Dramatiq"):
+                            count = _POLLING_TRIPS
+                        for row, cost in system.measure(workload, count).items():
+                            costs[name][row].append(cost)
+    return {
+        name: {row: Cost(*map(statistics.median, zip(*rounds, strict=True))) for row, rounds in costs[name].items()}
+        for name in systems
+    }
+
+
+def main() -> None:
+    """Run the benchmark."""
+    options, load = parse(), os.getloadavg()[0]
+    sections: dict[str, str] = {}
+    with tempfile.TemporaryDirectory(prefix="celeriac-bench-") as name:
+        folder, trees = Path(name), {report.OURS: ROOT}
+        folder.chmod(0o755)  # RabbitMQ may run as another user
+        if options.baseline != "none":
+            command = ["git", "archive", options.baseline, "src", "shim/src", "examples"]
+            archive = subprocess.run(command, cwd=ROOT, capture_output=True, check=True).stdout
+            subprocess.run(["tar", "-x", "-C", name], input=archive, check=True)
+            trees[options.baseline] = folder
+        for store in [] if options.only == ["demo"] else options.store or ["redis"]:
+            medians = take(options, trees, store, folder)
+            sections[store] = report.table(medians, options.baseline)
+            if options.publish and store == "redis":
+                report.PAGE.with_suffix(".svg").write_text(report.chart(medians))
+        if not options.only or "demo" in options.only:
+            rounds = [[demo_ratio(source) for source in trees.values()] for _ in range(min(3, options.rounds))]
+            ratios = zip(trees, map(statistics.median, zip(*rounds, strict=True)), strict=True)
+            shown = ", ".join(f"{tree} {ratio:.2f}" for tree, ratio in ratios)
+            sections["demo"] = f"The demo's time as a multiple of the plain loop's: {shown}."
+    machine = f"{os.cpu_count()} cores ({platform.machine()}), Python {platform.python_version()}"
+    for section, text in sections.items():
+        noted = f"{text}\n\nMedians on {machine}. The load average before the run was {load:.1f}."
+        print(f"\n{section}\n{noted}")
+        if options.publish:
+            report.publish(section, noted)
+
+
+if __name__ == "__main__":
+    main()

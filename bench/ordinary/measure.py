@@ -1,0 +1,173 @@
+"""One running system (its server, workers and client), and the measurement of each workload on it."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import signal
+import sqlite3
+import statistics
+import subprocess
+import sys
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager, suppress
+from pathlib import Path
+from typing import NamedTuple
+
+from bench.ordinary.work import Counter
+from bench.processes import cpu_s, tree
+from bench.rabbit_server import RabbitServer
+from bench.redis_server import ROOT, BenchError, redis_server
+
+_QUIET = "-c 2 --without-gossip --without-mingle"
+WORKERS = {
+    "celery": (
+        f"-m celery -A bench.ordinary.on_celery worker {_QUIET} -n plain@bench -Q celery -l warning",
+        f"-m celery -A bench.ordinary.on_celery worker {_QUIET} -n orders@bench -Q orders -l info -E",
+    ),
+    "taskiq": ("-m taskiq worker bench.ordinary.on_taskiq:broker --workers 2 --log-level WARNING",),
+    "dramatiq": ("-m dramatiq bench.ordinary.on_dramatiq --processes 2",),
+    "huey": ("-m huey.bin.huey_consumer bench.ordinary.on_huey.huey -w 2 -k process -q",),
+}
+_WAIT_S = 120.0
+_COMMIT_S = 0.02
+"""Time for the outcomes of the last tasks to be stored, before the CPU time is read."""
+
+
+class Cost(NamedTuple):
+    """The cost of one unit of a workload in microseconds. CPU time is that of the client, the workers and the server."""
+
+    wall: float
+    cpu: float
+
+
+class System:
+    """A system whose processes run until `stack` is closed.
+
+    Args:
+        library: A key of `WORKERS`.
+        source: For Celeriac, the tree to run.
+        store: "redis", "sqlite", or a RabbitMQ server. With RabbitMQ, results are in Redis.
+    """
+
+    def __init__(
+        self, stack: ExitStack, folder: Path, library: str, python: str, source: Path | None, store: str | RabbitServer
+    ) -> None:
+        folder.mkdir()
+        self.source, self._folder, self._stack, self._python = source, folder, stack, python
+        self._counter = Counter(str(folder / "counter"))
+        self._database = folder / "bench.db" if store == "sqlite" else None
+        path = [ROOT] if source is None else [source / "src", source / "shim/src", ROOT]
+        self._env = {**os.environ, "PYTHONPATH": os.pathsep.join(map(str, path)), "BENCH_COUNTER": "counter"}
+        self._env.pop("PYTHONDONTWRITEBYTECODE", None)
+        self._servers: list[int] = []
+        if self._database:
+            self._env["BENCH_STORE"] = f"sqlite:///{self._database}"
+        else:
+            redis = stack.enter_context(redis_server(folder))
+            self._env["BENCH_STORE"] = self._env["BENCH_RESULTS"] = redis.url
+            self._servers.append(redis.pid)
+        if isinstance(store, RabbitServer):
+            store.use_host(folder.name)
+            self._env["BENCH_STORE"] = store.url
+            self._servers += tree(store.pid)
+        self._workers = [self._start(words) for words in WORKERS[library]]
+        self._client = self._start(f"-m bench.ordinary.client bench.ordinary.on_{library}", subprocess.PIPE)
+        self.calls: Sequence[str] = self._answer()
+        self._pids: list[int] = []
+
+    def _start(self, words: str, pipe: int | None = None) -> subprocess.Popen[bytes]:
+        env = {**self._env, "BENCH_TRACK_STARTED": "1"} if words.endswith("-E") else self._env
+        with (self._folder / "log").open("ab") as log:
+            process = subprocess.Popen(
+                [self._python, *words.split()], cwd=self._folder, env=env, stdin=pipe, stdout=pipe or log, stderr=log
+            )
+        self._stack.callback(_kill, process)
+        return process
+
+    def _failure(self, what: str) -> BenchError:
+        return BenchError(f"{self._folder.name}: {what}\n{(self._folder / 'log').read_text(errors='replace')[-2000:]}")
+
+    def _answer(self) -> list:  # type: ignore[type-arg]
+        assert self._client.stdout is not None
+        if not (line := self._client.stdout.readline()):
+            raise self._failure("the client ended")
+        return list(json.loads(line))
+
+    def _call(self, name: str, times: int, *arguments: int) -> list[float]:
+        assert self._client.stdin is not None
+        self._client.stdin.write(json.dumps([name, times, arguments]).encode() + b"\n")
+        self._client.stdin.flush()
+        return self._answer()
+
+    def _wait_for(self, count: int) -> None:
+        deadline = time.monotonic() + _WAIT_S
+        while self._counter.total() < count:
+            if time.monotonic() > deadline:
+                raise self._failure(f"{self._counter.total()} of {count} tasks ran")
+            time.sleep(0.002)
+
+    def _cpu_s(self) -> float:
+        return sum(map(cpu_s, (*self._pids, *self._servers, self._client.pid)))
+
+    def warm_up(self) -> None:
+        """Wait until the workers run tasks."""
+        self._call("order", 20)
+        self._call("empty", 20)
+        self._wait_for(40)
+        self._call("trip", 5)
+
+    @contextmanager
+    def _paused(self) -> Iterator[None]:
+        """Stop the workers' processes for the block, so that a backlog builds up without a new worker start."""
+        with ExitStack() as stack:
+            if self._database:  # no worker may be stopped while it holds the write lock
+                stack.enter_context(closing(sqlite3.connect(self._database, timeout=30))).execute("BEGIN IMMEDIATE")
+            _signal(self._pids, signal.SIGSTOP)
+            time.sleep(_COMMIT_S)
+        try:
+            yield
+        finally:
+            _signal(self._pids, signal.SIGCONT)
+
+    def measure(self, name: str, count: int) -> dict[str, Cost]:
+        """Run a workload of `count` units, and return the cost per unit of each of its rows."""
+        self._pids = [pid for worker in self._workers for pid in tree(worker.pid)]
+        scale, before = 1e6 / count, self._cpu_s()
+        if name in {"chord", "trip"}:
+            wall = self._call(name, 1, count)[0] / count if name == "chord" else statistics.median(self._call(name, count))
+            return {name: Cost(wall * 1e6, (self._cpu_s() - before) * scale)}
+        goal = self._counter.total() + count * (3 if name == "chain" else 1)
+        with self._paused():
+            before = self._cpu_s()
+            send_s = sum(self._call(name, count))
+            sent, began = self._cpu_s(), time.perf_counter()
+        self._wait_for(goal)
+        run_s = time.perf_counter() - began
+        time.sleep(_COMMIT_S)
+        return {
+            f"{name} send": Cost(send_s * scale, (sent - before) * scale),
+            f"{name} run": Cost(run_s * scale, (self._cpu_s() - sent) * scale),
+        }
+
+
+def demo_ratio(source: Path) -> float:
+    """Run the demo of a tree with two processes, and return its time as a multiple of the plain loop's."""
+    env = {**os.environ, "PYTHONPATH": str(source / "src"), "COLUMNS": "200"}
+    command = [sys.executable, str(source / "examples/demo.py"), "-c", "2"]
+    text = subprocess.run(command, env=env, capture_output=True, text=True, timeout=600, check=True).stdout
+    workers_s, plain_s = re.findall(r"(?:files in|took) ([\d.]+) s", text)
+    return float(workers_s) / float(plain_s)
+
+
+def _signal(pids: Sequence[int], number: int) -> None:
+    for pid in pids:
+        with suppress(ProcessLookupError):
+            os.kill(pid, number)
+
+
+def _kill(process: subprocess.Popen[bytes]) -> None:
+    _signal(tree(process.pid), signal.SIGKILL)
+    process.wait()
