@@ -94,7 +94,7 @@ def start_worker(folder: Path, concurrency: int) -> subprocess.Popen[bytes]:
     """A worker on the survey's tasks, its log in the folder."""
     # The tasks lie here; the package beside it serves a checkout that is not installed.
     path = os.pathsep.join([str(HERE), str(HERE.parent / "src")])
-    command = [sys.executable, "-m", "celeriac", "-A", "survey", "worker", "-c", str(concurrency), "-l", "info"]
+    command = [sys.executable, "-m", "celeriac", "-A", "survey", "worker", "-c", str(concurrency)]
     with (folder / "worker.log").open("wb") as log:
         return subprocess.Popen(
             command, cwd=folder, env={**os.environ, "PYTHONPATH": path}, stdout=log, stderr=subprocess.STDOUT

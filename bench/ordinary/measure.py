@@ -137,7 +137,9 @@ class System:
         self._pids = [pid for worker in self._workers for pid in tree(worker.pid)]
         scale, before = 1e6 / count, self._cpu_s()
         if name in {"chord", "trip"}:
-            wall = self._call(name, 1, count)[0] / count if name == "chord" else statistics.median(self._call(name, count))
+            wall = (
+                self._call(name, 1, count)[0] / count if name == "chord" else statistics.median(self._call(name, count))
+            )
             return {name: Cost(wall * 1e6, (self._cpu_s() - before) * scale)}
         goal = self._counter.total() + count * (3 if name == "chain" else 1)
         with self._paused():

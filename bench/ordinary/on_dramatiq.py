@@ -48,7 +48,7 @@ def empty() -> None:
 
 CALLS = {
     "order": lambda: order.send_with_options(args=(ORDER,), **HEADERS),
-    "chain": lambda: (add.message(1, 2) | add.message(3) | add.message(4)).run(),
+    "chain": lambda: dramatiq.pipeline([add.message(1, 2), add.message(3), add.message(4)]).run(),
     "large": lambda: length.send(DOCUMENT),
     "empty": empty.send,
     "trip": lambda: empty.send().get_result(block=True, timeout=30_000),

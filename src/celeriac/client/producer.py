@@ -24,6 +24,7 @@ from celeriac.model.ports import Broker
 from celeriac.model.server import Transactional
 from celeriac.model.shield import shield
 from celeriac.runtime.fork import after_fork, after_fork_each
+from celeriac.runtime.system import retain_heap
 
 if TYPE_CHECKING:
     from celeriac.client.async_producer import AsyncProducer
@@ -168,6 +169,7 @@ class MessageProducer:
         """An optional hook called with the published messages. It must not raise."""
         self.offload_bodies: Callable[[Sequence[Message]], Sequence[Message]] | None = None
         """An optional function that replaces large bodies with references. It applies to subsequent sends."""
+        retain_heap()
         self._reset()
         _instances.add(self)
 

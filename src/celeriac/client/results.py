@@ -158,10 +158,10 @@ class ResultConsumer:
         """Return the `reply_to` that pushes results to this process, or "" if there is none. Does not connect."""
         with self._lock:
             try:
-                backend = self._ensure_backend()
+                backend: Any = self._ensure_backend()
             except NotImplementedError:
                 return ""
-        return backend.address if isinstance(backend, Waiter) else ""
+        return cast("str", backend.address) if self._is_waiter else ""
 
     def before_sends(self) -> Callable[[], None] | None:
         """Return the hook that must run before each send for its result to reach this process, if any.
@@ -278,7 +278,7 @@ class ResultConsumer:
     def watch(self) -> Watch:
         """Return a watch on the backend, which polls if the backend cannot push. The caller must close it."""
         backend = self.backend()
-        return backend.watch() if isinstance(backend, Waiter) else PolledWatch(backend)
+        return cast("Waiter", backend).watch() if self._is_waiter else PolledWatch(backend)
 
     # ---------------------------------------------------------------- in the caller's thread
 

@@ -9,6 +9,8 @@ _ISO = re.compile(
     r"(\d{4})-(\d\d)-(\d\d)"
     r"(?:[T ](\d\d):(\d\d)(?::(\d\d)(?:[.,](\d{1,18}))?)?\s?(Z|z|[+-]\d\d(?::?\d\d(?::?\d\d(?:\.\d{6})?)?)?)?)?"
 )
+_is_pythons = re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(?:\.\d{6})?(?:[+-]\d\d:\d\d)?", re.ASCII).fullmatch
+"""Matches the output of `datetime.isoformat`, which needs no rewriting."""
 _MICROSECOND_DIGITS = 6
 
 
@@ -20,6 +22,8 @@ def parse_iso(text: str) -> datetime:
     Raises:
         ValueError: The text is not a valid date and time.
     """
+    if _is_pythons(text):
+        return datetime.fromisoformat(text)
     match = _ISO.fullmatch(text.strip())
     if match is None:
         raise ValueError("not an ISO 8601 date and time")

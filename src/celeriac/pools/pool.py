@@ -211,7 +211,7 @@ class HostedPool(Pool):
         except OSError:
             return True  # the child is exiting; `ChildExit` will report it
         if sent < len(frame):
-            connection.out += frame[sent:]
+            connection.out += memoryview(frame)[sent:]
             with suppress(KeyError):  # already unregistered: the child is exiting
                 self.selector.modify(
                     connection.data, selectors.EVENT_READ | selectors.EVENT_WRITE, ("child", connection.child)
@@ -386,7 +386,7 @@ def _flush(sock: socket.socket, out: bytearray) -> bool:
     """Send as much as the socket accepts. Return True if the buffer is empty or the peer has closed."""
     try:
         while out:
-            del out[: sock.send(out[:_SOCKET_BUFFER_BYTES])]
+            del out[: sock.send(out)]
     except (BlockingIOError, InterruptedError):
         return False
     except OSError:

@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator, Callable, Generator, Iterator, Mappin
 from datetime import datetime, timezone
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 from uuid import UUID
+from weakref import ref
 
 from celeriac._state import get_current_app
 from celeriac.client.producer import current_batch
@@ -54,7 +55,18 @@ class AsyncResult(ResultBase, Generic[R_co]):
         ValueError: `id` is neither a non-empty string nor a UUID.
     """
 
-    __slots__ = ("__weakref__", "_app", "_final", "_ignored", "_name", "_sent", "destination", "id", "parent")
+    __slots__ = (
+        "__weakref__",
+        "_app",
+        "_final",
+        "_ignored",
+        "_name",
+        "_sent",
+        "destination",
+        "id",
+        "member_of",
+        "parent",
+    )
 
     def __init__(
         self: AsyncResult[Any],  # so that a handle made of an id needs no annotation
@@ -80,6 +92,8 @@ class AsyncResult(ResultBase, Generic[R_co]):
         """Whether the handle was created by sending the task, so that the result is unlikely to exist yet."""
         self._final: ResultMeta | None = None
         self.parent = parent
+        self.member_of: tuple[ref[Any], int] | None = None
+        """The latest `ResultSet` that this result was added to, and its position there."""
         self.destination: tuple[str | None, float | None] = (None, None)
         """The queue and the ETA that this process sent the task with, if it did."""
 
@@ -289,6 +303,12 @@ class AsyncResult(ResultBase, Generic[R_co]):
         if current_batch() is not None:
             self.check_sent()
         followed = () if self.parent is None or not follows else self.unfinished_before()
+        if self.member_of is not None and not followed and on_message is None and get_current_run() is None:
+            members = self.member_of[0]()
+            if members is not None:
+                members.read_ahead(self.member_of[1])
+            if self._final is not None:
+                return self._final
         if self._sent and not followed and on_message is None and get_current_run() is None:
             record = app.result_consumer.wait(self.id, timeout_s, None, on_interval, interval_s)
         else:

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Generator, Iterable, Iterator, Sequence
-from contextlib import aclosing, closing
+from contextlib import aclosing, closing, suppress
 from typing import Any, Generic, cast
+from weakref import ref
 
 from celeriac._state import get_current_app
 from celeriac.client.protocols import AppLike
@@ -21,6 +22,8 @@ from celeriac.result.outcomes import as_dict, throw
 from celeriac.result.sync_wait import PendingResults, wait_for_ends
 from celeriac.wire.records import ResultMeta
 
+_READ_AHEAD_MAX = 128
+
 
 class ResultSet(ResultBase, Generic[R_co]):
     """An ordered collection of results, without duplicates.
@@ -31,7 +34,7 @@ class ResultSet(ResultBase, Generic[R_co]):
         ready_barrier: Ignored; accepted for compatibility with Celery.
     """
 
-    __slots__ = ("__weakref__", "_app", "parent", "results")
+    __slots__ = ("__weakref__", "_app", "_read_span", "parent", "results")
 
     def __init__(
         self: ResultSet[Any],
@@ -43,6 +46,8 @@ class ResultSet(ResultBase, Generic[R_co]):
         self._app = app
         self.parent: ResultBase | None = None
         self.results: list[ResultBase] = []
+        self._read_span = (0, 0)
+        """The first position of the latest `read_ahead`, and the position after its last."""
         self.update(results)
 
     # members
@@ -50,7 +55,12 @@ class ResultSet(ResultBase, Generic[R_co]):
     def add(self, result: ResultBase) -> None:
         """Add a result, unless it is already a member."""
         if result not in self.results:
-            self.results.append(result)
+            self._append(result)
+
+    def _append(self, result: ResultBase) -> None:
+        if isinstance(result, AsyncResult):
+            result.member_of = (ref(self), len(self.results))
+        self.results.append(result)
 
     def remove(self, result: ResultBase | str) -> None:
         """Remove a member.
@@ -80,7 +90,7 @@ class ResultSet(ResultBase, Generic[R_co]):
         for result in results:
             if id(result) not in known and result not in seen:
                 seen.add(result)
-                self.results.append(result)
+                self._append(result)
 
     def clear(self) -> None:
         """Remove all members."""
@@ -133,6 +143,26 @@ class ResultSet(ResultBase, Generic[R_co]):
             for index, record in zip(missing, records, strict=True):
                 found[index] = record
         return leaves, found
+
+    def read_ahead(self, position: int) -> None:
+        """For internal use: cache the successes from `position` on with one request, if members are read in order.
+
+        The batch doubles with the progress since the previous call, so a caller that waits for slow tasks reads little.
+        """
+        first, end = self._read_span
+        size = min(2 * (position - first), _READ_AHEAD_MAX) if first < position <= end else 1
+        self._read_span = (position, position + size)
+        if size == 1:
+            return
+        members: list[Any] = self.results[position : position + size]
+        if not members:
+            return
+        app = members[0].app
+        unread = [each for each in members if isinstance(each, AsyncResult) and each.app is app and not each.known()]
+        for member, record in zip(unread, app.result_consumer.read_many([each.id for each in unread]), strict=True):
+            if record is not None and record.state == states.SUCCESS:
+                with suppress(Exception):  # the member's own `get` raises this error
+                    member.cache_if_successful(app.decode_result(record))
 
     def _states(self) -> list[str]:
         """Return the current state of every task."""

@@ -58,6 +58,16 @@ def read_proc(name: str) -> str | None:
 
 
 @cache
+def retain_heap() -> None:
+    """Let the C allocator reuse the buffers of large messages, at the cost of up to 8 MB of unused memory.
+
+    glibc returns freed memory to the kernel above twice the size of the largest block that was ever freed. Page faults
+    would then cost more than encoding the message. The block here is never touched, and other allocators ignore it.
+    """
+    bytes(4 << 20)
+
+
+@cache
 def _libc() -> Any:
     import ctypes
 

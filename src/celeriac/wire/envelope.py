@@ -14,7 +14,6 @@ properties with the prefix ``celeriac_``.
 from __future__ import annotations
 
 import math
-from binascii import b2a_base64
 from collections.abc import Sequence
 from functools import cache
 from hashlib import sha256
@@ -38,6 +37,11 @@ from celeriac.wire.envelope_parts import (
 )
 from celeriac.wire.headers import UNREADABLE, parse_header_timestamp
 
+try:  # part of the extra for Redis; about ten times faster on large bodies
+    from pybase64 import b64decode, b64encode
+except ImportError:
+    from base64 import b64decode, b64encode  # type: ignore[assignment]
+
 MARK = b'{"celeriac": [1, '
 """The prefix of every envelope that Celeriac writes."""
 
@@ -46,6 +50,7 @@ _TEMPLATES_MAX = 1000
 """Maximum number of cached envelope templates; a process normally needs few."""
 PRIORITY_MAX = 9
 _DIGEST_CHARS = 24
+_QUOTE = ord('"')
 _TAG = b'"delivery_tag": "'
 _MODE = b'"delivery_mode": 2, '
 _RESTORED = after(0, Cause.REDELIVERED)
@@ -144,7 +149,7 @@ def encode_envelope(message: Message, *, tag: str, reply_to: str = "") -> bytes:
             MARK,
             b"null" if eta is None else repr(float(eta)).encode("ascii"),
             b', 0, 0, 0], "body": "',
-            b2a_base64(message.body, newline=False),
+            b64encode(message.body),
             template.types,
             headers,
             b', "properties": {',
@@ -263,7 +268,7 @@ class _Properties(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
 
 
 class _StrictEnvelope(Struct, frozen=True, gc=False, rename="kebab"):
-    body: bytes
+    body: Raw
     content_encoding: _NotEmpty
     content_type: _NotEmpty
     headers: Raw
@@ -284,20 +289,24 @@ def decode_envelope(raw: bytes, queue: str) -> Envelope:
         strict = _decode_strict(raw)
         headers = bytes(strict.headers)
         names = decode_names(headers)
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        quoted = memoryview(strict.body)
+        if quoted[0] != _QUOTE:
+            return _decode_lenient(raw, queue)
+        body = b64decode(quoted[1:-1], None, True)
+    except (msgspec.DecodeError, ValueError, RecursionError):
         return _decode_lenient(raw, queue)
     mark, sent = strict.celeriac, strict.properties
     if (sent.celeriac_id or names.id or sent.correlation_id) != sent.correlation_id:
         return _decode_lenient(raw, queue)  # the caller set a custom correlation id
     info, number, task = sent.delivery_info, sent.priority, names.task
     if mark is None or task is None or sent.celeriac_id is not None or sent.celeriac_priority is not None:
-        return _envelope(_parts(strict, headers), raw, queue)
+        return _envelope(_parts(strict, headers, body), raw, queue)
     message = Message(
         names.id or sent.correlation_id,
         sent.celeriac_task or task,
         queue,
         headers,
-        strict.body,
+        body,
         strict.content_type,
         strict.content_encoding,
         number if 0 < number <= PRIORITY_MAX else None,
@@ -313,11 +322,11 @@ def _decode_lenient(raw: bytes, queue: str) -> Envelope:
     return _unreadable(raw, queue, parts) if isinstance(parts, str) else _envelope(parts, raw, queue)
 
 
-def _parts(strict: _StrictEnvelope, headers: bytes) -> EnvelopeFields:
+def _parts(strict: _StrictEnvelope, headers: bytes, body: bytes) -> EnvelopeFields:
     sent = strict.properties
     info = sent.delivery_info
     return EnvelopeFields(
-        strict.body,
+        body,
         strict.content_type,
         strict.content_encoding,
         headers,

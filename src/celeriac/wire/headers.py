@@ -48,6 +48,10 @@ class HeaderFields(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
     compression: str | UnsetType | None = UNSET
 
 
+class OpenHeaderFields(HeaderFields, frozen=True, gc=False, forbid_unknown_fields=False):
+    """The standard headers of a message that may have custom headers too."""
+
+
 STANDARD_HEADERS = frozenset(HeaderFields.__struct_fields__)
 NOT_CUSTOM_HEADERS = STANDARD_HEADERS | {"redelivered", "meth"}
 """Headers that are not custom headers. Brokers set `redelivered`; clients in other languages set `meth`."""

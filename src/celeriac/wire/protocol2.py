@@ -15,7 +15,9 @@ from celeriac.model.ports import Serializer
 from celeriac.wire import protocol1
 from celeriac.wire.headers import (
     NOT_CUSTOM_HEADERS,
+    STANDARD_HEADERS,
     HeaderFields,
+    OpenHeaderFields,
     aware,
     check_links,
     decode_mapping,
@@ -26,7 +28,7 @@ from celeriac.wire.headers import (
 )
 from celeriac.wire.saferepr import saferepr
 from celeriac.wire.serialization.compression import compress, decompress
-from celeriac.wire.serialization.json import TYPE_MARK, decode, encode_text
+from celeriac.wire.serialization.json import LONG_TEXT_CHARS, TYPE_MARK, decode, encode_text, escape_long
 from celeriac.wire.serialization.seal import SEAL, check_seal, seal_of
 from celeriac.wire.serialization.serializers import ACCEPT_DEFAULT, JSON, by_content_type, load_body, serializer_named
 from celeriac.wire.serialization.signing import SIGNED, SignedSerializer
@@ -45,6 +47,7 @@ _LISTS = (tuple, list)
 
 _encode_fields = msgspec.json.Encoder().encode
 _decode_fields = msgspec.json.Decoder(HeaderFields).decode
+_decode_open_fields = msgspec.json.Decoder(OpenHeaderFields).decode
 
 
 def encode_call(call: Call, serializer: Serializer | None = None, protocol: int = 2) -> Message:
@@ -66,10 +69,7 @@ def encode_call(call: Call, serializer: Serializer | None = None, protocol: int 
     args, kwargs = call.args, call.kwargs
     linked = call.callbacks is not None or call.errbacks is not None or call.chain is not None
     if serializer is JSON and not linked and call.chord is None and type(args) in _LISTS and type(kwargs) is dict:
-        try:
-            body = encode_text((args, kwargs)).encode("ascii")[:-1] + NO_LINKS
-        except EncodeError as exc:
-            raise name_body_path(exc) from exc.__cause__
+        body = json_body(args, kwargs, NO_LINKS)
     else:
         body = _encode_body(call, serializer)
     if call.compression:
@@ -90,6 +90,20 @@ def encode_call(call: Call, serializer: Serializer | None = None, protocol: int 
         call.exchange,
         call.routing_key,
     )
+
+
+def json_body(args: Sequence[Any], kwargs: Mapping[str, Any], links: bytes) -> bytes:
+    """Encode a JSON body from a tuple or list, a dict and its encoded end, such as `NO_LINKS`. May raise `EncodeError`."""
+    try:
+        for argument in (*args, *kwargs.values()):
+            if type(argument) is str and len(argument) >= LONG_TEXT_CHARS:
+                text = encode_text((args, kwargs), escape_long)
+                break
+        else:
+            text = encode_text((args, kwargs))
+        return text[:-1].encode("ascii") + links
+    except EncodeError as exc:
+        raise name_body_path(exc) from exc.__cause__
 
 
 def _header_fields(call: Call, compression: str | None) -> HeaderFields:
@@ -140,12 +154,15 @@ def links_of(call: Call) -> dict[str, Any]:
 
 def _encode_headers(call: Call, compression: str | None) -> bytes:
     """Encode all headers as JSON."""
-    if not call.headers and not call.stamps:
-        fields = _header_fields(call, compression)
+    if not call.stamps and STANDARD_HEADERS.isdisjoint(call.headers):
         try:
-            return _check_header_size(_encode_fields(fields))
+            data = _encode_fields(_header_fields(call, compression))
         except (ValueError, TypeError):
             pass  # lone surrogates, which JSON escapes can carry, or an invalid value, reported below
+        else:
+            if call.headers:
+                data = b"%b,%b" % (data[:-1], encode_mapping("headers", call.headers)[1:])
+            return _check_header_size(data)
     return _check_header_size(encode_mapping("headers", headers_of(call, compression)))
 
 
@@ -192,12 +209,7 @@ def decode_head(message: Message, accept: Collection[str] = ACCEPT_DEFAULT) -> H
     """
     if len(message.headers) > HEADERS_BYTES_MAX:
         raise DecodeError(f"its headers have {len(message.headers)} bytes; at most {HEADERS_BYTES_MAX} are read")
-    try:
-        fields = _decode_fields(message.headers)
-    except (msgspec.DecodeError, UnicodeDecodeError):
-        fields, _ = _read_headers_lenient(message.headers)
-    except RecursionError:
-        raise DecodeError("headers are nested too deeply") from None
+    fields = _standard_headers(message.headers)
     if fields.task is None:
         return protocol1.decode_head(message, accept)
     if fields.id is not None and not fields.id.isascii():
@@ -226,13 +238,20 @@ def decode_head(message: Message, accept: Collection[str] = ACCEPT_DEFAULT) -> H
 
 def decode_stamps(message: Message) -> Mapping[str, Any]:
     """Return a message's stamps, which are empty for protocol 1. May raise `DecodeError`."""
+    return _standard_headers(message.headers).stamps or {}
+
+
+def _standard_headers(data: bytes) -> HeaderFields:
+    """Decode the standard headers and skip the custom ones. May raise `DecodeError`."""
     try:
-        fields = _decode_fields(message.headers)
+        fields = _decode_open_fields(data)
+        if not (fields.stamps and TYPE_MARK in data):
+            return fields
     except (msgspec.DecodeError, UnicodeDecodeError):
-        fields, _ = _read_headers_lenient(message.headers)
+        pass
     except RecursionError:
         raise DecodeError("headers are nested too deeply") from None
-    return fields.stamps or {}
+    return parse_headers_lenient(decode_mapping("headers", data))
 
 
 def decode_request(message: Message, accept: Collection[str] = ACCEPT_DEFAULT) -> RequestFields:
@@ -240,10 +259,12 @@ def decode_request(message: Message, accept: Collection[str] = ACCEPT_DEFAULT) -
     custom: Mapping[str, Any] = {}
     try:
         fields = _decode_fields(message.headers)
-        if fields.stamps and TYPE_MARK in message.headers:
-            fields, custom = _read_headers_lenient(message.headers)
+        if fields.stamps:
+            fields = _standard_headers(message.headers)
     except (msgspec.DecodeError, UnicodeDecodeError):
-        fields, custom = _read_headers_lenient(message.headers)
+        headers = decode_mapping("headers", message.headers)
+        fields = _standard_headers(message.headers)
+        custom = {name: headers[name] for name in headers if name not in NOT_CUSTOM_HEADERS}
     except RecursionError:
         raise DecodeError("headers are nested too deeply") from None
     if fields.task is None:
@@ -317,13 +338,6 @@ def _request(
         properties=decode_mapping("properties", message.properties) if message.properties else {},
         lang=fields.lang or "",
     )
-
-
-def _read_headers_lenient(data: bytes) -> tuple[HeaderFields, Mapping[str, Any]]:
-    """Leniently decode headers into the standard fields and the custom headers."""
-    headers = decode_mapping("headers", data)
-    custom = {name: value for name, value in headers.items() if name not in NOT_CUSTOM_HEADERS}
-    return parse_headers_lenient(headers), custom
 
 
 def _hybrid(fields: HeaderFields, body: Mapping[str, Any]) -> HeaderFields:

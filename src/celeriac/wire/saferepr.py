@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from typing import Any
 
 CHARS_MAX = 1024
@@ -35,19 +34,12 @@ def saferepr(value: Any, chars_max: int = CHARS_MAX, depth_max: int = DEPTH_MAX)
                 break
         else:
             return repr(value)  # fast path for short, flat containers
-    pieces: list[str] = []
-    remaining = chars_max
-    for piece in _pieces(value, depth_max, chars_max):
-        if len(piece) > remaining:
-            pieces.append(piece[: max(remaining, 0)])
-            pieces.append("...")
-            break
-        remaining -= len(piece)
-        pieces.append(piece)
-    return "".join(pieces)
+    text = _shown(value, depth_max, chars_max, chars_max)
+    return text if len(text) <= chars_max else text[: max(chars_max, 0)] + "..."
 
 
 _BRACKETS: dict[Any, tuple[str, str]] = {
+    dict.__repr__: ("{", "}"),
     tuple.__repr__: ("(", ")"),
     list.__repr__: ("[", "]"),
     set.__repr__: ("{", "}"),
@@ -56,35 +48,33 @@ _BRACKETS: dict[Any, tuple[str, str]] = {
 """Brackets keyed by `__repr__` method, so that a subclass that overrides it uses its own."""
 
 
-def _pieces(value: Any, depth: int, chars_max: int) -> Iterator[str]:
-    """Yield the repr lazily, in fragments."""
+def _shown(value: Any, depth: int, room: int, chars_max: int) -> str:
+    """Return the repr of a value. It is exact only in its first `room` characters, after which items are left out."""
     shape: Any = type(value).__repr__
     brackets = _BRACKETS.get(shape)
-    if brackets is None and shape is not dict.__repr__:
-        yield _leaf(value, chars_max)
-        return
-    opening, closing = brackets or ("{", "}")
-    if not len(value):
-        yield _leaf(value, chars_max)
-        return
+    if brackets is None or not len(value):
+        return _leaf(value, chars_max)
+    opening, closing = brackets
     if depth <= 0:
-        yield f"{opening}...{closing}"
-        return
-    yield opening
-    separator = ""
+        return f"{opening}...{closing}"
+    depth -= 1
+    is_dict = shape is dict.__repr__
+    parts: list[str] = []
     try:
         for item in value:
-            yield separator
-            separator = ", "
-            yield from _pieces(item, depth - 1, chars_max)
-            if brackets is None:
-                yield ": "
-                yield from _pieces(value[item], depth - 1, chars_max)
+            is_short = type(item) is str and len(item) <= chars_max
+            text = repr(item) if is_short else _shown(item, depth, room, chars_max)
+            if is_dict:
+                text = f"{text}: {_shown(value[item], depth, room, chars_max)}"
+            parts.append(text)
+            room -= len(text) + 2
+            if room < -2:
+                break
     except (RuntimeError, KeyError):  # another thread modified the container
-        yield ", ..."
+        parts.append("...")
     if shape is tuple.__repr__ and len(value) == 1:
-        yield ","
-    yield closing
+        closing = ",)"
+    return f"{opening}{', '.join(parts)}{closing}"
 
 
 def _leaf(value: Any, chars_max: int) -> str:

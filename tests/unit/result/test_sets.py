@@ -158,3 +158,34 @@ def test_groups_in_groups_give_lists_in_lists(app, div, drain):
     drain(app)
     assert outer.get(timeout=5) == [1, [2, 3]]
     assert outer.completed_count() == 3
+
+
+def test_members_that_are_read_in_order_are_fetched_in_batches(app, div, drain):
+    members = ResultSet([div.delay(number, 1) for number in range(300)], app=app)
+    drain(app)
+    values, fetched = [], 0
+    for member in members:
+        fetched += member.known() is None
+        values.append(member.get(timeout=1))
+    assert values == list(range(300))
+    assert fetched < 15
+
+
+def test_a_batch_caches_neither_failures_nor_unfinished_members(app, div, drain):
+    members = ResultSet([div.delay(1, divisor) for divisor in (1, 1, 0, 1)], app=app)
+    drain(app)
+    members.add(div.delay(6, 2))
+    assert [members[0].get(), members[1].get()] == [1, 1]
+    assert members[2].known() is None
+    with pytest.raises(ZeroDivisionError):
+        members[2].get()
+    assert (members[3].get(), members[4].state) == (1, "PENDING")
+    drain(app)
+    assert members[4].get() == 3
+
+
+def test_reading_one_member_fetches_no_other(app, div, drain):
+    members = ResultSet([div.delay(number, 1) for number in range(5)], app=app)
+    drain(app)
+    assert members[2].get() == 2
+    assert [member.known() is None for member in members] == [True, True, False, True, True]

@@ -57,6 +57,9 @@ _ENCODERS: dict[type, Encoder] = {
     bytes: _encode_bytes,
 }
 
+_STANDARD_TYPES = frozenset({datetime, date, time, Decimal, bytes})
+"""Types that cannot be given a ``__json__`` method."""
+
 _DECODERS: dict[str, Decoder] = {
     "datetime": parse_iso,
     "date": lambda value: parse_iso(value).date(),
@@ -120,50 +123,68 @@ def _is_lazy_text(cls: type) -> bool:
     return any((one.__module__, one.__qualname__) == _LAZY_TEXT for one in cls.__mro__)
 
 
-def _default(value: Any) -> Any:
-    """Convert a value that JSON lacks to a typed mapping or plain data, or raise `TypeError`."""
-    reduce = getattr(type(value), "__json__", None)
+def _default(markers: list[str], value: Any) -> Any:
+    """Convert a value that JSON lacks to a typed mapping or plain data, or raise `TypeError`.
+
+    The marker of each typed mapping is appended to `markers`.
+    """
+    cls = type(value)
+    reduce = None if cls in _STANDARD_TYPES else getattr(cls, "__json__", None)  # a failed lookup is slow
     if reduce is not None:
         return reduce(value)
-    encode = _encoder_for(type(value))
+    encode = _ENCODERS.get(cls) or _encoder_for(cls)
     if encode is not None:
         marker, inner = encode(value)
-        return inner if marker is None else {_TYPE: marker, _VALUE: inner}
-    if _is_lazy_text(type(value)):
+        if marker is None:
+            return inner
+        markers.append(marker)
+        return {_TYPE: marker, _VALUE: inner}
+    if _is_lazy_text(cls):
         return str(value)
-    if is_model(type(value)):
+    if is_model(cls):
         return plain_model(value)
-    raise TypeError(f"object of type {type(value).__name__} is not JSON serializable")
+    raise TypeError(f"object of type {cls.__name__} is not JSON serializable")
 
 
-def _make_encoder() -> Callable[[Any], Iterable[str]]:
-    """Build the standard encoder once; `JSONEncoder.encode` rebuilds its C encoder for each value.
+_make_c_encoder = getattr(json_encoder, "c_make_encoder", None)
+_escape = json_encoder.encode_basestring_ascii
+_encode_fast = msgspec.json.Encoder().encode
+LONG_TEXT_CHARS = 16_384
 
-    Cycle detection is off because threads would share its state. A circular value raises `RecursionError`.
+
+def escape_long(text: str) -> str:
+    """Quote a string exactly as the standard encoder does. It is five times faster on long text, and slower on short."""
+    if len(text) >= LONG_TEXT_CHARS and type(text) is str and text.isascii() and "\x7f" not in text:
+        return _encode_fast(text).decode("ascii")
+    return _escape(text)
+
+
+def _encode_chunks(
+    value: Any, markers: list[str] | None = None, escape: Callable[[str], str] = _escape
+) -> Iterable[str]:
+    """Encode with the standard C encoder, without the setup that `JSONEncoder.encode` repeats for each value.
+
+    Cycle detection is off, because it slows down every container. A circular value raises `RecursionError`.
     """
-    make = getattr(json_encoder, "c_make_encoder", None)
-    escape = json_encoder.encode_basestring_ascii
-    if make is None:  # an interpreter without the C accelerator
-        plain = json.JSONEncoder(default=_default, check_circular=False)
-        return lambda value: [plain.encode(value)]
-    encode = make(None, _default, escape, None, ": ", ", ", False, False, True)  # the C signature
-    return partial(encode, _current_indent_level=0)
+    default = partial(_default, [] if markers is None else markers)
+    if _make_c_encoder is None:  # an interpreter without the C accelerator
+        return [json.JSONEncoder(default=default, check_circular=False).encode(value)]
+    chunks: Iterable[str] = _make_c_encoder(None, default, escape, None, ": ", ", ", False, False, True)(value, 0)
+    return chunks
 
 
-_encode_chunks = _make_encoder()
-
-
-def encode_text(value: Any) -> str:
+def encode_text(value: Any, escape: Callable[[str], str] = _escape) -> str:
     """Encode a value as ASCII JSON with Celery's separators.
 
     Raises:
         EncodeError: An element cannot be encoded. The message gives its path.
     """
+    markers: list[str] = []
     try:
-        text = "".join(_encode_chunks(value))
+        text = "".join(_encode_chunks(value, markers, escape))
     except Exception as exc:  # hooks are user code and may raise anything
         raise EncodeError(describe_encode_error(value, exc, _encode_chunks, "JSON")) from exc
-    if _TYPE_MARK_TEXT in text:
+    if text.count(_TYPE_MARK_TEXT) != len(markers):
         _refuse_lookalikes(value)
     return text
 
@@ -188,10 +209,10 @@ def _refuse_lookalikes(value: Any) -> None:
 
 def _hook(mapping: dict[str, Any]) -> Any:
     """Decode a typed mapping and return other mappings unchanged. Raise `ValueError` for an unknown type."""
-    if len(mapping) != _TYPED_KEYS or _TYPE not in mapping or _VALUE not in mapping:
+    if _TYPE not in mapping or len(mapping) != _TYPED_KEYS or _VALUE not in mapping:
         return mapping
     marker = mapping[_TYPE]
-    decode = _decoder_for(marker)
+    decode = (type(marker) is str and _DECODERS.get(marker)) or _decoder_for(marker)
     if decode is None:
         raise ValueError(f"unknown type {str(marker)[:60]!r}; register it with register_type")
     return decode(mapping[_VALUE])

@@ -279,9 +279,12 @@ class OutcomeBuilder(Struct, eq=False):
         verdict = ACK if state == states.SUCCESS else self._verdict(outcome)
         summary = None
         try:
+            if self.tells and state == states.SUCCESS:
+                summary = self._summarize(outcome)
             if state != states.SUCCESS or log_tasks.logger.isEnabledFor(logging.INFO):
-                log_tasks.task_ended(self.run.task, self.fields, outcome, resent=bool(self.follow_ups))
-            if self.tells:
+                shown = None if summary is None else summary.text
+                log_tasks.task_ended(self.run.task, self.fields, outcome, bool(self.follow_ups), shown)
+            if self.tells and summary is None:
                 summary = self._summarize(outcome)
         except self.run.propagates:
             raise

@@ -48,6 +48,17 @@ class ColorFormatter(logging.Formatter):
     def __init__(self, fmt: str | None = None, use_color: bool = True, datefmt: str | None = None) -> None:
         super().__init__(fmt, datefmt)
         self.use_color = use_color
+        self._second: tuple[object, str] = (None, "")
+        """What the most recent date and time depend on, and their text."""
+
+    def formatTime(self, record: logging.LogRecord, datefmt: str | None = None) -> str:  # noqa: N802 - logging's name
+        """Format the record's time as the base class does, but build the date and time only once per second."""
+        if datefmt or not self.default_msec_format:
+            return super().formatTime(record, datefmt)
+        key, second = (int(record.created), self.converter), self._second
+        if second[0] != key:
+            second = self._second = (key, super().formatTime(record, self.default_time_format))
+        return self.default_msec_format % (second[1], record.msecs)
 
     def format(self, record: logging.LogRecord) -> str:
         """Format a record, in colour if enabled."""

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Mapping
-from contextlib import suppress
 from typing import Any
 
 from celeriac.model import states
@@ -104,12 +103,17 @@ def outcome_dropped(head: Head, reason: str) -> None:
     _write(logging.WARNING, "task.outcome_dropped", LOG_DROPPED, data)
 
 
-def task_ended(task: Runnable, fields: RequestFields, outcome: Outcome, resent: bool = True) -> None:
-    """Log the outcome of a run. `resent` is False if `Retry` was raised but no retry message was sent."""
+def task_ended(
+    task: Runnable, fields: RequestFields, outcome: Outcome, resent: bool = True, shown: str | None = None
+) -> None:
+    """Log the outcome of a run.
+
+    `resent` is False if `Retry` was raised but no retry message was sent. `shown` is the result's repr, if it is known.
+    """
     state = outcome.state
     if state == states.SUCCESS:
         if logger.isEnabledFor(logging.INFO):
-            value = saferepr(outcome.value, task.resultrepr_maxsize)
+            value = shown or saferepr(outcome.value, task.resultrepr_maxsize)
             data = _data(fields, runtime=outcome.runtime_s, return_value=value)
             _write(logging.INFO, "task.succeeded", LOG_SUCCESS, data)
     elif state == states.FAILURE:
@@ -216,6 +220,12 @@ def _data(fields: RequestFields, **more: Any) -> dict[str, Any]:
 def _write(level: int, action: str, text: str, data: Mapping[str, Any], error: BaseException | None = None) -> None:
     if not logger.isEnabledFor(level):  # fast path: called several times per task
         return
-    with suppress(Exception, SystemExit):  # handlers are user code, and their errors must not affect the task
+    try:
         shown = {**data, "id": on_one_line(data["id"]), "name": on_one_line(data["name"])}
-        logger.log(level, text, shown, exc_info=error, extra={"action": action, "data": data})
+        # `Logger.log` would search the stack for its caller, which is always this function.
+        exc_info = None if error is None else (type(error), error, error.__traceback__)
+        record = logger.makeRecord(logger.name, level, __file__, 0, text, (shown,), exc_info, "_write")
+        record.action, record.data = action, data
+        logger.handle(record)
+    except (Exception, SystemExit):  # noqa: BLE001 - handlers are user code, and their errors must not affect the task
+        return

@@ -6,6 +6,7 @@ Settlements that cannot be committed are kept and retried. Stale ones are droppe
 from __future__ import annotations
 
 import selectors
+import sys
 import time
 from collections.abc import Sequence
 from contextlib import suppress
@@ -72,6 +73,8 @@ _LAST_COMMIT_S = 4.0  # less than the main process waits beyond the grace period
 _LAST_COMMIT_PAUSE_S = 0.05
 _REJECTED_RETRY_S = 1.0
 """Seconds between retries of settlements that the store rejects while accepting others."""
+_TAKE_BYTES = 1 << 20
+"""The intended size of the bodies in one take. Larger takes block the server and the node, and overflow CPU caches."""
 _POLL_S = 0.05
 """Seconds between polls for messages whose producers could not send a wakeup."""
 _NO_WAKEUP = (
@@ -256,6 +259,8 @@ class BrokerConsumer:
         self.unsecured: list[Receipt] = []
         """Receipts of jobs that wait in their slots for `secured`."""
         self._want = 0
+        self._take_max = sys.maxsize
+        """The number of messages that fit in `_TAKE_BYTES`, judging by the last take."""
         self._drained = False
         """True if the last take returned less than requested, so that only a wakeup or a change justifies another."""
         self._poll_at = self._delivered_at = 0.0
@@ -360,7 +365,7 @@ class BrokerConsumer:
             return []
         if now >= self._rejected_retry_at:
             self._pending, self._rejected, self._rejected_retry_at = [*self._rejected, *self._pending], (), inf
-        pending, limit = self._pending, self._want if self._queues else 0
+        pending, limit = self._pending, min(self._want, self._take_max) if self._queues else 0
         deliveries: Sequence[Delivery] = ()
         stale: tuple[Receipt, ...] = ()
         commit: Commit | None = None
@@ -408,6 +413,7 @@ class BrokerConsumer:
         if deliveries:
             self._want, self._drained = 0, self._drained and len(deliveries) < limit
             self._delivered_at = now
+            self._take_max = 1 + _TAKE_BYTES * len(deliveries) // sum([len(one.message.body) for one in deliveries], 1)
             news.append(Arrived(tuple(deliveries)))
         due_at = inf if not self._want or not self._queues else self._poll_at if self._drained else 0.0
         self.due_at = min(due_at, self._rejected_retry_at)

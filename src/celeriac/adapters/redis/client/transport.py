@@ -32,7 +32,9 @@ class _Nothing(Enum):
 NOTHING: Final = _Nothing.NOTHING
 """Sentinel value for "no reply yet", needed because None is a valid reply."""
 
-_CHUNK_BYTES = 1 << 16
+_CHUNK_BYTES = 1 << 18
+_LARGE_BYTES = 1 << 14
+"""hiredis copies an argument several times while it packs a command, which is slow from about this size."""
 # Detects a silently vanished peer after about 25 seconds, even on a connection that only reads.
 _KEEPALIVE = (("TCP_KEEPIDLE", 10), ("TCP_KEEPINTVL", 5), ("TCP_KEEPCNT", 3))
 _ENDED = (EOFError, ConnectionError)
@@ -54,8 +56,16 @@ def pack(commands: Sequence[Command]) -> bytes:
         StoreRejected: A string cannot be encoded, for example because it contains a lone surrogate.
     """
     one = resp.pack_command
+    parts: list[bytes] = []
     try:
-        return b"".join([one(tuple(command)) for command in commands])  # type: ignore[arg-type]
+        for command in commands:
+            last = command[-1]
+            if type(last) is bytes and len(last) > _LARGE_BYTES:
+                head = one((*command[:-1], b"")).removesuffix(b"0\r\n\r\n")  # type: ignore[arg-type]
+                parts += (head, b"%d\r\n" % len(last), last, b"\r\n")
+            else:
+                parts.append(one(tuple(command)))  # type: ignore[arg-type]
+        return b"".join(parts)
     except UnicodeEncodeError as exc:
         raise StoreRejected(f"a string for the Redis server cannot be encoded: {exc}") from None
 
