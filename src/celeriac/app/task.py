@@ -188,7 +188,7 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
             raise TypeError(f"args of {self.name} must be a list or tuple, not {args!r}")
         if kwargs is None:
             kwargs = {}
-        elif not isinstance(kwargs, Mapping):
+        elif not isinstance(kwargs, (dict, Mapping)):  # `dict` first, because the other check is slow
             raise TypeError(f"kwargs of {self.name} must be a mapping, not {kwargs!r}")
         if self._checks_arguments:
             self._check_arguments(args, kwargs)

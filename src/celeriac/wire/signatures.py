@@ -64,7 +64,14 @@ def _mapping_of(node: Node) -> dict[str, Any]:
         if node.errlinks:
             options["link_error"] = [_mapping_of(link) for link in node.errlinks]
         kind = _KINDS.get(node.task) if "it" in node.kwargs else None
-        return _mapping(node.task, list(node.args), dict(node.kwargs), options, kind, node.immutable)
+        return {
+            "task": node.task,
+            "args": list(node.args),
+            "kwargs": dict(node.kwargs),
+            "options": options,
+            "subtask_type": kind,
+            "immutable": node.immutable,
+        }
     if isinstance(node, Chord):
         parts: dict[str, Any] = {"kwargs": {}, "header": _mapping_of(node.header), "body": _mapping_of(node.body)}
         if isinstance(node.body, Chain):
@@ -203,9 +210,8 @@ def _part(signature: Mapping[str, Any], name: str, kind: Any) -> Any:
     value: Any = signature.get(name)
     if value is None:
         return () if kind is Sequence else {}
-    if type(value) is list and kind is Sequence:  # avoids the slower ABC check
-        return value
-    if not isinstance(value, kind) or isinstance(value, (str, bytes)):
+    is_plain = type(value) is (list if kind is Sequence else dict)  # avoids the slower ABC check
+    if not is_plain and (not isinstance(value, kind) or isinstance(value, (str, bytes))):
         raise DecodeError(f"{name!r} of a signature is a {type(value).__name__}")
     if kind is Mapping:
         for key in value:

@@ -175,7 +175,8 @@ def starts(
         is_long = binder is not None and rest and len(rest) >= binder.steps_min
         yield SendCall(node, binder.bind(rest, node) if is_long and binder is not None and rest else rest)
     elif isinstance(node, Chain):
-        steps = chain_of((node,)).steps
+        is_plain = not node.options and not node.immutable and all(type(step) is Leaf for step in node.steps)
+        steps = node.steps if is_plain else chain_of((node,)).steps
         if steps:
             later = (*(rest or ()), *reversed(steps[1:]))
             yield from starts(steps[0], rest=later if later or rest is not None else None, binder=binder)

@@ -413,11 +413,16 @@ class BrokerConsumer:
         if deliveries:
             self._want, self._drained = 0, self._drained and len(deliveries) < limit
             self._delivered_at = now
-            self._take_max = 1 + _TAKE_BYTES * len(deliveries) // sum([len(one.message.body) for one in deliveries], 1)
+            self._size_next_take(deliveries)
             news.append(Arrived(tuple(deliveries)))
         due_at = inf if not self._want or not self._queues else self._poll_at if self._drained else 0.0
         self.due_at = min(due_at, self._rejected_retry_at)
         return news
+
+    def _size_next_take(self, deliveries: Sequence[Delivery]) -> None:
+        if not self._committer.pushes:  # pushed messages have already been transferred
+            body_bytes = sum([len(one.message.body) for one in deliveries], 1)
+            self._take_max = 1 + _TAKE_BYTES * len(deliveries) // body_bytes
 
     def _confirmed(self, commit: Commit | None, stale: tuple[Receipt, ...]) -> Committed:
         """Return which acknowledgements of at-most-once tasks are committed, so that these may start."""

@@ -111,6 +111,16 @@ def test_what_is_refused_is_kept_and_tried_again_and_all_else_is_committed_and_t
     assert (depth.claimed, depth.dead) == (0, isinstance(verdict, Bury))
 
 
+def test_large_messages_are_taken_a_few_at_a_time_until_small_ones_follow(broker, link):
+    sizes = [600_000] * 7 + [10] * 6
+    broker.publish([Message(str(number), "t", "q", b"{}", bytes(size)) for number, size in enumerate(sizes)])
+    counts = []
+    for _ in range(5):
+        link.want(3)
+        counts += [len(news.deliveries) for news in link.step()]
+    assert counts == [3, 2, 2, 2, 3]
+
+
 def test_what_was_committed_before_the_broker_went_away_is_told_and_not_taken_for_lost(broker, link, held):
     broker.refuses = {held[0]}
     broker.away_after = 1

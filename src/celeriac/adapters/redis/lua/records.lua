@@ -7,6 +7,9 @@ local function success_at(key)
   if type(head) ~= 'string' or head == '' then
     return 0 -- the key is missing or has another type, which the new record replaces
   end
+  if string.sub(head, 1, 12) == '{"status": "' then -- the usual form, which needs no pattern
+    return string.sub(head, 13, 20) == 'SUCCESS"' and 1 or 0
+  end
   -- How a record starts whose first field is its state: JSON, pickle (protocols 4 and 5), msgpack, and our own prefix.
   -- Each pattern captures what follows; beside it is what follows in a SUCCESS.
   local forms = {
