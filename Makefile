@@ -150,6 +150,10 @@ proof: servers peers ## random faults, clusters, soaks, promptness and other int
 bench: $(STAMP) ## figures, side by side with Celery on Redis in the same run (QUICK=1 for a short look)
 	$(PY) bench/run.py $(if $(QUICK),--quick)
 
+.PHONY: bench-ordinary
+bench-ordinary: $(STAMP) ## ordinary workloads beside other task queues; rewrites the tables of docs/guides/performance.md
+	$(PY) -m bench.ordinary --store redis --store sqlite --store rabbitmq --publish
+
 .PHONY: clean
 clean: ## remove what was built and cached, the environments too
 	rm -rf $(VENV) .venvs build dist out .mypy_cache .ruff_cache .pytest_cache .hypothesis

@@ -9,6 +9,7 @@ import statistics
 import subprocess
 import sys
 import tempfile
+import time
 from collections import defaultdict
 from contextlib import ExitStack
 from pathlib import Path
@@ -54,7 +55,7 @@ def take(options: argparse.Namespace, trees: dict[str, Path], store: str, folder
         for system in systems.values():
             system.warm_up()
         for number in range(options.rounds):
-            print(f"{store}: round {number + 1} of {options.rounds}", file=sys.stderr)
+            print(f"{time.strftime('%X')} {store}: round {number + 1} of {options.rounds}", file=sys.stderr)
             for workload, full in COUNTS.items():
                 for name, system in systems.items():
                     if workload in system.calls and workload in (options.only or COUNTS):
@@ -85,7 +86,7 @@ def main() -> None:
             medians = take(options, trees, store, folder)
             sections[store] = report.table(medians, options.baseline)
             if options.publish and store == "redis":
-                report.PAGE.with_suffix(".svg").write_text(report.chart(medians))
+                report.CHART.write_text(report.chart(medians))
         if not options.only or "demo" in options.only:
             rounds = [[demo_ratio(source) for source in trees.values()] for _ in range(min(3, options.rounds))]
             ratios = zip(trees, map(statistics.median, zip(*rounds, strict=True)), strict=True)

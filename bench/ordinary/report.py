@@ -9,6 +9,7 @@ from bench.ordinary.measure import Cost
 from bench.redis_server import ROOT
 
 PAGE = ROOT / "docs/guides/performance.md"
+CHART = ROOT / "docs/images/performance.svg"
 OURS = "Celeriac"
 ROWS = {
     "order send": "Send an order",

@@ -58,13 +58,13 @@ def pack(commands: Sequence[Command]) -> bytes:
     one = resp.pack_command
     parts: list[bytes] = []
     try:
-        for command in commands:
+        for command in map(tuple, commands):
             last = command[-1]
             if type(last) is bytes and len(last) > _LARGE_BYTES:
                 head = one((*command[:-1], b"")).removesuffix(b"0\r\n\r\n")  # type: ignore[arg-type]
                 parts += (head, b"%d\r\n" % len(last), last, b"\r\n")
             else:
-                parts.append(one(tuple(command)))  # type: ignore[arg-type]
+                parts.append(one(command))  # type: ignore[arg-type]
         return b"".join(parts)
     except UnicodeEncodeError as exc:
         raise StoreRejected(f"a string for the Redis server cannot be encoded: {exc}") from None
