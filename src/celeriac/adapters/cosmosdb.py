@@ -15,7 +15,7 @@ from celeriac.adapters.base.key_value import AtomicKeyValueBackend, Stored
 from celeriac.adapters.base.stored_fields import error_of_status, expiry_fields, stored_of, to_json
 from celeriac.model.errors import CeleriacError
 from celeriac.model.facts import BackendFacts
-from celeriac.model.urls import parse_url
+from celeriac.model.urls import netloc, parse_url
 
 _VALUE_BYTES_MAX = 960 * 1024
 """A document has at most 2 MB, and the escapes of JSON can double the size of a value."""
@@ -41,7 +41,7 @@ class CosmosBackend(AtomicKeyValueBackend):
         if not (parsed.host and parsed.password):
             raise StoreMisconfigured("result_backend: write cosmosdbsql://:KEY@host:443")
         self._key, port = parsed.password, parsed.port or 443
-        self._endpoint = f"{'https' if port == 443 else 'http'}://{parsed.host}:{port}"
+        self._endpoint = f"{'https' if port == 443 else 'http'}://{netloc(parsed.host, port)}"
         self._database = options.get("cosmosdbsql_database_name", "celerydb")
         self._name = options.get("cosmosdbsql_collection_name", "celerycol")
         self._client: Any = None

@@ -14,7 +14,7 @@ from celeriac.adapters.base.key_value import AtomicKeyValueBackend, Stored
 from celeriac.adapters.base.stored_fields import EXPIRY
 from celeriac.model.errors import CeleriacError
 from celeriac.model.facts import BackendFacts
-from celeriac.model.urls import parse_url
+from celeriac.model.urls import netloc, parse_url
 
 _VALUE_BYTES_MAX = 390 * 1024
 """An item, with its key and its other attributes, has at most 400 KB."""
@@ -35,7 +35,7 @@ class DynamoBackend(AtomicKeyValueBackend):
         self._endpoint = options.get("dynamodb_endpoint_url")
         if parsed.host == "localhost" or parsed.port:
             self._region = "us-east-1"
-            self._endpoint = self._endpoint or f"http://{parsed.host}:{parsed.port or 8000}"
+            self._endpoint = self._endpoint or f"http://{netloc(parsed.host or 'localhost', parsed.port or 8000)}"
         try:
             self._read, self._written = (int(parsed.query.get(name, 1)) for name in ("read", "write"))
             self._ttl_s = int(parsed.query["ttl_seconds"]) if "ttl_seconds" in parsed.query else None

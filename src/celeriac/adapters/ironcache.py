@@ -12,7 +12,7 @@ from celeriac.adapters.base.errors import StoreMisconfigured
 from celeriac.adapters.base.http import HttpClient
 from celeriac.adapters.base.key_value import KeyValueBackend, Stored
 from celeriac.model.facts import BackendFacts
-from celeriac.model.urls import parse_url
+from celeriac.model.urls import netloc, parse_url
 
 _TTL_S_MAX = 30 * 86400
 _VALUE_BYTES_MAX = 480 * 1024
@@ -33,7 +33,7 @@ class IronCacheBackend(KeyValueBackend):
         if not (project and self._token):
             raise StoreMisconfigured("result_backend: write ironcache://PROJECT:TOKEN@")
         scheme = "https" if options.get("is_secure", True) else "http"
-        address = (parsed.host or "cache-aws-us-east-1.iron.io") + (f":{parsed.port}" if parsed.port else "")
+        address = netloc(parsed.host or "cache-aws-us-east-1.iron.io", parsed.port)
         cache = quote(parsed.path or "Celery", safe="")
         self._base = f"{scheme}://{address}/1/projects/{quote(project, safe='')}/caches/{cache}/items/"
         self._client: Any = None

@@ -15,7 +15,7 @@ from celeriac.adapters.base.options import parse_seconds_option
 from celeriac.adapters.base.queues import QueueItem, Received, Traits
 from celeriac.adapters.base.simple_broker import SimpleBroker
 from celeriac.model.message import Depth
-from celeriac.model.urls import parse_url
+from celeriac.model.urls import netloc, parse_url
 
 _BATCH = 100
 _TRAITS = Traits(
@@ -43,7 +43,7 @@ class IronMqBroker(SimpleBroker):
         if not (project and self._token):
             raise StoreMisconfigured("broker_url: write ironmq://PROJECT:TOKEN@")
         scheme = "https" if options.get("is_secure", True) else "http"
-        address = (parsed.host or "mq-aws-us-east-1-1.iron.io") + (f":{parsed.port}" if parsed.port else "")
+        address = netloc(parsed.host or "mq-aws-us-east-1-1.iron.io", parsed.port)
         self._base_url = f"{scheme}://{address}/3/projects/{quote(project, safe='')}/"
         self._lease_s_min = parse_seconds_option(options, ("iron_mq_timeout",), 30.0)
         self._client: Any = None

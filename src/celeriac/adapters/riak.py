@@ -11,7 +11,7 @@ from celeriac.adapters.base.http import HttpClient
 from celeriac.adapters.base.key_value import KeyValueBackend, Stored
 from celeriac.adapters.base.stored_fields import EXPIRY, expiry_fields
 from celeriac.model.facts import BackendFacts
-from celeriac.model.urls import parse_url
+from celeriac.model.urls import netloc, parse_url
 
 
 def _path(key: str) -> str:
@@ -24,7 +24,7 @@ class RiakBackend(KeyValueBackend):
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
         super().__init__(url, options)
         parsed = parse_url(url)
-        address = f"{parsed.host or 'localhost'}:{parsed.port or 8098}"
+        address = netloc(parsed.host or "localhost", parsed.port or 8098)
         self._base = f"http://{address}/buckets/{quote(parsed.path or 'celery', safe='')}/"
         self._client: Any = None
         self.facts = BackendFacts(

@@ -19,14 +19,14 @@ from typing import Any
 from botocore import exceptions  # pyright: ignore[reportMissingImports]
 from botocore.config import Config  # pyright: ignore[reportMissingImports]
 
-from celeriac.adapters.base.aws import error_code, make_session
+from celeriac.adapters.base.aws import classify, error_code, make_session
 from celeriac.adapters.base.dead_letters import DEAD_QUEUE, PARKED_QUEUE
-from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected, StoreUnavailable
+from celeriac.adapters.base.errors import StoreRejected, StoreUnavailable
 from celeriac.adapters.base.queues import QueueItem, Received, Traits
 from celeriac.adapters.base.simple_broker import SimpleBroker
 from celeriac.model.errors import CeleriacError
 from celeriac.model.message import Depth
-from celeriac.model.urls import parse_url
+from celeriac.model.urls import netloc, parse_url
 
 _BYTES_MAX = 1024 * 1024
 """The limit of one message, and of all messages in a batch."""
@@ -36,10 +36,6 @@ _RETENTION_S = 14 * 86400
 _TRAITS = Traits(
     "sqs", "replicas", delay_max_s=900.0, message_bytes_max=_BYTES_MAX, long_polls=True, poll_s=1.0, prefetch_scale=10.0
 )
-_MISCONFIGURED = re.compile(
-    r"AccessDenied|InvalidClientTokenId|SignatureDoesNotMatch|UnrecognizedClient|InvalidSecurity"
-)
-_REJECTED = re.compile(r"InvalidParameterValue|InvalidMessageContents|BatchRequestTooLong|MissingParameter")
 _NO_QUEUE = re.compile(r"NonExistentQueue|QueueDoesNotExist")
 _NOT_ALLOWED = re.compile("[\x00-\x08\x0b\x0c\x0e-\x1f\ufffe\uffff]")
 _COUNTS = ("ApproximateNumberOfMessages", "ApproximateNumberOfMessagesDelayed", "ApproximateNumberOfMessagesNotVisible")
@@ -58,7 +54,7 @@ class SqsBroker(SimpleBroker):
         if parsed.host:
             port, is_secure = parsed.port or options.get("port"), options.get("is_secure")
             scheme = "https" if is_secure or (is_secure is None and port in {None, 443}) else "http"
-            self._endpoint = f"{scheme}://{parsed.host}{f':{port}' if port else ''}"
+            self._endpoint = f"{scheme}://{netloc(parsed.host, port)}"
         self._region = options.get("region") or make_session().region_name or "us-east-1"
         self._prefix = str(options.get("queue_name_prefix") or "")
         self._predefined: Mapping[str, Mapping[str, Any]] = options.get("predefined_queues") or {}
@@ -77,13 +73,9 @@ class SqsBroker(SimpleBroker):
             client.close()
 
     def _translate(self, exc: Exception) -> type[CeleriacError]:
-        if isinstance(exc, (exceptions.NoCredentialsError, exceptions.PartialCredentialsError)):
-            return StoreMisconfigured
         if _NO_QUEUE.search(error_code(exc)):
             self._urls.clear()  # it was deleted, so the retry creates it
-        if _MISCONFIGURED.search(error_code(exc)):
-            return StoreMisconfigured
-        return StoreRejected if _REJECTED.search(error_code(exc)) else StoreUnavailable
+        return classify(exc)
 
     def notices(self) -> Sequence[str]:
         """Return the notices to log when a worker starts."""

@@ -26,7 +26,7 @@ from celeriac.adapters.base.simple_broker import SimpleBroker
 from celeriac.adapters.base.tls import parse_tls_options
 from celeriac.model.errors import CeleriacError
 from celeriac.model.message import Depth
-from celeriac.model.urls import parse_urls
+from celeriac.model.urls import netloc, parse_urls
 
 _TRAITS = Traits(
     "zookeeper",
@@ -77,7 +77,7 @@ class ZooKeeperBroker(SimpleBroker):
 
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
         urls = parse_urls(url)
-        self._hosts = ",".join(sorted({f"{_bracketed(each.host or 'localhost')}:{each.port or 2181}" for each in urls}))
+        self._hosts = ",".join(sorted({netloc(each.host or "localhost", each.port or 2181) for each in urls}))
         self._root = f"/{urls[0].path.strip('/')}".rstrip("/")
         self._user, self._password = urls[0].user, urls[0].password or ""
         self._client: Any = None
@@ -262,7 +262,3 @@ class ZooKeeperBroker(SimpleBroker):
         # The top node is shared with other programs, so there only the queues that Celeriac has used are listed.
         names = self._children(self._root or f"/{_HIDDEN}")
         return [unquote(name) for name in names if name != _HIDDEN]
-
-
-def _bracketed(host: str) -> str:
-    return f"[{host}]" if ":" in host else host

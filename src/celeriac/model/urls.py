@@ -85,6 +85,11 @@ def parse_urls(text: str) -> list[Url]:
     return urls
 
 
+def netloc(host: str, port: int | str | None) -> str:
+    """Return ``host:port`` for use in a URL, or only the host if there is no port. An IPv6 address gets brackets."""
+    return (f"[{host}]" if ":" in host else host) + ("" if port in {None, ""} else f":{port}")
+
+
 def mask_url(text: str) -> str:
     """Return `text` with its passwords replaced by asterisks. Accepts any text and never raises.
 

@@ -13,8 +13,14 @@ from botocore.config import Config  # pyright: ignore[reportMissingImports]
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected, StoreUnavailable
 from celeriac.model.errors import CeleriacError
 
-_MISCONFIGURED = re.compile(r"AccessDenied|InvalidAccessKeyId|Signature|UnrecognizedClient|NoSuchBucket|NotImplemented")
-_REJECTED = re.compile(r"ValidationException|EntityTooLarge|KeyTooLong")
+_MISCONFIGURED = re.compile(
+    r"AccessDenied|InvalidAccessKeyId|InvalidClientTokenId|InvalidSecurity|Signature|UnrecognizedClient"
+    r"|NoSuchBucket|NotImplemented"
+)
+_REJECTED = re.compile(
+    r"ValidationException|EntityTooLarge|KeyTooLong"
+    r"|InvalidParameterValue|InvalidMessageContents|BatchRequestTooLong|MissingParameter"
+)
 _LOADER = loaders.create_loader()
 """Caches the descriptions of the services. Parsing them takes most of the time of creating a client."""
 

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from celeriac.adapters.base.tls import TlsOptions, parse_tls_options
-from celeriac.model.urls import Url
+from celeriac.model.urls import Url, netloc
 
 
 class HttpEndpoint(NamedTuple):
@@ -31,8 +31,7 @@ class HttpEndpoint(NamedTuple):
     @property
     def origin(self) -> str:
         """The URL of the server, without credentials and without a final slash."""
-        host = f"[{self.host}]" if ":" in self.host else self.host
-        return f"{self.scheme}://{host}:{self.port}"
+        return f"{self.scheme}://{netloc(self.host, self.port)}"
 
 
 def basic_authorization(url: Url) -> dict[str, str]:

@@ -18,7 +18,7 @@ import msgspec
 from celeriac.adapters.base.errors import StoreMisconfigured
 from celeriac.model.message import Receipt
 from celeriac.model.ports import Backend, Broker, BrokerAdmin, Joins, KvAtomic, Running, Swept
-from celeriac.model.urls import mask_url, parse_url
+from celeriac.model.urls import mask_url, netloc, parse_url
 
 VERSION = 1
 """Changes whenever a call changes. Client and server must have the same."""
@@ -39,7 +39,7 @@ class Address(NamedTuple):
     @property
     def location(self) -> str:
         """``host:port``, with an IPv6 address in brackets."""
-        return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
+        return netloc(self.host, self.port)
 
     def __repr__(self) -> str:
         return f"<Address {self.location}/{self.store}>"
