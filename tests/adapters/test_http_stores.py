@@ -3,14 +3,17 @@
 import logging
 import ssl
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
 
 from celeriac.adapters.base.errors import StoreUnavailable
+from celeriac.adapters.base.http import HttpClient
 from celeriac.adapters.registry import open_backend_class
 from servers.tls import Authority
+from waiting import eventually
 
 DRIVERS = {"consul": "httpx", "couchdb": "httpx", "elasticsearch": "elastic_transport"}
 
@@ -49,3 +52,32 @@ def test_https_verifies_the_server_and_requests_are_not_logged(scheme, server, c
         store.open()
     assert server.authorization == ("secret" if scheme == "consul" else "Basic dXNlcjpzZWNyZXQ=")
     assert not caplog.records
+
+
+def test_a_request_that_overlaps_with_close_leaves_no_connection_open():
+    arrived, closed, ended = threading.Event(), threading.Event(), threading.Event()
+
+    class Slow(BaseHTTPRequestHandler):
+        protocol_version = "HTTP/1.1"
+
+        def do_GET(self):
+            arrived.set()
+            closed.wait()
+            self.send_response_only(204)
+            self.end_headers()
+
+        def finish(self):
+            super().finish()
+            ended.set()
+
+    with ThreadingHTTPServer(("127.0.0.1", 0), Slow) as made, ThreadPoolExecutor() as pool:
+        pool.submit(made.handle_request)
+        client = HttpClient(f"http://127.0.0.1:{made.server_port}/", {}, 60)
+        answer = pool.submit(client.request, "GET", "")
+        try:
+            eventually(arrived.is_set)
+            client.close()
+        finally:
+            closed.set()
+        assert answer.result().status_code == 204
+        eventually(ended.is_set)

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import ssl
-from collections.abc import Collection, Mapping
+import threading
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import closing, contextmanager
 from typing import Any
 from urllib.parse import urlsplit
 from urllib.request import getproxies, proxy_bypass
@@ -39,10 +41,25 @@ class HttpClient:
         context = (tls or TlsOptions()).context() if url.scheme == "https" else ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         proxy = None if proxy_bypass(url.netloc) else getproxies().get(url.scheme)
         self._transport = httpx.HTTPTransport(verify=context, proxy=proxy)
+        self._lock, self._users, self._is_closed = threading.Lock(), 0, False
 
     def close(self) -> None:
-        """Close the connections."""
-        self._transport.close()
+        """Close the connections, at once or else when the requests of other threads have ended."""
+        with self._in_use():
+            self._is_closed = True
+
+    @contextmanager
+    def _in_use(self) -> Iterator[None]:
+        # Closing the transport during a request would leak the socket that this request is opening.
+        with self._lock:
+            self._users += 1
+        try:
+            yield
+        finally:
+            with self._lock:
+                self._users -= 1
+                if self._is_closed and not self._users:
+                    self._transport.close()
 
     def request(self, method: str, path: str, allow: Collection[int] = (), **arguments: Any) -> Any:
         """Send a request and return the `httpx.Response`.
@@ -59,13 +76,9 @@ class HttpClient:
         """
         headers = {**self._headers, **arguments.pop("headers", {})}
         extensions = {"timeout": self._timeouts}
-        answer = self._transport.handle_request(
-            httpx.Request(method, self._base + path, headers=headers, extensions=extensions, **arguments)
-        )
-        try:
+        request = httpx.Request(method, self._base + path, headers=headers, extensions=extensions, **arguments)
+        with self._in_use(), closing(self._transport.handle_request(request)) as answer:
             answer.read()
-        finally:
-            answer.close()
         if not answer.is_success and answer.status_code not in allow:
             reason = f"status {answer.status_code}: {answer.text[:300].strip()}"
             raise error_of_status(answer.status_code)(f"{method} {self._base}{path}: {reason}")
