@@ -18,7 +18,7 @@ from celeriac.model.sorted_store import SortedStore
 SCANNED_RUNS_MAX = 50_000
 SCANNED_SEGMENTS_MAX = 5_000
 """One search reads at most this many runs and segments. It then returns a short page, from which it can go on."""
-_KEYS_PER_SCAN = 256
+_KEYS_PER_SCAN = 64
 _SEGMENTS_PER_READ_MAX = 64
 _SEGMENTS_PER_ID_MAX = 1000
 _ACTIVITY_ROWS_MAX = 50_000

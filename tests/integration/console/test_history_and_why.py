@@ -35,7 +35,7 @@ def reason_of(app: Celeriac, task_id: str, kind: str) -> Reason:
 
 def test_each_way_in_which_a_run_ends_is_recorded(shop):
     added, failed = shop.send_task("add", (2,), {"y": 3}), shop.send_task("fail", ("no stock",))
-    quiet, flaky, died = (shop.send_task(name) for name in ("quiet", "flaky", "die"))
+    quiet, flaky = shop.send_task("quiet"), shop.send_task("flaky")
     expired = shop.send_task("add", (1, 1), expires=-1)
 
     (run,) = runs_of(shop, added.id)
@@ -48,6 +48,7 @@ def test_each_way_in_which_a_run_ends_is_recorded(shop):
     assert runs_of(shop, quiet.id)[0].outcome == "'not stored'"
     assert [(run.state, run.retries) for run in runs_of(shop, flaky.id, 2)] == [("RETRY", 0), ("SUCCESS", 1)]
     assert [(run.state, run.runtime_s) for run in runs_of(shop, expired.id)] == [("REVOKED", None)]
+    died = shop.send_task("die")  # only now, so that it interrupts no other task
     first, last = runs_of(shop, died.id, 2)
     assert (first.state, first.outcome, last.state) == ("INTERRUPTED", "its process died", "FAILURE")
     assert "WorkerLostError" in last.outcome

@@ -70,7 +70,7 @@ export function card(title, content, aside) {
 export const empty = (title, ...text) => h("div.empty", h("strong", title), text.length > 0 && h("p", text));
 
 export const historyHint = () => [
-  "Start the workers with ", h("code", "--task-history"), ", or set ", h("code", "worker_task_history = True"), ".",
+  "Workers record them if they are started with ", h("code", "--task-history"), " or have ", h("code", "worker_task_history = True"), ".",
 ];
 
 /** Links of which one is selected. An option is [label, href, is selected]. */
