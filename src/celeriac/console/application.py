@@ -20,8 +20,21 @@ from starlette.staticfiles import StaticFiles
 
 from celeriac.app.base import Celeriac
 from celeriac.beat import EntryNotFound, InvalidEntry
-from celeriac.console import actions, pages, tasks, workflow
+from celeriac.console.actions import (
+    drop_dead_letters,
+    pause_queue,
+    pause_schedule,
+    purge_queue,
+    resume_queue,
+    resume_schedule,
+    retry_dead_letters,
+    revoke_task,
+    trigger_schedule,
+)
 from celeriac.console.cluster import SAMPLE_S, Cluster
+from celeriac.console.pages import activity, dead_letters, describe_app, messages, queues, schedules, workers
+from celeriac.console.tasks import runs, task
+from celeriac.console.workflow import workflow
 from celeriac.model.errors import CeleriacError, ImproperlyConfigured, OperationalError
 from celeriac.model.introspection import resolved_hints
 from celeriac.web.asgi import json_response
@@ -34,26 +47,26 @@ Handler = Callable[[Cluster, Any], Any]
 """Returns JSON data, given the cluster and ``params``. The annotation of ``params`` says what a request may contain."""
 
 _READERS: dict[str, Handler] = {
-    "activity": pages.activity,
-    "queues": pages.queues,
-    "messages": pages.messages,
-    "workers": pages.workers,
-    "schedules": pages.schedules,
-    "dead": pages.dead_letters,
-    "runs": tasks.runs,
-    "task": tasks.task,
-    "workflow": workflow.workflow,
+    "activity": activity,
+    "queues": queues,
+    "messages": messages,
+    "workers": workers,
+    "schedules": schedules,
+    "dead": dead_letters,
+    "runs": runs,
+    "task": task,
+    "workflow": workflow,
 }
 _ACTIONS: dict[str, Handler] = {
-    "queues/pause": actions.pause_queue,
-    "queues/resume": actions.resume_queue,
-    "queues/purge": actions.purge_queue,
-    "schedules/pause": actions.pause_schedule,
-    "schedules/resume": actions.resume_schedule,
-    "schedules/trigger": actions.trigger_schedule,
-    "dead/retry": actions.retry_dead_letters,
-    "dead/drop": actions.drop_dead_letters,
-    "task/revoke": actions.revoke_task,
+    "queues/pause": pause_queue,
+    "queues/resume": resume_queue,
+    "queues/purge": purge_queue,
+    "schedules/pause": pause_schedule,
+    "schedules/resume": resume_schedule,
+    "schedules/trigger": trigger_schedule,
+    "dead/retry": retry_dead_letters,
+    "dead/drop": drop_dead_letters,
+    "task/revoke": revoke_task,
 }
 _STATIC = Path(__file__).with_name("static")
 _BODY_BYTES_MAX = 1024 * 1024
@@ -76,7 +89,7 @@ def console_app(app: Celeriac, *, access: Access | None = None) -> Starlette:
         return FileResponse(_STATIC / "index.html", headers=_PAGE_HEADERS)
 
     def info(request: Request) -> Response:
-        return json_response({**pages.describe_app(cluster), "read_only": request.scope["celeriac.access"].read_only})
+        return json_response({**describe_app(cluster), "read_only": request.scope["celeriac.access"].read_only})
 
     async def keep_sampling() -> None:
         while True:

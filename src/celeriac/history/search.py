@@ -10,7 +10,20 @@ from typing import Any
 
 import msgspec
 
-from celeriac.history import layout
+from celeriac.history.layout import (
+    ACTIVITY_KEPT_S,
+    ALL,
+    DATA,
+    SEGMENT_SPAN_S,
+    activity_term,
+    bounds_of,
+    decode_segment,
+    filter_terms,
+    id_term,
+    key_at,
+    key_of,
+    suffix_of,
+)
 from celeriac.history.runs import Activity, RunFilter, RunPage, TaskRun
 from celeriac.model.errors import ImproperlyConfigured
 from celeriac.model.sorted_store import SortedStore
@@ -83,21 +96,21 @@ class TaskHistory:
     def _read_backwards(self, wanted: RunFilter) -> Iterator[tuple[list[TaskRun], float]]:
         """Yield the runs of each segment that may match, and a time before which all unread runs ended."""
         store = self.store()
-        term = next(iter(layout.filter_terms(wanted.name, wanted.state, wanted.queue)), layout.ALL)
+        term = next(iter(filter_terms(wanted.name, wanted.state, wanted.queue)), ALL)
         before_at = math.inf if wanted.before_at is None else wanted.before_at
-        low = layout.key_at(term, (wanted.since_at or 0.0) - 0.001)
-        high = layout.key_at(term, before_at + layout.SEGMENT_SPAN_S + 0.001)
+        low = key_at(term, (wanted.since_at or 0.0) - 0.001)
+        high = key_at(term, before_at + SEGMENT_SPAN_S + 0.001)
         keys: list[bytes] = []
         has_more, count = True, 2
         while True:
             while has_more and len(keys) <= count:
                 scanned = store.scan_sorted((low, high), _KEYS_PER_SCAN, reverse=True)
                 has_more, high = len(scanned) == _KEYS_PER_SCAN, scanned[-1] if scanned else high
-                keys += [key for key in scanned if layout.bounds_of(key)[0] < before_at]
+                keys += [key for key in scanned if bounds_of(key)[0] < before_at]
             if not keys:
                 return
             for index, runs in enumerate(_read_segments(store, keys[:count]), 1):
-                yield runs, layout.bounds_of(keys[index])[1] if index < len(keys) else -math.inf
+                yield runs, bounds_of(keys[index])[1] if index < len(keys) else -math.inf
             del keys[:count]
             count = min(2 * count, _SEGMENTS_PER_READ_MAX)
 
@@ -109,11 +122,9 @@ class TaskHistory:
         """Return the runs whose task id, root id or group id is one of `ids`, oldest first."""
         store, wanted = self.store(), set(ids)
         suffixes = {
-            layout.suffix_of(key)
-            for term in set(map(layout.id_term, wanted))
-            for key in store.scan_sorted(
-                (layout.key_at(term, 0), layout.key_at(term, None)), _SEGMENTS_PER_ID_MAX, True
-            )
+            suffix_of(key)
+            for term in set(map(id_term, wanted))
+            for key in store.scan_sorted((key_at(term, 0), key_at(term, None)), _SEGMENTS_PER_ID_MAX, True)
         }
         runs = (run for segment in _read_segments(store, list(suffixes)) for run in segment)
         found = [run for run in runs if run.id in wanted or run.root_id in wanted or run.group_id in wanted]
@@ -126,10 +137,10 @@ class TaskHistory:
             step_s: The length of an interval: 5 (kept for an hour), 60 (for a day) or 3600 (for 30 days).
             since_at: The start of the first interval.
         """
-        if step_s not in layout.ACTIVITY_KEPT_S:
-            raise ValueError(f"step_s={step_s} must be one of {', '.join(map(str, layout.ACTIVITY_KEPT_S))}")
-        store, term = self.store(), layout.activity_term(step_s)
-        keys = store.scan_sorted((layout.key_at(term, since_at), layout.key_at(term, None)), _ACTIVITY_ROWS_MAX, True)
+        if step_s not in ACTIVITY_KEPT_S:
+            raise ValueError(f"step_s={step_s} must be one of {', '.join(map(str, ACTIVITY_KEPT_S))}")
+        store, term = self.store(), activity_term(step_s)
+        keys = store.scan_sorted((key_at(term, since_at), key_at(term, None)), _ACTIVITY_ROWS_MAX, True)
         found: dict[int, Activity] = {}
         for value in store.read_sorted(keys):
             with suppress(msgspec.DecodeError):  # deleted meanwhile, or damaged
@@ -139,8 +150,8 @@ class TaskHistory:
 
 
 def _read_segments(store: SortedStore, keys: Sequence[bytes]) -> Iterator[list[TaskRun]]:
-    values = store.read_sorted([layout.key_of(layout.DATA, layout.suffix_of(key)) for key in keys])
-    return map(layout.decode_segment, values)
+    values = store.read_sorted([key_of(DATA, suffix_of(key)) for key in keys])
+    return map(decode_segment, values)
 
 
 def _matching(runs: list[TaskRun], wanted: RunFilter) -> list[TaskRun]:

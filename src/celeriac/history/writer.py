@@ -10,7 +10,20 @@ from typing import Any
 
 import msgspec
 
-from celeriac.history import layout
+from celeriac.history.layout import (
+    ACTIVITY_KEPT_S,
+    ALL,
+    DATA,
+    SEGMENT_RUNS_MAX,
+    SEGMENT_SPAN_S,
+    activity_term,
+    bounds_of,
+    decode_segment_head,
+    encode_segment,
+    key_at,
+    key_of,
+    suffix_of,
+)
 from celeriac.history.runs import Activity, TaskRun
 from celeriac.history.search import as_history_store
 from celeriac.model.kv import KvAtomic
@@ -48,14 +61,14 @@ class HistoryWriter:
             kinds[run.name, run.state, run.queue].append(run)
         for (name, state, _), same in kinds.items():
             for segment in _segments(same):
-                self._unwritten |= layout.encode_segment(segment)
+                self._unwritten |= encode_segment(segment)
                 self._uncounted += len(segment)
                 runtime_s = sum(filter(None, [run.runtime_s for run in segment]))
                 self.add_activity(segment[-1].ended_at, Activity({name: {state: len(segment)}}, {name: runtime_s}))
 
     def add_activity(self, at: float, activity: Activity) -> None:
         """Count activity at POSIX time `at`, for the next `flush`."""
-        for step_s in layout.ACTIVITY_KEPT_S:
+        for step_s in ACTIVITY_KEPT_S:
             interval = (step_s, int(at // step_s * step_s))
             self._activity.setdefault(interval, Activity()).add(activity)
             self._changed.add(interval)
@@ -63,7 +76,7 @@ class HistoryWriter:
     def flush(self) -> None:
         """Write what was added. After an error it can be called again, and stores nothing twice."""
         for step_s, at in self._changed:
-            key = layout.key_at(layout.activity_term(step_s), at) + self._id
+            key = key_at(activity_term(step_s), at) + self._id
             self._unwritten[key] = msgspec.msgpack.encode((at, self._activity[step_s, at]))
         oldest_at = max((at for _, at in self._changed), default=0) - _LATE_S
         self._activity = {key: each for key, each in self._activity.items() if key[0] + key[1] > oldest_at}
@@ -83,9 +96,9 @@ class HistoryWriter:
             return False
         try:
             expired: list[bytes] = []
-            for step_s, kept_s in layout.ACTIVITY_KEPT_S.items():
-                term = layout.activity_term(step_s)
-                expired += self._store.scan_sorted((term + b"\0", layout.key_at(term, now - kept_s)), _TRIM_SEGMENTS)
+            for step_s, kept_s in ACTIVITY_KEPT_S.items():
+                term = activity_term(step_s)
+                expired += self._store.scan_sorted((term + b"\0", key_at(term, now - kept_s)), _TRIM_SEGMENTS)
             if expired:
                 self._store.write_sorted({}, expired)
             has_more = self._trim_runs(now - expires_s if expires_s else 0.0, runs_max)
@@ -96,18 +109,18 @@ class HistoryWriter:
     def _trim_runs(self, before_at: float, runs_max: int | None) -> bool:
         total = self._kv.incr(_TOTAL_KEY, 0, None)
         excess = 0 if runs_max is None else total - runs_max
-        span = (layout.key_at(layout.ALL, 0), layout.key_at(layout.ALL, None if excess > 0 else before_at))
+        span = (key_at(ALL, 0), key_at(ALL, None if excess > 0 else before_at))
         keys = self._store.scan_sorted(span, _TRIM_SEGMENTS)
-        heads = list(map(layout.decode_segment_head, self._store.read_sorted(keys)))
+        heads = list(map(decode_segment_head, self._store.read_sorted(keys)))
         if excess > 0 and len(keys) < _TRIM_SEGMENTS:
             # These are all segments, so the counter can be corrected, in case someone has emptied the history.
             excess += self._kv.incr(_TOTAL_KEY, min(0, sum(head.count for head in heads) - total), None) - total
         delete: list[bytes] = []
         segments = runs = 0
         for key, head in zip(keys, heads, strict=True):
-            if runs >= excess and layout.bounds_of(key)[1] > before_at:
+            if runs >= excess and bounds_of(key)[1] > before_at:
                 break
-            delete += [layout.key_of(term, layout.suffix_of(key)) for term in (layout.ALL, layout.DATA, *head.terms)]
+            delete += [key_of(term, suffix_of(key)) for term in (ALL, DATA, *head.terms)]
             segments, runs = segments + 1, runs + head.count
         if delete:
             self._store.write_sorted({}, delete)
@@ -120,8 +133,8 @@ def _segments(runs: list[TaskRun]) -> Iterator[list[TaskRun]]:
     runs.sort(key=attrgetter("ended_at"))
     start = 0
     while start < len(runs):
-        segment = runs[start : start + layout.SEGMENT_RUNS_MAX]
-        last_at = segment[0].ended_at + layout.SEGMENT_SPAN_S
+        segment = runs[start : start + SEGMENT_RUNS_MAX]
+        last_at = segment[0].ended_at + SEGMENT_SPAN_S
         if segment[-1].ended_at > last_at:
             segment = [run for run in segment if run.ended_at <= last_at]
         start += len(segment)
