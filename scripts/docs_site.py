@@ -37,7 +37,7 @@ def site_path(source: Path) -> str:
     is_inside = source.is_relative_to(DOCS)
     path = source.relative_to(DOCS) if is_inside else "repository" / source.relative_to(ROOT)
     if source.is_dir():
-        return (path / "index.md").as_posix()
+        return (path / "contents.md").as_posix()  # index.md would clash with a README.md in the folder
     return path.as_posix() if is_inside or path.suffix == ".md" else f"{path.as_posix()}.md"
 
 
