@@ -283,3 +283,125 @@ def test_it_can_be_installed_beside_a_pin_on_another_version():
     found = {one["metadata"]["name"]: one["metadata"]["version"] for one in json.loads(done.stdout)["install"]}
     assert found["celery"] == "5.6.3+celeriac"
     assert {"redis", "six", "tzlocal", "python-dateutil"} <= found.keys()
+
+
+def test_a_signature_may_lack_its_task_and_keeps_the_extra_keys_of_its_dictionary(run):
+    run("""
+        import pytest
+        from celery import Celery, Signature, signature
+        app = Celery(broker="memory://")
+
+        @app.task(name="add")
+        def add(x, y): return x + y
+
+        assert Signature()["task"] is None and Signature().args == ()
+        late = Signature(args=(1,), kwargs={"y": 2}, queue="slow")
+        with pytest.raises(TypeError, match="needs a task name"):
+            late.delay()
+        late["task"] = "add"
+        assert late.apply().get() == 3 and late.options == {"queue": "slow"}
+
+        source = {"task": "add", "args": [1, 2], "note": "mine"}
+        for made in (Signature(source), Signature.from_dict(source), signature(source)):
+            assert made["note"] == dict(made)["note"] == dict(made.items())["note"] == "mine"
+            assert len(made) == len(list(made)) == len(made.values()) == 7
+            assert "note" not in made.clone() and made.apply().get() == 3
+    """)
+
+
+def test_an_eager_workflow_passes_any_object_between_its_steps(run):
+    run("""
+        from celery import Celery, chain, chord, group
+        app = Celery(broker="memory://", backend="memory://")
+        one, two, seen = object(), object(), []
+
+        @app.task
+        def same(value): return value
+
+        @app.task
+        def pair(left, right): return (left, right)
+
+        @app.task
+        def note(value): seen.append(value)
+
+        @app.task(bind=True)
+        def swap(self, value): return self.replace(pair.s(two, value))
+
+        assert chain(same.s(one), pair.s(two), same.s()).apply().get() == (one, two)
+        assert group(same.s(one), same.s(two)).apply().get() == [one, two]
+        assert chord([same.s(one), same.s(two) | same.s()], pair.s(one)).apply().get() == ([one, two], one)
+        assert (same.s(one) | swap.s() | same.s()).apply().get() == (two, one)
+        same.apply((one,), link=note.s())
+        app.conf.task_always_eager = True
+        assert (same.s(two) | note.s()).delay().successful() and seen == [one, two]
+    """)
+
+
+def test_a_router_of_an_amqp_subclass_chooses_the_queue_and_other_overrides_warn(run):
+    done = run("""
+        from celery import Celery
+        from celery.app import amqp, routes
+
+        class ByTenant(routes.Router):
+            def route(self, options, name, args=(), kwargs=None, task_type=None):
+                if kwargs.get("tenant"):
+                    options = {**options, "queue": kwargs["tenant"]}
+                return super().route(options, name, args, kwargs, task_type)
+
+        class Own(amqp.AMQP):
+            def Router(self, queues=None, create_missing=None):
+                return ByTenant(self.routes, queues or self.queues, True, app=self.app)
+
+            def autoexchange(self, name): ...
+
+        app = Celery(broker="memory://", amqp=Own, task_routes={"mail": "post"})
+
+        @app.task(queue="reports")
+        def report(tenant=None): ...
+
+        report.delay(tenant="acme"), report.delay(), app.send_task("mail"), app.send_task("other")
+        purge = app.connection().default_channel.queue_purge
+        assert [purge(name) for name in ("acme", "reports", "post", "celery")] == [1] * 4
+    """)
+    assert done.stderr.count("Own.autoexchange has no effect") == 1
+
+
+def test_control_events_registry_and_fixups_can_be_replaced(run):
+    run("""
+        from celery import Celery
+        from celery.app import control, events, registry
+
+        class Control(control.Control):
+            def revoke(self, task_id, **options): revoked.append(task_id)
+
+        class Events(events.Events): pass
+
+        class Registry(registry.TaskRegistry):
+            def register(self, task):
+                registered.append(task.name)
+                super().register(task)
+
+        def fixup(app): fixed.append(app)
+
+        revoked, registered, fixed, tasks = [], [], [], Registry()
+        app = Celery(broker="memory://", control=Control, events="__main__:Events", tasks=tasks, fixups=["__main__:fixup"])
+
+        @app.task(name="own")
+        def own(): return 1
+
+        app.control.revoke("an id")
+        assert revoked == ["an id"] and fixed == [app]
+        assert type(app.events) is Events and app.events.app is app
+        assert app.tasks is tasks and "own" in registered and tasks["own"].apply().get() == 1
+    """)
+
+
+def test_the_loader_option_selects_the_loader_of_the_app(run, tmp_path):
+    (tmp_path / "shop.py").write_text("from celery import Celery\napp = Celery()\n")
+    (tmp_path / "own.py").write_text(
+        "from celery.loaders.base import BaseLoader\n"
+        "class Loader(BaseLoader):\n"
+        "    def read_configuration(self): return {'task_default_queue': 'from-the-loader'}\n"
+    )
+    done = run("from celery.__main__ import main; main()", "-A", "shop", "--loader", "own:Loader", "report")
+    assert "from-the-loader" in done.stdout

@@ -6,6 +6,9 @@ from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from typing import Any, NoReturn
 
+from msgspec.structs import replace
+
+from celeriac import Signature
 from celeriac.canvas.mapping import REPAIR_HOOKS, NodeMapping
 from celeriac.core import options
 from celeriac.model.canvas import Leaf, Node
@@ -14,7 +17,10 @@ from celeriac.wire.signatures import KEYS, node_of
 
 _INVALID = "invalid_signature"
 """The option that holds the reason why a signature cannot be sent."""
+_NO_TASK = "<no task>"
+"""The name in the node of a signature whose task is None."""
 _set_item, _get_item = NodeMapping.__setitem__, NodeMapping.__getitem__
+_initialize, _from_dict = Signature.__init__, Signature.from_dict.__func__
 
 
 def install() -> None:
@@ -24,11 +30,37 @@ def install() -> None:
     NodeMapping.__setitem__, NodeMapping.__getitem__ = _set_any_item, _get_any_item
     NodeMapping.get = lambda self, key, default=None: self[key] if key in self else default  # noqa: SIM401 - this is `get`
     NodeMapping.__contains__ = lambda self, key: key in KEYS or dict.__contains__(self, key)
+    NodeMapping.keys = lambda self: {**dict.fromkeys(KEYS), **dict(dict.items(self))}.keys()
+    NodeMapping.items = lambda self: {**self.__json__(), **_extra_items(dict(dict.items(self)))}.items()
+    NodeMapping.values = lambda self: dict(self.items()).values()
+    NodeMapping.__iter__ = lambda self: iter(self.keys())
+    NodeMapping.__len__ = lambda self: len(KEYS) + dict.__len__(self) - 1  # "task" is in both
+    Signature.__init__, Signature.from_dict = _initialize_any, classmethod(_from_any_dict)
+
+
+def _initialize_any(self: Signature[Any], task: Any = None, *args: Any, **options: Any) -> None:
+    _initialize(self, "" if task is None else task, *args, **options)
+    if isinstance(task, Mapping):
+        dict.update(self, _extra_items(task))
+
+
+def _from_any_dict(cls: Any, d: Mapping[str, Any], app: Any = None) -> Any:
+    signature = _from_dict(cls, d, app)
+    dict.update(signature, _extra_items(d))
+    return signature
+
+
+def _extra_items(mapping: Mapping[str, Any]) -> dict[str, Any]:
+    return {key: mapping[key] for key in mapping if key not in KEYS}
 
 
 def _repair(given: Any, error: TypeError) -> Node:
     fields = given if isinstance(given, Mapping) else {}
-    if isinstance(fields.get("args"), Iterable):
+    if fields and not fields.get("task") and not fields.get("subtask_type"):
+        with suppress(DecodeError):  # keep the other fields, because the task may be set later
+            node = node_of({**fields, "task": _NO_TASK})
+            return replace(node, options={**node.options, _INVALID: _Reason(str(error))})
+    elif isinstance(fields.get("args"), Iterable):
         with suppress(DecodeError):
             return node_of({**fields, "args": tuple(fields["args"])})
     return Leaf(str(fields.get("task")), (), {}, {_INVALID: _Reason(str(error))})
@@ -47,9 +79,15 @@ class _Reason:
 
 
 def _set_any_item(self: NodeMapping, key: str, value: Any) -> None:
-    """Set a key. One that is not part of a signature stays on this object and is not sent."""
+    """Set a key. One that is not part of a signature stays on this object, and is neither cloned nor sent."""
+    if key == "task" and getattr(self.node, "task", None) == _NO_TASK:
+        self.node = replace(self.node, options={k: v for k, v in self.node.options.items() if k != _INVALID})
+    elif key == "options" and getattr(self.node, "task", None) == _NO_TASK:
+        value = {**(value or {}), _INVALID: self.node.options[_INVALID]}
     (_set_item if key in KEYS else dict.__setitem__)(self, key, value)
 
 
 def _get_any_item(self: NodeMapping, key: str) -> Any:
+    if key == "task" and getattr(self.node, "task", None) == _NO_TASK:
+        return None
     return (_get_item if key in KEYS else dict.__getitem__)(self, key)

@@ -12,6 +12,7 @@ from celeriac._state import (
 from celeriac._state import register_app_callback as connect_on_app_finalize
 from celeriac._state import set_current as _set_current_app  # noqa: F401 - the name that programs use
 from celeriac._state import set_default as set_default_app
+from celeriac.model.context import Context, Run, enter_run, get_current_run, set_current_run
 from celeriac.runtime.signals import worker_init
 
 __all__ = [
@@ -32,3 +33,52 @@ workers: dict[Any, Any] = {}
 def _remember_worker(sender: Any, **_: Any) -> None:
     workers.clear()
     workers[getattr(sender, "app", None)] = sender
+
+
+class RequestStack:
+    """``task.request_stack``: a view of the task's runs in this thread or coroutine."""
+
+    def __init__(self, task: Any) -> None:
+        self._task = task
+
+    @property
+    def top(self) -> Context | None:
+        """The task's current request, or None if it is not running."""
+        run = get_current_run()
+        while run is not None and run.task is not self._task:
+            run = run.parent
+        return None if run is None else run.context
+
+    def push(self, request: Context) -> None:
+        """Make `request` the task's current request."""
+        enter_run(Run(self._task, request))
+
+    def pop(self) -> None:
+        """Undo the last `push`."""
+        _leave_run()
+
+
+class _TaskStack:
+    """A view of the tasks that are running in this thread or coroutine."""
+
+    @property
+    def top(self) -> Any:
+        """The current task, or None."""
+        return get_current_task()
+
+    def push(self, task: Any) -> None:
+        """Make `task` the current task, with the request that it has now."""
+        enter_run(Run(task, task.request))
+
+    def pop(self) -> None:
+        """Undo the last `push`."""
+        _leave_run()
+
+
+_task_stack = _TaskStack()
+
+
+def _leave_run() -> None:
+    run = get_current_run()
+    if run is not None:
+        set_current_run(run.parent)

@@ -6,6 +6,7 @@ from typing import Any
 
 from celeriac import Task
 from celeriac.model.message import strip_broker_headers
+from celery._state import RequestStack
 
 _SAME_NAME = (
     "root_id", "parent_id", "group_index", "shadow", "chord", "chain", "expires", "reply_to", "retries",
@@ -16,6 +17,7 @@ _SAME_NAME = (
 def install() -> None:
     """Add the methods to `Task`. Idempotent."""
     Task._get_app = lambda self: self.app  # noqa: SLF001 - Celery's name
+    Task.request_stack = property(RequestStack)
     Task.signature_from_request = Task.subtask_from_request = signature_from_request
 
 

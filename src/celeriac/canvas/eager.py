@@ -15,22 +15,21 @@ from typing import Any
 
 from msgspec import structs
 
-from celeriac.client.embedded_calls import with_models
+from celeriac.client.calls import prepare_eager_call
 from celeriac.client.protocols import AppLike, TaskLike
 from celeriac.client.resolved import ResolvedOptions
 from celeriac.core.execute import execute, raised_outcome
-from celeriac.core.prepare import prepare
 from celeriac.model import states
 from celeriac.model.call import Call, RequestFields
 from celeriac.model.chords import Header, Part, Whole
 from celeriac.model.clock import SystemClock
-from celeriac.model.context import LINKS, Run, RunEnvironment, amend_fields, context_of, get_worker_run
+from celeriac.model.context import LINKS, Run, RunEnvironment, amend_fields, context_of
 from celeriac.model.errors import EncodeError, Replaced
-from celeriac.model.ids import new_id
 from celeriac.model.message import Message
 from celeriac.model.result_handle import tuple_if_handle
 from celeriac.model.run import Outcome, ResultPolicy
 from celeriac.result import EagerResult
+from celeriac.wire.local import LocalMessage, local_message
 from celeriac.wire.protocol2 import decode_request, encode_call
 from celeriac.wire.records import RecordHead, ResultMeta, decode_record, encode_failure, encode_success
 from celeriac.wire.serialization.serializers import serializer_named
@@ -59,7 +58,7 @@ def run_eagerly(
     Raises:
         NotRegistered: A later task is not registered in this process.
     """
-    call = _prepare_call(task, args, kwargs, options)
+    call = prepare_eager_call(task.app, task.resolved(), args, kwargs, options, task)
     if retries:
         call = structs.replace(call, retries=retries)
     session = _EagerSession(task.app)
@@ -74,24 +73,9 @@ def arguments_as_sent(
     """Return the arguments for an eager `apply_async`, which serializes them even if `run_eagerly` does not."""
     if task.app.conf["task_eager_serializes"]:
         return args, kwargs
-    call = _prepare_call(task, args, kwargs, options)
+    call = prepare_eager_call(task.app, task.resolved(), args, kwargs, options, task)
     fields = decode_request(encode_call(call), {call.serializer})
     return fields.args, fields.kwargs
-
-
-def _prepare_call(task: TaskLike, args: Sequence[Any], kwargs: Mapping[str, Any], options: dict[str, Any]) -> Call:
-    resolved = task.resolved()
-    send, parent = resolved.send, get_worker_run()
-    call = prepare(
-        send,
-        args,
-        kwargs,
-        send.routed(args, kwargs, options, task),
-        None if parent is None else parent.context,
-        time.time(),
-        new_id,
-    )
-    return with_models(task.app, resolved, call)
 
 
 def run_all_eagerly(
@@ -114,6 +98,8 @@ class _ChordCounter:
     def __init__(self) -> None:
         self._headers: dict[str, Header] = {}
         self._parts: dict[str, list[Part]] = {}
+        self.values: dict[str, Any] = {}
+        """The results of the header tasks by id, if they are not serialized."""
 
     def can_join(self) -> bool:
         """Return True, because eager mode always supports chords."""
@@ -165,6 +151,7 @@ class _EagerSession:
         self.environment = RunEnvironment(hostname=app.producer.origin)
         self.accept = frozenset(conf["accept_content"])
         self.serializes = bool(conf["task_eager_serializes"])
+        self.header_values = None if self.serializes else self.counter.values
         self.serializer = serializer_named(conf["result_serializer"])
         self.results = ResultPolicy(
             expires_s=conf.seconds("result_expires"), body_bytes_max=conf["task_body_bytes_max"]
@@ -172,10 +159,12 @@ class _EagerSession:
 
     def fields_of(self, call: Call) -> RequestFields:
         """Return a call as a task receives it. Without `task_eager_serializes`, it keeps its argument objects."""
-        if self.serializes:
-            return decode_request(encode_call(call), self.accept)
-        fields = decode_request(encode_call(structs.replace(call, args=(), kwargs={})), {call.serializer})
-        return structs.replace(fields, args=call.args, kwargs=call.kwargs)
+        return self._read(encode_call(call) if self.serializes else local_message(call))
+
+    def _read(self, message: Message) -> RequestFields:
+        if isinstance(message, LocalMessage) and message.request is not None:
+            return message.request
+        return decode_request(message, self.accept)
 
     def run(self, messages: Sequence[Message | RequestFields]) -> None:
         """Run the messages, and the messages that they produce, until none are left."""
@@ -184,7 +173,7 @@ class _EagerSession:
         try:
             while waiting:
                 given = waiting.popleft()
-                fields = decode_request(given, self.accept) if isinstance(given, Message) else given
+                fields = self._read(given) if isinstance(given, Message) else given
                 waiting.extend(self._run_task(self.app.tasks[fields.task], fields))
         finally:
             _counter.reset(token)

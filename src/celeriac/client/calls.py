@@ -180,7 +180,25 @@ def make_message(
     resolved, task = resolve_options_by_name(app, name), app.tasks.get(name)
     if task is not None and resolved.names_shadow and not options.get("shadow"):
         options["shadow"] = task.shadow_name(args, kwargs, options)
+    if not is_sent and not app.conf["task_eager_serializes"]:
+        from celeriac.wire.local import local_message  # imported lazily: rarely needed
+
+        return local_message(prepare_eager_call(app, resolved, args, kwargs, options, task))
     message, _, _, on_published = make_call(app, resolved, args, kwargs, options, task, is_sent)
     if on_published is not None:
         on_published()
     return message
+
+
+def prepare_eager_call(
+    app: AppLike,
+    resolved: ResolvedOptions,
+    args: Sequence[Any],
+    kwargs: Mapping[str, Any],
+    options: Mapping[str, Any],
+    task: TaskLike | None,
+) -> Call:
+    """Check and complete a call that runs in this process. Raises the errors of `Task.apply_async`."""
+    send, run = resolved.send, get_worker_run()
+    routed, parent = send.routed(args, kwargs, options, task), None if run is None else run.context
+    return with_models(app, resolved, prepare(send, args, kwargs, routed, parent, app.times.wall(), new_id))

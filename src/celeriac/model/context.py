@@ -130,7 +130,7 @@ class Context:
                 value = make(source) if make is not None else getattr(source.fields, name)
             own[name] = value
             return value
-        if name[:2] != "__":
+        if name not in _PROTOCOL_METHODS:
             headers = self.headers
             if headers and name in headers:
                 return headers[name]
@@ -139,6 +139,9 @@ class Context:
     def __repr__(self) -> str:
         return f"<Context: task={self.task!r} id={self.id!r} retries={self.retries}>"
 
+
+_PROTOCOL_METHODS = frozenset({"__deepcopy__", "__getstate__", "__setstate__", "__getnewargs__", "__json__"})
+"""The methods that copying and serializing look up on an instance. A header cannot stand for one of them."""
 
 _WITHOUT_MESSAGE: Mapping[str, Any] = {
     "id": None,

@@ -72,6 +72,8 @@ class TaskPolicy(Struct, frozen=True, gc=False):
     """Whether events are sent for this task, if the worker sends task events."""
     limits: TaskLimits | None = None
     unique: Uniqueness | None = None
+    is_batched: bool = False
+    """Whether a message only waits, as a coroutine, for a run of many messages, which sends the task signals."""
 
 
 class PoolPolicy(Struct, frozen=True, gc=False):

@@ -93,6 +93,8 @@ def _same_result(app: AppLike, one: Record, other: Record) -> bool:
 def make_record_head(app: AppLike, task_id: str, request: Context | None) -> RecordHead:
     """Return the metadata for a record that is written outside a worker's normal handling of a task's outcome."""
     conf = app.conf
+    if request is not None and not isinstance(request, Context):
+        request = _context_like(request)
     extended = None
     if request is not None and conf["result_extended"]:
         queue = (request.delivery_info or {}).get("routing_key")
@@ -109,6 +111,13 @@ def make_record_head(app: AppLike, task_id: str, request: Context | None) -> Rec
         serializer=serializer_named(conf["result_serializer"]),
         compression=conf["result_compression"],
     )
+
+
+def _context_like(request: Any) -> Context:
+    """Return a context with the attributes that another kind of request has, such as a request of a batch."""
+    names = ("args", "kwargs", "hostname", "retries", "delivery_info", "group", "parent_id", "reply_to")
+    task = getattr(request, "name", None) or getattr(request, "task", None)
+    return Context({name: getattr(request, name) for name in names if hasattr(request, name)}, task=task)
 
 
 class ResultStore(MissingAttributeHints):
@@ -359,7 +368,7 @@ def store_class(app: AppLike) -> type[ResultStore]:
 
 
 def _warn_of_workflow(request: Context | None) -> None:
-    if request is not None and (request.chord or request.chain or request.errbacks):
+    if request is not None and any(getattr(request, name, None) for name in ("chord", "chain", "errbacks")):
         warnings.warn(
             f"marking task {request.id} manually only stores its result: its chord, chain and error callbacks run only "
             "when the task itself returns or raises",

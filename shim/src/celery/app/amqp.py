@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import textwrap
+import warnings
 from collections.abc import Iterable, Mapping
 from functools import cached_property
 from typing import Any, NamedTuple
@@ -14,10 +15,11 @@ from celeriac.client.options import resolve_options_by_name
 from celeriac.core.prepare import prepare
 from celeriac.model.context import get_worker_run
 from celeriac.model.entities import queue_of
+from celeriac.model.errors import NoEffectWarning
 from celeriac.settings.adapters import make_entities
 from celeriac.wire.headers import STANDARD_HEADERS
 from celeriac.wire.protocol2 import headers_of, links_of
-from celery._state import workers
+from celery._state import get_current_app, workers
 from celery.app.base import Celery
 
 __all__ = ["AMQP", "Queues", "Router", "task_message"]
@@ -104,10 +106,11 @@ class Queues(dict[str, kombu.Queue]):
 
 
 class Router:
-    """The app's routing, as ``app.amqp.router`` shows it."""
+    """The app's routing, as ``app.amqp.router`` shows it. It follows the settings, whatever the other arguments are."""
 
-    def __init__(self, app: Any) -> None:
-        self.app = app
+    def __init__(self, routes: Any = None, queues: Any = None, create_missing: Any = False, app: Any = None) -> None:
+        self.routes, self.queues, self.create_missing = routes, queues, create_missing
+        self.app = app or get_current_app()
 
     def route(
         self, options: Mapping[str, Any], name: str, args: Any = (), kwargs: Any = None, task_type: Any = None
@@ -122,7 +125,8 @@ class Router:
 class AMQP:
     """The class of ``app.amqp``.
 
-    With a subclass, each `apply_async` and `send_task` calls `create_task_message` and then `send_task_message`.
+    With a subclass, each `apply_async` and `send_task` calls `create_task_message` and then `send_task_message`. If it
+    overrides `Router` or `router`, that router's ``route`` is called first.
     """
 
     Connection = BrokerConnection = kombu.Connection
@@ -131,6 +135,9 @@ class AMQP:
 
     def __init__(self, app: Any) -> None:
         self.app = app
+        for name in _overridden(type(self), "Queues", "queues_cls", "autoexchange"):
+            text = f"{type(self).__name__}.{name} has no effect; declare queues and their exchanges in task_queues"
+            warnings.warn(text, NoEffectWarning, stacklevel=2)
 
     @property
     def queues(self) -> Queues:
@@ -140,11 +147,16 @@ class AMQP:
     @cached_property
     def router(self) -> Router:
         """The app's router."""
-        return Router(self.app)
+        return self.Router()
+
+    @property
+    def routes(self) -> Any:
+        """The setting `task_routes`."""
+        return self.app.conf["task_routes"]
 
     def Router(self, *_args: Any, **_options: Any) -> Any:  # noqa: N802 - Celery's name
         """Return the app's router."""
-        return Router(self.app)
+        return Router(app=self.app)
 
     def flush_routes(self) -> None:
         """Do nothing, because a change of `task_routes` applies from the next call."""
@@ -212,12 +224,20 @@ def _queues_of(conf: Any) -> Queues:
 class _SendingThroughAmqp(Celery):
     def send_task(self, name: str, args: Any = None, kwargs: Any = None, **options: Any) -> Any:
         task_id = str(options.pop("task_id", None) or uuid())
+        if _overridden(type(self.amqp), "Router", "router"):
+            given = {**resolve_options_by_name(self, name).send.own, **options}
+            options = dict(self.amqp.router.route(given, name, args or (), kwargs or {}, self.tasks.get(name)))
         names = _IN_MESSAGE.union(options.get("stamped_headers") or ())
         own = {key: options.pop(key) for key in names & options.keys()}
         own.update(callbacks=options.pop("link", None), errbacks=options.pop("link_error", None))
         message = self.amqp.create_task_message(task_id, name, args, kwargs, **own)
         sent = self.amqp.send_task_message(options.pop("producer", None), name, message, **options)
         return sent if isinstance(sent, self.AsyncResult) else self.AsyncResult(task_id)
+
+
+def _overridden(cls: Any, *names: str) -> list[str]:
+    """Return those of the attributes that a subclass of `AMQP` defines itself."""
+    return [name for name in names if getattr(cls, name, None) is not getattr(AMQP, name, None)]
 
 
 def send_through_amqp(app: Celery) -> None:

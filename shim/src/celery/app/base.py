@@ -134,6 +134,11 @@ class Celery(celeriac.Celeriac):
         with self._creating:
             return self._task_from_function(function, **options)
 
+    def _register(self, task: Any, schedule: Any) -> Any:
+        if isinstance(task, getattr(sys.modules.get("celery_batches"), "Batches", ())):
+            resolve("celery._batches:adapt")(task)
+        return super()._register(task, schedule)
+
     def finalize(self, auto: bool = False) -> None:
         """Create the declared tasks, then finish as `Celeriac.finalize` does."""
         with self._creating:
@@ -165,6 +170,13 @@ class Celery(celeriac.Celeriac):
         """Import the task modules through `loader`, and return all tasks by name."""
         self.loader.import_default_modules()
         return self.tasks
+
+    def worker_config(self, **options: Any) -> Any:
+        """Return the configuration of one worker, with the pool that tasks of celery-batches need."""
+        config = super().worker_config(**options)
+        if "celery_batches" not in sys.modules:
+            return config
+        return resolve("celery._batches:with_batch_pool")(config, self.tasks.values())
 
     # Components
 

@@ -75,6 +75,11 @@ class WorkflowEnv(Protocol):
         """The chord counter, or None to use the result store of the task's app."""
         ...
 
+    @property
+    def header_values(self) -> dict[str, Any] | None:
+        """The results of header tasks by id, for an eager run that does not serialize them. Otherwise None."""
+        ...
+
 
 class ChordWorkflow(Protocol):
     """The operations needed to finish a chord. Implemented by `celeriac.worker.child.workflow.Workflow`."""
@@ -235,8 +240,11 @@ def retry_backend_call(do: Callable[[], R]) -> R:
 
 def _build_part(workflow: ChordWorkflow, end: HeaderOutcome) -> Part:
     position, task_id = end.position, end.failed_id or end.position.task_id
+    value, kept = end.value, workflow.env.header_values
+    if kept is not None and end.state == states.SUCCESS:
+        kept[task_id], value = value, None
     try:
-        entry = encode_part(task_id, end.state, end.value, workflow.env.serializer)
+        entry = encode_part(task_id, end.state, value, workflow.env.serializer)
     except Exception as exc:  # noqa: BLE001 - serializers call user code; the others' results must not be lost by it
         reported = exc if isinstance(exc, EncodeError) else EncodeError(str(exc))
         entry = encode_part(task_id, states.FAILURE, reported, workflow.env.serializer)
@@ -246,7 +254,9 @@ def _build_part(workflow: ChordWorkflow, end: HeaderOutcome) -> Part:
 def _decode_results(workflow: ChordWorkflow, whole: Whole) -> list[Any]:
     written = workflow.env.serializer.name
     formats = ResultFormats(written, workflow.env.accept | {written})
-    entries = [HeaderEntry(*decode_part(entry, formats)) for entry in whole.entries]
+    kept = workflow.env.header_values or {}
+    parts = (decode_part(entry, formats) for entry in whole.entries)
+    entries = [HeaderEntry(task_id, state, kept.get(task_id, value)) for task_id, state, value in parts]
     return results_of(entries, decode_saved_group(whole.saved, formats) if whole.saved else None)
 
 

@@ -44,6 +44,7 @@ class ProcessEnv:
         self.serializer = serializer_named(results.serializer)
         self.counter: ChordCounter | None = None
         """The chord counter, or None to use the result store of the task's app."""
+        self.header_values: dict[str, object] | None = None
         self.propagates: tuple[type[BaseException], ...] = ()
         """`Run.propagates` of every run."""
 

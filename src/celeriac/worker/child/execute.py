@@ -271,7 +271,7 @@ def _begin(
     run.propagates = env.propagates
     ignored = policy.ignore_result if fields.ignore_result is None else fields.ignore_result
     builder = OutcomeBuilder(env, run, policy, fields, ignored, slot.tells)
-    if any(map(get_receivers, RUN_SIGNALS)):
+    if any(map(get_receivers, RUN_SIGNALS)) and not policy.is_batched:
         builder.signals = RunSignals(run, fields)
     if fields.is_linked:
         try:

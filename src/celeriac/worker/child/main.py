@@ -185,8 +185,12 @@ def _ignore_signal(_signum: int, _frame: FrameType | None) -> None:
 
 
 def _coroutines_of(tasks: Mapping[str, Runnable]) -> frozenset[str]:
-    """Return the names of the tasks whose bodies are coroutine functions."""
-    return frozenset(name for name, task in tasks.items() if inspect.iscoroutinefunction(getattr(task, "run", None)))
+    """Return the names of the tasks that run as coroutines."""
+    return frozenset(
+        name
+        for name, task in tasks.items()
+        if inspect.iscoroutinefunction(getattr(task, "run", None)) or task.policy.is_batched
+    )
 
 
 def _is_coroutine(names: frozenset[str], job: JobFrame) -> bool:

@@ -1,0 +1,23 @@
+"""Messages that stay in this process, for eager runs that do not serialize their arguments."""
+
+from __future__ import annotations
+
+from msgspec import structs
+
+from celeriac.model.call import Call, RequestFields
+from celeriac.model.message import Message
+from celeriac.wire.protocol2 import decode_request, encode_call, links_of
+
+
+class LocalMessage(Message, frozen=True, gc=True):
+    """A message that has its request as objects instead of a body. It is never published."""
+
+    request: RequestFields | None = None
+
+
+def local_message(call: Call) -> LocalMessage:
+    """Return the message of a call. Its arguments, and those of the steps that follow it, remain the same objects."""
+    bare = encode_call(structs.replace(call, args=(), kwargs={}, callbacks=None, errbacks=None, chain=None, chord=None))
+    fields = decode_request(bare, {call.serializer})
+    request = structs.replace(fields, args=call.args, kwargs=call.kwargs, **links_of(call))
+    return LocalMessage(**structs.asdict(bare), request=request)
