@@ -12,6 +12,7 @@ from bench.ordinary.work import DOCUMENT, HEADERS, ORDER, STORE, Counter, receip
 app = Celery("ordinary", broker=STORE, backend=os.environ.get("BENCH_RESULTS", STORE))
 app.conf.task_routes = {"order": {"queue": "orders"}}
 app.conf.task_track_started = "BENCH_TRACK_STARTED" in os.environ
+app.conf.worker_lease_s = 60  # Celeriac only: the benchmark pauses its workers, on a busy machine for seconds
 if STORE.startswith("amqp"):
     app.conf.broker_transport_options = {"confirm_publish": True}
 counter = Counter(os.environ["BENCH_COUNTER"])
