@@ -40,11 +40,17 @@ def install_python(name: str, *requirements: str) -> Path:
     """Return the interpreter of an environment with this checkout and these arguments of ``pip install``."""
     folder = ENVIRONMENTS / name
     python = folder / "bin" / "python"
-    pip = [sys.executable, "-m", "pip", "--python", str(python), "install", "--quiet", "--no-compile"]
-    _install(
-        folder, [sys.executable, "-m", "venv", "--without-pip", str(folder)], [*pip, "-e", str(ROOT), *requirements]
-    )
+    pip = [sys.executable, "-m", "pip", "--python", str(python), "install", "--no-compile"]
+    if shutil.which("uv"):  # many times faster
+        pip = ["uv", "pip", "install", "--python", str(python)]
+    create = [sys.executable, "-m", "venv", "--without-pip", str(folder)]
+    _install(folder, create, [*pip, "--quiet", "-e", str(ROOT), *requirements])
     return python
+
+
+def install_with_shim(name: str, *requirements: str) -> Path:
+    """Return what `install_python` does, with the compatibility package installed as ``celery``."""
+    return install_python(name, "-e", f"{ROOT / 'shim'}[redis]", *requirements)
 
 
 def install_npm(name: str, *packages: str) -> Path:
