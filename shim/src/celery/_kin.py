@@ -7,6 +7,7 @@ import time.
 
 from __future__ import annotations
 
+import importlib
 import sys
 from collections.abc import Sequence
 from importlib.machinery import ModuleSpec
@@ -33,10 +34,14 @@ KIN: dict[str, tuple[type, ...]] = {
 }
 """By module: the Celeriac exceptions that have a namesake in it."""
 
+_COMPANIONS = {"sentry_sdk.integrations.celery": "celery._sentry"}
+"""By module: the module of this package that is imported with it."""
+_WATCHED = (*KIN, *_COMPANIONS)
+
 
 def install() -> None:
     """Link the exceptions of every module in `KIN`, now or when it is imported. Idempotent."""
-    for name in KIN:
+    for name in _WATCHED:
         if name in sys.modules:
             relate(sys.modules[name])
     if not any(isinstance(finder, _Finder) for finder in sys.meta_path):
@@ -44,8 +49,10 @@ def install() -> None:
 
 
 def relate(module: ModuleType) -> None:
-    """Add the module's exceptions as base classes of their Celeriac namesakes."""
-    for ours in KIN[module.__name__]:
+    """Add the module's exceptions as base classes of their Celeriac namesakes, and import its companion."""
+    if module.__name__ in _COMPANIONS:
+        importlib.import_module(_COMPANIONS[module.__name__])
+    for ours in KIN.get(module.__name__, ()):
         theirs = getattr(module, ours.__name__)
         if not issubclass(ours, theirs):
             ours.__bases__ = (*ours.__bases__, theirs)
@@ -57,7 +64,7 @@ class _Finder:
     def find_spec(
         self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
-        if fullname not in KIN:
+        if fullname not in _WATCHED:
             return None
         others = (finder for finder in sys.meta_path if finder is not self)
         found = next(filter(None, (finder.find_spec(fullname, path, target) for finder in others)), None)

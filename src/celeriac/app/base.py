@@ -906,7 +906,7 @@ class Celeriac(MissingAttributeHints):
         """
         # The CLI depends on the app; this dynamic import is the only dependency in the other direction.
         main = importlib.import_module("celeriac.cli").main
-        return int(main(argv, app=self))
+        return int(main(None if argv is None else [str(word) for word in argv], app=self))  # Airflow passes numbers
 
     def worker_main(self, argv: Sequence[str] | None = None) -> int:
         """Run the ``worker`` command for this app.

@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from celeriac.model.errors import ImproperlyConfigured
 from celeriac.runtime.signals import celeryd_after_setup, celeryd_init, worker_init
+from celeriac.worker.agents import warn_of_unconnected_agents
 from celeriac.worker.steps.controller import WorkController
 
 if TYPE_CHECKING:
@@ -125,6 +126,8 @@ class AppWorker(WorkController):
 
     def _after_logging_setup(self, banner: Callable[[WorkerConfig], str] | None) -> WorkerConfig:
         celeryd_after_setup.send(self.hostname, instance=self, conf=self.app.conf)
+        if not any(cls.__module__ == "celery.app.base" for cls in type(self.app).__mro__):
+            warn_of_unconnected_agents()
         queues = self.app.queue_selection.apply(self.config.queues)
         if not queues:
             raise ImproperlyConfigured("app.queue_selection leaves the worker no queue to consume from")

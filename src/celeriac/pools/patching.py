@@ -70,7 +70,7 @@ def maybe_patch_concurrency(
     Raises:
         ImproperlyConfigured: The pool's library is not installed.
     """
-    words = list(argv or sys.argv)
+    words = [str(word) for word in argv or sys.argv]
     pools = ""
     for word, following in zip(words, [*words[1:], ""], strict=True):
         option, equals, value = word.partition("=")

@@ -28,6 +28,7 @@ from celeriac.runtime.signals import (
     worker_process_init,
     worker_process_shutdown,
 )
+from celeriac.worker.agents import flush_agents
 from celeriac.worker.log import tasks as log_tasks
 
 RUN_SIGNALS = (task_prerun, task_postrun, task_success, task_failure, task_retry, task_internal_error)
@@ -45,6 +46,7 @@ def process_signals(hostname: str) -> Iterator[None]:
         exitcode = 0
     finally:
         worker_process_shutdown.send(hostname, pid=os.getpid(), exitcode=exitcode)
+        flush_agents()
 
 
 class RunSignals:

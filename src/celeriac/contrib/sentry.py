@@ -1,0 +1,94 @@
+"""Error reports with Sentry: one event for each failed task, in the trace of the code that sent it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import ExitStack
+from contextvars import ContextVar
+from typing import Any
+
+import sentry_sdk  # pyright: ignore[reportMissingImports]
+
+from celeriac import signals
+
+__all__ = ["instrument"]
+
+_runs: ContextVar[tuple[_RunScope, ...]] = ContextVar("celeriac_sentry_runs", default=())
+"""The runs in progress. There are several if a task runs another eagerly."""
+_conditions: list[Callable[[], object]] = []
+
+
+def instrument() -> None:
+    """Report the failed tasks of this process to Sentry, and send the current trace with each task. Idempotent.
+
+    Call it in the module that creates the app, before or after ``sentry_sdk.init``.
+    """
+    signals.before_task_publish.connect(add_trace_headers)
+    report_failures(lambda: True)
+
+
+def report_failures(only_if: Callable[[], object]) -> None:
+    """Do the part of `instrument` that concerns running tasks, whenever `only_if` returns a true value."""
+    _conditions.append(only_if)
+    signals.task_prerun.connect(_start_run)
+    signals.task_failure.connect(_report)
+    signals.task_postrun.connect(_end_run)
+
+
+def add_trace_headers(headers: dict[str, Any], **_: Any) -> None:
+    """Add the current trace to the headers of a message, unless they name one."""
+    if "sentry-trace" not in headers and (parent := sentry_sdk.get_traceparent()):
+        headers["sentry-trace"] = parent
+        if baggage := sentry_sdk.get_baggage():
+            headers["baggage"] = ",".join(filter(None, (headers.get("baggage"), baggage)))
+
+
+class _RunScope(ExitStack):
+    """The Sentry scope of one run, which keeps its tags and breadcrumbs from other runs."""
+
+    def __init__(self, task: Any) -> None:
+        super().__init__()
+        request = task.request
+        self.task_id = request.id
+        self.reported: BaseException | None = None
+        scope = self.enter_context(sentry_sdk.isolation_scope())
+        if not request.is_eager and sentry_sdk.get_current_span() is None:
+            scope.clear_breadcrumbs()
+            sentry_sdk.continue_trace(dict(request.headers or {}))
+        scope.set_tag("celery_task_id", request.id)
+        scope.add_event_processor(self._process)
+        self._name = task.name
+
+    def _process(self, event: Any, hint: Any) -> Any:
+        if getattr(hint.get("log_record"), "action", "") == "task.raised":
+            return None  # the log line would be a second event for the same failure
+        self.reported = hint["exc_info"][1] if hint.get("exc_info") else self.reported
+        event.setdefault("transaction", self._name)
+        return event
+
+
+def _is_enabled() -> bool:
+    return any(condition() for condition in _conditions)
+
+
+def _start_run(task: Any, **_: Any) -> None:
+    if _is_enabled():
+        _runs.set((*_runs.get(), _RunScope(task)))
+
+
+def _end_run(task_id: str, **_: Any) -> None:
+    runs = _runs.get()
+    if runs and runs[-1].task_id == task_id:
+        _runs.set(runs[:-1])
+        runs[-1].close()
+
+
+def _report(sender: Any, task_id: str, exception: BaseException, **_: Any) -> None:
+    if isinstance(exception, sender.throws) or not _is_enabled():
+        return
+    run = next((run for run in _runs.get() if run.task_id == task_id), None)
+    if run is None:  # the process that ran it has died, or it was rejected
+        with _RunScope(sender):
+            sentry_sdk.capture_exception(exception)
+    elif run.reported is not exception:
+        sentry_sdk.capture_exception(exception)
