@@ -86,6 +86,8 @@ OPTIONAL = {
     ("pylons", "celeriac.contrib.pylons"),
     ("gluon", "celeriac.contrib.web2py"),
     ("pydal", "celeriac.contrib.web2py"),
+    ("opentelemetry", "celeriac.contrib.opentelemetry"),
+    ("sentry_sdk", "celeriac.contrib.sentry"),
     ("trytond", "celeriac.contrib.tryton"),
     ("sphinx", "celeriac.contrib.sphinx"),
     ("docutils", "celeriac.contrib.sphinx"),

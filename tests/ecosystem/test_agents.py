@@ -112,7 +112,7 @@ def test_sentry_leaves_out_the_trace_when_it_is_told_to(run):
     client = """
 from celery.signals import after_task_publish
 after_task_publish.connect(lambda headers, **_: print("sentry-trace" in headers), weak=False)
-shop.add.apply_async((1, 2), headers={"sentry-propagate-traces": False})
+shop.app.send_task("shop.add", (1, 2), headers={"sentry-propagate-traces": False})
 shop.package.group([shop.add.s(1, 2)]).delay()
 """
     assert run("celery", "sentry", client).printed.split() == ["False", "True"]

@@ -28,6 +28,7 @@ def site(tmp_path, redis_url):
         "AIRFLOW__CORE__EXECUTION_API_SERVER_URL": f"http://127.0.0.1:{port}/execution/",
         "AIRFLOW__CORE__EXECUTOR": "CeleryExecutor",
         "AIRFLOW__CORE__LOAD_EXAMPLES": "False",
+        "AIRFLOW__WORKERS__EXECUTION_API_TIMEOUT": "120",
     }
     with Site(PROJECTS / "airflow", tmp_path, python, environment) as site:
         site.run("-m", "airflow", "db", "migrate")

@@ -17,7 +17,11 @@ from waiting import SCALE, limit_s
 def site(tmp_path, redis_url):
     # The second is the name under which celery-exporter is published.
     python = install_with_shim("monitors", "flower==2.2.0", "prometheus-exporter-celery==0.11.2")
-    environment = {"CELERY_BROKER_URL": redis_url, "CELERY_RESULT_BACKEND": redis_url, "FLOWER_UNAUTHENTICATED_API": "1"}
+    environment = {
+        "CELERY_BROKER_URL": redis_url,
+        "CELERY_RESULT_BACKEND": redis_url,
+        "FLOWER_UNAUTHENTICATED_API": "1",
+    }
     with Site(PROJECTS / "monitors", tmp_path, python, environment) as site:
         site.app = Celeriac("client", broker=redis_url, set_as_current=False)
         site.start_worker("shop", "--events", "--hostname=shop@test")

@@ -1,6 +1,7 @@
 """The setup of each agent, as its documentation gives it."""
 
 import os
+from pathlib import Path
 
 
 def nothing():
@@ -25,7 +26,7 @@ def _export_spans():
     from opentelemetry.sdk.trace import TracerProvider
     from opentelemetry.sdk.trace.export import BatchSpanProcessor, ConsoleSpanExporter
 
-    file = open("spans.jsonl", "a")
+    file = Path("spans.jsonl").open("a")  # noqa: SIM115 - open until the exit
     exporter = ConsoleSpanExporter(out=file, formatter=lambda span: span.to_json(indent=None) + "\n")
     provider = TracerProvider()
     provider.add_span_processor(BatchSpanProcessor(exporter, schedule_delay_millis=3_600_000))  # only at the exit
