@@ -235,7 +235,7 @@ def test_the_names_that_applications_import_do_what_they_need(run):
             cluster.event(Event("task-received", uuid=name, hostname="w"))
         cluster = pickle.loads(pickle.dumps(cluster))
         assert cluster.tasks.limit == 3 and "hostname" in cluster.workers["w"]._fields
-        assert cluster.tasks["d"].as_dict()["worker"].hostname == "w"
+        assert cluster.tasks["d"].as_dict()["worker"].hostname == cluster.tasks["d"].hostname == "w"
         assert app.worker_main(["worker", "--concurrency", 2, "--help"]) == 0
         cluster.tasks.limit = 1
         cluster.tasks.update()

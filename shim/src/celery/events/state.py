@@ -14,6 +14,7 @@ Worker._fields = (
     "hostname", "pid", "freq", "heartbeats", "clock", "active", "processed", "loadavg", "sw_ident", "sw_ver", "sw_sys",
 )  # fmt: skip
 Task._fields = tuple(vars(Task()))
+Task.hostname = property(lambda self: self.client if self.worker is None else self.worker.hostname)
 _as_plain_dict = Task.as_dict
 Task.as_dict = lambda self: {**_as_plain_dict(self), "worker": self.worker}  # Celery gives the object, not its name
 
