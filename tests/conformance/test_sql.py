@@ -1,5 +1,7 @@
-"""The first four levels of the suites on SQL databases. The fifth counts round trips, and a transaction takes several."""
+"""The first four levels of the suites on SQL databases, and the fifth on PostgreSQL."""
 
+import subprocess
+import sys
 from pathlib import Path
 from typing import ClassVar
 
@@ -8,6 +10,7 @@ import pytest
 from celeriac.adapters.sql.backend import SqlBackend
 from celeriac.adapters.sql.broker import SqlBroker
 from celeriac.testing import backend_suite, broker_suite, bus_suite, joins_suite, kv_suite
+from conformance.probes import SqlProbe
 from servers.sql import sql
 
 _EMPTY = """
@@ -56,6 +59,17 @@ class OnMariaDb(_Sql):
         return self.server.new_database()
 
 
+class OnMySql(OnMariaDb):
+    fixture = "mysql_server"
+
+
+@pytest.mark.proof
+class OnPsycopg2(OnPostgres):
+    def new_url(self, folder: Path) -> str:
+        pytest.importorskip("psycopg2", reason="test_sql_older_releases.py runs this test with psycopg2")
+        return super().new_url(folder).replace("postgresql:", "postgresql+psycopg2:")
+
+
 @pytest.mark.proof
 class OnSqlite(_Sql):
     def new_url(self, folder: Path) -> str:
@@ -95,8 +109,48 @@ class Topics(bus_suite.BusDeliveryTests):
     shared = True
 
 
+SUITES = (Results, Keys, Chords, Queues, Topics)
+
 # Every suite on every database, as TestQueuesOnPostgres and so on.
-for _suite in (Results, Keys, Chords, Queues, Topics):
-    for _database in (OnPostgres, OnPgBouncer, OnMariaDb, OnSqlite):
+for _suite in SUITES:
+    for _database in (OnPostgres, OnPgBouncer, OnPsycopg2, OnMariaDb, OnMySql, OnSqlite):
         _name = f"Test{_suite.__name__}{_database.__name__}"
         globals()[_name] = type(_name, (_database, _suite), {})
+
+
+@pytest.mark.proof
+class _Costs(OnPostgres):
+    adapter = SqlBackend
+
+    def cost_probe(self, adapter):
+        return SqlProbe(adapter)
+
+
+class TestCostsOfResults(_Costs, backend_suite.BackendCostTests):
+    pass
+
+
+class TestCostsOfKeys(_Costs, kv_suite.KvCostTests):
+    pass
+
+
+class TestCostsOfChords(_Costs, joins_suite.JoinsCostTests):
+    pass
+
+
+class TestCostsOfQueues(_Costs, broker_suite.BrokerCostTests):
+    adapter = SqlBroker
+    backend_adapter = SqlBackend
+
+
+class TestCostsOfTopics(_Costs, bus_suite.BusCostTests):
+    adapter = SqlBroker
+    shared = True
+
+
+@pytest.mark.proof
+@pytest.mark.timeout(3600)
+def test_the_suites_pass_on_django():
+    pytest.importorskip("django", reason="django:// needs Django")
+    suites = Path(__file__).with_name("django_suites.py")
+    subprocess.run([sys.executable, "-m", "pytest", "-q", "--tb=short", "-m", "", suites], check=True)

@@ -177,6 +177,17 @@ def mariadb_server() -> Iterator[Any]:
 
 
 @pytest.fixture(scope="session")
+def mysql_server() -> Any:
+    """A MySQL, which cannot be installed beside MariaDB from the system's packages."""
+    from servers import catalog
+    from servers.sql import MySqlServer
+
+    if not catalog.is_installed("mysql"):
+        pytest.skip("MySQL is not installed; run scripts/servers install mysql")
+    return MySqlServer(catalog.port_of("mysql"))
+
+
+@pytest.fixture(scope="session")
 def pgbouncer_server(postgres_server: Any) -> Iterator[Any]:
     """A PgBouncer in transaction mode in front of `postgres_server`."""
     from servers.sql import PgBouncer

@@ -1,4 +1,4 @@
-"""PostgreSQL, MariaDB and PgBouncer from the system's packages, on free ports."""
+"""PostgreSQL, MariaDB and PgBouncer from the system's packages, and MySQL, on free ports."""
 
 from __future__ import annotations
 
@@ -115,6 +115,15 @@ class MariaDbServer(SqlServer):
             [server, *shared, *fast, f"--port={self.port}", "--bind-address=127.0.0.1", f"--socket={folder}/socket"],
             [install, *shared, "--auth-root-authentication-method=normal", "--skip-test-db"],
         )
+
+
+class MySqlServer:
+    """MySQL from the catalog of servers, with its default limits."""
+
+    def __init__(self, port: int) -> None:
+        self.root = f"mysql://root@127.0.0.1:{port}/mysql"
+
+    new_database = SqlServer.new_database
 
 
 class PgBouncer(SqlServer):

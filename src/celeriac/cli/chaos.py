@@ -165,7 +165,8 @@ def _selected_broker_url(ctx: click.Context, invocation: Invocation) -> str:
         if url.partition(":")[0] not in SUPPORTED_SCHEMES:
             raise CommandError(
                 f"chaos cannot detect duplicate completions on {parse_url(url).scheme}.",
-                "Pass a SQLite, PostgreSQL, Redis or RabbitMQ URL with -b, or leave out -A to use a temporary SQLite file.",
+                "Pass a SQLite, PostgreSQL, MySQL, Redis or RabbitMQ URL with -b, or leave out -A to use a temporary "
+                "SQLite file.",
                 EXIT_USAGE,
             )
     for name in [name for name in os.environ if name.startswith("CELERY_")]:

@@ -26,6 +26,9 @@ def new_url(request: pytest.FixtureRequest, name: str, folder: Path) -> str:
     """Return the URL of an empty database."""
     if name == "sqlite":
         return f"sqlite:///{folder}/results.db"
+    if name == "psycopg2":
+        pytest.importorskip("psycopg2", reason="test_sql_older_releases.py runs this test with psycopg2")
+        return new_url(request, "postgres", folder).replace("postgresql:", "postgresql+psycopg2:")
     return request.getfixturevalue(f"{name}_server").new_database()
 
 

@@ -7,6 +7,7 @@ from pathlib import Path
 from celeriac import Celeriac
 
 app = Celeriac("sql_jobs")
+app.conf.result_serializer = os.environ.get("SQL_JOBS_RESULT_SERIALIZER", "json")
 
 
 @app.task(name="add")
@@ -50,3 +51,21 @@ def hold(self, name):
     while not Path(name).exists():
         time.sleep(0.02)
     return os.getpid()
+
+
+@app.task(name="twice_a_second", rate_limit="2/s", rate_scope="global")
+def twice_a_second():
+    return time.time()
+
+
+@app.task(name="one_at_a_time", max_concurrency=1)
+def one_at_a_time():
+    began_at = time.time()
+    time.sleep(0.2)
+    return began_at, time.time()
+
+
+@app.task(name="tick", schedule=1)
+def tick():
+    with Path("ticks").open("a") as file:
+        file.write("tick\n")

@@ -26,7 +26,7 @@ def own_id(context):
 """
 
 
-@pytest.fixture(params=["sqlite", *variants("postgres-pool", "mariadb")])
+@pytest.fixture(params=["sqlite", *variants("postgres-pool", "mariadb", "mysql")])
 def environment(request, tmp_path):
     url = sa.make_url(new_url(request, request.param.removesuffix("-pool"), tmp_path))
     database = {"ENGINE": f"django.db.backends.{url.drivername}", "NAME": url.database}

@@ -9,12 +9,13 @@ import pytest
 import sqlalchemy as sa
 
 from celeriac.adapters.sql import schema
+from celeriac.adapters.sql.audit import SqlAuditLog
 from celeriac.adapters.sql.backend import SqlBackend
 from celeriac.adapters.sql.broker import SqlBroker
 from celeriac.adapters.sql.database import Database
 from celeriac.exceptions import BrokerMisconfigured, BrokerRejected, BrokerUnavailable
 from celeriac.model.chords import Header, Part
-from celeriac.model.message import Ack, Bury, Message, Record, Settlement
+from celeriac.model.message import Ack, Bury, Claim, Message, Record, Settlement
 from integration.sql.conftest import WAIT_S, new_url, variants
 from servers.process import free_port
 from servers.sql import sql
@@ -25,7 +26,7 @@ def message(name="a"):
     return Message(name, "add", "q", b"{}", b"[]")
 
 
-@pytest.fixture(params=variants("mariadb"))
+@pytest.fixture(params=variants("mariadb", "mysql"))
 def url(request, tmp_path):
     return new_url(request, request.param, tmp_path)
 
@@ -63,6 +64,41 @@ def test_a_lost_connection_is_replaced_and_claims_stay_held(url, opened):
     end_connections(url)
     assert not broker.settle([Settlement(delivery.receipt, Ack(), (), (message("next"),))]).stale
     assert [each.message.id for each in broker.peek("q", 9)] == ["next"]
+
+
+@pytest.mark.proof
+def test_a_single_result_is_committed_after_a_lost_connection_and_not_with_a_stale_receipt(url, opened):
+    broker, backend = opened(url), opened(url, SqlBackend)
+    broker.publish([message("a"), message("b")])
+    (delivery,) = broker.take(["q"], 1, 0)
+    end_connections(url)
+    assert not broker.settle([Settlement(delivery.receipt, Ack(), (Record("a", "FAILURE", b"1"),))]).stale
+    again = broker.settle([Settlement(delivery.receipt, Ack(), (Record("a", "SUCCESS", b"2"),))], Claim(("q",), 9))
+    assert (again.stale, [each.message.id for each in again.deliveries]) == ((delivery.receipt,), ["b"])
+    assert backend.read(["a"])[0].state == "FAILURE"
+
+
+@pytest.mark.proof
+def test_prepared_statements_survive_a_change_of_a_columns_type(postgres_server, opened):
+    url = postgres_server.new_database()
+    backend = opened(url, SqlBackend)
+    backend.write([Record("a", "SUCCESS", b"1")])
+    for _ in range(20):
+        backend.read(["a"])
+    assert backend.database.read(lambda conn: conn.scalar(sa.text("SELECT count(*) FROM pg_prepared_statements")))
+    sql(url, "ALTER TABLE celery_taskmeta ALTER COLUMN name TYPE text")
+    assert backend.read(["a"])[0].state == "SUCCESS"
+
+
+@pytest.mark.proof
+def test_the_audit_log_shows_a_second_result_that_was_not_stored(url, opened):
+    opened(url)
+    backend, log = opened(url, SqlBackend), SqlAuditLog(url, "mark-")
+    log.open()
+    for name in ("mark-1", "mark-1", "other"):
+        backend.write([Record(name, "SUCCESS", b"1")])
+    assert [each.id for each in log.records()] == ["mark-1", "mark-1"]
+    log.close()
 
 
 def test_a_claim_whose_reply_was_lost_is_released(url, opened):

@@ -18,7 +18,7 @@ from integration.sql.conftest import new_url, variants
 from servers.sql import sql
 
 
-@pytest.fixture(params=variants("postgres", "mariadb", first="sqlite"))
+@pytest.fixture(params=variants("postgres", "mariadb", "mysql", first="sqlite"))
 def url(request, tmp_path):
     return "db+" + new_url(request, request.param, tmp_path)
 

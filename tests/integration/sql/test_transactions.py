@@ -24,14 +24,14 @@ def engine_of(url):
 
 def unprepared(url):
     """Return the argument that every psycopg connection through PgBouncer needs."""
-    return {"prepare_threshold": None} if url.startswith("postgresql") else {}
+    return {"prepare_threshold": None} if url.startswith("postgresql:") else {}
 
 
 def queued(app):
     return [each.message.id for each in app.producer.broker().peek("celery", 100)]
 
 
-@pytest.fixture(scope="module", params=variants("mariadb", "pgbouncer"))
+@pytest.fixture(scope="module", params=variants("mariadb", "mysql", "pgbouncer", "psycopg2"))
 def url(request, tmp_path_factory):
     return new_url(request, request.param, tmp_path_factory.getbasetemp())
 

@@ -19,7 +19,7 @@ from servers.sql import PostgresServer, sql
 from waiting import SCALE, eventually
 
 
-@pytest.fixture(scope="module", params=variants("mariadb", "pgbouncer"))
+@pytest.fixture(scope="module", params=variants("mariadb", "mysql", "pgbouncer", "psycopg2"))
 def site(request, tmp_path_factory):
     folder = tmp_path_factory.mktemp("site")
     url = new_url(request, request.param, folder)
@@ -139,8 +139,9 @@ def test_a_crash_of_the_server_loses_no_task_and_repeats_none(make_app, tmp_path
 
 
 @pytest.mark.proof
-def test_chaos_passes_on_postgresql_and_leaves_nothing(postgres_server, tmp_path):
-    url = postgres_server.new_database()
+@pytest.mark.parametrize("database", ["postgres", "mariadb", "mysql"])
+def test_chaos_passes_and_leaves_nothing(request, database, tmp_path):
+    url = new_url(request, database, tmp_path)
     small = ["--tasks", "500", "--workers", "2", "--kill-each", "2.5s", "--task-time", "100ms", "--seed", "5"]
     done = subprocess.run(
         [sys.executable, "-m", "celeriac", "-b", url, "chaos", *small, "--recovery-max", f"{10 * SCALE}s", "--json"],
@@ -151,5 +152,6 @@ def test_chaos_passes_on_postgresql_and_leaves_nothing(postgres_server, tmp_path
     )
     assert done.returncode == 0, done.stdout + done.stderr
     assert json.loads(done.stdout)["kills_felt"] >= 2
-    assert sql(url, "SELECT tablename FROM pg_tables WHERE tablename LIKE '%chaos%'") == []
+    assert sql(url, "SELECT table_name FROM information_schema.tables WHERE table_name LIKE '%chaos%'") == []
+    assert sql(url, "SELECT trigger_name FROM information_schema.triggers WHERE trigger_name LIKE '%chaos%'") == []
     assert sql(url, "SELECT count(*) FROM celery_taskmeta") == [(0,)]

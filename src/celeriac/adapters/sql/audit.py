@@ -1,44 +1,80 @@
-"""The audit log of a PostgreSQL store, used by chaos tests.
+"""The audit log of a PostgreSQL, MySQL or MariaDB store, used by chaos tests.
 
 Triggers write the log inside the audited transactions, so it contains exactly what was committed, by any process.
 """
 
+# ruff: noqa: S608 - the statements hold only our own names
+
 from __future__ import annotations
 
 import re
+import zlib
+from contextlib import suppress
 from typing import Any
 
 import sqlalchemy as sa
 
 from celeriac.adapters.base.audit import ClaimEntry, RecordEntry
-from celeriac.adapters.base.errors import StoreMisconfigured
+from celeriac.adapters.base.errors import STORE_ERRORS, StoreMisconfigured
 from celeriac.adapters.sql.database import Database
-from celeriac.adapters.sql.dialects import POSTGRESQL
+from celeriac.adapters.sql.dialects import MYSQL, POSTGRESQL
 from celeriac.adapters.sql.schema import DEAD
 
 _ID_PREFIX = re.compile(r"[a-z0-9-]{4,40}")
 
+_IS_AUDITED = "left({0}task_id, {{length}}) = '{{mark}}'".format
+
 # A BEFORE INSERT trigger also fires for a result that is not stored because the task already has a SUCCESS.
-_CREATE = """
-CREATE TABLE {log} (number bigserial, task_id text, owner text, state text, result bytea,
-                    at float8 DEFAULT date_part('epoch', clock_timestamp()));
-CREATE FUNCTION {log}() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
-    IF TG_OP = 'INSERT' THEN INSERT INTO {log} (task_id, state, result) VALUES (NEW.task_id, NEW.status, NEW.result);
-    ELSE INSERT INTO {log} (task_id, owner) VALUES (OLD.task_id, NEW.owner);
-    END IF;
-    RETURN NEW;
-END $$;
-CREATE TRIGGER {name} BEFORE INSERT ON {schema}celery_taskmeta FOR EACH ROW
-    WHEN (starts_with(NEW.task_id, '{mark}')) EXECUTE FUNCTION {log}();
-CREATE TRIGGER {name} AFTER UPDATE OF owner OR DELETE ON {schema}celeriac_message FOR EACH ROW
-    WHEN (starts_with(OLD.task_id, '{mark}')) EXECUTE FUNCTION {log}()
-"""
-_ERASE = """
-DROP FUNCTION IF EXISTS {log}() CASCADE;
-DROP TABLE IF EXISTS {log};
-DELETE FROM {schema}celeriac_message WHERE starts_with(task_id, '{mark}');
-DELETE FROM {schema}celery_taskmeta WHERE starts_with(task_id, '{mark}')
-"""
+_POSTGRESQL = (
+    """CREATE TABLE {log} (number bigserial, task_id text, owner text, state text, result bytea,
+                           at float8 DEFAULT date_part('epoch', clock_timestamp()))""",
+    """CREATE FUNCTION {log}() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+        IF TG_OP = 'INSERT' THEN
+            INSERT INTO {log} (task_id, state, result) VALUES (NEW.task_id, NEW.status, NEW.result);
+        ELSE INSERT INTO {log} (task_id, owner) VALUES (OLD.task_id, NEW.owner);
+        END IF;
+        RETURN NEW;
+    END $$""",
+    (
+        "CREATE TRIGGER {name} BEFORE INSERT ON {schema}celery_taskmeta FOR EACH ROW "
+        f"WHEN ({_IS_AUDITED('NEW.')}) EXECUTE FUNCTION {{log}}()"
+    ),
+    (
+        "CREATE TRIGGER {name} AFTER UPDATE OF owner OR DELETE ON {schema}celeriac_message FOR EACH ROW "
+        f"WHEN ({_IS_AUDITED('OLD.')}) EXECUTE FUNCTION {{log}}()"
+    ),
+)
+
+_MYSQL_RESULT = "(task_id, state, result, at) VALUES (NEW.task_id, NEW.status, NEW.result, {now})"
+_MYSQL_CLAIM = "(task_id, owner, at) VALUES (OLD.task_id, {0}, {{now}})".format
+# A write that a stored SUCCESS refuses is an UPDATE that keeps the row's values, so it fires a trigger too.
+_MYSQL_TRIGGERS = {
+    "insert": ("AFTER INSERT ON {schema}celery_taskmeta", _IS_AUDITED("NEW."), _MYSQL_RESULT),
+    "update": ("AFTER UPDATE ON {schema}celery_taskmeta", _IS_AUDITED("NEW."), _MYSQL_RESULT),
+    "claim": (
+        "AFTER UPDATE ON {schema}celeriac_message",
+        _IS_AUDITED("OLD.") + " AND NOT (OLD.owner <=> NEW.owner)",
+        _MYSQL_CLAIM("NEW.owner"),
+    ),
+    "delete": ("AFTER DELETE ON {schema}celeriac_message", _IS_AUDITED("OLD."), _MYSQL_CLAIM("NULL")),
+}
+_MYSQL = (
+    "CREATE TABLE {log} (number serial, task_id varchar(255), owner char(36), state text, result longblob, at double)",
+    *(
+        f"CREATE TRIGGER {{prefix}}{name}` {event} FOR EACH ROW IF {condition} THEN INSERT INTO {{log}} {row}; END IF"
+        for name, (event, condition, row) in _MYSQL_TRIGGERS.items()
+    ),
+)
+
+_CREATE = {POSTGRESQL: _POSTGRESQL, MYSQL: _MYSQL}
+_STOP = {
+    POSTGRESQL: ("DROP FUNCTION IF EXISTS {log}() CASCADE",),
+    MYSQL: tuple(f"DROP TRIGGER IF EXISTS {{prefix}}{name}`" for name in _MYSQL_TRIGGERS),
+}
+_DROP = "DROP TABLE IF EXISTS {log}"
+_DELETE = tuple(
+    f"DELETE FROM {{schema}}{name} WHERE {_IS_AUDITED('')}" for name in ("celeriac_message", "celery_taskmeta")
+)
 
 
 class SqlAuditLog:
@@ -54,26 +90,40 @@ class SqlAuditLog:
         if not _ID_PREFIX.fullmatch(mark):
             raise ValueError(f"mark={mark!r} must be 4 to 40 of a-z, 0-9 and -")
         self._db = Database(url, {})
-        if self._db.family != POSTGRESQL:
-            raise StoreMisconfigured(f"chaos cannot detect duplicate completions on {self._db.family}; use PostgreSQL")
-        schema = '"{}".'.format(self._db.schema.replace('"', '""')) if self._db.schema else ""
-        name = f'"celeriac_{mark}log"'
-        self._names = {"schema": schema, "name": name, "log": schema + name, "mark": mark}
+        family = self._db.family
+        if family not in _CREATE:
+            raise StoreMisconfigured(f"chaos cannot detect duplicate completions on {family}; use PostgreSQL or MySQL")
+        quote = "`" if family == MYSQL else '"'
+        schema = f"{quote}{self._db.schema.replace(quote, 2 * quote)}{quote}." if self._db.schema else ""
+        stem = f"{quote}celeriac_{mark}"
+        name = f"{stem}log{quote}"
+        self._names = {"schema": schema, "name": name, "log": schema + name, "prefix": schema + stem}
+        self._names |= {"mark": mark, "length": str(len(mark)), "now": "unix_timestamp(sysdate(6))"}
 
-    def _query(self, statement: str) -> list[Any]:
+    def _query(self, *statements: str) -> list[Any]:
+        """Run statements, in one transaction where the database allows it, and return their rows."""
+
         def run(conn: sa.Connection) -> list[Any]:
-            result = conn.exec_driver_sql(statement.format(**self._names))
-            return list(result) if result.returns_rows else []
+            results = (conn.exec_driver_sql(statement.format(**self._names)) for statement in statements)
+            return [row for result in results if result.returns_rows for row in result]
 
         return self._db.write(run)
 
     def open(self) -> None:
         """Start logging. Raises one of `STORE_ERRORS`."""
-        self._db.open(lambda: self._query(_CREATE))
+        self._db.open(self._create)
+
+    def _create(self) -> None:
+        try:
+            self._query(*_CREATE[self._db.family])
+        except STORE_ERRORS:
+            with suppress(*STORE_ERRORS):  # MySQL has committed each statement before the one that failed
+                self._query(*_STOP[self._db.family], _DROP)
+            raise
 
     def erase(self, queue: str) -> None:
         """Remove the audited tasks in any state, their results and the log itself, which must be open."""
-        self._query(_ERASE)
+        self._query(*_STOP[self._db.family], _DROP, *_DELETE)
 
     def close(self) -> None:
         """Close the connection. Logging continues until `erase` is called. Idempotent."""
@@ -85,13 +135,13 @@ class SqlAuditLog:
 
     def waiting(self) -> int:
         """Return the number of audited messages still in the store, excluding dead letters."""
-        query = "SELECT count(*) FROM {schema}celeriac_message WHERE starts_with(task_id, '{mark}') AND state < "
-        return int(self._query(query + str(DEAD))[0][0])
+        query = f"SELECT count(*) FROM {{schema}}celeriac_message WHERE {_IS_AUDITED('')} AND state < {DEAD}"
+        return int(self._query(query)[0][0])
 
     def claims(self) -> list[ClaimEntry]:
         """Return all claim entries, those of each task in commit order."""
-        rows = self._query("SELECT task_id, hashtext(owner), at FROM {log} WHERE state IS NULL ORDER BY number")
-        return [ClaimEntry(*row) for row in rows]
+        rows = self._query("SELECT task_id, owner, at FROM {log} WHERE state IS NULL ORDER BY number")
+        return [ClaimEntry(task_id, owner and zlib.crc32(owner.encode()), at) for task_id, owner, at in rows]
 
     def records(self) -> list[RecordEntry]:
         """Return all logged result writes, with only the result as their payload."""

@@ -6,7 +6,8 @@ import itertools
 import math
 import threading
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from typing import Any
 
 import sqlalchemy as sa
@@ -17,11 +18,12 @@ from celeriac.adapters.sql import admin, bus, leases, schema
 from celeriac.adapters.sql.backend import backend_database
 from celeriac.adapters.sql.database import BATCH_ROWS, ENGINE_OPTIONS, Database, Row
 from celeriac.adapters.sql.dialects import ORACLE, POSTGRESQL
-from celeriac.adapters.sql.listener import Listener
+from celeriac.adapters.sql.listener import Callback, Listener
 from celeriac.adapters.sql.messages import (
     CHANNEL,
     NEW_DELAY,
     Messages,
+    next_due_at,
     next_due_s,
     promote,
     queue_payload,
@@ -29,6 +31,7 @@ from celeriac.adapters.sql.messages import (
     rows_of,
 )
 from celeriac.adapters.sql.results import Results
+from celeriac.adapters.sql.single_ack import SingleAck, is_single_ack
 from celeriac.adapters.sql.transactions import CallerTransactions
 from celeriac.model.facts import BrokerFacts
 from celeriac.model.ids import random_id
@@ -48,6 +51,7 @@ from celeriac.model.message import (
 )
 from celeriac.model.ports import Subscription
 from celeriac.runtime.fork import after_fork_each
+from celeriac.runtime.wakeup import Wakeup
 
 _DAY_S = 86400.0
 _CLEAN_EACH_S = 30.0
@@ -62,7 +66,7 @@ class _StaleReceiptError(Exception):
 
 
 class SqlBroker:
-    """The SQL broker. Implements `Broker`, `BrokerAdmin`, `Bus`, `Swept`, `Running` and `Transactional`.
+    """The SQL broker. Implements `Broker`, `BrokerAdmin`, `Bus`, `Pollable`, `Swept`, `Running` and `Transactional`.
 
     Args:
         url: A SQLAlchemy URL, optionally after ``sqla+`` or ``sqlalchemy+``.
@@ -70,6 +74,9 @@ class SqlBroker:
             ``result_backend`` is the ``url`` and ``options`` of the app's SQL result backend, or None if it has none;
             by default they are those of the broker.
     """
+
+    expects_no_wakeups = True
+    """Tells a worker not to warn if `listen` returns None, because most databases have no notifications."""
 
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
         reject_misspelled_options(options, _OPTIONS + ENGINE_OPTIONS, "SQL")
@@ -88,8 +95,11 @@ class SqlBroker:
         self._callers = CallerTransactions(db)
         self._write_once = db.execute if db.family == POSTGRESQL else db.write
         """Runs a body that is a single statement on PostgreSQL."""
+        self._single_ack: SingleAck | None = None
+        self._due_at: dict[tuple[str, ...], float | None] | None = None
+        """The answers of `next_due_at` since the last lookup of delayed messages, or None if it found none."""
         self._turn = itertools.count()
-        self._check_due_at = self._clean_at = self._recover_at = -math.inf
+        self._check_due_at = self._clean_at = self._recover_at = self._poll_at = -math.inf
         self.become_new_owner()
         _brokers.add(self)
         self._facts = BrokerFacts(
@@ -112,6 +122,8 @@ class SqlBroker:
         """Take a new identity that holds no claims."""
         self._owner = random_id()
         self._held: set[Receipt] = set()
+        self._wakeup: Wakeup | None = None
+        self._listening: Callback | None = None
 
     @property
     def facts(self) -> BrokerFacts:
@@ -126,11 +138,17 @@ class SqlBroker:
         schema.prepare(self.database, schema.BROKER, self._may_create)
         if self._results is not None:
             self._results.prepare()
+        if self.database.family == POSTGRESQL:
+            self._single_ack = SingleAck(self._messages, self._results)
 
     def close(self) -> None:
         """Close all connections. Claims remain until their lease expires. Idempotent."""
         self.database.close()
+        self.listen(())
         self._listener.close()
+        wakeup, self._wakeup = self._wakeup, None
+        if wakeup is not None:
+            wakeup.close()
 
     def publish(self, messages: Sequence[Message]) -> None:
         """Store all of `messages` in one transaction, or raise and store none."""
@@ -149,14 +167,7 @@ class SqlBroker:
         if wait_s <= 0:
             return self._take_once(claim)
         deadline, notified = time.monotonic() + wait_s, threading.Event()
-        payloads = {None, NEW_DELAY, *map(queue_payload, queues)}
-
-        def on_notification(payload: str | None) -> None:
-            if payload == NEW_DELAY:
-                self._check_due_at = -math.inf
-            if payload in payloads:
-                notified.set()
-
+        on_notification = self._callback(queues, notified.set)
         self._listener.add(on_notification)
         try:
             while not (deliveries := self._take_once(claim)) and (now := time.monotonic()) < deadline:
@@ -165,6 +176,18 @@ class SqlBroker:
             return deliveries
         finally:
             self._listener.remove(on_notification)
+
+    def _callback(self, queues: Sequence[str], wake: Callable[[], None]) -> Callback:
+        """Return a callback for the listener that calls `wake` when a consumer of `queues` should look."""
+        payloads = {None, NEW_DELAY, *map(queue_payload, queues)}
+
+        def on_notification(payload: str | None) -> None:
+            if payload == NEW_DELAY:
+                self._check_due_at = -math.inf
+            if payload in payloads:
+                wake()
+
+        return on_notification
 
     def _take_once(self, claim: Claim) -> Sequence[Delivery]:
         self._promote_if_due()
@@ -192,8 +215,10 @@ class SqlBroker:
             return
         self._check_due_at = now + _DUE_CHECK_S
         due_s = self.database.read(next_due_s)
+        self._due_at = None if due_s is None else {}
         if due_s is not None and due_s <= 0:
             due_s = 0.0 if self.database.write(promote) else _LOCKED_RETRY_S
+            self._poll_at = -math.inf
         if due_s is not None:
             self._check_due_at = min(self._check_due_at, time.monotonic() + due_s)
 
@@ -207,7 +232,10 @@ class SqlBroker:
             self._promote_if_due()
         only_acks = all(type(each.verdict) is Ack for each in settlements)
         try:
-            settled = self.database.write(self._settle, settlements, follow_ups, claim, only_acks)
+            if self._single_ack is not None and is_single_ack(settlements, claim):
+                settled = self._settle_one(self._single_ack, settlements[0], claim)
+            else:
+                settled = self.database.write(self._settle, settlements, follow_ups, claim, only_acks)
         except _StaleReceiptError:
             settled = self.database.write(self._settle, settlements, follow_ups, claim, False)
         except StoreRejected as exc:
@@ -223,6 +251,18 @@ class SqlBroker:
         if self._results is not None:
             self._results.clean_if_due()  # sweeps alone would not keep up with a busy worker
         return settled
+
+    def _settle_one(self, statement: SingleAck, settlement: Settlement, claim: Claim | None) -> Settled:
+        arguments = (self._owner, self._lease_s, settlement)
+        try:
+            return self.database.execute(statement, *arguments, claim)
+        except StoreUnavailable as exc:
+            # The connection was lost, perhaps before the statement. If the receipt is still held, it had no effect.
+            if exc.maybe_done:
+                with suppress(StoreUnavailable):
+                    if not (settled := self.database.execute(statement, *arguments, None)).stale:
+                        return settled
+            raise
 
     def _settle(
         self,
@@ -280,6 +320,50 @@ class SqlBroker:
         if self._results is not None:
             self._results.clean_if_due()
         return count
+
+    # ---------------------------------------------------------------- Pollable
+
+    def listen(self, queues: Sequence[str]) -> int | None:
+        """Return a descriptor that is readable after a publish to `queues`, or None if there are no notifications."""
+        if self._listening is not None:
+            self._listener.remove(self._listening)
+            self._listening = None
+        if not queues:
+            return None
+        self.database.check_open()
+        if not self._listener.start():
+            return None
+        self._wakeup = self._wakeup or Wakeup()
+        self._listening = self._callback(queues, self._wakeup.notify)
+        self._listener.add(self._listening)
+        return self._wakeup.fileno()
+
+    def heard(self) -> bool:
+        """Drain the descriptor and return whether a notification was pending."""
+        return self._wakeup is not None and self._wakeup.drain()
+
+    def changed(self) -> bool:
+        """Return True once per polling interval. Asking the database would cost as much as a claim."""
+        now = time.monotonic()
+        if now < self._poll_at:
+            return False
+        self._poll_at = now + self._listener.poll_s
+        return True
+
+    def next_due_at(self, queues: Sequence[str]) -> float | None:
+        """Return when the next delayed message of `queues` is due. Most calls answer from memory."""
+        self._promote_if_due()
+        known, key = self._due_at, tuple(queues)
+        if known is None:
+            return None
+        if key not in known:
+            known[key] = self.database.read(next_due_at, key)
+        return known[key]
+
+    def ring(self, queue: str) -> None:
+        """Wake this broker's own listener. All others have received the same notification."""
+        if self._listening is not None:
+            self._listening(queue_payload(queue))
 
     # ---------------------------------------------------------------- BrokerAdmin
 

@@ -67,9 +67,12 @@ def join(conn: sa.Connection, part: Part) -> bool:
 
 def read_results(conn: sa.Connection, group_id: str) -> Whole:
     """Return all header results of a completed chord."""
-    rows = conn.execute(chord_part.select().where(chord_part.c.chord_id == group_id, chord_part.c.is_result == 1))
+    # Only the row of the task that completed the chord carries `saved`, which can be large.
+    is_last = (chord.c.id == chord_part.c.chord_id) & (chord.c.completed_by == chord_part.c.task_id)
+    query = sa.select(chord_part, chord.c.saved).outerjoin(chord, is_last)
+    rows = conn.execute(query.where(chord_part.c.chord_id == group_id, chord_part.c.is_result == 1)).all()
     entries = [row.entry or b"" for row in sorted(rows, key=lambda row: header_sort_key(row.place, row.task_id))]
-    return Whole(tuple(entries), conn.scalar(sa.select(chord.c.saved).where(chord.c.id == group_id)) or b"")
+    return Whole(tuple(entries), next((row.saved for row in rows if row.saved), b""))
 
 
 def delete_expired(conn: sa.Connection) -> int:

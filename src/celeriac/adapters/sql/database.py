@@ -31,6 +31,7 @@ _ATTEMPTS_MAX = 10
 _CONFLICT_PAUSE_S = 0.005
 _PING_AFTER_S = 2.0
 """A connection that was idle for longer is tested before use, because the server may have closed it."""
+_PREPARE_AFTER_RUNS = 5
 _LARGE_BYTES = 1 << 18
 
 
@@ -105,6 +106,7 @@ class Database:
             given |= {"poolclass": sa.QueuePool, "pool_size": 1, "max_overflow": 0, "pool_recycle": -1}
         if self.schema:
             given["execution_options"] = {"schema_translate_map": {None: self.schema}}
+        may_prepare = "prepare_threshold" not in given.get("connect_args", {})
         try:
             given["connect_args"] = dialects.connect_arguments(self.url, self._timeout_s) | given.get(
                 "connect_args", {}
@@ -119,6 +121,8 @@ class Database:
         if self.family == MYSQL:
             event.listen(engine, "connect", _prepare_mysql_session)
             event.listen(engine, "before_cursor_execute", _fit_mysql_packet, retval=True)
+        if engine.driver == "psycopg" and may_prepare:
+            event.listen(engine, "connect", _prepare_statements_if_direct)
         if self._options.get("engine_callback"):
             self._options["engine_callback"](engine)
         return engine
@@ -175,6 +179,9 @@ class Database:
                 is_lost = getattr(exc, "connection_invalidated", False)
                 if is_lost and attempt == 1 and not maybe_done:
                     continue
+                if attempt == 1 and dialects.is_outdated_statement(exc):
+                    engine.pool.dispose()
+                    continue
                 if not dialects.is_conflict(exc) or attempt == _ATTEMPTS_MAX:
                     raise self.error(exc, maybe_done and is_lost) from exc
             time.sleep(random.uniform(0, _CONFLICT_PAUSE_S * attempt))
@@ -220,9 +227,9 @@ class BulkInsert:
             types = {name: _array_item(table.c[name]) for name in columns}
             arrays = [sa.bindparam(f"{name}_", type_=postgresql.ARRAY(kind)) for name, kind in types.items()]
             source = sa.func.unnest(*arrays).table_valued(*columns).render_derived()
-            values = {name: sa.bindparam(f"{name}_", type_=kind) for name, kind in types.items()}
+            values = {name: column_parameter(table.c[name]) for name in columns}
             insert = postgresql.insert(table).inline()
-            self._one = _NOTIFY.add_cte(finish(insert.values(values)).cte())
+            self._one = _NOTIFY_ONE.add_cte(finish(insert.values(values)).cte())
             self._many = _NOTIFY.add_cte(finish(insert.from_select(columns, sa.select(source))).cte())
 
     def __call__(
@@ -231,12 +238,23 @@ class BulkInsert:
         """Insert the rows. `notifications` are as for `notify`, and `parameters` are for the added clauses."""
         if self._many is None:
             conn.execute(self._one, rows)
-            return
-        is_one = len(rows) == 1
-        values = {f"{name}_": rows[0][name] if is_one else [row[name] for row in rows] for name in self._columns}
-        conn.execute(self._one if is_one else self._many, values | _lists(notifications) | parameters)
+        elif len(rows) == len(notifications) == 1:  # arrays would cost more than the row
+            values = {f"{name}_": rows[0][name] for name in self._columns}
+            channel, payload = notifications[0]
+            conn.execute(self._one, values | {"channel": channel, "payload": payload} | parameters)
+        else:
+            values = {f"{name}_": [row[name] for row in rows] for name in self._columns}
+            conn.execute(self._many, values | _lists(notifications) | parameters)
 
 
+def column_parameter(column: sa.Column[Any]) -> sa.BindParameter[Any]:
+    """Return the parameter for a value of a column. Its name is the column's with an underscore."""
+    return sa.bindparam(f"{column.name}_", type_=_array_item(column))
+
+
+_NOTIFY_ONE = sa.select(
+    sa.func.pg_notify(sa.bindparam("channel", type_=sa.Text), sa.bindparam("payload", type_=sa.Text))
+)
 _NOTIFY = sa.select(
     sa.func.pg_notify(
         sa.func.unnest(sa.bindparam("channels", type_=postgresql.ARRAY(sa.Text))),
@@ -280,8 +298,24 @@ def _array_item(column: sa.Column[Any]) -> Any:
 def _ping_if_idle(conn: sa.Connection) -> None:
     now = time.monotonic()
     used_at, conn.info["used_at"] = conn.info.get("used_at", now), now
-    if now - used_at > _PING_AFTER_S:
+    if now - conn.info.get("planned_at", now) > _PING_AFTER_S:
+        # A plan that was made for an empty queue is slow on a long one. This statement also serves as the ping.
+        conn.info["planned_at"] = now
+        conn.exec_driver_sql("DISCARD PLANS")
+    elif now - used_at > _PING_AFTER_S:
         conn.execute(sa.select(1))
+
+
+def is_direct(connection: Any) -> bool:
+    """Return whether a psycopg connection leads to the server itself. A pooler reports a process id of its own."""
+    return bool(connection.execute("SELECT pg_backend_pid()").fetchone()[0] == connection.info.backend_pid)
+
+
+def _prepare_statements_if_direct(connection: Any, record: Any) -> None:
+    """Let psycopg prepare repeated statements, because planning them takes the server longer than running them."""
+    if is_direct(connection):
+        connection.prepare_threshold = _PREPARE_AFTER_RUNS
+        record.info["planned_at"] = time.monotonic()
 
 
 def _roll_back(conn: sa.Connection) -> None:

@@ -99,7 +99,7 @@ def connect_arguments(url: sa.URL, timeout_s: float) -> dict[str, Any]:
     libpq = {"connect_timeout": seconds, "keepalives_idle": STALL_S, "tcp_user_timeout": STALL_S * 1000}
     of_mysql = {"connect_timeout": seconds, "read_timeout": 2 * STALL_S, "write_timeout": STALL_S, "charset": "utf8mb4"}
     by_driver: dict[str, Mapping[str, Any]] = {
-        # Prepared statements do not work through PgBouncer, and keep the plans that were made for an empty queue.
+        # Prepared statements do not work through every pooler. `Database` turns them on for direct connections.
         "psycopg": {**libpq, "prepare_threshold": None},
         "psycopg2": libpq,
         "pymysql": of_mysql,
@@ -196,6 +196,11 @@ def _code(error: BaseException) -> object:
 def is_conflict(exc: Exception) -> bool:
     """Return whether a transaction lost a race, by a deadlock or a duplicate key, and can be repeated."""
     return isinstance(exc, sa_exc.IntegrityError) or _code(getattr(exc, "orig", None) or exc) in _CONFLICTS
+
+
+def is_outdated_statement(exc: Exception) -> bool:
+    """Return whether PostgreSQL may have refused a prepared statement because the type of a column has changed."""
+    return _code(getattr(exc, "orig", None) or exc) == "0A000"
 
 
 def translate(exc: Exception, where: str) -> Exception:

@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from celeriac.adapters.base.options import parse_seconds_option
-from celeriac.adapters.sql.database import Database
+from celeriac.adapters.sql.database import Database, is_direct
 from celeriac.runtime.backoff import Backoff
 from celeriac.runtime.fork import after_fork_each
 from celeriac.runtime.wakeup import Wakeup
@@ -19,6 +19,7 @@ log = logging.getLogger("celeriac.sql")
 Callback = Callable[[str | None], None]
 """Receives the payload of a notification, or None if notifications may have been missed."""
 
+_START_S = 2.0
 _STOP_S = 1.0
 _POLL_S = 0.1
 _POLL_WHILE_LISTENING_S = 1.0
@@ -47,6 +48,7 @@ class Listener:
         self._lock = threading.Lock()
         self._callbacks: tuple[Callback, ...] = ()
         self._running: tuple[threading.Thread, Wakeup] | None = None
+        self._has_tried = threading.Event()
         self.is_listening = False
 
     @property
@@ -58,11 +60,23 @@ class Listener:
         """Call `callback` on the listener's thread for each notification. It must not block or raise."""
         with self._lock:
             self._callbacks += (callback,)
-            if self.is_possible and self._running is None:
-                stop = Wakeup()
-                thread = threading.Thread(target=self._run, args=(stop,), name="sql-listener", daemon=True)
-                self._running = (thread, stop)
-                thread.start()
+            self._start_thread()
+
+    def start(self) -> bool:
+        """Wait for the first attempt to listen. Return False if this database or connection has no notifications."""
+        with self._lock:
+            self._start_thread()
+        if self.is_possible and not self._has_tried.wait(_START_S):
+            self._has_tried.set()
+        return self.is_possible
+
+    def _start_thread(self) -> None:
+        if self.is_possible and self._running is None:
+            stop = Wakeup()
+            thread = threading.Thread(target=self._run, args=(stop,), name="sql-listener", daemon=True)
+            self._running = (thread, stop)
+            self._has_tried.clear()
+            thread.start()
 
     def remove(self, callback: Callback) -> None:
         """Stop calling `callback`. Idempotent."""
@@ -91,6 +105,8 @@ class Listener:
                 break
             except Exception as exc:  # noqa: BLE001 - the polls report an outage to their callers
                 log.debug("cannot listen for notifications, polling meanwhile: %s", exc)
+            finally:
+                self._has_tried.set()
             self._dispatch(None)
             if _readable([stop.fileno()], backoff.next_delay()):
                 break
@@ -107,13 +123,14 @@ class Listener:
         conn: Any = pooled.driver_connection
         pooled.detach()
         try:
-            # A pooler reports a process id of its own. It would accept LISTEN and give the notifications to others.
-            if conn.execute("SELECT pg_backend_pid()").fetchone()[0] != conn.info.backend_pid:
+            if not is_direct(conn):  # a pooler would accept LISTEN and give the notifications to others
+                self.is_possible = False
                 return
             conn.execute(f'LISTEN "{self._channel()}"')
             self.is_listening = True
             backoff.reset()
             self._dispatch(None)
+            self._has_tried.set()
             while stop.fileno() not in _readable([stop.fileno(), conn.fileno()], None):
                 conn.pgconn.consume_input()
                 while (notification := conn.pgconn.notifies()) is not None:

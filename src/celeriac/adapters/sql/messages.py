@@ -109,6 +109,23 @@ def next_due_s(conn: sa.Connection) -> float | None:
     return due_s
 
 
+_DUE_FIRST = (
+    sa.select(m.queue, m.due_at)
+    .where(in_state(DELAYED), m.due_at.is_not(None))
+    .order_by(m.due_at)
+    .limit(BATCH_ROWS)
+    .subquery()
+)
+
+
+def next_due_at(conn: sa.Connection, queues: Sequence[str]) -> float | None:
+    """Return when the next delayed message of `queues` is due, if it is among the first batch of all queues."""
+    due_at: float | None = conn.scalar(
+        sa.select(sa.func.min(_DUE_FIRST.c.due_at)).where(_DUE_FIRST.c.queue.in_(queues))
+    )
+    return due_at
+
+
 def promote(conn: sa.Connection) -> int:
     """Make one batch of the delayed messages that are due ready, and return their number."""
     due = sa.select(m.id, m.queue).where(in_state(DELAYED), m.due_at <= NOW).order_by(m.due_at)
@@ -117,6 +134,14 @@ def promote(conn: sa.Connection) -> int:
         conn.execute(message.update().where(m.id.in_([row.id for row in rows])).values(state=READY, due_at=None))
         notify_queues(conn, (row.queue for row in rows))
     return len(rows)
+
+
+def deliveries_of(rows: Iterable[Sequence[Any]]) -> list[Delivery]:
+    """Return the deliveries for the rows of a claim, in delivery order."""
+    return [
+        Delivery(decode_message(data), Receipt(key, attempt), crashes, attempt > 1, bool(flag), False, history)
+        for _, key, attempt, crashes, history, flag, data in sorted(map(tuple, rows))
+    ]
 
 
 class Messages:
@@ -128,7 +153,7 @@ class Messages:
         is_cancelled = sa.exists().where(cancellation.c.task_id == m.task_id).correlate(message)
         delivered = (m.precedence, m.id, m.attempt, m.crashes, m.history, is_cancelled.label("is_cancelled"), m.data)
         limit = sa.bindparam("limit", type_=sa.Integer)
-        self._next = _next_ready(sa.bindparam("name")).limit(limit).with_for_update(skip_locked=True)
+        self._next = _next_ready(sa.bindparam("source")).limit(limit).with_for_update(skip_locked=True)
         mark = message.update().values(
             state=CLAIMED,
             owner=sa.bindparam("me"),
@@ -137,7 +162,7 @@ class Messages:
         )
         # ARRAY makes the server run the subquery once; with IN, a plan may repeat it and exceed the limit.
         chosen = sa.func.array(self._next.correlate(None).scalar_subquery())
-        self._claim = mark.where(m.id == sa.any_(chosen)).returning(*delivered)
+        self.claim_statement = mark.where(m.id == sa.any_(chosen)).returning(*delivered)
         self._mark = mark.where(db.among(m.id, "ids"))
         self._delivered = sa.select(*delivered).where(db.among(m.id, "ids"))
         mine = (db.among(m.id, "ids"), m.owner == sa.bindparam("me"))
@@ -152,18 +177,15 @@ class Messages:
         """Claim messages from the queues in their given order."""
         deliveries: list[Delivery] = []
         for queue in claim.queues:
-            values = {"name": queue, "limit": claim.limit - len(deliveries), "me": owner, "lease_s": lease_s}
+            values = {"source": queue, "limit": claim.limit - len(deliveries), "me": owner, "lease_s": lease_s}
             if self.claims_in_one_statement:
-                rows: Sequence[Any] = conn.execute(self._claim, values).all()
+                rows: Sequence[Any] = conn.execute(self.claim_statement, values).all()
             elif ids := conn.scalars(self._next, values).all():
                 conn.execute(self._mark, {"ids": ids, "me": owner, "lease_s": lease_s})
                 rows = conn.execute(self._delivered, {"ids": ids}).all()
             else:
                 continue
-            deliveries += [
-                Delivery(decode_message(data), Receipt(key, attempt), crashes, attempt > 1, bool(flag), False, history)
-                for _, key, attempt, crashes, history, flag, data in sorted(map(tuple, rows))
-            ]
+            deliveries += deliveries_of(rows)
             if len(deliveries) >= claim.limit:
                 break
         return deliveries

@@ -20,8 +20,8 @@ from sqlalchemy.dialects import postgresql
 
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreMisconfigured
 from celeriac.adapters.sql import schema
-from celeriac.adapters.sql.database import BATCH_ROWS, BulkInsert, Database, Row, batches, delete_some
-from celeriac.adapters.sql.dialects import BYTES, MOMENT, NEVER, POSTGRESQL, SECONDS, SERIAL, TEXT, name_type
+from celeriac.adapters.sql.database import BATCH_ROWS, BulkInsert, Database, Row, batches, column_parameter, delete_some
+from celeriac.adapters.sql.dialects import BYTES, MOMENT, MYSQL, NEVER, POSTGRESQL, SECONDS, SERIAL, TEXT, name_type
 from celeriac.adapters.sql.rows import columns_of, record_of
 from celeriac.model.errors import BackendRejected
 from celeriac.model.message import Record
@@ -93,8 +93,10 @@ class ResultTable:
         replaceable = table.c.status.is_distinct_from(SUCCESS) | self._is_expired if "status" in table.c else sa.true()
         named = db.among(key, "ids")
         self._read = sa.select(*(table.c[name] for name in self._names)).where(named, ~self._is_expired)
-        self._lock = sa.select(key).where(named).with_for_update()
+        self._read_one = sa.select(*self._read.selected_columns).where(key == sa.bindparam("key"), ~self._is_expired)
+        self._lock = sa.select(key, table.c.status if "status" in table.c else sa.null()).where(named).with_for_update()
         self._update = table.update().where(key == sa.bindparam("record_id"), replaceable)
+        self._touch = table.update().where(named, ~replaceable).values(id=table.c.id) if db.family == MYSQL else None
         self._delete = table.delete().where(named)
         self._delete_replaceable = self._delete.where(replaceable)
 
@@ -102,7 +104,20 @@ class ResultTable:
             values = {name: insert.excluded[name] for name in self._names if name != key.name}
             return insert.on_conflict_do_update(index_elements=[key], set_=values, where=replaceable)
 
+        self._upsert = upsert
         self._insert = BulkInsert(db.family, table, self._names, upsert)
+
+    def write_after(self, source: sa.CTE) -> sa.CTE:
+        """Return PostgreSQL's clause that writes the row of `parameters_of` and notifies, if `source` has a row."""
+        values = sa.select(*(column_parameter(self.table.c[name]) for name in self._names)).select_from(source)
+        insert = self._upsert(postgresql.insert(self.table).from_select(self._names, values))
+        channel = sa.bindparam("channel", type_=sa.Text)
+        return insert.returning(sa.case((channel.is_not(None), sa.func.pg_notify(channel, self._key)))).cte("stored")
+
+    def parameters_of(self, key: str, row: Row, channel: str | None) -> Row:
+        """Return the parameters of `write_after`. `channel` is told the key."""
+        values = {f"{name}_": row.get(name) for name in self._names}
+        return values | {f"{self._key.name}_": key, "channel": channel, "now": time.time()}
 
     def write(self, conn: sa.Connection, rows: Mapping[str, Row], notifications: Sequence[tuple[str, str]]) -> None:
         """Insert or replace rows, which are given by their ids. A SUCCESS is not replaced."""
@@ -110,16 +125,23 @@ class ResultTable:
         # Sorted, so that concurrent writers lock in the same order.
         new = {key: {name: rows[key].get(name) for name in self._names} | {self._key.name: key} for key in sorted(rows)}
         if not self._upserts:
-            found = [key for ids in batches(list(new)) for key in conn.scalars(self._lock, {"ids": ids}) if key in new]
+            states = {row[0]: row[1] for ids in batches(list(new)) for row in conn.execute(self._lock, {"ids": ids})}
+            found = [key for key in states if key in new]
             if found:
+                # Changes nothing, but lets the audit log of a chaos test see the writes that a SUCCESS refuses.
+                if self._touch is not None and (kept := [key for key in found if states[key] == SUCCESS]):
+                    conn.execute(self._touch, {"ids": kept, "now": now})
                 conn.execute(self._update, [new.pop(key) | {"record_id": key, "now": now} for key in found])
         if new:
             self._insert(conn, list(new.values()), notifications, now=now)
 
     def read(self, conn: sa.Connection, ids: Sequence[str]) -> dict[str, sa.RowMapping]:
         """Return the unexpired rows with these ids."""
-        found = (conn.execute(self._read, {"ids": some, "now": time.time()}).mappings() for some in batches(ids))
-        return {row[self._key.name]: row for rows in found for row in rows}
+        if len(ids) == 1:  # the usual case, for which an array costs more than the lookup
+            found = [conn.execute(self._read_one, {"key": ids[0], "now": time.time()})]
+        else:
+            found = [conn.execute(self._read, {"ids": some, "now": time.time()}) for some in batches(ids)]
+        return {row[self._key.name]: row for rows in found for row in rows.mappings().all()}
 
     def delete(self, conn: sa.Connection, ids: Sequence[str], keep_success: bool = False) -> None:
         """Delete the rows with these ids."""
@@ -173,20 +195,23 @@ class Results:
     def write(self, conn: sa.Connection, records: Sequence[Record]) -> None:
         """Store records and notify the processes that wait for them."""
         now = time.time()
-        done = _naive_utc(now)
         tasks: dict[str, Row] = {}
         groups: dict[str, Row] = {}
         for record in records:
             rows = groups if record.id.startswith(SAVED_GROUP) else tasks
             key = record.id.removeprefix(SAVED_GROUP)
             if key not in rows or rows[key]["status"] != SUCCESS:
-                expires_at = NEVER if record.expires_s is None else now + record.expires_s
-                rows[key] = columns_of(record) | {"status": record.state, "date_done": done, "expires_at": expires_at}
+                rows[key] = _row_of(record, now)
         if tasks:
             addressed = [each for each in records if _ADDRESS.fullmatch(each.reply_to)]
             self.tasks.write(conn, tasks, [(result_channel(each.reply_to), each.id) for each in addressed])
         if groups:
             self.groups.write(conn, groups, ())
+
+    def parameters_of(self, record: Record) -> Row:
+        """Return the parameters with which ``tasks.write_after`` stores the record of a task."""
+        channel = result_channel(record.reply_to) if _ADDRESS.fullmatch(record.reply_to) else None
+        return self.tasks.parameters_of(record.id, _row_of(record, time.time()), channel)
 
     def record_rejection(self, records: Sequence[Record], error: Exception) -> None:
         """Store a FAILURE in place of final records that the database has refused, so that nobody waits for them."""
@@ -232,6 +257,11 @@ class Results:
             for table in (self.tasks, self.groups):
                 if self._db.write(table.delete_expired, self._expires_s) == BATCH_ROWS:
                     self._clean_at = now
+
+
+def _row_of(record: Record, now: float) -> Row:
+    expires_at = NEVER if record.expires_s is None else now + record.expires_s
+    return columns_of(record) | {"status": record.state, "date_done": _naive_utc(now), "expires_at": expires_at}
 
 
 def _by_table(ids: Sequence[str]) -> tuple[list[str], list[str]]:

@@ -43,10 +43,15 @@ from celeriac.testing.chaos.workers import COMMAND, ChaosCluster, ChaosError, Ch
 from celeriac.wire.records import decode_record
 
 _REDIS = frozenset({"redis", "rediss", "valkey", "valkeys", "redis+socket", "unix"})
-_POSTGRESQL = frozenset(
-    f"{prefix}postgresql{driver}" for prefix in ("", "sqla+", "sqlalchemy+") for driver in ("", "+psycopg", "+psycopg2")
+_MYSQL_DRIVERS = ("", "+pymysql", "+mysqldb")
+_DRIVERS = {"postgresql": ("", "+psycopg", "+psycopg2"), "mysql": _MYSQL_DRIVERS, "mariadb": _MYSQL_DRIVERS}
+_SQL = frozenset(
+    f"{prefix}{name}{driver}"
+    for prefix in ("", "sqla+", "sqlalchemy+")
+    for name, drivers in _DRIVERS.items()
+    for driver in drivers
 )
-SUPPORTED_SCHEMES = frozenset({"sqlite"}) | _POSTGRESQL | _REDIS | frozenset(AMQP_SCHEMES)
+SUPPORTED_SCHEMES = frozenset({"sqlite"}) | _SQL | _REDIS | frozenset(AMQP_SCHEMES)
 """URL schemes of the stores that have an audit log, which the chaos test needs."""
 _BATCH = 500
 """Tasks per `app.batch()`, typical of a busy client."""
@@ -278,7 +283,7 @@ def _make_audit_log(url: str, mark: str, ids: Sequence[str]) -> tuple[str, Audit
     if scheme == "sqlite":
         path = str(Path(database_path(url)).absolute())
         return f"sqlite:///{path}", SqliteAuditLog(path, mark, id_length)
-    if scheme in _POSTGRESQL:
+    if scheme in _SQL:
         from celeriac.adapters.sql.audit import SqlAuditLog  # loads SQLAlchemy
 
         return url, SqlAuditLog(url, mark)
@@ -291,7 +296,7 @@ def _make_audit_log(url: str, mark: str, ids: Sequence[str]) -> tuple[str, Audit
 
         return url, AmqpAuditLog(url, mark, len(ids))
     raise ChaosError(
-        f"chaos cannot detect duplicate completions on {scheme}; use SQLite, PostgreSQL, Redis or RabbitMQ"
+        f"chaos cannot detect duplicate completions on {scheme}; use SQLite, PostgreSQL, MySQL, Redis or RabbitMQ"
     )
 
 

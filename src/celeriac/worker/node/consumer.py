@@ -271,7 +271,7 @@ class BrokerConsumer:
         self._listening = False
         self._listens_first = committer.pushes
         """True if the server pushes messages, so that `listen` must precede the first take."""
-        self._logged_no_wakeup = False
+        self._logged_no_wakeup: bool = getattr(broker, "expects_no_wakeups", False)
         """True once the lack of a wakeup descriptor has been logged."""
         self.due_at = inf
         """The monotonic time before which `step` has nothing to do."""
