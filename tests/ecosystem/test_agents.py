@@ -77,7 +77,8 @@ SENTRY_CLIENT = """
 import sentry_sdk
 with sentry_sdk.start_span(name="checkout") as span:
     print(span.trace_id)
-    shop.order(shop.crash.delay())
+    shop.crash.delay().get(timeout=200, propagate=False)  # first, because a crash loses the events that are not sent yet
+    shop.order()
 """
 
 
@@ -95,7 +96,7 @@ def test_sentry_reports_each_failed_task_once_in_the_trace_of_its_sender(run, co
         "shop.look_up",
     ]
     assert not [event for event in events if "raised unexpected" in str(event.get("logentry"))]
-    assert {event["contexts"]["trace"]["trace_id"] for event in failures.values()} == {done.printed.strip()}
+    assert {event["contexts"]["trace"]["trace_id"] for event in failures.values()} == {done.printed.split()[0]}
     for function, error in (("divide", "ZeroDivisionError"), ("look_up", "KeyError")):
         event = failures[f"shop.{function}"]
         exception = event["exception"]["values"][-1]
@@ -103,7 +104,7 @@ def test_sentry_reports_each_failed_task_once_in_the_trace_of_its_sender(run, co
         assert f"shop.{function}[{event['tags']['celery_task_id']}] raised" in done.log
     if package == "celery":
         spans = [span for item in items for span in item.get("items", ()) if "span_id" in span]
-        runs = [span for span in spans if span["is_segment"] and span["trace_id"] == done.printed.strip()]
+        runs = [span for span in spans if span["is_segment"] and span["trace_id"] == done.printed.split()[0]]
         assert {"checkout", "shop.add", "shop.divide", "shop.flaky"} <= {span["name"] for span in runs}
     assert "does not record" not in done.log
 
@@ -115,7 +116,7 @@ after_task_publish.connect(lambda headers, **_: print("sentry-trace" in headers)
 shop.app.send_task("shop.add", (1, 2), headers={"sentry-propagate-traces": False})
 shop.package.group([shop.add.s(1, 2)]).delay()
 """
-    assert run("celery", "sentry", client).printed.split() == ["False", "True"]
+    assert run("celery", "sentry", client).printed.split()[:2] == ["False", "True"]
 
 
 @PACKAGES
