@@ -90,7 +90,7 @@ def _same_result(app: AppLike, one: Record, other: Record) -> bool:
         return False
 
 
-def make_record_head(app: AppLike, task_id: str, request: Context | None) -> RecordHead:
+def make_record_head(app: AppLike, task_id: str, request: Any) -> RecordHead:
     """Return the metadata for a record that is written outside a worker's normal handling of a task's outcome."""
     conf = app.conf
     if request is not None and not isinstance(request, Context):
