@@ -17,7 +17,7 @@ from pathlib import Path
 from bench.ordinary import report
 from bench.ordinary.measure import WORKERS, Cost, System, demo_ratio
 from bench.rabbit_server import RabbitServer, rabbit_server
-from bench.redis_server import ROOT
+from bench.redis_server import ROOT, BenchError
 from bench.systems import peer_versions, peers_python
 
 COUNTS = {"order": 600, "chain": 300, "large": 60, "empty": 1500, "chord": 1500, "trip": 100}
@@ -62,8 +62,12 @@ def take(options: argparse.Namespace, trees: dict[str, Path], store: str, folder
                         count = full if system.source or workload == "chord" else int(full * _PEER_SHARE)
                         if workload == "trip" and name.startswith("Dramatiq"):
                             count = _POLLING_TRIPS
-                        for row, cost in system.measure(workload, count).items():
-                            costs[name][row].append(cost)
+                        try:
+                            for row, cost in system.measure(workload, count).items():
+                                costs[name][row].append(cost)
+                        except BenchError as error:
+                            print(f"left out from here on: {error}", file=sys.stderr)
+                            system.calls = ()
     return {
         name: {row: Cost(*map(statistics.median, zip(*rounds, strict=True))) for row, rounds in costs[name].items()}
         for name in systems

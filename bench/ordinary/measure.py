@@ -31,7 +31,7 @@ WORKERS = {
     "dramatiq": ("-m dramatiq bench.ordinary.on_dramatiq --processes 2",),
     "huey": ("-m huey.bin.huey_consumer bench.ordinary.on_huey.huey -w 2 -k process -q",),
 }
-_WAIT_S = 120.0
+_WAIT_S = 45.0
 _COMMIT_S = 0.02
 """Time for the outcomes of the last tasks to be stored, before the CPU time is read."""
 

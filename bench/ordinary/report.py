@@ -39,8 +39,8 @@ def table(medians: Medians, baseline: str) -> str:
             costs = [system.get(row) for system in medians.values()]
             cells = [title, *("-" if cost is None else f"{cost.wall:,.0f} ({cost.cpu:,.0f})" for cost in costs)]
             if has_baseline:
-                old, new = medians[baseline][row], medians[OURS][row]
-                cells.append(f"{old.wall / new.wall:.2f} ({old.cpu / new.cpu:.2f})")
+                old, new = medians[baseline].get(row), medians[OURS][row]
+                cells.append("-" if old is None else f"{old.wall / new.wall:.2f} ({old.cpu / new.cpu:.2f})")
             lines.append(cells)
     return "\n".join(f"| {' | '.join(cells)} |" for cells in lines)
 
