@@ -48,6 +48,7 @@ CLI_DEPENDENCIES = {"click", "rich"}
 """Only the command line may import these, so that worker processes never load them."""
 
 OPTIONAL = {
+    ("pybase64", "celeriac.wire.envelope"),
     ("yaml", "celeriac.wire"),
     ("backports", "celeriac.wire.serialization.compression"),
     ("brotli", "celeriac.wire.serialization.compression"),
