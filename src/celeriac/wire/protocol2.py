@@ -28,7 +28,7 @@ from celeriac.wire.headers import (
 )
 from celeriac.wire.saferepr import saferepr
 from celeriac.wire.serialization.compression import compress, decompress
-from celeriac.wire.serialization.json import LONG_TEXT_CHARS, TYPE_MARK, decode, encode_text, escape_long
+from celeriac.wire.serialization.json import TYPE_MARK, decode, encode_arguments
 from celeriac.wire.serialization.seal import SEAL, check_seal, seal_of
 from celeriac.wire.serialization.serializers import ACCEPT_DEFAULT, JSON, by_content_type, load_body, serializer_named
 from celeriac.wire.serialization.signing import SIGNED, SignedSerializer
@@ -69,7 +69,10 @@ def encode_call(call: Call, serializer: Serializer | None = None, protocol: int 
     args, kwargs = call.args, call.kwargs
     linked = call.callbacks is not None or call.errbacks is not None or call.chain is not None
     if serializer is JSON and not linked and call.chord is None and type(args) in _LISTS and type(kwargs) is dict:
-        body = json_body(args, kwargs, NO_LINKS)
+        try:
+            body = encode_arguments(args, kwargs) + NO_LINKS
+        except EncodeError as exc:
+            raise name_body_path(exc) from exc.__cause__
     else:
         body = _encode_body(call, serializer)
     if call.compression:
@@ -90,20 +93,6 @@ def encode_call(call: Call, serializer: Serializer | None = None, protocol: int 
         call.exchange,
         call.routing_key,
     )
-
-
-def json_body(args: Sequence[Any], kwargs: Mapping[str, Any], links: bytes) -> bytes:
-    """Encode a JSON body from a tuple or list, a dict and its encoded end, such as `NO_LINKS`. May raise `EncodeError`."""
-    try:
-        for argument in (*args, *kwargs.values()):
-            if type(argument) is str and len(argument) >= LONG_TEXT_CHARS:
-                text = encode_text((args, kwargs), escape_long)
-                break
-        else:
-            text = encode_text((args, kwargs))
-        return text[:-1].encode("ascii") + links
-    except EncodeError as exc:
-        raise name_body_path(exc) from exc.__cause__
 
 
 def _header_fields(call: Call, compression: str | None) -> HeaderFields:
@@ -209,7 +198,10 @@ def decode_head(message: Message, accept: Collection[str] = ACCEPT_DEFAULT) -> H
     """
     if len(message.headers) > HEADERS_BYTES_MAX:
         raise DecodeError(f"its headers have {len(message.headers)} bytes; at most {HEADERS_BYTES_MAX} are read")
-    fields = _standard_headers(message.headers)
+    try:
+        fields: HeaderFields = _decode_open_fields(message.headers)
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        fields = _standard_headers(message.headers)
     if fields.task is None:
         return protocol1.decode_head(message, accept)
     if fields.id is not None and not fields.id.isascii():

@@ -20,9 +20,9 @@ from celeriac.model.errors import EncodeError
 from celeriac.model.ids import new_id
 from celeriac.model.message import Message
 from celeriac.wire.plans import MARK
-from celeriac.wire.protocol2 import NO_LINKS, encode_call, json_body
+from celeriac.wire.protocol2 import NO_LINKS, encode_call, name_body_path
 from celeriac.wire.saferepr import saferepr
-from celeriac.wire.serialization.json import encode_text
+from celeriac.wire.serialization.json import encode_arguments, encode_text
 from celeriac.wire.serialization.serializers import JSON
 from celeriac.wire.signatures import plain, plain_list
 
@@ -84,7 +84,10 @@ class MessageTemplate:
     ) -> Message:
         """Encode a call. `args` must be a tuple or list and `kwargs` a dict. May raise `EncodeError`."""
         group, links, parent, root_id, reply_to = workflow
-        body = json_body(args, kwargs, links) if args or kwargs else _NO_ARGUMENTS + links
+        try:
+            body = (encode_arguments(args, kwargs) if args or kwargs else _NO_ARGUMENTS) + links
+        except EncodeError as exc:
+            raise name_body_path(exc) from exc.__cause__
         shown = _escape(saferepr(args)) if args else '"[]"' if type(args) is list else '"()"'
         named_ones = _escape(saferepr(kwargs)) if kwargs else '"{}"'
         begin, to_group, to_root, to_parent, to_args, to_kwargs, end = self._parts

@@ -9,7 +9,7 @@ from __future__ import annotations
 import base64
 import json
 import uuid
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import date, datetime, time
 from decimal import Decimal
 from functools import partial
@@ -171,6 +171,14 @@ def _encode_chunks(
         return [json.JSONEncoder(default=default, check_circular=False).encode(value)]
     chunks: Iterable[str] = _make_c_encoder(None, default, escape, None, ": ", ", ", False, False, True)(value, 0)
     return chunks
+
+
+def encode_arguments(args: Sequence[Any], kwargs: Mapping[str, Any]) -> bytes:
+    """Encode the start of a message body: the array of `args` and `kwargs`, left open. May raise `EncodeError`."""
+    for argument in (*args, *kwargs.values()):
+        if type(argument) is str and len(argument) >= LONG_TEXT_CHARS:
+            return encode_text((args, kwargs), escape_long)[:-1].encode("ascii")
+    return encode_text((args, kwargs))[:-1].encode("ascii")
 
 
 def encode_text(value: Any, escape: Callable[[str], str] = _escape) -> str:

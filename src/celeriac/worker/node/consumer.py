@@ -75,6 +75,8 @@ _REJECTED_RETRY_S = 1.0
 """Seconds between retries of settlements that the store rejects while accepting others."""
 _TAKE_BYTES = 1 << 20
 """The intended size of the bodies in one take. Larger takes block the server and the node, and overflow CPU caches."""
+_SMALL_BODY_BYTES = 1024
+"""Takes of bodies up to this size are limited only by the node's demand."""
 _POLL_S = 0.05
 """Seconds between polls for messages whose producers could not send a wakeup."""
 _NO_WAKEUP = (
@@ -411,9 +413,9 @@ class BrokerConsumer:
                 self._listen(True)
             self._poll_at = now + _POLL_S
         if deliveries:
-            self._want, self._drained = 0, self._drained and len(deliveries) < limit
-            self._delivered_at = now
-            self._size_next_take(deliveries)
+            self._want, self._drained, self._delivered_at = 0, self._drained and len(deliveries) < limit, now
+            if self._take_max < sys.maxsize or len(deliveries[-1].message.body) > _SMALL_BODY_BYTES:
+                self._size_next_take(deliveries)
             news.append(Arrived(tuple(deliveries)))
         due_at = inf if not self._want or not self._queues else self._poll_at if self._drained else 0.0
         self.due_at = min(due_at, self._rejected_retry_at)
@@ -422,7 +424,8 @@ class BrokerConsumer:
     def _size_next_take(self, deliveries: Sequence[Delivery]) -> None:
         if not self._committer.pushes:  # pushed messages have already been transferred
             body_bytes = sum([len(one.message.body) for one in deliveries], 1)
-            self._take_max = 1 + _TAKE_BYTES * len(deliveries) // body_bytes
+            is_small = body_bytes <= _SMALL_BODY_BYTES * len(deliveries)
+            self._take_max = sys.maxsize if is_small else 1 + _TAKE_BYTES * len(deliveries) // body_bytes
 
     def _confirmed(self, commit: Commit | None, stale: tuple[Receipt, ...]) -> Committed:
         """Return which acknowledgements of at-most-once tasks are committed, so that these may start."""
