@@ -9,7 +9,7 @@ from __future__ import annotations
 import base64
 import json
 import uuid
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from datetime import date, datetime, time
 from decimal import Decimal
 from functools import partial
@@ -159,18 +159,10 @@ def escape_long(text: str) -> str:
     return _escape(text)
 
 
-def _encode_chunks(
-    value: Any, markers: list[str] | None = None, escape: Callable[[str], str] = _escape
-) -> Iterable[str]:
-    """Encode with the standard C encoder, without the setup that `JSONEncoder.encode` repeats for each value.
-
-    Cycle detection is off, because it slows down every container. A circular value raises `RecursionError`.
-    """
+def _encode_plainly(value: Any, markers: list[str] | None = None) -> str:
+    """Encode through the public interface of the standard encoder, which repeats its setup for each value."""
     default = partial(_default, [] if markers is None else markers)
-    if _make_c_encoder is None:  # an interpreter without the C accelerator
-        return [json.JSONEncoder(default=default, check_circular=False).encode(value)]
-    chunks: Iterable[str] = _make_c_encoder(None, default, escape, None, ": ", ", ", False, False, True)(value, 0)
-    return chunks
+    return json.JSONEncoder(default=default, check_circular=False).encode(value)
 
 
 def encode_arguments(args: Sequence[Any], kwargs: Mapping[str, Any]) -> bytes:
@@ -189,9 +181,14 @@ def encode_text(value: Any, escape: Callable[[str], str] = _escape) -> str:
     """
     markers: list[str] = []
     try:
-        text = "".join(_encode_chunks(value, markers, escape))
+        if _make_c_encoder is None:  # an interpreter without the C accelerator
+            text = _encode_plainly(value, markers)
+        else:
+            # Cycle detection is off, because it slows down every container. A circular value raises RecursionError.
+            encode = _make_c_encoder(None, partial(_default, markers), escape, None, ": ", ", ", False, False, True)
+            text = "".join(encode(value, 0))
     except Exception as exc:  # hooks are user code and may raise anything
-        raise EncodeError(describe_encode_error(value, exc, _encode_chunks, "JSON")) from exc
+        raise EncodeError(describe_encode_error(value, exc, _encode_plainly, "JSON")) from exc
     if text.count(_TYPE_MARK_TEXT) != len(markers):
         _refuse_lookalikes(value)
     return text
