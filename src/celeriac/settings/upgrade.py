@@ -69,6 +69,9 @@ DIFFERENCES: tuple[DefaultDifference, ...] = (
     ),
     DefaultDifference("broker_url", "RabbitMQ on this machine", "the file celeriac.db", "'amqp://'"),
     DefaultDifference("result_backend", "results are not stored", "they are stored with the messages", "'disabled'"),
+    DefaultDifference(
+        "broker_connection_max_retries", "a worker exits after 100 attempts to reconnect", "it keeps trying", "100"
+    ),
     DefaultDifference("broker_heartbeat", "120", "10, on RabbitMQ", "120"),
     DefaultDifference("redis_socket_timeout", "120", "5", "120"),
 )
