@@ -19,7 +19,7 @@ PY := $(VENV)/bin/python
 STAMP := $(VENV)/.installed
 # Test processes. Unit tests are bound by the processor; integration tests mostly wait for servers and workers.
 JOBS ?= 2
-INTEGRATION_JOBS ?= $(shell expr 4 + $(JOBS))
+INTEGRATION_JOBS ?= $(shell expr 3 + $(JOBS))
 PYTEST := $(PY) -m pytest -q
 # Stretches the leases, delays and time limits that tests use, which leaves room for a busy machine.
 export CELERIAC_TEST_SCALE ?= 2

@@ -71,8 +71,12 @@ def test_the_probes_follow_a_worker_through_a_stall_an_outage_and_its_shutdown(t
     with probed_worker(tmp_path, "--max-tasks-per-child", "1", url=own_redis.url()) as site:
         eventually(lambda: codes(site) == (200, 200))
 
+        # The first child must be running, so that only its replacement fails to start.
+        first = site.app.send_task("shop.hold", ["first-gate"])
+        eventually(lambda: first.state == "PROGRESS")
         (tmp_path / "no-children").touch()
-        site.app.send_task("shop.add", [1, 2]).get(WAIT_S)
+        (tmp_path / "first-gate").touch()
+        first.get(WAIT_S)
         eventually(lambda: codes(site) == (503, 503))
         assert "no process of the prefork pool" in site.probes.get("/healthz").text
         (tmp_path / "no-children").unlink()
