@@ -107,7 +107,8 @@ class MariaDbServer(SqlServer):
         server, install = _program("mariadbd"), _program("mariadb-install-db")
         folder, self.port = _folder(), free_port()
         self.root = f"mysql://root@127.0.0.1:{self.port}/mysql"
-        shared = ["--no-defaults", f"--datadir={folder}/data", "--innodb-log-file-size=64M"]
+        # A starting server deletes the temporary tables in its tmpdir, also those of another server.
+        shared = ["--no-defaults", f"--datadir={folder}/data", f"--tmpdir={folder}", "--innodb-log-file-size=64M"]
         fast = ["--innodb-flush-log-at-trx-commit=2", "--innodb-file-per-table=0", "--debug-no-sync"]
         self._set_up(
             folder,
