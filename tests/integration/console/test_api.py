@@ -176,6 +176,8 @@ def test_the_graph_has_finished_running_and_future_steps_from_whichever_task(sho
     ]
     eventually(lambda: api.graph(last.id) == expected, WAIT_S)
     ids = [node["id"] for node in api.get("workflow", id=last.id)["nodes"]]
+    for finished_id in ids[:2]:  # a run reaches the history shortly after its result is stored
+        runs_of(shop, finished_id)
     assert [api.graph(task_id) for task_id in ids] == [expected] * 5
     assert (api.get("task", id=last.id)["name"], api.get("task", id=last.id)["why"]["kind"]) == ("add", "earlier_step")
     gate.touch()
