@@ -664,6 +664,10 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         """Record one finished header task. Return all header results if it completed the chord, else None."""
         return self.app.result_consumer.join(part)
 
+    def add_results(self, parts: Sequence[Part]) -> Sequence[str]:
+        """Record finished header tasks of one chord, without completing it."""
+        return self.app.result_consumer.add_results(parts)
+
     def plans(self) -> Plans:
         """Return the store of workflow plans in the app's result backend."""
         return self.app.result_consumer.plans

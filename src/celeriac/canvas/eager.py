@@ -151,6 +151,7 @@ class _EagerSession:
         self.environment = RunEnvironment(hostname=app.producer.origin)
         self.accept = frozenset(conf["accept_content"])
         self.serializes = bool(conf["task_eager_serializes"])
+        self.deferred = None
         self.header_values = None if self.serializes else self.counter.values
         self.serializer = serializer_named(conf["result_serializer"])
         self.results = ResultPolicy(

@@ -15,7 +15,7 @@ from typing import Any, cast
 
 from celeriac.client.listener import ResultListener
 from celeriac.client.plans import StoredPlans
-from celeriac.model.chords import Header, Joins, Part, Whole
+from celeriac.model.chords import BatchJoins, Header, Joins, Part, Whole
 from celeriac.model.clock import SystemClock
 from celeriac.model.context import get_current_run, uncommitted_record
 from celeriac.model.facts import BackendFacts
@@ -260,6 +260,10 @@ class ResultConsumer:
     def join(self, part: Part) -> Whole | None:
         """Call `Joins.join` on the backend. Also raises as `joins` does."""
         return self.joins().join(part)
+
+    def add_results(self, parts: Sequence[Part]) -> Sequence[str]:
+        """Call `BatchJoins.add_results` on a backend that has it. Also raises as `joins` does."""
+        return cast("BatchJoins", self.joins()).add_results(parts)
 
     def read(self, task_id: str) -> Record | None:
         """Return a task's current record, or None if it is unknown or has expired."""

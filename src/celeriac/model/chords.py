@@ -20,7 +20,7 @@ class Header(Struct, frozen=True):
     """The chord's lifetime in seconds from now, or None for no expiry."""
 
 
-class Part(Struct, frozen=True):
+class Part(Struct, frozen=True, gc=False, array_like=True):
     """The result of one finished header task."""
 
     group_id: str
@@ -91,5 +91,24 @@ class Joins(Protocol):
 
         Raises:
             BackendUnavailable: The result may have been recorded; retry.
+        """
+        ...
+
+
+@runtime_checkable
+class BatchJoins(Protocol):
+    """A `Joins` backend that also records many header results in one request. Optional."""
+
+    def add_results(self, parts: Sequence[Part]) -> Sequence[str]:
+        """Record finished header tasks of one chord like `Joins.join`, but never complete the chord. Idempotent.
+
+        Args:
+            parts: At least one result. All have the same `group_id` and `expires_s`.
+
+        Returns:
+            The ids of the tasks for which `Joins.join` would return the header's results. These are not recorded.
+
+        Raises:
+            BackendUnavailable: Some results may have been recorded; retry.
         """
         ...

@@ -144,6 +144,10 @@ class WorkflowTask(ChordCounter, Protocol):
     Header results are counted by the result backend of the task's app, which is opened on demand.
     """
 
+    def add_results(self, parts: Sequence[Part]) -> Sequence[str]:
+        """Record finished header tasks of one chord. See `celeriac.model.chords.BatchJoins`."""
+        ...
+
     def takes_errors(self, errback: Leaf) -> bool:
         """Return True if this error callback is called in place, with request, exception and traceback."""
         ...

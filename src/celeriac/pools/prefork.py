@@ -21,6 +21,7 @@ from typing import NamedTuple
 from msgspec import Struct
 from msgspec.structs import replace
 
+from celeriac.model.chords import Part
 from celeriac.model.errors import SoftTimeLimitExceeded
 from celeriac.model.message import Bury, Record
 from celeriac.model.run import JobResult
@@ -45,6 +46,7 @@ from celeriac.wire.ipc import WaitingFrame as Waiting
 
 _RECEIVE_BYTES = 65536
 _WAIT_MS = 1000
+_PART_WAIT_S = 1.0
 SOFT_SIGNAL = signal.SIGUSR1
 """The signal that makes a child check whether its current job has a soft interrupt pending."""
 
@@ -106,6 +108,10 @@ class PreforkHost:
         self._leaving = False
         self._pid = os.getpid()
         self._seq = 0
+        self._group: str | None = None
+        self._part: Part | None = None
+        self._part_lock = threading.Lock()
+        """Held while `_part` is unsent."""
         self._count = 0
         self._waits = BlockedJobs(lambda seq: self._send(Waiting(seq)), lambda seq: self._send(ResumedFrame(seq)))
         self._poller = select.poll()
@@ -169,7 +175,7 @@ class PreforkHost:
     def _run(self, job: JobFrame) -> bool:
         """Run one job and send its outcome. Return whether the child must exit afterwards."""
         self._slot_table.begin(self._record, job.key, job.seq, time.monotonic_ns())
-        self._seq = job.seq
+        self._seq, self._group = job.seq, job.group
         performed = self._perform(job)
         self._seq = 0
         self._waits.forget(job.seq)
@@ -190,13 +196,28 @@ class PreforkHost:
                     retiring,
                     performed.said,
                     performed.passed,
+                    self._part,
                 )
             )
         except Exception as exc:  # noqa: BLE001 - a lone surrogate in an id, an oversized frame, or no memory
             frame = pack_failure(job, exc, retiring, self._perform)
         with self._send_lock:
             self._data.sendall(frame)
+        if self._part is not None:
+            self._part = None
+            self._part_lock.release()
         return retiring
+
+    def defer_count(self, part: Part) -> bool:
+        """Send the current job's chord result with its outcome if the next job is in the same chord. Return if so."""
+        if part.group_id != self._group or self._part is not None:
+            return False
+        with self._lock:
+            if not self._waiting or self._waiting[0].group != part.group_id:
+                return False
+            self._part_lock.acquire()
+            self._part = part
+        return True
 
     def _is_used_up(self) -> bool:
         limits = self._limits
@@ -248,6 +269,9 @@ class PreforkHost:
                 self._waiting.clear()
             elif back:
                 self._waiting = deque(job for job in self._waiting if job.seq not in wanted)
+        # The node must count a deferred result before the next job of that chord can run elsewhere.
+        if back and self._part_lock.acquire(timeout=_PART_WAIT_S):
+            self._part_lock.release()
         if back or wanted is not None:
             # Always answer a recall: the node treats the jobs that are not listed as started.
             try:

@@ -14,6 +14,7 @@ from typing import Any, Literal, Union
 import msgspec
 from msgspec import Struct
 
+from celeriac.model.chords import Part
 from celeriac.model.errors import DecodeError
 from celeriac.model.message import Message, Record, Verdict
 from celeriac.model.run import OutcomeSummary
@@ -37,6 +38,8 @@ class JobFrame(Struct, frozen=True, gc=False, array_like=True):
     conclude: tuple[str, str, tuple[Any, ...]] | None = None
     tells: bool = False
     """Whether the outcome should also be reported as text, for monitors."""
+    group: str | None = None
+    """The task's group, if the node can count its result in that group's chord."""
 
 
 class JobsFrame(Struct, frozen=True, gc=False, array_like=True, tag="jobs"):
@@ -91,6 +94,8 @@ class DoneFrame(Struct, frozen=True, gc=False, array_like=True, tag="done"):
     retiring: bool = False
     said: OutcomeSummary | None = None
     passed: tuple[str, ...] = ()
+    part: Part | None = None
+    """The task's result for its chord, which the node must count before it commits the outcome."""
 
 
 class RecordFrame(Struct, frozen=True, gc=False, array_like=True, tag="keep"):

@@ -174,6 +174,11 @@ class RedisBackend:
         self._check_open()
         return self._store.joins.join(part)
 
+    def add_results(self, parts: Sequence[Part]) -> Sequence[str]:
+        """Record header results of one chord. Return the ids of those that would complete it, without recording them."""
+        self._check_open()
+        return self._store.joins.add_results(parts)
+
     # ---------------------------------------------------------------- SortedStore
 
     def write_sorted(self, entries: Mapping[bytes, bytes], delete: Sequence[bytes] = ()) -> None:

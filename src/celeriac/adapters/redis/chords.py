@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+import msgspec
+
 from celeriac.adapters.base.chords import COMPLETED_CHORD_TTL_S
 from celeriac.adapters.redis.client.connection import Argument, Command
 from celeriac.adapters.redis.client.scripts import script
@@ -16,6 +18,10 @@ from celeriac.adapters.redis.results import RecordLayout, run_repeatable
 from celeriac.model.chords import Header, Part, Whole
 
 _LIFE_S_MAX = 10**9
+_PARTS_PER_SCRIPT = 500
+"""A script blocks the server, and Lua's stack is small."""
+_ENDINGS = (".j", ".t", ".s", ".d", ".c", "")
+_TAKEN = ".celeriac:1:taken:"
 
 
 class RedisChordStore:
@@ -50,8 +56,8 @@ class RedisChordStore:
     def join(self, part: Part) -> Whole | None:
         """Record one header result. Return all results if it completed the chord, otherwise None."""
         base = self._layout.group_key(part.group_id)
-        score = "+inf" if part.index is None else str(part.index)
-        keys = [f"{base}{end}" for end in (".j", ".t", ".s", ".d", ".c", "", f".celeriac:1:taken:{part.task_id}")]
+        score = _score(part)
+        keys = [f"{base}{end}" for end in (*_ENDINGS, _TAKEN + part.task_id)]
         life_s = _seconds(part.expires_s)
         args: list[Argument] = [
             f"{part.task_id}:{score}",
@@ -66,6 +72,23 @@ class RedisChordStore:
             return None
         entries, saved = rest
         return Whole(tuple(entries), saved)
+
+    def add_results(self, parts: Sequence[Part]) -> list[str]:
+        """Record header results of one chord. Return the ids of those that would complete it, without recording them."""
+        base = self._layout.group_key(parts[0].group_id)
+        keys, life_s = [base + end for end in _ENDINGS], _seconds(parts[0].expires_s)
+        refused: list[bytes] = []
+        for start in range(0, len(parts), _PARTS_PER_SCRIPT):
+            some = parts[start : start + _PARTS_PER_SCRIPT]
+            # The server's msgpack has no binary type, so the entries are separate arguments.
+            names = msgspec.msgpack.encode(([part.task_id for part in some], list(map(_score, some))))
+            args = [names, int(self._ordered), life_s, base + _TAKEN, *[part.entry for part in some]]
+            refused += self._shared.eval(script("chord_add"), keys, args)
+        return [task_id.decode() for task_id in refused]
+
+
+def _score(part: Part) -> str:
+    return "+inf" if part.index is None else str(part.index)
 
 
 def _seconds(expires_s: float | None) -> int:

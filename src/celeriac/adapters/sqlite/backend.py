@@ -112,6 +112,11 @@ class SqliteBackend:
         # Read outside the write transaction: there may be many results, and they no longer change.
         return None if key is None else self._store.main.read(chords.read_results, key)
 
+    def add_results(self, parts: Sequence[Part]) -> Sequence[str]:
+        """Count header results of one chord. Return the ids of those that would complete it, without counting them."""
+        self._check_open()
+        return self._store.main.write(chords.add_results, parts)
+
     # ---------------------------------------------------------------- SortedStore
 
     def write_sorted(self, entries: Mapping[bytes, bytes], delete: Sequence[bytes] = ()) -> None:

@@ -37,7 +37,8 @@ _ADD_RESULT = (
     "insert into chord_part(chord, task_id, place, entry) values(:key, :task, :place, :entry) "
     "on conflict(chord, task_id) do update set place=excluded.place, entry=excluded.entry where entry is null"
 )
-_COUNT = "update chord set told=told + 1 where key=:key"
+_COUNT = "update chord set told=told + :added where key=:key"
+_IS_COUNTED = "select 1 from chord_part where chord=:key and task_id=:task and entry is not null"
 _COMPLETE = f"update chord set taker=:task, {_LIFE} where key=:key"  # noqa: S608
 _READ_RESULTS = (
     "select saved, 0 as after, 0 as place, '' as task_id from chord_header where chord=:key "
@@ -89,13 +90,31 @@ def join(conn: sqlite3.Connection, part: Part) -> int | None:
         return row.key if row.taker == part.task_id else None
     params = {"key": row.key, "task": part.task_id, "place": part.index, "entry": part.entry}
     if conn.execute(_ADD_RESULT, params).rowcount:
-        conn.execute(_COUNT, {"key": row.key})
+        conn.execute(_COUNT, {"key": row.key, "added": 1})
         row.counted += 1
     _remove_expired(conn, now)
     if row.size is None or row.counted < row.size:
         return None
     conn.execute(_COMPLETE, {**now, "key": row.key, "task": part.task_id, "ttl": COMPLETED_CHORD_TTL_S})
     return row.key
+
+
+def add_results(conn: sqlite3.Connection, parts: Sequence[Part]) -> list[str]:
+    """Count header results of one chord. Return the ids of those that would complete it, without counting them."""
+    now = clocks()
+    row = _get_or_create(conn, parts[0].group_id, parts[0].expires_s, now)
+    if row.taker is not None:
+        return [part.task_id for part in parts if part.task_id == row.taker]
+    added, refused = 0, list[str]()
+    for part in parts:
+        params = {"key": row.key, "task": part.task_id, "place": part.index, "entry": part.entry}
+        if row.size is None or row.counted + added + 1 < row.size:
+            added += conn.execute(_ADD_RESULT, params).rowcount
+        elif conn.execute(_IS_COUNTED, params).fetchone() is None:
+            refused.append(part.task_id)
+    conn.execute(_COUNT, {"key": row.key, "added": added})
+    _remove_expired(conn, now, _REMOVE_WITH_EACH_WRITE * len(parts))
+    return refused
 
 
 def read_results(conn: sqlite3.Connection, key: int) -> Whole:
@@ -121,13 +140,9 @@ def _get_or_create(conn: sqlite3.Connection, group_id: str, expires_s: float | N
     return _Row(key)
 
 
-def _remove_expired(conn: sqlite3.Connection, now: Clocks) -> None:
+def _remove_expired(conn: sqlite3.Connection, now: Clocks, many: int = _REMOVE_WITH_EACH_WRITE) -> None:
     """Delete a few header results of one expired chord, and the chord itself once none are left."""
     expired = conn.execute(_EXPIRED, now).fetchone()
-    if (
-        expired is not None
-        and conn.execute(_REMOVE, {"key": expired[0], "many": _REMOVE_WITH_EACH_WRITE}).rowcount
-        < _REMOVE_WITH_EACH_WRITE
-    ):
+    if expired is not None and conn.execute(_REMOVE, {"key": expired[0], "many": many}).rowcount < many:
         conn.execute("delete from chord_header where chord=?", expired)
         conn.execute("delete from chord where key=?", expired)

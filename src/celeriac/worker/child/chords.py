@@ -2,7 +2,8 @@
 
 Counting is one atomic step in the result store. The resulting messages and records are committed with the run's
 outcome.
-A run that is repeated between the two steps is counted only once, and continues from there.
+A run that is repeated between the two steps is counted only once, and continues from there. A prefork child leaves
+most of the counting to its node (`DeferredParts`).
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ from celeriac.model.errors import BackendUnavailable, ChordError, EncodeError
 from celeriac.model.message import Message, Record
 from celeriac.model.plans import Following, NextStep, PlanBuilder
 from celeriac.model.ports import Clock, Serializer
-from celeriac.model.run import ChordCounter, ResultPolicy
+from celeriac.model.run import ChordCounter, ResultPolicy, WorkflowTask
 from celeriac.wire.chords import decode_part, decode_saved_group, encode_part, encode_saved_group
 from celeriac.wire.plans import bookmark_of
 from celeriac.wire.result_formats import ResultFormats
@@ -45,6 +46,42 @@ a later ETA. A finished chord is always removed.
 """
 _UNAVAILABLE_S_MAX = 300.0
 """How long a finished run waits for the result store before its message is requeued and run again."""
+
+
+_DEFERRED_BYTES_MAX = 64 * 1024
+"""The size of the deferred results that a child keeps in memory."""
+
+
+class DeferredParts:
+    """The header results that a child has left to its node, which counts many of them in one request.
+
+    Only a child can start a chord's body, so a deferred result must not be the last one. A result is deferred only if
+    the child's next job is in the same chord, and the child records its deferred results again before it counts one
+    itself, because the node may not have done so yet.
+
+    Args:
+        hand_over: Attaches a result to the current job's outcome if the next job allows it, and returns whether it did.
+    """
+
+    def __init__(self, hand_over: Callable[[Part], bool]) -> None:
+        self._hand_over = hand_over
+        self._parts: list[Part] = []
+        self._size_bytes = 0
+
+    def count(self, task: WorkflowTask, part: Part, *, may_defer: bool) -> Whole | None:
+        """Defer or record a header result. Return all header results if it completed the chord."""
+        is_same_chord = bool(self._parts) and self._parts[0].group_id == part.group_id
+        size_bytes = len(part.entry) + (self._size_bytes if is_same_chord else 0)
+        if may_defer and size_bytes <= _DEFERRED_BYTES_MAX and self._hand_over(part):
+            if not is_same_chord:
+                self._parts = []
+            self._parts.append(part)
+            self._size_bytes = size_bytes
+            return None
+        if is_same_chord:
+            task.add_results(self._parts)  # the node handles any that are refused
+            self._parts = []
+        return task.join(part)
 
 
 class WorkflowEnv(Protocol):
@@ -73,6 +110,11 @@ class WorkflowEnv(Protocol):
     @property
     def counter(self) -> ChordCounter | None:
         """The chord counter, or None to use the result store of the task's app."""
+        ...
+
+    @property
+    def deferred(self) -> DeferredParts | None:
+        """The header results that were left to the node, or None if this process counts all of its own."""
         ...
 
     @property

@@ -13,6 +13,7 @@ from celeriac.model.ports import Clock
 from celeriac.model.run import ChordCounter, ResultPolicy, Runnable
 from celeriac.model.shield import Guard, shield
 from celeriac.wire.serialization.serializers import serializer_named
+from celeriac.worker.child.chords import DeferredParts
 from celeriac.worker.child.coroutines import CoroutineRunner
 
 
@@ -44,6 +45,7 @@ class ProcessEnv:
         self.serializer = serializer_named(results.serializer)
         self.counter: ChordCounter | None = None
         """The chord counter, or None to use the result store of the task's app."""
+        self.deferred: DeferredParts | None = None
         self.header_values: dict[str, object] | None = None
         self.propagates: tuple[type[BaseException], ...] = ()
         """`Run.propagates` of every run."""

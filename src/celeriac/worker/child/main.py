@@ -37,6 +37,7 @@ from celeriac.pools.slots import SlotRange
 from celeriac.pools.threads import ThreadsHost
 from celeriac.runtime.system import die_with_parent, name_process, prefer_for_oom
 from celeriac.wire.ipc import JobFrame
+from celeriac.worker.child.chords import DeferredParts
 from celeriac.worker.child.env import ProcessEnv
 from celeriac.worker.child.execute import JobSlot
 from celeriac.worker.child.signals import process_signals
@@ -159,6 +160,8 @@ def _serve_prefork(
     host = PreforkHost(sockets, slot_ref, perform, slot.break_in, limits)
     env.on_started = host.keep
     slot.waiting = host.waiting
+    if len({id(getattr(task, "app", None)) for task in tasks.values()}) == 1:  # so the node has the same result store
+        env.deferred = DeferredParts(host.defer_count)
 
     def on_end(signum: int, _frame: FrameType | None) -> None:
         # A service manager may signal all processes. The main process handles that and lets running tasks finish, so

@@ -85,6 +85,7 @@ class Workflow(Struct, eq=False):
     """The plan pages that are obsolete once the outcome is committed."""
     known_behind: tuple[Following, Sequence[Any]] | None = None
     """The last argument and result of `behind`, as a cache."""
+    has_succeeded: bool = False
 
     def succeed(self, value: Any) -> None:
         """Encode the successors of a successful run. Any error fails the task, so no step is silently skipped.
@@ -149,6 +150,7 @@ class Workflow(Struct, eq=False):
         """
         if self.run.retry_calls:
             return
+        self.has_succeeded = outcome.state == states.SUCCESS
         token = enter_run(self.run)
         try:
             for item in join_chords(self, self._ends(outcome)):
@@ -187,7 +189,11 @@ class Workflow(Struct, eq=False):
 
     def count(self, part: Part) -> Whole | None:
         """Record a finished header task. Return all header results if it completed the chord."""
-        return self._counter().join(part)
+        deferred, task = self.env.deferred, self.run.task
+        if deferred is None:
+            return self._counter().join(part)
+        # If the node cannot count a result, it runs the task again.
+        return deferred.count(task, part, may_defer=self.has_succeeded and task.policy.acks_late is not False)
 
     def binder(self, end: str) -> PlanBuilder | None:
         """Return a plan builder for the steps after the outcome `end`, or None if plans are not stored."""

@@ -15,6 +15,7 @@ from typing import Any, NamedTuple, Protocol, Union
 
 from msgspec import Struct
 
+from celeriac.model.chords import BatchJoins
 from celeriac.model.errors import (
     BackendRejected,
     BrokerMisconfigured,
@@ -29,6 +30,7 @@ from celeriac.model.server import Deduplicating, Fenced, Securing
 from celeriac.runtime.backoff import Backoff
 from celeriac.worker.health import ConsumerStatus
 from celeriac.worker.log import tasks
+from celeriac.worker.node.chords import ChordTally
 
 
 class Arrived(Struct, frozen=True, gc=False):
@@ -114,6 +116,7 @@ class Committer:
         self._one_step = facts.atomic_commit and (backend is None or backend.facts.store_id == facts.store_id)
         self._sends_with_ack = facts.atomic_commit or facts.atomic_follow_ups
         self._deduplicating = broker if isinstance(broker, Deduplicating) else None
+        self.chords = ChordTally(backend, report) if isinstance(backend, BatchJoins) else None
         self.claims = facts.claims_in_settle
         self.pushes = facts.lease == "connection"
         self._published: dict[int, Settlement] = {}
@@ -248,6 +251,7 @@ class BrokerConsumer:
         self._broker = broker
         self._securing = broker if isinstance(broker, Securing) else None
         self._committer = committer
+        self.chords = committer.chords
         self._claims_in_commit = committer.claims
         self._queues = queues
         self._selector = selector
@@ -379,6 +383,8 @@ class BrokerConsumer:
             # A separate take comes later, so that its failure cannot hide a successful commit.
             claims = limit > 0 and (not pending or self._claims_in_commit)
             if pending:
+                if self.chords is not None and self.chords.is_due:
+                    self.chords.before_commit(pending)
                 commit = self._committer.commit(pending, Claim(self._queues, limit) if claims else None)
                 deliveries, stale = commit.settled.deliveries, commit.settled.stale
         except UNAVAILABLE_ERRORS as exc:
@@ -403,9 +409,8 @@ class BrokerConsumer:
                 return news
         if self._retry_at:
             self._report("broker_back", "the broker answers again")
-            self._retry_at, self.lost_at = 0.0, None
+            self._retry_at, self.lost_at, self._logged_error = 0.0, None, ""
             self._backoff.reset()
-            self._logged_error = ""
         if claims and len(deliveries) < limit:
             # The queues are empty, so wait for a wakeup. Poll once more for messages published before `listen`.
             self._drained = self._listening

@@ -28,7 +28,7 @@ from celeriac.model.message import Delivery, Receipt, Record, Release, Settlemen
 from celeriac.model.policy import TaskPolicy
 from celeriac.model.ports import Backend, Clock, Pollable
 from celeriac.pools.pool import HostedPool
-from celeriac.pools.spawner import Exited, Signalled, Spawned
+from celeriac.pools.spawner import Exited, Spawned
 from celeriac.wire.ipc import (
     DoneFrame,
     FromChild,
@@ -61,6 +61,7 @@ from celeriac.worker.node.consumer import UNAVAILABLE_ERRORS, Arrived, BrokerCon
 from celeriac.worker.node.permits import LimitKeys, PermitService
 from celeriac.worker.node.start_failures import StartFailures
 from celeriac.worker.node.startup import revive_known
+from celeriac.worker.node.stop_signals import StopSignals
 from celeriac.worker.node.threads import LeaseRenewer, Mailbox
 from celeriac.worker.steps.notifier import NODE_SIGNALS, TaskNotifier
 
@@ -90,38 +91,6 @@ def is_worth_gathering(pools: Sequence[PoolState], gathered: int) -> bool:
 
 
 log = logging.getLogger("celeriac.worker")
-
-
-class StopSignals:
-    """The translator of shutdown signals into stop requests.
-
-    Args:
-        grace_s: Seconds that a warm shutdown waits for running tasks, or None for no limit.
-        soft_grace_s: Seconds that the first request for a cold shutdown waits.
-    """
-
-    def __init__(self, grace_s: float | None, soft_grace_s: float) -> None:
-        self._soft_grace_s = soft_grace_s
-        self._grace_s = grace_s
-        self._count = 0
-        self.is_cold = False
-
-    def begin(self) -> bool:
-        """Count a shutdown that no signal caused. Return False if one is already under way."""
-        self._count, is_first = self._count or 1, not self._count
-        return is_first
-
-    def on_signal(self, signalled: Signalled) -> StopRequested:
-        """Return the stop request for a signal: warm for TERM and INT, cold for QUIT and for any second signal."""
-        self._count += 1
-        self.is_cold = at_once = self._count > 1 or signalled.name == "SIGQUIT"
-        code = 0 if signalled.name == "SIGTERM" else 1
-        log.info("%s shutdown", "cold" if at_once else "warm", extra={"action": "shutdown", "signal": signalled.name})
-        if not at_once:
-            return StopRequested(self._grace_s, code)
-        grace_s, self._soft_grace_s = self._soft_grace_s, 0.0
-        return StopRequested(grace_s, code)
-
 
 _STEPS_MAX = 64
 """Maximum engine steps per iteration, so that reading from children is not starved."""
@@ -401,21 +370,19 @@ class Node:
     def _from_child(self, child: int, frames: Sequence[FromChild], events: list[ev.Event]) -> None:
         known = self._state.children.get(child)
         in_flight, totals, task_events = known.in_flight if known is not None else {}, self._totals, self._task_events
+        chords = self._consumer.chords
+        observers = [each for each in (self.mailer, self.history, task_events, self.metrics) if each is not None]
         for frame in frames:
             if isinstance(frame, DoneFrame):
-                in_flight_job = in_flight.get(frame.seq)
-                if in_flight_job is not None and in_flight_job.head.task in totals:
-                    totals[in_flight_job.head.task] += 1
-                if self.mailer is not None and in_flight_job is not None:
-                    self.mailer.on_finished(in_flight_job, frame)
-                if self.history is not None and in_flight_job is not None:
-                    self.history.on_finished(in_flight_job, frame)
-                if task_events is not None and in_flight_job is not None:
-                    task_events.on_finished(in_flight_job, frame)
-                if self.metrics is not None and in_flight_job is not None:
-                    self.metrics.on_finished(in_flight_job, frame)
-                if self._notifies is not None and in_flight_job is not None:
-                    self._notifies.on_finished(in_flight_job, frame, lambda: self._pool.pids().get(child))
+                if (job := in_flight.get(frame.seq)) is not None:
+                    if job.head.task in totals:
+                        totals[job.head.task] += 1
+                    if frame.part is not None and chords is not None:
+                        chords.add(job.receipt, frame.part)
+                    for observer in observers:
+                        observer.on_finished(job, frame)
+                    if self._notifies is not None:
+                        self._notifies.on_finished(job, frame, lambda: self._pool.pids().get(child))
                 events.append(
                     ev.JobFinished(
                         child,
@@ -432,6 +399,8 @@ class Node:
             elif isinstance(frame, ReturnedFrame):
                 if task_events is not None:
                     task_events.on_returned(frame.seqs)
+                if chords is not None:
+                    chords.try_count()  # before a returned job can be counted by another child
                 events.append(ev.JobsReturned(child, frame.seqs))
             elif isinstance(frame, RecordFrame):
                 self._records.append(frame.record)
@@ -463,6 +432,8 @@ class Node:
                 )
                 if self._task_events is not None:
                     self._task_events.on_child_died(gone.child, gone.running)
+                if self._consumer.chords is not None:
+                    self._consumer.chords.try_count()  # before its other jobs can be counted by another child
                 events.append(ev.ChildDied(gone.child, gone.running, gone.status, gone.garbled))
                 events += self._start_failures.on_died(self._state.children.get(gone.child), gone.status)
             else:
@@ -508,6 +479,7 @@ class Node:
                 for job in effect.jobs:
                     delivery, final = job.arrival.delivery, job.conclude
                     key, attempt = delivery.receipt
+                    head, is_first = job.arrival.head, not (delivery.redelivered or delivery.history)
                     frames.append(
                         JobFrame(
                             job.seq,
@@ -518,6 +490,7 @@ class Node:
                             delivery.redelivered,
                             None if final is None else (final.state, final.error, final.args),
                             is_watched,
+                            head.group if head and head.linked and is_first and self._consumer.chords else None,
                         )
                     )
                 self._pool.submit(effect.child, frames)

@@ -1,0 +1,71 @@
+-- Record several finished header tasks of one chord in Celery's keys, but never the one that would complete it.
+-- KEYS: parts (zset or list), extra (number), size (number), counted (set), claim, saved group; as in chord_part.lua.
+-- ARGV: msgpack of {ids, scores}; '1' if results are ordered; the minimum lifetime of the keys in seconds ('0' leaves it
+-- unchanged); the prefix of the `taken` keys; the result entry of each task.
+-- Returns the ids of the tasks that must be counted by chord_part.lua instead.
+
+--@include full
+
+local parts, extra, size, counted, claim, saved = unpack(KEYS)
+local ids, scores = unpack(cmsgpack.unpack(ARGV[1]))
+-- A worker counts before it commits, so a refusal would keep it from draining a full server.
+also_when_full(ARGV[4])
+
+local members = {}
+for at, id in ipairs(ids) do
+  members[at] = id .. ':' .. scores[at]
+end
+local known = redis.call('SMISMEMBER', counted, unpack(members))
+local new, taken, seen = {}, {}, {}
+for at, member in ipairs(members) do
+  if known[at] == 0 and not seen[member] then
+    seen[member] = true
+    new[#new + 1] = at
+    taken[#new] = ARGV[4] .. ids[at]
+  end
+end
+local refused = {}
+if #new == 0 then
+  return refused
+end
+if redis.call('EXISTS', unpack(taken)) > 0 then
+  -- An earlier run of one of these tasks completed the chord, and may not have started the body.
+  for index, at in ipairs(new) do
+    if redis.call('EXISTS', taken[index]) == 1 then
+      refused[#refused + 1] = ids[at]
+    end
+  end
+  return refused
+end
+if redis.call('EXISTS', claim) == 1 then
+  return refused
+end
+
+local kind = redis.call('TYPE', parts)['ok']
+local ordered = kind == 'zset' or (kind == 'none' and ARGV[2] == '1')
+local here = redis.call(ordered and 'ZCARD' or 'LLEN', parts)
+local wanted = tonumber(redis.call('GET', size) or '') or math.huge
+local room = wanted + (tonumber(redis.call('GET', extra) or '0') or 0) - here - 1
+local added, values = {}, {}
+for index, at in ipairs(new) do
+  if index > room then
+    refused[#refused + 1] = ids[at]
+  else
+    added[index] = members[at]
+    if ordered then
+      values[#values + 1] = scores[at]
+    end
+    values[#values + 1] = ARGV[4 + at]
+  end
+end
+if #added > 0 then
+  redis.call('SADD', counted, unpack(added))
+  redis.call(ordered and 'ZADD' or 'RPUSH', parts, unpack(values))
+  if ARGV[3] ~= '0' then
+    local life = math.max(tonumber(ARGV[3]), redis.call('TTL', size))
+    for _, key in ipairs({parts, extra, size, counted, saved}) do
+      redis.call('EXPIRE', key, life)
+    end
+  end
+end
+return refused

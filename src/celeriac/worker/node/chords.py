@@ -1,0 +1,66 @@
+"""Counting, in batches, of the chord header results that children leave to the node.
+
+See `celeriac.worker.child.chords.DeferredParts` for the results that are left, and why they do not complete a chord.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+
+from celeriac.model.chords import BatchJoins, Part
+from celeriac.model.errors import BackendError, BackendUnavailable
+from celeriac.model.history import Cause
+from celeriac.model.message import Receipt, Release, Settlement
+
+
+class ChordTally:
+    """The header results that must be counted before the outcomes of their tasks are committed.
+
+    Args:
+        report: Logs a text under a stable identifier.
+    """
+
+    def __init__(self, store: BatchJoins, report: Callable[[str, str], object]) -> None:
+        self._store = store
+        self._report = report
+        self.is_due = False
+        """Whether `before_commit` has anything to do."""
+        self._uncounted: dict[str, list[tuple[Receipt | None, Part]]] = {}
+        self._refused: set[Receipt | None] = set()
+
+    def add(self, receipt: Receipt | None, part: Part) -> None:
+        """Queue the result of the delivery with this receipt."""
+        self._uncounted.setdefault(part.group_id, []).append((receipt, part))
+        self.is_due = True
+
+    def try_count(self) -> None:
+        """Count the queued results now. If the store is unavailable, the next commit counts them."""
+        with suppress(BackendUnavailable):
+            self._count()
+
+    def before_commit(self, settlements: list[Settlement]) -> None:
+        """Count the queued results, and turn the settlement of each refused one into a release, in place.
+
+        Only a child can start a chord's body, so such a task runs again. Raises BackendUnavailable.
+        """
+        self._count()
+        if self._refused:
+            for at, one in enumerate(settlements):
+                if one.receipt is not None and one.receipt in self._refused:
+                    self._refused.remove(one.receipt)
+                    settlements[at] = Settlement(one.receipt, Release(cause=Cause.NOT_STORED))
+        self.is_due = bool(self._refused)
+
+    def _count(self) -> None:
+        for group_id, queued in list(self._uncounted.items()):
+            refused: Sequence[str] = ()
+            try:
+                refused = self._store.add_results([part for _, part in queued])
+            except BackendUnavailable:
+                raise
+            except BackendError as error:  # it would recur, so the outcomes are kept, as in a child
+                text = f"{len(queued)} header tasks of the chord {group_id} could not be counted: {error}"
+                self._report("chord_not_counted", text)
+            self._refused.update(receipt for receipt, part in queued if part.task_id in refused)
+            del self._uncounted[group_id]

@@ -1,0 +1,102 @@
+"""Header results that are counted in batches: by the stores, between a child and its node, and on real workers."""
+
+from __future__ import annotations
+
+import os
+import signal
+
+import pytest
+
+from celeriac.canvas import chord
+from celeriac.model.chords import Header, Part
+from celeriac.model.history import Cause
+from celeriac.model.message import Ack, Receipt, Release, Settlement
+from celeriac.worker.child.chords import DeferredParts
+from celeriac.worker.node.chords import ChordTally
+from integration.workflows.conftest import eventually, lines, on_stores
+
+pytestmark = on_stores
+
+
+def part(index: int) -> Part:
+    return Part("g", f"t{index}", index, b"\xff%d" % index, 3600.0)
+
+
+def entries(size: int) -> tuple[bytes, ...]:
+    return tuple(part(index).entry for index in range(size))
+
+
+@pytest.fixture
+def store(flows):
+    return flows.app.result_consumer.backend()
+
+
+def test_a_batch_is_counted_once_and_leaves_the_last_result_to_join(store):
+    store.expect([Header("g", 1200, b"", 3600.0)])
+    parts = [part(index) for index in reversed(range(1200))]
+    assert not store.add_results([*parts[:3], parts[0]])
+    for _ in range(2):
+        assert list(store.add_results(parts)) == ["t0"]
+    assert store.join(part(5)) is None
+    assert store.join(part(0)).entries == entries(1200)
+    assert not store.add_results([part(1)])
+    assert list(store.add_results([part(1), part(0)])) == ["t0"], "its run may not have started the body"
+
+
+def test_a_batch_respects_a_late_size_and_added_tasks(store):
+    assert not store.add_results([part(0)])
+    store.expect([Header("g", 2, b"", 3600.0)])
+    store.enlarge("g", "t2", 3600.0)
+    assert list(store.add_results([part(1), part(2)])) == ["t2"]
+    assert store.join(part(2)).entries == entries(3)
+
+
+def test_a_child_completes_the_chord_although_its_node_has_not_counted_yet(flows, store):
+    store.expect([Header("g", 3, b"", 3600.0)])
+    tally = ChordTally(store, lambda _action, text: pytest.fail(text))
+
+    def hand_over(one: Part) -> bool:
+        tally.add(Receipt(one.task_id, 1), one)
+        return True
+
+    deferred = DeferredParts(hand_over)
+    assert [deferred.count(flows.add, part(index), may_defer=True) for index in range(2)] == [None, None]
+    assert deferred.count(flows.add, part(2), may_defer=False).entries == entries(3)
+    settlements = [Settlement(Receipt(f"t{index}", 1), Ack()) for index in range(3)]
+    tally.before_commit(settlements)
+    assert [one.verdict for one in settlements] == [Ack()] * 3
+
+
+def test_a_deferred_result_that_turns_out_to_be_the_last_is_run_again(store):
+    store.expect([Header("g", 2, b"", 3600.0)])
+    tally = ChordTally(store, lambda _action, text: pytest.fail(text))
+    for index in range(2):
+        tally.add(Receipt(index, 1), part(index))
+    tally.try_count()
+    settlements = [Settlement(Receipt(index, 1), Ack()) for index in range(2)]
+    tally.before_commit(settlements)
+    assert [one.verdict for one in settlements] == [Ack(), Release(cause=Cause.NOT_STORED)]
+    assert not tally.is_due
+
+
+def test_each_task_of_wide_chords_runs_once(flows, start, folder):
+    results = [chord(flows.keep.s(number, index) for index in range(60))(flows.keep.s()) for number in range(3)]
+    start("-c", "2", "--prefetch-multiplier", "16")
+    for number, result in enumerate(results):
+        assert result.get(timeout=30) == [[[number, index] for index in range(60)]]
+    assert len(lines(folder / "kept")) == 3 * 61
+
+
+@pytest.mark.proof
+@pytest.mark.timeout(240)
+def test_wide_chords_end_although_children_and_workers_are_killed(flows, start, folder):
+    results = [chord(flows.keep.s(index) for index in range(150))(flows.keep.s()) for _ in range(40)]
+    for turn in range(4):
+        worker = start("-c", "2")
+        eventually(lambda turn=turn: len(lines(folder / "kept")) > 1000 * turn + 300)
+        os.kill(max(worker.children()), signal.SIGKILL)
+        eventually(lambda turn=turn: len(lines(folder / "kept")) > 1000 * turn + 700)
+        worker.kill_all()
+    start("-c", "2")
+    for result in results:
+        assert result.get(timeout=120) == [[[index] for index in range(150)]]
