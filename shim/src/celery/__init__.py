@@ -89,14 +89,18 @@ logging.getLogger("celeriac.beat").parent = logging.getLogger("celery.beat")
 logging.getLogger("celeriac.task").parent = logging.getLogger("celery.task")
 
 
-def _has_level_for(record: logging.LogRecord) -> bool:
+class _CeleryLevels(logging.Filter):
     """Apply the level of the logger on which Celery writes this line about a task, if that has a level of its own."""
-    is_received = getattr(record, "action", "") == "task.received"
-    return record.levelno >= (_strategy_logger if is_received else _trace_logger).level
+
+    def filter(self, record: logging.LogRecord) -> bool:
+        return self.admits(record.levelno, getattr(record, "action", ""))
+
+    def admits(self, level: int, action: str) -> bool:
+        return level >= (_strategy_logger if action == "task.received" else _trace_logger).level
 
 
 _strategy_logger, _trace_logger = logging.getLogger("celery.worker.strategy"), logging.getLogger("celery.app.trace")
-logging.getLogger("celeriac.worker.task").addFilter(_has_level_for)
+logging.getLogger("celeriac.worker.task").addFilter(_CeleryLevels())
 
 
 def __getattr__(name: str) -> Any:

@@ -43,15 +43,20 @@ class Origin(Struct, frozen=True):
 
     def event(self, kind: str, at: float, clock: int, fields: Mapping[str, Any]) -> Event:
         """Return an event of type `kind` that happened at `at` (POSIX seconds)."""
-        return {
-            "hostname": self.hostname,
-            "utcoffset": utcoffset_h(at),
-            "pid": self.pid,
-            "clock": clock,
-            **fields,
-            "timestamp": at,
-            "type": kind,
-        }
+        return self.events([(kind, at, fields)], clock)[0]
+
+    def events(self, notes: Sequence[tuple[str, float, Mapping[str, Any]]], last_clock: int) -> list[Event]:
+        """Return an event for each (type, POSIX time, fields), with consecutive clock values up to `last_clock`."""
+        hostname, pid = self.hostname, self.pid
+        events: list[Event] = []
+        second, offset_h = None, 0.0
+        for clock, (kind, at, fields) in enumerate(notes, last_clock - len(notes) + 1):
+            if at // 1 != second:
+                second, offset_h = at // 1, utcoffset_h(at)
+            events.append(
+                {"hostname": hostname, "utcoffset": offset_h, "pid": pid, "clock": clock, **fields, "timestamp": at, "type": kind}
+            )
+        return events
 
 
 def origin_of(hostname: str) -> Origin:

@@ -25,10 +25,10 @@ class LogicalClock:
         """The current value."""
         return self._value
 
-    def forward(self) -> int:
-        """Tick and return the value for an outgoing message."""
+    def forward(self, count: int = 1) -> int:
+        """Tick once for each of `count` outgoing messages, and return the value for the last."""
         with self._lock:
-            self._value += 1
+            self._value += count
             return self._value
 
     def adjust(self, other: Any) -> int:

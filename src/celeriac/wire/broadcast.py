@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from binascii import b2a_base64
 from collections.abc import Collection, Mapping
 from typing import Any, NamedTuple
 from uuid import uuid4
 
 from celeriac.model.errors import DecodeError
 from celeriac.model.ports import Serializer
+from celeriac.wire.envelope import b64encode
 from celeriac.wire.envelope_parts import parse_envelope_lenient
 from celeriac.wire.headers import decode_mapping
 from celeriac.wire.serialization.json import encode_text
@@ -52,7 +52,7 @@ def encode_broadcast_envelope(
         EncodeError: The body or a header cannot be serialized.
     """
     data = body if isinstance(body, bytes) else serializer.dumps(body)
-    text = b2a_base64(data, newline=False).decode("ascii")
+    text = b64encode(data).decode("ascii")
     tag = tag or str(uuid4())
     info = encode_text({"exchange": exchange, "routing_key": routing_key})
     return (

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
-from datetime import datetime, timezone
 from json.encoder import encode_basestring_ascii as escape
 from typing import Any
 
 from msgspec import Struct, field
 
 from celeriac.model.errors import DecodeError, EncodeError, Retry
+from celeriac.model.iso import utc_iso
 from celeriac.model.message import Record
 from celeriac.model.ports import Serializer
 from celeriac.model.result_handle import ResultHandle
@@ -19,6 +19,9 @@ from celeriac.wire.saferepr import saferepr
 from celeriac.wire.serialization.compression import compress, decompress
 from celeriac.wire.serialization.json import decode, encode_text
 from celeriac.wire.serialization.serializers import ACCEPT_DEFAULT, JSON, load_body
+
+_INT_MAX = 1 << 63
+"""Larger integers go to the encoder, which reports those that Python refuses to print."""
 
 
 class ExtendedFields(Struct, frozen=True, gc=False):
@@ -76,13 +79,14 @@ def encode_success(head: RecordHead, result: Any, done_at: float) -> Record:
     """Encode the SUCCESS record of a run that returned `result`. May raise `EncodeError`."""
     if head.serializer is JSON and head.extended is None:
         # A string template takes a fifth of the time of encoding a mapping.
-        done = datetime.fromtimestamp(done_at, timezone.utc).isoformat()
+        done = utc_iso(done_at)
+        text = str(result) if type(result) is int and -_INT_MAX < result < _INT_MAX else encode_text(result)
         tail = "" if head.group_id is None else f'"group_id": {escape(head.group_id)}, '
         if head.parent_id is not None:
             tail += f'"parent_id": {escape(head.parent_id)}, '
         children = "null" if head.children is None else encode_text(head.children) if head.children else "[]"
         payload = (
-            f'{{"status": "SUCCESS", "result": {encode_text(result)}, "traceback": null, '
+            f'{{"status": "SUCCESS", "result": {text}, "traceback": null, '
             f'"children": {children}, '
             f'"date_done": "{done}", {tail}"task_id": {escape(head.task_id)}}}'
         ).encode("ascii")
@@ -143,7 +147,7 @@ def decompress_record(payload: bytes) -> bytes:
 def _record(head: RecordHead, state: str, result: Any, traceback: str | None, done_at: float | None) -> Record:
     done = None
     if done_at is not None and state in READY_STATES:
-        done = datetime.fromtimestamp(done_at, timezone.utc).isoformat()
+        done = utc_iso(done_at)
     meta: dict[str, Any] = {
         "status": state,
         "result": result,

@@ -235,14 +235,13 @@ class EventEmitter:
         """Publish all queued events, stopping early if the broker is unavailable."""
         notes, origin, clock = self._notes, self._origin, self.clock
         while self._publish_outbox():
-            events: list[Event] = []
+            batch: list[PendingEvent] = []
             with suppress(IndexError):
-                while len(events) < _BATCH_MAX:
-                    kind, at, fields = notes.popleft()
-                    events.append(origin.event(kind, at, clock.forward(), fields))
-            if not events:
+                for _ in range(_BATCH_MAX):
+                    batch.append(notes.popleft())
+            if not batch:
                 break
-            self._enqueue(events, len(events))
+            self._enqueue(origin.events(batch, clock.forward(len(batch))), len(batch))
         if self.dropped > self._dropped_logged and time.monotonic() >= self._next_log_at:
             self._log_dropped()
 

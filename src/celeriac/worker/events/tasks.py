@@ -7,11 +7,11 @@ before that, its start time is its end time minus its runtime.
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
-from datetime import datetime, timezone
 from typing import Any
 
 from celeriac.core.engine.effects import FinalState, SettleItem
 from celeriac.core.engine.state import EngineState, InFlightJob
+from celeriac.model.iso import utc_iso
 from celeriac.model.message import Bury, Delivery, Head, Release
 from celeriac.model.ports import Clock
 from celeriac.model.process_signals import signal_number
@@ -176,6 +176,6 @@ def _iso(at: float | None) -> str | None:
     if at is None:
         return None
     try:
-        return datetime.fromtimestamp(at, tz=timezone.utc).isoformat()
+        return utc_iso(at)
     except (OverflowError, OSError, ValueError):  # outside the range of datetime
         return None

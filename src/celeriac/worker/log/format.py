@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import time
 from collections.abc import Mapping
 from datetime import datetime, timezone
 from typing import Any
@@ -55,10 +56,21 @@ class ColorFormatter(logging.Formatter):
         """Format the record's time as the base class does, but build the date and time only once per second."""
         if datefmt or not self.default_msec_format:
             return super().formatTime(record, datefmt)
-        key, second = (int(record.created), self.converter), self._second
+        return self.default_msec_format % (self._date_and_time(int(record.created)), record.msecs)
+
+    def _date_and_time(self, at: int) -> str:
+        key, second = (at, self.converter), self._second
         if second[0] != key:
-            second = self._second = (key, super().formatTime(record, self.default_time_format))
-        return self.default_msec_format % (second[1], record.msecs)
+            second = self._second = (key, time.strftime(self.default_time_format, self.converter(at)))
+        return second[1]
+
+    def info_line(self, message: str, process: str) -> str | None:
+        """Return what `format` gives for a message at level INFO now, or None unless the default format is in use."""
+        if self._fmt != FORMAT or self.datefmt or not self.default_msec_format:
+            return None
+        seconds, millis = divmod(time.time_ns() // 1_000_000, 1000)
+        at = self.default_msec_format % (self._date_and_time(seconds), millis)
+        return f"[{at}: {logging.getLevelName(logging.INFO)}/{process}] {message}"
 
     def format(self, record: logging.LogRecord) -> str:
         """Format a record, in colour if enabled."""

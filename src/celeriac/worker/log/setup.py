@@ -13,6 +13,8 @@ import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from logging.handlers import WatchedFileHandler
+from operator import is_
+from types import FunctionType
 from typing import TYPE_CHECKING, Any, TextIO
 
 from msgspec import Struct
@@ -193,6 +195,8 @@ class _Installed:
         self.options: LogOptions | None = None
         self.pid = 0
         self.files: list[_LogFile] = []
+        self.factory: object = None
+        """This module's record factory, if it encloses only the standard one."""
         self._undo: list[Callable[[], None]] = []
 
     def add(self, undo: Callable[[], None]) -> None:
@@ -210,6 +214,55 @@ _installed = _Installed()
 def is_set_up() -> bool:
     """Return whether `setup_logs` was called in this process or in the one that it was forked from."""
     return _installed.options is not None
+
+
+def _hooked_methods() -> tuple[object, ...]:
+    """Return the methods that error trackers and tracers replace in order to see every record."""
+    logger = logging.Logger
+    return logger.makeRecord, logger.handle, logger.callHandlers, logging.Handler.handle, logging.Formatter.format
+
+
+_STANDARD_METHODS = [
+    method if type(method) is FunctionType and method.__globals__ is vars(logging) else None
+    for method in _hooked_methods()
+]
+
+
+def write_info(logger: logging.Logger, action: str, message: str) -> bool:
+    """Write a line at level INFO without a `LogRecord`, which costs several times as much as the line itself.
+
+    The caller checks that the level is enabled. A filter of `logger` that depends only on the level and the action says
+    so with a method ``admits(level, action)``.
+
+    Returns:
+        False, and writes nothing, if anything but the worker's own handler in its default format could see the record.
+    """
+    options, root = _installed.options, logging.root
+    if options is None or logging.getLogRecordFactory() is not _installed.factory or len(root.handlers) != 1:
+        return False
+    handler = root.handlers[0]
+    formatter = handler.formatter
+    if (type(handler) is not _Terminal and type(handler) is not _LogFile) or type(formatter) is not ColorFormatter:
+        return False
+    if handler.filters or handler.level or not all(map(is_, _hooked_methods(), _STANDARD_METHODS)):
+        return False
+    each: Any = logger
+    while each is not root:
+        if each.handlers or not each.propagate or type(each) is not logging.Logger:
+            return False
+        each = each.parent
+    for each in logger.filters:
+        if not hasattr(each, "admits") or not each.admits(logging.INFO, action):
+            return False
+    line, lock = formatter.info_line(message, options.process), handler.lock
+    if line is None or lock is None or handler.stream is None:
+        return False
+    with lock:
+        if type(handler) is _LogFile:
+            handler.reopenIfNeeded()
+        handler.stream.write(line + handler.terminator)
+        handler.stream.flush()
+    return True
 
 
 def setup_logs(options: LogOptions) -> Callable[[], None]:
@@ -260,6 +313,7 @@ def _name_process_in_records() -> None:
         return record
 
     logging.setLogRecordFactory(make_named)
+    _installed.factory = make_named if make is logging.LogRecord else None
     _installed.add(lambda: logging.setLogRecordFactory(make))
 
 

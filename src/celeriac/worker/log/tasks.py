@@ -18,6 +18,7 @@ from celeriac.model.run import Outcome, Runnable
 from celeriac.wire.exceptions import format_exception
 from celeriac.wire.saferepr import saferepr
 from celeriac.worker.log.format import on_one_line
+from celeriac.worker.log.setup import write_info
 
 logger = logging.getLogger("celeriac.worker.task")
 
@@ -66,8 +67,9 @@ _ASIDE_MAX = 65_536
 def task_received(head: Head, eta_at: float | None = None) -> None:
     """Log that this node received a task message."""
     if logger.isEnabledFor(logging.INFO):
-        data = {"id": head.id, "name": head.shadow or head.task, "args": head.argsrepr, "kwargs": head.kwargsrepr}
-        _write(logging.INFO, "task.received", LOG_RECEIVED, data | {"eta": eta_at})
+        name = head.shadow or head.task
+        data = {"id": head.id, "name": name, "args": head.argsrepr, "kwargs": head.kwargsrepr, "eta": eta_at}
+        _write(logging.INFO, "task.received", LOG_RECEIVED, data)
 
 
 class ReceivedTracker:
@@ -221,10 +223,14 @@ def _write(level: int, action: str, text: str, data: Mapping[str, Any], error: B
     if not logger.isEnabledFor(level):  # fast path: called several times per task
         return
     try:
-        shown = {**data, "id": on_one_line(data["id"]), "name": on_one_line(data["name"])}
+        shown = data
+        if not (data["id"].isprintable() and data["name"].isprintable()):
+            shown = {**data, "id": on_one_line(data["id"]), "name": on_one_line(data["name"])}
+        if level == logging.INFO and error is None and write_info(logger, action, text % shown):
+            return
         # `Logger.log` would search the stack for its caller, which is always this function.
         exc_info = None if error is None else (type(error), error, error.__traceback__)
-        record = logger.makeRecord(logger.name, level, __file__, 0, text, (shown,), exc_info, "_write")
+        record = logger.makeRecord(logger.name, level, __file__, 0, text, (dict(shown),), exc_info, "_write")
         record.action, record.data = action, data
         logger.handle(record)
     except (Exception, SystemExit):  # noqa: BLE001 - handlers are user code, and their errors must not affect the task
