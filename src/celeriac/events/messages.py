@@ -54,7 +54,15 @@ class Origin(Struct, frozen=True):
             if at // 1 != second:
                 second, offset_h = at // 1, utcoffset_h(at)
             events.append(
-                {"hostname": hostname, "utcoffset": offset_h, "pid": pid, "clock": clock, **fields, "timestamp": at, "type": kind}
+                {
+                    "hostname": hostname,
+                    "utcoffset": offset_h,
+                    "pid": pid,
+                    "clock": clock,
+                    **fields,
+                    "timestamp": at,
+                    "type": kind,
+                }
             )
         return events
 

@@ -71,7 +71,7 @@ class Call(Struct, frozen=True, gc=False, kw_only=True):
     routing_key: str = ""
 
 
-class RequestFields(Struct, frozen=True, gc=False, kw_only=True):
+class RequestFields(Struct, frozen=True, gc=False):
     """The decoded contents of a task message. Datetimes are aware (UTC if the message named no zone)."""
 
     id: str

@@ -209,6 +209,9 @@ def context_of(
     # Read in every run: cheaper set than made on demand.
     own["id"] = fields.id
     own["called_directly"] = False
+    own["is_eager"] = False
+    own["root_id"] = fields.root_id
+    own["children"] = []
     return context
 
 

@@ -22,8 +22,6 @@ from celeriac.wire.ipc import (
     pack,
 )
 
-_RECEIVE_BYTES = 65536
-
 
 class ControlHandler(Protocol):
     """The handler of the node's control frames. Its methods are called on the control thread."""
@@ -91,7 +89,7 @@ class NodeChannel:
         Raises OSError if the socket was closed in this process.
         """
         try:
-            data = self.data.recv(_RECEIVE_BYTES, socket.MSG_DONTWAIT)
+            data = self.data.recv(self._reader.wanted, socket.MSG_DONTWAIT)
         except (BlockingIOError, InterruptedError):
             return []
         except OSError as exc:
@@ -136,7 +134,7 @@ class NodeChannel:
         wait_s: float | None = None
         while True:
             if is_readable(wait_s):
-                data = self._control.recv(_RECEIVE_BYTES)
+                data = self._control.recv(reader.wanted)
                 if not data:
                     return
                 # Send finished outcomes now, in case a task body is blocking the loop.

@@ -55,7 +55,6 @@ def records_of(facts: PoolFacts) -> int:
     return slots if facts.by_signal else slots + max(_EXTRA_MIN, slots)
 
 
-_RECEIVE_BYTES = 65536
 _SOCKET_BUFFER_BYTES = 1 << 20
 _MOMENT_NS = 200_000_000
 """Jobs that have run for less than this are not reported as running. Most finish sooner."""
@@ -273,7 +272,7 @@ class HostedPool(Pool):
         if connection is None:
             return []
         try:
-            data = connection.data.recv(_RECEIVE_BYTES)
+            data = connection.data.recv(connection.reader.wanted)
         except (BlockingIOError, InterruptedError):
             return []
         except OSError:
@@ -354,7 +353,7 @@ class HostedPool(Pool):
     def _drain(self, connection: _ChildConnection) -> list[FromChild]:
         frames: list[FromChild] = []
         try:
-            while data := connection.data.recv(_RECEIVE_BYTES):
+            while data := connection.data.recv(connection.reader.wanted):
                 frames += connection.reader.feed(data)
         except DecodeError:
             connection.broken = True

@@ -44,7 +44,6 @@ from celeriac.wire.ipc import (
 )
 from celeriac.wire.ipc import WaitingFrame as Waiting
 
-_RECEIVE_BYTES = 65536
 _WAIT_MS = 1000
 _PART_WAIT_S = 1.0
 SOFT_SIGNAL = signal.SIGUSR1
@@ -160,7 +159,7 @@ class PreforkHost:
     def _receive(self) -> bool:
         """Queue the jobs that the node has sent. Return False if it has disconnected. Requires the lock."""
         try:
-            data = self._data.recv(_RECEIVE_BYTES, socket.MSG_DONTWAIT)
+            data = self._data.recv(self._reader.wanted, socket.MSG_DONTWAIT)
         except (BlockingIOError, InterruptedError):
             return True
         except OSError:
@@ -239,7 +238,7 @@ class PreforkHost:
         reader = FrameReader(from_child=False)
         while True:
             try:
-                data = self._control.recv(_RECEIVE_BYTES)
+                data = self._control.recv(reader.wanted)
             except OSError:
                 return
             if not data:

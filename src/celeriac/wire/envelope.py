@@ -14,6 +14,7 @@ properties with the prefix ``celeriac_``.
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Sequence
 from functools import cache
 from hashlib import sha256
@@ -277,6 +278,8 @@ class _StrictEnvelope(Struct, frozen=True, gc=False, rename="kebab"):
 
 
 _decode_strict = msgspec.json.Decoder(_StrictEnvelope).decode
+_LARGE_BYTES = 4096
+_up_to_body = re.compile(rb'\{(?:"celeriac": \[[^]"]*\], )?"body": "').match
 
 
 def decode_envelope(raw: bytes, queue: str) -> Envelope:
@@ -286,13 +289,20 @@ def decode_envelope(raw: bytes, queue: str) -> Envelope:
     reports the reason for such a message.
     """
     try:
-        strict = _decode_strict(raw)
+        if len(raw) > _LARGE_BYTES and (found := _up_to_body(raw)):
+            # Base64 has no quotes or escapes, so the parser can be spared the body.
+            start, end = found.end(), raw.index(_QUOTE, found.end())
+            strict, text = _decode_strict(raw[:start] + raw[end:]), memoryview(raw)[start:end]
+            is_text = bytes(strict.body) == b'""'
+        else:
+            strict = _decode_strict(raw)
+            quoted = memoryview(strict.body)
+            text, is_text = quoted[1:-1], quoted[0] == _QUOTE
+        if not is_text:
+            return _decode_lenient(raw, queue)
         headers = bytes(strict.headers)
         names = decode_names(headers)
-        quoted = memoryview(strict.body)
-        if quoted[0] != _QUOTE:
-            return _decode_lenient(raw, queue)
-        body = b64decode(quoted[1:-1], None, True)
+        body = b64decode(text, None, True)
     except (msgspec.DecodeError, ValueError, RecursionError):
         return _decode_lenient(raw, queue)
     mark, sent = strict.celeriac, strict.properties

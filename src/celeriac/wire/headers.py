@@ -10,6 +10,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 from datetime import datetime, timezone
+from itertools import repeat
 from typing import Annotated, Any, Union
 
 from msgspec import UNSET, Meta, Struct, UnsetType
@@ -180,7 +181,7 @@ def check_links(links: Mapping[str, Any]) -> None:
     """Raise `DecodeError` unless the callbacks, errbacks, chain and chord of a body are signatures or null."""
     for name in ("callbacks", "errbacks", "chain"):
         value = links.get(name)
-        if value is not None and not (isinstance(value, (list, tuple)) and all(isinstance(one, dict) for one in value)):
+        if value is not None and not (isinstance(value, (list, tuple)) and all(map(isinstance, value, repeat(dict)))):
             raise DecodeError(f"{name!r} in the body is not a list of signatures")
     chord = links.get("chord")
     if chord is not None and not isinstance(chord, dict):

@@ -21,6 +21,8 @@ from celeriac.model.run import OutcomeSummary
 
 _HEAD = struct.Struct("<II")
 _CHECK_MASK = 0xC31E_41AC
+_RECEIVE_BYTES = 1 << 16
+_RECEIVE_BYTES_MAX = 1 << 20
 FRAME_BYTES_MAX = 1 << 31
 """Maximum frame size in bytes, well within the range of the 4-byte length."""
 
@@ -144,30 +146,39 @@ class FrameReader:
 
     def __init__(self, *, from_child: bool) -> None:
         self._decoder: Any = _decode_from_child if from_child else _decode_to_child
-        self._buffer = bytearray()
+        self._parts: list[bytes] = []
+        """The received start of the next frame."""
+        self._missing = 0
+        self.wanted = _RECEIVE_BYTES
+        """How many bytes to ask the socket for. It is larger while the rest of a large frame is outstanding."""
 
     def feed(self, data: bytes) -> list[Any]:
         """Add received bytes and return the completed frames in order. Raise `DecodeError` if the stream is corrupt."""
-        buffer = self._buffer
-        buffer += data
+        if self._parts:
+            self._parts.append(data)
+            self._missing -= len(data)
+            if self._missing > 0:
+                return []
+            data, self._parts, self.wanted = b"".join(self._parts), [], _RECEIVE_BYTES
         frames: list[Any] = []
-        start, end = 0, len(buffer)
-        decode = self._decoder.decode
-        view = memoryview(buffer)
+        start, end, decode, view = 0, len(data), self._decoder.decode, memoryview(data)
         try:
-            while end - start >= _HEAD.size:
-                length, check = _HEAD.unpack_from(view, start)
-                if length ^ _CHECK_MASK != check:
-                    raise DecodeError("unexpected data was written to the socket between the node and its child")
-                if end - start - _HEAD.size < length:
+            while start < end:
+                stop = begin = start + _HEAD.size
+                if begin <= end:
+                    length, check = _HEAD.unpack_from(data, start)
+                    if length ^ _CHECK_MASK != check:
+                        raise DecodeError("unexpected data was written to the socket between the node and its child")
+                    stop += length
+                if stop > end:
+                    self._parts, self._missing = [data[start:]], stop - end
+                    self.wanted = max(_RECEIVE_BYTES, min(self._missing, _RECEIVE_BYTES_MAX))
                     break
-                begin = start + _HEAD.size
-                start = begin + length
-                frames.append(decode(view[begin:start]))
-        except (msgspec.MsgspecError, UnicodeDecodeError) as exc:
+                frames.append(decode(view[begin:stop]))
+                start = stop
+        except (DecodeError, msgspec.MsgspecError, UnicodeDecodeError) as exc:
+            self._parts, self._missing = [data[start:]], 0  # later data fails in the same way
+            if isinstance(exc, DecodeError):
+                raise
             raise DecodeError(f"broken frame: {exc}") from exc
-        finally:
-            view.release()
-            if start:
-                del buffer[:start]
         return frames

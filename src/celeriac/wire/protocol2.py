@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
+from itertools import filterfalse
 from typing import Any
 
 import msgspec
@@ -38,6 +39,8 @@ NO_LINKS = b', {"callbacks": null, "errbacks": null, "chain": null, "chord": nul
 """The end of a JSON body whose call has no callbacks, as Celery writes it."""
 HEADERS_BYTES_MAX = 1024 * 1024
 """Maximum header size. Every process reads the headers, and logs and events repeat them."""
+_NO_STAMPS = b"{}}"
+"""The end of the standard headers of a call without stamps."""
 _PLAIN_PARTS = [list, dict, dict]
 _RESERVED_HEADERS = frozenset({"task", "id", "compression"})
 """Headers that custom headers cannot override, because the message would become unreadable."""
@@ -250,15 +253,13 @@ def decode_request(message: Message, accept: Collection[str] = ACCEPT_DEFAULT) -
     """Decode the whole message, including its body. May raise `DecodeError` or `ContentDisallowed`."""
     custom: Mapping[str, Any] = {}
     try:
-        fields = _decode_fields(message.headers)
-        if fields.stamps:
-            fields = _standard_headers(message.headers)
-    except (msgspec.DecodeError, UnicodeDecodeError):
-        headers = decode_mapping("headers", message.headers)
-        fields = _standard_headers(message.headers)
-        custom = {name: headers[name] for name in headers if name not in NOT_CUSTOM_HEADERS}
-    except RecursionError:
-        raise DecodeError("headers are nested too deeply") from None
+        # Custom headers follow the standard ones, so the strict decoder would only fail at the very end.
+        fields = _decode_fields(message.headers) if message.headers.endswith(_NO_STAMPS) else None
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        fields = None
+    if fields is None or fields.stamps:
+        fields, headers = _standard_headers(message.headers), decode_mapping("headers", message.headers)
+        custom = {name: headers[name] for name in filterfalse(NOT_CUSTOM_HEADERS.__contains__, headers)}
     if fields.task is None:
         return protocol1.decode_request(message, accept)
     compression = fields.compression or None
@@ -271,7 +272,7 @@ def decode_request(message: Message, accept: Collection[str] = ACCEPT_DEFAULT) -
             raise DecodeError("body is a mapping without 'args'; protocol 2 expects [args, kwargs, links]")
         fields = _hybrid(fields, body)
         body = [body.get("args"), body.get("kwargs"), body]
-    if type(body) is not list or len(body) != len(_BODY_PARTS) or [*map(type, body)] != _PLAIN_PARTS:
+    if type(body) is not list or [*map(type, body)] != _PLAIN_PARTS:
         body = _body_parts(body)
     args, kwargs, links = body
     request = _request(message, fields, custom, args, kwargs, links)
@@ -294,41 +295,42 @@ def _request(
     chain, chord = links.get("chain"), links.get("chord")
     if not (callbacks is None and errbacks is None and chain is None and chord is None):
         check_links(links)
+    # In the order of the fields, because matching this many keywords would take as long as decoding the headers.
     return RequestFields(
-        id=fields.id or _id_of(message),
-        task=fields.task or "",
-        queue=message.queue,
-        args=args,
-        kwargs=kwargs,
-        eta=None if fields.eta is None else parse_header_datetime(fields.eta, "eta"),
-        expires=None if fields.expires is None else parse_header_datetime(fields.expires, "expires"),
-        priority=message.priority,
-        content_type=message.content_type,
-        content_encoding=message.content_encoding,
-        compression=fields.compression or None,
-        retries=fields.retries or 0,
-        time_limit_s=limits[0],
-        soft_time_limit_s=limits[1],
-        root_id=fields.root_id,
-        parent_id=fields.parent_id,
-        group=fields.group,
-        group_index=fields.group_index,
-        shadow=fields.shadow,
-        argsrepr=fields.argsrepr or "",
-        kwargsrepr=fields.kwargsrepr or "",
-        origin=fields.origin or "",
-        ignore_result=fields.ignore_result,
-        replaced_task_nesting=fields.replaced_task_nesting or 0,
-        stamped_headers=fields.stamped_headers,
-        stamps=fields.stamps or {},
-        headers=custom,
-        reply_to=message.reply_to,
-        callbacks=callbacks,
-        errbacks=errbacks,
-        chain=chain,
-        chord=chord,
-        properties=decode_mapping("properties", message.properties) if message.properties else {},
-        lang=fields.lang or "",
+        fields.id or _id_of(message),
+        fields.task or "",
+        message.queue,
+        args,
+        kwargs,
+        None if fields.eta is None else parse_header_datetime(fields.eta, "eta"),
+        None if fields.expires is None else parse_header_datetime(fields.expires, "expires"),
+        message.priority,
+        message.content_type,
+        message.content_encoding,
+        fields.compression or None,
+        fields.retries or 0,
+        limits[0],
+        limits[1],
+        fields.root_id,
+        fields.parent_id,
+        fields.group,
+        fields.group_index,
+        fields.shadow,
+        fields.argsrepr or "",
+        fields.kwargsrepr or "",
+        fields.origin or "",
+        fields.ignore_result,
+        fields.replaced_task_nesting or 0,
+        fields.stamped_headers,
+        fields.stamps or {},
+        custom,
+        message.reply_to,
+        callbacks,
+        errbacks,
+        chain,
+        chord,
+        decode_mapping("properties", message.properties) if message.properties else {},
+        fields.lang or "",
     )
 
 

@@ -27,6 +27,7 @@ _TYPE, _VALUE = "__type__", "__value__"
 TYPE_MARK = b'"__type__"'
 """JSON without these bytes contains no typed value."""
 _TYPE_MARK_TEXT = TYPE_MARK.decode("ascii")
+_UNDERSCORE = ord("_")
 _TYPED_KEYS = 2
 
 Encoder = Callable[[Any], tuple[str | None, Any]]
@@ -236,7 +237,7 @@ def decode(data: bytes) -> Any:
         DecodeError: The data is invalid.
     """
     try:
-        if TYPE_MARK not in data:
+        if _UNDERSCORE not in data or TYPE_MARK not in data:  # the search for one byte is ten times faster
             try:
                 return _decode_fast(data)
             except (msgspec.DecodeError, ValueError):

@@ -17,7 +17,7 @@ from msgspec import Struct, field
 
 from celeriac.core.workflow.advance import Links, after_success, errback_starts
 from celeriac.core.workflow.chords import first_tasks
-from celeriac.core.workflow.start import BeginChord, Handle, SendCall, StartAction, options_of
+from celeriac.core.workflow.start import BeginChord, Handle, SendCall, StartAction, options_of, starts
 from celeriac.model import states
 from celeriac.model.call import RequestFields
 from celeriac.model.canvas import Leaf, Node
@@ -99,14 +99,22 @@ class Workflow(Struct, eq=False):
             return
         if not (links.callbacks or links.next_step):  # the common case: only a chord header task
             return
-        new_id = DerivedIds(self.fields.id, states.SUCCESS)
-        followed = after_success(links, value, new_id, None if _is_bound(links) else self.binder(states.SUCCESS))
-        self.messages = tuple(self.messages_of(followed.starts))
+        step = None if links.callbacks else links.next_step[0]
+        if type(step) is Leaf and step.options.get("task_id") and "reply_to" in step.options:
+            # The usual step of a chain: one task that already has its id. A plan is not worth it for one more step.
+            rest = links.rest or ()
+            binder = self.binder(states.SUCCESS) if len(rest) > 1 else None
+            self.messages = tuple(self.messages_of(starts(step, (value,), rest=rest, binder=binder)))
+            self.children = [((step.options["task_id"], None), None)]
+        else:
+            followed = after_success(
+                links, value, DerivedIds(self.fields.id, states.SUCCESS), self.binder(states.SUCCESS)
+            )
+            self.messages = tuple(self.messages_of(followed.starts))
+            self.children = [*map(_tuple_of, followed.children)]
         self.passed = links.passed
-        for handle in followed.children:
-            child = _tuple_of(handle)
+        for child in self.children:
             run.task.add_trail(child)
-            self.children.append(child)
 
     def discard_success(self) -> None:
         """Discard everything that was encoded for a success."""
@@ -151,6 +159,8 @@ class Workflow(Struct, eq=False):
         if self.run.retry_calls:
             return
         self.has_succeeded = outcome.state == states.SUCCESS
+        if outcome.state == states.SUCCESS and self.position is None and not (self.binders or self.headers):
+            return
         token = enter_run(self.run)
         try:
             for item in join_chords(self, self._ends(outcome)):
@@ -338,13 +348,6 @@ class Workflow(Struct, eq=False):
             log_tasks.errback_failed(self.fields, errback.task, exc)
 
 
-def _is_bound(links: Links) -> bool:
-    """Return whether a single task follows, with only a bookmark or nothing after it, so that no plan is needed."""
-    rest = links.rest
-    is_plan = not rest or (len(rest) == 1 and type(rest[0]) is dict and MARK in rest[0])
-    return is_plan and not links.callbacks and isinstance(links.next_step[0], Leaf)
-
-
 def _run(coroutine: CoroutineType[Any, Any, Any]) -> None:
     runner = CoroutineRunner()
     try:
@@ -365,11 +368,15 @@ def read_workflow(
         NotImplementedError: The task is in a chord and the result store does not support chords.
         BackendUnavailable: The plan is in a result store that is unavailable.
     """
-    callbacks = tuple(node_of(signature) for signature in fields.callbacks or ())
-    errbacks = tuple(node_of(signature) for signature in fields.errbacks or ())
-    links, position = Links(callbacks, errbacks, reply_to=fields.reply_to), None
-    if fields.chain:
-        following = resolve_next_step(fields.chain, partial(_read_step, env, run.task, retries_backend=retries_backend))
+    callbacks = tuple(map(node_of, fields.callbacks)) if fields.callbacks else ()
+    errbacks = tuple(map(node_of, fields.errbacks)) if fields.errbacks else ()
+    chain, position = fields.chain, None
+    if not chain:
+        links = Links(callbacks, errbacks, (), None, (), fields.reply_to)
+    elif type(chain[-1]) is dict and MARK not in chain[-1] and type(step := node_of(chain[-1])) is Leaf:
+        links = Links(callbacks, errbacks, (step,), chain[:-1], (), fields.reply_to)
+    else:
+        following = resolve_next_step(chain, partial(_read_step, env, run.task, retries_backend=retries_backend))
         links = Links(callbacks, errbacks, (following.node,), following.rest, following.passed, fields.reply_to)
     if fields.chord:
         if not (run.task if env.counter is None else env.counter).can_join():

@@ -237,7 +237,7 @@ class EventEmitter:
         while self._publish_outbox():
             batch: list[PendingEvent] = []
             with suppress(IndexError):
-                for _ in range(_BATCH_MAX):
+                while len(batch) < _BATCH_MAX:
                     batch.append(notes.popleft())
             if not batch:
                 break
