@@ -268,3 +268,16 @@ def test_long_yaml_is_not_looked_into():
     body = "task: t\nid: i\nargs: [" + "a, " * 100_000 + "]\n"
     raw = foreign({}, body, {"correlation_id": "c"}, **{"content-type": "application/x-yaml"})
     assert decode_envelope(raw, "q").message.id == "c"
+
+
+@pytest.mark.parametrize("escapes", [False, True])
+@pytest.mark.parametrize("is_ours", [False, True])
+def test_a_large_body_is_read_with_or_without_a_marker_and_escaped_slashes(is_ours, escapes):
+    body = bytes(range(256)) * 100
+    raw = encode_envelope(Message("id", "t", "q", b'{"task": "t", "id": "id"}', body, "a/b", "binary"), tag="tag")
+    if not is_ours:
+        raw = b"{" + raw[raw.index(b'"body"') :]
+    if escapes:  # as PHP writes JSON
+        raw = raw.replace(b"/", b"\\/")
+    message = decode_envelope(raw, "q").message
+    assert (message.id, message.content_type, message.body) == ("id", "a/b", body)

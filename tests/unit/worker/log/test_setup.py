@@ -13,12 +13,13 @@ import pytest
 from celeriac import Celeriac, signals
 from celeriac.model.context import Context, Run, enter_run, leave_run
 from celeriac.model.errors import ImproperlyConfigured
+from celeriac.model.message import Head
 from celeriac.utils.log import TaskFormatter, get_logger, get_task_logger
 from celeriac.worker.log.configure import setup_logging
 from celeriac.worker.log.format import ColorFormatter, JsonFormatter
 from celeriac.worker.log.redirect import RedirectedStream, original_stream
-from celeriac.worker.log.setup import LogOptions, file_name_of, level_of, setup_logs, wants_color
-from celeriac.worker.log.tasks import message_unreadable
+from celeriac.worker.log.setup import LogOptions, file_name_of, level_of, setup_logs, wants_color, write_info
+from celeriac.worker.log.tasks import message_unreadable, task_received
 from unit.sample import SampleTask
 
 
@@ -402,3 +403,38 @@ def test_names_and_ids_of_messages_begin_no_line_and_steer_no_terminal(caplog):
         assert TaskFormatter("%(task_id)s", use_color=False).format(record_of()) == r"1\n2"
     finally:
         leave_run(token)
+
+
+def test_a_line_is_the_same_with_and_without_a_record(logs, tmp_path):
+    logs(level="INFO", file=str(tmp_path / "log"), process="Node")
+    logger = logging.getLogger("celeriac.worker.task")
+    assert write_info(logger, "task.received", "Task 100% received")
+    logger.info("Task 100% received")
+    direct, usual = re.sub(r"\d", "0", (tmp_path / "log").read_text()).splitlines()
+    assert direct == usual == "[0000-00-00 00:00:00,000: INFO/Node] Task 000% received"
+
+
+@pytest.mark.parametrize("where", ["root handler", "handler", "filter", "handler filter", "factory", "patch"])
+def test_code_that_observes_records_sees_those_of_tasks(logs, tmp_path, monkeypatch, where):
+    logs(level="INFO", file=str(tmp_path / "log"))
+    logger, seen = logging.getLogger("celeriac.worker.task"), []
+
+    def see(record):
+        seen.append(record.getMessage())
+        return record
+
+    handler, make, call = logging.Handler(), logging.getLogRecordFactory(), logging.Logger.callHandlers
+    handler.emit = see
+    change = {
+        "root handler": (logging.root, "handlers", [*logging.root.handlers, handler]),
+        "handler": (logging.getLogger("celeriac"), "handlers", [handler]),
+        "filter": (logger, "filters", [see]),
+        "handler filter": (logging.root.handlers[0], "filters", [see]),
+        "factory": (logging, "_logRecordFactory", lambda *args: see(make(*args))),
+        "patch": (logging.Logger, "callHandlers", lambda self, record: call(self, see(record))),
+    }[where]
+    with monkeypatch.context() as patch:
+        patch.setattr(*change)
+        task_received(Head("id-1", "proj.add"))
+    assert seen == ["Task proj.add[id-1] received"]
+    assert (tmp_path / "log").read_text().count("received") == 1
