@@ -26,7 +26,7 @@ _initialize, _from_dict = Signature.__init__, Signature.from_dict.__func__
 def install() -> None:
     """Make all signatures of this process tolerant. Idempotent."""
     REPAIR_HOOKS[:] = [_repair]
-    options._CHECKS[_INVALID] = lambda _name, reason: reason.refuse()  # noqa: SLF001 - every call's options pass these checks
+    options.CHECKS[_INVALID] = lambda _name, reason: reason.refuse()  # every call's options pass these checks
     NodeMapping.__setitem__, NodeMapping.__getitem__ = _set_any_item, _get_any_item
     NodeMapping.get = lambda self, key, default=None: self[key] if key in self else default  # noqa: SIM401 - this is `get`
     NodeMapping.__contains__ = lambda self, key: key in KEYS or dict.__contains__(self, key)

@@ -190,7 +190,7 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
             kwargs = {}
         elif not isinstance(kwargs, (dict, Mapping)):  # `dict` first, because the other check is slow
             raise TypeError(f"kwargs of {self.name} must be a mapping, not {kwargs!r}")
-        if self._checks_arguments:
+        if self._checks_arguments and (kwargs or len(args) not in self._check_arguments.counts):
             self._check_arguments(args, kwargs)
         app, resolved = self.app, self._resolved
         if resolved is None or resolved.version != app.conf.version + app.producer.generation:

@@ -220,6 +220,8 @@ def as_node(signature: Any) -> Node:
     Raises:
         TypeError: The value is not a signature.
     """
+    if isinstance(signature, NodeMapping):
+        return signature.node
     try:
         return node_of(signature)
     except DecodeError as exc:

@@ -64,7 +64,7 @@ class chain(Signature[R], node=Chain):  # noqa: N801 - Celery's public name
     def __init__(self: Any, *tasks: Any, **options: Any) -> None:  # type: ignore[misc] # covers every self type
         parts = collect_parts(tasks)
         self._app: AppLike | None = options.pop("app", None) or find_app(parts)
-        self.node = apply_partial(new_chain([as_node(part) for part in parts]), options=options)
+        self.node = apply_partial(new_chain([*map(as_node, parts)]), options=options)
 
     @property
     def tasks(self) -> tuple[Signature[Any], ...]:
@@ -120,7 +120,7 @@ class group(Signature[list[R]], node=Group):  # noqa: N801 - Celery's public nam
     def __init__(self: Any, *tasks: Any, **options: Any) -> None:  # type: ignore[misc] # covers every self type
         parts = collect_parts(tasks)
         self._app: AppLike | None = options.pop("app", None) or find_app(parts)
-        self.node = apply_partial(Group(tuple(as_node(part) for part in parts)), options=options)
+        self.node = apply_partial(Group(tuple(map(as_node, parts))), options=options)
 
     @property
     def tasks(self) -> tuple[Signature[Any], ...]:
@@ -229,4 +229,8 @@ def collect_parts(tasks: tuple[Any, ...]) -> tuple[Any, ...]:
 
 def find_app(parts: Iterable[Any]) -> AppLike | None:
     """Return the app of the first part that is bound to one, or None."""
-    return next((app for app in (getattr(part, "_app", None) for part in parts) if app is not None), None)
+    for part in parts:
+        app: AppLike | None = getattr(part, "_app", None)
+        if app is not None:
+            return app
+    return None

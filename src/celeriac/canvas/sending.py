@@ -11,7 +11,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from celeriac.canvas.results import build_result
-from celeriac.canvas.workflow_form import make_binder, require_store, stores_plans
+from celeriac.canvas.workflow_form import make_binder, require_store, workflow_settings
 from celeriac.client.blocking import blocking_detector, count_internal_frames, run_in_thread, warn_if_send_blocks
 from celeriac.client.calls import make_message
 from celeriac.client.embedded_calls import check_workflow
@@ -67,14 +67,15 @@ def send_node(
         leaf = with_links(node, options)
         assert isinstance(leaf, Leaf)
         return send_leaf(app, SendCall(leaf), args, kwargs, without(options, "link", "link_error"))
-    if app.conf["task_always_eager"]:
+    if app.conf.derived(workflow_settings).always_eager:
         return apply_node(node, app, args, kwargs, options)
     if blocking_detector.is_on:
         warn_if_send_blocks()
     ready = _prepare_workflow(node, app, args, kwargs, options)
     if ready is None:
         return None
-    ready.write_metadata(app)
+    if ready.pages or ready.headers:
+        ready.write_metadata(app)
     return ready.send(app, options)
 
 
@@ -96,16 +97,23 @@ class _PreparedWorkflow(Struct, frozen=True):
 
     def send(self, app: AppLike, options: Mapping[str, Any]) -> Any:
         """Send the first calls in one batch and return the workflow's result."""
-        with app.batch():
-            sent = send_all(app, self.sends)
-        # The rest of a chain is reachable through the children of its first task.
-        add_to_parent_task(sent[0] if self.is_chain and len(sent) == 1 else self.result, options)
+        child = self.result
+        if self.is_chain and len(self.sends) == 1:
+            # The rest of a chain is reachable through the children of its first task.
+            child = send_call(app, self.sends[0])
+        else:
+            with app.batch():
+                for send in self.sends:
+                    send_call(app, send)
+        add_to_parent_task(child, options)
         return self.result
 
 
-def send_all(app: AppLike, sends: Iterable[SendCall]) -> list[Any]:
-    """Send the first calls of a workflow and return their results."""
-    return [_send(app, send.leaf, {**options_of(send), "add_to_parent": False}) for send in sends]
+def send_call(app: AppLike, send: SendCall) -> Any:
+    """Send one of the first calls of a workflow and return its result."""
+    options = options_of(send)
+    options["add_to_parent"] = False
+    return _send(app, send.leaf, options)
 
 
 def _prepare_workflow(
@@ -113,17 +121,17 @@ def _prepare_workflow(
 ) -> _PreparedWorkflow | None:
     """Prepare a workflow without sending or writing anything. Return None for an empty chain."""
     require_store(app)
-    frozen, has_chords = validate_and_freeze(node, app, options)
-    handle = handle_of(frozen)
-    if handle is None:
+    binder = make_binder(app, new_id)
+    frozen, has_chords = validate_and_freeze(node, app, options, warn_long_chains=binder is None)
+    result = build_result(frozen, app)
+    if result is None:
         return None
     if has_chords and not app.result_consumer.can_join():
         app.result_consumer.joins()  # raises an error that names the missing setting
-    binder = make_binder(app, new_id)
-    actions = starts(frozen, tuple(args), kwargs, without(options, *WORKFLOW_OPTIONS), binder=binder)
+    actions = starts(frozen, tuple(args), kwargs, options and without(options, *WORKFLOW_OPTIONS), None, binder)
     sends, headers = split_start_actions(app, actions)
     pages = {} if binder is None else binder.pages
-    return _PreparedWorkflow(build_result(handle, app), sends, pages, headers, isinstance(node, Chain))
+    return _PreparedWorkflow(result, sends, pages, headers, isinstance(node, Chain))
 
 
 def split_start_actions(app: AppLike, actions: Iterable[StartAction]) -> tuple[list[SendCall], list[Header]]:
@@ -180,19 +188,20 @@ def apply_node(
         leaf = apply_partial(node, tuple(args), kwargs, options)
         assert isinstance(leaf, Leaf)
         return app.tasks[leaf.task].apply(leaf.args, dict(leaf.kwargs), throw=throw, **options_of(SendCall(leaf)))
-    frozen, _ = validate_and_freeze(node, app, options)
-    handle = handle_of(frozen)
-    if handle is None:
+    frozen, _ = validate_and_freeze(node, app, options, warn_long_chains=make_binder(app, new_id) is None)
+    if handle_of(frozen) is None:
         return None
     sends, headers = split_start_actions(app, starts(frozen, tuple(args), kwargs, without(options, *WORKFLOW_OPTIONS)))
     messages = [
         make_message(app, send.leaf.task, send.leaf.args, send.leaf.kwargs, options_of(send), is_sent=False)
         for send in sends
     ]
-    return build_result(handle, app, run_all_eagerly(app, messages, headers, throw))
+    return build_result(frozen, app, run_all_eagerly(app, messages, headers, throw))
 
 
-def validate_and_freeze(node: Node, app: AppLike, options: Mapping[str, Any]) -> tuple[Node, bool]:
+def validate_and_freeze(
+    node: Node, app: AppLike, options: Mapping[str, Any], *, warn_long_chains: bool
+) -> tuple[Node, bool]:
     """Validate a workflow, add the callbacks in `options`, and assign its task ids.
 
     An invalid option anywhere in the workflow raises UnknownOption, TypeError, ValueError or EncodeError here, instead
@@ -204,11 +213,10 @@ def validate_and_freeze(node: Node, app: AppLike, options: Mapping[str, Any]) ->
     if isinstance(node, Group) and options.get("link"):
         raise TypeError("link: a group has no result of its own to pass to a callback; link to its members instead")
     try:
-        ids = DerivedIds(new_id(), "SENT")
-        linked = with_links(node, options)
-        has_chords = check_node_options(linked, app.router().priority_max, warn_long_chains=not stores_plans(app))
+        linked = with_links(node, options) if options else node
+        has_chords = check_node_options(linked, app, warn_long_chains=warn_long_chains)
         check_workflow(app, linked)
-        return freeze(linked, ids, options.get("task_id"), app.result_consumer.address()), has_chords
+        return freeze(linked, DerivedIds(new_id()), options.get("task_id"), app.result_consumer.address()), has_chords
     except RecursionError:
         raise EncodeError(E_NESTED) from None
 
@@ -232,9 +240,9 @@ class LongChainWarner:
 
     is_on = True
 
-    def warn_if_long(self, chain: Chain) -> None:
-        """Warn if the chain is long and no warning has been shown yet."""
-        if len(chain.steps) > _LONG_CHAIN_STEPS and self.is_on:
+    def warn(self, chain: Chain) -> None:
+        """Warn about a long chain, unless a warning has been shown already."""
+        if self.is_on:
             self.is_on = False
             warnings.warn(
                 f"a chain of {len(chain.steps)} steps is slow: each message carries all remaining steps, so the cost grows "
@@ -250,7 +258,7 @@ long_chain_warner = LongChainWarner()
 """The warner of this process."""
 
 
-def check_node_options(node: Node, priority_max: int, *, warn_long_chains: bool) -> bool:
+def check_node_options(node: Node, app: AppLike, *, warn_long_chains: bool) -> bool:
     """Validate the options of every part of a workflow, and return True if it contains a chord.
 
     Validating now reports a mistake to the caller instead of to the worker that sends that part. Raises the same errors
@@ -258,19 +266,19 @@ def check_node_options(node: Node, priority_max: int, *, warn_long_chains: bool)
     """
     options = node.options
     if options:
-        check_deferred_options(options, time.time(), priority_max)
+        check_deferred_options(options, time.time(), app.router().priority_max)
         serializer, compression = options.get("serializer"), options.get("compression")
         if serializer is not None:
             serializer_named(serializer)
         if compression:
             get_compression(compression)
-    if warn_long_chains and isinstance(node, Chain):
-        long_chain_warner.warn_if_long(node)
-    parts = (*node.links, *node.errlinks) if isinstance(node, Leaf) else parts_of(node)
-    is_chord = isinstance(node, Chord) and not is_empty(node.body)
-    return any(
-        [is_chord, *[check_node_options(part, priority_max, warn_long_chains=warn_long_chains) for part in parts]]
-    )
+    if warn_long_chains and isinstance(node, Chain) and len(node.steps) > _LONG_CHAIN_STEPS:
+        long_chain_warner.warn(node)
+    has_chords = isinstance(node, Chord) and not is_empty(node.body)
+    for part in node.links + node.errlinks if isinstance(node, Leaf) else parts_of(node):
+        if not isinstance(part, Leaf) or part.options or part.links or part.errlinks:
+            has_chords |= check_node_options(part, app, warn_long_chains=warn_long_chains)
+    return has_chords
 
 
 def send_leaf(

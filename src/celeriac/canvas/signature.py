@@ -20,7 +20,7 @@ from celeriac.canvas.results import build_result
 from celeriac.canvas.sending import aapply_node, apply_node, send_node
 from celeriac.client.protocols import AppLike, TaskLike
 from celeriac.core.workflow.build import concatenate
-from celeriac.core.workflow.start import NewId, freeze, handle_of
+from celeriac.core.workflow.start import NewId, freeze
 from celeriac.model.canvas import (
     Leaf,
     Node,
@@ -437,7 +437,7 @@ class Signature(NodeMapping, Generic[R_co]):
         make: NewId = new_id
         node = apply_partial(self.node, options={name: value for name, value in position.items() if value is not None})
         self.set_node(freeze(node, make, _id))
-        return cast("AsyncResult[R_co]", build_result(handle_of(self.node), self.app))
+        return cast("AsyncResult[R_co]", build_result(self.node, self.app))
 
     @property
     def graph(self) -> Drawing:

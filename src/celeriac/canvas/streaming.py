@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from functools import partial
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from typing import Any
 
 from msgspec.structs import replace
@@ -15,27 +15,28 @@ from celeriac.canvas.sending import (
     WORKFLOW_OPTIONS,
     add_to_parent_task,
     check_node_options,
-    send_all,
+    send_call,
     split_start_actions,
     validate_and_freeze,
     without,
 )
-from celeriac.canvas.workflow_form import make_binder, require_store, stores_plans
+from celeriac.canvas.workflow_form import make_binder, require_store
 from celeriac.client.blocking import blocking_detector, warn_if_send_blocks
 from celeriac.client.embedded_calls import check_workflow
-from celeriac.client.producer import NO_RETRIES
+from celeriac.client.producer import Batch, current_batch
 from celeriac.client.protocols import AppLike
-from celeriac.core.workflow.build import flat_members, split_chord
-from celeriac.core.workflow.start import StartAction, freeze_members, handle_of, streamed_starts
-from celeriac.model.canvas import Chord, Node, apply_partial
+from celeriac.core.workflow.build import flatten, split_chord
+from celeriac.core.workflow.start import StartAction, freeze_members, streamed_starts
+from celeriac.model.canvas import Chord, Leaf, Node, apply_partial
 from celeriac.model.chords import Header
 from celeriac.model.derived_ids import DerivedIds
 from celeriac.model.ids import new_id
-from celeriac.model.message import Message
 from celeriac.model.plans import PlanBuilder, PlanPage
 
 _FLUSH_S = 0.05
 """Members that are generated within this time are published as one batch."""
+_FIRST_BATCH, _BATCH_MAX = 64, 1024
+"""A fast generator does not wait for `_FLUSH_S`. Its batches start small, so that workers start early, and double."""
 
 
 class HeaderSource:
@@ -75,65 +76,68 @@ class _Outbox:
     def __init__(self, app: AppLike, binder: PlanBuilder | None) -> None:
         self._app = app
         self._binder = binder
+        self._batch = Batch(app.producer, current_batch())
         self._lock = threading.Lock()
+        """Guards the pages and headers, and keeps flushes in order."""
         self._pages: dict[str, PlanPage] = {}
         self._headers: dict[str, Header] = {}
-        self._messages: list[Message] = []
-        self._on_published: list[Callable[[], None]] = []
-        self._retries = NO_RETRIES
         self._error: Exception | None = None
         self._done = threading.Event()
 
     def send(self, batches: Iterable[Sequence[StartAction]]) -> None:
         """Send everything. If this raises, what was not yet published is dropped."""
-        if not self._app.producer.broker().facts.shared:
-            for actions in batches:
-                self._add(actions)
-                self._flush()
-            return
+        is_shared = self._app.producer.broker().facts.shared
         flusher = threading.Thread(target=self._keep_flushing, name="celeriac-chord-header", daemon=True)
-        flusher.start()
+        if is_shared:
+            flusher.start()
+        left = size = _FIRST_BATCH
         try:
             for actions in batches:
                 self._add(actions)
+                left -= 1
                 if self._error is not None:
                     break
+                if not left or not is_shared:
+                    self._flush()
+                    left = size = min(2 * size, _BATCH_MAX)
         finally:
             self._done.set()
-            flusher.join()
-        if self._error is not None:
-            raise self._error
+            if is_shared:
+                flusher.join()
+            self._batch.end()
         self._flush()
 
     def _add(self, actions: Sequence[StartAction]) -> None:
         sends, headers = split_start_actions(self._app, actions)
-        batch = self._app.producer.collect(partial(send_all, self._app, sends))
-        with self._lock:
-            if self._binder is not None:
-                self._pages.update(self._binder.pages)
-                self._binder.pages.clear()
-            self._headers.update((header.group_id, header) for header in headers)
-            self._messages += batch.end()
-            self._on_published += batch.on_published
-            self._retries = batch.retries
+        pages = {} if self._binder is None else self._binder.pages
+        if pages or headers:  # before the messages that need them, which the other thread may take at any time
+            with self._lock:
+                self._pages.update(pages)
+                self._headers.update((header.group_id, header) for header in headers)
+            pages.clear()
+        for send in sends:
+            self._batch.collect(send_call, self._app, send)
 
     def _keep_flushing(self) -> None:
-        try:
+        with suppress(Exception):  # kept in `_error`, and raised in the caller's thread
             while not self._done.wait(_FLUSH_S):
                 self._flush()
-        except Exception as error:  # noqa: BLE001 - raised in the caller's thread
-            self._error = error
 
     def _flush(self) -> None:
         with self._lock:
-            pages, headers, messages, retries = self._pages, self._headers, self._messages, self._retries
-            self._pages, self._headers, self._messages = {}, {}, []
-            on_published, self._on_published = self._on_published, []
-        if pages:
-            self._app.result_consumer.plans.write(pages)
-        if headers:
-            self._app.result_consumer.expect(list(headers.values()))
-        self._app.producer.send_many(messages, retries, on_published)
+            if self._error is not None:  # later members may need what the failed flush did not store
+                raise self._error
+            messages, on_published = self._batch.take()
+            pages, headers, self._pages, self._headers = self._pages, self._headers, {}, {}
+            try:
+                if pages:
+                    self._app.result_consumer.plans.write(pages)
+                if headers:
+                    self._app.result_consumer.expect(list(headers.values()))
+                self._app.producer.send_many(messages, self._batch.retries, on_published)
+            except Exception as error:
+                self._error = error
+                raise
 
 
 def stream_chord(
@@ -151,28 +155,29 @@ def stream_chord(
     if blocking_detector.is_on:
         warn_if_send_blocks()
     require_store(app)
-    frozen, _ = validate_and_freeze(chord, app, options)
+    binder = make_binder(app, new_id)
+    frozen, _ = validate_and_freeze(chord, app, options, warn_long_chains=binder is None)
     if not app.result_consumer.can_join():
         app.result_consumer.joins()  # raises an error that names the missing setting
     header, _ = split_chord(chord)
-    priority_max, warns = app.router().priority_max, not stores_plans(app)
     members: list[Node] = []
 
     def checked() -> Iterator[Node]:
         for part in source:
-            check_node_options(part, priority_max, warn_long_chains=warns)
-            check_workflow(app, part)
-            yield from flat_members(replace(header, members=(part,)))
+            if not isinstance(part, Leaf) or part.options or part.links or part.errlinks:
+                check_node_options(part, app, warn_long_chains=binder is None)
+                check_workflow(app, part)
+            yield part
 
     def ready() -> Iterator[Node]:
-        for member in freeze_members(checked(), DerivedIds(new_id(), "SENT"), app.result_consumer.address()):
+        flat = flatten(checked(), header.options)
+        for member in freeze_members(flat, DerivedIds(new_id()), app.result_consumer.address()):
             members.append(member)
-            yield apply_partial(member, args, kwargs)
+            yield apply_partial(member, args, kwargs) if args or kwargs else member
 
-    binder = make_binder(app, new_id)
     sent = apply_partial(frozen, options=without(options, *WORKFLOW_OPTIONS))
     assert isinstance(sent, Chord)
     _Outbox(app, binder).send(streamed_starts(sent, ready(), binder))
-    result = build_result(handle_of(replace(sent, header=replace(sent.header, members=tuple(members)))), app)
+    result = build_result(replace(sent, header=replace(sent.header, members=tuple(members))), app)
     add_to_parent_task(result, options)
     return result

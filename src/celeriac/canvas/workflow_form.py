@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import time
 
+from msgspec import Struct
+
 from celeriac.client.options import resolve_options_by_name
 from celeriac.client.protocols import AppLike
 from celeriac.core.workflow.start import NewId
@@ -28,14 +30,30 @@ def resolve_workflow_form(conf: Settings) -> str:
     return str(form)
 
 
-def stores_plans(app: AppLike) -> bool:
-    """Return True if the settings select stored workflows and the result backend supports them."""
-    return app.conf.derived(resolve_workflow_form) == "stored" and app.result_consumer.keeps_keys()
+class WorkflowSettings(Struct, frozen=True):
+    """The settings that every send of a workflow reads."""
+
+    always_eager: bool
+    is_stored: bool
+    """Whether the settings select stored workflows, explicitly or by default."""
+    must_store: bool
+    steps_min: int
+
+
+def workflow_settings(conf: Settings) -> WorkflowSettings:
+    """Read the settings for workflows. Use it through `Settings.derived`."""
+    return WorkflowSettings(
+        bool(conf["task_always_eager"]),
+        resolve_workflow_form(conf) == "stored",
+        conf["workflow_form"] == "stored",
+        conf["workflow_stored_steps_min"],
+    )
 
 
 def make_binder(app: AppLike, new_id: NewId) -> PlanBuilder | None:
     """Return the builder of stored workflow plans, or None if workflows are embedded in messages."""
-    if not stores_plans(app):
+    settings = app.conf.derived(workflow_settings)
+    if not settings.is_stored or not app.result_consumer.keeps_keys():
         return None
 
     def serializer_of(first: Node) -> Serializer:
@@ -45,12 +63,12 @@ def make_binder(app: AppLike, new_id: NewId) -> PlanBuilder | None:
         name = first.options.get("serializer")
         return resolve_options_by_name(app, first.task).serializer if name is None else serializer_named(name)
 
-    return PlanBinder(new_id, serializer_of, time.time(), app.conf["workflow_stored_steps_min"])
+    return PlanBinder(new_id, serializer_of, time.time(), settings.steps_min)
 
 
 def require_store(app: AppLike) -> None:
     """Raise NotImplementedError if `workflow_form` is ``stored`` and the result backend cannot store workflows."""
-    if app.conf["workflow_form"] == "stored" and not app.result_consumer.keeps_keys():
+    if app.conf.derived(workflow_settings).must_store and not app.result_consumer.keeps_keys():
         raise NotImplementedError(
             "workflow_form='stored' needs a result backend with key-value storage: set result_backend to one that has it, "
             "such as redis://, or set workflow_form to 'embedded'"

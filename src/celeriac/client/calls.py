@@ -23,9 +23,6 @@ from celeriac.model.message import Message
 from celeriac.model.shield import shield
 from celeriac.runtime.signals import after_task_publish, before_task_publish, task_sent
 from celeriac.wire.protocol2 import encode_call
-from celeriac.wire.template import MessageTemplate
-
-_LISTS = (tuple, list)
 
 
 def make_call(
@@ -46,20 +43,31 @@ def make_call(
         The message, its publish retry policy, whether its result is ignored, and the `on_published` argument of
         `MessageProducer.send`.
     """
-    defaults, plain = resolved.send, resolved.plain
-    message: Message | None = None
-    ignore_result: bool | None = None
-    on_published = None
-    # `has_publish_receivers` is inlined here because every message takes this path.
-    has_signals = is_sent and bool(before_task_publish.receivers or after_task_publish.receivers or task_sent.receivers)
-    if plain is not None and not has_signals and type(args) in _LISTS and type(kwargs) is dict:
-        if get_current_run() is not None:
-            message = None if defaults.inherit_priority else _from_template_in_task(plain, args, kwargs, options)
-        else:
-            message = plain.placed(args, kwargs, options) if options else plain(new_id(), args, kwargs)
-    if message is None:
-        call, message, on_published = _prepare_and_encode(resolved, args, kwargs, options, task, app, has_signals)
-        ignore_result = call.ignore_result
+    defaults, serializer, parent, on_published = resolved.send, resolved.serializer, None, None
+    in_task = get_current_run() is not None
+    if in_task:
+        run = get_worker_run()
+        parent = None if run is None else run.context
+        # A time limit raised here would be mistaken for an encoding error.
+        shield.mine.enter()
+    try:
+        chosen = options if defaults.router.is_static else defaults.routed(args, kwargs, options, task)
+        limits = resolved.policy.limits
+        if limits is not None and limits.by:
+            key = argument_key(limits.by, args, kwargs)
+            chosen = {**chosen, "headers": {**(chosen.get("headers") or {}), LIMIT_KEY_HEADER: key}}
+        times = app.times
+        call = prepare(defaults, args, kwargs, chosen and times.placed(chosen), parent, times.wall(), new_id)
+        if resolved.models is not None or call.callbacks or call.task in MAP_TASKS:
+            call = with_models(app, resolved, call)
+        # `has_publish_receivers` is inlined here because every message takes this path.
+        if is_sent and (before_task_publish.receivers or after_task_publish.receivers or task_sent.receivers):
+            call, on_published = before_publish(app, call, resolved.protocol, chosen.get("retry_policy"))
+        message = encode_call(call, serializer if call.serializer == serializer.name else None, resolved.protocol)
+    finally:
+        if in_task:
+            shield.mine.leave()
+    ignore_result = call.ignore_result
     retries, bytes_max = resolved.retries, defaults.body_bytes_max
     if bytes_max is not None and len(message.body) > bytes_max:
         raise EncodeError(
@@ -69,55 +77,6 @@ def make_call(
     if options and ("retry" in options or "retry_policy" in options):
         retries = publish_retries_for_call(options, retries)
     return message, retries, resolved.policy.ignore_result if ignore_result is None else ignore_result, on_published
-
-
-def _from_template_in_task(
-    plain: MessageTemplate, args: Sequence[Any], kwargs: Mapping[str, Any], options: Mapping[str, Any]
-) -> Message | None:
-    """Build the message from a template for a call that is sent from within a task."""
-    run = get_worker_run()
-    # A time limit raised here would be mistaken for an encoding error.
-    shield.mine.enter()
-    try:
-        return plain.placed(args, kwargs, options, None if run is None else run.context)
-    finally:
-        shield.mine.leave()
-
-
-def _prepare_and_encode(
-    resolved: ResolvedOptions,
-    args: Sequence[Any],
-    kwargs: Mapping[str, Any],
-    options: Mapping[str, Any],
-    task: TaskLike | None,
-    app: AppLike,
-    has_signals: bool,
-) -> tuple[Call, Message, Callable[[], None] | None]:
-    """Prepare and encode any call, including one sent from within a task, without using a template."""
-    defaults, parent, serializer = resolved.send, None, resolved.serializer
-    in_task = get_current_run() is not None
-    if in_task:
-        run = get_worker_run()
-        parent = None if run is None else run.context
-        # A time limit raised here would be mistaken for an encoding error.
-        shield.mine.enter()
-    try:
-        options = defaults.routed(args, kwargs, options, task)
-        limits = resolved.policy.limits
-        if limits is not None and limits.by:
-            key = argument_key(limits.by, args, kwargs)
-            options = {**options, "headers": {**(options.get("headers") or {}), LIMIT_KEY_HEADER: key}}
-        call = prepare(defaults, args, kwargs, app.times.placed(options), parent, app.times.wall(), new_id)
-        if resolved.models is not None or call.callbacks or call.task in MAP_TASKS:
-            call = with_models(app, resolved, call)
-        on_published = None
-        if has_signals:
-            call, on_published = before_publish(app, call, resolved.protocol, options.get("retry_policy"))
-        message = encode_call(call, serializer if call.serializer == serializer.name else None, resolved.protocol)
-        return call, message, on_published
-    finally:
-        if in_task:
-            shield.mine.leave()
 
 
 def send_unique(

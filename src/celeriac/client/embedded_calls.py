@@ -11,8 +11,9 @@ from celeriac.client.options import MAP_TASKS, resolve_options_by_name
 from celeriac.client.protocols import AppLike
 from celeriac.client.resolved import ResolvedOptions
 from celeriac.model.call import Call
-from celeriac.model.canvas import NODES, Chain, Chord, Leaf, Node, parts_of
+from celeriac.model.canvas import NODES, Group, Leaf, Node, parts_of
 from celeriac.model.errors import EncodeError
+from celeriac.wire.arguments import TaskModels
 from celeriac.wire.serialization.models import holds_model
 from celeriac.wire.serialization.serializers import is_pickle, serializer_named
 from celeriac.wire.signatures import node_of
@@ -20,14 +21,12 @@ from celeriac.wire.signatures import node_of
 
 def check_workflow(app: AppLike, workflow: Node) -> None:
     """Raise EncodeError if a model among the arguments of a later step would not arrive equal."""
-    first = workflow
-    while not isinstance(first, Leaf):
-        parts = parts_of(first)
-        if not parts:
-            break
-        first = parts[0]
-    carrier = _serializer_of(app, first) if isinstance(first, Leaf) else app.conf["task_serializer"]
-    _check_steps(app, [(workflow, False)], carrier)
+    for leaf, models in _steps_with_models(app, [(workflow, False)]):
+        first = workflow
+        while parts := parts_of(first):
+            first = parts[0]
+        carrier = _serializer_of(app, first) if isinstance(first, Leaf) else app.conf["task_serializer"]
+        _check_leaf(app, leaf, models, carrier)
 
 
 def with_models(app: AppLike, resolved: ResolvedOptions, call: Call) -> Call:
@@ -45,7 +44,8 @@ def with_models(app: AppLike, resolved: ResolvedOptions, call: Call) -> Call:
 def _check_embedded(app: AppLike, call: Call) -> None:
     """Check the callbacks of a call, and its items if it is a map."""
     links = (getattr(link, "node", link) for link in call.callbacks or ())
-    _check_steps(app, [(link, True) for link in links if isinstance(link, NODES)], call.serializer)
+    for step, step_models in _steps_with_models(app, [(link, True) for link in links if isinstance(link, NODES)]):
+        _check_leaf(app, step, step_models, call.serializer)
     if call.task in MAP_TASKS and holds_model(call.kwargs.get("it")):
         leaf = node_of(call.kwargs.get("task"))
         if isinstance(leaf, Leaf) and (models := resolve_options_by_name(app, leaf.task).models) is not None:
@@ -54,28 +54,31 @@ def _check_embedded(app: AppLike, call: Call) -> None:
                 models.check((*args, *leaf.args), leaf.kwargs, call.serializer)
 
 
-def _check_steps(app: AppLike, pending: list[tuple[Node, bool]], carrier: str) -> None:
-    """Check workflow nodes, each paired with whether it is sent later with a result prepended to its arguments."""
+def _steps_with_models(app: AppLike, pending: list[tuple[Node, bool]]) -> list[tuple[Leaf, TaskModels]]:
+    """Return the later steps that have models among their arguments, each with the models of its task.
+
+    Each node in `pending` is paired with whether it is sent later, with a result prepended to its arguments.
+    """
+    found: list[tuple[Leaf, TaskModels]] = []
+    tasks = app.tasks
     while pending:
         node, follows = pending.pop()
         if isinstance(node, Leaf):
-            if follows and (node.args or node.kwargs):
-                _check_leaf(app, node, carrier)
+            task = tasks.get(node.task) if follows and (node.args or node.kwargs) else None
+            models = None if task is None else task.models()
+            if models is not None and holds_model((node.args, dict(node.kwargs))):
+                found.append((node, models))
             if node.links:
                 pending += [(link, True) for link in node.links]
-        elif isinstance(node, Chain):
-            pending += [(step, follows or at > 0) for at, step in enumerate(node.steps)]
-        elif isinstance(node, Chord):
-            pending += [(node.header, follows), (node.body, True)]
         else:
-            pending += [(member, follows) for member in node.members]
+            is_sequence = not isinstance(node, Group)
+            for part in parts_of(node):
+                pending.append((part, follows))
+                follows = follows or is_sequence
+    return found
 
 
-def _check_leaf(app: AppLike, leaf: Leaf, carrier: str) -> None:
-    task = app.tasks.get(leaf.task)
-    models = None if task is None else task.models()
-    if models is None or not holds_model((leaf.args, dict(leaf.kwargs))):
-        return
+def _check_leaf(app: AppLike, leaf: Leaf, models: TaskModels, carrier: str) -> None:
     own = _serializer_of(app, leaf)
     if is_pickle(serializer_named(own)) and not is_pickle(serializer_named(carrier)):
         raise EncodeError(

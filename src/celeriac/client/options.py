@@ -19,12 +19,11 @@ from celeriac.client.producer import NO_RETRIES, PublishRetries, publish_retries
 from celeriac.client.protocols import AppLike, TaskLike
 from celeriac.client.resolved import ResolvedOptions
 from celeriac.core.options import check_options, drop_conflicting
-from celeriac.core.prepare import SendDefaults, prepare
-from celeriac.model.errors import EncodeError, MaxRetriesExceededError, NoEffectWarning, OperationalError
+from celeriac.core.prepare import SendDefaults
+from celeriac.model.errors import MaxRetriesExceededError, NoEffectWarning, OperationalError
 from celeriac.model.policy import TaskPolicy
 from celeriac.settings.pools import check_task_pool
 from celeriac.wire.serialization.serializers import serializer_named
-from celeriac.wire.template import MessageTemplate, make_template
 
 HOOKS = ("before_start", "on_success", "on_failure", "on_retry", "after_return")
 """The methods that the worker calls before and after a task's body."""
@@ -306,15 +305,12 @@ def _resolve_options(app: AppLike, name: str, task: TaskLike | None) -> Resolved
         models = None
     task_class: Any = type(task)
     policy = TaskPolicy(name) if task is None else task.policy
-    is_keyed = policy.limits is not None and bool(policy.limits.by)
-    has_template = protocol == 2 and models is None and name not in MAP_TASKS and not is_keyed
     return ResolvedOptions(
         version=app.version(),
         send=send,
         policy=policy,
         retries=_resolve_publish_retries(app),
         serializer=serializer_named(send.options["serializer"]),
-        plain=_message_template(send) if has_template else None,
         models=models,
         always_eager=task is not None and bool(app.conf["task_always_eager"]),
         names_shadow=task is not None and task_class.shadow_name is not TaskOptions.shadow_name,
@@ -328,15 +324,6 @@ def _resolve_options(app: AppLike, name: str, task: TaskLike | None) -> Resolved
 
 def _is_overridden(owner: object, method: str) -> bool:
     return sum(method in vars(cls) for cls in type(owner).__mro__) > 1
-
-
-def _message_template(send: SendDefaults) -> MessageTemplate | None:
-    if not send.router.is_static:
-        return None
-    try:
-        return make_template(prepare(send, (), {}, {}, None, 0.0, lambda: ""))
-    except (TypeError, ValueError, EncodeError):
-        return None  # each call then hits the same error and reports it
 
 
 def _resolve_send_defaults(app: AppLike, name: str, task: TaskLike | None) -> SendDefaults:

@@ -86,6 +86,21 @@ class Batch:
         with self._lock:
             return self._is_open and any(message.id in task_ids for message in self._messages)
 
+    def collect(self, call: Callable[..., object], *args: object) -> None:
+        """Run ``call(*args)`` and add the messages that it sends."""
+        token = _batch.set(self)
+        try:
+            call(*args)
+        finally:
+            _batch.reset(token)
+
+    def take(self) -> tuple[list[Message], list[Callable[[], None]]]:
+        """Remove and return the messages that were added so far, and their `on_published` functions."""
+        with self._lock:
+            taken = self._messages, self.on_published
+            self._messages, self.on_published = [], []
+            return taken
+
     def end(self) -> list[Message]:
         """Close the batch and return its messages."""
         with self._lock:
@@ -287,20 +302,13 @@ class MessageProducer:
 
     def collect_messages(self, call: Callable[[], object]) -> list[Message]:
         """Run `call` and return the messages that it sends, without publishing them. They count as published."""
-        batch = self.collect(call)
-        _call_all(batch.on_published)
-        return batch.end()
-
-    def collect(self, call: Callable[[], object]) -> Batch:
-        """Return the messages that `call` sends, as a batch that has ended and is not published."""
         batch = Batch(self, _batch.get())
-        token = _batch.set(batch)
         try:
-            call()
+            batch.collect(call)
         finally:
-            _batch.reset(token)
-            batch.end()
-        return batch
+            messages = batch.end()
+        _call_all(batch.on_published)
+        return messages
 
     def _make_async_producer(self) -> AsyncProducer:
         from celeriac.client.async_producer import AsyncProducer  # deferred: it imports asyncio

@@ -12,7 +12,6 @@ from celeriac.core.prepare import SendDefaults
 from celeriac.model.policy import TaskPolicy
 from celeriac.model.ports import Serializer
 from celeriac.wire.arguments import TaskModels
-from celeriac.wire.template import MessageTemplate
 
 
 class ResolvedOptions(Struct, frozen=True):
@@ -24,8 +23,6 @@ class ResolvedOptions(Struct, frozen=True):
     retries: PublishRetries
     serializer: Serializer
     """The serializer of a call without options."""
-    plain: MessageTemplate | None = None
-    """The template for calls without options, if their messages differ only in the arguments."""
     models: TaskModels | None = None
     """Converts arguments to plain data, if the task's annotations name models."""
     by_name: bool = False

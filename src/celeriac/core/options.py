@@ -138,6 +138,9 @@ _COUNTDOWN_S_MIN = -(2**31)
 _CLEARABLE = frozenset({"expires"})
 """Options that an explicit None clears. For all others, None means "not given"."""
 
+ADDRESS = frozenset({"queue", "exchange", "routing_key"})
+"""The options that determine a call's destination."""
+
 _PROPERTIES = frozenset({"delivery_mode", "mandatory", "immediate", "user_id", "message_id", "correlation_id"})
 """Call options that are sent as message properties, for brokers that support them."""
 
@@ -146,14 +149,15 @@ def merge_options(base: Mapping[str, Any], options: Mapping[str, Any]) -> dict[s
     """Return `base` updated with `options`, validating the names and values of `options`."""
     chosen = dict(base)
     stamped = options.get("stamped_headers") or ()
-    drop_conflicting(chosen, options)
+    if not ADDRESS.isdisjoint(options):
+        drop_conflicting(chosen, options)
     for name, value in options.items():
         if name not in CALL_OPTIONS and name not in stamped:
             check_name(name, CALL_OPTIONS, "call option")
         if name == "queue" and value == "":
             refuse_or_warn(TypeError("queue: '' is not a queue; give its name"), "it is ignored")
         elif value is not None:
-            check = _CHECKS.get(name)
+            check = CHECKS.get(name)
             if check is not None:
                 check(name, value)
             chosen[name] = value
@@ -187,7 +191,7 @@ def override_route(routed: Mapping[str, Any], options: Mapping[str, Any]) -> dic
 def check_options(options: Mapping[str, Any]) -> None:
     """Validate call option values that come from settings, routes or tasks. Raises the same errors as `prepare`."""
     for name, value in options.items():
-        check = _CHECKS.get(name)
+        check = CHECKS.get(name)
         if check is not None and value is not None:
             check(name, value)
 
@@ -333,7 +337,8 @@ def check_priority(name: str, value: Any, most: int = PRIORITY_MAX) -> Any:
 def _check_text(name: str, value: Any) -> None:
     if not isinstance(value, str):
         raise TypeError(f"{name}={value!r} is not text")
-    require_text(name, value)
+    if not value.isascii():
+        require_text(name, value)
 
 
 def require_text(name: str, value: str) -> None:
@@ -357,7 +362,7 @@ def _check_exchange(name: str, value: Any) -> None:
 
 
 def _check_mapping(name: str, value: Any) -> None:
-    if not isinstance(value, Mapping):
+    if not isinstance(value, (dict, Mapping)):  # `dict` first, because the other check is slow
         raise TypeError(f"{name}={value!r} is not a mapping")
 
 
@@ -372,8 +377,9 @@ def _check_limit(name: str, value: Any) -> None:
 
 def _check_links(name: str, value: Any) -> None:
     for signature in as_signatures(value):
-        is_signature = isinstance(signature, Mapping) and isinstance(signature.get("task"), str)
-        if not is_signature and not isinstance(signature, NODES):
+        if isinstance(signature, NODES):
+            continue
+        if not isinstance(signature, (dict, Mapping)) or not isinstance(signature.get("task"), str):
             raise TypeError(f"{name}={signature!r} is not a signature; give task.s(...) or a list of signatures")
 
 
@@ -389,7 +395,7 @@ def _check_stamped(name: str, value: Any) -> None:
         raise TypeError(f"{name}={value!r} is not a list of names")
 
 
-_CHECKS: Mapping[str, Callable[[str, Any], None]] = {
+CHECKS: Mapping[str, Callable[[str, Any], None]] = {
     "countdown": _check_countdown,
     "eta": _check_eta,
     "expires": _check_expires,
@@ -420,3 +426,4 @@ _CHECKS: Mapping[str, Callable[[str, Any], None]] = {
     "chord": _check_links,
     "stamped_headers": _check_stamped,
 }
+"""For each option, the function that raises TypeError or ValueError for an invalid value other than None."""

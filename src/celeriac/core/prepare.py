@@ -6,13 +6,16 @@ import inspect
 import warnings
 from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime, timedelta, timezone, tzinfo
+from functools import cached_property
 from types import CodeType
 from typing import Any
 
 from msgspec import Struct, structs
 
 from celeriac.core.options import (
+    ADDRESS,
     CALL_OPTIONS,
+    CHECKS,
     TRANSIENT,
     carried_properties,
     check_priority,
@@ -30,11 +33,26 @@ from celeriac.model.iso import parse_iso
 from celeriac.model.message import strip_broker_headers
 
 _NONE: Mapping[str, Any] = {}
-_ADDRESS = frozenset({"queue", "exchange", "routing_key"})
-"""The options that determine a call's destination."""
+_TIMING = frozenset({"countdown", "eta", "expires"})
+_FIELD_OF: Mapping[str, str] = {
+    "task_id": "id",
+    "group_id": "group",
+    "time_limit": "time_limit_s",
+    "soft_time_limit": "soft_time_limit_s",
+    "link": "callbacks",
+    "link_error": "errbacks",
+    **{name: name for name in ("group_index", "root_id", "parent_id", "reply_to", "chain", "chord", "headers")},
+    **{name: name for name in ("serializer", "compression", "shadow", "argsrepr", "kwargsrepr", "ignore_result")},
+    **{name: name for name in ("retries", "replaced_task_nesting")},
+}
+"""The options that depend on no other option, and the field of `Call` that each one sets."""
+_CONVERTED: Mapping[str, Callable[[Any], Any]] = {
+    **dict.fromkeys(("time_limit", "soft_time_limit"), lambda seconds: seconds or None),
+    **dict.fromkeys(("link", "link_error"), lambda signatures: as_signatures(signatures) or None),
+}
 
 
-class SendDefaults(Struct, frozen=True):
+class SendDefaults(Struct, frozen=True, dict=True):
     """The values that all calls of one task from one process share."""
 
     task: str
@@ -56,10 +74,20 @@ class SendDefaults(Struct, frozen=True):
     own: Mapping[str, Any] = {}
     """The subset of `options` that the task itself sets."""
 
-    @property
-    def address(self) -> Destination:
-        """The destination of a call without options."""
-        return Destination(self.queue, self.exchange, self.routing_key, self.is_transient)
+    @cached_property
+    def template(self) -> Call:
+        """The call without options, id, arguments and times. Every call of the task is a changed copy of it."""
+        fields: dict[str, Any] = {"id": "", "task": self.task, "origin": self.origin, "reply_to": self.reply_to}
+        for name, value in self.options.items():
+            if name in _FIELD_OF:
+                fields[_FIELD_OF[name]] = _CONVERTED[name](value) if name in _CONVERTED else value
+        address = Destination(self.queue, self.exchange, self.routing_key, self.is_transient)
+        return Call(**fields, **_delivery_fields(self.options, address))
+
+    @cached_property
+    def is_timed(self) -> bool:
+        """Whether a call without options has a start time or an expiry."""
+        return not _TIMING.isdisjoint(self.options)
 
     def routed(
         self, args: Sequence[Any], kwargs: Mapping[str, Any], options: Mapping[str, Any], task: object
@@ -83,7 +111,7 @@ def prepare(
     now: float,
     new_id: Callable[[], str],
 ) -> Call:
-    """Resolve and validate the options of a call.
+    """Validate the options of a call and apply them to the task's template. Only options that are given cost time.
 
     Args:
         defaults: The task's send defaults.
@@ -100,58 +128,55 @@ def prepare(
         QueueNotFound: The queue is undeclared and may not be created.
         NotImplementedError: The broker does not support the exchange.
     """
-    chosen = merge_options(defaults.options, options) if options else defaults.options
-    get = chosen.get
-    priority, root_id, parent_id = get("priority"), get("root_id"), get("parent_id")
+    template = defaults.template
+    fields: dict[str, Any] = {"args": args, "kwargs": kwargs}
+    others: dict[str, Any] = {}
+    for name, value in options.items():
+        field = _FIELD_OF.get(name)
+        if field is None:
+            if name != "add_to_parent":
+                others[name] = value
+        elif value is not None:
+            if name in CHECKS:
+                CHECKS[name](name, value)
+            fields[field] = _CONVERTED[name](value) if name in _CONVERTED else value
+    if others or defaults.is_timed:
+        is_routed = not _TIMING.issuperset(others)
+        chosen = merge_options(defaults.options, options if is_routed else others)
+        if is_routed:
+            fields.update(_delivery_fields(chosen, defaults.router.address_of(chosen)))
+        if "eta" in chosen:
+            fields["eta"] = _zoned(chosen["eta"], defaults.zone)
+        elif chosen.get("countdown"):
+            fields["eta"] = _after(now, chosen["countdown"], "countdown")
+        if "expires" in chosen:
+            fields["expires"] = _expires(chosen["expires"], now, defaults.zone)
+    priority = fields.get("priority", template.priority)
     if parent is not None:
-        parent_id, root_id = parent_id or parent.id, root_id or parent.root_id or parent.id
+        fields["parent_id"] = fields.get("parent_id") or template.parent_id or parent.id
+        fields["root_id"] = fields.get("root_id") or template.root_id or parent.root_id or parent.id
         if priority is None and defaults.inherit_priority:
             priority = (parent.delivery_info or _NONE).get("priority")
-    if priority:
-        priority = check_priority("priority", priority, defaults.router.priority_max)
-    address = defaults.router.address_of(chosen) if options else defaults.address
-    links = _links(chosen) if options and not _OF_WORKFLOWS.isdisjoint(chosen) else _NO_LINKS
-    return Call(
-        id=get("task_id") or new_id(),
-        task=defaults.task,
-        queue=address.queue,
-        args=args,
-        kwargs=kwargs,
-        eta=_eta(get("countdown"), get("eta"), now, defaults.zone),
-        expires=_expires(get("expires"), now, defaults.zone),
-        priority=int(priority) if isinstance(priority, int) else priority,  # unwrap an IntEnum
-        serializer=get("serializer", "json"),
-        compression=get("compression"),
-        retries=get("retries", 0),
-        time_limit_s=get("time_limit") or None,
-        soft_time_limit_s=get("soft_time_limit") or None,
-        root_id=root_id,
-        parent_id=parent_id,
-        group=get("group_id"),
-        group_index=get("group_index"),
-        shadow=get("shadow"),
-        argsrepr=get("argsrepr"),
-        kwargsrepr=get("kwargsrepr"),
-        origin=defaults.origin,
-        ignore_result=get("ignore_result"),
-        replaced_task_nesting=get("replaced_task_nesting", 0),
-        stamped_headers=links.stamped_headers,
-        stamps=links.stamps,
-        headers=get("headers", _NONE),
-        reply_to=get("reply_to", defaults.reply_to),
-        callbacks=links.callbacks,
-        errbacks=links.errbacks,
-        chain=links.chain,
-        chord=links.chord,
-        properties=_properties(chosen, address.is_transient) if options or address.is_transient else _NONE,
-        exchange=address.exchange,
-        routing_key=address.routing_key,
-    )
+    if priority is not None:
+        priority = priority and check_priority("priority", priority, defaults.router.priority_max)
+        fields["priority"] = int(priority) if isinstance(priority, int) else priority  # unwrap an IntEnum
+    if not fields.get("id"):
+        fields["id"] = template.id or new_id()
+    return structs.replace(template, **fields)
 
 
-def _properties(chosen: Mapping[str, Any], is_transient: bool) -> Mapping[str, Any]:
-    properties = properties_of(chosen)
-    return {**properties, "delivery_mode": TRANSIENT} if is_transient else properties
+def _delivery_fields(chosen: Mapping[str, Any], address: Destination) -> dict[str, Any]:
+    """Return the fields of a call that hold its destination, priority, properties and stamps."""
+    properties, stamped = properties_of(chosen), chosen.get("stamped_headers")
+    return {
+        "queue": address.queue,
+        "exchange": address.exchange,
+        "routing_key": address.routing_key,
+        "priority": chosen.get("priority"),
+        "properties": {**properties, "delivery_mode": TRANSIENT} if address.is_transient else properties,
+        "stamped_headers": None if stamped is None else list(stamped),
+        "stamps": {name: chosen.get(name) for name in stamped} if stamped else _NONE,
+    }
 
 
 def check_deferred_options(options: Mapping[str, Any], now: float, priority_max: int) -> None:
@@ -169,42 +194,7 @@ def check_deferred_options(options: Mapping[str, Any], now: float, priority_max:
         queue_name(queue, "queue")
 
 
-class _Links(Struct, frozen=True, gc=False):
-    """The workflow options of a call."""
-
-    callbacks: Sequence[Any] | None = None
-    errbacks: Sequence[Any] | None = None
-    chain: Sequence[Any] | None = None
-    chord: Any = None
-    stamped_headers: Sequence[str] | None = None
-    stamps: Mapping[str, Any] = _NONE
-
-
-_NO_LINKS = _Links()
-_OF_WORKFLOWS = frozenset({"link", "link_error", "chain", "chord", "stamped_headers"})
-
-
-def _links(chosen: Mapping[str, Any]) -> _Links:
-    stamped = chosen.get("stamped_headers")
-    return _Links(
-        as_signatures(chosen.get("link")) or None,
-        as_signatures(chosen.get("link_error")) or None,
-        chosen.get("chain"),
-        chosen.get("chord"),
-        None if stamped is None else list(stamped),
-        {name: chosen.get(name) for name in stamped} if stamped else _NONE,
-    )
-
-
-def _eta(countdown: float | None, eta: datetime | str | None, now: float, zone: tzinfo | None) -> datetime | None:
-    if eta is not None:
-        return _zoned(eta, zone)
-    return _after(now, countdown, "countdown") if countdown else None
-
-
-def _expires(expires: float | datetime | timedelta | str | None, now: float, zone: tzinfo | None) -> datetime | None:
-    if expires is None:
-        return None
+def _expires(expires: float | datetime | timedelta | str, now: float, zone: tzinfo | None) -> datetime:
     if isinstance(expires, timedelta):
         expires = expires.total_seconds()
     if not isinstance(expires, (datetime, str)):
@@ -227,8 +217,8 @@ def _zoned(moment: datetime | str, zone: tzinfo | None) -> datetime:
 
 def _after(now: float, seconds: float, name: str) -> datetime:
     try:
-        return datetime.fromtimestamp(now, timezone.utc) + timedelta(seconds=seconds)
-    except (OverflowError, ValueError):
+        return datetime.fromtimestamp(now + seconds, timezone.utc)
+    except (OverflowError, ValueError, OSError):
         raise ValueError(f"{name}={seconds!r} seconds lies beyond the year 9999") from None
 
 
@@ -269,9 +259,18 @@ def prepare_retry(
         **carried_properties(fields.properties),
     }
     kept = {name: value for name, value in kept.items() if value is not None}
-    defaults = SendDefaults(fields.task, kept, router, fields.queue, origin=fields.origin, reply_to=fields.reply_to)
+    keeps_queue = ADDRESS.isdisjoint(options)
+    defaults = SendDefaults(
+        fields.task,
+        kept,
+        router,
+        fields.queue,
+        origin=fields.origin,
+        reply_to=fields.reply_to,
+        is_transient=keeps_queue and router.address_of(kept).is_transient,
+    )
     call = prepare(defaults, args, kwargs, options, None, now, lambda: fields.id)
-    if _ADDRESS.isdisjoint(options):
+    if keeps_queue:
         # Send it only to the original queue, because an exchange could route it to other queues too.
         call = structs.replace(call, queue=fields.queue, exchange="", routing_key="")
     return structs.replace(
@@ -304,23 +303,22 @@ class ArgumentCheck:
         code: CodeType | None = getattr(function, "__code__", None)
         is_plain = not hasattr(function, "__wrapped__") and not hasattr(function, "__signature__")
         self._is_plain = False
+        self.counts = range(0)
+        """Numbers of positional arguments that are known to fit if there are no keyword arguments."""
         if code is not None and is_plain and not code.co_flags & (inspect.CO_VARARGS | inspect.CO_VARKEYWORDS):
             defaults = getattr(function, "__defaults__", None) or ()
             only = code.co_varnames[code.co_argcount : code.co_argcount + code.co_kwonlyargcount]
             self._names: tuple[str, ...] = code.co_varnames[self._skip : code.co_argcount]
             self._required = code.co_argcount - len(defaults) - self._skip
             self._is_plain = self._required >= 0 and not only and not code.co_posonlyargcount
+            if self._is_plain:
+                self.counts = range(self._required, len(self._names) + 1)
 
     def __call__(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
         """Raise TypeError, naming the task and the problem, if the function does not accept these arguments."""
-        if self._is_plain:
-            given = len(args)
-            if not kwargs:
-                if self._required <= given <= len(self._names):
-                    return
-            elif given <= len(self._names) and self._names_fit(given, kwargs):
-                return
-        self._check_fully(args, kwargs)
+        given = len(args)
+        if not (self._is_plain and given <= len(self._names) and self._names_fit(given, kwargs)):
+            self._check_fully(args, kwargs)
 
     def _names_fit(self, given: int, kwargs: Mapping[str, Any]) -> bool:
         free = self._names[given:]

@@ -15,20 +15,21 @@ class DerivedIds:
     of the preceding task.
 
     Args:
-        task_id: The id of the finished task, or any new id.
-        end: How the task ended, because one run may fail and the next succeed.
+        task_id: The id of the finished task.
+        end: How the task ended, because one run may fail and the next succeed. None means that `task_id` is a new
+            random id, which needs no hashing.
     """
 
-    def __init__(self, task_id: str, end: str) -> None:
+    def __init__(self, task_id: str, end: str | None = None) -> None:
         self._task_id = task_id
         self._end = end
         self._count = 0
-        self._begin = ""
+        self._begin = f"{task_id[:14]}8{task_id[15:-_COUNT_DIGITS]}" if end is None else ""
 
     def __call__(self) -> str:
         """Return the next id as a version 8 UUID string, whose content is application-defined."""
         block, low = divmod(self._count, _BLOCK)
-        if low == 0:
+        if low == 0 and (block or not self._begin):
             self._begin = self._block(block)
         self._count += 1
         return f"{self._begin}{low:05x}"

@@ -10,6 +10,7 @@ import msgspec
 from msgspec import UNSET
 
 from celeriac.model.call import Call, RequestFields
+from celeriac.model.canvas import NODES
 from celeriac.model.errors import DecodeError, EncodeError
 from celeriac.model.message import Head, Message
 from celeriac.model.ports import Serializer
@@ -27,9 +28,10 @@ from celeriac.wire.headers import (
     parse_header_timestamp,
     parse_headers_lenient,
 )
+from celeriac.wire.plans import MARK
 from celeriac.wire.saferepr import saferepr
 from celeriac.wire.serialization.compression import compress, decompress
-from celeriac.wire.serialization.json import TYPE_MARK, decode, encode_arguments
+from celeriac.wire.serialization.json import LONG_TEXT_CHARS, TYPE_MARK, decode, encode_text
 from celeriac.wire.serialization.seal import SEAL, check_seal, seal_of
 from celeriac.wire.serialization.serializers import ACCEPT_DEFAULT, JSON, by_content_type, load_body, serializer_named
 from celeriac.wire.serialization.signing import SIGNED, SignedSerializer
@@ -69,23 +71,31 @@ def encode_call(call: Call, serializer: Serializer | None = None, protocol: int 
     if protocol == 1:
         return protocol1.encode_call(call, serializer)
     compression = None
-    args, kwargs = call.args, call.kwargs
-    linked = call.callbacks is not None or call.errbacks is not None or call.chain is not None
-    if serializer is JSON and not linked and call.chord is None and type(args) in _LISTS and type(kwargs) is dict:
-        try:
-            body = encode_arguments(args, kwargs) + NO_LINKS
-        except EncodeError as exc:
-            raise name_body_path(exc) from exc.__cause__
-    else:
-        body = _encode_body(call, serializer)
+    try:
+        body = _encode_json_body(call) if serializer is JSON else _encode_body(call, serializer)
+    except EncodeError as exc:
+        raise name_body_path(exc) from exc.__cause__
     if call.compression:
         body, compression = compress(body, call.compression)
-    eta = call.eta
+    custom, eta, headers = call.headers, call.eta, None
+    if not call.stamps and (not custom or STANDARD_HEADERS.isdisjoint(custom)):
+        try:
+            headers = _encode_fields(_header_fields(call, compression))
+        except (ValueError, TypeError):
+            headers = None  # lone surrogates, which JSON escapes can carry, or an invalid value, reported below
+    if headers is None:
+        headers = encode_mapping("headers", headers_of(call, compression))
+    elif custom:
+        headers = b"%b,%b" % (headers[:-1], encode_mapping("headers", custom)[1:])
+    if len(headers) > HEADERS_BYTES_MAX:
+        raise EncodeError(
+            f"headers have {len(headers)} bytes, over the limit of {HEADERS_BYTES_MAX}: pass large data as arguments"
+        )
     return Message(
         call.id,
         call.task,
         call.queue,
-        _encode_headers(call, compression),
+        headers,
         body,
         serializer.content_type,
         serializer.content_encoding,
@@ -100,6 +110,10 @@ def encode_call(call: Call, serializer: Serializer | None = None, protocol: int 
 
 def _header_fields(call: Call, compression: str | None) -> HeaderFields:
     eta, expires, argsrepr, kwargsrepr = call.eta, call.expires, call.argsrepr, call.kwargsrepr
+    if argsrepr is None:
+        argsrepr = "()" if type(call.args) is tuple and not call.args else saferepr(call.args)
+    if kwargsrepr is None:
+        kwargsrepr = "{}" if type(call.kwargs) is dict and not call.kwargs else saferepr(call.kwargs)
     return HeaderFields(
         "py",
         call.task,
@@ -113,8 +127,8 @@ def _header_fields(call: Call, compression: str | None) -> HeaderFields:
         (call.time_limit_s, call.soft_time_limit_s),
         call.root_id or call.id,
         call.parent_id,
-        saferepr(call.args) if argsrepr is None else argsrepr,
-        saferepr(call.kwargs) if kwargsrepr is None else kwargsrepr,
+        argsrepr,
+        kwargsrepr,
         call.origin,
         call.ignore_result,
         call.replaced_task_nesting,
@@ -144,40 +158,53 @@ def links_of(call: Call) -> dict[str, Any]:
     }
 
 
-def _encode_headers(call: Call, compression: str | None) -> bytes:
-    """Encode all headers as JSON."""
-    if not call.stamps and STANDARD_HEADERS.isdisjoint(call.headers):
-        try:
-            data = _encode_fields(_header_fields(call, compression))
-        except (ValueError, TypeError):
-            pass  # lone surrogates, which JSON escapes can carry, or an invalid value, reported below
-        else:
-            if call.headers:
-                data = b"%b,%b" % (data[:-1], encode_mapping("headers", call.headers)[1:])
-            return _check_header_size(data)
-    return _check_header_size(encode_mapping("headers", headers_of(call, compression)))
+_last_chord: tuple[object, bytes] = (None, NO_LINKS)
+"""The most recent chord body and its encoding, kept because every header task carries the same one."""
 
 
-def _check_header_size(data: bytes) -> bytes:
-    """Return the encoded headers, or raise `EncodeError` if they exceed the size that readers accept."""
-    if len(data) > HEADERS_BYTES_MAX:
-        raise EncodeError(
-            f"headers have {len(data)} bytes, over the limit of {HEADERS_BYTES_MAX}: pass large data as arguments"
-        )
-    return data
+def _chord_links(call: Call) -> bytes | None:
+    """Return the end of the JSON body of a call that has only a chord, or None if the caller may change that chord."""
+    global _last_chord
+    chord, (known, encoded) = call.chord, _last_chord
+    if chord is known:
+        return encoded
+    if not isinstance(chord, NODES) and not (type(chord) is dict and MARK in chord):
+        return None
+    try:
+        encoded = b", %b]" % encode_text(links_of(call)).encode("ascii")
+    except EncodeError as exc:
+        raise EncodeError(f"links{exc}") from exc.__cause__
+    _last_chord = (chord, encoded)
+    return encoded
+
+
+def _encode_json_body(call: Call) -> bytes:
+    """Encode ``[args, kwargs, links]`` as JSON, reusing the encoding of links that are known."""
+    args, kwargs = call.args, call.kwargs
+    if type(args) not in _LISTS or type(kwargs) is not dict:
+        return _encode_body(call, JSON)
+    has_long_text = False
+    for argument in (*args, *kwargs.values()) if kwargs else args:
+        if type(argument) is str and len(argument) >= LONG_TEXT_CHARS:
+            has_long_text = True
+    end = None
+    if call.callbacks is None and call.errbacks is None and call.chain is None:
+        end = NO_LINKS if call.chord is None else _chord_links(call)
+    if end is None:
+        return encode_text((args, kwargs, links_of(call)), has_long_text).encode("ascii")
+    if not args and not kwargs:
+        return b"[[], {}" + end
+    return encode_text((args, kwargs), has_long_text)[:-1].encode("ascii") + end
 
 
 def _encode_body(call: Call, serializer: Serializer) -> bytes:
-    """Serialize ``[args, kwargs, links]`` for any kind of call."""
+    """Serialize ``[args, kwargs, links]`` with any serializer."""
     args = call.args if isinstance(call.args, (list, tuple)) else tuple(call.args)
     kwargs = call.kwargs if isinstance(call.kwargs, dict) else dict(call.kwargs)
-    try:
-        links = links_of(call)
-        if isinstance(serializer, SignedSerializer):
-            links[SEAL] = seal_of(call)
-        return serializer.dumps((args, kwargs, links))
-    except EncodeError as exc:
-        raise name_body_path(exc) from exc.__cause__
+    links = links_of(call)
+    if isinstance(serializer, SignedSerializer):
+        links[SEAL] = seal_of(call)
+    return serializer.dumps((args, kwargs, links))
 
 
 def name_body_path(error: EncodeError) -> EncodeError:

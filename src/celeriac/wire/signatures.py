@@ -55,7 +55,7 @@ def mapping_of(node: Node) -> dict[str, Any]:
 
 
 def _mapping_of(node: Node) -> dict[str, Any]:
-    options = dict(node.options)
+    options = {**node.options}
     if options.get("chain") is not None:
         options["chain"] = [_plain(each) for each in options["chain"]]
     if options.get("chord") is not None:
@@ -68,8 +68,8 @@ def _mapping_of(node: Node) -> dict[str, Any]:
         kind = _KINDS.get(node.task) if "it" in node.kwargs else None
         return {
             "task": node.task,
-            "args": list(node.args),
-            "kwargs": dict(node.kwargs),
+            "args": [*node.args],
+            "kwargs": {**node.kwargs},
             "options": options,
             "subtask_type": kind,
             "immutable": node.immutable,
@@ -121,7 +121,10 @@ def _plain(signature: Union[Node, Mapping[str, Any]]) -> Mapping[str, Any]:
 
 def plain_list(signatures: Sequence[Union[Node, Mapping[str, Any]]] | None) -> list[Mapping[str, Any]] | None:
     """Convert a list of signatures to a form that every serializer accepts."""
-    return None if signatures is None else [plain(signature) for signature in signatures]
+    try:
+        return None if signatures is None else [*map(_plain, signatures)]
+    except RecursionError:
+        raise EncodeError(E_NESTED) from None
 
 
 def node_of(signature: object) -> Node:

@@ -218,7 +218,6 @@ def test_tasks_without_models_keep_the_short_way(app):
     def plain(x: int, when: datetime, names: list[str], what: dict[str, Any] | None = None) -> str:
         return "done"
 
-    assert plain.resolved().plain is not None
     assert plain.resolved().models is None
     body = plain.run
     assert plain.apply((1, AT, [])).get() == "done"

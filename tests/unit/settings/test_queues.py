@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import json
-
 import pytest
 
 from celeriac import Binding, Broadcast, Celeriac, Exchange, Queue
@@ -265,9 +263,6 @@ def test_the_delivery_mode_is_the_calls_else_the_exchanges_else_the_settings(set
     settled = resolve_options_by_name(app, "task")
     call = prepare(settled.send, (), {}, options, None, 1_700_000_000.0, lambda: "id")
     assert call.properties.get("delivery_mode") == mode
-    if settled.plain is not None and not options:
-        properties = settled.plain("id", (), {}).properties
-        assert (json.loads(properties) if properties else {}).get("delivery_mode") == mode
 
 
 def test_a_worker_takes_queues_by_name_or_alias():

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import secrets
 import threading
 import time
@@ -18,6 +17,7 @@ from celeriac.adapters.redis.client.shared import SharedRedisConnection
 from celeriac.adapters.redis.exchanges import RedisExchanges
 from celeriac.adapters.redis.keys import RedisKeys
 from celeriac.model.message import Message
+from celeriac.runtime.fork import after_fork_each
 from celeriac.wire.envelope import encode_envelope, priority_step
 
 _MARKER_MORE_S = 10
@@ -50,7 +50,6 @@ class RedisPublisher:
         self._replicas = replicas
         self._lock = threading.RLock()
         self._marker_s = int(shared.address.timeout_s) + _MARKER_MORE_S
-        self._pid = 0
         self._client = self._marker = self._reply_to = ""
         self._number = 0
         self._declared: set[str] = set()
@@ -59,6 +58,9 @@ class RedisPublisher:
         self._listed_at = 0.0
         self._can_kill = True
         self._due: dict[str, float] = {}
+        self._default_step = priority_step(None, keys.steps)
+        self._begin()
+        _publishers.add(self)
 
     def publish(self, messages: Sequence[Message]) -> None:
         """Store all messages, or raise and store none.
@@ -83,12 +85,12 @@ class RedisPublisher:
     def _store(self, messages: Sequence[Message]) -> None:
         """Push each message onto the list of its queue."""
         with self._lock:
-            if self._pid != os.getpid():
-                self._begin()
             self._number = number = self._number + 1
-            pushes = self._pushes(messages)
-            timeout_s = self._shared.address.timeout_s
-            if len(messages) > 1:
+            tag, timeout_s = f"{self._client}-{number:x}", self._shared.address.timeout_s
+            if len(messages) == 1:
+                pushes: list[Command] = [("LPUSH", *self._encode(messages[0], tag))]
+            else:
+                pushes = self._pushes(messages, tag)
                 timeout_s += sum(len(message.body) for message in messages) / _SLOWEST_BYTES_PER_S
                 self._marker_s = max(self._marker_s, int(timeout_s) + _MARKER_MORE_S)
             deadline = time.monotonic() + timeout_s
@@ -102,8 +104,6 @@ class RedisPublisher:
     def encode(self, message: Message) -> tuple[str, bytes]:
         """Return a message's list key and envelope. Raises `BrokerRejected`."""
         with self._lock:
-            if self._pid != os.getpid():
-                self._begin()
             self._number += 1
             return self._encode(message, f"{self._client}-{self._number:x}")
 
@@ -151,7 +151,6 @@ class RedisPublisher:
 
     def _begin(self) -> None:
         """Create a publisher identity for this process. A forked child needs its own."""
-        self._pid = os.getpid()
         self._client = secrets.token_hex(8)
         self._marker = self._keys.sent(self._client)
         self._reply_to = str(uuid.uuid4())
@@ -161,12 +160,10 @@ class RedisPublisher:
         envelope = encode_envelope(message, tag=tag, reply_to=self._reply_to)
         if message.eta_at is not None:
             self.note_due(message.queue, message.eta_at)
-        return self._keys.list_of(message.queue, priority_step(message.priority, self._keys.steps)), envelope
+        step = self._default_step if message.priority is None else priority_step(message.priority, self._keys.steps)
+        return self._keys.list_of(message.queue, step), envelope
 
-    def _pushes(self, messages: Sequence[Message]) -> list[Command]:
-        tag = f"{self._client}-{self._number:x}"
-        if len(messages) == 1:
-            return [("LPUSH", *self._encode(messages[0], tag))]
+    def _pushes(self, messages: Sequence[Message], tag: str) -> list[Command]:
         by_list: dict[str, list[str | bytes]] = {}
         for at, message in enumerate(messages):
             list_key, envelope = self._encode(message, f"{tag}-{at:x}")
@@ -183,8 +180,9 @@ class RedisPublisher:
         if is_transaction:
             commands = [("MULTI",), *commands, ("EXEC",)]
         at = len(commands) - 1 if is_transaction else 0
-        fresh = self._undeclared(pushes)
-        if fresh:
+        shared = self._shared
+        if len(pushes) > 1 or shared.generation != self._generation or pushes[0][1] not in self._declared:
+            fresh = self._undeclared(pushes)
             commands = [*fresh, *commands]
             at += len(fresh)
         listed = self._listed
@@ -195,9 +193,11 @@ class RedisPublisher:
             commands.append(("SMEMBERS", self._keys.listed))
         if self._replicas:
             commands.append(("WAIT", self._replicas, int(timeout_s * 800)))
-        replies = self._shared.run(commands, timeout_s)
+        errors = shared.conn.errors_seen
+        replies = shared.run(commands, timeout_s)
         try:
-            self._check(replies, at)
+            if shared.conn.errors_seen != errors:
+                self._check(replies, at)
         except STORE_ERRORS:
             self._generation = -1  # the declarations in this request may have failed too
             self._roll_back(pushes, replies[at])
@@ -299,3 +299,6 @@ class RedisPublisher:
         """Return the commands that wake the consumers of those lists of a batch that are in `listed`."""
         list_keys = [str(push[1]).encode() for push in pushes]
         return [("PUBLISH", self._keys.wakeup_channel, list_key) for list_key in list_keys if list_key in listed]
+
+
+_publishers = after_fork_each(RedisPublisher._begin)  # noqa: SLF001 - our own class

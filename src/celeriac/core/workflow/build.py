@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, overload
 
 from msgspec.structs import replace
@@ -23,15 +23,20 @@ def chain_of(nodes: Iterable[Node]) -> Chain:
     successor becomes a chord.
     """
     steps: list[Node] = []
+    may_have_groups = False
     for node in nodes:
-        steps.extend(_as_steps(node))
-    return Chain(tuple(steps) if not any(map(ends_in_group, steps[:-1])) else _joined(steps))
+        if isinstance(node, Leaf):
+            steps.append(node)
+        else:
+            steps += _as_steps(node)
+            may_have_groups = True
+    return Chain(_joined(steps) if may_have_groups else tuple(steps))
 
 
 def new_chain(nodes: Sequence[Node]) -> Chain:
     """Build ``chain(*nodes)``. If it starts with a group of several members, the second node is that group's chord body,
     so a group of one in that position keeps its list, as in Celery."""
-    if len(nodes) > 1:
+    if len(nodes) > 1 and not isinstance(nodes[0], Leaf):
         first = _as_group(nodes[0])
         if first is not None and len(flat_members(first)) > 1:
             nodes = (Chord(first, nodes[1]), *nodes[2:])
@@ -163,12 +168,6 @@ def _only(options: Mapping[str, Any], names: frozenset[str]) -> dict[str, Any]:
     return {name: value for name, value in options.items() if name in names}
 
 
-def _with_options(member: Node, options: Mapping[str, Any]) -> Node:
-    """Return a member with its group's options applied, except the group's own id."""
-    explicit = {name: value for name, value in options.items() if name not in _OF_THE_END and value is not None}
-    return apply_partial(member, options=explicit)
-
-
 def flat_members(group: Group) -> tuple[Node, ...]:
     """Return the members of a group with nested groups flattened and group options applied.
 
@@ -177,26 +176,31 @@ def flat_members(group: Group) -> tuple[Node, ...]:
     Raises:
         EncodeError: The groups are nested too deeply.
     """
-    try:
-        return _flat_members(group)
-    except RecursionError:
-        raise EncodeError(E_NESTED) from None
+    return tuple(flatten(group.members, group.options))
 
 
-def _flat_members(group: Group) -> tuple[Node, ...]:
-    found: list[Node] = []
-    for member in group.members:
-        node = _with_options(member, group.options) if group.options else member
-        if isinstance(node, Chain):
-            node = chain_of((node,))
-            if len(node.steps) <= 1:
-                if not node.steps:
-                    continue
-                node = node.steps[0]
-        if isinstance(node, Chord) and is_empty(node.body):
-            node = split_chord(node)[0]
-        if isinstance(node, Group):
-            found.extend(_flat_members(node))
-        else:
-            found.append(node)
-    return tuple(found)
+def flatten(members: Iterable[Node], options: Mapping[str, Any]) -> Iterator[Node]:
+    """Yield the `flat_members` of a group with these options, reading `members` one at a time."""
+    shared = {name: value for name, value in options.items() if name not in _OF_THE_END and value is not None}
+    for member in members:
+        node = apply_partial(member, options=shared) if shared else member
+        if isinstance(node, Leaf):
+            yield node
+            continue
+        try:
+            yield from _as_members(node)
+        except RecursionError:
+            raise EncodeError(E_NESTED) from None
+
+
+def _as_members(node: Node) -> tuple[Node, ...]:
+    """Return the members that the node contributes to a group."""
+    if isinstance(node, Chain):
+        node = chain_of((node,))
+        if len(node.steps) <= 1:
+            if not node.steps:
+                return ()
+            node = node.steps[0]
+    if isinstance(node, Chord) and is_empty(node.body):
+        node = split_chord(node)[0]
+    return flat_members(node) if isinstance(node, Group) else (node,)

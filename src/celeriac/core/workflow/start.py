@@ -9,7 +9,7 @@ from typing import Any, Union
 from msgspec import Struct
 from msgspec.structs import replace
 
-from celeriac.core.workflow.build import chain_of, flat_members, split_chord, strip_empty_group
+from celeriac.core.workflow.build import chain_of, flat_members, flatten, split_chord, strip_empty_group
 from celeriac.model.canvas import Chain, Chord, Group, Leaf, Node, apply_partial, is_empty
 from celeriac.model.plans import Following, PlanBuilder
 
@@ -63,10 +63,10 @@ def freeze(node: Node, new_id: NewId, task_id: str | None = None, reply_to: str 
         return replace(node, options=options)
     chosen = task_id or node.options.get("task_id")
     if isinstance(node, Chain):
-        node = strip_empty_group(node)
-        steps = [freeze(step, new_id, None, reply_to) for step in node.steps[:-1]]
-        steps += (freeze(step, new_id, chosen, reply_to) for step in node.steps[-1:])
-        return replace(node, steps=tuple(steps), options=_without_id(node.options))
+        steps = [*strip_empty_group(node).steps]
+        for at, step in enumerate(steps):
+            steps[at] = freeze(step, new_id, chosen if at == len(steps) - 1 else None, reply_to)
+        return Chain(tuple(steps), node.options and _without_id(node.options), node.immutable)
     if isinstance(node, Chord):
         header, body = split_chord(node)
         if is_empty(body):
@@ -170,15 +170,16 @@ def starts(
         rest: The steps after the node, in reverse order. Must be empty if the node ends in a group.
         binder: If given, messages carry a bookmark instead of a long list of remaining steps.
     """
-    node = apply_partial(node, args, kwargs, options)
+    if args or kwargs or options:
+        node = apply_partial(node, args, kwargs, options)
     if isinstance(node, Leaf):
         is_long = binder is not None and rest and len(rest) >= binder.steps_min
         yield SendCall(node, binder.bind(rest, node) if is_long and binder is not None and rest else rest)
     elif isinstance(node, Chain):
-        is_plain = not node.options and not node.immutable and all(type(step) is Leaf for step in node.steps)
+        is_plain = not node.options and not node.immutable and {*map(type, node.steps)} == {Leaf}
         steps = node.steps if is_plain else chain_of((node,)).steps
         if steps:
-            later = (*(rest or ()), *reversed(steps[1:]))
+            later = (*(rest or ()), *steps[:0:-1])
             yield from starts(steps[0], rest=later if later or rest is not None else None, binder=binder)
     elif isinstance(node, Chord):
         yield from _begin_chord(node, rest, binder)
@@ -214,7 +215,7 @@ def streamed_starts(
     """
     header, body = split_chord(chord)
     group_id = header.options["task_id"]
-    flat = (each for member in members for each in flat_members(replace(header, members=(member,))))
+    flat = flatten(members, header.options)
     seen = list(islice(flat, 1))
     if not seen:
         yield tuple(starts(body, ([],), binder=binder))
@@ -229,6 +230,8 @@ def streamed_starts(
 
 
 def _join_of(group_id: str, members: Sequence[Node]) -> BeginChord:
+    if {*map(type, members)} == {Leaf}:
+        return BeginChord(group_id, len(members))
     handles = [handle for handle in map(handle_of, members) if handle is not None]
     is_deep = any(handle.members is not None for handle in handles)
     size = sum(1 for member in members for _ in part_ids(member))
@@ -267,7 +270,7 @@ def _behind_header(body: Node, rest: Following | None, first: Node, size: int, b
 def options_of(send: SendCall) -> dict[str, Any]:
     """Return all call options for a `SendCall`, including its links and its chain."""
     leaf = send.leaf
-    options: dict[str, Any] = dict(leaf.options)
+    options = {**leaf.options}
     if leaf.links:
         options["link"] = leaf.links
     if leaf.errlinks:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import base64
 import json
 import uuid
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable
 from datetime import date, datetime, time
 from decimal import Decimal
 from functools import partial
@@ -58,8 +58,13 @@ _ENCODERS: dict[type, Encoder] = {
     bytes: _encode_bytes,
 }
 
-_STANDARD_TYPES = frozenset({datetime, date, time, Decimal, bytes})
-"""Types that cannot be given a ``__json__`` method."""
+_AS_TEXT: dict[type, tuple[str, Callable[[Any], str]]] = {
+    datetime: ("datetime", datetime.isoformat),
+    date: ("date", date.isoformat),
+    time: ("time", time.isoformat),
+    Decimal: ("decimal", str),
+}
+"""The marker and text of exactly these types, which saves the calls of `_ENCODERS` for the most frequent values."""
 
 _DECODERS: dict[str, Decoder] = {
     "datetime": parse_iso,
@@ -89,6 +94,7 @@ def register_type(
         encode: A function that converts an instance to JSON-serializable data.
         decode: A function that converts that data back.
     """
+    _AS_TEXT.pop(cls, None)
     _ENCODERS[cls] = lambda value: (marker, encode(value))
     if marker is not None:
         _DECODERS[marker] = decode
@@ -130,7 +136,11 @@ def _default(markers: list[str], value: Any) -> Any:
     The marker of each typed mapping is appended to `markers`.
     """
     cls = type(value)
-    reduce = None if cls in _STANDARD_TYPES else getattr(cls, "__json__", None)  # a failed lookup is slow
+    if cls in _AS_TEXT:
+        name, text_of = _AS_TEXT[cls]
+        markers.append(name)
+        return {_TYPE: name, _VALUE: text_of(value)}
+    reduce = getattr(cls, "__json__", None)
     if reduce is not None:
         return reduce(value)
     encode = _ENCODERS.get(cls) or _encoder_for(cls)
@@ -166,16 +176,8 @@ def _encode_plainly(value: Any, markers: list[str] | None = None) -> str:
     return json.JSONEncoder(default=default, check_circular=False).encode(value)
 
 
-def encode_arguments(args: Sequence[Any], kwargs: Mapping[str, Any]) -> bytes:
-    """Encode the start of a message body: the array of `args` and `kwargs`, left open. May raise `EncodeError`."""
-    for argument in (*args, *kwargs.values()):
-        if type(argument) is str and len(argument) >= LONG_TEXT_CHARS:
-            return encode_text((args, kwargs), escape_long)[:-1].encode("ascii")
-    return encode_text((args, kwargs))[:-1].encode("ascii")
-
-
-def encode_text(value: Any, escape: Callable[[str], str] = _escape) -> str:
-    """Encode a value as ASCII JSON with Celery's separators.
+def encode_text(value: Any, has_long_text: bool = False) -> str:
+    """Encode a value as ASCII JSON with Celery's separators. `has_long_text` changes only the speed.
 
     Raises:
         EncodeError: An element cannot be encoded. The message gives its path.
@@ -186,6 +188,7 @@ def encode_text(value: Any, escape: Callable[[str], str] = _escape) -> str:
             text = _encode_plainly(value, markers)
         else:
             # Cycle detection is off, because it slows down every container. A circular value raises RecursionError.
+            escape = escape_long if has_long_text else _escape
             encode = _make_c_encoder(None, partial(_default, markers), escape, None, ": ", ", ", False, False, True)
             text = "".join(encode(value, 0))
     except Exception as exc:  # hooks are user code and may raise anything

@@ -6,7 +6,6 @@ import re
 import threading
 import time
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from typing import Any
 
 from celeriac.adapters.base.errors import StoreUnavailable
@@ -143,12 +142,14 @@ class SharedRedisConnection:
     def _acquire(self, timeout_s: float) -> None:
         """Take the lock and shield this thread from time limits. Raises `StoreUnavailable` if the lock is busy."""
         guard = shield.mine
-        guard.enter()
-        me = threading.get_ident()
+        guard.inside += 1
         try:
+            if guard.threat is not None:
+                guard.raise_if_sent()
+            me = threading.get_ident()
             # A signal handler that interrupts its own thread's exchange would deadlock on the lock.
             is_mine = self._owner == me
-            if is_mine or not self._lock.acquire(timeout=timeout_s):
+            if is_mine or not (self._lock.acquire(False) or self._lock.acquire(timeout=timeout_s)):
                 why = "this thread (in a signal handler?)" if is_mine else "other threads for the whole timeout"
                 raise connection_error(
                     f"the connection to {self.conn.where or 'Redis'} is in use by {why}; try again", maybe_done=False
@@ -159,9 +160,8 @@ class SharedRedisConnection:
         self._owner = me
 
     def _release(self) -> None:
-        self._owner = 0
-        # After a fork the lock has been replaced by an unlocked one.
-        with suppress(RuntimeError):
+        if self._owner:  # after a fork the lock has been replaced by an unlocked one
+            self._owner = 0
             self._lock.release()
         guard = shield.mine
         guard.inside -= 1

@@ -186,7 +186,7 @@ class RedisTransport:
 
     def write(self, data: bytes, timeout_s: float) -> None:
         """Write `data` without waiting for a reply. Raises `StoreUnavailable` if the connection fails."""
-        sock = self._socket()
+        sock = self._sock or self._socket()
         if timeout_s != self._wait_s:
             self._set_timeout(timeout_s)
         try:
